@@ -1,9 +1,12 @@
+import { setMaxListeners } from 'node:events'
 import { connect } from 'node:net'
 import type { Libp2p } from '@libp2p/interface'
 import type { Multiaddr } from '@multiformats/multiaddr'
 
 /** The delay between connection attempts to two addresses of one peer, as in Happy Eyeballs (RFC 8305, section 5). */
 const STAGGER_MS = 250
+/** The longest delay that `setTimeout` accepts. */
+const MAX_TIMEOUT_MS = 2 ** 31 - 1
 
 /**
  * Makes `libp2p.dial` try several addresses of a peer in parallel. By default it tries them one by one, public addresses first, so a few
@@ -30,6 +33,22 @@ export function enableParallelDialing(libp2p: Libp2p, timeoutMs: number): void {
     }
     throw new AggregateError(failures, 'none of the addresses answered')
   }
+}
+
+/** Resolves to whether any of `addresses` accepts a TCP connection within `timeoutMs`. */
+export async function acceptsTcp(addresses: Multiaddr[], timeoutMs: number): Promise<boolean> {
+  const finished = new AbortController()
+  setMaxListeners(addresses.length, finished.signal)
+  // If this process was busy when the time ran out, `setImmediate` lets it see the connections that were accepted in the meantime.
+  const timer = setTimeout(() => setImmediate(() => finished.abort()), timeoutMs)
+  const probes = addresses.map(async address => {
+    const { error } = await probe(address, MAX_TIMEOUT_MS, finished.signal)
+    if (error === undefined) finished.abort()
+    return error === undefined
+  })
+  const accepted = await Promise.all(probes)
+  clearTimeout(timer)
+  return accepted.includes(true)
 }
 
 interface ProbeResult {

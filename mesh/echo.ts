@@ -1,4 +1,4 @@
-import type { Connection } from '@libp2p/interface'
+import type { Connection, MultiaddrConnection } from '@libp2p/interface'
 import { PING_PROTOCOL } from '@libp2p/ping'
 import { orAborted, UnreachableError } from '../common/index.ts'
 
@@ -29,8 +29,20 @@ export async function echo(connection: Connection, bytes: number, signal: AbortS
   }
 }
 
-/** Returns how many bytes the socket below a connection has read. It grows even while a large encrypted message is still incomplete. */
+/** The bytes that each relayed connection has received since they were first asked for. */
+const circuitBytes = new WeakMap<Connection, { read: number }>()
+
+/** Returns how many bytes the socket or circuit below a connection has read. It grows even while a large message is incomplete. */
 export function socketBytesRead(connection: Connection): number {
   // libp2p has no public way to a connection's socket.
-  return (connection as { maConn?: { socket?: { bytesRead: number } } }).maConn?.socket?.bytesRead ?? 0
+  const { maConn } = connection as { maConn?: MultiaddrConnection & { socket?: { bytesRead: number } } }
+  if (connection.direct !== false) return maConn?.socket?.bytesRead ?? 0
+  const known = circuitBytes.get(connection)
+  if (known !== undefined) return known.read
+  const count = { read: 0 }
+  circuitBytes.set(connection, count)
+  maConn?.addEventListener('message', ({ data }) => {
+    count.read += data.byteLength
+  })
+  return 0
 }

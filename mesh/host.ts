@@ -23,7 +23,9 @@ import { AdmissionGate, type Authority, type CertificateChain, type GateLimits, 
 import { coalescingEncrypter } from './coalescing-encrypter.ts'
 import { enableParallelDialing } from './dialing.ts'
 import { LocalDiscovery } from './discovery.ts'
-import { isLoopback, OwnAddresses } from './own-addresses.ts'
+import { isLoopback, isTranslated, OwnAddresses } from './own-addresses.ts'
+import { Circuits, HOP_PROTOCOL, type RelayLimits, relayOf, STOP_PROTOCOL } from './relay/circuits.ts'
+import { RelayFallback, type RelayFallbackInit } from './relay/fallback.ts'
 
 const MAX_CONNECTIONS = 4096
 /** The number of peers discovered on the local network that are replayed to later subscribers. */
@@ -54,6 +56,17 @@ export interface HostInit {
   hold?: Promise<unknown>
   /** Offered before yamux with its standard window; both ends of a connection must know them. */
   streamMuxers?: ((components: any) => StreamMuxerFactory)[]
+  /** Makes this host relay connections between the peers that it has admitted. @default it does not relay */
+  relay?: RelayLimits
+  /** Returns the relays to try for a peer that cannot be dialed directly. @default none */
+  relaysOf?: RelayFallbackInit['relaysOf']
+}
+
+/** What a directly connected peer has reported through the identify protocol. */
+export interface Observation {
+  protocols: string[]
+  /** Whether this host dialed the peer, and the peer sees the connection come from an address that is not this machine's. */
+  translated: boolean
 }
 
 /** The peer that opened an inbound stream. */
@@ -82,11 +95,18 @@ export interface Host {
    * Returns an admitted connection to `peer`, reusing an existing one if possible.
    *
    * @param addresses - the addresses to dial; if there are none, a connection must already exist
+   * @param options.direct - neither use a relay nor return a relayed connection
    * @throws UnreachableError, AdmissionError
    */
-  connect(peer: string | undefined, addresses: string[], options?: { signal?: AbortSignal }): Promise<Connection>
-  /** Returns an admitted, open connection to `peer`, if there is one. */
+  connect(peer: string | undefined, addresses: string[], options?: { signal?: AbortSignal; direct?: boolean }): Promise<Connection>
+  /** Returns an admitted, open connection to `peer`, if there is one. It prefers a direct connection to a relayed one. */
   connection(peer: string): Connection | undefined
+  /** Returns the peer id of the relay through which `peer` is connected, or undefined if it is connected directly or not at all. */
+  relayOf(peer: string): string | undefined
+  /** Returns what `peer` has reported on a direct connection that is still open. */
+  observation(peer: string): Observation | undefined
+  /** Lets callers that open connections of their own fall back to relays as `connect` does. */
+  fallback: RelayFallback
   /** Returns the certificate that a connected peer presented. */
   certificate(peer: string): CertificateChain | undefined
   /** Whether discovery on the local network is enabled. */
@@ -130,6 +150,9 @@ export async function createHost(init: HostInit): Promise<Host> {
   const log = (init.logger ?? silentLogger).child('host')
   const peers = new Map<string, Tracked>()
   const dials = new Map<string, Promise<Connection>>()
+  const observations = new WeakMap<Connection, Observation>()
+  const directConnections = (peer: string) => peers.get(peer)?.connections.filter(c => c.direct && c.status === 'open') ?? []
+  const circuits = new Circuits(peer => directConnections(peer).reverse())
   const peerCallbacks = new Set<Parameters<Host['onPeer']>[0]>()
   const refusedCallbacks = new Set<Parameters<Host['onRefused']>[0]>()
   const discoveredCallbacks = new Set<Parameters<Host['onDiscovered']>[0]>()
@@ -170,16 +193,22 @@ export async function createHost(init: HostInit): Promise<Host> {
       peers.delete(peer)
       for (const callback of peerCallbacks) callback(peer, false, certificate)
     })
-    if (tracked.connections.length > 1) return
-    for (const callback of peerCallbacks) callback(peer, true, certificate)
-    void identifyPeer(connection)
+    const isFirst = tracked.connections.length === 1
+    if (isFirst) for (const callback of peerCallbacks) callback(peer, true, certificate)
+    // A node chooses its relays by what other nodes report, and any one of its connections to them may be the one that lasts.
+    const betweenNodes = certificate.leaf.role === 'node' && authority.chain()?.leaf.role === 'node'
+    if (connection.direct && (isFirst || betweenNodes)) void identifyPeer(connection)
   }
 
-  /** Learns which protocols a peer supports and, for an inbound connection, at which address it reached this node. */
+  /** Learns which protocols a peer supports, and at which address it has reached this node or sees it. */
   async function identifyPeer(connection: Connection): Promise<void> {
-    // The answer only affects the order of this node's addresses, so a failure can be ignored.
+    // After a failure, this node's addresses keep their order and the peer is not chosen as a relay. Neither needs a report.
     const answer = await libp2p.services.identify.identify(connection, { signal: AbortSignal.timeout(STREAM_TIMEOUT_MS) }).catch(() => {})
-    if (connection.direction === 'inbound' && answer?.observedAddr !== undefined) own.reachedAt(answer.observedAddr)
+    if (answer === undefined) return
+    const { protocols, observedAddr } = answer
+    const inbound = connection.direction === 'inbound'
+    if (inbound && observedAddr !== undefined) own.reachedAt(observedAddr)
+    observations.set(connection, { protocols, translated: !inbound && observedAddr !== undefined && isTranslated(observedAddr) })
   }
 
   const found = new Map<string, string[]>()
@@ -188,7 +217,7 @@ export async function createHost(init: HostInit): Promise<Host> {
     (init.announce ?? []).map(address => checkAddress(address).toString())
   )
   const discovery = discovers(init) ? new LocalDiscovery(systemClock, init.isWaiting ?? (() => false)) : undefined
-  const libp2p = await startLibp2p(init, gate, own, discovery, event => {
+  const libp2p = await startLibp2p(init, gate, own, circuits, discovery, event => {
     const peer = event.detail.id.toString()
     const addresses = event.detail.multiaddrs.map(a => a.toString())
     if (found.size < MAX_FOUND) found.set(peer, addresses)
@@ -199,13 +228,26 @@ export async function createHost(init: HostInit): Promise<Host> {
   // Otherwise the id of every unauthenticated peer would stay in libp2p's peer store. A failed deletion only leaves one entry behind.
   libp2p.addEventListener('peer:disconnect', event => void libp2p.peerStore.delete(event.detail).catch(() => {}))
 
-  const connection = (peer: string) => peers.get(peer)?.connections.find(c => c.status === 'open')
+  const connection = (peer: string) => {
+    const all = peers.get(peer)?.connections
+    return all?.find(c => c.direct && c.status === 'open') ?? all?.find(c => c.status === 'open')
+  }
 
-  async function dial(peer: string | undefined, addresses: Multiaddr[]): Promise<Connection> {
+  const fallback = new RelayFallback({
+    relaysOf: init.relaysOf ?? (() => []),
+    connectThrough: async (relay, peer, signal) =>
+      await circuits.open(await host.connect(relay.peer, relay.addresses, { signal, direct: true }), peer, signal)
+  })
+
+  async function dial(peer: string | undefined, addresses: Multiaddr[], onlyDirect: boolean): Promise<Connection> {
     let opened: Connection
     try {
       // A joining node forces a new connection. A member may have dialed it first, but only the listening side can issue a certificate.
-      opened = await libp2p.dial(addresses, { signal: AbortSignal.timeout(DIAL_TIMEOUT_MS), force: authority.chain() === undefined })
+      const direct = (signal: AbortSignal) => libp2p.dial(addresses, { signal, force: authority.chain() === undefined })
+      const signal = AbortSignal.timeout(DIAL_TIMEOUT_MS)
+      opened = await (peer === undefined || onlyDirect
+        ? direct(signal)
+        : fallback.dial(peer, addresses, direct, signal, () => connection(peer)))
     } catch (error) {
       throw new UnreachableError(`${peer ?? addresses[0]} does not answer at ${addresses.join(', ')}: ${dialReason(error)}`, {
         cause: error
@@ -215,7 +257,7 @@ export async function createHost(init: HostInit): Promise<Host> {
     return opened
   }
 
-  return {
+  const host: Host = {
     peer: authority.identity.peer,
     libp2p,
     authority,
@@ -234,16 +276,23 @@ export async function createHost(init: HostInit): Promise<Host> {
     async connect(peer, addresses, options = {}) {
       if (options.signal?.aborted) throw new AbortedError(`dialing ${peer ?? addresses[0]} was aborted`)
       const existing = peer === undefined ? undefined : connection(peer)
-      if (existing !== undefined) return existing
+      const { direct = false } = options
+      if (existing !== undefined && (existing.direct || !direct)) return existing
       const targets = dialable(peer, addresses)
       if (targets.length === 0) throw new UnreachableError(`no address of ${peer ?? 'the peer'} is known`)
-      const key = peer ?? targets.join()
+      const key = `${peer ?? targets.join()}${direct ? ' directly' : ''}`
       // All callers for the same peer share one dial, so no single caller's signal may cancel it.
-      const dialing = dials.get(key) ?? dial(peer, targets).finally(() => dials.delete(key))
+      const dialing = dials.get(key) ?? dial(peer, targets, direct).finally(() => dials.delete(key))
       dials.set(key, dialing)
       return await orAborted(dialing, `dialing ${key}`, options.signal)
     },
     connection,
+    relayOf: peer => relayOf(connection(peer)),
+    observation(peer) {
+      const all = directConnections(peer).flatMap(c => observations.get(c) ?? [])
+      return all.find(({ translated }) => translated) ?? all[0]
+    },
+    fallback,
     admission: opened => gate.admission(opened),
     certificate: peer => peers.get(peer)?.certificate,
     discovers: discovery !== undefined,
@@ -278,12 +327,19 @@ export async function createHost(init: HostInit): Promise<Host> {
       await libp2p.stop()
     }
   }
+  await host.handle(STOP_PROTOCOL, (stream, from) => circuits.accept(stream, from.connection))
+  if (init.relay !== undefined) {
+    const forward = circuits.relayHandler(init.relay, host.peers)
+    await host.handle(HOP_PROTOCOL, (stream, from) => forward(stream, from.connection))
+  }
+  return host
 }
 
 async function startLibp2p(
   init: HostInit,
   gate: AdmissionGate,
   own: OwnAddresses,
+  circuits: Circuits,
   discovery: LocalDiscovery | undefined,
   onDiscovery: (event: CustomEvent<PeerInfo>) => void
 ): Promise<Libp2p<{ identify: Identify; ping: Ping }>> {
@@ -317,7 +373,8 @@ async function startLibp2p(
         identify: identify({ runOnConnectionOpen: false }),
         ping: ping(),
         gate: (components: { registrar: Registrar }) => installMiddleware(components.registrar, gate.middleware),
-        addresses: own.service
+        addresses: own.service,
+        circuits: circuits.service
       }
     })
     // Subscribe before starting: peers answer immediately, and libp2p reports each peer only once.

@@ -7,6 +7,8 @@ import type { CredentialsSource } from './credentials.ts'
 import type { Host } from './host.ts'
 import type { Member, MemberChange, Membership, MembershipSettings } from './membership/index.ts'
 import type { Records } from './records/index.ts'
+import type { RelayLimits } from './relay/circuits.ts'
+import type { RelayAddress } from './relay/fallback.ts'
 import type { State } from './state/index.ts'
 
 /** Options of {@link startMesh}. */
@@ -17,6 +19,10 @@ export interface MeshInit {
   listen?: string[]
   /** Multiaddrs at which others reach this machine, if it is behind a router or in a container. @default none */
   announce?: string[]
+  /** What this node relays for members behind NAT, or false for nothing. @default the default limits */
+  relay?: RelayLimits | false
+  /** Whether others may need a relay to reach this node. @default false with `announce`, and otherwise detected */
+  behindNat?: boolean
   /** Multiaddrs of members to dial. They are dialed again whenever they are not connected. */
   peers?: string[]
   /** A token like `gm1…`, or an empty string for none. @default the environment variable GRADMESH_INVITE */
@@ -81,6 +87,8 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
   alive(): string[]
   /** Returns the members that are connected to this node. */
   connected(): string[]
+  /** Returns the live relays through which a node or trainer can be reached. There are none unless it is behind NAT. */
+  relaysOf(peer: string): RelayAddress[]
   /** @returns a function that unsubscribes */
   onMembers(callback: (change: MemberChange) => void): () => void
   /** Calls back when large packets between this node and a peer are dropped while small ones pass. @returns a function that unsubscribes */

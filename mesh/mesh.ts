@@ -20,6 +20,7 @@ import type { Mesh, MeshInit } from './mesh-types.ts'
 import { defaultListenAddresses, isLoopback } from './own-addresses.ts'
 import { createRecords } from './records/index.ts'
 import { Refusals } from './refusals.ts'
+import { Reachability } from './relay/reachability.ts'
 import { createRevocations } from './revocation.ts'
 import type { KeyValue } from './state/index.ts'
 
@@ -79,6 +80,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
   const listen = init.listen ?? defaultListenAddresses()
   // Until the node is running, it has not found any other member.
   let isWaiting = (): boolean => credentials.source !== 'founded'
+  let relaysOf: Mesh['relaysOf'] = () => []
   const hostOn = (listen: string[]) =>
     hostOnLastPort(
       {
@@ -88,7 +90,9 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
         mdns: init.mdns ?? true,
         logger,
         hold: ready.promise,
-        isWaiting: () => isWaiting()
+        isWaiting: () => isWaiting(),
+        ...(init.relay !== false && { relay: init.relay ?? {} }),
+        relaysOf: peer => relaysOf(peer)
       },
       state.kv('listen')
     )
@@ -271,6 +275,11 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     })
     cleanups.push(() => board.stop())
 
+    const behindNat = init.behindNat ?? (init.announce?.length ? false : undefined)
+    const reachability = new Reachability({ host, membership, board, clock, logger, behindNat })
+    cleanups.push(() => reachability.stop())
+    relaysOf = peer => reachability.relaysOf(peer)
+
     const memberLog = new MemberLog(logger, clock)
     const learnAddress = (peer: string) => names.learnMember(peer, address(peer), host.connection(peer)?.remoteAddr.toString())
     names.learnMember(identity.peer, announced(host), announced(host)[0])
@@ -356,6 +365,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       },
       alive: () => membership.alive(),
       connected: () => host.peers().filter(isNode),
+      relaysOf,
       onBlackHole: callback => blackHoles.onFound(callback),
       onMembers: callback => membership.onChange(callback),
       capabilities: peer => board.get(peer),
@@ -363,7 +373,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       withHostNames: message => names.rewrite(message),
       knownNodes: () => names.nodes(),
       isWaiting,
-      problems: () => refusals.problems().map(problem => names.rewrite(problem)),
+      problems: () => [...refusals.problems(), ...reachability.problems()].map(problem => names.rewrite(problem)),
       publishCapabilities: update => board.publish(update),
       onCapabilities: callback => board.on(callback),
       invite: ({ ttl } = {}) => authority.invite(inviteAddresses(), ttl),
@@ -425,7 +435,9 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     function inviteAddresses(): string[] {
       const own = announced(host)
       const others = membership.members().filter(m => m.peer !== identity.peer && m.state === 'alive' && m.addresses.length > 0)
-      return [...own.slice(0, 4), ...others.map(m => m.addresses[0]!)].slice(0, INVITE_ADDRESSES)
+      // A joining node tries the addresses in order, and most cannot dial a node behind NAT.
+      const relays = relaysOf(identity.peer).flatMap(relay => relay.addresses.slice(0, 1))
+      return [...new Set([...relays, ...own.slice(0, 4), ...others.map(m => m.addresses[0]!)])].slice(0, INVITE_ADDRESSES)
     }
   }
 }

@@ -1,3 +1,4 @@
+import { BlockList } from 'node:net'
 import { type NetworkInterfaceInfo, networkInterfaces } from 'node:os'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 
@@ -60,6 +61,17 @@ function portFor(address: string, listening: string[]): string {
   const outward = listening.filter(own => !isLoopback(own))
   const alike = outward.find(own => own.slice(0, 5) === address.slice(0, 5))
   return (alike ?? outward[0] ?? listening[0])?.split('/')[4] ?? '0'
+}
+
+/** Returns whether `observed`, the address from which a peer sees a connection come, belongs to none of this machine's interfaces. */
+export function isTranslated(observed: Multiaddr): boolean {
+  const [network] = observed.getComponents()
+  if ((network?.name !== 'ip4' && network?.name !== 'ip6') || isLoopback(observed.toString())) return false
+  const own = new BlockList()
+  for (const { address, family } of Object.values(networkInterfaces()).flatMap(entries => entries ?? [])) {
+    own.addAddress(address, family === 'IPv4' ? 'ipv4' : 'ipv6')
+  }
+  return !own.check(network.value ?? '', network.name === 'ip4' ? 'ipv4' : 'ipv6')
 }
 
 export function isLoopback(address: string): boolean {

@@ -1,4 +1,5 @@
 // The addresses and methods of the three actors that run jobs. `NodeAgent` registers their implementations.
+import type { RelayAddress } from '../../mesh/index.ts'
 import type { ActorType } from '../runtime/index.ts'
 import type { Claim, ClaimReply } from './coordinator/parts.ts'
 import type { Usage } from './queue/account-core.ts'
@@ -106,6 +107,11 @@ export type NodeCalls = {
   dismiss(request: { job: string; slot: string; leaves?: boolean }): void
   /** Issues a certificate for a trainer's key. Only the node's own trainers may call this. */
   certify(request: { job: string; slot: string; peer: string }): { mesh: string; certificate: Uint8Array }
+  /**
+   * Returns the relays through which `trainer` can be reached, this node's own relays (null unless it is behind NAT), and the members that
+   * are alive. Only the node's own trainers may call this.
+   */
+  relays(request: { trainer: string }): { relays: RelayAddress[]; own: RelayAddress[] | null; alive: string[] }
   /** Makes the trainer in `slot` stop and write a checkpoint. */
   checkpoint(request: { job: string; slot: string }): LastCheckpoint
   /** Returns the local paths of one of the job's checkpoints, and fetches it if necessary. Only the node's own trainers may call this. */

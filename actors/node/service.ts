@@ -69,6 +69,7 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
     const { mesh } = this.#init
     return mesh.members().map(m => {
       const c = mesh.capabilities(m.peer)
+      const relay = mesh.host.relayOf(m.peer)
       return {
         peer: m.peer,
         host: mesh.hostName(m.peer),
@@ -77,6 +78,8 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
         ...(c === undefined ? {} : { release: releaseOf(mesh, m.peer) }),
         state: m.state,
         addresses: m.addresses,
+        ...(c?.relays !== undefined && { behindNat: true as const }),
+        ...(relay !== undefined && { relay }),
         self: m.peer === mesh.peer,
         devices: c?.devices.map(d => ({ ...d, free: c.free.includes(d.id) })) ?? [],
         fabrics: c?.fabrics ?? [],

@@ -165,6 +165,8 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
       logger,
       listen,
       announce,
+      relay: options.relay,
+      behindNat: options.behindNat,
       peers,
       invite,
       keyFile,

@@ -79,6 +79,10 @@ export interface MemberStatus {
   release?: string
   state: 'alive' | 'suspect' | 'dead' | 'left'
   addresses: string[]
+  /** Present if the node is behind NAT, so that members that cannot dial it use a relay. */
+  behindNat?: true
+  /** The peer id of the member that relays between this node and the node that answers. It is absent for a direct link. */
+  relay?: string
   /** Whether this is the node that answers. */
   self: boolean
   devices: DeviceStatus[]
@@ -294,6 +298,10 @@ export interface StartNodeOptions extends CallOptions {
   listen?: string[]
   /** The multiaddrs at which others reach this machine if they differ from its own, as behind NAT or in a container. @default none */
   announce?: string[]
+  /** Limits on what this node relays for members behind NAT, or false to relay nothing. @default 256 connections, at any rate */
+  relay?: { connections?: number; bytesPerSecond?: number } | false
+  /** Whether others may need a relay to reach this node. @default false with `announce`, and otherwise detected */
+  behindNat?: boolean
   /** Labels that jobs can select with `where`. */
   labels?: Record<string, string>
   /** The folders and URL prefixes that a job's `data` may refer to. @default any location */

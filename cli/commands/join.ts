@@ -12,7 +12,7 @@ import { serveControl } from '../control/server.ts'
 import { allowHostOption, announceHttp, httpOptions } from '../http-options.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { dataRoots, flag, list, subcommand, text } from '../options.ts'
-import { fabrics, integer, label, multiaddr, oneOf, portRange } from '../parse.ts'
+import { fabrics, integer, label, multiaddr, number, oneOf, portRange } from '../parse.ts'
 import { peerAddress } from '../peer-address.ts'
 import { hostOf } from '../terminal/hosts.ts'
 import { type Level, nodeLogger } from '../terminal/logger.ts'
@@ -32,6 +32,10 @@ interface JoinFlags {
   peer?: string[]
   listen?: string[]
   announce?: string[]
+  behindNat?: boolean
+  relay: boolean
+  relayConnections?: number
+  relayBandwidth?: number
   label?: Record<string, string>
   dataRoot?: string[]
   engineModule?: string[]
@@ -76,6 +80,10 @@ export function joinCommand(context: Context): Command {
     )
     .addOption(list('--listen <multiaddr>', 'an address to listen on, such as /ip4/0.0.0.0/tcp/4001; may be repeated', multiaddr))
     .addOption(list('--announce <multiaddr>', 'an external address of this machine, for example behind NAT; may be repeated', multiaddr))
+    .option('--behind-nat', 'let members reach this node through relays even if no NAT is detected, for example behind a firewall')
+    .option('--no-relay', 'do not relay traffic for members behind NAT')
+    .addOption(flag('--relay-connections <n>', 'relay at most n connections at once (default: 256)', integer(1, 100_000)))
+    .addOption(flag('--relay-bandwidth <mbit>', 'relay at most this many Mbit/s in total (default: no limit)', number({ from: 1 })))
     .addOption(flag('--label <key=value>', 'label this node, so that jobs can select it with --where; may be repeated', label))
     .addOption(
       list('--data-root <dir>', 'allow jobs to read data only from this folder or URL prefix; may be repeated (default: anywhere)', text)
@@ -140,6 +148,9 @@ async function join(context: Context, flags: JoinFlags): Promise<void> {
   }
   if (flags.slurmJob !== undefined && (flags.key === undefined || !flags.slurm)) {
     throw new InvalidParametersError("--slurm-job needs the key file of that job's nodes in --key, and cannot be combined with --no-slurm")
+  }
+  if (!flags.relay && (flags.relayConnections !== undefined || flags.relayBandwidth !== undefined)) {
+    throw new InvalidParametersError('--relay-connections and --relay-bandwidth cannot be combined with --no-relay')
   }
   let node: LocalNode | undefined
   const { promise: stopped, resolve: stop } = Promise.withResolvers<void>()
@@ -237,6 +248,8 @@ function options(context: Context, flags: JoinFlags): StartNodeOptions {
     peers: flags.peer,
     listen: flags.listen,
     announce: flags.announce,
+    behindNat: flags.behindNat,
+    relay: flags.relay && { connections: flags.relayConnections, bytesPerSecond: flags.relayBandwidth && flags.relayBandwidth * 125_000 },
     labels: flags.label,
     dataRoots: dataRoots(flags.dataRoot, context.cwd),
     engines: flags.engineModule?.map(path),

@@ -30,6 +30,7 @@ export function statusLines(status: NodeStatus, columns: number): string[] {
   ]
   const notes = [
     ...(status.waiting ? ['this node is waiting for other members: it is connected to none'] : []),
+    ...natNotes(status.members),
     ...releaseMix(status.members),
     ...(status.problems ?? []).map(problem => `warning: ${plain(problem)}`)
   ]
@@ -80,6 +81,18 @@ function memberTable(members: MemberStatus[], columns: number): string[] {
 /** Returns whether a member was shut down cleanly, as opposed to having failed. */
 function hasStopped({ state, labels }: MemberStatus): boolean {
   return state === 'dead' && labels[DRAINING] !== undefined
+}
+
+/** Returns notes on the live members that are behind NAT, and on this node's links that run through a relay. */
+function natNotes(members: MemberStatus[]): string[] {
+  const name = (peer: string) => members.filter(member => member.peer === peer).map(hostOf)[0] ?? plain(peer)
+  const live = members.filter(({ state }) => state === 'alive' || state === 'suspect')
+  const behindNat = live.filter(member => member.behindNat).map(hostOf)
+  const links = live.flatMap(member => (member.relay === undefined ? [] : [`${hostOf(member)} through ${name(member.relay)}`]))
+  return [
+    ...(behindNat.length === 0 ? [] : [`behind NAT: ${behindNat.sort().join(', ')}`]),
+    ...(links.length === 0 ? [] : [`relayed links of this node: ${links.sort().join(', ')}`])
+  ]
 }
 
 /** Returns a note if the running members do not all have the same release. */

@@ -2,7 +2,8 @@ import type { Multiaddr } from '@multiformats/multiaddr'
 
 /** Returns the IP address of a plain TCP multiaddr, or undefined for any other kind of address. */
 export function ipOf(address: Multiaddr | undefined): string | undefined {
-  const [network, transport] = address?.getComponents() ?? []
+  const [network, transport, ...rest] = address?.getComponents() ?? []
+  if (rest.some(({ name }) => name === 'p2p-circuit')) return undefined
   return (network?.name === 'ip4' || network?.name === 'ip6') && transport?.name === 'tcp' ? network.value : undefined
 }
 

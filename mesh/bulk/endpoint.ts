@@ -12,6 +12,7 @@ import {
   VersionError
 } from '../../common/index.ts'
 import { echo } from '../echo.ts'
+import type { RelayFallback } from '../relay/fallback.ts'
 import { ipOf, onlyIp } from './addresses.ts'
 import type { BulkChannel, BulkEndpoint, DataConnection, DataConnectionFactory } from './channel/channel.ts'
 import { encodeFrame, FrameType, RefuseReason } from './channel/frames.ts'
@@ -41,6 +42,8 @@ export interface BulkEndpointOptions extends WireOptions {
   connectTimeout?: number
   /** Resolves when both ends of a dialed connection have admitted each other. Pass a mesh host's `admission`. @default no wait */
   admitted?(connection: Connection): Promise<unknown>
+  /** Reaches peers behind NAT through relays. Pass a mesh host's `fallback`. @default direct connections only */
+  fallback?: RelayFallback
   /** Whether channels move from their libp2p stream to data connections (see `transports/tcp/data-connection.ts`). @default true */
   lanes?: boolean
   /** The transports to prefer to the stream (see {@link availableTransports}). @default none */
@@ -74,6 +77,8 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   readonly #connections = new WeakMap<Wire, Connection>()
   /** The connections that were dialed for channels. */
   readonly #dialed = new WeakSet<Connection>()
+  /** The wire of each relayed channel, by peer. */
+  readonly #relayed = new Map<string, Wire>()
   readonly #upgrades = new Set<TransportUpgrade>()
   /** The data connection factory of each channel that can have data connections, by peer. */
   readonly #factories = new Map<string, { factory: DataConnectionFactory; upgrade: TransportUpgrade }>()
@@ -114,6 +119,10 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
 
   channel(peer: string): BulkChannel | undefined {
     return this.#links.get(peer)?.channel
+  }
+
+  isRelayed(peer: string): boolean {
+    return this.#relayed.has(peer)
   }
 
   lanes(peer: string): DataConnectionFactory | undefined {
@@ -176,17 +185,22 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
 
   decided(peer: string, wire: Wire): void {
     this.#forget(wire)
-    const lanes = this.#options.lanes !== false
+    const relayed = this.#connections.get(wire)?.direct === false
+    if (relayed) this.#relayed.set(peer, wire)
+    const lanes = this.#options.lanes !== false && !relayed
     const ip = ipOf(this.#connections.get(wire)?.remoteAddr)
     const giveUp = () => {
       if (this.#factories.get(peer)?.upgrade === upgrade) this.#factories.delete(peer)
     }
     wire.onOffer = offer => {
       if (!lanes || !ip) return
-      connectIncomingPipe(ip, offer).then(wire.receiveOver.bind(wire), error => {
+      connectIncomingPipe(ip, offer).then(wire.receiveOver.bind(wire), async error => {
         giveUp()
-        const { logger = silentLogger } = this.#options
-        if (!wire.ended) logger.warn(`gradients from ${peer} arrive more slowly without a data connection: ${error.message}`)
+        const { logger = silentLogger, fallback } = this.#options
+        if (wire.ended) return
+        if (await fallback?.hasRelays(peer))
+          logger.info(`gradients from ${peer} arrive without a data connection, because it is behind NAT`)
+        else logger.warn(`gradients from ${peer} arrive more slowly without a data connection: ${error.message}`)
       })
     }
     if (lanes) void this.#offerDataConnection(wire)
@@ -203,6 +217,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     }
     wire.onEnd(() => {
       giveUp()
+      if (this.#relayed.get(peer) === wire) this.#relayed.delete(peer)
       this.#upgrades.delete(upgrade)
       upgrade.end()
     })
@@ -271,7 +286,8 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
   /** Dials a new connection to `peer`. Bulk data never shares a connection with control traffic. */
   async #open(peer: string, addresses: Multiaddr[], signal: AbortSignal): Promise<Connection> {
     try {
-      const connection = await this.#host.dial(addresses, { signal, force: true })
+      const direct = (signal: AbortSignal) => this.#host.dial(addresses, { signal, force: true })
+      const connection = await (this.#options.fallback?.dial(peer, addresses, direct, signal) ?? direct(signal))
       if (connection.remotePeer.toString() !== peer) {
         connection.abort(new Error('another peer answered'))
         throw new UnreachableError(`bulk: a different peer answered at the address of ${peer}`)
@@ -302,8 +318,14 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
       new StreamPipe(stream, connection),
       handshakeSink(peer, {
         hello: attempt => {
-          if (this.#closed) refuse(wire, RefuseReason.closed)
-          else this.#link(peer).hello(wire, attempt)
+          const { fallback } = this.#options
+          if (connection.direct !== false || fallback === undefined) return this.#hello(peer, wire, attempt)
+          // The peer cannot dial this trainer, but the other direction may work. This side dials too, so its result will be known soon.
+          void fallback.isDialable(peer).then(dialable => {
+            if (wire.ended) return
+            if (dialable) refuse(wire, RefuseReason.duplicate)
+            else this.#hello(peer, wire, attempt)
+          })
         },
         end: () => this.#links.get(peer)?.gone(wire)
       }),
@@ -328,6 +350,11 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
       // After a graceful close, the dialer closes the connection.
       if (error instanceof MalformedError) connection.abort(error)
     })
+  }
+
+  #hello(peer: string, wire: Wire, attempt: number): void {
+    if (this.#closed) refuse(wire, RefuseReason.closed)
+    else this.#link(peer).hello(wire, attempt)
   }
 
   #link(peer: string): Link {

@@ -13,6 +13,8 @@ export const MAX_FEATURE_LENGTH = 64
 
 /** The number of trainer ids that one node may publish. */
 export const MAX_PUBLISHED_TRAINERS = 128
+/** The number of relays that one node may publish. */
+export const MAX_RELAYS = 4
 /** Raise this only for a change that older readers would misread. They ignore keys that they do not know. */
 const FORMAT_VERSION = 1
 
@@ -21,6 +23,7 @@ const text = z.string().max(256)
 const header = z.object({ format: z.unknown().optional(), node: text.optional(), hostname: text.optional(), release: text.optional() })
 const schema = z.object({
   trainers: z.array(text).max(MAX_PUBLISHED_TRAINERS).optional(),
+  relays: z.array(text).max(MAX_RELAYS).optional(),
   features: z.array(z.string().max(MAX_FEATURE_LENGTH)).max(MAX_FEATURES).optional(),
   devices: z
     .array(

@@ -41,6 +41,8 @@ export interface Capabilities {
   features?: string[]
   /** The peer ids of the trainers that the node started most recently, so that other nodes can name a trainer's host. */
   trainers?: string[]
+  /** The members through which the node and its trainers can be reached. It is present only if the node is behind NAT. */
+  relays?: string[]
   devices: Device[]
   fabrics: Fabric[]
   labels: Record<string, string>

@@ -44,6 +44,11 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
         local.trainer = peer
         return { mesh: mesh.name, certificate: mesh.certifyTrainer(peer) }
       },
+      relays: ({ from }, { trainer }) => {
+        checkLocal(from)
+        const own = mesh.capabilities(mesh.peer)?.relays === undefined ? null : mesh.relaysOf(mesh.peer)
+        return { relays: mesh.relaysOf(trainer), own, alive: mesh.alive() }
+      },
       checkpoint: async ({ from }, { job, slot }) => {
         if (from !== mesh.peer) checkCoordinatorHost(runtime, from, job)
         const host = jobNamed(jobs, job).workers.get(slot)?.host

@@ -36,6 +36,11 @@ export class NodeClient {
     return this.#node.call('certify', { job, slot, peer: trainer })
   }
 
+  /** Returns the relays through which a trainer can be reached, and those of this trainer's node. */
+  relays(trainer: string) {
+    return this.#node.call('relays', { trainer })
+  }
+
   /** Returns the local paths of one of the job's checkpoints. */
   locate(checkpoint: string) {
     return this.#node.call('locate', { job: this.#caller.job, checkpoint }, { deadline: FILES_TIMEOUT_MS })

@@ -123,6 +123,8 @@ export interface BulkEndpoint {
   onChannel(callback: (channel: BulkChannel) => void): () => void
   /** The open channel to `peer`. */
   channel(peer: string): BulkChannel | undefined
+  /** Returns whether the open channel to `peer` was made through a relay. */
+  isRelayed(peer: string): boolean
   /**
    * Returns the factory for extra data connections to `peer`. Call it after something has arrived on the channel. The result is undefined
    * if the channel uses or may still get a faster transport, or if data connections cannot be established.

@@ -8,6 +8,7 @@ import { offerRoundCounts } from '../loops/round-counts.ts'
 import type { NodeClient } from '../node-client.ts'
 import { onFreePort, withIpv4Fallback } from './bulk-ports.ts'
 import { keepCertified } from './certificate-renewal.ts'
+import { TrainerRelays } from './relays.ts'
 
 /** Starts a trainer's own libp2p host, with a certificate from its node, and the bulk endpoint on it. */
 export async function openEndpoint(init: TrainerInit, identity: ReturnType<typeof createIdentity>, node: NodeClient, logger: Logger) {
@@ -15,12 +16,17 @@ export async function openEndpoint(init: TrainerInit, identity: ReturnType<typeo
   const { mesh, certificate } = await node.certify()
   const authority = savedAuthority(identity, mesh, certificate)
   keepCertified(authority, async () => (await node.certify()).certificate, { clock: systemClock, logger })
-  const listening = (listen: string[]) => withIpv4Fallback(listen, all => createHost({ authority, listen: all, announce, logger }))
+  const relays = new TrainerRelays(node, systemClock, logger)
+  const relaysOf = (peer: string) => relays.relaysOf(peer)
+  const listening = (listen: string[]) =>
+    withIpv4Fallback(listen, all => createHost({ authority, listen: all, announce, logger, relaysOf }))
   const host = await onFreePort(addresses, bulkPorts?.endpoints ?? [0, 0], listening)
+  relays.start(host)
   const bound = host.listening().map(address => multiaddr(address))
   const ways = await availableTransports(fabrics, logger, bound)
   const endpoint = createBulkEndpoint(host.libp2p, {
     admitted: connection => host.admission(connection),
+    fallback: host.fallback,
     listening: bound,
     ways,
     logger,

@@ -68,7 +68,7 @@ export class Peers extends EventEmitter<PeerEvents> {
     const transports: Record<string, string> = {}
     for (const peer of this.#open) {
       const kind = this.channel(peer)?.kind
-      if (kind !== undefined) transports[peer] = kind
+      if (kind !== undefined) transports[peer] = kind === 'stream' && this.endpoint.isRelayed(peer) ? 'relay' : kind
     }
     return transports
   }
