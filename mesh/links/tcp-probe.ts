@@ -20,6 +20,7 @@ const SINK = 1
 const TIMEOUT_MS = 3000
 const MAX_CONNECTIONS = 64
 const ROUND_TRIPS = 5
+const MAX_RATE_OVER_MEAN = 1.25
 /** The MTUs of common links and tunnels. */
 const COMMON_MTUS = [576, 1000, 1200, 1280, 1350, 1380, 1400, 1420, 1440, 1450, 1460, 1480, 1492, 1500, 4000, 8000, 8500, 8900, 9000]
 
@@ -59,19 +60,23 @@ async function serve(socket: Socket, secret: Buffer, signal: AbortSignal): Promi
   })
 }
 
-/** Only the second half of the time counts, because TCP's slow start and a traffic shaper's burst distort the first. */
+/**
+ * Only the second half of the time counts, because TCP's slow start and a traffic shaper's burst distort the first. After a lost packet or
+ * a pause of this process, older bytes arrive in that half too, so the mean of the whole test limits the result.
+ */
 function sink(socket: Socket, durationMs: number): void {
-  let first: number | undefined
+  const start = performance.now()
+  let total = 0
   let since: number | undefined
   let bytes = 0
   socket.on('data', function count(chunk: Buffer) {
     const now = performance.now()
-    first ??= now
+    total += chunk.length
     if (since !== undefined) bytes += chunk.length
-    else if (now - first >= durationMs / 2) since = now
+    else if (now - start >= durationMs / 2) since = now
     if (since === undefined || now - since < durationMs / 2) return
     const reply = Buffer.alloc(8)
-    reply.writeDoubleBE((bytes * 8) / (now - since) / 1000)
+    reply.writeDoubleBE((Math.min(bytes / (now - since), (MAX_RATE_OVER_MEAN * total) / (now - start)) * 8) / 1000)
     socket.off('data', count).write(reply)
   })
 }
