@@ -30,7 +30,7 @@ export async function simulateMesh(
   const report = await sampleLinks(client, [...devices.keys()], progress)
   const job =
     subject.spec === undefined
-      ? { ...subject.model, steps: Number.POSITIVE_INFINITY, summary: 'the devices were not timed; pass --data to do so' }
+      ? { ...subject.model, summary: 'the devices were not timed; pass --data to do so' }
       : await timeSteps(client, subject.spec, progress)
   const network = networkOf(report, members, devices)
   if (network === undefined) throw new InvalidParametersError(`no link could be measured; run ${context.mesh} doctor --mesh to see why`)
@@ -39,7 +39,7 @@ export async function simulateMesh(
   context.output.record({ type: 'measured', ...measured, parameters, batch, stepMs, timed: data !== undefined })
   for (const line of [summary, job.summary, '']) context.output.line(line)
   if (strategies === undefined) {
-    const all = candidates({}, job.steps)
+    const all = candidates({})
     const { chosen } = await choose(network, job, all, signal)
     strategies = all.filter((candidate, i) => i === 0 || candidate === chosen)
   }

@@ -92,7 +92,12 @@ async function predict(
 }
 
 /** Returns the first of the candidates that the network can keep up with. There must be at least one. */
-export async function choose(network: MeasuredNetwork, job: MeasuredJob, among: Candidate[], signal?: AbortSignal): Promise<Choice> {
+export async function choose(
+  network: MeasuredNetwork,
+  job: Omit<MeasuredJob, 'steps'>,
+  among: Candidate[],
+  signal?: AbortSignal
+): Promise<Choice> {
   const { parameters, batch, stepMs } = job
   const rows: PlanRow[] = []
   for (const candidate of among) {

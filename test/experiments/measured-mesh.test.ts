@@ -11,7 +11,7 @@ import type { Link } from '../../mesh/links/types.ts'
 const job = { parameters: 1_000_000, batch: 32, stepMs: 100, steps: 100_000 }
 const network = (mbps: number, roundTripMs = 0.2, trainersPerNode = 1) => ({ nodes: 2, trainersPerNode, mbps, roundTripMs })
 const chosenFor = async (...[links, steps = job.steps]: [ReturnType<typeof network>, number?]) =>
-  (await choose(links, { ...job, steps }, candidates({}, steps))).chosen.label
+  (await choose(links, job, candidates({}, steps))).chosen.label
 
 t.test('a slower network gets a codec first, and then a longer interval', async t => {
   t.equal(await chosenFor(network(10_000)), 'allreduce')
