@@ -13,12 +13,14 @@ const MAX_NAMED_HOSTS = 4
 export function diagnose(nodes: readonly LinkNode[], links: readonly Link[], refusals: readonly string[] = []): LinkProblem[] {
   const hosts = new Map(nodes.map(node => [node.peer, node.host]))
   const byEnds = new Map(links.map(link => [`${link.from} ${link.to}`, link]))
+  const behindNat = new Set(nodes.flatMap(node => (node.behindNat ? [node.peer] : [])))
   const view: View = {
     names(peers) {
       const others = peers.length > MAX_NAMED_HOSTS ? ` and ${peers.length - MAX_NAMED_HOSTS} more` : ''
       const named = peers.slice(0, MAX_NAMED_HOSTS).map(peer => hosts.get(peer))
       return named.join(', ') + others
     },
+    hasRelay: link => link.relayed === true || behindNat.has(link.from) || behindNat.has(link.to),
     reverse: link => byEnds.get(`${link.to} ${link.from}`)
   }
   const incoming = Map.groupBy(links, link => link.to)
@@ -34,6 +36,8 @@ export function diagnose(nodes: readonly LinkNode[], links: readonly Link[], ref
 
 interface View {
   names(peers: string[]): string
+  /** Whether gradients fall back to a relay if the link has no direct path. */
+  hasRelay(link: Link): boolean
   reverse(link: Link): Link | undefined
 }
 
@@ -48,7 +52,7 @@ function memberProblems({ host, state, error }: LinkNode): LinkProblem[] {
     const message = `${host} runs a release that cannot measure links, so only its node port was tested`
     return [{ check: 'member', standing: 'lacks', message, mend: `upgrade gradmesh on ${host}` }]
   }
-  const mend = `check that its node runs and that its --listen port is open; if it is gone for good, remove it with mesh revoke`
+  const mend = 'check its node, its --listen port and its MTU; if it is gone for good, remove it with mesh revoke'
   return [{ check: 'member', standing: 'broken', message: `${host} was not tested: ${error}`, mend }]
 }
 
@@ -70,7 +74,7 @@ function nodePort({ host }: LinkNode, incoming: Link[], { names }: View): LinkPr
   }
 }
 
-function gradientPorts({ host }: LinkNode, incoming: Link[], { names, reverse }: View): LinkProblem | undefined {
+function gradientPorts({ host }: LinkNode, incoming: Link[], { names, reverse, hasRelay }: View): LinkProblem | undefined {
   const closed = incoming.filter(link => closedPorts(link).length > 0)
   if (closed.length === 0) {
     if (!incoming.some(link => link.bulkPorts !== undefined && link.gradientPorts === undefined && link.error === undefined))
@@ -86,14 +90,15 @@ function gradientPorts({ host }: LinkNode, incoming: Link[], { names, reverse }:
     cutOff.length > 0
       ? `. The other direction is closed too for ${names(sources(cutOff))}, so gradients have no direct path`
       : ', so gradients depend on the ports and directions that are open, which may be slower'
+  const open =
+    range === undefined
+      ? `restart the node on ${host} with --bulk-ports FIRST-LAST, two ports per device, and allow inbound TCP on them`
+      : `allow inbound TCP ports ${range} (--bulk-ports) on ${host}, and forward them on its router if it has one`
   return {
     check: 'gradient ports',
-    standing: cutOff.some(link => !link.relayed) ? 'broken' : 'lacks',
+    standing: cutOff.every(hasRelay) ? 'lacks' : 'broken',
     message: `${names(sources(closed))} cannot connect to ${ports} on which trainers of ${host} listen${effect}`,
-    mend:
-      range === undefined
-        ? `restart the node on ${host} with --bulk-ports FIRST-LAST, two ports per device, and allow inbound TCP on them`
-        : `allow inbound TCP ports ${range} (--bulk-ports) on ${host}; behind NAT, forward them`
+    mend: cutOff.every(hasRelay) ? open : `${open}; or restart that node with --behind-nat to use a relay`
   }
 }
 

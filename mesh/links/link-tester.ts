@@ -98,7 +98,7 @@ export class LinkTester {
     const { mesh } = this.#init
     const member = mesh.membership.member(peer)
     if (member === undefined) throw new InvalidParametersError(`${JSON.stringify(peer)} is not the peer id of a member; see mesh status`)
-    const node = { peer, host: mesh.hostName(peer) }
+    const node = { peer, host: mesh.hostName(peer), ...(mesh.capabilities(peer)?.relays?.length ? { behindNat: true as const } : {}) }
     if (member.state === 'dead') return { ...node, state: 'unreachable', error: this.#blackHoles.get(peer) ?? 'it is considered dead' }
     try {
       await ask(mesh, peer, { type: 'time' }, { signal })

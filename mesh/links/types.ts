@@ -47,6 +47,8 @@ export interface LinkNode {
   host: string
   /** `outdated` means that the node's release cannot measure links. */
   state: 'ready' | 'outdated' | 'unreachable'
+  /** Present if the node and its trainers can be reached through relays. */
+  behindNat?: true
   /** Why the node is unreachable. */
   error?: string
 }

@@ -58,7 +58,12 @@ t.test('every pair is tested once, and no node twice in a round', async t => {
 })
 
 t.test('a fault is reported once, for the node that has it', async t => {
-  const nodes = ['a', 'b', 'c'].map(peer => ({ peer, host: peer, state: 'ready' as const }))
+  const nodes = ['a', 'b', 'c'].map(peer => ({
+    peer,
+    host: peer,
+    state: 'ready' as const,
+    ...(peer === 'c' && { behindNat: true as const })
+  }))
   const problems = (measure: (from: string, to: string) => Partial<Link>) =>
     diagnose(
       nodes,
@@ -76,7 +81,8 @@ t.test('a fault is reported once, for the node that has it', async t => {
   const blockedAt = (hosts: string) =>
     problems((_, to) => ({ gradientPorts: [{ port: 40_000, state: hosts.includes(to) ? 'blocked' : 'open' }] }))
   t.match(blockedAt('a'), { length: 1, 0: { standing: 'lacks', mend: /--bulk-ports FIRST-LAST/ } })
-  t.match(blockedAt('ab'), [{ standing: 'broken' }, { standing: 'broken' }])
+  t.match(blockedAt('ab'), [{ standing: 'broken', mend: /--behind-nat/ }, { standing: 'broken' }])
+  t.match(blockedAt('ac'), [{ standing: 'lacks' }, { standing: 'lacks' }], 'a node behind NAT falls back to a relay')
   t.match(
     problems((from, to) => ({ relayed: from !== 'c' && to !== 'c' })),
     { length: 1, 0: { check: 'relay', message: /^a reaches b through a relay/ } }
