@@ -106,7 +106,7 @@ export function announced(host: Host): string[] {
   return host.addresses().sort((a, b) => loopback(a) - loopback(b))
 }
 
-/** Resolves DNS names and returns the addresses of each peer. Addresses without a peer id may belong to different nodes, so each is alone. */
+/** Resolves DNS names and returns the addresses of each peer. Each address without a peer id counts as another peer. */
 async function groupByPeer(given: string[], host: Host): Promise<[peer: string | undefined, addresses: string[]][]> {
   // A name that does not resolve is kept, so that dialing it reports the error.
   const addresses = (await Promise.all(given.map(address => resolveAddress(address).catch(() => [address])))).flat()

@@ -1,5 +1,5 @@
-// A Kubernetes cluster without a kubelet. etcd, the API server, the controllers and dnsmasq are real and run in a test network. In place of a
-// container, each Pod object gets a real node on a host of that network, with the pod's arguments, environment, user and volumes.
+// A Kubernetes cluster without a kubelet. etcd, the API server, the controllers and dnsmasq are real and run in a test network.
+// In place of a container, each Pod object gets a real node on a host of that network, with the pod's arguments, environment and volumes.
 import { type ChildProcess, execFile, spawn, spawnSync } from 'node:child_process'
 import { generateKeyPairSync } from 'node:crypto'
 import { chmodSync, chownSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
@@ -15,7 +15,7 @@ import { ended, until } from '../processes/cluster.ts'
 export const NAMESPACE = 'training'
 const PATH = [process.env['GRADMESH_KUBERNETES_BIN'], process.env['PATH']].filter(Boolean).join(delimiter)
 const PROGRAMS = ['etcd', 'kube-apiserver', 'kube-controller-manager', 'kubectl', 'helm', 'dnsmasq', 'curl', 'setpriv', 'nsenter']
-/** What the image's entry point runs. The pod's user may be unable to enter the folders of this clone and of Node.js, so both are mounted. */
+/** What the image's entry point runs. The pod's user may be unable to reach this clone and Node.js, so both are mounted. */
 const MESH = ['/run/node', '/run/image/cli/launcher.mjs']
 const MOUNT_IMAGE = `mount -t tmpfs tmpfs /run && touch /run/node && mount --bind '${process.execPath}' /run/node &&
   mount --mkdir --bind '${root}' /run/image`
@@ -102,7 +102,7 @@ export class Kubernetes {
     )
   }
 
-  /** Runs a command line as the cluster's user, and returns its output. It carries out `kubectl exec` and `kubectl cp`, which need a kubelet. */
+  /** Runs a command line and returns its output. It carries out `kubectl exec` and `kubectl cp`, which need a kubelet. */
   async shell(line: string): Promise<string> {
     const [, name, command] = /^kubectl exec (\S+) -- mesh (.*)$/.exec(line) ?? []
     if (name !== undefined) {

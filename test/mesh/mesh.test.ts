@@ -403,3 +403,15 @@ async function freePorts(n: number): Promise<number[]> {
   await Promise.all(servers.map(server => new Promise(resolve => server.close(resolve))))
   return ports
 }
+
+t.test('a node whose invite has only dead addresses joins through a DNS name', async t => {
+  const a = await node(t)
+  const invite = a.mesh.invite()
+  const b = await node(t, { invite })
+  await together(a, b)
+  await a.end()
+  const port = b.mesh.addresses()[0].split('/')[4]
+  const c = await node(t, { invite, peers: [`/dns4/localhost/tcp/${port}`] })
+  await together(b, c)
+  t.equal(c.mesh.name, b.mesh.name)
+})
