@@ -6,7 +6,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
-from typing import Any, TypeAlias, overload
+from typing import Any, Protocol, TypeAlias, overload
 from urllib.parse import parse_qs, quote
 
 import pandas as pd
@@ -24,6 +24,11 @@ Model: TypeAlias = "Run | Location"
 Job: TypeAlias = "Run | JobStatus | str"
 
 _POLL_INTERVAL_S = 0.25
+
+
+class _Closeable(Protocol):
+    @property
+    def close(self) -> Callable[[], object]: ...
 
 
 def start(trainers: int | None = None, *, python: "Location | None" = None, progress: bool | None = None) -> "Client":
@@ -60,7 +65,7 @@ class Client:
     are those of the server's machine. Errors are subclasses of `GradmeshError`, and warnings have the category `GradmeshWarning`.
     """
 
-    def __init__(self, http: Http, server: Server | None, progress: bool | None) -> None:
+    def __init__(self, http: Http, server: _Closeable | None, progress: bool | None) -> None:
         self._http = http
         self._server = server
         self._training_uploads = ExitStack()
@@ -239,7 +244,7 @@ class Client:
     ) -> dict[str, Record]:
         """Runs a command to its end, and returns its last record of each type."""
         # Only a server that this client started is known to share its file system.
-        request = {"arguments": arguments, "options": options, **({"cwd": os.getcwd()} if self._server else {})}
+        request = {"arguments": arguments, "options": options, **({"cwd": os.getcwd()} if self._server is not None else {})}
         last: dict[str, Record] = {}
         job: str | None = None
         with ExitStack() as stack:

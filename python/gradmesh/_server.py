@@ -25,7 +25,7 @@ class Server:
     """A server that ends with `close`, or else with this process, even if this process is killed."""
 
     def __init__(self, flags: Sequence[str]) -> None:
-        command = [*_find_command(), "ui", "--json", "--port=0", "--until-stdin-closes", *flags]
+        command = [*find_command(), "ui", "--json", "--port=0", "--until-stdin-closes", *flags]
         # A pipe that nobody reads would block the node once it is full.
         with tempfile.TemporaryFile("a+", errors="replace") as log:
             try:
@@ -78,7 +78,7 @@ def _end(process: "subprocess.Popen[bytes]", owner: int) -> None:
     process.stdout.close()
 
 
-def _find_command() -> list[str]:
+def find_command() -> list[str]:
     """Prefers the npm package that this package was installed from, because their versions match."""
     if named := os.environ.get("GRADMESH_COMMAND"):
         return shlex.split(named)
