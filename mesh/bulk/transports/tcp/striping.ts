@@ -2,8 +2,10 @@
  * A TCP connection has at most one socket buffer of data in flight, which is about 3 MB with Linux's default limits. On a link with a round
  * trip of 50 ms, that is 0.5 Gbit/s, however fast the link is. Data on such a link is therefore striped over several connections.
  */
+
 import { once } from 'node:events'
 import { connect, type Socket } from 'node:net'
+import { performance } from 'node:perf_hooks'
 import { Duplex } from 'node:stream'
 import { finished } from 'node:stream/promises'
 
