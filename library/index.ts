@@ -7,6 +7,8 @@
  * @example
  * const run = await train({ model: 'lenet', data: 'digits' })
  */
+
+export { Model, type ModelCalls } from '../actors/inference/model-actor-type.ts'
 export type { ArrayData, NumericArray, Samples } from './arrays.ts'
 export type { StrategyChoice } from './auto-strategy.ts'
 export { type ExportRunOptions, exportRun } from './export.ts'

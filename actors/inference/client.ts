@@ -50,11 +50,22 @@ export async function withModelFile<T>(
   if (model !== '' && existsSync(model)) return await use(resolve(model))
   const missing = new NotFoundError(`there is no run folder, model file or job called '${model}'; a job id needs a running node`)
   if (service === undefined || /\/|\.(onnx|prototxt)$/i.test(model)) throw missing
-  const { job, state, kind, spec } = await service.job(model, { signal }).catch(error => {
+  const { job } = await service.job(model, { signal }).catch(error => {
     throw error instanceof NotFoundError
       ? new NotFoundError(`there is no run folder or model file '${model}', and ${error.message}`)
       : error
   })
+  return await withJobModel(service, job, use, { signal })
+}
+
+/** Like {@link withModelFile}, but `id` can only name a job. */
+export async function withJobModel<T>(
+  service: Pick<InferenceService, 'job' | 'file' | 'files'>,
+  id: string,
+  use: (path: string) => Promise<T>,
+  { signal }: { signal?: AbortSignal } = {}
+): Promise<T> {
+  const { job, state, kind, spec } = await service.job(id, { signal })
   if (kind !== undefined) throw new InvalidParametersError(`job ${job} has no model, because it is not a training job`)
   if (state !== 'done') throw new InvalidParametersError(`job ${job} has no model, because its state is ${state}; give a job that is done`)
   const [main, wanted] = MODEL_FILES[(spec as { engine?: string }).engine === PYTORCH_ENGINE ? 'pytorch' : 'onnx']

@@ -21,6 +21,8 @@ import {
 } from '../../mesh/index.ts'
 import { nativeReport } from '../../native/index.ts'
 import { inferenceKind } from '../inference/job/kind.ts'
+import { modelActor } from '../inference/model-actor.ts'
+import { Model } from '../inference/model-actor-type.ts'
 import { servingKind } from '../inference/serving/kind.ts'
 import { featuresOf, type JobKind, NodeAgent, version } from '../jobs/index.ts'
 import {
@@ -136,6 +138,9 @@ async function removeOrphanedFolders(base: string): Promise<void> {
   }
 }
 
+/** Nodes that publish this feature provide the model actor. */
+const MODEL_FEATURE = `actor:${Model.name}`
+
 function alone(state: State): FirstFree {
   return { state, taken: [], foreign: [] }
 }
@@ -154,12 +159,13 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
     ...(options.kinds ?? [])
   ]
   const { listen, announce, peers, invite, keyFile, labels, mdns, signal } = options
+  const service = Promise.withResolvers<Service>()
   let prepared: { runtime: Runtime; agent: NodeAgent; actors: Actors } | undefined
   const mesh = await startMesh(
     {
       state,
       release: version,
-      features: featuresOf(kinds),
+      features: [...featuresOf(kinds), MODEL_FEATURE],
       devices,
       fabrics: allowedFabrics(await findFabrics(), options.fabrics),
       logger,
@@ -177,6 +183,9 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
       prepare: mesh => {
         prepared = prepare(mesh, state, logger, kinds, announce)
         shared.start(prepared.agent.components)
+        // It is registered after the nodes' own actors, because deployed actors may call it.
+        const eligible = (_: string, peer: string) => mesh.capabilities(peer)?.features?.includes(MODEL_FEATURE) === true
+        prepared.runtime.register(modelActor(service.promise), { everywhere: true, eligible })
       }
     },
     { signal }
@@ -205,7 +214,9 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
     })().then(() => (removal === undefined ? closed.resolve() : closed.reject(removal)), closed.reject)
     return ending
   }
-  return Object.assign(new Service({ ...agent.components, actors, node: state.name, delay, bulkPorts }), {
+  const node = new Service({ ...agent.components, actors, node: state.name, delay, bulkPorts })
+  service.resolve(node)
+  return Object.assign(node, {
     leave: () => end(true),
     close: () => end(false),
     isDraining: () => ending !== undefined,

@@ -6,13 +6,15 @@ import { once } from 'node:events'
 import { mkdtemp, rename, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join as path } from 'node:path'
+import { buffer } from 'node:stream/consumers'
 import { fileURLToPath } from 'node:url'
 import { promisify } from 'node:util'
 import t from 'tap'
+import { Predictor } from '../../actors/inference/index.ts'
 import { ControlClient } from '../../cli/control/client.ts'
-import { connect, createActorToken, join, serveHttp } from '../../index.ts'
+import { connect, createActorToken, join, Model, serveHttp } from '../../index.ts'
 import { serveControl } from '../../web/control-socket.ts'
-import { until } from '../processes/cluster.ts'
+import { spec, until } from '../processes/cluster.ts'
 import { call } from '../web/client.ts'
 
 t.setTimeout(300_000)
@@ -158,4 +160,24 @@ t.test('connect() and the control socket give handles that keep the types of val
   await t.rejects(open, { name: 'AbortedError' })
   await t.rejects(connect(server.url, { token: 'wrong' }), { name: 'AdmissionError', message: /token is missing or wrong/ })
   await t.rejects(connect('localhost:1', { token: 'any' }), { name: 'InvalidParametersError' })
+})
+
+t.test('a deployed actor runs the model of a job, without grants', async t => {
+  const code = `
+    import { actor, Model } from 'gradmesh'
+    export const Reader = actor('reader', { calls: { run: ({ at }, [job, inputs]) => at(Model, job).call('run', inputs) } })`
+  await writeFile(path(folder, 'reader.ts'), code)
+  await a.deploy(path(folder, 'reader.ts'))
+  const { job } = await a.submit(spec({ model: 'mlp', data: 'digits?train=64&test=16', epochs: 1, trainers: 1 }))
+  await until('the job to end', async () => (await a.job(job)).state === 'done')
+  const { inputs, outputs } = await b.at(Model, job).call('describe', undefined, patient)
+  const batch = { [inputs[0].name]: { data: Float32Array.from({ length: 2 * 784 }, (_, i) => Math.sin(i)), shape: [2, 1, 28, 28] } }
+  const run = (job, inputs) => b.actors.call('reader/a', 'run', [job, inputs], patient)
+  const reference = await Predictor.load(await buffer(a.file(job, 'model.onnx')))
+  deepStrictEqual(await run(job, batch), await reference.run(batch))
+  await reference.close()
+  await t.rejects(run(job, {}), { name: 'InvalidParametersError', message: /input .* is missing/ })
+  await t.rejects(run(job, { [inputs[0].name]: { data: 'text', shape: [4] } }), { name: 'InvalidParametersError', message: /typed array/ })
+  await t.rejects(run(folder, batch), { name: 'NotFoundError' }, 'a path is not a job')
+  t.strictSame((await run(job, batch))[outputs[0].name].shape, [2, 10], 'the model survives bad input')
 })

@@ -18,6 +18,7 @@ const entries = [
   'actors/inference/job/thread',
   'actors/inference/serving/replica',
   'actors/inference/serving/replica-thread',
+  'actors/inference/model-process',
   'actors/training/model/prepare-worker',
   'actors/training/engines/engine-worker',
   'actors/training/engines/probe-process',

@@ -1,11 +1,14 @@
 /**
- * The `gradmesh` module as a deployed bundle sees it: the functions that define actors, and the errors. The other exports exist but throw
+ * The `gradmesh` module as a deployed bundle sees it: the functions that define actors, `Model` and the errors. The other exports exist but throw
  * when called, so that one file can both define actors and be a program.
  */
 import { InvalidParametersError } from '../../../common/index.ts'
 
 export * from '../../../common/errors.ts'
 export { actor, call, event, processActor } from '../definition.ts'
+
+/** A handle needs only the name of the model actor, which a module above this one defines. */
+export const Model = { name: 'gradmesh-model' }
 
 function absent(name: string): (...args: unknown[]) => never {
   return () => {

@@ -1,0 +1,18 @@
+import type { ActorType } from '../runtime/index.ts'
+import type { InputTensor, OutputTensor, TensorInfo } from './types.ts'
+
+/** The calls of {@link Model}. */
+export type ModelCalls = {
+  /** Returns the model's inputs and outputs, and the names of its classes if it has any. */
+  describe(): Promise<{ inputs: TensorInfo[]; outputs: TensorInfo[]; classNames?: string[] }>
+  /** Computes one batch. Inputs and outputs are keyed by name. The values must already be preprocessed. */
+  run(inputs: Record<string, InputTensor>): Promise<Record<string, OutputTensor>>
+}
+
+/**
+ * The model of a finished training job, as an actor that every node provides. Its key is the job's id.
+ *
+ * @example
+ * const outputs = await context.at(Model, job).call('run', { data: { data: pixels, shape: [1, 1, 28, 28] } })
+ */
+export const Model: ActorType<ModelCalls> = { name: 'gradmesh-model' }
