@@ -107,7 +107,7 @@ t.test('unknown actors and methods, oversized and strange values are typed error
     await t.rejects(a!.at(actor('nobody', { calls: { m: () => 1 } }), 'k', { node }).call('m'), NotFoundError)
     await t.rejects(handle.call('add', new Uint8Array(4 * 1024 * 1024) as unknown as number), TooLargeError)
     await t.rejects(handle.call('add', (() => 1) as unknown as number), InvalidParametersError, 'a function is not serializable')
-    await t.rejects(handle.call('add', new Date() as unknown as number), InvalidParametersError, 'nor can a date')
+    await t.rejects(handle.call('add', /a/ as unknown as number), InvalidParametersError, 'nor is a regular expression')
     await t.rejects(handle.call('strange'), { name: 'ActorError', message: /result of .*strange is not serializable/ })
     await t.rejects(handle.call('checked', 11), /counter\/k\d+\.checked: /)
     await t.rejects(handle.call('checked', 'x' as unknown as number), InvalidParametersError)
