@@ -91,7 +91,12 @@ t.test('records have the keys that the documentation promises', async t => {
     'export',
     'replicas',
     'serving',
-    'http'
+    'http',
+    'strategy',
+    'member',
+    'link',
+    'measured',
+    'answer'
   ]
   t.same(
     [...keys.keys()].filter(type => !seen.has(type) && !elsewhere.includes(type)),
