@@ -5,7 +5,7 @@ import inspect
 import multiprocessing
 import pickle
 from collections.abc import Iterator, Mapping
-from concurrent.futures import Future, ProcessPoolExecutor
+from concurrent.futures import BrokenExecutor, Future, ProcessPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
@@ -127,7 +127,7 @@ class OwnData:
         return dataset
 
     def start_workers(self) -> None:
-        """Forks the workers. Call it before CUDA is initialized."""
+        """Forks the workers. They cannot use CUDA if this process has initialized it."""
         if self._workers > 0:
             OwnData._forked = self
             self._pool = ProcessPoolExecutor(self._workers, multiprocessing.get_context("fork"), torch.set_num_threads, (1,))
@@ -145,23 +145,34 @@ class OwnData:
 
     def batch(self, request: Message, signature: Signature, device: torch.device) -> Batch:
         key, *upcoming = [(part["split"], part.get("epoch"), tuple(part["ids"])) for part in (request, *request.get("upcoming", []))]
-        if self._pool is None:
-            values = self._read(key)
-        else:
-            for wanted in (key, *upcoming):
-                if wanted not in self._loading:
-                    self._loading[wanted] = self._pool.submit(OwnData._read_in_worker, wanted)
-            loading = self._loading.pop(key)
-            # Wrong guesses are dropped, the oldest first.
-            self._capacity = max(self._capacity, 3 * len(upcoming))
-            while len(self._loading) > self._capacity:
-                self._loading.pop(next(iter(self._loading))).cancel()
-            values = pickle.loads(loading.result())
+        values = self._read(key) if self._pool is None else self._read_with_workers(key, upcoming)
         batch = _split(len(key[2]), _moved(values, device), signature)
         target = batch.target
         if isinstance(target, torch.Tensor) and self._ignore_label is not None and not target.is_floating_point():
             batch.target = target.long().masked_fill(target.long() == self._ignore_label, IGNORED)
         return batch
+
+    def _read_with_workers(self, key: _Key, upcoming: list[_Key]) -> Any:
+        """Replaces the workers if one has died. If that happens twice for one batch, the error makes the whole trainer restart."""
+        try:
+            return self._read_ahead(key, upcoming)
+        except BrokenExecutor:
+            print("restarting the data workers: one ended, for example because memory ran out; if this recurs, lower num_workers")
+            self._loading.clear()
+            self.start_workers()
+        return self._read_ahead(key, upcoming)
+
+    def _read_ahead(self, key: _Key, upcoming: list[_Key]) -> Any:
+        assert self._pool is not None
+        for wanted in (key, *upcoming):
+            if wanted not in self._loading:
+                self._loading[wanted] = self._pool.submit(OwnData._read_in_worker, wanted)
+        loading = self._loading.pop(key)
+        # Wrong guesses are dropped, the oldest first.
+        self._capacity = max(self._capacity, 3 * len(upcoming))
+        while len(self._loading) > self._capacity:
+            self._loading.pop(next(iter(self._loading))).cancel()
+        return pickle.loads(loading.result())
 
     def _read(self, key: _Key) -> Any:
         split, epoch, ids = key

@@ -3,6 +3,7 @@
 import os
 import re
 import traceback
+from concurrent.futures import BrokenExecutor
 from typing import Any
 
 import torch
@@ -31,7 +32,7 @@ def describe_error(error: BaseException, source: str | None) -> dict[str, Any]:
     text = "".join(report.format()).replace(prefix, "")
     summary = " ".join(f"{type(error).__name__}: {error}".replace(prefix, "").split())[:1000]
     calls = " > ".join(f"{frame.filename.removeprefix(prefix)}:{frame.lineno} in {frame.name}" for frame in own[-6:])
-    is_resource = isinstance(error, MemoryError | torch.cuda.OutOfMemoryError) or (
+    is_resource = isinstance(error, MemoryError | torch.cuda.OutOfMemoryError | BrokenExecutor) or (
         isinstance(error, RuntimeError) and _RESOURCE_FAILURE.search(summary) is not None
     )
     return {"kind": "resource" if is_resource else "exception", "message": f"{summary} ({calls})" if calls else summary, "traceback": text}

@@ -335,6 +335,27 @@ class Engine(unittest.TestCase):
         close(losses[0], losses[2])
         self.assertNotEqual(losses[0], losses[1])
 
+    def test_a_killed_worker_is_replaced_and_one_that_always_dies_restarts_the_trainer(self):
+        code = f"""
+        {LINEAR}
+        import os, signal
+        MAIN, ONCE = os.getpid(), __file__ + ".killed"
+        class train_dataset:
+            def __len__(self): return 100
+            def __getitem__(self, index):
+                if os.getpid() != MAIN and (index == 2 or (index == 1 and not os.path.exists(ONCE))):
+                    open(ONCE, "w").close()
+                    os.kill(os.getpid(), signal.SIGKILL)
+                return torch.randn(4), index % 3
+        """
+        alone, workers = Trainer(code, ownData=True), Trainer(f"{code}num_workers = 1", ownData=True)
+        batch = {"split": "train", "epoch": 0, "ids": [0, 1]}
+        self.assertEqual(workers.step(batch)["lossSum"], alone.step(batch)["lossSum"])
+        self.assertTrue(os.path.exists(workers.file.ONCE))
+        with self.assertRaises(RuntimeError) as raised:
+            workers.step(batch | {"ids": [2]})
+        self.assertEqual(describe_error(raised.exception, None)["kind"], "resource")
+
     def test_weights_are_loaded_by_name_and_parameters_are_frozen_by_pattern(self):
         weights = {"path": os.path.join(FOLDER.name, "weights"), "label": "w.safetensors", "strict": False}
         save_file({"weight": torch.ones(3, 4, dtype=torch.bfloat16), "extra": torch.ones(1)}, weights["path"])
