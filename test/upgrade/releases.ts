@@ -16,8 +16,13 @@ export function firstReleaseUnavailable(): string | undefined {
 
 /** Checks out release 0.1.0 and returns the path of its launcher. It has no native addon and uses the TypeScript kernels. */
 export function firstRelease(folder: string): string {
+  return checkOut(FIRST_RELEASE, folder)
+}
+
+/** Writes the sources of a commit into a new folder, and returns the path of their launcher. */
+export function checkOut(commit: string, folder: string): string {
   mkdirSync(folder)
-  const archive = execFileSync('git', ['archive', FIRST_RELEASE, ...SOURCES], { cwd: root, maxBuffer: 2 ** 28 })
+  const archive = execFileSync('git', ['archive', commit, '--', '.', ':!docs', ':!test'], { cwd: root, maxBuffer: 2 ** 28 })
   execFileSync('tar', ['-x', '-C', folder], { input: archive })
   return link(folder)
 }

@@ -1,0 +1,25 @@
+// Writes test/upgrade/api-VERSION.txt, the list of what a release offers to programs. Run it once for each release.
+// Usage: node scripts/run.mjs scripts/released-api.ts COMMIT
+import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { publicApi } from '../test/upgrade/public-api.ts'
+import { checkOut } from '../test/upgrade/releases.ts'
+import { root } from './steps.ts'
+
+const [commit] = process.argv.slice(2)
+if (commit === undefined) {
+  console.error('error: give the commit of a release')
+  process.exit(2)
+}
+const scratch = mkdtempSync(join(tmpdir(), 'gradmesh-release-'))
+try {
+  const folder = join(scratch, 'release')
+  checkOut(commit, folder)
+  const { version } = JSON.parse(readFileSync(join(folder, 'package.json'), 'utf8'))
+  const path = join(root, 'test/upgrade', `api-${version}.txt`)
+  writeFileSync(path, `${(await publicApi(folder)).join('\n')}\n`)
+  console.log(`wrote ${path}`)
+} finally {
+  rmSync(scratch, { recursive: true, force: true })
+}
