@@ -5,19 +5,11 @@ import { CsvScan } from './csv/scan.ts'
 import { sniffOptions } from './csv/sniff.ts'
 import { type Dialect, Tokenizer } from './csv/tokenizer.ts'
 import { splitFiles } from './split-files.ts'
-import {
-  chooseDecimalMarks,
-  columnsOption,
-  type DecimalMark,
-  isNumericColumn,
-  missingWords,
-  numberCell,
-  parseNumber
-} from './tables/cells.ts'
+import { chooseDecimalMarks, columnsOption, decimalOption, isNumericColumn, missingWords, numberCell, parseNumber } from './tables/cells.ts'
 import { listNames, quote, readEach } from './tables/common.ts'
 import { type DecodeBlock, indexTextFiles, openTextFiles, requireRecords, type TextDetails, type TextFile } from './tables/row-blocks.ts'
 import { detectForm, encodingOption, scanText } from './tables/text-source.ts'
-import type { Field, Format, IndexContext, Value } from './types.ts'
+import type { DecimalMark, Field, Format, IndexContext, Value } from './types.ts'
 
 interface CsvLayout {
   dialect: Dialect
@@ -39,9 +31,7 @@ export const csvFormat: Format<TextDetails<CsvLayout>> = {
     const missing = missingWords(options)
     const sniffing = sniffOptions(options, missing)
     const encoding = encodingOption(options)
-    const decimal = options.parse('decimal', 'point or comma', (text): DecimalMark | undefined =>
-      text === 'point' || text === '.' ? '.' : text === 'comma' || text === ',' ? ',' : undefined
-    )
+    const decimal = decimalOption(options)
     const scanFile = async (entry: FileEntry) => {
       const form = await detectForm(storage, entry, encoding, signal)
       const scan = new CsvScan(entry.displayName, sniffing)
@@ -60,14 +50,17 @@ export const csvFormat: Format<TextDetails<CsvLayout>> = {
     const names = [...new Set(all.flatMap(file => [...file.positions.keys()]))]
     const categorical = columnsOption(options, 'categorical', names)
     const fields = names.map((name): Field => {
+      if (context.columnHint?.(name)?.isVerbatim) return { name, type: 'string', isVerbatim: true }
       const counts = all.flatMap(file => file.counts.get(name) ?? [])
       return { name, type: !categorical.has(name) && isNumericColumn(name, counts, context) ? 'number' : 'string' }
     })
-    const numeric = new Set(fields.filter(field => field.type === 'number').map(field => field.name))
+    const numeric = new Map(fields.filter(field => field.type === 'number').map(field => [field.name, field]))
     const complete = ({ entry, form, rows, table, positions, counts, notes }: (typeof all)[number]): TextFile<CsvLayout> => {
       const { dialect, width } = table
       // Only a file with semicolons is likely to use a point for thousands, and only one with commas to use a comma for them.
-      const usual = (cell: string) => (dialect.delimiter === ',' || (dialect.delimiter !== ';' && !cell.includes(',')) ? '.' : undefined)
+      const byDelimiter = (cell: string) =>
+        dialect.delimiter === ',' || (dialect.delimiter !== ';' && !cell.includes(',')) ? '.' : undefined
+      const usual = (cell: string, name: string) => context.columnHint?.(name)?.decimal ?? byDelimiter(cell)
       const numericCounts = new Map([...counts].filter(([name]) => numeric.has(name) && decimal === undefined))
       const marks = chooseDecimalMarks(numericCounts, usual, entry.displayName)
       for (const [name, { ambiguous, marks: shown }] of numericCounts) {
@@ -77,6 +70,7 @@ export const csvFormat: Format<TextDetails<CsvLayout>> = {
           `read ${quote(ambiguous)} in column ${quote(name)} as ${parseNumber(ambiguous, mark)}; --data-option decimal=point or comma changes that`
         )
       }
+      for (const [name, field] of numeric) if ((decimal ?? marks.get(name)) === ',') field.hasDecimalComma = true
       const columns = [...positions].map(([name, position]) => ({ position, mark: decimal ?? marks.get(name) ?? '.' }))
       return { entry, form, rows, names: [...positions.keys()], layout: { dialect, width, columns, missing } }
     }
@@ -129,7 +123,7 @@ const decodeBlock: DecodeBlock<CsvLayout> = (bytes, { rows, isRecord, fields, na
   const missing = new Set(layout.missing)
   const hasMissingNumber = layout.missing.some(word => /\d/.test(word))
   const byName = new Map(names.map((name, i) => [name, layout.columns[i]]))
-  const columns = fields.map(({ name, type }) => {
+  const columns = fields.map(({ name, type, isVerbatim }) => {
     const { position, mark } = byName.get(name) ?? layout.columns[0]
     const numbers = type === 'number' ? new Float64Array(rows) : undefined
     return {
@@ -137,6 +131,7 @@ const decodeBlock: DecodeBlock<CsvLayout> = (bytes, { rows, isRecord, fields, na
       position,
       mark,
       markByte: mark.charCodeAt(0),
+      missingTexts: isVerbatim ? new Set(['']) : missing,
       numbers,
       texts: new Array<Value>(numbers ? 0 : rows),
       words: new Map<number, string>()
@@ -147,10 +142,10 @@ const decodeBlock: DecodeBlock<CsvLayout> = (bytes, { rows, isRecord, fields, na
   while (tokenizer.next()) {
     if (!isRecord()) continue
     if (tokenizer.count < layout.width) return undefined
-    for (const { position, mark, markByte, numbers, texts, words } of columns) {
+    for (const { position, mark, markByte, missingTexts, numbers, texts, words } of columns) {
       if (!numbers) {
         const text = tokenizer.cell(position)
-        texts[row] = missing.has(text) ? null : text.normalize()
+        texts[row] = missingTexts.has(text) ? null : text.normalize()
         continue
       }
       numbers[row] = hasMissingNumber ? Number.NaN : tokenizer.simpleNumber(position, markByte)

@@ -29,11 +29,19 @@ class KeyCounts extends CellCounts {
   shape: number[] | undefined
   hasFractions = false
   hasEmptyLists = false
+  hasStrings = false
+  /** A string of digits that would lose a leading zero as a number, such as a postal code. */
+  code: string | undefined
 
   addValue(value: unknown, missing: ReadonlySet<string>): void {
-    if (typeof value === 'string') this.add(value.trim(), missing)
-    else if (typeof value === 'number' || typeof value === 'boolean') this.numbers++
-    else if (Array.isArray(value) && value.length === 0) this.hasEmptyLists = true
+    if (typeof value === 'string') {
+      this.add(value.trim(), missing)
+      this.hasStrings = true
+      if (/^0\d+$/.test(value)) this.code ??= value
+    } else if (typeof value === 'number' || typeof value === 'boolean') {
+      this.numbers++
+      this.hasFractions ||= !Number.isInteger(Number(value))
+    } else if (Array.isArray(value) && value.length === 0) this.hasEmptyLists = true
     else if (value !== null) {
       const array = Array.isArray(value) ? toArray(value) : undefined
       if (!array || array.shape.length !== (this.shape ?? array.shape).length) this.others++
@@ -133,8 +141,8 @@ function chooseFields(files: { counts: Map<string, KeyCounts> }[], context: Inde
       skipped.push(`${quote(name)} (lists that are not arrays of numbers)`)
       return []
     }
+    const elements = counts.some(count => count.hasFractions) ? 'float' : 'integer'
     if (arrays > scalars) {
-      const elements = counts.some(count => count.hasFractions) ? 'float' : 'integer'
       if (others + scalars > 0)
         context.note(`${others + scalars} values of ${quote(name)} are not arrays like the rest and count as missing`)
       const shape = shapes.reduce(mergeShapes)
@@ -142,10 +150,24 @@ function chooseFields(files: { counts: Map<string, KeyCounts> }[], context: Inde
     }
     // A key that is always null may be the parent of flattened keys.
     if (scalars === 0 && names.some(other => other.startsWith(`${name}.`))) return []
-    return { name, type: !categorical.has(name) && isNumericColumn(name, counts, context) ? 'number' : 'string' }
+    if (context.columnHint?.(name)?.isVerbatim) {
+      return counts.some(count => count.hasStrings) ? { name, type: 'string', isVerbatim: true } : { name, type: 'number', elements }
+    }
+    if (categorical.has(name) || !isNumericColumn(name, counts, context) || holdsCodes(name, counts, context))
+      return { name, type: 'string' }
+    return { name, type: 'number', ...(context.columnHint?.(name)?.decimal === ',' && { hasDecimalComma: true }) }
   })
   if (skipped.length > 0) context.note(`skipped ${listNames('column', skipped)}`)
   return fields
+}
+
+/** Many programs write numbers as strings, so only a leading zero shows that strings of digits are text. */
+function holdsCodes(name: string, counts: KeyCounts[], context: IndexContext): boolean {
+  const code = counts.find(count => count.code !== undefined)?.code
+  // A trained model decides by itself what a column means.
+  if (code === undefined || context.columnHint !== undefined || context.useNewTableRule?.() === false) return false
+  context.note(`read column ${quote(name)} as text, because it has strings with a leading zero, such as ${quote(code)}`)
+  return true
 }
 
 function convert(value: unknown, field: Field, missing: ReadonlySet<string>): Value {
@@ -155,8 +177,9 @@ function convert(value: unknown, field: Field, missing: ReadonlySet<string>): Va
     return array && array.shape.length === field.shape?.length ? array : null
   }
   const text = typeof value === 'object' ? '[…]' : String(value).trim()
-  if (field.type === 'string') return missing.has(text) ? null : text
-  const number = typeof value === 'number' && !missing.has(text) ? value : numberCell(text, '.', missing)
+  if (field.type === 'string') return (field.isVerbatim ? text === '' : missing.has(text)) ? null : text
+  const mark = field.hasDecimalComma ? ',' : '.'
+  const number = typeof value === 'number' && !missing.has(text) ? value : numberCell(text, mark, missing)
   return Number.isNaN(number) ? null : number
 }
 

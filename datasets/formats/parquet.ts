@@ -50,6 +50,7 @@ export const parquetFormat: Format<ParquetDetails> = {
     const skipped = new Set(all.flatMap(file => file.footer.skipped))
     if (skipped.size > 0) context.note(`skipped ${listNames('column', [...skipped])}`)
     const fields = await Promise.all(mergeFields(all).map(field => refineField(field, all, context.signal)))
+    fields.push(...neededEmptyFields(all, fields, context))
     const index = await indexSplit(train, fields, context)
     const testIndex = await indexSplit(test, fields, context)
     return { train: index, ...(testIndex.count > 0 && { test: testIndex }) }
@@ -85,6 +86,13 @@ function mergeFields(files: ParquetFile[]): Field[] {
   return [...merged.values()].map(({ field }) => field)
 }
 
+/** Returns the columns that a trained model needs, but that hold only nulls and so have no type. That is common in a few rows. */
+function neededEmptyFields(files: ParquetFile[], typed: Field[], { columnHint }: IndexContext): Field[] {
+  const names = new Set(files.flatMap(file => [...file.footer.columns.keys()]))
+  for (const { name } of typed) names.delete(name)
+  return [...names].filter(name => columnHint?.(name) !== undefined).map(name => ({ name, type: 'string' }))
+}
+
 /** Completes what the schema leaves open from the first rows: whether binary values are images, and the shape of arrays. */
 async function refineField(field: Field, files: ParquetFile[], signal: AbortSignal | undefined): Promise<Field> {
   if (field.type !== 'bytes' && field.type !== 'array') return field
@@ -118,7 +126,8 @@ function isImage(bytes: Uint8Array): boolean {
 
 async function indexSplit(all: ParquetFile[], allFields: Field[], context: IndexContext): Promise<SplitIndex<ParquetDetails>> {
   const files = all.filter(file => file.footer.groups.length > 0)
-  const stored = allFields.filter(field => files.some(file => columnOf(file, field.name)))
+  const has = (file: ParquetFile, name: string) => (context.columnHint?.(name) ? file.footer.columns.has(name) : columnOf(file, name))
+  const stored = allFields.filter(field => files.some(file => has(file, field.name)))
   const entries = files.map(file => file.entry)
   noteAbsentColumns(stored, files, (file, name) => file.footer.columns.has(name), context)
   const groups = files.flatMap((file, position) => {

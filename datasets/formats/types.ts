@@ -15,6 +15,8 @@ export type Value = number | string | Uint8Array | NdArray | null
 /** The values of some fields for a list of records, by field name. */
 export type Columns = Record<string, ArrayLike<Value>>
 
+export type DecimalMark = '.' | ','
+
 /** A column of a table, or the corresponding part of a record in another format. */
 export interface Field {
   name: string
@@ -32,6 +34,22 @@ export interface Field {
   classes?: { count?: number; names?: string[] }
   /** The field's purpose, if the format defines one. It is the default for `--input` and `--label`. */
   role?: 'input' | 'label'
+  /** Whether the file's metadata says that the column identifies the rows, as the index of a pandas table does. */
+  isIndex?: boolean
+  /** Whether the file's metadata says that the values are categories. */
+  isCategorical?: boolean
+  /** For numbers in a text format: whether they are written with a decimal comma. */
+  hasDecimalComma?: boolean
+  /** For text: whether words such as `NA` are returned as they are. Only an empty cell is then missing. */
+  isVerbatim?: boolean
+}
+
+/** What a trained model knows about a column of the data that is read for it. A few rows are too little to derive it from. */
+export interface ColumnHint {
+  /** Whether the cells of a text format are returned as they are written, so that `007` is no number and `NA` is not missing. */
+  isVerbatim?: boolean
+  /** The decimal mark to assume if the file does not show one. */
+  decimal?: DecimalMark | undefined
 }
 
 /**
@@ -69,6 +87,13 @@ export interface IndexContext {
   split?: 'test'
   /** The training split and its format, while separately given test data is indexed. */
   training?: { format: string; train: SplitIndex }
+  /** Set if the data is read for a trained model. It returns undefined for a column that is not needed. */
+  columnHint?(name: string): ColumnHint | undefined
+  /**
+   * Returns whether to apply a rule for tables that release 0.2.0 did not have. Call it only if the rule changes the result, because it
+   * records the answer in the dataset's URI. Without this function, the rule applies.
+   */
+  useNewTableRule?(): boolean
   /** Reports something that was skipped, guessed or reinterpreted, in one sentence with a count. */
   note(message: string): void
   /**

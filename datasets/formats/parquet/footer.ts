@@ -3,6 +3,7 @@ import { type ColumnChunk, type FileMetaData, parquetMetadata, parquetSchema, ty
 import { GradmeshError, MalformedError } from '../../../common/index.ts'
 import { printable } from '../../options.ts'
 import type { FileEntry, Storage } from '../../storage/types.ts'
+import { markPandasFields } from '../tables/pandas.ts'
 import type { Field } from '../types.ts'
 
 const FIRST_READ_BYTES = 2 ** 16
@@ -118,8 +119,12 @@ function describeChunk({ meta_data: meta, offset_index_offset, offset_index_leng
 /** The description of a column that the Hugging Face `datasets` library stores. Structs and lists nest these. */
 type Feature = { _type?: unknown; names?: unknown; feature?: Feature } & Record<string, unknown>
 
+function metadataValue(metadata: FileMetaData, name: string): string | undefined {
+  return metadata.key_value_metadata?.find(({ key }) => key === name)?.value
+}
+
 function huggingFaceFeatures(metadata: FileMetaData): Feature | undefined {
-  const text = metadata.key_value_metadata?.find(({ key }) => key === 'huggingface')?.value
+  const text = metadataValue(metadata, 'huggingface')
   return text === undefined ? undefined : JSON.parse(text)?.info?.features
 }
 
@@ -184,6 +189,8 @@ function mapSchema(metadata: FileMetaData): Pick<Footer, 'columns' | 'skipped'> 
   }
   const features = huggingFaceFeatures(metadata)
   for (const child of root.children) visit(child, child.element.name, features?.[child.element.name] as Feature | undefined)
+  const fields = [...columns.values()].map(column => column.field)
+  markPandasFields(fields, metadataValue(metadata, 'pandas'))
   return { columns, skipped }
 }
 

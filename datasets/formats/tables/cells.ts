@@ -1,12 +1,10 @@
 // Decides whether a column of text holds numbers, and converts its cells.
 import { MalformedError } from '../../../common/index.ts'
 import type { UriOptions } from '../../options.ts'
-import type { IndexContext } from '../types.ts'
+import type { DecimalMark, IndexContext } from '../types.ts'
 import { quote } from './common.ts'
 
-export type DecimalMark = '.' | ','
-
-const DEFAULT_MISSING = ['NA', 'N/A', 'n/a', '#N/A', '<NA>', 'NaN', 'nan', 'NULL', 'null', '\\N', '?']
+export const DEFAULT_MISSING = ['NA', 'N/A', 'n/a', '#N/A', '<NA>', 'NaN', 'nan', 'NULL', 'null', '\\N', '?']
 /** These mean "missing" among numbers, but can be categories among words. */
 const MISSING_NUMBER = /^(-?nan|n\.?a\.?|n\/a|null|none|nil|missing|[-–—.]|--+)$/i
 const BOOLEANS = new Map([
@@ -48,6 +46,12 @@ export function isNumber(text: string): boolean {
 export function missingWords(options: UriOptions): string[] {
   const given = options.all('na')
   return ['', ...(given.length > 0 ? given : DEFAULT_MISSING)]
+}
+
+export function decimalOption(options: UriOptions): DecimalMark | undefined {
+  return options.parse('decimal', 'point or comma', text =>
+    text === 'point' || text === '.' ? '.' : text === 'comma' || text === ',' ? ',' : undefined
+  )
 }
 
 export function isMissingNumber(text: string, missing: ReadonlySet<string>): boolean {
@@ -115,12 +119,12 @@ export function isNumericColumn(name: string, counts: CellCounts[], context: Ind
 /**
  * Chooses the decimal mark of each numeric column of a file: from the column's own cells if they show it, and otherwise from the others.
  *
- * @param usual - the mark to assume if no cell shows it; undefined if the delimiter leaves it open
+ * @param usual - returns the mark to assume if no cell shows it, or undefined if that is open
  * @throws MalformedError if a value depends on the mark and nothing shows it
  */
 export function chooseDecimalMarks(
   columns: Map<string, CellCounts>,
-  usual: (cell: string) => DecimalMark | undefined,
+  usual: (cell: string, column: string) => DecimalMark | undefined,
   fileName: string
 ): Map<string, DecimalMark> {
   const shown = ({ marks }: CellCounts): DecimalMark | undefined => (marks[','] > marks['.'] ? ',' : marks['.'] > 0 ? '.' : undefined)
@@ -129,7 +133,7 @@ export function chooseDecimalMarks(
   return new Map(
     [...columns].map(([name, counts]) => {
       const { ambiguous } = counts
-      const mark = shown(counts) ?? common ?? (ambiguous === undefined ? '.' : usual(ambiguous))
+      const mark = shown(counts) ?? common ?? (ambiguous === undefined ? '.' : usual(ambiguous, name))
       if (mark) return [name, mark]
       const [point, comma] = [parseNumber(ambiguous ?? '', '.'), parseNumber(ambiguous ?? '', ',')]
       throw new MalformedError(
