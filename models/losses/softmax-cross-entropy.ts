@@ -107,6 +107,12 @@ export function softCrossEntropy(e: Emitter, scores: string, targets: string, { 
   const shape = e.shape(scores)
   const axis = classAxis(shape, scores)
   if (!isStatic(shape.slice(1))) throw new InvalidParametersError(`loss soft-ce needs an output of known size, not [${shape.join(', ')}]`)
+  if (shape[axis] === 1) {
+    throw new InvalidParametersError(
+      `loss soft-ce needs one output per class, but the model's output '${scores}' has only one, whose softmax is always 1; ` +
+        'use --loss bce for one probability, or --loss softmax-ce with one output per class for class numbers'
+    )
+  }
   const terms = e.op('Mul', [smoothed(e, targets, axis, smoothing), e.op('LogSoftmax', [scores], { axis })])
   const lossSum = e.op('Neg', [e.op('ReduceSum', [terms], { keepdims: 0 })])
   const samples = e.op('Cast', [e.op('Squeeze', [e.op('Shape', [scores], { start: 0, end: 1 }), e.ints([0])])], { to: 1 })

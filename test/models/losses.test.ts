@@ -225,3 +225,8 @@ t.test('a final activation that the loss applies itself is not applied twice', a
     'and so is one whose classes lie elsewhere afterwards'
   )
 })
+
+t.test('soft-ce refuses a model with one output, whose loss would always be 0', async t => {
+  const single = layers('single', [5]).innerProduct('ip', { outputs: 1 }).build('scores')
+  t.throws(() => trainingParts(single, { loss: 'soft-ce' }), { exitCode: 2, message: /one output per class.*use --loss bce/ })
+})
