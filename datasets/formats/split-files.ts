@@ -1,15 +1,22 @@
 import { InvalidParametersError } from '../../common/index.ts'
+import { printable } from '../options.ts'
 import type { FileEntry, Listing } from '../storage/types.ts'
+import { checkShards } from './shards.ts'
 import type { IndexContext } from './types.ts'
 
 /** The words that mark each split in a path. If there are both validation and test files, the test files are left for the final test. */
 const SPLIT_WORDS = { train: /^train(ing)?$/, validation: /^(val|valid|validation|dev|eval)$/, test: /^(test|testing|t10k)$/ }
 
+/** A partition folder, such as `mode=train/`. Its value names a split only if its key is one of `SPLIT_KEY`. */
+const PARTITION = /(?<=^|\/)([^/=]+)=([^/]*)\//g
+const SPLIT_KEY = /^((.*[_-])?split([_-]?name)?|(sub|data_?)?set|partition)$/i
+
 export type SplitName = keyof typeof SPLIT_WORDS
 
 /** Returns the split that a path names, as in `seg_train/a.jpg` or `data/test-00000-of-00002.parquet`. The outermost name decides. */
 export function splitOf(path: string): SplitName | undefined {
-  for (const word of path.toLowerCase().split(/[^a-z0-9]+|(?<=[a-z]{2})(?=\d)/)) {
+  const named = path.replace(PARTITION, (_, key, value) => (SPLIT_KEY.test(key) ? `${value}/` : ''))
+  for (const word of named.toLowerCase().split(/[^a-z0-9]+|(?<=[a-z]{2})(?=\d)/)) {
     for (const [split, pattern] of Object.entries(SPLIT_WORDS)) if (pattern.test(word)) return split as SplitName
   }
   return undefined
@@ -42,7 +49,19 @@ export function splitFiles(
     'of another format',
     context
   )
-  const bySplit = Map.groupBy(files, file => splitOf(file.name))
+  const splits = divideBySplit(files, file => file.name, context)
+  checkShards([...splits.train, ...(splits.test ?? [])], listing, context)
+  noteSplitLikePartitions(splits.train, context)
+  return splits
+}
+
+/** Divides files into splits by the path that `pathOf` returns for each, and reports those that belong to neither. */
+export function divideBySplit<File extends FileEntry>(
+  files: File[],
+  pathOf: (file: File) => string,
+  context: Pick<IndexContext, 'note'>
+): { train: File[]; test?: File[] } {
+  const bySplit = Map.groupBy(files, file => splitOf(pathOf(file)))
   const heldOut = bySplit.has('validation') ? 'validation' : 'test'
   const training = bySplit.has('train') ? 'train' : undefined
   const [train, test] = [bySplit.get(training), bySplit.get(heldOut)]
@@ -50,6 +69,19 @@ export function splitFiles(
   const unused = [...bySplit].flatMap(([split, others]) => (split === training || split === heldOut ? [] : others))
   noteIgnored(unused, `in neither the training nor the ${heldOut} split`, context)
   return { train, ...(test && { test }) }
+}
+
+/** Reports a partition column that may have been meant as the split, because it has values such as `train` and `test`. */
+function noteSplitLikePartitions(files: FileEntry[], { note }: Pick<IndexContext, 'note'>): void {
+  const folders = files.flatMap(file => [...file.name.matchAll(PARTITION)])
+  for (const [key, matches] of Map.groupBy(folders, ([, key]) => key!)) {
+    const splits = new Set(matches.map(([, , value]) => splitOf(value!)))
+    if (!splits.has('train') || !(splits.has('test') || splits.has('validation'))) continue
+    note(
+      `the folders named ${printable(key)}=… are read as a column, not as splits; ` +
+        'to use them as splits, name one with --data and one with --test-data'
+    )
+  }
 }
 
 /** Reports files that a dataset does not use, with their number and the first few names. */

@@ -1,5 +1,6 @@
 import { InvalidParametersError, invariant, NotFoundError, nearest } from '../../common/index.ts'
 import { formats } from '../formats/index.ts'
+import { resolveTables } from '../formats/tables/table-folders.ts'
 import type { Format, IndexContext, SplitIndex } from '../formats/types.ts'
 import { isTarName } from '../formats/webdataset.ts'
 import { printable, type UriOptions } from '../options.ts'
@@ -10,6 +11,8 @@ import { BUILT_IN_NAMES, parseUri, type UriParts } from '../uri.ts'
 export interface Source {
   prefix: string | undefined
   listing: Listing
+  /** What was left out of the listing. */
+  notes: string[]
 }
 
 /** The index of a split and the name of the format that reads it. */
@@ -39,7 +42,7 @@ export function formatNamed(name: string): Format {
 export async function listSources(uri: UriParts, options: UriOptions, storage: DataStorage, signal?: AbortSignal): Promise<Source[]> {
   const list = async ({ prefix, location }: Omit<UriParts, 'options'>): Promise<Source> => {
     if (prefix === undefined || formats.some(format => format.name === prefix))
-      return { prefix, listing: await storage.list(location, { signal }) }
+      return { prefix, ...(await resolveTables(await storage.list(location, { signal }), storage, signal)) }
     // A file's name may contain a colon.
     return await list({ location: `${prefix}:${location}` })
   }
@@ -69,7 +72,8 @@ export async function listSources(uri: UriParts, options: UriOptions, storage: D
 /** Recognizes the format of each source and indexes it. */
 export async function indexSources(sources: Source[], context: IndexContext): Promise<{ train: IndexedSplit; test?: IndexedSplit }> {
   const found: ({ format: string } & Awaited<ReturnType<Format['index']>>)[] = []
-  for (const { prefix, listing } of sources) {
+  for (const { prefix, listing, notes } of sources) {
+    for (const note of notes) context.note(note)
     // An archive of images is read in place, like the folder that it was made from.
     const name = prefix === 'images' && listing.files.length > 0 && listing.files.every(isTarName) ? 'webdataset' : prefix
     const format = name === undefined ? await recognize(listing, context.storage) : formatNamed(name)

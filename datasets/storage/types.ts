@@ -11,6 +11,8 @@ export interface FileEntry {
   etag?: string
   /** The modification time in milliseconds. It invalidates caches but is not part of the fingerprint, because copies differ in it. */
   modified?: number
+  /** The values of the partition columns, if a table's metadata gives them. They replace those in the names of the folders. */
+  partitions?: Record<string, string | number | null>
 }
 
 /** The files that a path, URL or glob pattern names. */

@@ -2,6 +2,7 @@ import type { Hash } from 'node:crypto'
 import pLimit from 'p-limit'
 import { InvalidParametersError, NotFoundError } from '../../../common/index.ts'
 import type { FileEntry, Listing, Storage } from '../../storage/types.ts'
+import { checkShards } from '../shards.ts'
 import { isAuxiliary, noteIgnored } from '../split-files.ts'
 import type { IndexContext } from '../types.ts'
 import type { StoredArray } from './columns.ts'
@@ -17,6 +18,7 @@ export function selectFiles(listing: Listing, matches: (file: FileEntry) => bool
   if (files.length === 0) throw new NotFoundError(`'${listing.displayName}' contains no ${kind} files; check the path`)
   const others = candidates.filter(file => !matches(file))
   noteIgnored(others, 'not part of the dataset', context)
+  checkShards(files, listing, context)
   const key = ({ name }: FileEntry) => name.replace(/\d+/g, digits => digits.padStart(20, '0'))
   return files.sort((a, b) => Number(key(a) > key(b)) - Number(key(a) < key(b)))
 }

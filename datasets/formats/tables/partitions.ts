@@ -5,12 +5,14 @@ import type { Field, Value } from '../types.ts'
 
 const NULL_PARTITION = '__HIVE_DEFAULT_PARTITION__'
 
-function partitionsOf({ name }: FileEntry): Map<string, string | null> {
+function partitionsOf({ name, partitions }: FileEntry): Map<string, string | number | null> {
+  if (partitions !== undefined) return new Map(Object.entries(partitions))
   const folders = [...name.matchAll(/(?<=^|\/)([^/=]+)=([^/]*)(?=\/)/g)]
   return new Map(folders.map(([, key, value]) => [decodePercent(key), value === NULL_PARTITION ? null : decodePercent(value)]))
 }
 
-function toNumber(text: string): number {
+function toNumber(text: string | number): number {
+  if (typeof text === 'number') return text
   return text === 'true' ? 1 : text === 'false' ? 0 : /^-?\d+(\.\d+)?(e[-+]?\d+)?$/i.test(text) ? Number(text) : Number.NaN
 }
 
@@ -21,10 +23,11 @@ export function partitionFields(files: FileEntry[], stored: Field[]): Field[] {
     ([name]) => name
   )
   for (const { name } of stored) byName.delete(name)
+  const declaredText = (name: string) => files.some(file => typeof file.partitions?.[name] === 'string')
   return [...byName].map(([name, pairs]): Field => {
     const texts = pairs.flatMap(([, text]) => text ?? [])
-    if (texts.some(text => Number.isNaN(toNumber(text)))) return { name, type: 'string' }
-    return { name, type: 'number', elements: texts.some(text => text.includes('.')) ? 'float' : 'integer' }
+    if (declaredText(name) || texts.some(text => Number.isNaN(toNumber(text)))) return { name, type: 'string' }
+    return { name, type: 'number', elements: texts.some(text => String(text).includes('.')) ? 'float' : 'integer' }
   })
 }
 

@@ -1,4 +1,5 @@
 // Reads every record of a file or folder through one format, for the tests of the table formats.
+import { resolveTables } from '../../../datasets/formats/tables/table-folders.ts'
 import type { Columns, Field, Format, SplitIndex, Value } from '../../../datasets/formats/types.ts'
 import { UriOptions } from '../../../datasets/options.ts'
 import { createStorage } from '../../../datasets/storage/index.ts'
@@ -49,7 +50,8 @@ export async function readAll<Details>(format: Format<Details>, path: string, qu
   try {
     const options = new UriOptions(new URLSearchParams(query), path)
     const context = { storage, options, note: (note: string) => notes.push(note), bad: (problem: string) => bad.push(problem) }
-    const { train, test } = await format.index(await storage.list(path), context)
+    const { listing } = await resolveTables(await storage.list(path), storage)
+    const { train, test } = await format.index(listing, context)
     return { ...(await read(train)), test: test && (await read(test)), notes, bad }
   } finally {
     await storage.close()
