@@ -67,10 +67,25 @@ function later(a: State, b: State): boolean {
   return a.generation !== b.generation ? a.generation > b.generation : a.progress.step > b.progress.step
 }
 
-/** Whether a trainer has at least the state that a generation began with. Its generation number alone does not prove that. */
-function holds({ initialised, progress, trainer, generation }: State, group: GroupRecord): boolean {
-  if (!initialised || generation < group.generation) return false
-  return progress.step >= group.resume.step && group.members.some(m => m.trainer === trainer)
+/** Whether a trainer has exactly the state that a generation began with. It may never have learned of that generation. */
+function isAtStart({ progress, hash }: State, { resume }: GroupRecord): boolean {
+  return resume.from.length > 0 && progress.step === resume.step && hash === resume.hash
+}
+
+/**
+ * Whether a member of a generation has the state that it began with, or a later one. The generation number alone does not prove that,
+ * because trainers of 0.2.0 and earlier report the latest generation that they know of, and not the one that their state belongs to.
+ */
+function holds(state: State, group: GroupRecord): boolean {
+  if (!state.initialised || !group.members.some(m => m.trainer === state.trainer)) return false
+  return isAtStart(state, group) || (state.generation >= group.generation && state.progress.step >= group.resume.step)
+}
+
+/** Returns the states that continue a generation. At its first step, those with the agreed hash are preferred to any others. */
+function statesOf(group: GroupRecord, states: readonly State[]): State[] {
+  const held = states.filter(s => holds(s, group))
+  if (!held.some(s => isAtStart(s, group))) return held
+  return held.filter(s => isAtStart(s, group) || s.progress.step > group.resume.step)
 }
 
 /**
@@ -105,7 +120,7 @@ export function composeGroup(init: {
   const namesOf = (some: GroupMember[]) => some.map(m => m.trainer).join(', ')
   const reported = new Map(init.reports.flatMap(r => r.trainers).map(state => [state.trainer, state] as const))
   const states = [...reported.values()].filter(s => s.initialised && joins(s))
-  const current = before === undefined ? [] : states.filter(s => holds(s, before))
+  const current = before === undefined ? [] : statesOf(before, states)
   if (before !== undefined && current.length === 0) {
     const silent = before.members.filter(m => joins(m) && !reported.has(m.trainer))
     if (silent.length > 0) {

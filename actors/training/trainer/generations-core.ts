@@ -31,6 +31,8 @@ export class Generations {
   readonly #self: string
   #fence = 0
   #entered = 0
+  /** The latest generation whose starting state the replica is known to have had. Accepting or entering one does not prove that. */
+  #reached = 0
   /** The record of the latest generation that this trainer has accepted. It need not be a member. */
   latest: GroupRecord | undefined
   /** The generation that this trainer entered last, if it is a member of it. It may have ended. */
@@ -45,8 +47,15 @@ export class Generations {
     return this.#fence
   }
 
+  /** Whether the trainer has been frozen for a generation that it has not entered. It cannot train until that one is decided. */
+  get frozen(): boolean {
+    return this.#fence > this.#entered
+  }
+
   /** Accepts a decided record unless it is a duplicate, outdated or below the fence. Records may therefore arrive in any order. */
   accept(record: GroupRecord): void {
+    // The generation starts from this trainer's own state, even if the trainer never enters it.
+    if (record.resume.from.includes(this.#self)) this.#reached = Math.max(this.#reached, record.generation)
     if (record.generation > (this.latest?.generation ?? 0) && record.generation >= this.#fence) this.latest = record
   }
 
@@ -60,6 +69,7 @@ export class Generations {
     const record = this.latest
     if (record === undefined || record.generation < this.#fence || record.generation === this.#entered) return false
     this.#entered = record.generation
+    this.#reached = this.#stateGeneration()
     this.current?.end()
     this.current = record.members.some(m => m.trainer === this.#self) ? new Generation(record, this.#self) : undefined
     return true
@@ -78,9 +88,16 @@ export class Generations {
     return true
   }
 
-  /** Returns the trainer's report for a vote, except for the hash. It holds until the trainer enters a generation at or above the fence. */
+  /**
+   * Returns the trainer's report for a vote, except for the hash. It holds until the trainer enters a generation at or above the fence.
+   * Its `generation` is the one that the state belongs to, which may be older than the latest one that the trainer knows.
+   */
   report({ initialised, progress }: ReplicaState) {
-    return { trainer: this.#self, generation: this.latest?.generation ?? 0, initialised, progress }
+    return { trainer: this.#self, generation: this.#stateGeneration(), initialised, progress }
+  }
+
+  #stateGeneration(): number {
+    return Math.max(this.#reached, this.current?.hasState ? this.current.record.generation : 0)
   }
 }
 
@@ -88,6 +105,8 @@ export class Generations {
 export class Generation {
   readonly record: GroupRecord
   readonly rank: number
+  /** Whether the replica has had this generation's starting state. */
+  hasState = false
   readonly #self: string
   readonly #ended = new AbortController()
   readonly #stateRequests = new Set<string>()
@@ -130,19 +149,23 @@ export class Generation {
     this.signal.throwIfAborted()
     const sameStep = replica.initialised && replica.progress.step === resume.step
     if (resume.from.length === 0) {
-      // No member has a state, so each one loads the checkpoint or the initial weights by itself.
-      if (!sameStep) yield* this.#perform({ type: 'load', checkpoint: resume.checkpoint })
+      // No member has a state, so each one loads the checkpoint or the initial weights by itself. A replica at the step of a checkpoint
+      // may have got there in a generation whose steps were discarded, and the record has no hash that would tell.
+      if (!sameStep || resume.checkpoint !== undefined) yield* this.#perform({ type: 'load', checkpoint: resume.checkpoint })
       replica.progress = progress
+      this.hasState = true
       return
     }
     // This trainer may have the right state even though its node did not vote. It keeps it, because a copy might never arrive.
-    if (resume.from.includes(this.#self) || (sameStep && (yield* this.#perform({ type: 'hash' })) === resume.hash)) return
+    this.hasState = resume.from.includes(this.#self) || (sameStep && (yield* this.#perform({ type: 'hash' })) === resume.hash)
+    if (this.hasState) return
     const donor = resume.from[this.rank % resume.from.length]!
     replica.initialised = false
     yield* this.#perform({ type: 'fetch', donor })
     replica.progress = progress
     // The copy is complete, so if this generation ends while it is hashed, the next one may start from it.
     replica.initialised = true
+    this.hasState = true
     const hash = yield* this.#perform({ type: 'hash' })
     replica.initialised = hash === resume.hash
     if (!replica.initialised) throw new Error(`the state received from ${donor} has hash ${hash}, but the group agreed on ${resume.hash}`)

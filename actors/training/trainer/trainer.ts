@@ -174,7 +174,7 @@ export class Trainer implements CoordinatedTrainer {
     const bytesReceived = this.#peers.payloadBytesReceived()
     return {
       generation: this.#asynchronous?.holdsState ? GENERATION : this.#strategy.synchronous ? (this.currentGroup()?.generation ?? 0) : 0,
-      ...(this.#phase === 'frozen' && { fence: this.#generations.fence }),
+      ...(this.#generations.frozen && this.#phase !== 'stopped' && { fence: this.#generations.fence }),
       progress,
       ready: this.#loaded !== undefined && this.#phase !== 'failed',
       ...latest,

@@ -176,3 +176,15 @@ t.test('a trainer that was away is not a source, even if it has learned of the g
   t.match(composeGroup({ ...next, members: [memberOn('a', '2'), memberOn('c')] }).resume, { step: 50, from: [] })
   t.throws(() => composeGroup({ ...next, members: [memberOn('a'), memberOn('c')] }), UnreachableError)
 })
+
+t.test('the agreed state is recognized by its hash, whatever generation the trainers report', async t => {
+  const init = { job: jobOf(), members: [memberOn('a'), memberOn('b')], alive: [], forced: false, reason: '', start }
+  const before = composeGroup({ ...init, generation: 2, reports: [report('t-b', 7)] })
+  const resume = (...reports: VoterReport[]) => composeGroup({ ...init, generation: 3, before, reports }).resume
+  // A trainer of 0.2.0 reports the generation that it has heard of, even before it has copied that generation's state.
+  const inSecond = (step: number, hash?: string) => ({ trainers: [{ ...report('t-a', step, hash).trainers[0]!, generation: 2 }] })
+  t.match(resume(inSecond(0), report('t-b', 7)), { step: 7, from: ['t-b'] }, 'b was frozen before it learned of generation 2')
+  t.match(resume(inSecond(7, 'discarded'), report('t-b', 7)), { hash: 'h7', from: ['t-b'] }, 'a has another state of the same step')
+  t.match(resume(inSecond(8), report('t-b', 7)), { step: 8, from: ['t-a'] }, 'a has continued')
+  t.match(resume(report('t-a', 9), report('t-b', 7)), { step: 7, from: ['t-b'] }, 'a is ahead with discarded steps')
+})

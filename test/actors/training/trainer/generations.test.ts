@@ -48,6 +48,43 @@ t.test('a trainer whose node did not vote keeps its state if the hash matches', 
   t.same([tasks.next().value, tasks.next('agreed').done], [{ type: 'hash' }, true])
 })
 
+t.test('a trainer reports the generation of its state, and not the latest one that it knows', async t => {
+  const generations = new Generations('b')
+  const replica = replicaAt(7)
+  const reported = () => generations.report(replica).generation
+  generations.accept(recordOf(2))
+  generations.enter()
+  const tasks = generations.current!.acquireState(replica)
+  tasks.next()
+  t.equal(reported(), 0, 'its state has yet to be compared')
+  tasks.next('agreed')
+  t.equal(reported(), 2)
+  for (const record of [recordOf(3, ['a']), recordOf(4)]) {
+    generations.accept(record)
+    generations.enter()
+    t.equal(reported(), 2, `generation ${record.generation} has not changed its state`)
+  }
+  generations.freeze(6)
+  generations.accept({ ...recordOf(5), resume: { ...recordOf(5).resume, from: ['b'] } })
+  t.same([generations.enter(), reported()], [false, 5], 'a generation that it never enters may start from its state')
+})
+
+t.test('a trainer that is frozen before its first generation says so until it enters a later one', async t => {
+  const generations = new Generations('b')
+  t.notOk(generations.frozen)
+  generations.freeze(2)
+  generations.accept(recordOf(1))
+  t.same([generations.enter(), generations.frozen], [false, true])
+  generations.accept(recordOf(2))
+  t.same([generations.enter(), generations.frozen], [true, false])
+})
+
+t.test('a trainer loads the agreed checkpoint even if its own state has the same step', async t => {
+  const resume = { ...recordOf(2).resume, hash: '', from: [], checkpoint: '7' }
+  const tasks = new Generation({ ...recordOf(2), resume }, 'b').acquireState(replicaAt(7))
+  t.same(tasks.next().value, { type: 'load', checkpoint: '7' })
+})
+
 t.test('the starting state is sent once to each member that asks, as soon as it is there', async t => {
   const generation = new Generation(recordOf(2, ['a', 'b', 'c', 'd']), 'a')
   const sent: string[] = []
