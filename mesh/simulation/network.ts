@@ -75,6 +75,11 @@ export class Network {
     return this.#cut.has(key(from, to))
   }
 
+  /** Whether neither direction between two nodes is cut or clogged. */
+  connects(a: string, b: string): boolean {
+    return [key(a, b), key(b, a)].every(link => !this.#cut.has(link) && this.#links.get(link)?.held === undefined)
+  }
+
   /** Drops all messages from `from` to `to` from now on. */
   cut(from: string, to: string): void {
     this.#cut.add(key(from, to))

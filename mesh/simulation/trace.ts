@@ -1,4 +1,4 @@
-import { hash32 } from '../../common/index.ts'
+import { hash32, mix32 } from '../../common/index.ts'
 
 /**
  * Records the events of a run as a hash of all of them and the text of the most recent ones. Two runs with the same seed must have the same
@@ -17,12 +17,12 @@ export class Trace {
   }
 
   add(time: number, node: string, what: string): void {
-    const line = `${time.toFixed(3)} ${node} ${what}`
-    this.#high = hash32(line, this.#high)
-    this.#low = hash32(line, this.#low ^ 0x9e3779b9)
+    const microseconds = Math.round(time * 1000)
+    this.#high = hash32(what, hash32(node, this.#high ^ microseconds))
+    this.#low = mix32(this.#low + this.#high)
     this.#count++
     if (this.#keep === 0) return
-    this.#lines.push(line)
+    this.#lines.push(`${time.toFixed(3)} ${node} ${what}`)
     if (this.#lines.length > this.#keep * 2) this.#lines.splice(0, this.#keep)
   }
 

@@ -26,6 +26,8 @@ export interface Scenario {
   from: number
   until: number
   end: number
+  /** A run continues for up to this many ms after `end` while a checker waits for progress. It is for timeouts that few runs meet. */
+  overtime?: number
   troubles: FaultRates
   /** The number of nodes that may be down or frozen at once. The default is a minority. */
   maxDown?: (nodes: number) => number
@@ -70,6 +72,8 @@ export function runScenario(scenario: Scenario, seed: number, keepTrace = 0): Re
     for (const name of names) world.start(name)
     scenario.script?.(world, random.fork('script'), names, core)
     world.run(scenario.end)
+    const latest = scenario.end + (scenario.overtime ?? 0)
+    while (world.now < latest && checkers.some(checker => checker.waits?.(world, core))) world.run(Math.min(latest, world.now + 1000))
     for (const checker of checkers) checker.end?.(world, core)
     return { ...result, hash: world.trace.hash, events: world.events, trace: world.trace.lines }
   } catch (error) {

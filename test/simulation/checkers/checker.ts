@@ -5,6 +5,8 @@ import type { Observer, World } from '../../../mesh/simulation/index.ts'
  */
 export interface Checker extends Observer {
   readonly name: string
+  /** Whether `end` would fail for lack of progress, in which case the run continues into the scenario's overtime. */
+  waits?(world: World, core: readonly string[]): boolean
   /** @param core - the nodes whose faults have ended; the faults of the other nodes are permanent */
   end?(world: World, core: readonly string[]): void
 }

@@ -1,58 +1,76 @@
 import type { Observation } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
+/** A state of the model, written as the generation in which each of its steps was applied. */
+type History = number[]
+
+interface Decided {
+  generation: number
+  members: string[]
+  start: History
+}
+
 /**
- * All trainers commit a step in the same generation, and a committed step is never repeated. A job starts over only if every trainer that
- * had applied the step in the previous generation is gone.
+ * All members of a generation start from the same state, and no two generations commit the same step. A generation gives up a committed
+ * step only if no member that it takes over from the previous generation has that step.
+ *
+ * A generation that gives up steps, or takes over no member, restarts the job. What earlier generations commit after that is ignored,
+ * because no protocol can stop a group whose nodes are all cut off. Nothing that they compute is part of the job's history.
  */
 export class StepsOnce implements Checker {
   readonly name = 'no step is committed twice or by two generations'
-  /** The generation in which each step was applied. */
-  #committed: number[] = []
-  #begun = 0
-  #newest = 0
-  /** The trainers of each generation. */
-  readonly #members = new Map<number, string[]>()
-  /** The steps that each trainer has applied. */
-  readonly #applied = new Map<string, number>()
+  #committed: History = []
+  /** The generation in which the job last restarted. */
+  #restarted = 0
+  readonly #generations = new Map<number, Decided>()
+  /** The states of the live trainers, without the steps that a restart has given up. */
+  readonly #states = new Map<string, History>()
 
   observe({ kind, details }: Observation): void {
-    if (kind === 'generation') this.#members.set(details['generation'] as number, details['members'] as string[])
-    if (kind === 'applied') this.#applied.set(details['trainer'] as string, (details['step'] as number) + 1)
-    if (kind === 'dropped' || kind === 'killed') this.#applied.delete(details['trainer'] as string)
+    const { trainer, generation } = details as { trainer: string; generation: number }
+    if (kind === 'generation' && !this.#generations.has(generation)) this.#decided(details as unknown as Decided)
+    if (kind === 'resumed') this.#resumed(trainer, generation, details['state'] as History)
+    if (kind === 'dropped' || kind === 'killed') this.#states.delete(trainer)
     if (kind === 'crash') {
-      for (const trainer of this.#applied.keys()) if (trainer.startsWith(`${details['node']}.`)) this.#applied.delete(trainer)
+      for (const name of this.#states.keys()) if (name.startsWith(`${details['node']}.`)) this.#states.delete(name)
     }
-    if (kind === 'committed') {
-      const { trainer, step, applied } = details as { trainer: string; step: number; applied: number }
-      const known = this.#committed[step]
-      if (applied < this.#begun) return
-      if (known !== undefined && known !== applied) {
-        throw new Violation(this, `step ${step} was committed in generation ${known}, and for ${trainer} in ${applied}`)
-      }
-      this.#committed[step] = applied
-    }
-    if (kind !== 'resumed') return
-    const { trainer, generation, step, members } = details as {
-      trainer: string
-      generation: number
-      step: number
-      members: string[]
-    }
-    const steps = this.#committed.length
-    // A trainer that was frozen enters old generations late, and does nothing in them.
-    if (generation < this.#newest) return
-    this.#newest = generation
-    if (generation <= this.#begun || step >= steps) return
-    const before = this.#members.get(generation - 1) ?? []
-    const able = members.find(m => before.includes(m) && (this.#applied.get(m) ?? 0) >= steps)
-    if (able !== undefined) {
-      throw new Violation(
-        this,
-        `${trainer} resumes generation ${generation} at step ${step}, after ${steps} were committed, which ${able} has`
-      )
-    }
-    this.#committed.length = step
-    this.#begun = generation
+    if (generation < this.#restarted) return
+    if (kind === 'applied') this.#states.get(trainer)?.push(generation)
+    if (kind === 'committed') this.#commit(details['step'] as number, generation)
   }
+
+  #decided(decided: Decided): void {
+    const { generation, members, start } = decided
+    this.#generations.set(generation, decided)
+    const kept = sharedSteps(start, this.#committed)
+    const continuing = members.filter(member => this.#generations.get(generation - 1)?.members.includes(member))
+    for (const member of continuing) {
+      const held = sharedSteps(this.#states.get(member) ?? [], this.#committed)
+      if (held > kept) throw new Violation(this, `generation ${generation} keeps ${kept} committed steps, although ${member} has ${held}`)
+    }
+    if (kept < this.#committed.length || continuing.length === 0) {
+      this.#restarted = generation
+      for (const state of this.#states.values()) state.length = sharedSteps(state, start)
+    }
+    this.#committed = [...start]
+  }
+
+  #resumed(trainer: string, generation: number, state: History): void {
+    if (state.join() !== this.#generations.get(generation)?.start.join()) {
+      throw new Violation(this, `${trainer} begins generation ${generation} with a state that was not agreed`)
+    }
+    if (generation >= this.#restarted) this.#states.set(trainer, [...state])
+  }
+
+  #commit(step: number, generation: number): void {
+    const known = this.#committed[step] ?? generation
+    if (known !== generation) throw new Violation(this, `step ${step} was committed in generations ${known} and ${generation}`)
+    this.#committed[step] = generation
+  }
+}
+
+/** Returns the number of steps for which two states have the same history. */
+function sharedSteps(a: History, b: History): number {
+  const differs = a.findIndex((generation, step) => generation !== b[step])
+  return differs < 0 ? a.length : differs
 }

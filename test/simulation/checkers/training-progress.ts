@@ -2,8 +2,10 @@ import type { Observation, World } from '../../../mesh/simulation/index.ts'
 import { type Checker, Violation } from './checker.ts'
 
 /**
- * The job commits steps once a majority of its last generation's voters and all hosts of its trainers have recovered. This does not cover
- * two trainers that can reach the coordinator but not each other, which stalls the simulated job.
+ * The job commits steps once a majority of its last generation's voters and all hosts of its trainers have recovered.
+ *
+ * This does not cover partial connectivity, which real nodes overcome with relays and evictions that are not simulated: two trainers that
+ * reach the coordinator but not each other, or a coordinator that reaches only some nodes, which vouch for it so that it stays a member.
  */
 export class TrainingProgress implements Checker {
   readonly name = 'a job goes on once its voters are whole'
@@ -12,23 +14,38 @@ export class TrainingProgress implements Checker {
   #generation = 0
   #voters: string[] = []
   #members: string[] = []
+  /** The node that each node takes for the coordinator's host. */
+  readonly #coordinators = new Map<string, string>()
 
   /** @param from - a commit after this time, in milliseconds, counts as progress */
   constructor(from: number) {
     this.#from = from
   }
 
-  observe({ kind, time, details }: Observation): void {
+  observe({ kind, node, time, details }: Observation): void {
     if (kind === 'committed') this.#last = time
+    if (kind === 'coordinator') this.#coordinators.set(node, details['on'] as string)
     if (kind !== 'generation' || (details['generation'] as number) <= this.#generation) return
     this.#generation = details['generation'] as number
     this.#voters = details['voters'] as string[]
     this.#members = details['members'] as string[]
   }
 
-  end(world: World, core: readonly string[]): void {
-    if (this.#voters.filter(v => core.includes(v)).length * 2 <= this.#voters.length) return
-    if (!this.#members.every(trainer => core.some(node => trainer.startsWith(`${node}.`)))) return
-    if (this.#last < this.#from) throw new Violation(this, `nothing was committed between ${this.#last.toFixed()} and ${world.now} ms`)
+  waits(world: World, core: readonly string[]): boolean {
+    if (this.#voters.filter(v => core.includes(v)).length * 2 <= this.#voters.length) return false
+    if (!this.#members.every(trainer => core.some(node => trainer.startsWith(`${node}.`)))) return false
+    if (core.some(node => isPartlyConnected(world, this.#coordinators.get(node)!, core))) return false
+    return this.#last < this.#from
   }
+
+  end(world: World, core: readonly string[]): void {
+    if (this.waits(world, core)) throw new Violation(this, `nothing was committed between ${this.#last.toFixed()} and ${world.now} ms`)
+  }
+}
+
+/** Whether a running node is cut off from a node of the core, but still connected to another running node. */
+function isPartlyConnected(world: World, name: string, core: readonly string[]): boolean {
+  const running = [...world.nodes.values()].filter(node => node.up && node.frozen === 0).map(node => node.name)
+  const connected = running.filter(other => other !== name && world.network.connects(name, other))
+  return running.includes(name) && connected.length > 0 && core.some(node => node !== name && !connected.includes(node))
 }

@@ -43,7 +43,7 @@ interface Session {
  * state. Only the model and the I/O are simulated: the state is the list of the generations in which each step was applied.
  *
  * A step is applied when the gradients of all members have arrived. It counts as committed once all have applied it or a later generation
- * starts from it. The checkers observe `applied`, `committed`, `resumed`, `killed`, and `dropped` when a copy overwrites the state.
+ * starts from it. The checkers observe `applied`, `committed`, `resumed`, `killed`, and `dropped` when the state is overwritten.
  */
 export class SimulatedTrainer implements ReplicaState {
   readonly name: string
@@ -154,6 +154,7 @@ export class SimulatedTrainer implements ReplicaState {
         soon(() => {
           if (generation.signal.aborted) return
           this.#applied = []
+          this.#host.observe('dropped', { trainer: this.name })
           this.initialised = true
           resume()
         })
@@ -170,10 +171,9 @@ export class SimulatedTrainer implements ReplicaState {
   }
 
   #startTraining(session: Session): void {
-    const { generation, members, resume } = session.generation.record
-    const { step } = this.progress
-    this.#host.observe('resumed', { trainer: this.name, generation, step, members: members.map(m => m.trainer), from: resume.from.length })
-    this.#commit(session, step)
+    const { generation } = session.generation.record
+    this.#host.observe('resumed', { trainer: this.name, generation, state: this.#applied })
+    session.committed = this.progress.step
     session.generation.shareState(to => {
       session.receivers.push(to)
       this.#sendState(session, to)
@@ -220,7 +220,7 @@ export class SimulatedTrainer implements ReplicaState {
   /** Records that all members have applied the steps before `until`. */
   #commit(session: Session, until: number): void {
     for (; session.committed < until; session.committed++) {
-      this.#host.observe('committed', { trainer: this.name, step: session.committed, applied: this.#applied[session.committed] })
+      this.#host.observe('committed', { trainer: this.name, generation: session.generation.record.generation, step: session.committed })
     }
   }
 }

@@ -1,11 +1,11 @@
 import { coordinatorStep, createCoordinator } from '../../../actors/jobs/coordinator/core.ts'
 import { composeGroup } from '../../../actors/jobs/coordinator/group.ts'
-import { slotName } from '../../../actors/jobs/coordinator/members.ts'
-import type { CoordinatorEvent, CoordinatorState } from '../../../actors/jobs/coordinator/state.ts'
+import { isAllocated, slotName } from '../../../actors/jobs/coordinator/members.ts'
+import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState } from '../../../actors/jobs/coordinator/state.ts'
 import { composeVoterChange } from '../../../actors/jobs/coordinator/voter-change.ts'
 import type { GroupMember, GroupRecord } from '../../../actors/jobs/records.ts'
 import type { JobRecord } from '../../../actors/training/job/records.ts'
-import { rendezvousOrder, UnreachableError } from '../../../common/index.ts'
+import { rendezvousOwner, UnreachableError } from '../../../common/index.ts'
 import { agreementStep, createAgreementState } from '../../../mesh/agreement/core.ts'
 import { type AgreementEffect, type AgreementEvent, type AgreementMessage, majority, type Register } from '../../../mesh/agreement/state.ts'
 import type { MembershipMessage } from '../../../mesh/membership/state.ts'
@@ -16,6 +16,8 @@ import { SimulatedTrainer, type TrainerMessage, type TrainerOptions } from './tr
 export interface TrainingProgramOptions extends TrainerOptions {
   /** A broken variant that replaces the real code, for a checker to catch. */
   compose?: typeof composeGroup
+  /** A broken variant of the coordinator's state machine. */
+  step?: typeof coordinatorStep
 }
 
 /** The intervals between the coordinator's checks and between a trainer's heartbeats, in milliseconds. */
@@ -37,11 +39,13 @@ interface Enrol {
   fence?: number
 }
 
+/** A coordinator's proposal, with what it knew when it chose the members. */
+type Proposal = Extract<CoordinatorEffect, { type: 'propose' }> & { before: GroupRecord | undefined; lost: GroupMember[] }
+
 type Message =
   | { kind: 'agreement'; message: AgreementMessage }
   | { kind: 'begin' }
   | { kind: 'begun'; slot: string }
-  | { kind: 'busy'; slot: string }
   | { kind: 'gone'; trainer: string }
   | { kind: 'complain'; generation: number }
   | { kind: 'group'; group: GroupRecord }
@@ -50,44 +54,52 @@ type Message =
 
 /**
  * A node with one device in a mesh that trains one synchronous job. Membership, consensus, the coordinator's core and the trainers'
- * generation logic are the real code. The checkers observe `generation` and the events of its trainer.
+ * generation logic are the real code. The checkers observe `generation`, `coordinator` and the events of its trainer.
  */
 export function trainingProgram(names: string[], trainers: number, options: TrainingProgramOptions = {}): Boot {
-  const { compose = composeGroup } = options
   const spec = { trainers, strategy: 'allreduce', onSplit: 'wait' }
   const record = { job: JOB, spec, submitter: names[0]!, submitted: 0, voters: names.slice(0, 3) } as unknown as JobRecord
-  return host => new TrainingNode(host, names, record, compose, options)
+  return host => new TrainingNode(host, names, record, options)
 }
 
 class TrainingNode {
   readonly #host: Host
   readonly #names: string[]
   readonly #record: JobRecord
-  readonly #compose: typeof composeGroup
-  readonly #options: TrainerOptions
+  readonly #options: TrainingProgramOptions
   readonly #members: MemberPart
   readonly #agreement
-  readonly #proposals = new Map<string, Extract<ReturnType<typeof coordinatorStep>[number], { type: 'propose' }> | 'learn'>()
+  readonly #proposals = new Map<string, Proposal | 'learn'>()
   /** The group that each of this node's handovers follows, by the id of its proposal. */
   readonly #handovers = new Map<string, GroupRecord>()
   #crew: CoordinatorState | undefined
   #view = ''
+  /** The node that hosts the coordinator, according to this node's view. */
+  #watcher: string
   #group: GroupRecord | undefined
   #trainer: SimulatedTrainer | undefined
   #sequence = 0
   /** Slots that were asked to start a trainer and have not answered. */
   readonly #asked = new Map<string, number>()
 
-  constructor(host: Host, names: string[], record: JobRecord, compose: typeof composeGroup, options: TrainerOptions) {
+  constructor(host: Host, names: string[], record: JobRecord, options: TrainingProgramOptions) {
     this.#host = host
     this.#names = names
     this.#record = record
-    this.#compose = compose
+    this.#watcher = host.name
+    host.observe('coordinator', { on: host.name })
     this.#options = options
     const registers = host.entries() as [string, Register][]
     this.#agreement = createAgreementState({ self: host.name, registers: registers.map(([key, value]) => [key, { ...value }]) })
     for (const [, register] of registers) if (register.decision !== undefined) this.#learn(decode(register.decision.value))
-    this.#members = new MemberPart(host, { seeds: names.slice(0, 2) })
+    this.#members = new MemberPart(host, {
+      seeds: names.slice(0, 2),
+      changed: () => {
+        const watcher = rendezvousOwner(JOB, this.#members.alive)!
+        if (watcher !== this.#watcher) host.observe('coordinator', { on: watcher })
+        this.#watcher = watcher
+      }
+    })
     this.#members.start()
     host.setTimer('tick', TICK)
     host.setTimer('enrol', ENROL)
@@ -101,9 +113,8 @@ class TrainingNode {
       case 'begin':
         return void this.#begin(from)
       case 'begun':
-        return void this.#asked.delete(message.slot)
-      case 'busy':
-        return void this.#refused(message.slot, 'busy')
+        this.#asked.delete(message.slot)
+        return void this.#step({ type: 'started', slot: message.slot })
       case 'gone':
         return void this.#step({ type: 'gone', trainer: message.trainer })
       case 'complain':
@@ -140,7 +151,7 @@ class TrainingNode {
     if (trainer === undefined) return
     trainer.end()
     this.#trainer = undefined
-    this.#tell(this.#watcher(), { kind: 'gone', trainer: trainer.name })
+    this.#tell(this.#watcher, { kind: 'gone', trainer: trainer.name })
     this.#host.later(200, () => {
       if (this.#trainer === undefined) this.#start()
     })
@@ -170,10 +181,6 @@ class TrainingNode {
     this.#host.later(1, () => this.#agree(event))
   }
 
-  #watcher(): string {
-    return rendezvousOrder(JOB, this.#members.alive)[0]!
-  }
-
   #tell(to: string, message: Message): void {
     if (to === this.#host.name) this.#host.later(0, () => this.receive(to, message))
     else this.#host.send(to, message)
@@ -181,8 +188,8 @@ class TrainingNode {
 
   #tick(): void {
     this.#host.setTimer('tick', TICK)
-    if (this.#watcher() !== this.#host.name) {
-      this.#crew = undefined
+    if (this.#watcher !== this.#host.name) {
+      if (this.#crew !== undefined) this.#endCoordinator()
       return
     }
     if (this.#crew === undefined) {
@@ -191,27 +198,48 @@ class TrainingNode {
       this.#view = ''
       this.#read()
     }
+    this.#plan(this.#crew)
+  }
+
+  /** Allocates the device of every live node to the job. Like the queue, it leaves out those on which a trainer could not be started. */
+  #plan({ refused, trainers }: CoordinatorState): void {
     const alive = [...this.#members.alive].sort()
-    const share = { slots: alive.map(node => ({ node, device: 'cpu0', free: true })), fit: [] as string[] }
-    const view = alive.join()
-    this.#step(view === this.#view ? { type: 'tick' } : { type: 'view', alive, share })
+    const runsTrainer = (node: string) => [...trainers.values()].some(({ member }) => member.node === node)
+    const usable = alive.filter(node => node === this.#host.name || !refused.has(slotName({ node, device: 'cpu0' })) || runsTrainer(node))
+    const view = `${alive}/${usable}`
+    if (view === this.#view) return void this.#step({ type: 'tick' })
     this.#view = view
+    this.#step({ type: 'view', alive, share: { slots: usable.map(node => ({ node, device: 'cpu0', free: true })), fit: [] } })
+  }
+
+  /** A coordinator that moves to another node abandons its proposals and requests. */
+  #endCoordinator(): void {
+    this.#crew = undefined
+    this.#asked.clear()
+    const ids = [...this.#proposals.keys()]
+    this.#proposals.clear()
+    for (const id of ids) this.#agree({ type: 'abort', id })
   }
 
   #step(event: CoordinatorEvent): void {
-    if (this.#crew === undefined) return
-    for (const effect of coordinatorStep(this.#crew, event, { now: this.#host.now(), random: this.#host.random })) {
+    const crew = this.#crew
+    if (crew === undefined) return
+    const { step = coordinatorStep } = this.#options
+    for (const effect of step(crew, event, { now: this.#host.now(), random: this.#host.random })) {
       if (effect.type === 'start') {
         const { slot } = effect
         this.#asked.set(slot, ++this.#sequence)
         const number = this.#sequence
         this.#host.later(ANSWER, () => {
-          if (this.#asked.get(slot) === number) this.#refused(slot, 'no answer')
+          if (this.#asked.get(slot) !== number) return
+          this.#asked.delete(slot)
+          this.#step({ type: 'refused', slot, reason: 'no answer', unfit: false })
         })
         this.#tell(effect.node, { kind: 'begin' })
       } else if (effect.type === 'propose') {
         const id = `p${++this.#sequence}`
-        this.#proposals.set(id, effect)
+        const lost = crew.group?.members.filter(m => !crew.trainers.has(m.trainer)) ?? []
+        this.#proposals.set(id, { ...effect, before: crew.group, lost })
         const { voters, generation } = effect
         const key = `${JOB}/${generation}`
         const quorum = majority(voters.length)
@@ -222,9 +250,8 @@ class TrainingNode {
 
   #begin(from: string): void {
     const slot = slotName({ node: this.#host.name, device: 'cpu0' })
-    if (this.#trainer !== undefined) return void this.#tell(from, { kind: 'busy', slot })
     this.#tell(from, { kind: 'begun', slot })
-    this.#start()
+    if (this.#trainer === undefined) this.#start()
   }
 
   #start(): void {
@@ -234,15 +261,10 @@ class TrainingNode {
         const node = this.#trainer?.generations.latest?.members.find(m => m.trainer === to)?.node
         if (node !== undefined) this.#tell(node, { kind: 'trainer', to, message })
       },
-      complain: generation => this.#tell(this.#watcher(), { kind: 'complain', generation })
+      complain: generation => this.#tell(this.#watcher, { kind: 'complain', generation })
     })
     this.#host.later(50 + 250 * this.#host.random.float(), () => trainer.begin())
     this.#trainer = trainer
-  }
-
-  #refused(slot: string, reason: string): void {
-    this.#asked.delete(slot)
-    this.#step({ type: 'refused', slot, reason, unfit: false })
   }
 
   #enrol(): void {
@@ -251,15 +273,16 @@ class TrainingNode {
     if (trainer === undefined) return
     const node = this.#host.name
     const member = { trainer: trainer.name, node, slot: slotName({ node, device: 'cpu0' }), endpoints: [] }
-    const { latest, current, fence } = trainer.generations
+    const { latest, frozen, fence } = trainer.generations
     const state = { generation: latest?.generation ?? 0, step: trainer.progress.step, ready: trainer.ready }
-    this.#tell(this.#watcher(), { kind: 'enrol', member, ...state, ...(current?.signal.aborted && { fence }) })
+    this.#tell(this.#watcher, { kind: 'enrol', member, ...state, ...(frozen && { fence }) })
   }
 
   #enrolled(from: string, { member, generation, step, ready, fence }: Enrol): void {
     const crew = this.#crew
     if (crew === undefined) return
     this.#step({ type: 'enrolled', member, generation, progress: { step, epoch: 0, position: 0 }, ready, ...(fence && { fence }) })
+    if (!isAllocated(crew, member.slot)) this.#plan(crew)
     if (generation > (crew.group?.generation ?? 0)) this.#read()
     else if (crew.group !== undefined && crew.group.generation > generation) this.#tell(from, { kind: 'group', group: crew.group })
   }
@@ -276,8 +299,10 @@ class TrainingNode {
   #learn(group: GroupRecord): void {
     if (group.generation <= (this.#group?.generation ?? 0)) return
     this.#group = group
-    const { generation, voters, members } = group
-    this.#host.observe('generation', { generation, voters, members: members.map(m => m.trainer) })
+    const { generation, voters, members, resume } = group
+    // The hash of a simulated state is the state itself.
+    const start = JSON.parse(`[${resume.hash}]`)
+    this.#host.observe('generation', { generation, voters, members: members.map(m => m.trainer), start })
     this.#step({ type: 'learned', group })
     this.#trainer?.adopt(group)
   }
@@ -313,10 +338,10 @@ class TrainingNode {
           if (this.#handovers.has(effect.id)) this.#chooseHandover(effect)
           const proposal = this.#proposals.get(effect.id)
           if (proposal === undefined || proposal === 'learn') break
-          const before = this.#crew?.group
+          const { compose = composeGroup } = this.#options
           let group: GroupRecord
           try {
-            group = this.#compose({
+            group = compose({
               job: this.#record,
               generation: proposal.generation,
               members: proposal.members,
@@ -325,7 +350,8 @@ class TrainingNode {
               forced: false,
               reason: proposal.reason,
               start: { step: 0, epoch: 0, position: 0 },
-              ...(before === undefined ? {} : { before })
+              before: proposal.before,
+              lost: proposal.lost
             })
           } catch (error) {
             if (!(error instanceof UnreachableError)) throw error

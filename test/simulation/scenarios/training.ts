@@ -14,6 +14,8 @@ export function trainersComeAndGo(options: TrainingProgramOptions = {}): Scenari
     from: 3000,
     until: 20_000,
     end: 40_000,
+    // If a node restarts just after it has started a trainer, the coordinator waits 30 s for that trainer's first heartbeat.
+    overtime: 20_000,
     troubles: {
       crash: 3000,
       downFor: 3000,
