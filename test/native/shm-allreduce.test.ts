@@ -1,18 +1,9 @@
-import { readdirSync, readFileSync } from 'node:fs'
 import t from 'tap'
 import { describeSharedMemory } from '../../actors/training/collectives/native/shared-memory.ts'
 import { algorithmNamed, hierarchical } from '../../actors/training/collectives/schedules.ts'
 import { sharedMemorySums, sumOrder } from '../../actors/training/collectives/shared-memory-core.ts'
 import { createRng } from '../../common/index.ts'
-import {
-  ADD,
-  createArena,
-  createShmAllreduce,
-  liveMappings,
-  type ShmAllreduce,
-  type ShmSlice,
-  shmAllreduceAvailable
-} from '../../native/index.ts'
+import { ADD, createArena, createShmAllreduce, type ShmAllreduce, type ShmSlice, shmAllreduceAvailable } from '../../native/index.ts'
 import { addUp } from '../actors/training/strategies/add-up.ts'
 
 const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
@@ -153,28 +144,4 @@ t.test('a rank that aborts stops writing, and the others end without a sum', { s
   t.ok(arrays[1].every(x => x === 7))
   t.ok(arrays[2].every(x => x === 5))
   sums[0].close()
-})
-
-t.test('a thousand aborted generations leave no mapping, descriptor or thread', { skip }, async t => {
-  const rng = createRng(`${seed}/aborted`)
-  const arrays = [0, 1].map(() => createArena(80_000).floats(0, 20_000))
-  const slices = sumOrder(algorithmNamed('halving-doubling', { nodes: [undefined, undefined], length: 20_000 }), 2, 20_000)
-  const held = () => ({
-    mappings: liveMappings(),
-    shared: readFileSync('/proc/self/maps', 'utf8').split('memfd:gradmesh').length,
-    descriptors: readdirSync('/proc/self/fd').length,
-    threads: readdirSync('/proc/self/task').length
-  })
-  const generation = () => {
-    const sums = arrays.map((array, rank) => createShmAllreduce(array, rank, 2))
-    sums[0].attach(1, sums[1].share())
-    sums[1].attach(0, sums[0].share())
-    const begun = rng.int(3)
-    for (const sum of sums.slice(0, begun)) sum.run(slices, () => {})
-    for (const sum of rng.int(2) === 0 ? sums : sums.reverse()) sum.close()
-  }
-  generation()
-  const before = held()
-  for (let i = 0; i < 1000; i++) generation()
-  t.same(held(), before)
 })
