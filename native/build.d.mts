@@ -2,3 +2,5 @@
 export const parts: Record<string, { needs: () => string | undefined; flags: string[] }>
 export function flagsOf(file: string): string[]
 export function findCompiler(): { command: string; version: string; extra: string[] } | undefined
+/** Returns the compiler flags that add the Node-API headers. */
+export function includes(): Promise<string[]>

@@ -1,7 +1,7 @@
-// `node native/build.mjs [--optional] [--quiet]` builds the parts of the addon that this machine supports, with headers from npm packages.
+// `node native/build.mjs [--optional | --strict]` builds the parts of the addon that this machine supports, with headers from npm packages.
 // It downloads nothing. With --optional, a failure prints one line and is not an error, because gradmesh then uses its TypeScript
-// fallbacks.
-import { execFileSync, spawnSync } from 'node:child_process'
+// fallbacks. With --strict, every part must build, and a compiler warning is an error.
+import { spawnSync } from 'node:child_process'
 import { createHash } from 'node:crypto'
 import { existsSync, mkdirSync, readdirSync, readFileSync, renameSync, rmSync } from 'node:fs'
 import { createRequire } from 'node:module'
@@ -87,7 +87,7 @@ export function findCompiler() {
 }
 
 /** Returns the folders of the Node-API headers in the packages that provide them. */
-async function includes() {
+export async function includes() {
   const [addonApi, headers] = await Promise.all([import('node-addon-api'), import('node-api-headers')])
   return [addonApi.default.include_dir, headers.default.include_dir].map(folder => `-I${folder}`)
 }
@@ -107,7 +107,7 @@ function loads(path) {
  *
  * @returns {Promise<{ part: string, path?: string, problem?: string, built: boolean }[]>} the outcome for each part
  */
-export async function buildAll({ say = () => {} } = {}) {
+export async function buildAll({ say = () => {}, strict = false } = {}) {
   const results = []
   for (const [part, { needs, flags }] of Object.entries(parts)) {
     const path = artifactOf(part)
@@ -122,7 +122,7 @@ export async function buildAll({ say = () => {} } = {}) {
         continue
       }
       say(`building the native addon: ${part}`)
-      await build(part, path, flags)
+      await build(part, path, strict ? [...flags, '-Werror'] : flags)
       results.push({ part, path, built: true })
     } catch (error) {
       results.push({ part, problem: error.message, built: false })
@@ -164,27 +164,24 @@ async function build(part, path, flags) {
 /** Writes to a temporary file first, so that concurrent builds never see each other's incomplete output. */
 function compile(command, args, output) {
   const temporary = `${output}.${process.pid}.part`
-  try {
-    execFileSync(command, [...args, '-o', temporary], { stdio: ['ignore', 'ignore', 'pipe'], encoding: 'utf8' })
-    renameSync(temporary, output)
-  } catch (error) {
-    rmSync(temporary, { force: true })
-    if (error.stderr) console.error(error.stderr.trim())
-    throw new Error(`${command} failed on ${basename(String(args.at(-1)))}`)
-  }
+  const { status } = spawnSync(command, [...args, '-o', temporary], { stdio: ['ignore', 'ignore', 'inherit'] })
+  if (status === 0) return renameSync(temporary, output)
+  rmSync(temporary, { force: true })
+  throw new Error(`${command} failed on ${basename(String(args.at(-1)))}`)
 }
 
 if (process.argv[1] !== undefined && import.meta.url === pathToFileURL(process.argv[1]).href) {
   const optional = process.argv.includes('--optional')
+  const strict = process.argv.includes('--strict')
   if (process.env.GRADMESH_NATIVE === 'off') process.exit(0)
   // npm sets this variable in the temporary clone of a git dependency. It runs this script again where the package is finally installed.
   if (optional && process.env._PACOTE_NO_PREPARE_) process.exit(0)
   let failed = false
   try {
-    for (const { part, problem } of await buildAll({ say: text => console.error(text) })) {
+    for (const { part, problem } of await buildAll({ say: text => console.error(text), strict })) {
       if (problem === undefined) continue
       console.error(`the ${part} part of the native addon was not built: ${problem}`)
-      failed ||= part === 'core'
+      failed ||= strict || part === 'core'
     }
   } catch (error) {
     console.error(`the native addon was not built: ${error.message}`)
