@@ -1,4 +1,5 @@
 """Gloo baseline. Arguments: RANKS REPEATS BYTES... Rank 0 prints "result BYTES MILLISECONDS" with the median of each size."""
+
 import os
 import sys
 import tempfile

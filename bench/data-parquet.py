@@ -19,7 +19,9 @@ tokens = (random.zipf(1.2, 10_000 * 512) % 30_000).astype(np.int32)
 tables = {
     "20 float32 columns": pa.table({f"x{i}": random.normal(size=500_000).astype(np.float32) for i in range(20)}),
     "lists of 512 tokens": pa.table({"input_ids": pa.ListArray.from_arrays(np.arange(10_001) * 512, tokens)}),
-    "images of 20 KB": pa.table({"image": [{"bytes": random.bytes(20_000), "path": None} for _ in range(3000)], "label": np.arange(3000) % 10}),
+    "images of 20 KB": pa.table(
+        {"image": [{"bytes": random.bytes(20_000), "path": None} for _ in range(3000)], "label": np.arange(3000) % 10}
+    ),
 }
 results = []
 for number, (name, table) in enumerate(tables.items()):

@@ -3,6 +3,7 @@
 usage: ddp.py MODEL WORLD BATCH STEPS
 Each rank has one thread. Prints the samples per second of all ranks together, excluding the warm-up.
 """
+
 import os
 import sys
 import time
@@ -11,7 +12,6 @@ import torch
 import torch.distributed as dist
 import torch.multiprocessing as mp
 import torch.nn as nn
-
 from networks import build
 
 

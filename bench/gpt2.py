@@ -1,7 +1,9 @@
 """PyTorch's side of memory.ts: gpt2.py export|train FOLDER LAYERS LENGTH BATCH STEPS.
 
-`export` writes GPT-2 as an ONNX file. `train` does what the job does: it trains with AdamW, saves a checkpoint, evaluates and saves the model.
+`export` writes GPT-2 as an ONNX file. `train` does what the job does: it trains with AdamW, saves a checkpoint, evaluates and saves the
+model.
 """
+
 import sys
 from pathlib import Path
 

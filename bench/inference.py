@@ -1,4 +1,5 @@
 """The baseline of `npm run bench -- inference`: a plain onnxruntime loop on one thread. It prints its timings as JSON."""
+
 import json
 import sys
 import time

@@ -40,7 +40,7 @@ def demo():
 
     @torch.no_grad()
     def step():
-        for parameter, (momentum, left, right) in zip(parameters, states):
+        for parameter, (momentum, left, right) in zip(parameters, states, strict=True):
             momentum.mul_(0.999).add_(parameter.grad.view_as(momentum), alpha=1e-3)
             chunks = momentum.view(-1, len(left), momentum.shape[1] // len(right), len(right)).transpose(1, 2)
             coefficients = (left @ chunks @ right.T).flatten(2)

@@ -1,4 +1,5 @@
 """The zoo's models in PyTorch: the baselines for step.py and ddp.py."""
+
 import math
 import sys
 
@@ -15,8 +16,11 @@ class Block(nn.Module):
         self.stride = 2 if outputs > inputs else 1
         self.more = (outputs - inputs) // 2
         self.branch = nn.Sequential(
-            nn.Conv2d(inputs, outputs, 3, self.stride, 1, bias=False), nn.BatchNorm2d(outputs), nn.ReLU(),
-            nn.Conv2d(outputs, outputs, 3, 1, 1, bias=False), nn.BatchNorm2d(outputs),
+            nn.Conv2d(inputs, outputs, 3, self.stride, 1, bias=False),
+            nn.BatchNorm2d(outputs),
+            nn.ReLU(),
+            nn.Conv2d(outputs, outputs, 3, 1, 1, bias=False),
+            nn.BatchNorm2d(outputs),
         )
 
     def forward(self, x):
@@ -74,16 +78,30 @@ def build(name):
         )
     if name == "lenet":
         return (1, 28, 28), nn.Sequential(
-            nn.Conv2d(1, 20, 5), nn.MaxPool2d(2), nn.Conv2d(20, 50, 5), nn.MaxPool2d(2),
-            nn.Flatten(), nn.Linear(800, 500), nn.ReLU(), nn.Linear(500, 10),
+            nn.Conv2d(1, 20, 5),
+            nn.MaxPool2d(2),
+            nn.Conv2d(20, 50, 5),
+            nn.MaxPool2d(2),
+            nn.Flatten(),
+            nn.Linear(800, 500),
+            nn.ReLU(),
+            nn.Linear(500, 10),
         )
     if name == "cifar10-quick":
         pool = dict(kernel_size=3, stride=2, ceil_mode=True)
         return (3, 32, 32), nn.Sequential(
-            nn.Conv2d(3, 32, 5, padding=2), nn.MaxPool2d(**pool), nn.ReLU(),
-            nn.Conv2d(32, 32, 5, padding=2), nn.ReLU(), nn.AvgPool2d(**pool),
-            nn.Conv2d(32, 64, 5, padding=2), nn.ReLU(), nn.AvgPool2d(**pool),
-            nn.Flatten(), nn.Linear(1024, 64), nn.Linear(64, 10),
+            nn.Conv2d(3, 32, 5, padding=2),
+            nn.MaxPool2d(**pool),
+            nn.ReLU(),
+            nn.Conv2d(32, 32, 5, padding=2),
+            nn.ReLU(),
+            nn.AvgPool2d(**pool),
+            nn.Conv2d(32, 64, 5, padding=2),
+            nn.ReLU(),
+            nn.AvgPool2d(**pool),
+            nn.Flatten(),
+            nn.Linear(1024, 64),
+            nn.Linear(64, 10),
         )
     if name == "resnet20":
         layers = [nn.Conv2d(3, 16, 3, 1, 1, bias=False), nn.BatchNorm2d(16), nn.ReLU()]

@@ -2,6 +2,7 @@
 
 It trains a zoo model on a fixed batch, using SGD with momentum. Memory is the peak resident set size.
 """
+
 import json
 import resource
 import sys
@@ -9,7 +10,6 @@ import time
 
 import torch
 import torch.nn as nn
-
 from networks import build
 
 

@@ -1,4 +1,5 @@
 """One rank of the Gloo baseline. Arguments: RANK RANKS STORE BYTES WARM ROUNDS. It prints "result" and the milliseconds of each round."""
+
 import sys
 import time
 

@@ -1,6 +1,6 @@
 """A PyTorch module that gradmesh trains as it is. See docs/pytorch.md.
 
-    mesh train --model examples/pytorch_net.py:build --data digits --lr 0.003 --python python3
+mesh train --model examples/pytorch_net.py:build --data digits --lr 0.003 --python python3
 """
 
 import torch

@@ -22,8 +22,10 @@ def png(pixels):
 
 (target / "fashion").mkdir()
 for prefix, split, shards in [("train", "train", 2), ("t10k", "test", 1)]:
-    images = np.frombuffer(gzip.open(source / f"{prefix}-images-idx3-ubyte.gz").read(), np.uint8, offset=16).reshape(-1, 28, 28)
-    labels = np.frombuffer(gzip.open(source / f"{prefix}-labels-idx1-ubyte.gz").read(), np.uint8, offset=8)
+    images = np.frombuffer(gzip.decompress((source / f"{prefix}-images-idx3-ubyte.gz").read_bytes()), np.uint8, offset=16).reshape(
+        -1, 28, 28
+    )
+    labels = np.frombuffer(gzip.decompress((source / f"{prefix}-labels-idx1-ubyte.gz").read_bytes()), np.uint8, offset=8)
     for shard, rows in enumerate(np.array_split(np.arange(len(labels)), shards)):
         table = pa.table({"image": [{"bytes": png(images[i]), "path": None} for i in rows], "label": labels[rows].astype(np.int64)})
         pq.write_table(table, target / "fashion" / f"{split}-{shard:05}-of-{shards:05}.parquet", row_group_size=1000)

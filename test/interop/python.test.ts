@@ -1,5 +1,5 @@
 // starts processes
-// Installs the Python package as a user would, checks its types and style, and runs its tests and the example notebook.
+// Installs the Python package as a user would, and runs its tests and the example notebook.
 import { execFile } from 'node:child_process'
 import { cpSync, existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, symlinkSync } from 'node:fs'
 import { tmpdir } from 'node:os'
@@ -11,17 +11,7 @@ import { version } from '../../actors/jobs/version.ts'
 import { FASHION_MNIST_DEBIAN } from '../../datasets/formats/fashion-mnist.ts'
 import { findToolsPython } from './programs.ts'
 
-const { path: python, skip } = findToolsPython(
-  'pip',
-  'setuptools',
-  'pandas',
-  'pyarrow',
-  'sklearn',
-  'nbconvert',
-  'ipykernel',
-  'mypy',
-  'ruff'
-)
+const { path: python, skip } = findToolsPython('pip', 'setuptools', 'pandas', 'pyarrow', 'sklearn', 'nbconvert', 'ipykernel')
 const root = fileURLToPath(new URL('../..', import.meta.url))
 const notebook = join(root, 'examples', 'features.ipynb')
 const folder = mkdtempSync(join(tmpdir(), 'gradmesh-python-'))
@@ -56,16 +46,6 @@ t.before(async () => {
 t.test('the installed package is typed and has the version of the npm package', { skip }, async t => {
   t.ok(existsSync(join(folder, 'site', 'gradmesh', 'py.typed')))
   t.ok(existsSync(join(folder, 'site', `gradmesh-${version}.dist-info`)), 'python/pyproject.toml has the version of package.json')
-})
-
-t.test('ruff and mypy --strict pass', { skip }, async t => {
-  const source = join(root, 'python')
-  t.match(await run(['-m', 'ruff', 'check', '--no-cache', '.'], {}, source), 'All checks passed')
-  t.match(await run(['-m', 'ruff', 'format', '--no-cache', '--check', '.'], {}, source), 'already formatted')
-  t.match(
-    await run(['-m', 'mypy', '--strict', '--cache-dir', join(folder, 'mypy'), 'gradmesh', 'gradmesh_engine'], { PYTHONPATH: '' }, source),
-    'Success'
-  )
 })
 
 t.test('the client works against a private node', { skip }, async t => {

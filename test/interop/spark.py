@@ -67,7 +67,12 @@ def write_sequence_files(spark):
     wide = np.tile(x[::10], 12_000)
     np.savez(folder / "wide.npz", x=wide, y=y[::10])
     for codec in ["Snappy", "Lz4"]:
-        save(f"wide-{codec}", [(int(label), npy_bytes(row)) for label, row in zip(y[::10], wide, strict=True)], "IntWritable", f"{codec}Codec")
+        save(
+            f"wide-{codec}",
+            [(int(label), npy_bytes(row)) for label, row in zip(y[::10], wide, strict=True)],
+            "IntWritable",
+            f"{codec}Codec",
+        )
 
     # CaffeOnSpark's key is a serialized tuple of the id, the label, the shape, and whether the image is encoded.
     images = random.integers(256, size=(6, 1, 6, 5), dtype=np.uint8)

@@ -7,11 +7,12 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
-import gradmesh.spark
 import numpy as np
 from pyspark.ml.classification import LogisticRegression
 from pyspark.ml.linalg import Vectors
 from pyspark.sql import SparkSession
+
+import gradmesh.spark
 
 os.environ.update(SPARK_LOCAL_IP="127.0.0.1", PYSPARK_PYTHON=sys.executable)
 # The executors must not need the package.

@@ -2,10 +2,11 @@
 
 usage: architectures.py FOLDER [NAME ...]
 
-For each model it writes NAME.json, with a batch and the initial value and gradient of every parameter, and these files:
-NAME-1.onnx and NAME-2.onnx from the default exporter, with a batch of 1 and 2, and NAME-older-1.onnx and NAME-older-2.onnx with dynamo=False.
-The models are as their constructors leave them, so many parameters have equal values, which both exporters merge.
+For each model it writes NAME.json, with a batch and the initial value and gradient of every parameter, and these files: NAME-1.onnx and
+NAME-2.onnx from the default exporter, with a batch of 1 and 2, and NAME-older-1.onnx and NAME-older-2.onnx with dynamo=False. The models
+are as their constructors leave them, so many parameters have equal values, which both exporters merge.
 """
+
 import json
 import os
 import sys
@@ -65,10 +66,15 @@ def record(model, data, path):
     labels = torch.randint(scores.shape[-1], scores.shape[:-1])
     loss = F.cross_entropy(scores.flatten(0, -2), labels.flatten(), reduction="sum")
     loss.backward()
-    flat = lambda tensor: tensor.flatten().tolist()
+
+    def flat(tensor):
+        return tensor.flatten().tolist()
+
     parameters = {n: {"shape": list(p.shape), "value": flat(p), "gradient": flat(p.grad)} for n, p in model.named_parameters()}
     with open(path, "w") as file:
-        json.dump({"shape": list(data.shape), "data": flat(data), "labels": flat(labels), "loss": loss.item(), "parameters": parameters}, file)
+        json.dump(
+            {"shape": list(data.shape), "data": flat(data), "labels": flat(labels), "loss": loss.item(), "parameters": parameters}, file
+        )
 
 
 def main(folder, names):

@@ -1,8 +1,11 @@
 """Whole models, exported by PyTorch, with the loss and the gradients that autograd finds for one batch.
 
 usage: models.py FOLDER
-For each model writes NAME.onnx, NAME-newer.onnx where PyTorch has its newer exporter, and NAME.json: the batch, the summed loss, the gradients by parameter.
+
+For each model it writes NAME.onnx, NAME-newer.onnx if PyTorch has its newer exporter, and NAME.json with the batch, the summed loss and
+the gradient of each parameter.
 """
+
 import copy
 import json
 import sys
@@ -55,7 +58,7 @@ class Attention(nn.Module):
         self.out = nn.Linear(width, width)
 
     def forward(self, x):
-        n, t, c = x.shape
+        _, t, c = x.shape
         q, k, v = [p.reshape(-1, t, self.heads, c // self.heads) for p in self.qkv(x).split(c, dim=2)]
         scores = torch.einsum("bthd,bshd->bhts", q, k) / (c // self.heads) ** 0.5
         mask = torch.tril(torch.ones(t, t, dtype=torch.bool))
@@ -117,7 +120,7 @@ class Mobile(nn.Module):
 
 
 class Classic(nn.Module):
-    """Response normalisation over channels, overlapping and average pooling that rounds up, transposed convolution, bilinear resizing; a class at every pixel."""
+    """Classifies every pixel, with response normalization, pooling that rounds up, transposed convolution and bilinear resizing."""
 
     def __init__(self):
         super().__init__()
@@ -162,9 +165,16 @@ def export(model, example, path, inputs=("data",), outputs=("scores",)):
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         torch.onnx.export(
-            model, example, path, opset_version=16, training=TrainingMode.TRAINING, do_constant_folding=False,
-            input_names=list(inputs), output_names=list(outputs),
-            dynamic_axes={name: {0: "batch"} for name in (*inputs, *outputs) if name != "loss"}, **OLDER,
+            model,
+            example,
+            path,
+            opset_version=16,
+            training=TrainingMode.TRAINING,
+            do_constant_folding=False,
+            input_names=list(inputs),
+            output_names=list(outputs),
+            dynamic_axes={name: {0: "batch"} for name in (*inputs, *outputs) if name != "loss"},
+            **OLDER,
         )
 
 
@@ -175,8 +185,16 @@ def export_newer(model, example, path):
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         torch.onnx.export(
-            model, (example,), path, dynamo=True, optimize=False, external_data=False, verbose=False,
-            input_names=["data"], output_names=["scores"], dynamic_shapes=({0: torch.export.Dim("batch")},),
+            model,
+            (example,),
+            path,
+            dynamo=True,
+            optimize=False,
+            external_data=False,
+            verbose=False,
+            input_names=["data"],
+            output_names=["scores"],
+            dynamic_shapes=({0: torch.export.Dim("batch")},),
         )
 
 
@@ -205,7 +223,10 @@ def main(folder):
 def write(path, model, data, labels, loss):
     loss.backward()
     result = {
-        "shape": list(data.shape), "data": data.flatten().tolist(), "labels": labels.flatten().tolist(), "loss": loss.item(),
+        "shape": list(data.shape),
+        "data": data.flatten().tolist(),
+        "labels": labels.flatten().tolist(),
+        "loss": loss.item(),
         "gradients": {n: p.grad.flatten().tolist() for n, p in model.named_parameters()},
     }
     with open(path, "w") as file:

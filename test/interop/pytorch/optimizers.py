@@ -9,7 +9,7 @@ results = []
 for case in json.load(sys.stdin):
     w = torch.tensor(case["start"], dtype=torch.float64, requires_grad=True)
     optimizer = getattr(torch.optim, case["optimizer"])([w], lr=case["rates"][0], **case["options"])
-    for gradient, rate in zip(case["gradients"], case["rates"]):
+    for gradient, rate in zip(case["gradients"], case["rates"], strict=True):
         for group in optimizer.param_groups:
             group["lr"] = rate
         w.grad = torch.tensor(gradient, dtype=torch.float64)

@@ -2,6 +2,7 @@
 
 usage: recorded.py FOLDER
 """
+
 import copy
 import json
 import sys
@@ -54,12 +55,18 @@ def main(folder):
         with mock.patch("torch.onnx.export", exporter):
             export(model, {"ids": data[:1]} if name == "newer" else data[:1], f"{folder}/{name}.onnx")
         assert [m.training for m in model.modules()] == [m.training for m in before.modules()]
-        assert all(torch.equal(a, b) for a, b in zip(model.buffers(), before.buffers()))
+        assert all(torch.equal(a, b) for a, b in zip(model.buffers(), before.buffers(), strict=True))
         loss = F.cross_entropy(model(data), labels, reduction="sum")
         loss.backward()
-        flat = lambda tensor: tensor.flatten().tolist()
+
+        def flat(tensor):
+            return tensor.flatten().tolist()
+
         result = {
-            "shape": list(data.shape), "data": flat(data), "labels": flat(labels), "loss": loss.item(),
+            "shape": list(data.shape),
+            "data": flat(data),
+            "labels": flat(labels),
+            "loss": loss.item(),
             "parameters": {n: {"value": flat(p), "gradient": flat(p.grad)} for n, p in model.named_parameters() if p.requires_grad},
             "statistics": {n: flat(b) for n, b in model.named_buffers() if "running" in n and "evaluating" not in n},
         }

@@ -1,17 +1,18 @@
 """Exports a residual network, trains it on the given batches, and prints the results.
 
 usage: train.py FOLDER SPEC
-FOLDER holds train.f32, train.i32, test.f32, test.i32: samples and labels, in the order of training. SPEC is JSON: shape, classes,
-widths, blocks, batch, lr, gamma, stepSize, momentum, weightDecay: the rate is multiplied by gamma after every stepSize steps. Writes FOLDER/net.onnx, prints JSON: the loss of each
-step and the test accuracy, in single and in double precision.
+
+FOLDER holds the samples and labels in the order of training, as train.f32, train.i32, test.f32 and test.i32. SPEC is JSON with shape,
+classes, widths, blocks, batch, lr, gamma, stepSize, momentum and weightDecay. The rate is multiplied by gamma after every stepSize steps.
+The script writes FOLDER/net.onnx, and prints the loss of each step and the test accuracy as JSON, in single and in double precision.
 """
+
 import copy
 import json
 import sys
 
 import torch
 import torch.nn.functional as F
-
 from models import export, resnet
 
 
@@ -46,7 +47,7 @@ def train(model, folder, spec):
     losses = []
     for at in range(0, len(labels), spec["batch"]):
         optimizer.zero_grad()
-        loss = F.cross_entropy(model(data[at:at + spec["batch"]].to(kind)), labels[at:at + spec["batch"]])
+        loss = F.cross_entropy(model(data[at : at + spec["batch"]].to(kind)), labels[at : at + spec["batch"]])
         loss.backward()
         optimizer.step()
         schedule.step()
@@ -54,7 +55,9 @@ def train(model, folder, spec):
     model.eval()
     data, labels = read(folder, "test", spec["shape"])
     with torch.no_grad():
-        hits = sum((model(data[at:at + 256].to(kind)).argmax(1) == labels[at:at + 256]).sum().item() for at in range(0, len(labels), 256))
+        hits = sum(
+            (model(data[at : at + 256].to(kind)).argmax(1) == labels[at : at + 256]).sum().item() for at in range(0, len(labels), 256)
+        )
     return {"losses": losses, "accuracy": hits / len(labels)}
 
 
