@@ -1,4 +1,4 @@
-// `npm test` and the scripts `test:unit`, `test:faults`, `test:interop` and `test:deployment` run this file with the name of their suite.
+// `npm test` and the scripts of the other suites below, such as `test:faults`, run this file with the name of their suite.
 import { globSync } from 'node:fs'
 import { relative, resolve } from 'node:path'
 import { parseArgs } from 'node:util'
@@ -22,10 +22,11 @@ const FAULTS = /^test\/(faults\/|processes\/(leave|embedded-command|counter|spli
  * training while it waits, and the jobs of five such tests alone would fill two cores.
  */
 const suites: Record<string, { jobs: number; includes(file: string): boolean }> = {
-  default: { jobs: 5, includes: file => !FAULTS.test(file) && !/^test\/(interop|deployment)\//.test(file) },
+  default: { jobs: 5, includes: file => !FAULTS.test(file) && !/^test\/(interop|pretrained|deployment)\//.test(file) },
   unit: { jobs: 3, includes: isUnitTest },
   faults: { jobs: 4, includes: file => FAULTS.test(file) },
   interop: { jobs: 3, includes: file => file.startsWith('test/interop/') },
+  pretrained: { jobs: 1, includes: file => file.startsWith('test/pretrained/') },
   deployment: { jobs: 2, includes: file => file.startsWith('test/deployment/') }
 }
 

@@ -1,0 +1,36 @@
+"""Fine-tunes timm's ResNet-18 on Zalando's Fashion-MNIST."""
+
+import gzip
+import os
+from pathlib import Path
+
+import timm
+import torch
+from torch.utils.data import TensorDataset
+
+
+def build():
+    return timm.create_model("resnet18.a1_in1k", pretrained=True, num_classes=10, in_chans=1)
+
+
+def optimizer(model, lr):
+    return torch.optim.SGD(model.parameters(), lr, momentum=0.9, weight_decay=1e-4)
+
+
+def read(name, header, count):
+    with gzip.open(Path(os.environ["FASHION_MNIST"], name)) as file:
+        return torch.frombuffer(bytearray(file.read(header + count)[header:]), dtype=torch.uint8)
+
+
+def split(prefix, count):
+    images = read(f"{prefix}-images-idx3-ubyte.gz", 16, count * 784).view(count, 1, 28, 28)
+    pixels = torch.nn.functional.interpolate((images / 255 - 0.286) / 0.353, size=64, mode="bilinear")
+    return TensorDataset(pixels, read(f"{prefix}-labels-idx1-ubyte.gz", 8, count).long())
+
+
+def train_dataset():
+    return split("train", 768)
+
+
+def test_dataset():
+    return split("t10k", 200)
