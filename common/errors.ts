@@ -1,3 +1,5 @@
+import { isAlsoInvalid } from './also-invalid.ts'
+
 /** The options that every gradmesh error accepts. */
 export interface GradmeshErrorOptions extends ErrorOptions {
   /** Whether the same call may succeed later without a change on the caller's side. */
@@ -30,6 +32,12 @@ export class InvalidParametersError extends GradmeshError {
   static override name = 'InvalidParametersError'
   override name = 'InvalidParametersError'
   override readonly exitCode = 2
+
+  /** Some errors of other classes are instances too, such as the `NotFoundError` for an unknown dataset. */
+  static [Symbol.hasInstance](value: unknown): boolean {
+    // biome-ignore lint/complexity/noThisInStatic: a subclass inherits this method
+    return Function.prototype[Symbol.hasInstance].call(this, value) || (this === InvalidParametersError && isAlsoInvalid(value))
+  }
 }
 
 /** A file, frame or record does not have the expected format. The message names the input and the position. */

@@ -1,6 +1,6 @@
 import { randomBytes } from 'node:crypto'
 import { join } from 'node:path'
-import { AbortedError, InvalidParametersError } from '../../../common/index.ts'
+import { AbortedError, InvalidParametersError, markAlsoInvalid, NotFoundError } from '../../../common/index.ts'
 import { Job } from '../actors.ts'
 import { describeOutdated, kindFeatures, kindNamed, releaseOf } from '../compatibility.ts'
 import { oneLossPauses, votersOf } from '../coordinator/group.ts'
@@ -55,6 +55,8 @@ export async function submitJob(node: AgentComponents, input: unknown, signal?: 
     mesh.records.put('job', job, bytes, { ttl: RECORD_TTL_MS, durable: true })
   } catch (error) {
     await files.abandon(job)
+    // Release 0.1.0 threw InvalidParametersError for a job with an unknown dataset.
+    if (error instanceof NotFoundError) markAlsoInvalid(error)
     throw error
   }
 
