@@ -34,7 +34,7 @@ export class InvalidParametersError extends GradmeshError {
   override readonly exitCode = 2
 
   /** Some errors of other classes are instances too, such as the `NotFoundError` for an unknown dataset. */
-  static [Symbol.hasInstance](value: unknown): boolean {
+  static override [Symbol.hasInstance](value: unknown): boolean {
     // biome-ignore lint/complexity/noThisInStatic: a subclass inherits this method
     return Function.prototype[Symbol.hasInstance].call(this, value) || (this === InvalidParametersError && isAlsoInvalid(value))
   }
