@@ -2,9 +2,11 @@
 import path from 'node:path'
 import type { ImageSettings } from './encodings/image-settings.ts'
 import type { LabelSettings } from './encodings/labels.ts'
-import type { TableSettings } from './encodings/table.ts'
-import type { IndexContext } from './formats/types.ts'
+import { decimalOption } from './formats/tables/cells.ts'
+import type { ColumnHint, IndexContext } from './formats/types.ts'
 import { UriOptions } from './options.ts'
+import { looseName } from './records/choose-fields.ts'
+import { cleaningOf, tableColumns } from './records/plan-cleaning.ts'
 import { isRemote } from './storage/index.ts'
 import type { InferenceHints, ModelDescription, OpenOptions } from './types.ts'
 import { BUILT_IN_NAMES, joinUri, parseUri, type UriParts } from './uri.ts'
@@ -47,8 +49,8 @@ export function describedOptions(uri: UriParts, description: ModelDescription): 
 /** Returns what the formats need to know about the model that the data is for. */
 export function inferenceContext(
   uri: UriParts,
-  { describedBy, labels = 'described', labelsOptional = false }: OpenOptions
-): InferenceHints & Pick<IndexContext, 'split' | 'training'> {
+  { describedBy, labels = 'described', labelsOptional = false, keep = [] }: OpenOptions
+): InferenceHints & Pick<IndexContext, 'split' | 'training' | 'columnHint'> {
   if (describedBy === undefined) return { labelsOptional }
   const { classNames, preprocessing } = describedBy
   const newData = !isTrainingData(uri, describedBy)
@@ -60,6 +62,7 @@ export function inferenceContext(
     ...(newData && { split: 'test' }),
     modelClasses: labels === 'none' ? undefined : classNames,
     tokenizerJson: preprocessing.tokenizer,
+    columnHint: columnHints(uri, describedBy, keep, labels === 'described'),
     // Plain text numbers its characters as the training split does.
     training: { format: 'model', train: { count: 0, fields: [label], files: [], details: undefined } }
   }
@@ -67,14 +70,38 @@ export function inferenceContext(
 
 function textColumns({ preprocessing: { inputs, label } }: ModelDescription): string[] {
   const { kind, names = [] } = label.settings as LabelSettings
-  const inInputs = inputs.flatMap(({ encoding, fields, settings }) => {
-    if (encoding !== 'table') return encoding === 'text' ? fields : []
-    const { columns } = settings as TableSettings
-    return columns.flatMap(column => (column.kind === 'category' && column.categories.some(isText) ? [column.name] : []))
-  })
+  const inInputs = inputs.flatMap(({ encoding, fields }) => (encoding === 'text' ? fields : []))
   return [...inInputs, ...(kind === 'name' && names.some(name => String(Number(name)) !== name) ? label.fields : [])]
 }
 
-function isText(value: unknown): boolean {
-  return typeof value === 'string'
+/** Returns a function that tells a format how to read the columns that a model needs, and those that are kept. */
+function columnHints(uri: UriParts, description: ModelDescription, keep: string[], readsLabels: boolean): IndexContext['columnHint'] {
+  const { inputs, label } = description.preprocessing
+  const options = new UriOptions(uri.options, joinUri(uri))
+  const cleaning = cleaningOf(description)
+  const stored = new Map(cleaning.columns.map(column => [column.name, column]))
+  const given = decimalOption(options)
+  const hintFor = (name: string, isVerbatim: boolean) => ({ isVerbatim, decimal: given ?? stored.get(name)?.decimal ?? cleaning.decimal })
+  const hints = new Map<string, ColumnHint>()
+  const add = (name: string, hint: ColumnHint) => hints.set(name, hint).set(looseName(name), hint)
+  /** Returns the names of the model's columns in the data, where an option may list other ones in their order. */
+  const namesIn = (option: string, needed: string[]): string[] => {
+    const listed = options.all(option).flatMap(text => text.replace(/^[^,]*=/, '').split(','))
+    return listed.length === needed.length && listed.some(name => !needed.includes(name)) ? listed : needed
+  }
+
+  for (const name of keep.flatMap(list => [list, ...list.split(',')])) add(name, { isVerbatim: true })
+  const { kind, names = [] } = label.settings as LabelSettings
+  const hasClassLikeMissing = kind === 'name' && names.some(name => cleaning.missing.includes(name))
+  const labels = readsLabels ? namesIn('label', label.fields) : []
+  for (const [i, name] of labels.entries()) add(name, hintFor(label.fields[i], hasClassLikeMissing))
+  const columns = tableColumns(inputs)
+  const needed = columns.map(column => column.name)
+  for (const [i, name] of namesIn('input', needed).entries()) {
+    const column = columns[i]
+    const hasNames = column.kind === 'category' && stored.get(column.name)?.classNames !== undefined
+    const hasWords = column.kind === 'category' && column.categories.some(category => typeof category === 'string')
+    add(name, hintFor(column.name, column.kind === 'date' || hasNames || hasWords))
+  }
+  return name => hints.get(name) ?? hints.get(looseName(name))
 }

@@ -5,10 +5,12 @@ import type { ImageSettings } from './encodings/image-settings.ts'
 import { encodings } from './encodings/index.ts'
 import type { LabelSettings } from './encodings/labels.ts'
 import { printable } from './options.ts'
+import { tableColumns } from './records/plan-cleaning.ts'
 import type { DatasetInfo, ModelDescription, Preprocessing } from './types.ts'
 import { parseUri } from './uri.ts'
 
-const DESCRIPTION_VERSION = 1
+/** Version 2 adds columns of dates and lists of labels. Other descriptions have version 1, so that release 0.2.0 can apply them too. */
+const DESCRIPTION_VERSION = 2
 
 /** The key of the description in an ONNX model's metadata. */
 export const DESCRIPTION_KEY = 'gradmesh.description'
@@ -20,7 +22,7 @@ export const DESCRIPTION_FILE = 'model.description.json'
 export function describeDataset(dataset: DatasetInfo, loss?: string): ModelDescription {
   const { uri, inputs, labels, classes, targets, classNames, preprocessing } = dataset
   return {
-    version: DESCRIPTION_VERSION,
+    version: preprocessing !== undefined && needsVersion2(preprocessing) ? DESCRIPTION_VERSION : 1,
     data: uri,
     inputs,
     labels,
@@ -34,6 +36,10 @@ export function describeDataset(dataset: DatasetInfo, loss?: string): ModelDescr
     },
     ...(loss !== undefined && { loss })
   }
+}
+
+function needsVersion2({ inputs, label }: Preprocessing): boolean {
+  return tableColumns(inputs).some(column => column.kind === 'date') || (label.settings as LabelSettings | undefined)?.isMultiLabel === true
 }
 
 /**
@@ -52,6 +58,7 @@ export function parseDescription(json: string, source = "the model's description
   }
   checkFormatVersion(source, description?.version, DESCRIPTION_VERSION)
   const { data, inputs, labels, classes, classNames = [], preprocessing } = description ?? {}
+  const cleaning = preprocessing?.cleaning
   const valid = {
     data: typeof data === 'string',
     inputs: Array.isArray(inputs) && inputs.length > 0 && inputs.every(input => Array.isArray(input?.shape)),
@@ -60,7 +67,8 @@ export function parseDescription(json: string, source = "the model's description
     classNames: Array.isArray(classNames),
     preprocessing:
       Array.isArray(preprocessing?.inputs) &&
-      [...preprocessing.inputs, preprocessing.label].every(part => Array.isArray(part?.fields) && part.settings instanceof Object)
+      [...preprocessing.inputs, preprocessing.label].every(part => Array.isArray(part?.fields) && part.settings instanceof Object),
+    cleaning: cleaning === undefined || (Array.isArray(cleaning?.missing) && Array.isArray(cleaning.columns))
   }
   const wrong = Object.entries(valid).find(([, isValid]) => !isValid)
   if (wrong !== undefined) throw invalid(`'${wrong[0]}' is missing or invalid`)
@@ -75,7 +83,7 @@ export function preprocessingDigests(dataset: DatasetInfo): Record<'columns' | '
   const digest = (keys: string[], value: unknown) => createHash('sha256').update(JSON.stringify(value, keys)).digest('hex').slice(0, 16)
   const settings = preprocessing.inputs.map(input => input.settings)
   return {
-    columns: digest(['columns', 'name', 'categories', 'missingIndicator'], settings),
+    columns: digest(['columns', 'name', 'categories', 'missingIndicator', 'hasTime', 'dateOrder'], settings),
     scaling: digest(['columns', 'mean', 'std', 'bgr', 'scale'], [...settings, preprocessing.label.settings]),
     classes: digest(['tokenizer'], [classNames, preprocessing, ...settings])
   }

@@ -34,6 +34,15 @@ export interface DataBatch {
   labels: Tensor
   /** One line for each sample that could not be decoded and was given ignored labels because of `skip-bad`. */
   skipped?: string[]
+  /** The columns that {@link OpenOptions.keep} names. */
+  kept?: KeptColumn[]
+}
+
+/** The values of a column for the samples of a batch. A missing value is null. */
+export interface KeptColumn {
+  name: string
+  type: 'string' | 'integer' | 'double'
+  values: (string | number | null)[]
 }
 
 /** Identifies a pass over the training data. Random transforms are drawn from the seed, the epoch and the sample id. */
@@ -151,6 +160,18 @@ export interface Preprocessing {
   label: { fields: string[]; settings: unknown }
   /** For plain text that was cut into subwords: the text of the tokenizer.json. */
   tokenizer?: string
+  /** For tables: what their cells mean. Release 0.2.0 did not store it. */
+  cleaning?: Cleaning
+}
+
+/** Says what the cells of a table mean, so that a row gives the same tensor in every format. */
+export interface Cleaning {
+  /** The texts that stand for a missing value, unless they are categories of their column. */
+  missing: string[]
+  /** The decimal mark of numbers that are written as text, if an option set it. */
+  decimal?: '.' | ','
+  /** The columns that were written with a decimal comma, or that held the indices of named classes. */
+  columns: { name: string; decimal?: '.' | ',' | undefined; classNames?: string[] }[]
 }
 
 /** What a format needs to know if its data is read for a trained model. */
@@ -222,6 +243,10 @@ export interface OpenOptions extends DataFolders {
   labels?: 'described' | 'own' | 'none'
   /** The inputs of a model that is fine-tuned. A table that has the columns of such an input is encoded with that input's settings. */
   pretrainedInputs?: Preprocessing['inputs'] | undefined
+  /** The columns of numbers or text that each batch carries in `kept`. An entry may list several, with commas between them. */
+  keep?: string[] | undefined
+  /** Whether a run has stored the URI. Without the option `table-rules`, a table is then read as release 0.2.0 read it. @default false */
+  isStoredUri?: boolean
   /** Accepts data without labels, and single image files, also without `describedBy`. */
   labelsOptional?: boolean
   signal?: AbortSignal

@@ -2,6 +2,7 @@ import type { Columns, Value } from '../formats/types.ts'
 import { printable, type UriOptions } from '../options.ts'
 import type { Tensor } from '../types.ts'
 import { isArray, stackArrays } from './array.ts'
+import { textFinder } from './cleaning.ts'
 import type { BadRecord } from './types.ts'
 
 /** The label of a position that counts for neither loss nor accuracy. */
@@ -27,6 +28,8 @@ export interface LabelSettings {
   scale?: number
   /** The label that counts for neither loss nor accuracy. It is a class's name if there is such a class, and otherwise a class index. */
   ignored?: number
+  /** For targets: whether a value lists the sample's classes. It becomes a row with a 1 for each of them. */
+  isMultiLabel?: boolean
 }
 
 export function ignoreLabelOption(options: UriOptions): number | undefined {
@@ -47,13 +50,23 @@ export function scalarOf(value: Value | undefined): number | string {
   return typeof value === 'number' || (typeof value === 'string' && value !== '') ? value : Number.NaN
 }
 
+/** Returns a function that gives the index of a class's name, however a file spells it, or undefined if there is no such class. */
+export function classFinder(names: string[], ignored?: number): (value: number | string) => number | undefined {
+  const all = ignored === undefined ? names : [...names, String(ignored)]
+  const find = textFinder(all)
+  return value => {
+    const index = find(value)
+    if (index === undefined || index < 0) return undefined
+    return ignored !== undefined && all[index] === String(ignored) ? IGNORED_LABEL : index
+  }
+}
+
 export function createLabelEncoder(fields: string[], settings: LabelSettings): LabelEncoder {
   const { kind, classes, shape, names, maxLength, scale = 1 } = settings
-  const indexOf = new Map(kind === 'name' ? names!.map((name, i) => [name, i]) : [])
+  const findName = classFinder(kind === 'name' ? names! : [], settings.ignored)
   const ignored = ignoredIndex(settings)
-  if (kind === 'name' && ignored !== undefined) indexOf.set(String(settings.ignored), IGNORED_LABEL)
   const classOf = (value: Value | undefined): number | undefined => {
-    if (kind === 'name') return indexOf.get(String(scalarOf(value)))
+    if (kind === 'name') return findName(scalarOf(value))
     const index = kind !== 'one-hot' ? scalarOf(value) : isArray(value) && value.data.includes(1) ? value.data.indexOf(1) : Number.NaN
     if (index === ignored) return IGNORED_LABEL
     return Number.isInteger(index) && (index as number) < classes ? (index as number) : undefined

@@ -1,5 +1,6 @@
 // Recognizes columns of text that the user probably meant as something other than categories.
 import { isImageName } from '../formats/image-listing.ts'
+import { isNumber } from '../formats/tables/cells.ts'
 import { counted, quote } from '../formats/tables/common.ts'
 import type { Value } from '../formats/types.ts'
 
@@ -48,6 +49,7 @@ export function droppedColumnAdvice(name: string, values: Value[], isOnlyInput: 
   if (most(isImageName)) {
     return `to train on the images that ${quote(name)} names, give --data a CSV file with only that column and then the label`
   }
+  if (most(isNumber)) return `the file stores the numbers in ${quote(name)} as text; convert the column if they are quantities`
   const words = isOnlyInput ? 2 : SENTENCE_WORDS
   if (!most(text => text.split(/\s+/, words).length === words)) return undefined
   return `to train on the text in ${quote(name)}, pass --tokenizer with a tokenizer.json file (docs/text.md)`

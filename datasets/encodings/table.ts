@@ -1,8 +1,20 @@
-// The `table` encoding joins columns into one float32 vector: standardized numbers and one-hot categories.
+// The `table` encoding joins columns into one float32 vector: standardized numbers, one-hot categories and the features of dates.
 import { InvalidParametersError, nearest, TooLargeError } from '../../common/index.ts'
-import { columnsOption } from '../formats/tables/cells.ts'
+import { columnsOption, decimalOption, isNumber, missingWords } from '../formats/tables/cells.ts'
 import { counted, listNames, quote } from '../formats/tables/common.ts'
-import type { Columns, Field, NdArray, Value } from '../formats/types.ts'
+import type { Columns, Field, IndexContext, NdArray, Value } from '../formats/types.ts'
+import type { Cleaning } from '../types.ts'
+import {
+  type Category,
+  type CellRules,
+  categoryFinder,
+  cellRules,
+  cleanNumber,
+  findDuplicateSpellings,
+  isMissing,
+  NO_ELEMENT
+} from './cleaning.ts'
+import { type DateColumn, dateOrderOption, dateWidth, findDateOrder, parseDate, SECONDS_PER_DAY, writeDate } from './dates.ts'
 import { droppedColumnAdvice, nearDuplicates, unitAdvice } from './table-advice.ts'
 import type { BadRecord, Encoder, Encoding } from './types.ts'
 
@@ -14,6 +26,7 @@ const SAMPLE_VALUES = 4_000_000
 /** With fewer records than this, values that are all different are no sign of an identifier. */
 const MIN_RECORDS_FOR_IDENTIFIER = 10
 const FREE_TEXT = 'identifiers or free text'
+const DATES = 'dates'
 const DATE =
   /^(\d{4}[-/.]\d\d?[-/.]\d\d?|\d\d?[-/.]\d\d?[-/.](\d\d){1,2}|\d\d?[-. ]+\p{L}{3,9}[-., ]+\d{2,4}|\p{L}{3,9}\.? \d\d?,? \d{4})([T ,]|$)/u
 
@@ -30,7 +43,7 @@ export interface NumberColumn {
 export interface CategoryColumn {
   name: string
   kind: 'category'
-  categories: (string | number | null)[]
+  categories: Category[]
 }
 
 /** Gives `(value − mean) / std` for each element of a flattened array, and 0 for a missing element or array. */
@@ -41,7 +54,7 @@ export interface ArrayColumn {
   std: number[]
 }
 
-export type TableColumn = NumberColumn | CategoryColumn | ArrayColumn
+export type TableColumn = NumberColumn | CategoryColumn | ArrayColumn | DateColumn
 
 export interface TableSettings {
   /** The columns in the order of their elements in the vector. */
@@ -50,11 +63,11 @@ export interface TableSettings {
 
 export function columnWidth(column: TableColumn): number {
   if (column.kind === 'number') return column.missingIndicator ? 2 : 1
+  if (column.kind === 'date') return dateWidth(column)
   return column.kind === 'category' ? column.categories.length : column.mean.length
 }
 
 const tableWidth = (columns: TableColumn[]) => columns.reduce((sum, column) => sum + columnWidth(column), 0)
-const isMissing = (value: Value) => value === null || Number.isNaN(value)
 const isScalar = (field: Field) => field.type === 'number' || field.type === 'string'
 const arraySize = (field: Field) => field.shape?.reduce((product, size) => product * Math.max(size, 0), 1) ?? 1
 
@@ -68,7 +81,7 @@ export const tableEncoding: Encoding<TableSettings> = {
   async plan(fields, records, context) {
     const { options } = context
     const names = fields.map(field => field.name)
-    const [kept, categorical] = ['keep', 'categorical'].map(option => {
+    const [kept, categorical, dates] = ['keep', 'categorical', 'dates'].map(option => {
       const chosen = columnsOption(options, option, names)
       // The label may be categorical too, and it is not among these fields.
       const unknown = [...chosen].find(name => !names.includes(name) && !(option === 'categorical' && isLabel(name, options.all('label'))))
@@ -86,21 +99,25 @@ export const tableEncoding: Encoding<TableSettings> = {
       limit
     )
 
+    const rules = cellRules({ missing: missingWords(options), decimal: decimalOption(options), columns: [] })('')
     const columns: TableColumn[] = []
     const dropped = new Map<string, string[]>()
     const [incomplete, truncated, advice]: string[][] = [[], [], []]
     for (const field of fields) {
       const { name } = field
-      const values = Array.from(sample.columns[name], value => (isMissing(value) ? null : value))
-      const isCategory =
-        field.type === 'string' || (field.type === 'number' && (categorical.has(name) || field.classes?.names !== undefined))
-      const reason =
-        kept.has(name) || field.type === 'array' ? undefined : reasonToDrop(field, values, categorical.has(name), records.count)
+      if (dates.has(name)) {
+        columns.push(planDates(field, Array.from(sample.columns[name]), rules, context))
+        continue
+      }
+      const values = cleanValues(field, sample.columns[name], rules, context)
+      const usual = kept.has(name) || field.type === 'array' ? undefined : reasonToDrop(field, values, categorical.has(name), records.count)
+      const { reason, isCategory } = applyMetadata(field, usual, { isKept: kept.has(name), isCategorical: categorical.has(name) }, context)
       const unit = field.type === 'string' && !categorical.has(name) ? unitAdvice(name, values) : undefined
       if (unit) advice.push(unit)
       if (reason) {
         const use = reason === FREE_TEXT && !unit && droppedColumnAdvice(name, values, fields.length <= 2)
         if (use) advice.push(use)
+        if (reason === DATES) advice.push(`--data-option dates=${name} turns the dates in ${quote(name)} into features`)
         dropped.set(reason, [...(dropped.get(reason) ?? []), quote(name)])
         continue
       }
@@ -111,6 +128,10 @@ export const tableEncoding: Encoding<TableSettings> = {
         if (counts.size > maxCategories) truncated.push(`${quote(name)} (${counts.size})`)
         const similar = nearDuplicates([...counts.keys()])
         if (similar) context.note(`in column ${quote(name)}, ${similar} count as different categories`)
+        const word = [...counts.keys()].find(value => value !== '' && rules.missing.has(value as string)) as string | undefined
+        if (word !== undefined) {
+          context.note(`${quote(word)} is a category of column ${quote(name)}; --data-option na=${word} makes it a missing value`)
+        }
         columns.push({ name, kind: 'category', categories: mostFrequent(counts, maxCategories) })
       } else if (field.type === 'number') {
         columns.push({ name, kind: 'number', ...statistics(values, standardize), missingIndicator: missing > 0 })
@@ -150,7 +171,58 @@ export const tableEncoding: Encoding<TableSettings> = {
 
   tensors: ({ columns }, name) => ({ tensors: [{ name, type: 'float32', shape: [tableWidth(columns)] }] }),
 
-  create: settings => createEncoder(settings)
+  create: createEncoder
+}
+
+/** Returns the training values of a column with null for each missing one, and with one spelling for each category. */
+function cleanValues({ name, type }: Field, cells: ArrayLike<Value>, rules: CellRules, context: IndexContext): Value[] {
+  const values = Array.from(cells, value => (isMissing(value) ? null : value))
+  let replacements = new Map<Value, Category>()
+  if (type === 'string') replacements = findDuplicateSpellings(values, context.options.all('na'))
+  else for (const number of rules.missingNumbers) if (values.includes(number)) replacements.set(number, null)
+  if (replacements.size === 0 || context.useNewTableRule?.() === false) return values
+  const [[example, replacement]] = replacements
+  const meaning = replacement === null ? 'a missing value' : quote(String(replacement))
+  const others = replacements.size > 1 ? ` (and ${counted(replacements.size - 1, 'more such spelling')})` : ''
+  context.note(`in column ${quote(name)}, ${quote(String(example))} counts as ${meaning}${others}`)
+  return values.map(value => (replacements.has(value) ? (replacements.get(value) as Category) : value))
+}
+
+/**
+ * Decides whether a column is used and whether it holds categories. The options come first, then the file's metadata, and then the values.
+ *
+ * @param reason - why the values suggest dropping the column
+ */
+function applyMetadata(
+  field: Field,
+  reason: string | undefined,
+  { isKept, isCategorical }: { isKept: boolean; isCategorical: boolean },
+  { options, note, useNewTableRule = () => true }: IndexContext
+): { reason?: string | undefined; isCategory: boolean } {
+  const isCategory = field.type === 'string' || (field.type === 'number' && (isCategorical || field.classes?.names !== undefined))
+  const isChosen = isKept || isCategorical || options.has('input')
+  if (field.isIndex && !isChosen) return { reason: reason ?? (useNewTableRule() ? "pandas' row index" : undefined), isCategory }
+  const isOverruled = field.isCategorical && (reason === FREE_TEXT || reason === DATES || (reason === undefined && !isCategory))
+  if (!isOverruled || !useNewTableRule()) return { reason, isCategory }
+  note(`column ${quote(field.name)} is read as categories, because the file's metadata says so`)
+  return { isCategory: true }
+}
+
+function planDates({ name, type }: Field, values: Value[], rules: CellRules, { options, note }: IndexContext): DateColumn {
+  if (type === 'array') throw new InvalidParametersError(`'dates' names ${quote(name)}, which holds arrays`)
+  const given = dateOrderOption(options)
+  const dateOrder = given ?? findDateOrder(name, values)
+  if (dateOrder !== given) note(`the dates in column ${quote(name)} are read in the order ${dateOrder}, the only one that fits them all`)
+  const parsed = values.map(value => parseDate(value, dateOrder, rules))
+  const seconds = parsed.filter(value => Number.isFinite(value)) as number[]
+  if (seconds.length === 0) {
+    throw new InvalidParametersError(`column ${quote(name)} has ${parsed.find(value => typeof value === 'string') ?? 'no dates'}`)
+  }
+  const { mean, std } = statistics(seconds, true)
+  const hasTime = seconds.some(value => value % SECONDS_PER_DAY !== 0)
+  const missingIndicator = parsed.some(value => Number.isNaN(value))
+  // If all training dates are close together, a later one must not give a huge value.
+  return { name, kind: 'date', ...(dateOrder && { dateOrder }), mean, std: Math.max(std, SECONDS_PER_DAY), hasTime, missingIndicator }
 }
 
 function isLabel(name: string, labels: string[]): boolean {
@@ -191,7 +263,7 @@ function reasonToDrop(field: Field, values: Value[], isCategorical: boolean, rec
   if (distinct === 0) return 'empty'
   if (distinct === 1 && present.length === values.length) return values.length < records ? 'constant in the sample' : 'constant'
   if (isCategorical) return undefined
-  if (field.type === 'string' && present.every(value => DATE.test(value as string))) return 'dates'
+  if (field.type === 'string' && present.every(value => DATE.test(value as string))) return DATES
   if (present.length < MIN_RECORDS_FOR_IDENTIFIER) return undefined
   if (field.type === 'string') return distinct > present.length * (present.length < 100 ? 0.9 : 0.5) ? FREE_TEXT : undefined
   if (!present.every(Number.isInteger)) return undefined
@@ -212,14 +284,21 @@ function statistics(values: Value[], standardize: boolean): { mean: number; std:
 /** Writes one value at `offset`, and returns the problem if it cannot be encoded. */
 type Writer = (value: Value, output: Float32Array, offset: number) => string | undefined
 
-function createWriter(column: TableColumn): Writer {
+function createWriter(column: TableColumn, rules: CellRules): Writer {
   const name = quote(column.name)
   if (column.kind === 'category') {
-    const positions = new Map<Value, number>(column.categories.map((category, position) => [category, position]))
+    const find = categoryFinder(column.categories, rules)
     return (value, output, offset) => {
-      // A column of words may hold only numbers in separate test data, and is then read as numbers.
-      const position = isMissing(value) ? positions.get(null) : (positions.get(value) ?? positions.get(String(value)))
-      if (position !== undefined) output[offset + position] = 1
+      const position = find(value) ?? NO_ELEMENT
+      if (position !== NO_ELEMENT) output[offset + position] = 1
+      return undefined
+    }
+  }
+  if (column.kind === 'date') {
+    return (value, output, offset) => {
+      const seconds = parseDate(value, column.dateOrder, rules)
+      if (typeof seconds === 'string') return `column ${name} has ${seconds}`
+      writeDate(seconds, column, output, offset)
       return undefined
     }
   }
@@ -230,7 +309,7 @@ function createWriter(column: TableColumn): Writer {
   }
   if (column.kind === 'array') {
     return (value, output, offset) => {
-      if (value === null) return undefined
+      if (isMissing(value)) return undefined
       const { data } = value as NdArray
       if (data?.length !== mean.length) return `column ${name} has ${counted(data?.length ?? 1, 'value')} instead of ${mean.length}`
       let problem: string | undefined
@@ -238,20 +317,24 @@ function createWriter(column: TableColumn): Writer {
       return problem
     }
   }
-  return (value, output, offset) => {
+  return (cell, output, offset) => {
+    const value = cleanNumber(cell, rules)
     if (typeof value === 'string') {
+      if (isNumber(value))
+        return `column ${name} has ${quote(value)}, which needs --data-option decimal=${rules.decimal === '.' ? 'comma' : 'point'}`
       const fixes = `correct it, or pass --data-option na=WORD if it means "missing" or --data-option categorical=COLUMN if it is a category`
       return `column ${name} has ${quote(value)} among numbers (${fixes})`
     }
-    if (!isMissing(value)) return write(value as number, 0, output, offset)
+    if (!Number.isNaN(value)) return write(value, 0, output, offset)
     if (column.missingIndicator) output[offset + 1] = 1
     return undefined
   }
 }
 
-function createEncoder({ columns }: TableSettings): Encoder {
+function createEncoder({ columns }: TableSettings, cleaning?: Cleaning): Encoder {
   const width = tableWidth(columns)
-  const writers = columns.map(createWriter)
+  const rulesOf = cellRules(cleaning)
+  const writers = columns.map(column => createWriter(column, rulesOf(column.name)))
   /** Encodes each record into `data` at a multiple of `stride`. */
   const encodeInto = (values: Columns, count: number, data: Float32Array, stride: number): BadRecord[] => {
     const problems = new Map<number, string>()

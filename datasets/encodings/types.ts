@@ -1,6 +1,6 @@
 import type { Columns, Field, IndexContext } from '../formats/types.ts'
 import type { UriOptions } from '../options.ts'
-import type { Scaling, Tensor, TensorSpec, TrainingPass } from '../types.ts'
+import type { Cleaning, Scaling, Tensor, TensorSpec, TrainingPass } from '../types.ts'
 
 /** Gives an encoding access to the training records while it derives its settings. */
 export interface TrainingRecords {
@@ -45,5 +45,5 @@ export interface Encoding<Settings = unknown> {
    *   that were scaled in that way
    */
   tensors(settings: Settings, name: string): { tensors: TensorSpec[]; limits?: number[]; scaling?: Scaling }
-  create(settings: Settings): Encoder | Promise<Encoder>
+  create(settings: Settings, cleaning?: Cleaning): Encoder | Promise<Encoder>
 }

@@ -54,9 +54,9 @@ export class LocalEncoder implements BatchEncoder {
     this.#labels = labels
   }
 
-  static async create({ inputs, label }: Preprocessing): Promise<LocalEncoder> {
+  static async create({ inputs, label, cleaning }: Preprocessing): Promise<LocalEncoder> {
     const encoders = inputs.map(async ({ encoding, name, settings }) => ({
-      encoder: await encodingNamed(encoding).create(settings),
+      encoder: await encodingNamed(encoding).create(settings, cleaning),
       names: encodingNamed(encoding)
         .tensors(settings, name)
         .tensors.map(tensor => tensor.name)

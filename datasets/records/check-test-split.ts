@@ -1,12 +1,13 @@
 // Finds test data that cannot measure a model: a split without labels, and categories that training never saw.
+import { categoryFinder, cellRules } from '../encodings/cleaning.ts'
 import { IGNORED_LABEL, scalarOf } from '../encodings/labels.ts'
-import type { TableSettings } from '../encodings/table.ts'
 import { spelling } from '../encodings/table-advice.ts'
 import { counted, quote } from '../formats/tables/common.ts'
 import type { Field, IndexContext, Value } from '../formats/types.ts'
 import { selectAll } from '../selection.ts'
 import type { Preprocessing } from '../types.ts'
 import { formatNamed, type IndexedSplit } from './find-splits.ts'
+import { tableColumns } from './plan-cleaning.ts'
 import { RecordSource } from './record-source.ts'
 import { SelectedRecords } from './selected-records.ts'
 
@@ -51,19 +52,23 @@ async function everyValue(
 }
 
 /** Counts the test records with a category that the table encoding has no element for. */
-export async function noteUnseenCategories({ inputs }: Preprocessing, test: SelectedRecords, { note }: IndexContext): Promise<void> {
-  const tables = inputs.filter(input => input.encoding === 'table').map(input => input.settings as TableSettings)
-  const columns = tables.flatMap(table => table.columns).filter(column => column.kind === 'category')
+export async function noteUnseenCategories(
+  { inputs, cleaning }: Preprocessing,
+  test: SelectedRecords,
+  { note }: IndexContext
+): Promise<void> {
+  const columns = tableColumns(inputs).filter(column => column.kind === 'category')
   if (columns.length === 0 || test.count === 0) return
   const names = [...new Set(columns.map(column => column.name))]
   const sample = await test.sample(names, Math.min(SAMPLE_RECORDS, Math.ceil(SAMPLE_VALUES / names.length)))
   const scope = counted(sample.ids.length, sample.ids.length < test.count ? 'sampled test record' : 'test record')
+  const rulesOf = cellRules(cleaning)
   for (const { name, categories } of columns) {
-    const known = new Set(categories.filter(category => category !== null).map(String))
-    const present = Array.from(sample.columns[name]).filter(value => value !== null && !Number.isNaN(value))
-    const unseen = present.map(String).filter(value => !known.has(value))
+    const known = categories.filter(category => category !== null).map(String)
+    const find = categoryFinder(categories, rulesOf(name))
+    const unseen = Array.from(sample.columns[name]).flatMap(value => (find(value) === undefined ? [String(value)] : []))
     if (unseen.length === 0) continue
-    const bySpelling = new Map([...known].map(category => [spelling(category), category]))
+    const bySpelling = new Map(known.map(category => [spelling(category), category]))
     const example = unseen.find(value => bySpelling.has(spelling(value))) ?? unseen[0]
     const similar = bySpelling.get(spelling(example))
     note(

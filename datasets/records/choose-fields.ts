@@ -100,9 +100,12 @@ export function defaultLabels(fields: Field[]): Field[] {
 
 /** Finds a field by its name, or else by the name in another case or Unicode normal form, if only one field matches in that way. */
 export function findField(fields: Field[], name: string): Field | undefined {
-  const loose = (text: string) => text.normalize().trim().toLowerCase()
-  const similar = fields.filter(field => loose(field.name) === loose(name))
+  const similar = fields.filter(field => looseName(field.name) === looseName(name))
   return fields.find(field => field.name === name) ?? (similar.length === 1 ? similar[0] : undefined)
+}
+
+export function looseName(name: string): string {
+  return name.normalize().trim().toLowerCase()
 }
 
 function missingColumn(name: string, fields: Field[], source: string): never {

@@ -2,19 +2,21 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import { DEFAULT_INPUT } from '../basic-dataset.ts'
 import type { ArraySettings } from '../encodings/array.ts'
+import { type Category, categoryFinder, cellRules, textFinder } from '../encodings/cleaning.ts'
+import { dateOrderOption } from '../encodings/dates.ts'
 import type { ImageSettings } from '../encodings/image-settings.ts'
-import type { CategoryColumn, TableColumn, TableSettings } from '../encodings/table.ts'
+import type { TableColumn, TableSettings } from '../encodings/table.ts'
 import type { TrainingRecords } from '../encodings/types.ts'
 import { quote } from '../formats/tables/common.ts'
 import type { Field } from '../formats/types.ts'
 import { sampleSize } from '../splits.ts'
-import type { ModelDescription, OpenOptions, Preprocessing } from '../types.ts'
+import type { Cleaning, ModelDescription, OpenOptions, Preprocessing } from '../types.ts'
 import { type ChosenFields, defaultInputs, defaultLabels, findField, findFields, givenInputs, listNames } from './choose-fields.ts'
 import { markPixels } from './pixels.ts'
+import { tableColumns } from './plan-cleaning.ts'
 import type { LabelContext } from './plan-labels.ts'
 
 type Input = Preprocessing['inputs'][0]
-type Category = CategoryColumn['categories'][0]
 
 /** The number of records in which unknown categories are counted. */
 const SAMPLE_RECORDS = 10_000
@@ -77,22 +79,16 @@ export function matchFields(
  *
  * @throws InvalidParametersError if the fields have another type or shape than those of the training data
  */
-export async function matchInput(
-  input: Input,
-  fields: Field[],
-  records: TrainingRecords,
-  source: string,
-  context: LabelContext
-): Promise<Input> {
+export function matchInput(input: Input, fields: Field[], source: string, context: LabelContext, cleaning?: Cleaning): Input {
   const names = fields.map(field => field.name)
   const field = fields[0]!
   let settings: unknown
   if (input.encoding === 'image') settings = matchImage(input.settings as ImageSettings, field, source, context)
   else if (input.encoding === 'array') settings = matchArray(input.settings as ArraySettings, field, source)
   else if (input.encoding === 'table') {
-    const columns = (input.settings as TableSettings).columns.map((column, i) => matchColumn(column, fields[i]!, source))
-    await noteUnknownCategories(columns, records, context)
-    settings = { columns }
+    const rulesOf = cellRules(cleaning)
+    const { columns } = input.settings as TableSettings
+    settings = { columns: columns.map((column, i) => matchColumn(column, fields[i]!, source, context, rulesOf(column.name).classNames)) }
   } else {
     const other = fields.find(({ type }) => type !== 'string' && type !== 'number')
     if (other !== undefined) throw mismatch('text', other, source)
@@ -107,14 +103,13 @@ export async function matchInput(
  *
  * @param planned - the input as it would be for a new model
  */
-export async function keepPretrainedTable(
+export function keepPretrainedTable(
   pretrained: Input | undefined,
   planned: Input,
   fields: Field[],
-  records: TrainingRecords,
   source: string,
   context: LabelContext
-): Promise<Input | undefined> {
+): Input | undefined {
   if (pretrained?.encoding !== 'table' || planned.encoding !== 'table' || context.options.has('standardize')) return undefined
   if (JSON.stringify(pretrained.settings) === JSON.stringify(planned.settings)) return undefined
   const [needed, used] = [pretrained, planned].map(input => (input.settings as TableSettings).columns.map(column => column.name))
@@ -124,7 +119,11 @@ export async function keepPretrainedTable(
     "the columns are encoded with the means, deviations and categories of the model's earlier training; " +
       '--data-option standardize=1 derives new ones from this data'
   )
-  return await matchInput({ ...pretrained, name: planned.name }, matched, records, source, context)
+  const input = matchInput({ ...pretrained, name: planned.name }, matched, source, context)
+  for (const [i, column] of (input.settings as TableSettings).columns.entries()) {
+    if (column.kind === 'category') column.categories = column.categories.map((category, _, all) => asType(category, matched[i]!.type, all))
+  }
+  return input
 }
 
 /** Returns whether two shapes have the same elements in the same order: they differ only in sizes of 1, or one of them is flat. */
@@ -156,19 +155,29 @@ function matchArray(settings: ArraySettings, field: Field, source: string): Arra
   throw mismatch(`arrays of the shape [${settings.shape.join(', ')}]`, field, source)
 }
 
-function matchColumn(column: TableColumn, field: Field, source: string): TableColumn {
+/** @param classNames - the names of the column's categories, if the training data stored them as indices */
+function matchColumn(column: TableColumn, field: Field, source: string, { options }: LabelContext, classNames?: string[]): TableColumn {
   const { type, name, shape = [-1] } = field
+  // The encoder checks each single value, because the type of a few rows says little. A column of nulls has any type.
+  const isScalar = type === 'number' || type === 'string'
   if (column.kind === 'array') {
-    const fits = type === 'array' && (shape.includes(-1) || sampleSize(shape) === column.mean.length)
+    const fits = isScalar || (type === 'array' && (shape.includes(-1) || sampleSize(shape) === column.mean.length))
     if (!fits) throw mismatch(`arrays of ${column.mean.length} numbers`, field, source)
-  } else if (type !== 'number' && (type !== 'string' || column.kind === 'number')) {
-    throw mismatch(column.kind === 'number' ? 'numbers' : 'categories', field, source)
+  } else if (!isScalar) throw mismatch({ number: 'numbers', category: 'categories', date: 'dates' }[column.kind], field, source)
+
+  if (column.kind === 'date') return { ...column, name, dateOrder: dateOrderOption(options) ?? column.dateOrder }
+  const ownNames = field.classes?.names
+  if (column.kind !== 'category' || ownNames === undefined) return { ...column, name }
+  // The file holds indices into its own list of names. A category that is not in that list gets an index that no row has.
+  const findName = textFinder(ownNames)
+  const toIndex = (category: Category, position: number): Category => {
+    const text = typeof category === 'number' ? classNames?.[category] : category
+    return typeof text === 'string' ? (findName(text) ?? ownNames.length + position) : category
   }
-  if (column.kind !== 'category') return { ...column, name }
-  return { ...column, name, categories: column.categories.map(category => asType(category, type, column.categories)) }
+  return { ...column, name, categories: column.categories.map(toIndex) }
 }
 
-/** One file may store a category as text and another as a number, such as `007` and 7, or `true` and 1. */
+/** Gives a category the type that it has in the data of a fine-tuned model, which is also the type of the exported model's input. */
 function asType(category: Category, type: Field['type'], all: Category[]): Category {
   if (category === null) return null
   if (type === 'string') return String(category)
@@ -177,15 +186,21 @@ function asType(category: Category, type: Field['type'], all: Category[]): Categ
   return Number.isFinite(number) && !all.includes(String(number)) ? number : category
 }
 
-async function noteUnknownCategories(columns: TableColumn[], records: TrainingRecords, { note }: LabelContext): Promise<void> {
-  const categorical = columns.filter(column => column.kind === 'category')
+/** Counts the rows with a category that a trained model has no element for. */
+export async function noteUnknownCategories(
+  { inputs, cleaning }: Preprocessing,
+  records: TrainingRecords,
+  { note }: LabelContext
+): Promise<void> {
+  const categorical = tableColumns(inputs).filter(column => column.kind === 'category')
   if (categorical.length === 0) return
   const names = categorical.map(column => column.name)
   const sample = await records.sample(names, SAMPLE_RECORDS)
   const scope = `${sample.ids.length} ${sample.ids.length < records.count ? 'sampled ' : ''}rows`
+  const rulesOf = cellRules(cleaning)
   for (const { name, categories } of categorical) {
-    const known = new Set(categories.map(String))
-    const unknown = Array.from(sample.columns[name]!).filter(value => value !== null && !Number.isNaN(value) && !known.has(String(value)))
+    const find = categoryFinder(categories, rulesOf(name))
+    const unknown = Array.from(sample.columns[name]!).filter(value => find(value) === undefined)
     if (unknown.length === 0) continue
     const example = quote(String(unknown[0]))
     note(`in ${unknown.length} of ${scope}, ${quote(name)} has a category that the model does not know, such as ${example}`)

@@ -1,6 +1,6 @@
 // Matches the labels of new data with the classes or targets of a trained model.
 import { InvalidParametersError } from '../../common/index.ts'
-import { IGNORED_LABEL, type LabelSettings, scalarOf } from '../encodings/labels.ts'
+import { classFinder, IGNORED_LABEL, type LabelSettings, scalarOf } from '../encodings/labels.ts'
 import { quote } from '../formats/tables/common.ts'
 import type { Field, IndexContext, SplitIndex } from '../formats/types.ts'
 import { sampleSize } from '../splits.ts'
@@ -69,9 +69,9 @@ export async function matchLabels(
   const byName = field.type === 'string' || model.kind === 'name' || renumbered
   if (!byName) return { ...model, kind: 'index' }
   const names = namesOf(model)
-  const known = new Set(model.ignored === undefined ? names : [...names, String(model.ignored)])
+  const findClass = classFinder(names, model.ignored)
   for (const { records } of skipBad ? [] : splits) {
-    const unknown = await findLabel(records, field, value => !known.has(String(value)))
+    const unknown = await findLabel(records, field, value => findClass(value) === undefined)
     if (unknown !== undefined) throw unknownClass(String(unknown), model, source)
   }
   return { ...model, kind: 'name', names }

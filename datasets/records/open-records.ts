@@ -10,7 +10,7 @@ import { RecordDataset } from './record-dataset.ts'
 
 /** Opens a dataset whose files are read on demand. */
 export async function openRecords(uri: UriParts, options: OpenOptions): Promise<RecordDataset> {
-  const { cache, manifest, model, signal, describedBy, labels, labelsOptional, pretrainedInputs } = options
+  const { cache, manifest, model, signal, describedBy, labels, labelsOptional, pretrainedInputs, keep, isStoredUri } = options
   const text = joinUri(uri)
   const given = describedBy === undefined ? new UriOptions(uri.options, text) : describedOptions(uri, describedBy)
   const storage = createStorage(options)
@@ -19,7 +19,7 @@ export async function openRecords(uri: UriParts, options: OpenOptions): Promise<
     const derive = () => planDataset(uri, sources, storage, given, options)
     const tokenizer = describedBy ? undefined : uri.options.find(([name]) => name === 'tokenizer')?.[1]
     const request: unknown[] = [text, model, tokenizer && (await storage.stat(tokenizer, { signal })), describedBy, labels, labelsOptional]
-    if (pretrainedInputs !== undefined) request.push(pretrainedInputs)
+    request.push(pretrainedInputs, keep, isStoredUri)
     // The manifest of shared data must list every file that planning reads, so the plan cannot come from the cache.
     const plan = await (cache === undefined || manifest !== undefined ? derive() : cachedPlan(cache, request, sources, derive))
     const dataset = await RecordDataset.open(plan, storage)

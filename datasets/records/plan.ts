@@ -14,11 +14,13 @@ import { joinUri, type UriParts } from '../uri.ts'
 import { LocalEncoder, mapClasses } from './batch-encoder.ts'
 import { isUnlabelled, noteUnseenCategories } from './check-test-split.ts'
 import { chooseFields, type InputFields } from './choose-fields.ts'
-import { keepPretrainedTable, matchFields, matchInput } from './described-inputs.ts'
+import { keepPretrainedTable, matchFields, matchInput, noteUnknownCategories } from './described-inputs.ts'
 import { matchLabels } from './described-labels.ts'
 import { formatNamed, type IndexedSplit, indexSources, type Source } from './find-splits.ts'
 import { hashFiles } from './fingerprint.ts'
+import { findKeptFields } from './kept-columns.ts'
 import { markPixels } from './pixels.ts'
+import { adaptCleaning, planCleaning } from './plan-cleaning.ts'
 import { type LabelContext, planLabels } from './plan-labels.ts'
 import { blocksPerWindow, bytesOf, RecordSource } from './record-source.ts'
 import { SelectedRecords } from './selected-records.ts'
@@ -49,6 +51,8 @@ export interface DatasetPlan {
   train: SplitPlan
   test: SplitPlan
   preprocessing: Preprocessing
+  /** The fields that are copied into each batch. */
+  kept: Field[]
   skipBad: boolean
   notes: string[]
   digest: string
@@ -83,7 +87,13 @@ export async function planDataset(
     released: (prefix === 'npy' && listing.kind === 'folder') || (prefix === 'text' && listing.kind === 'file'),
     note: message => notes.add(message),
     bad: message => bad.add(message),
-    imply: (option, value) => implied.push([option, value])
+    imply: (option, value) => implied.push([option, value]),
+    useNewTableRule() {
+      const version = options.choice('table-rules', ['1', '2'])
+      if (version !== undefined || opening.isStoredUri) return version === '2'
+      if (implied.every(([option]) => option !== 'table-rules')) implied.push(['table-rules', '2'])
+      return true
+    }
   }
   const skipBad = options.flag('skip-bad') ?? false
   const rule = holdOutOption(options)
@@ -116,7 +126,8 @@ export async function planDataset(
       : { ...found.train, selection: held?.test ?? { count: 0, ids: new Uint32Array(0), except: false } }
 
   const used = [...new Set([...chosen.inputs.flatMap(input => input.fields), ...chosen.labels])]
-  checkTestFields(used, test.index)
+  const kept = findKeptFields(opening.keep ?? [], fields, name)
+  checkTestFields([...used, ...kept], test.index)
   const open = async ({ format, index }: IndexedSplit) =>
     new RecordSource(index, await formatNamed(format).open(index, storage), namesOf(used))
   const trainSource = await open(train)
@@ -139,17 +150,26 @@ export async function planDataset(
     }
     const tokenizer = (train.index.details as TokenizedText | undefined)?.stream?.tokenizer?.json
     preprocessing = { inputs: [], label: { fields: namesOf(chosen.labels), settings }, ...(tokenizer && { tokenizer }) }
+    let isTrained = describedBy !== undefined
     for (const [i, input] of chosen.inputs.entries()) {
       if (describedBy !== undefined) {
-        preprocessing.inputs.push(await matchInput(describedBy.preprocessing.inputs[i]!, input.fields, splits[0]!, name, context))
+        preprocessing.inputs.push(
+          matchInput(describedBy.preprocessing.inputs[i]!, input.fields, name, context, describedBy.preprocessing.cleaning)
+        )
         continue
       }
       const marked = input.fields.map(field => markPixels(field, model?.channelsFirst === true, context))
       const planNotes: string[] = []
       const planned = await planInput({ ...input, fields: marked }, splits[0]!, { ...context, note: message => planNotes.push(message) })
-      const kept = await keepPretrainedTable(opening.pretrainedInputs?.[i], planned, marked, splits[0]!, name, context)
-      if (kept === undefined) for (const message of planNotes) notes.add(message)
-      preprocessing.inputs.push(kept ?? planned)
+      const pretrained = keepPretrainedTable(opening.pretrainedInputs?.[i], planned, marked, name, context)
+      if (pretrained === undefined) for (const message of planNotes) notes.add(message)
+      else isTrained = true
+      preprocessing.inputs.push(pretrained ?? planned)
+    }
+    if (preprocessing.inputs.some(input => input.encoding === 'table')) {
+      preprocessing.cleaning = describedBy ? adaptCleaning(describedBy, preprocessing.inputs, options) : planCleaning(used, options)
+      options.choice('table-rules', ['1', '2'])
+      if (isTrained) await noteUnknownCategories(preprocessing, splits[0]!, context)
     }
     options.checkAllRead()
     if (describedBy === undefined) await noteUnseenCategories(preprocessing, splits[1]!, context)
@@ -166,7 +186,8 @@ export async function planDataset(
   if (bad.size > 0)
     notes.add(`skipped ${bad.size === 1 ? '1 sample' : `${bad.size} samples`} that cannot be read: ${listProblems([...bad], 3)}`)
 
-  const hash = createHash('sha256').update(`index 1 ${JSON.stringify(preprocessing)}`)
+  // The cleaning follows from the files and the options. Leaving it out keeps the digests of release 0.2.0.
+  const hash = createHash('sha256').update(`index 1 ${JSON.stringify({ ...preprocessing, cleaning: undefined })}`)
   for (const { format, index, selection } of [train, test]) {
     hash.update(`${format} ${selection.count} ${index.blocks?.join()} ${blocksPerWindow(index)};`).update(selection.ids)
   }
@@ -182,6 +203,7 @@ export async function planDataset(
     train,
     test,
     preprocessing,
+    kept,
     skipBad,
     notes: [...notes],
     digest: hash.digest('hex'),

@@ -7,6 +7,7 @@ import type { DataStorage } from '../storage/index.ts'
 import type { BlockLayout, DataBatch, DatasetInfo, LoadOptions, TensorSpec } from '../types.ts'
 import { type BatchEncoder, encodingNamed, fieldsOf, LocalEncoder, mapClasses } from './batch-encoder.ts'
 import { formatNamed } from './find-splits.ts'
+import { keptColumn } from './kept-columns.ts'
 import { type DatasetPlan, labelSettings, type SplitPlan } from './plan.ts'
 import { blocksPerWindow, bytesOf, RecordSource } from './record-source.ts'
 
@@ -37,9 +38,10 @@ export class RecordSplit {
     const { selection, classMap } = this.#plan
     const ids = Uint32Array.from(given, id => checkId(id, this.count))
     const sourceIds = ids.map(id => sourceId(selection, id))
-    const columns = mapClasses(await this.#source.read(sourceIds, undefined, signal), plan.preprocessing, classMap)
-    const { inputs, labels, bad } = await encoder.encode(columns, ids, training)
+    const columns = await this.#source.read(sourceIds, undefined, signal)
+    const { inputs, labels, bad } = await encoder.encode(mapClasses(columns, plan.preprocessing, classMap), ids, training)
     const batch: DataBatch = { count: ids.length, ids, inputs, labels }
+    if (plan.kept.length > 0) batch.kept = plan.kept.map(field => keptColumn(field, columns))
     if (bad.length === 0) return batch
 
     const skipped = [...new Map(bad.map(({ index, reason }) => [index, `${this.#source.describe(sourceIds[index]!)}: ${reason}`])).values()]
@@ -85,8 +87,9 @@ export class RecordDataset {
   /** @param storage - belongs to the dataset from now on, and is closed with it */
   static async open(plan: DatasetPlan, storage: DataStorage): Promise<RecordDataset> {
     const dataset = new RecordDataset(plan, storage, await LocalEncoder.create(plan.preprocessing))
+    const fields = [...new Set([...fieldsOf(plan.preprocessing), ...plan.kept.map(field => field.name)])]
     const open = async ({ format, index }: SplitPlan, sequential: boolean) =>
-      new RecordSource(index, await formatNamed(format).open(index, storage), fieldsOf(plan.preprocessing), sequential)
+      new RecordSource(index, await formatNamed(format).open(index, storage), fields, sequential)
     const train = await open(plan.train, false)
     // Test samples that are held out of a small source come from the same cached blocks.
     const shared = plan.test.index === plan.train.index && blocksPerWindow(plan.train.index) === (plan.train.index.blocks?.length ?? 1)

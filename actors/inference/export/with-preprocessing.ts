@@ -3,27 +3,19 @@ import { create, toBinary } from '@bufbuild/protobuf'
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { ArraySettings } from '../../../datasets/encodings/array.ts'
 import type { ImageSettings } from '../../../datasets/encodings/image-settings.ts'
-import type { TableColumn, TableSettings } from '../../../datasets/encodings/table.ts'
+import type { TableSettings } from '../../../datasets/encodings/table.ts'
 import { DESCRIPTION_KEY, type ModelDescription } from '../../../datasets/index.ts'
-import {
-  createGraph,
-  type DataType,
-  type Dim,
-  type GraphNode,
-  integers,
-  isStatic,
-  type Tensor,
-  type ValueType
-} from '../../../models/index.ts'
-import { typeNumbers } from '../../../models/onnx/constants.ts'
+import { cleaningOf } from '../../../datasets/records/plan-cleaning.ts'
+import { type DataType, type GraphNode, integers, isStatic, type ValueType } from '../../../models/index.ts'
 import { decodeValue } from '../../../models/onnx/decode.ts'
 import { encodeGraph } from '../../../models/onnx/encode.ts'
 import { parse } from '../../../models/onnx/load.ts'
 import { type GraphProto, ModelProtoSchema, StringStringEntryProtoSchema } from '../../../models/onnx/pb/onnx_pb.ts'
+import { Front, PREFIX } from './front.ts'
+import { fromTable } from './table-inputs.ts'
 
 /** The metadata key of the class names, as a JSON list. */
 const CLASS_NAMES_KEY = 'class_names'
-const PREFIX = 'preprocessing/'
 
 /**
  * Returns a model that applies the description's preprocessing itself. It has no description any more, because its inputs differ.
@@ -35,7 +27,8 @@ export function withPreprocessing(bytes: Uint8Array, description: ModelDescripti
   const model = parse(bytes)
   const graph = model.graph!
   const { inputs, tokenizer } = description.preprocessing
-  const isText = description.labels.shape.length > 0 && description.classNames !== undefined && inputs[0]!.encoding === 'array'
+  const { labels, targets } = description
+  const isText = labels.shape.length > 0 && !targets && description.classNames !== undefined && inputs[0]!.encoding === 'array'
   if (isText || tokenizer !== undefined || inputs.some(({ encoding }) => encoding === 'text')) {
     throw new InvalidParametersError(
       'ONNX has no operator that turns text into tokens; omit --with-preprocessing, and take the vocabulary or tokenizer from the description'
@@ -54,7 +47,7 @@ export function withPreprocessing(bytes: Uint8Array, description: ModelDescripti
     const wanted = decodeValue(target, 'input')
     let value: string
     if (input.encoding === 'image') value = fromImage(front, input.settings as ImageSettings, target.name, wanted.type)
-    else if (input.encoding === 'table') value = fromTable(front, input.settings as TableSettings)
+    else if (input.encoding === 'table') value = fromTable(front, input.settings as TableSettings, cleaningOf(description))
     else value = fromArray(front, input.settings as ArraySettings, target.name, wanted)
     const sample = wanted.shape.slice(1)
     const shaped = isStatic(sample) ? front.op('Reshape', [value, front.ints(-1, ...sample)]) : value
@@ -85,45 +78,6 @@ export function withPreprocessing(bytes: Uint8Array, description: ModelDescripti
   model.metadataProps = model.metadataProps.filter(({ key }) => key !== DESCRIPTION_KEY && key !== 'data')
   if (classNames !== undefined) model.metadataProps.push(create(StringStringEntryProtoSchema, classNames))
   return toBinary(ModelProtoSchema, model)
-}
-
-/** Builds the nodes that precede the model. */
-class Front {
-  readonly graph = createGraph('preprocessing')
-  #values = 0
-
-  /** Declares an input, unless another part of the preprocessing has done so. */
-  input(name: string, type: DataType, sample: Dim[]): string {
-    if (!this.graph.types.has(name)) this.graph.inputs.push(name)
-    this.graph.types.set(name, { type, shape: ['N', ...sample] })
-    return name
-  }
-
-  op(op: string, inputs: string[], attributes: GraphNode['attributes'] = {}): string {
-    const name = `${PREFIX}${op}_${this.#values++}`
-    this.graph.nodes.push({ op, domain: '', name, inputs, outputs: [name], attributes })
-    return name
-  }
-
-  cast(value: string, type: DataType): string {
-    return this.op('Cast', [value], { to: typeNumbers[type] })
-  }
-
-  ints(...values: number[]): string {
-    return this.#constant({ type: 'int64', shape: [values.length], data: BigInt64Array.from(values, BigInt) })
-  }
-
-  floats(values: number[], shape = [values.length]): string {
-    return this.#constant({ type: 'float32', shape, data: Float32Array.from(values) })
-  }
-
-  doubles(values: number[]): string {
-    return this.#constant({ type: 'float64', shape: [values.length], data: Float64Array.from(values) })
-  }
-
-  #constant(tensor: Tensor): string {
-    return this.op('Constant', [], { value: { tensor } })
-  }
 }
 
 /** Takes images of any size as `[N, height, width, channels]`, in red, green, blue order. */
@@ -177,37 +131,6 @@ function fromArray(front: Front, { shape, channelsLast }: ArraySettings, name: s
     shape.map(size => (size === -1 ? 'length' : size))
   )
   return channelsLast ? front.op('Transpose', [raw], { perm: [0, 3, 1, 2] }) : raw
-}
-
-/** Takes one input for each column. A missing value is NaN, or an empty string. */
-function fromTable(front: Front, { columns }: TableSettings): string {
-  return front.op(
-    'Concat',
-    columns.flatMap(column => fromColumn(front, column)),
-    { axis: 1 }
-  )
-}
-
-function fromColumn(front: Front, column: TableColumn): string[] {
-  const scalars = (type: DataType) => front.op('Unsqueeze', [front.input(column.name, type, []), front.ints(1)])
-  const isMissing = (values: string) => front.op('IsNaN', [values])
-  if (column.kind === 'category') {
-    const { categories } = column
-    if (categories.some(category => typeof category === 'string')) {
-      const texts = front.op('Constant', [], { value_strings: categories.map(category => String(category ?? '')) })
-      return [front.cast(front.op('Equal', [scalars('string'), texts]), 'float32')]
-    }
-    // The missing value is always the last category.
-    const values = scalars('float64')
-    const known = front.op('Equal', [values, front.doubles(categories.filter(category => typeof category === 'number'))])
-    return [known, ...(categories.includes(null) ? [isMissing(values)] : [])].map(flags => front.cast(flags, 'float32'))
-  }
-  const [mean, std] = [[column.mean].flat(), [column.std].flat()]
-  const values = column.kind === 'array' ? front.input(column.name, 'float64', [mean.length]) : scalars('float64')
-  const standardized = front.cast(front.op('Div', [front.op('Sub', [values, front.doubles(mean)]), front.doubles(std)]), 'float32')
-  const missing = isMissing(values)
-  const filled = front.op('Where', [missing, front.floats([0]), standardized])
-  return column.kind === 'number' && column.missingIndicator ? [filled, front.cast(missing, 'float32')] : [filled]
 }
 
 function rename(graph: GraphProto, names: Map<string, string>): void {
