@@ -50,6 +50,9 @@ function beyondBaseline(features: readonly string[]): string[] {
 /** The feature of a job whose data release 0.1.0 cannot read, or would read differently. */
 export const NEW_DATA_FEATURE = 'data:2'
 
+/** The feature of a job whose table release 0.2.0 cannot read, or would read differently. */
+export const NEW_TABLES_FEATURE = 'tables:2'
+
 /** The feature of a job whose ONNX file release 0.1.0 cannot train, or would read differently. */
 export const NEW_ONNX_FEATURE = 'onnx:2'
 
@@ -60,6 +63,7 @@ const SAFETENSORS_FEATURE = 'weights:safetensors'
 export function supportedFeatures(): string[] {
   return beyondBaseline([
     NEW_DATA_FEATURE,
+    NEW_TABLES_FEATURE,
     NEW_ONNX_FEATURE,
     SAFETENSORS_FEATURE,
     ...Object.keys(jobSpecSchema.shape).map(field => `field:${field}`),

@@ -22,7 +22,7 @@ import type { JobSpec } from '../service-types.ts'
 import { checkBackupWorkers, type StrategyTraits, strategyNamed, traitsOf } from '../strategies/index.ts'
 import type { TrainerInit } from '../trainer/definition.ts'
 import { checkBalance } from './balance.ts'
-import { NEW_DATA_FEATURE, NEW_ONNX_FEATURE } from './features.ts'
+import { NEW_DATA_FEATURE, NEW_ONNX_FEATURE, NEW_TABLES_FEATURE } from './features.ts'
 import { type JobRecord, rangeSizeOf, samplesPerStep } from './records.ts'
 import { checkSyncBatchNorm } from './sync-batch-norm.ts'
 
@@ -33,6 +33,10 @@ type Prepared = Pick<JobRecord, 'spec' | 'fingerprint' | 'model' | 'resume' | 'p
 
 function usesOwnData({ engine, data }: JobSpec): boolean {
   return engine === PYTORCH_ENGINE && isOwnData(data)
+}
+
+function isNewTableOption([name, value]: [string, string]): boolean {
+  return name === 'table-rules' || name === 'dates' || (name === 'task' && value === 'multi-label')
 }
 
 /**
@@ -53,21 +57,24 @@ async function inspectData(
   const model = { loss: given.loss ?? (fromZoo ? 'softmax-ce' : undefined), channelsFirst: fromZoo && !given.model.startsWith('mlp') }
   const ownData = usesOwnData(given)
   const pretrainedInputs = await pretrainedInputsOf(given.model, given.engine)
+  const opening = { signal: submission.signal, model, pretrainedInputs, isStoredUri: resumed !== undefined, locate: startOf }
   const dataset = ownData
     ? ownDataset(await readOwnDataInfo(join(submission.folder, 'model')))
-    : await openInBackground(given.data, { ...folders, signal: submission.signal, model, pretrainedInputs, locate: startOf })
+    : await openInBackground(given.data, { ...folders, ...opening })
   try {
     const spec = { ...given }
     const { prefix, location, options } = parseUri(given.data)
     const builtIn = prefix === undefined && BUILT_IN_NAMES.includes(location)
     if (!builtIn && parseUri(dataset.uri).options.length > options.length) spec.data = dataset.uri
-    if (dataset.targets && spec.engine === undefined && !spec.model.endsWith('.prototxt')) spec.loss ??= 'mse'
+    if (dataset.targets && spec.engine === undefined && !spec.model.endsWith('.prototxt'))
+      spec.loss ??= dataset.classNames === undefined ? 'mse' : 'bce'
     checkBestModel(spec, dataset)
     submission.details.data = summarize(dataset)
     submission.warnings.push(...(dataset.notes ?? []))
     if (resumed === undefined) submission.warnings.push(...preprocessingWarnings(pretrainedInputs, dataset))
     if (dataset.test.count === 0) submission.warnings.push(ownData ? NO_TEST_DATASET : NO_TEST_SPLIT)
     if (!dataset.portable) submission.requires.push(NEW_DATA_FEATURE)
+    if (parseUri(dataset.uri).options.some(isNewTableOption)) submission.requires.push(NEW_TABLES_FEATURE)
     // An earlier release may have computed another digest for the same data.
     const isSameData = resumedDigest !== undefined && (await dataset.matches(resumedDigest))
     if (!isSameData) submission.warnings.push(...checkPreprocessing(resumed?.preprocessing, dataset))
