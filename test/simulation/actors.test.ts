@@ -1,6 +1,5 @@
 // Runs the actor protocols under faults. Each checker is also shown to catch a variant with one deliberate bug.
 import t from 'tap'
-import { composeGroup } from '../../actors/jobs/coordinator/group.ts'
 import { mailboxStep } from '../../actors/runtime/activation/mailbox-core.ts'
 import { supervisionStep } from '../../actors/runtime/activation/supervision-core.ts'
 import { callerStep } from '../../actors/runtime/calls/caller-core.ts'
@@ -21,7 +20,6 @@ import {
 } from './scenarios/fenced.ts'
 import { actorsOnTheMove } from './scenarios/placement.ts'
 import { processesThatEnd } from './scenarios/supervision.ts'
-import { trainersComeAndGo, votersHandOver } from './scenarios/training.ts'
 
 t.test('under faults, calls stay in order, execute once and complete', async t => void passes(t, callsUnderFaults(), 25))
 
@@ -43,10 +41,6 @@ t.test(
 )
 
 t.test('processes are restarted according to their policy', async t => void passes(t, processesThatEnd(), 20))
-
-t.test('trainers join a job and are replaced, and no step is committed twice', async t => void passes(t, trainersComeAndGo(), 50))
-
-t.test('voters give up their votes, and no step is committed twice', async t => void passes(t, votersHandOver(), 3))
 
 t.test('the checkers catch a mailbox that forgets what it has executed', async t => {
   const mailbox: typeof mailboxStep = (state, event) => {
@@ -161,21 +155,4 @@ t.test('the checkers catch a supervisor that forgets its restarts or does not re
   caught(t, processesThatEnd({ step: forgetful }), 20, checker)
   const idle: typeof supervisionStep = (state, event, env) => supervisionStep(state, event, env).filter(e => e.type !== 'start')
   caught(t, processesThatEnd({ step: idle }), 5, checker)
-})
-
-t.test('the checkers catch trainers that continue after their node has reported their state', async t => {
-  caught(t, trainersComeAndGo({ unfrozen: true }), 20, 'no step is committed twice or by two generations')
-})
-
-t.test('the checkers catch a generation that is formed without asking the holders of the state', async t => {
-  const compose: typeof composeGroup = ({ before: _, ...init }) => composeGroup(init)
-  caught(t, trainersComeAndGo({ compose }), 40, 'no step is committed twice or by two generations')
-})
-
-t.test('the checkers catch a generation that waits for a state that no trainer has', async t => {
-  const compose: typeof composeGroup = init => {
-    const group = composeGroup(init)
-    return { ...group, resume: { ...group.resume, from: ['nobody'] } }
-  }
-  caught(t, trainersComeAndGo({ compose }), 20, 'a job goes on once its voters are whole')
 })

@@ -1,7 +1,7 @@
 // `npm run simulate -- --seeds N` distributes N seeds over the scenarios. With --twice, each seed runs twice. For a failing seed, it prints
 // the command that replays it with a trace.
 import { parseArgs } from 'node:util'
-import { type Result, replayCommand, runScenario } from './scenario.ts'
+import { type Result, replayCommand, runScenario, type Scenario } from './scenario.ts'
 import { scenarios } from './scenarios/index.ts'
 
 const usage = `usage: npm run simulate -- [--seeds N] [--from SEED] [--scenario NAME] [--twice] | --scenario NAME --seed SEED
@@ -40,9 +40,9 @@ function main(): number {
     const started = performance.now()
     let events = 0
     for (let seed = from; seed < from + count && failures < MAX_FAILURES; seed++) {
-      const result = runScenario(scenario, seed)
+      const result = run(scenario, seed)
       events += result.events
-      const broken = result.violation?.message ?? (values.twice ? difference(result, runScenario(scenario, seed)) : undefined)
+      const broken = result.violation?.message ?? (values.twice ? difference(result, run(scenario, seed)) : undefined)
       if (broken === undefined) continue
       failures++
       console.log(`${scenario.name}, seed ${seed}: ${broken}\n  ${replayCommand(result)}`)
@@ -54,20 +54,29 @@ function main(): number {
   return failures > 0 ? 1 : 0
 }
 
+/** Runs one seed. If the simulated code throws, the error names that seed. */
+function run(scenario: Scenario, seed: number, keepTrace = 0): Result {
+  try {
+    return runScenario(scenario, seed, keepTrace)
+  } catch (cause) {
+    throw new Error(`the simulated code threw an error; ${replayCommand({ scenario: scenario.name, seed })}`, { cause })
+  }
+}
+
 function difference(a: Result, b: Result): string | undefined {
   return a.hash === b.hash ? undefined : `two runs differ: trace ${a.hash} and ${b.hash}`
 }
 
 function replay(name: string, seed: number): number {
   const { scenario } = scenarios.find(s => s.scenario.name === name)!
-  const result = runScenario(scenario, seed, 500)
+  const result = run(scenario, seed, 500)
   for (const line of result.trace) console.log(line)
   console.log(`${name}, seed ${seed}: ${result.violation?.message ?? 'nothing wrong'}; ${result.events} events, trace ${result.hash}`)
   return result.violation === undefined ? 0 : 1
 }
 
 function whole(text: string): number {
-  if (!/^\d{1,9}$/.test(text)) throw new TypeError(`'${text}' is not a whole number`)
+  if (!/^\d{1,15}$/.test(text)) throw new TypeError(`'${text}' is not a whole number`)
   return Number(text)
 }
 

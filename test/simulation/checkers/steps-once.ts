@@ -15,7 +15,7 @@ interface Decided {
  * step only if no member that it takes over from the previous generation has that step.
  *
  * A generation that gives up steps, or takes over no member, restarts the job. What earlier generations commit after that is ignored,
- * because no protocol can stop a group whose nodes are all cut off. Nothing that they compute is part of the job's history.
+ * because no protocol can stop a group whose nodes are all cut off.
  */
 export class StepsOnce implements Checker {
   readonly name = 'no step is committed twice or by two generations'

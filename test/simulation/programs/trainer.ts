@@ -5,6 +5,8 @@ import type { Host } from '../../../mesh/simulation/index.ts'
 export interface TrainerOptions {
   /** A broken variant, which continues the old generation although its node has reported its state. */
   unfrozen?: boolean
+  /** A broken variant, which reports the latest generation that it knows of instead of the one that its state belongs to. */
+  reportsLatest?: boolean
 }
 
 export type TrainerMessage = { from: string; generation: number } & (
@@ -83,7 +85,9 @@ export class SimulatedTrainer implements ReplicaState {
   /** Freezes the generations below `generation`, and returns the report for the node's vote. */
   freeze(generation: number) {
     if (!this.#options.unfrozen) this.generations.freeze(generation)
-    return { ...this.generations.report(this), hash: this.initialised ? this.#hash() : '' }
+    const report = this.generations.report(this)
+    if (this.#options.reportsLatest) report.generation = this.generations.latest?.generation ?? 0
+    return { ...report, hash: this.initialised ? this.#hash() : '' }
   }
 
   adopt(group: GroupRecord): void {

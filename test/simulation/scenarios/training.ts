@@ -53,3 +53,31 @@ export function votersHandOver(options: TrainingProgramOptions = {}): Scenario {
     }
   }
 }
+
+/** All nodes restart, and one of them restarts again before the trainer that it has just started sends a heartbeat. */
+export function startIsLost(options: TrainingProgramOptions = {}): Scenario {
+  return {
+    ...trainersComeAndGo(options),
+    name: 'start-is-lost',
+    nodes: [3, 3],
+    network: {},
+    troubles: {},
+    script(world, _, names) {
+      const restart = (node: string) => {
+        world.crash(node, false)
+        world.start(node)
+      }
+      let victim: string | undefined
+      world.at(15_000, () => {
+        for (const node of names) restart(node)
+        world.observers.push({
+          sent(from, _, { kind }) {
+            if (kind !== 'begun' || victim !== undefined) return
+            victim = from
+            world.after(0, () => restart(from))
+          }
+        })
+      })
+    }
+  }
+}

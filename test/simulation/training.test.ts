@@ -1,0 +1,84 @@
+// Runs the generations of a synchronous job under faults. Each checker is also shown to catch variants with one deliberate bug.
+import t from 'tap'
+import { coordinatorStep } from '../../actors/jobs/coordinator/core.ts'
+import { composeGroup } from '../../actors/jobs/coordinator/group.ts'
+import { StepsOnce } from './checkers/steps-once.ts'
+import { caught, passes } from './claims.ts'
+import { startIsLost, trainersComeAndGo, votersHandOver } from './scenarios/training.ts'
+
+const STEPS_ONCE = 'no step is committed twice or by two generations'
+const PROGRESS = 'a job goes on once its voters are whole'
+
+t.test('trainers join a job and are replaced, and no step is committed twice', async t => void passes(t, trainersComeAndGo(), 50))
+
+t.test('voters give up their votes, and no step is committed twice', async t => void passes(t, votersHandOver(), 40))
+
+t.test('a job continues although a node restarts just after it has started a trainer', async t => void passes(t, startIsLost(), 8))
+
+t.test('the checkers catch trainers that continue after their node has reported their state', async t => {
+  caught(t, trainersComeAndGo({ unfrozen: true }), 20, STEPS_ONCE)
+})
+
+t.test('the checkers catch a generation that is formed without asking the holders of the state', async t => {
+  const compose: typeof composeGroup = ({ before: _, ...init }) => composeGroup(init)
+  caught(t, trainersComeAndGo({ compose }), 40, STEPS_ONCE)
+})
+
+t.test('the checkers catch a generation that waits for a state that no trainer has', async t => {
+  const compose: typeof composeGroup = init => {
+    const group = composeGroup(init)
+    return { ...group, resume: { ...group.resume, from: ['nobody'] } }
+  }
+  caught(t, trainersComeAndGo({ compose }), 20, PROGRESS)
+})
+
+t.test('the checkers catch a holder of the state that is recognized only by the generation that it has heard of', async t => {
+  const compose: typeof composeGroup = ({ before, ...init }) =>
+    composeGroup({ ...init, before: before && { ...before, resume: { ...before.resume, hash: 'unknown' } } })
+  caught(t, votersHandOver({ compose, reportsLatest: true }), 1000, STEPS_ONCE)
+})
+
+t.test('the checkers catch a job that restarts although a member still has some of its steps', async t => {
+  const compose: typeof composeGroup = init => {
+    const isDonorLost = init.before?.resume.from.every(donor => init.members.every(member => member.trainer !== donor))
+    return composeGroup(isDonorLost ? { ...init, before: undefined, reports: [] } : init)
+  }
+  caught(t, trainersComeAndGo({ compose }), 40, STEPS_ONCE)
+})
+
+t.test('the checkers catch a coordinator that waits forever for a trainer to start', async t => {
+  const step: typeof coordinatorStep = (state, event, env) => (event.type === 'started' ? [] : coordinatorStep(state, event, env))
+  caught(t, startIsLost({ step }), 8, PROGRESS)
+})
+
+/** Returns a checker that has seen `a` and `b` apply step 0, `a` alone apply step 1, and then `b` commit another step 1 without `a`. */
+function diverged() {
+  const checker = new StepsOnce()
+  const see = (kind: string, details: Record<string, unknown>) => checker.observe({ time: 0, node: '', kind, details })
+  const decide = (generation: number, members: string[], start: number[]) => see('generation', { generation, members, start })
+  decide(1, ['a', 'b'], [1])
+  for (const trainer of ['a', 'b']) see('resumed', { trainer, generation: 1, state: [1] })
+  see('applied', { trainer: 'a', generation: 1, step: 1 })
+  decide(2, ['b'], [1])
+  see('resumed', { trainer: 'b', generation: 2, state: [1] })
+  for (const kind of ['applied', 'committed']) see(kind, { trainer: 'b', generation: 2, step: 1 })
+  decide(3, ['a', 'b'], [1, 2])
+  return { see, decide }
+}
+
+t.test('committed steps may be given up only with the last member that has them', async t => {
+  t.throws(() => diverged().decide(4, ['a', 'b'], [1, 1]), /keeps 1 committed steps, although b has 2/, 'a discarded step comes back')
+  t.throws(() => diverged().see('resumed', { trainer: 'a', generation: 3, state: [1, 1] }), /not agreed/, 'a skips the copy')
+  t.throws(() => diverged().decide(4, ['a'], []), /keeps 0 committed steps, although a has 1/)
+  t.doesNotThrow(() => diverged().decide(4, ['a'], [1, 1]), 'b is lost before a has copied its state')
+})
+
+t.test('an earlier generation may go on only if the next one took over none of its members', async t => {
+  const bothCommit = (members: string[]) => {
+    const { see, decide } = diverged()
+    decide(4, members, [1, 2])
+    for (const generation of [3, 4]) see('committed', { generation, step: 2 })
+  }
+  t.throws(() => bothCommit(['b']), /step 2 was committed in generations 3 and 4/)
+  t.doesNotThrow(() => bothCommit(['c']))
+})
