@@ -1,11 +1,12 @@
 /** Submits inference jobs and waits for their results. This file loads neither ONNX Runtime nor the code of a node. */
 import { existsSync, statSync } from 'node:fs'
-import { mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
-import { tmpdir } from 'node:os'
+import { mkdir, rm, writeFile } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
 import { parseUri } from '../../datasets/uri.ts'
+import type { FileOptions } from '../jobs/index.ts'
 import { PYTORCH_ENGINE, RESULT_FILE } from '../training/engines/pytorch/names.ts'
+import { makeJobModelFolder } from './job-model-folder.ts'
 import { writeOutput } from './output-file.ts'
 import { checkLayersFit, type InferenceService, type ResultOptions, readResults, readTestReport } from './results.ts'
 import type { InferenceSpec, ResultBatch, TestReport } from './types.ts'
@@ -63,7 +64,7 @@ export async function withJobModel<T>(
   service: Pick<InferenceService, 'job' | 'file' | 'files'>,
   id: string,
   use: (path: string) => Promise<T>,
-  { signal }: { signal?: AbortSignal } = {}
+  { signal, purpose = 'temporary' }: FileOptions = {}
 ): Promise<T> {
   const { job, state, kind, spec } = await service.job(id, { signal })
   if (kind !== undefined) throw new InvalidParametersError(`job ${job} has no model, because it is not a training job`)
@@ -71,10 +72,11 @@ export async function withJobModel<T>(
   const [main, wanted] = MODEL_FILES[(spec as { engine?: string }).engine === PYTORCH_ENGINE ? 'pytorch' : 'onnx']
   const names = (await service.files(job, { signal })).map(file => file.name).filter(name => wanted.test(name))
   if (!names.includes(main)) throw new NotFoundError(`no running node has a ${main} of job ${job}; give its run folder instead`)
-  const folder = await mkdtemp(join(tmpdir(), `job-${job}-`))
+  const folder = await makeJobModelFolder(job)
+  const reading: FileOptions = { signal, purpose }
   try {
     await mkdir(join(folder, 'model'))
-    for (const name of names) await writeFile(join(folder, name), service.file(job, name, { signal }))
+    for (const name of names) await writeFile(join(folder, name), service.file(job, name, reading))
     await writeFile(join(folder, 'config.json'), JSON.stringify({ job, spec }))
     return await use(folder)
   } finally {

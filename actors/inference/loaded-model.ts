@@ -23,7 +23,7 @@ export class LoadedModel {
 
   /** @throws NotFoundError if there is no such job, InvalidParametersError if it has no ONNX model */
   static load(service: Pick<InferenceService, 'job' | 'file' | 'files'>, job: string): Promise<LoadedModel> {
-    return withJobModel(service, job, async folder => {
+    const start = async (folder: string) => {
       const model = new LoadedModel(folder)
       try {
         model.signature = await model.#reply()
@@ -32,7 +32,8 @@ export class LoadedModel {
         model.close()
         throw error
       }
-    })
+    }
+    return withJobModel(service, job, start, { purpose: 'actor' })
   }
 
   get hasEnded(): boolean {

@@ -58,6 +58,8 @@ export interface JobOutline {
   inputs?: Block[]
   /** The number of parts, if the workers claim independent parts of the job and offer one file for each (see coordinator/parts.ts). */
   parts?: number
+  /** The job whose model this one uses. It is not deleted while this job runs. */
+  modelOf?: string | undefined
   /** Set it if the workers wait for requests, so that a job without steps has not stalled. */
   idles?: boolean
   /** Names the user's code that decides what the workers wait for, such as `the strategy mine.ts`. If set, a deadlock fails the job. */

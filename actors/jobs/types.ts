@@ -152,6 +152,41 @@ export interface FollowOptions extends CallOptions {
   times?: boolean
 }
 
+export interface FileOptions extends CallOptions {
+  /**
+   * What the file is read for. A job counts as fetched once all of its results have been read to be kept, and may then be deleted.
+   * `temporary` changes nothing, and `actor` keeps the job until a user removes it. @default keep
+   */
+  purpose?: 'keep' | 'temporary' | 'actor'
+}
+
+/** The rules by which a mesh deletes ended jobs. They never apply to a job that has a {@link KeepReason}. */
+export interface RetentionSettings {
+  /** How long a job is kept after it was fetched or, if it has no results, after it ended. @default 30 days */
+  maxAgeMs: number
+  /** The space that ended jobs may take on each node. @default 20 GB */
+  maxBytes: number
+  /** How many jobs are kept that could be deleted. It is at most 1000. @default 200 */
+  maxJobs: number
+}
+
+/**
+ * Why a job is kept: it is `pinned`, its results are `unfetched`, an actor has `loaded` its model, an unfinished job is `serving` its
+ * model or computing with it, or it is `awaited` by an unfinished job's `after`.
+ */
+export type KeepReason = 'pinned' | 'unfetched' | 'loaded' | 'serving' | 'awaited'
+
+/** The retention settings, and what a node keeps because of them. */
+export interface RetentionStatus extends RetentionSettings {
+  /** The size of the ended jobs' files on this node. */
+  bytes: number
+  /** The free space on the disk of the node's state folder, if the file system reports it. */
+  freeBytes?: number
+  /** The ended jobs, oldest first. A job's age counts from `since`, in milliseconds since 1970, and `bytes` is its size on this node. */
+  jobs: { job: string; name?: string; since: number; bytes: number; kept: readonly KeepReason[] }[]
+  warnings: string[]
+}
+
 /** The result of a forced recovery of a job. */
 export interface JobRecovery {
   job: string

@@ -159,6 +159,29 @@ class Client:
         """Checkpoints a job and stops it."""
         self._http.json("POST", f"{_route_of(job)}/stop", {})
 
+    def pin(self, job: Job) -> None:
+        """Keeps a job and its results until it is unpinned or removed."""
+        self._manage(job, "pin", {})
+
+    def unpin(self, job: Job) -> None:
+        """Lets the retention rules apply to a pinned job again."""
+        self._manage(job, "unpin", {})
+
+    def remove(self, job: Job, *, force: bool = False) -> None:
+        """Deletes an ended job and its files on every node. A job that is pinned or whose model is in use needs `force`."""
+        self._manage(job, "remove", {"force": force})
+
+    def retention(self, *, max_age_s: float | None = None, max_bytes: int | None = None, max_jobs: int | None = None) -> Record:
+        """Changes the given rules by which the mesh deletes ended jobs, and returns the keys of `mesh retention --json`."""
+        given = {"maxAgeMs": None if max_age_s is None else round(max_age_s * 1000), "maxBytes": max_bytes, "maxJobs": max_jobs}
+        change = {name: value for name, value in given.items() if value is not None}
+        status: Record = self._http.json("POST", "retention", change) if change else self._http.json("GET", "retention")
+        return status
+
+    def _manage(self, job: Job, action: str, body: Record) -> None:
+        for warning in self._http.json("POST", f"{_route_of(job)}/{action}", body)["warnings"]:
+            warnings.warn(warning, GradmeshWarning, stacklevel=3)
+
     def wait(self, job: Job, timeout: float | None = None) -> JobStatus:
         """Waits until a job has ended in any state. After `timeout` seconds it raises TimeoutError, and the job continues."""
         started = time.monotonic()

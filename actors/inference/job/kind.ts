@@ -3,6 +3,7 @@ import { type JobKind, parseSpec, type WorkerCalls } from '../../jobs/index.ts'
 import { moduleUrl, processActor } from '../../runtime/index.ts'
 import { pinnedTo } from '../../training/engines/probe.ts'
 import type { SharedData } from '../../training/shared-data/shared-data.ts'
+import { jobOfModelFolder } from '../job-model-folder.ts'
 import type { InferenceInit } from './messages.ts'
 import { type InferenceRecord, inferenceRecord, specSchema } from './records.ts'
 import { prepareJob } from './submission.ts'
@@ -36,7 +37,12 @@ export function inferenceKind(data: Pick<SharedData, 'forSubmission' | 'forTrain
       return spec
     },
     prepare: (spec, submission) => prepareJob(spec, submission, data.forSubmission(spec, submission.folder), python),
-    describe: ({ samples, partSize, inputs }) => ({ epochSize: samples, parts: Math.ceil(samples / partSize), inputs }),
+    describe: ({ spec, samples, partSize, inputs }) => ({
+      epochSize: samples,
+      parts: Math.ceil(samples / partSize),
+      inputs,
+      modelOf: jobOfModelFolder(spec.model)
+    }),
     launch(record, device) {
       const argument: Partial<InferenceInit> = {
         data: data.forTrainer(record),

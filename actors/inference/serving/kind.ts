@@ -4,6 +4,7 @@ import { InvalidParametersError } from '../../../common/index.ts'
 import { type JobKind, parseSpec, type WorkerCalls } from '../../jobs/index.ts'
 import { moduleUrl, processActor } from '../../runtime/index.ts'
 import { pinnedTo } from '../../training/engines/probe.ts'
+import { jobOfModelFolder } from '../job-model-folder.ts'
 import { interpret } from '../scores.ts'
 import { openTrainedModel } from '../trained-model.ts'
 import { type ServingRecord, servingRecord, specSchema } from './records.ts'
@@ -38,7 +39,7 @@ export const servingKind: JobKind<ServingRecord> = {
     await writeFile(join(folder, SIGNATURE_FILE), JSON.stringify(signature))
     return { spec, inputs: await addInputs([MODEL_FILE, SIGNATURE_FILE]) }
   },
-  describe: ({ inputs }) => ({ epochSize: 0, inputs, idles: true }),
+  describe: ({ spec, inputs }) => ({ epochSize: 0, inputs, idles: true, modelOf: jobOfModelFolder(spec.model) }),
   launch: (_, device) => ({
     argument: {
       provider: device.kind === 'cpu' ? 'cpu' : (device.providers.find(name => name !== 'cpu') ?? 'cpu'),
