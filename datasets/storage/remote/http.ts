@@ -9,15 +9,19 @@ import { changedError } from '../ranges.ts'
 import type { DataRoots } from '../roots.ts'
 import type { FileEntry } from '../types.ts'
 import { get, parseUrl, textOf } from './request.ts'
+import { TransientError } from './retry.ts'
 import { bareEtag, type Call, chunksOf, type FileInfo, type FolderContents, isTransient, type ObjectStore } from './store.ts'
 
 /** The deepest folder that is listed. It ends the walk through a server's link loop. */
 const MAX_DEPTH = 16
+const MAX_REMEMBERED_REDIRECTS = 4096
 
 /** Reads from web servers. It uses only GET, because many servers and most signed redirects do not support HEAD. */
 export class HttpStore implements ObjectStore {
   private readonly roots: DataRoots
   private readonly authorizations = readCredentials(process.env.GRADMESH_HTTP_CREDENTIALS ?? '')
+  /** Where each file's URL last led. Model hubs limit the requests to that URL, but not those to the address that it redirects to. */
+  private readonly targets = new Map<string, URL>()
 
   constructor(roots: DataRoots) {
     this.roots = roots
@@ -71,6 +75,17 @@ export class HttpStore implements ObjectStore {
     const headers: Record<string, string> = isWhole ? {} : { range: `bytes=${offset}-${offset + length - 1}` }
     // A weak ETag never satisfies If-Match, so it is only compared below.
     if (file.etag !== undefined && !file.etag.startsWith('W/')) headers['if-match'] = `"${file.etag}"`
+    const isAnswer = (reply: IncomingMessage) =>
+      reply.statusCode === 200 ? isWhole : reply.statusCode === 206 && contentRange(reply)?.start === offset
+    const target = this.targets.get(file.url)
+    if (target !== undefined) {
+      // After any failure, such as an expired signature, the file's own URL is asked, and its reply decides.
+      const reply = (await this.request(file.url, headers, signal, target).catch(() => undefined))?.response
+      if (reply && isAnswer(reply) && !hasChanged(reply, file)) return reply
+      if (reply?.statusCode === 429) throw statusError(reply, file.url)
+      reply?.destroy()
+      if (this.targets.get(file.url) === target) this.targets.delete(file.url)
+    }
     const { response } = await this.request(file.url, headers, signal)
     const { statusCode } = response
     if (isMissing(response) || statusCode === 412 || statusCode === 416 || hasChanged(response, file)) {
@@ -78,7 +93,7 @@ export class HttpStore implements ObjectStore {
       throw changedError(file)
     }
     if (statusCode !== 200 && statusCode !== 206) throw statusError(response, file.url)
-    if (statusCode === 200 ? isWhole : contentRange(response)?.start === offset) return response
+    if (isAnswer(response)) return response
     response.destroy()
     if (statusCode === 200) return undefined
     throw new MalformedError(`${file.displayName}: the server sent another range than the one at offset ${offset}; check the server`)
@@ -104,12 +119,13 @@ export class HttpStore implements ObjectStore {
     })
   }
 
+  /** @param first - the address to ask, if it is known where `text` redirects to */
   private async request(
     text: string,
     headers: Record<string, string>,
-    signal: AbortSignal
+    signal: AbortSignal,
+    first = parseUrl(text)
   ): Promise<{ response: IncomingMessage; url: URL; isFolder: boolean }> {
-    const first = parseUrl(text)
     const headersFor = (url: URL): Record<string, string> => {
       if (!this.roots.allowsUrl(url.origin + url.pathname))
         throw new InvalidParametersError(
@@ -119,6 +135,10 @@ export class HttpStore implements ObjectStore {
       return authorization === undefined ? headers : { ...headers, authorization }
     }
     const { response, url } = await get(first, headersFor, signal)
+    if (url !== first && response.statusCode === 206) {
+      if (this.targets.size >= MAX_REMEMBERED_REDIRECTS) this.targets.delete(this.targets.keys().next().value!)
+      this.targets.set(text, url)
+    }
     const isFolder = url.pathname.endsWith('/') && splitUrl(text).query === '' && url.search === ''
     return { response, url, isFolder }
   }
@@ -173,7 +193,7 @@ async function sizeOf(response: IncomingMessage): Promise<number> {
 function statusError(response: IncomingMessage, url: string): Error {
   const status = response.statusCode ?? 0
   response.destroy()
-  if (isTransient(status)) return new Error(`HTTP status ${status}`)
+  if (isTransient(status)) return new TransientError(`HTTP status ${status}`, response.headers)
   const advice = status === 401 || status === 403 ? `if it needs a login, ${credentialAdvice('http')}` : 'check the URL'
   return new InvalidParametersError(`the server refuses '${printable(url)}' with HTTP status ${status}; ${advice}`)
 }

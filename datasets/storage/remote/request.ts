@@ -1,9 +1,10 @@
 import http, { type IncomingMessage } from 'node:http'
 import https from 'node:https'
 import type { Readable } from 'node:stream'
-import { InvalidParametersError, TooLargeError } from '../../../common/index.ts'
+import { GradmeshError, InvalidParametersError, orAborted, TooLargeError } from '../../../common/index.ts'
 import { printable } from '../../options.ts'
-import { chunksOf, IDLE_TIMEOUT_MS } from './store.ts'
+import { routeTo } from './proxy.ts'
+import { chunksOf, IDLE_TIMEOUT_MS, isTransient } from './store.ts'
 
 const MAX_REDIRECTS = 10
 /** The limit for a listing or an error page, which is read into memory. */
@@ -16,18 +17,44 @@ export interface RequestOptions {
   signal: AbortSignal
 }
 
-/** Sends one HTTP request. Unlike `fetch`, it leaves a compressed body as it is, so that byte offsets stay correct. */
-export function send(url: URL, { method = 'GET', headers, body, signal }: RequestOptions): Promise<IncomingMessage> {
-  return new Promise((resolve, reject) => {
-    const request = (url.protocol === 'https:' ? https : http).request(
-      url,
-      { method, signal, timeout: IDLE_TIMEOUT_MS, headers: { 'user-agent': 'gradmesh', 'accept-encoding': 'identity', ...headers } },
-      resolve
-    )
-    request.on('error', reject).on('timeout', () => request.destroy(new Error(`no reply came for ${IDLE_TIMEOUT_MS / 1000} s`)))
-    if (body === undefined) request.end()
-    else body.on('error', error => request.destroy(error)).pipe(request.on('close', () => body.destroy()))
-  })
+/**
+ * Sends one HTTP request, through a proxy if the environment names one. Unlike `fetch`, it leaves a compressed body as it is, so that byte
+ * offsets stay correct.
+ */
+export async function send(url: URL, { method = 'GET', headers, body, signal }: RequestOptions): Promise<IncomingMessage> {
+  const route = await routeTo(url)
+  const allHeaders = { 'user-agent': 'gradmesh', 'accept-encoding': 'identity', ...headers }
+  const options = { method, signal, timeout: IDLE_TIMEOUT_MS, headers: allHeaders, agent: route?.agent }
+  const request = (url.protocol === 'https:' ? https : http).request(url, options)
+  const { promise, resolve, reject } = Promise.withResolvers<IncomingMessage>()
+  const fail = (error: Error) => {
+    reject(error)
+    request.destroy(error)
+  }
+  const timeOut = () => fail(new Error(`no reply came for ${IDLE_TIMEOUT_MS / 1000} s`))
+  request.on('response', resolve).on('error', reject).on('timeout', timeOut)
+  if (body === undefined) request.end()
+  else body.on('error', fail).pipe(request.on('close', () => body.destroy()))
+  if (route === undefined) return await promise
+
+  const refuse = (status: number) => {
+    const advice = status === 407 ? 'name it as http://USER:PASSWORD@HOST:PORT' : `if no proxy is needed, add ${url.hostname} to NO_PROXY`
+    const refusal = `${route.description} refuses ${url.origin} with HTTP status ${status}; ${advice}`
+    fail(isTransient(status) ? new Error(`HTTP status ${status}`) : new InvalidParametersError(refusal))
+  }
+  request.on('proxyConnect', ({ statusCode }) => statusCode && statusCode !== 200 && refuse(statusCode))
+  request.prependListener('response', ({ statusCode }) => statusCode === 407 && refuse(statusCode))
+  // Until the proxy has answered, the request has no socket, so its own timeout and signal have no effect.
+  const timer = setTimeout(timeOut, IDLE_TIMEOUT_MS)
+  request.once('socket', () => clearTimeout(timer))
+  try {
+    return await orAborted(promise, `the request to ${url.origin}`, signal)
+  } catch (error) {
+    if (error instanceof Error && !(error instanceof GradmeshError)) error.message += `, through ${route.description}`
+    throw error
+  } finally {
+    clearTimeout(timer)
+  }
 }
 
 /**

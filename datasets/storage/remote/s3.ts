@@ -9,6 +9,9 @@ import type { Glob } from '../glob.ts'
 import { splitUrl } from '../location.ts'
 import { changedError } from '../ranges.ts'
 import type { FileEntry } from '../types.ts'
+import { routeTo } from './proxy.ts'
+import { parseUrl } from './request.ts'
+import { TransientError } from './retry.ts'
 import { bareEtag, type Call, type FileInfo, type FolderContents, IDLE_TIMEOUT_MS, isTransient, type ObjectStore } from './store.ts'
 
 /** Larger files are uploaded in parts of this size, or in larger parts if they would need more than S3's limit of 10,000. */
@@ -16,6 +19,7 @@ const PART_BYTES = 16 * 2 ** 20
 const MAX_PARTS = 10_000
 const PARALLEL_PARTS = 4
 const CONNECT_TIMEOUT_MS = 10_000
+const TIMEOUTS = { connectionTimeout: CONNECT_TIMEOUT_MS, socketTimeout: IDLE_TIMEOUT_MS }
 
 /** @throws InvalidParametersError if the AWS SDK is not installed, or if the configured credentials cannot be loaded */
 export async function createS3Store(): Promise<ObjectStore> {
@@ -30,7 +34,7 @@ export async function createS3Store(): Promise<ObjectStore> {
     // Many S3-compatible servers lack the checksums that the SDK adds by default.
     requestChecksumCalculation: 'WHEN_REQUIRED',
     responseChecksumValidation: 'WHEN_REQUIRED',
-    requestHandler: { connectionTimeout: CONNECT_TIMEOUT_MS, socketTimeout: IDLE_TIMEOUT_MS },
+    requestHandler: TIMEOUTS,
     // A custom endpoint rarely has a DNS name for each bucket.
     endpointProvider: (parameters, context) =>
       defaults.config.endpointProvider({ ...parameters, ForcePathStyle: parameters.Endpoint !== undefined }, context),
@@ -38,6 +42,9 @@ export async function createS3Store(): Promise<ObjectStore> {
       ? { credentials: { accessKeyId: '', secretAccessKey: '' }, signer: { sign: async request => request } }
       : { credentials: defaults.config.credentials })
   }
+  const endpoint = await defaults.config.serviceConfiguredEndpoint?.()
+  const route = await routeTo(parseUrl(endpoint || `https://s3.${region}.amazonaws.com`))
+  if (route) config.requestHandler = { ...TIMEOUTS, httpAgent: route.agent, httpsAgent: route.agent }
   return new S3Store(sdk, config, anonymous)
 }
 
@@ -201,7 +208,7 @@ class S3Store implements ObjectStore {
     const status = error.$metadata?.httpStatusCode
     if (status === undefined || status < 300) return error
     const reason = /^Unknown|^\d+$/.test(error.name) ? `HTTP status ${status}` : printable(error.name)
-    if (isTransient(status) || error.name === 'RequestTimeout') return new Error(reason)
+    if (isTransient(status) || error.name === 'RequestTimeout') return new TransientError(reason, error.$response?.headers)
     if (error.name === 'NoSuchBucket')
       return new NotFoundError(
         `there is no bucket '${targetOf(url).Bucket}'; check its name, and AWS_ENDPOINT_URL if the server is not AWS`

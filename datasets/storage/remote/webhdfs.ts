@@ -13,6 +13,7 @@ import { joinLocation, schemeOf, splitUrl } from '../location.ts'
 import { changedError } from '../ranges.ts'
 import type { FileEntry } from '../types.ts'
 import { get, parseUrl, redirectOf, send, textOf } from './request.ts'
+import { TransientError } from './retry.ts'
 import { type Call, type FileInfo, type FolderContents, isTransient, type ObjectStore } from './store.ts'
 
 /** How long a file counts as unchanged after its status was checked. WebHDFS has no conditional reads. */
@@ -162,7 +163,8 @@ export class WebHdfsStore implements ObjectStore {
     const exception = remote?.exception ?? `HTTP status ${status}`
     const line = remote?.message?.split('\n')[0] ?? ''
     const reason = printable(`${exception}${line === '' ? '' : ': '}${this.token ? line.replaceAll(this.token, '…') : line}`)
-    if (isTransient(status) || ['RetriableException', 'SafeModeException'].includes(exception)) return new Error(reason)
+    if (isTransient(status) || ['RetriableException', 'SafeModeException'].includes(exception))
+      return new TransientError(reason, response.headers)
     if (exception === 'FileNotFoundException') return new NotFoundError(`there is no file or folder '${printable(url)}'; check the path`)
     const refusal = `HDFS refuses '${printable(url)}' (${reason})`
     if (exception === 'StandbyException') return new InvalidParametersError(`${refusal}; use the active NameNode or an HttpFS gateway`)

@@ -6,6 +6,7 @@ import type { AddressInfo } from 'node:net'
 import { dirname, join } from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import type { Test } from 'tap'
+import { type RemoteOptions, RemoteStorage } from '../../../datasets/storage/remote/storage.ts'
 
 type Handler = (request: IncomingMessage, response: ServerResponse, url: URL) => unknown
 
@@ -14,6 +15,20 @@ export interface TestServer {
   requests: IncomingMessage[]
   /** Handles a request instead of the server if it returns a truthy value. */
   intercept?: Handler
+}
+
+export function remote(t: Test, options: RemoteOptions = {}): RemoteStorage {
+  const storage = new RemoteStorage(options)
+  t.teardown(() => storage.close())
+  return storage
+}
+
+export function setEnv(t: Test, values: Record<string, string>): void {
+  for (const [name, value] of Object.entries(values)) {
+    const before = process.env[name]
+    process.env[name] = value
+    t.teardown(() => void (before === undefined ? delete process.env[name] : Object.assign(process.env, { [name]: before })))
+  }
 }
 
 export async function serve(t: Test, handle: Handler): Promise<TestServer> {

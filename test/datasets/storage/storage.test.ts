@@ -6,24 +6,10 @@ import t, { type Test } from 'tap'
 import { BLOCK_BYTES, BlockCache } from '../../../datasets/storage/block-cache.ts'
 import { createStorage, joinLocation, parseSize, refuseCredentials } from '../../../datasets/storage/index.ts'
 import { RangeReader } from '../../../datasets/storage/range-reader.ts'
-import { type RemoteOptions, RemoteStorage } from '../../../datasets/storage/remote/storage.ts'
+import { RemoteStorage } from '../../../datasets/storage/remote/storage.ts'
 import { chunksOf } from '../../../datasets/storage/remote/store.ts'
 import { LARGE, noise, storageContract, writeFiles } from './contract.ts'
-import { serve, serveFolder, serveWebHdfs } from './servers.ts'
-
-function remote(t: Test, options: RemoteOptions = {}): RemoteStorage {
-  const storage = new RemoteStorage(options)
-  t.teardown(() => storage.close())
-  return storage
-}
-
-function setEnv(t: Test, values: Record<string, string>): void {
-  for (const [name, value] of Object.entries(values)) {
-    const before = process.env[name]
-    process.env[name] = value
-    t.teardown(() => void (before === undefined ? delete process.env[name] : Object.assign(process.env, { [name]: before })))
-  }
-}
+import { remote, serve, serveFolder, serveWebHdfs, setEnv } from './servers.ts'
 
 function filesIn(folder: string): string[] {
   return readdirSync(folder, { recursive: true, withFileTypes: true }).flatMap(e => (e.isFile() ? [join(e.parentPath, e.name)] : []))
