@@ -1,5 +1,6 @@
 import { type FileHandle, open } from 'node:fs/promises'
 import { MalformedError } from '../../../common/index.ts'
+import { widenHalves } from '../../../native/index.ts'
 import { writeAtomically } from './write-file.ts'
 
 /** A named float32 tensor of a safetensors file. */
@@ -141,7 +142,7 @@ async function withFile<T>(
 const FLOAT_TYPES = new Map<string, { bytes: number; convert(buffer: ArrayBuffer): Float32Array }>([
   ['F32', { bytes: 4, convert: buffer => new Float32Array(buffer) }],
   ['F64', { bytes: 8, convert: buffer => new Float32Array(new Float64Array(buffer)) }],
-  ['F16', { bytes: 2, convert: buffer => new Float32Array(new Float16Array(buffer)) }],
+  ['F16', { bytes: 2, convert: buffer => widenHalves(new Uint8Array(buffer)) }],
   ['BF16', { bytes: 2, convert: buffer => new Float32Array(new Uint32Array(new Uint16Array(buffer)).map(bits => bits << 16).buffer) }]
 ])
 

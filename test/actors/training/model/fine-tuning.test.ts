@@ -194,7 +194,7 @@ async function writeWeights(...tensors: TypedTensor[]): Promise<string> {
 t.test('weights load by name in any floating-point type, with a prefix and transposed, and the rest is reported', async t => {
   const bfloat16 = Uint16Array.from(new Uint32Array(Float32Array.from(ramp(4)).buffer), bits => bits >>> 16)
   const weights = await writeWeights(
-    { name: 'module.scale', shape: [4], dtype: 'F16', data: Float16Array.from(ramp(4)) },
+    { name: 'module.scale', shape: [4], dtype: 'F16', data: Uint16Array.of(0, 0x3400, 0x3800, 0x3a00) },
     { name: 'module.shift', shape: [4], dtype: 'BF16', data: bfloat16 },
     { name: 'module.mean', shape: [4], dtype: 'F64', data: Float64Array.from(ramp(4)) },
     { name: 'module.num_batches_tracked', shape: [], dtype: 'I64', data: BigInt64Array.of(7n) },
