@@ -1,5 +1,6 @@
 import { readFully, type SourceFile } from '../storage/files.ts'
 import type { FileEntry, Storage } from '../storage/types.ts'
+import { check } from './damage.ts'
 
 /** A file for a parser that works both on open local files and on a storage. */
 export interface ByteSource {
@@ -23,4 +24,18 @@ export function openFileSource(file: SourceFile, signal?: AbortSignal): ByteSour
       return bytes
     }
   }
+}
+
+const CHUNK_BYTES = 2 ** 22
+
+/** Yields the bytes from `start` up to `end` in chunks of a few megabytes. */
+export async function* sourceChunks(source: ByteSource, start = 0, end = source.size): AsyncGenerator<Uint8Array> {
+  for (let offset = start; offset < end; offset += CHUNK_BYTES) yield await source.read(offset, Math.min(CHUNK_BYTES, end - offset))
+}
+
+/** Reads a range whose position comes from the file itself. If the file is too short, it throws an error for {@link damageError}. */
+export async function readChecked(source: ByteSource, offset: number, length: number): Promise<Buffer> {
+  check(offset >= 0 && length >= 0 && offset + length <= source.size, 'it is cut off')
+  const bytes = await source.read(offset, length)
+  return Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length)
 }

@@ -1,14 +1,15 @@
 // The CSV format, which includes TSV and the other forms in which spreadsheets and data tools save a table as text.
 import { invariant } from '../../common/index.ts'
-import type { FileEntry } from '../storage/types.ts'
-import { CsvScan } from './csv/scan.ts'
+import type { FileEntry, Listing } from '../storage/types.ts'
+import type { CsvScan } from './csv/scan.ts'
+import { scanFile } from './csv/scan-file.ts'
 import { sniffOptions } from './csv/sniff.ts'
 import { type Dialect, Tokenizer } from './csv/tokenizer.ts'
-import { splitFiles } from './split-files.ts'
 import { chooseDecimalMarks, columnsOption, decimalOption, isNumericColumn, missingWords, numberCell, parseNumber } from './tables/cells.ts'
 import { listNames, quote, readEach } from './tables/common.ts'
 import { type DecodeBlock, indexTextFiles, openTextFiles, requireRecords, type TextDetails, type TextFile } from './tables/row-blocks.ts'
-import { detectForm, encodingOption, scanText } from './tables/text-source.ts'
+import { holdsPacked, splitTextFiles, storedFile, type TextEntry } from './tables/text-files.ts'
+import { detectForm, encodingOption, type TextForm } from './tables/text-source.ts'
 import type { DecimalMark, Field, Format, IndexContext, Value } from './types.ts'
 
 interface CsvLayout {
@@ -21,65 +22,83 @@ interface CsvLayout {
 
 const isCsv = (file: FileEntry) => /\.(csv|tsv|tab|psv)(\.gz)?$/i.test(file.name)
 
-export const csvFormat: Format<TextDetails<CsvLayout>> = {
+export type CsvDetails = TextDetails<CsvLayout>
+
+export const csvFormat: Format<CsvDetails> = {
   name: 'csv',
 
-  recognizes: listing => listing.files.some(isCsv),
+  recognizes: (listing, storage) => listing.files.some(isCsv) || holdsPacked(listing, isCsv, storage),
 
   async index(listing, context) {
     const { storage, options, signal } = context
-    const missing = missingWords(options)
-    const sniffing = sniffOptions(options, missing)
     const encoding = encodingOption(options)
-    const decimal = decimalOption(options)
-    const scanFile = async (entry: FileEntry) => {
-      const form = await detectForm(storage, entry, encoding, signal)
-      const scan = new CsvScan(entry.displayName, sniffing)
-      await scanText(storage, entry, form, piece => scan.scan(piece), signal)
-      invariant(scan.table, 'a scan that succeeds finds the layout')
-      const notes = scan.notes()
-      const positions = nameColumns(scan, scan.table.header, notes)
-      const counts = new Map([...positions].map(([name, position]) => [name, scan.counts[position]]))
-      return { entry, form, rows: scan.rows, table: scan.table, positions, counts, notes }
-    }
-    const splits = splitFiles(listing, listing.files.some(isCsv) ? isCsv : () => true, context)
-    const [train, test] = await readEach([splits.train, splits.test ?? []], scanFile, context, 4)
-    const all = [...train, ...test]
-    requireRecords(train, listing)
-
-    const names = [...new Set(all.flatMap(file => [...file.positions.keys()]))]
-    const categorical = columnsOption(options, 'categorical', names)
-    const fields = names.map((name): Field => {
-      if (context.columnHint?.(name)?.isVerbatim) return { name, type: 'string', isVerbatim: true }
-      const counts = all.flatMap(file => file.counts.get(name) ?? [])
-      return { name, type: !categorical.has(name) && isNumericColumn(name, counts, context) ? 'number' : 'string' }
+    return await indexDelimited(listing, context, {
+      splits: await splitTextFiles(listing, [isCsv], context),
+      formOf: entry => detectForm(storage, entry, encoding, signal),
+      decimal: decimalOption(options)
     })
-    const numeric = new Map(fields.filter(field => field.type === 'number').map(field => [field.name, field]))
-    const complete = ({ entry, form, rows, table, positions, counts, notes }: (typeof all)[number]): TextFile<CsvLayout> => {
-      const { dialect, width } = table
-      // Only a file with semicolons is likely to use a point for thousands, and only one with commas to use a comma for them.
-      const byDelimiter = (cell: string) =>
-        dialect.delimiter === ',' || (dialect.delimiter !== ';' && !cell.includes(',')) ? '.' : undefined
-      const usual = (cell: string, name: string) => context.columnHint?.(name)?.decimal ?? byDelimiter(cell)
-      const numericCounts = new Map([...counts].filter(([name]) => numeric.has(name) && decimal === undefined))
-      const marks = chooseDecimalMarks(numericCounts, usual, entry.displayName)
-      for (const [name, { ambiguous, marks: shown }] of numericCounts) {
-        const mark = marks.get(name) ?? '.'
-        if (ambiguous === undefined || ambiguous.includes(mark) || shown[mark] > 0) continue
-        notes.push(
-          `read ${quote(ambiguous)} in column ${quote(name)} as ${parseNumber(ambiguous, mark)}; --data-option decimal=point or comma changes that`
-        )
-      }
-      for (const [name, field] of numeric) if ((decimal ?? marks.get(name)) === ',') field.hasDecimalComma = true
-      const columns = [...positions].map(([name, position]) => ({ position, mark: decimal ?? marks.get(name) ?? '.' }))
-      return { entry, form, rows, names: [...positions.keys()], layout: { dialect, width, columns, missing } }
-    }
-    const [trainIndex, testIndex] = [train, test].map(files => indexTextFiles(files.map(complete), fields, context))
-    reportNotes(all, context)
-    return { train: trainIndex, ...(testIndex.count > 0 && { test: testIndex }) }
   },
 
   open: (index, storage) => openTextFiles(index, storage, decodeBlock, () => 'row')
+}
+
+/** Files that are delimited text or are converted to it, and what is known about that text. */
+interface DelimitedFiles {
+  splits: { train: TextEntry[]; test?: TextEntry[] }
+  /** @param notes - receives what is skipped or guessed, as phrases that follow the file's name */
+  formOf(entry: TextEntry, notes: string[]): Promise<TextForm>
+  dialect?: Dialect
+  decimal: DecimalMark | undefined
+}
+
+export async function indexDelimited(listing: Listing, context: IndexContext, { splits, formOf, dialect, decimal }: DelimitedFiles) {
+  const { options } = context
+  const missing = missingWords(options)
+  const sniffing = sniffOptions(options, missing, dialect)
+  const readFile = async (entry: TextEntry) => {
+    const notes: string[] = []
+    const form = await formOf(entry, notes)
+    const scan = await scanFile(entry, form, sniffing, notes, context)
+    invariant(scan.table, 'a scan that succeeds finds the layout')
+    notes.push(...scan.notes())
+    const positions = nameColumns(scan, scan.table.header, notes)
+    const counts = new Map([...positions].map(([name, position]) => [name, scan.counts[position]]))
+    return { entry: storedFile(entry), form, rows: scan.rows, table: scan.table, positions, counts, notes }
+  }
+  const [train, test] = await readEach([splits.train, splits.test ?? []], readFile, context, 4)
+  const all = [...train, ...test]
+  requireRecords(train, listing)
+
+  const names = [...new Set(all.flatMap(file => [...file.positions.keys()]))]
+  const categorical = columnsOption(options, 'categorical', names)
+  const fields = names.map((name): Field => {
+    if (context.columnHint?.(name)?.isVerbatim) return { name, type: 'string', isVerbatim: true }
+    const counts = all.flatMap(file => file.counts.get(name) ?? [])
+    return { name, type: !categorical.has(name) && isNumericColumn(name, counts, context) ? 'number' : 'string' }
+  })
+  const numeric = new Map(fields.filter(field => field.type === 'number').map(field => [field.name, field]))
+  const complete = ({ entry, form, rows, table, positions, counts, notes }: (typeof all)[number]): TextFile<CsvLayout> => {
+    const { dialect, width } = table
+    // Only a file with semicolons is likely to use a point for thousands, and only one with commas to use a comma for them.
+    const byDelimiter = (cell: string) =>
+      dialect.delimiter === ',' || (dialect.delimiter !== ';' && !cell.includes(',')) ? '.' : undefined
+    const usual = (cell: string, name: string) => context.columnHint?.(name)?.decimal ?? byDelimiter(cell)
+    const numericCounts = new Map([...counts].filter(([name]) => numeric.has(name) && decimal === undefined))
+    const marks = chooseDecimalMarks(numericCounts, usual, entry.displayName)
+    for (const [name, { ambiguous, marks: shown }] of numericCounts) {
+      const mark = marks.get(name) ?? '.'
+      if (ambiguous === undefined || ambiguous.includes(mark) || shown[mark] > 0) continue
+      notes.push(
+        `read ${quote(ambiguous)} in column ${quote(name)} as ${parseNumber(ambiguous, mark)}; --data-option decimal=point or comma changes that`
+      )
+    }
+    for (const [name, field] of numeric) if ((decimal ?? marks.get(name)) === ',') field.hasDecimalComma = true
+    const columns = [...positions].map(([name, position]) => ({ position, mark: decimal ?? marks.get(name) ?? '.' }))
+    return { entry, form, rows, names: [...positions.keys()], layout: { dialect, width, columns, missing } }
+  }
+  const [trainIndex, testIndex] = [train, test].map(files => indexTextFiles(files.map(complete), fields, context))
+  reportNotes(all, context)
+  return { train: trainIndex, ...(testIndex.count > 0 && { test: testIndex }) }
 }
 
 /** Returns the position of each column by a unique name. It leaves out a row index and columns that have neither a name nor values. */

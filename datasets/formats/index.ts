@@ -13,6 +13,7 @@ import { tfrecordFormat } from './tfrecord.ts'
 import { tokensFormat } from './tokens.ts'
 import type { Format } from './types.ts'
 import { webdatasetFormat } from './webdataset.ts'
+import { xlsxFormat } from './xlsx.ts'
 
 /** All file formats, in the order in which they are tried on a bare path. */
 export const formats: readonly Format[] = [
@@ -29,5 +30,6 @@ export const formats: readonly Format[] = [
   hdf5Format,
   csvFormat,
   jsonFormat,
-  textFormat
+  textFormat,
+  xlsxFormat
 ]

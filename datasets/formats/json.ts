@@ -1,13 +1,15 @@
-// The JSON format: JSON Lines with one object on each line, or a JSON array of objects.
+// The JSON format: JSON Lines with one object on each line, a JSON array of objects, or a table as pandas writes it.
 import { MalformedError, TooLargeError } from '../../common/index.ts'
 import { printable } from '../options.ts'
 import type { FileEntry } from '../storage/types.ts'
+import { detectOrient, mayHaveOrient, ORIENTS, type Orient } from './json/orients.ts'
 import { detectFraming, type Framing, forEachRow, parseRecord, toArray } from './json/records.ts'
-import { isAuxiliary, splitFiles } from './split-files.ts'
+import { isAuxiliary } from './split-files.ts'
 import { CellCounts, columnsOption, isNumericColumn, missingWords, numberCell } from './tables/cells.ts'
 import { listNames, mergeShapes, quote, readEach } from './tables/common.ts'
 import { type DecodeBlock, indexTextFiles, openTextFiles, RowBlocks, requireRecords, type TextDetails } from './tables/row-blocks.ts'
-import { detectForm, encodingOption, type Piece, scanText } from './tables/text-source.ts'
+import { holdsPacked, splitTextFiles, storedFile, type TextEntry } from './tables/text-files.ts'
+import { detectForm, encodingOption, type Piece, scanText, type TextForm, wholeText } from './tables/text-source.ts'
 import type { Field, Format, IndexContext, Value } from './types.ts'
 
 const MAX_COLUMNS = 10_000
@@ -58,21 +60,27 @@ export const jsonFormat: Format<TextDetails<JsonLayout>> = {
   name: 'json',
 
   // JSON files often accompany other data, so they count only if the folder holds little else.
-  recognizes({ files }) {
-    const candidates = files.filter(file => !isAuxiliary(file))
+  recognizes(listing, storage) {
+    const candidates = listing.files.filter(file => !isAuxiliary(file))
     return (
       candidates.filter(file => isLines(file) || isJson(file)).length * 2 >
-      candidates.filter(file => !file.name.endsWith('.json') || isJson(file)).length
+        candidates.filter(file => !file.name.endsWith('.json') || isJson(file)).length ||
+      holdsPacked(listing, file => isLines(file) || isJson(file), storage)
     )
   },
 
   async index(listing, context) {
     const missing = missingWords(context.options)
     const encoding = encodingOption(context.options)
-    const splits = splitFiles(listing, [isLines, isJson].find(matches => listing.files.some(matches)) ?? (() => true), context)
+    const splits = await splitTextFiles(listing, [isLines, isJson], context)
+    const orient = context.options.choice('orient', ['records', ...ORIENTS])
+    const formOf = async (entry: TextEntry): Promise<TextForm> => {
+      const form = await detectForm(context.storage, entry, encoding, context.signal)
+      return orient === 'records' ? form : { ...form, orient: orient ?? (await findOrient(entry, form, context)) }
+    }
     const [train, test] = await readEach(
       [splits.train, splits.test ?? []],
-      entry => scanFile(entry, encoding, missing, context),
+      async entry => scanFile(storedFile(entry), await formOf(entry), missing, context),
       context,
       4
     )
@@ -93,9 +101,19 @@ export const jsonFormat: Format<TextDetails<JsonLayout>> = {
 
 const unitOf = (framing: Framing) => (framing === 'lines' ? 'line' : 'record')
 
-async function scanFile(entry: FileEntry, encoding: string | undefined, missing: string[], { storage, signal }: IndexContext) {
+/** Returns the layout of a file that holds a whole table in one value, as pandas writes it. */
+async function findOrient(entry: FileEntry, form: TextForm, { storage, signal, note }: IndexContext): Promise<Orient | undefined> {
+  if (/\.(jsonl|ndjson|jsonlines)(\.\w+)?$/i.test(entry.name)) return undefined
+  const whole = await wholeText(storage, entry, form, mayHaveOrient, signal)
+  const found = whole && detectOrient(whole)
+  if (found?.isCertain === false)
+    note(`${entry.displayName}: took the outer keys for the names of columns; --data-option orient=index or orient=records changes that`)
+  if (found?.orient === 'values') note(`${entry.displayName}: found no names, so the columns are named column1, column2 and so on`)
+  return found?.orient
+}
+
+async function scanFile(entry: FileEntry, form: TextForm, missing: string[], { storage, signal }: IndexContext) {
   const name = entry.displayName
-  const form = await detectForm(storage, entry, encoding, signal)
   const rows = new RowBlocks()
   const counts = new Map<string, KeyCounts>()
   const missingSet = new Set(missing)

@@ -38,7 +38,7 @@ export const npyFormat: Format<NpyArray[][]> = {
       )
     }
     return await indexSplits(splits, new NpyAccess(storage), ({ entry, header, shape }, shards) => {
-      if (entry?.deflated !== undefined) return shards.length > 1 ? shape[0] : undefined
+      if (entry?.deflatedSize !== undefined) return shards.length > 1 ? shape[0] : undefined
       return header.fortran ? 1 : undefined
     })
   },

@@ -23,7 +23,7 @@ export interface IndexedSplit {
 
 /** What to do about files that cannot be read as they are, by their extension. */
 const CONVERSIONS: [RegExp, string][] = [
-  [/\.(xlsx?|xlsm|ods|numbers)$/i, 'save the sheet as CSV'],
+  [/\.(xls|xlsb|ods|numbers)$/i, 'save the sheet as CSV or .xlsx'],
   [/\.(zip|7z|rar|tgz|gz|bz2|xz|zst)$/i, 'unpack it first'],
   [/\.(arrow|feather|orc|avro)$/i, 'convert it to Parquet'],
   [/\.(pt|pth|pkl|pickle|mat)$/i, 'save the arrays with numpy.savez']

@@ -13,6 +13,18 @@ const SAMPLE_CELLS = 100_000
 const MAX_FOOTER_ROWS = 20
 const TOTAL = /^((grand |sub)?totals?|sum|summe|gesamt|gesamtergebnis|somme|average|mean|mittelwert|count)\b.{0,20}$/i
 
+/** Returns whether most lines of a row would have the table's width if quotes meant nothing. */
+function looksLikeRecords(row: Buffer, { dialect, width }: Table): boolean {
+  const tokenizer = new Tokenizer(row, { ...dialect, quote: 'none' })
+  let [lines, records] = [0, 0]
+  while (tokenizer.next()) {
+    if (tokenizer.isEmptyFrom(0)) continue
+    lines++
+    if (tokenizer.count === width) records++
+  }
+  return records > 1 && 2 * records > lines
+}
+
 export class CsvScan {
   readonly rows = new RowBlocks()
   /** The layout, which is known after the first piece. */
@@ -20,6 +32,8 @@ export class CsvScan {
   counts: CellCounts[] = []
   /** Whether the sampled cells of the first column are all different, as those of a row index are. */
   hasDistinctFirstCells = true
+  /** The rows in which quotes join lines that would be records of their own: how many there are, and the first one's number. */
+  readonly merged = { count: 0, firstRow: 0 }
   readonly #name: string
   readonly #options: SniffOptions
   readonly #firstCells = new Set<string>()
@@ -51,7 +65,12 @@ export class CsvScan {
       const firstByte = bytes[tokenizer.rowStart]
       const mayBeHeader = firstByte === headerByte || firstByte === 34 || firstByte === 0xef || headerByte === undefined
       if (tokenizer.isUnclosed) {
-        throw new MalformedError(`${this.#name}, row ${rows.row}: a quote is opened and not closed; close it or remove it`)
+        const advice = 'close it, or pass --data-option quote=none if quotes are ordinary characters in this file'
+        throw new MalformedError(`${this.#name}, row ${rows.row}: a quote is opened and not closed; ${advice}`)
+      }
+      if (tokenizer.spansLines && looksLikeRecords(bytes.subarray(tokenizer.rowStart, tokenizer.position), table)) {
+        this.merged.count++
+        this.merged.firstRow ||= rows.row
       }
       if (rows.row < table.firstRow) rows.skip()
       else if (tokenizer.isEmptyFrom(0)) this.#skip('blank row')

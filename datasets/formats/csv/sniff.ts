@@ -3,7 +3,7 @@ import { MalformedError, TooLargeError } from '../../../common/index.ts'
 import type { UriOptions } from '../../options.ts'
 import { isMissingNumber, isNumber } from '../tables/cells.ts'
 import { counted, quote } from '../tables/common.ts'
-import { type Dialect, MAX_COLUMNS, Tokenizer } from './tokenizer.ts'
+import { type Dialect, MAX_COLUMNS, QUOTINGS, type Quoting, Tokenizer } from './tokenizer.ts'
 
 const SAMPLE_ROWS = 200
 const SAMPLE_CELLS = 20_000
@@ -13,6 +13,7 @@ const DELIMITERS = { tab: '\t', semicolon: ';', comma: ',', pipe: '|', space: ' 
 
 export interface SniffOptions {
   delimiter: string | undefined
+  quote: Quoting | undefined
   header: boolean | undefined
   skipRows: number | undefined
   /** The label column that the user named. A row that contains it is a header. */
@@ -20,11 +21,14 @@ export interface SniffOptions {
   missing: ReadonlySet<string>
 }
 
-export function sniffOptions(options: UriOptions, missing: string[]): SniffOptions {
+/** @param dialect - the dialect, if the format fixes it */
+export function sniffOptions(options: UriOptions, missing: string[], dialect?: Dialect): SniffOptions {
   const named = (text: string) => new Map([...Object.entries(DELIMITERS), ['\\t', '\t']]).get(text)
   const expected = `one ASCII character or one of ${Object.keys(DELIMITERS).join(', ')}`
   return {
-    delimiter: options.parse('delimiter', expected, text => named(text) ?? (/^[\t\x20!#-~]$/.test(text) ? text : undefined)),
+    delimiter:
+      dialect?.delimiter ?? options.parse('delimiter', expected, text => named(text) ?? (/^[\t\x20!#-~]$/.test(text) ? text : undefined)),
+    quote: dialect?.quote ?? options.choice('quote', QUOTINGS),
     header: options.flag('header'),
     skipRows: options.integer('skip-rows', 0, 10_000),
     label: options.has('label') ? options.all('label')[0] : undefined,
@@ -39,6 +43,7 @@ interface Row {
   /** The number of cells up to the last one that is not empty. */
   used: number
   strayQuotes: number
+  isUnclosed: boolean
 }
 
 export interface Table {
@@ -60,7 +65,7 @@ function sampleRows(bytes: Buffer, dialect: Dialect, skip: number, isComplete: b
     if (number <= skip || tokenizer.isEmptyFrom(0)) continue
     const row = tokenizer.cells()
     const strayQuotes = tokenizer.strayQuotes + Number(tokenizer.isUnclosed)
-    rows.push({ number, cells: row, used: row.findLastIndex(cell => cell !== '') + 1, strayQuotes })
+    rows.push({ number, cells: row, used: row.findLastIndex(cell => cell !== '') + 1, strayQuotes, isUnclosed: tokenizer.isUnclosed })
     cells += row.length
   }
   return rows
@@ -94,8 +99,18 @@ export function sniff(bytes: Buffer, isComplete: boolean, options: SniffOptions,
   const skip = options.skipRows ?? (declared ? 1 : 0)
   const given = options.delimiter ?? declared
   const start = bytes.subarray(0, 2 ** 18)
+  const quotingsFor = (delimiter: string): Quoting[] => {
+    if (options.quote !== undefined) return [options.quote]
+    const quotings: Quoting[] = start.includes('\\"') ? ['double', 'backslash'] : ['double']
+    // A stray quote in one of the first rows would hide that the file has tabs.
+    const isBroken = (quote: Quoting) =>
+      sampleRows(bytes, { delimiter, quote }, skip, isComplete)
+        .slice(0, 2)
+        .some(row => row.isUnclosed)
+    return delimiter === '\t' && quotings.every(isBroken) ? ['none'] : quotings
+  }
   const candidates = (given ? [given] : Object.values(DELIMITERS).filter(delimiter => delimiter === ',' || start.includes(delimiter)))
-    .flatMap(delimiter => (start.includes('\\"') ? [false, true] : [false]).map(backslash => ({ delimiter, backslash })))
+    .flatMap(delimiter => quotingsFor(delimiter).map(quote => ({ delimiter, quote })))
     .map(dialect => {
       const rows = sampleRows(bytes, dialect, skip, isComplete)
       return { dialect, rows, rating: rate(rows, dialect) }

@@ -8,9 +8,12 @@ const POWERS_OF_TEN = Array.from({ length: 23 }, (_, exponent) => Number(`1e${ex
 export interface Dialect {
   /** One ASCII character. A space stands for any run of spaces. */
   delimiter: string
-  /** Whether a quote inside quotes is written as `\"`, as Spark does, instead of `""`. */
-  backslash: boolean
+  /** A quote inside quotes is written as `""`, or as `\"` like Spark does. With `none`, a quote is a character like any other. */
+  quote: Quoting
 }
+
+export const QUOTINGS = ['double', 'backslash', 'none'] as const
+export type Quoting = (typeof QUOTINGS)[number]
 
 /** Follows RFC 4180, and like spreadsheets also accepts any line ending and quotes in the middle of an unquoted cell. */
 export class Tokenizer {
@@ -24,9 +27,13 @@ export class Tokenizer {
   strayQuotes = 0
   /** Whether the current row has a quote that is never closed, or is closed only in the middle of a cell on a later line. */
   isUnclosed = false
+  /** Whether the current row has a line break inside quotes. */
+  spansLines = false
   readonly #bytes: Buffer
   readonly #dialect: Dialect
   readonly #delimiter: number
+  /** The byte that opens a quoted cell, or −1. */
+  readonly #quote: number
   /** The start and end of each cell, with its quotes. */
   #bounds = new Int32Array(64)
 
@@ -34,6 +41,7 @@ export class Tokenizer {
     this.#bytes = bytes
     this.#dialect = dialect
     this.#delimiter = dialect.delimiter.charCodeAt(0)
+    this.#quote = dialect.quote === 'none' ? -1 : QUOTE
   }
 
   /** Moves to the next row, and returns false if there is none. */
@@ -46,11 +54,12 @@ export class Tokenizer {
     this.rowStart = i
     this.strayQuotes = 0
     this.isUnclosed = false
+    this.spansLines = false
     let count = 0
     for (;;) {
       while (i < length && bytes[i] === SPACE) i++
       const start = i
-      if (i < length && bytes[i] === QUOTE) i = this.#skipQuoted(i)
+      if (i < length && bytes[i] === this.#quote) i = this.#skipQuoted(i)
       let byte = LF
       for (; i < length; i++) {
         byte = bytes[i]
@@ -73,10 +82,11 @@ export class Tokenizer {
   /** Returns the position after the quote that closes the one at `open`, or −1. */
   #closingQuote(open: number): number {
     const bytes = this.#bytes
-    const { backslash } = this.#dialect
+    const backslash = this.#dialect.quote === 'backslash'
     for (let i = open + 1; i < bytes.length; i++) {
       if (backslash && bytes[i] === BACKSLASH) i++
       else if (bytes[i] === QUOTE && bytes[++i] !== QUOTE) return i
+      else if (bytes[i] === LF || bytes[i] === CR) this.spansLines = true
     }
     return -1
   }
@@ -102,9 +112,9 @@ export class Tokenizer {
     if (column >= this.count) return ''
     const [start, end] = [this.#bounds[2 * column], this.#bounds[2 * column + 1]]
     const text = decodeText(this.#bytes, start, end).trim()
-    if (this.#bytes[start] !== QUOTE || text.length < 2 || !text.endsWith('"')) return text
+    if (this.#bytes[start] !== this.#quote || text.length < 2 || !text.endsWith('"')) return text
     const inner = text.slice(1, -1).replace(/\r\n?/g, '\n')
-    return (this.#dialect.backslash ? inner.replace(/\\(["\\])/g, '$1') : inner.replaceAll('""', '"')).trim()
+    return (this.#dialect.quote === 'backslash' ? inner.replace(/\\(["\\])/g, '$1') : inner.replaceAll('""', '"')).trim()
   }
 
   cells(): string[] {

@@ -4,7 +4,8 @@ import type { FileEntry, Storage } from '../../storage/types.ts'
 import type { StoredArray } from '../arrays/columns.ts'
 import { type ArrayAccess, type Rows, toRuns } from '../arrays/reader.ts'
 import { storedSource } from '../byte-source.ts'
-import { inflateMember, listMembers, type Member, memberSource } from './archive.ts'
+import type { Member } from '../compression/zip.ts'
+import { inflateMember, listMembers, memberSource } from './archive.ts'
 import { decodeElements, elementsOf } from './elements.ts'
 import { type NpyHeader, type NpyPart, readNpyHeader } from './header.ts'
 
@@ -33,7 +34,7 @@ export async function listArrays(file: FileEntry, storage: Storage, signal?: Abo
   const arrays: NpyArray[] = []
   for (const entry of zipped ? await listMembers(source) : [undefined]) {
     const { parts, ...header } = await readNpyHeader(entry === undefined ? source : memberSource(source, entry))
-    const tooLarge = entry?.deflated !== undefined && entry.size > MAX_INFLATED_BYTES
+    const tooLarge = entry?.deflatedSize !== undefined && entry.size > MAX_INFLATED_BYTES
     const advice = 'is compressed and larger than 1 GiB; unzip the file, or write it with numpy.savez, so that it can be read in place'
     for (const type of parts) {
       const problem = type.problem ?? (tooLarge ? advice : undefined)
@@ -110,9 +111,9 @@ export class NpyAccess implements ArrayAccess<NpyArray> {
     if (this.#whole.has(header)) return this.#whole.get(header)
     const size = sampleSize(header.shape) * header.itemBytes
     const small = size <= SMALL_ARRAY_BYTES && this.#keptBytes + size <= KEPT_BYTES
-    if (!small && entry?.deflated === undefined) return undefined
+    if (!small && entry?.deflatedSize === undefined) return undefined
     if (small) this.#keptBytes += size
-    const reading = entry?.deflated
+    const reading = entry?.deflatedSize
       ? inflateMember(storedSource(this.#storage, file), entry).then(bytes => bytes.subarray(header.start))
       : this.#range(array, 0, size)
     this.#whole.set(header, reading)

@@ -1,32 +1,46 @@
-// Gives the text formats the bytes of a file, also if it is compressed with gzip or saved as UTF-16.
+// Gives the text formats the bytes of a file, also if it is compressed, saved as UTF-16, or has to be rewritten first.
 import { isUtf8 } from 'node:buffer'
 import { type FileHandle, mkdtemp, open, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { pipeline, Readable } from 'node:stream'
+import { Readable } from 'node:stream'
 import { TextDecoder } from 'node:util'
-import { createGunzip } from 'node:zlib'
 import pLimit from 'p-limit'
 import { InvalidParametersError, MalformedError, TooLargeError } from '../../../common/index.ts'
 import type { UriOptions } from '../../options.ts'
 import type { FileEntry, Storage } from '../../storage/types.ts'
+import { type ByteSource, sourceChunks, storedSource } from '../byte-source.ts'
+import { type Compression, compressionOf, decompress } from '../compression/streams.ts'
+import { type Member, memberChunks } from '../compression/zip.ts'
+import { damageError } from '../damage.ts'
+import { type Orient, toJsonLines } from '../json/orients.ts'
+import { type Sheet, sheetText } from '../xlsx/sheet.ts'
+import type { TextEntry } from './text-files.ts'
 
 const READ_BYTES = 2 ** 22
 /** The limit on the text of all converted files of a split, because each reader keeps it in a temporary file. */
 export const MAX_CONVERTED_BYTES = 2 ** 33
 export const MAX_ROW_BYTES = 2 ** 24
+/** The limit on a file that must be in memory as a whole to be rewritten. */
+const MAX_WHOLE_BYTES = 2 ** 29
 /** A scan sees at least this much of the start of a file in its first piece, and of the end in its last piece. */
 const MARGIN_BYTES = 2 ** 18
 
 /** How a file's bytes become the text that offsets refer to. That text is UTF-8 or Windows-1252. */
 export interface TextForm {
-  gzip: boolean
-  /** The encoding that is converted to UTF-8, if any. */
-  encoding: string | undefined
+  compression?: Compression
+  /** The member that holds the text, if the file is a ZIP archive. */
+  member?: Member
+  /** The sheet that is converted to CSV, if the file is a workbook. */
+  sheet?: Sheet
+  /** The encoding that is converted to UTF-8. */
+  encoding?: string
+  /** The layout of pandas that is converted to JSON Lines. */
+  orient?: Orient
 }
 
-export function isConverted({ gzip, encoding }: TextForm): boolean {
-  return gzip || encoding !== undefined
+export function isConverted(form: TextForm): boolean {
+  return Object.values(form).some(step => step !== undefined)
 }
 
 /** Reads the `encoding` option. */
@@ -40,53 +54,80 @@ export function encodingOption(options: UriOptions): string | undefined {
 }
 
 const OTHER_FORMATS: [RegExp, string][] = [
-  [/^(504b0304|d0cf11e0)/, 'a spreadsheet or a ZIP archive, not text; save it as CSV or unpack it'],
-  [/^(28b52ffd|425a68..314159|fd377a58)/, 'compressed with Zstandard, bzip2 or xz; decompress it or use gzip'],
+  [/^d0cf11e0/, 'a spreadsheet, not text; save it as CSV or .xlsx'],
+  [/^504b0304/, 'a ZIP archive, not text; unpack it'],
+  [/^4152524f5731/, 'in the Arrow format; rename it to end in .arrow'],
   [/^5041523115/, 'in the Parquet format; rename it to end in .parquet'],
   [new RegExp(`^${Buffer.from('version https://git-lfs').toString('hex')}`), "a Git LFS pointer; run 'git lfs pull'"]
 ]
 
 /** Detects compression and UTF-16 from the first bytes. @throws MalformedError if the file is empty or is not text */
-export async function detectForm(storage: Storage, file: FileEntry, encoding?: string, signal?: AbortSignal): Promise<TextForm> {
+export async function detectForm(storage: Storage, file: TextEntry, encoding?: string, signal?: AbortSignal): Promise<TextForm> {
   let head: Uint8Array = await storage.read(file, 0, Math.min(file.size, 1024), { signal })
-  const gzip = head[0] === 0x1f && head[1] === 0x8b
-  if (gzip) head = (await Readable.from(textChunks(storage, file, { gzip, encoding: undefined }, signal)).find(() => true)) ?? []
+  const packing: TextForm = file.inside ? { member: file.inside.member } : { compression: compressionOf(head) }
+  if (isConverted(packing)) head = (await Readable.from(textChunks(storage, file, packing, signal)).find(() => true)) ?? []
   const refuse = (problem: string) => new MalformedError(`${file.displayName}: the file is ${problem}`)
   if (head.length === 0) throw refuse('empty')
   const start = Buffer.from(head.subarray(0, 1024))
   const hex = start.toString('hex')
   for (const [signature, problem] of OTHER_FORMATS) if (signature.test(hex)) throw refuse(problem)
   if (/^(fffe0000|0000feff)/.test(hex)) throw refuse('saved as UTF-32; save it as UTF-8')
-  if (/^(fffe|(..00){2})/.test(hex) && !hex.startsWith('0000')) return { gzip, encoding: 'utf-16le' }
-  if (/^(feff|(00..){2})/.test(hex) && !hex.startsWith('0000')) return { gzip, encoding: 'utf-16be' }
+  if (/^(fffe|(..00){2})/.test(hex) && !hex.startsWith('0000')) return { ...packing, encoding: 'utf-16le' }
+  if (/^(feff|(00..){2})/.test(hex) && !hex.startsWith('0000')) return { ...packing, encoding: 'utf-16be' }
   if (start.filter(byte => byte < 9).length * 50 > Math.max(100, start.length) && !encoding?.startsWith('utf-16'))
     throw refuse('binary, not text')
-  return { gzip, encoding: encoding === 'utf-8' ? undefined : encoding }
-}
-
-async function* fileChunks(storage: Storage, file: FileEntry, signal: AbortSignal | undefined): AsyncGenerator<Uint8Array> {
-  for (let offset = 0; offset < file.size; offset += READ_BYTES) {
-    yield await storage.read(file, offset, Math.min(READ_BYTES, file.size - offset), { signal })
-  }
+  return { ...packing, encoding: encoding === 'utf-8' ? undefined : encoding }
 }
 
 async function* textChunks(storage: Storage, file: FileEntry, form: TextForm, signal: AbortSignal | undefined): AsyncGenerator<Uint8Array> {
-  // The stream reads one chunk ahead, so that the next request overlaps the work on this chunk.
-  let chunks: Readable = Readable.from(fileChunks(storage, file, signal), { highWaterMark: 1 })
-  // The pipeline's errors are thrown by the loop below.
-  if (form.gzip) chunks = pipeline(chunks, createGunzip({ chunkSize: 2 ** 18 }), () => {})
-  const decoder = form.encoding === undefined ? undefined : new TextDecoder(form.encoding)
-  let size = 0
-  try {
-    for await (const chunk of chunks) {
-      size += chunk.length
-      if (isConverted(form) && size > MAX_CONVERTED_BYTES) throw tooMuchToConvert(file.displayName)
-      yield decoder ? Buffer.from(decoder.decode(chunk, { stream: true })) : chunk
+  const { orient, encoding } = form
+  if (orient !== undefined) {
+    const whole = await wholeText(storage, file, { ...form, orient: undefined }, () => true, signal)
+    try {
+      return yield* toJsonLines(whole!, orient)
+    } catch (error) {
+      throw damageError(error, file.displayName, 'JSON')
     }
-  } catch (error) {
-    if (!(error instanceof Error && 'code' in error && String(error.code).startsWith('Z_'))) throw error
-    throw new MalformedError(`${file.displayName}: the gzip data is damaged (${error.message}); copy the file again`, { cause: error })
   }
+  const decoder = encoding === undefined ? undefined : new TextDecoder(encoding)
+  let size = 0
+  for await (const chunk of unpack(storedSource(storage, file, signal), form)) {
+    size += chunk.length
+    if (isConverted(form) && size > MAX_CONVERTED_BYTES) throw tooMuchToConvert(file.displayName)
+    yield decoder ? Buffer.from(decoder.decode(chunk, { stream: true })) : chunk
+  }
+}
+
+function unpack(source: ByteSource, { compression, member, sheet }: TextForm): AsyncIterable<Uint8Array> {
+  if (sheet) return sheetText(source, sheet)
+  if (member) return memberChunks(source, member)
+  // The stream reads one chunk ahead, so that the next request overlaps the work on this chunk.
+  return compression ? decompress(source, compression) : Readable.from(sourceChunks(source), { highWaterMark: 1 })
+}
+
+/** Returns all text of a file, or undefined as soon as `isWanted` rejects its start. */
+export async function wholeText(
+  storage: Storage,
+  file: FileEntry,
+  form: TextForm,
+  isWanted: (start: Buffer) => boolean,
+  signal?: AbortSignal
+): Promise<Buffer | undefined> {
+  const chunks: Uint8Array[] = []
+  let [size, nextCheck] = [0, 4096]
+  for await (const chunk of textChunks(storage, file, form, signal)) {
+    chunks.push(chunk)
+    size += chunk.length
+    if (size > MAX_WHOLE_BYTES) {
+      const advice = "write it with orient='records', lines=True or as Parquet"
+      throw new TooLargeError(`${file.displayName} is one JSON value of more than ${MAX_WHOLE_BYTES / 2 ** 20} MiB; ${advice}`)
+    }
+    if (size < nextCheck || nextCheck > 2 * MAX_ROW_BYTES) continue
+    if (!isWanted(Buffer.concat(chunks))) return undefined
+    nextCheck = 2 * size
+  }
+  const whole = Buffer.concat(chunks)
+  return isWanted(whole) ? whole : undefined
 }
 
 export function tooMuchToConvert(name: string): TooLargeError {
@@ -148,8 +189,8 @@ export function decodeText(bytes: Buffer, start: number, end: number): string {
 /** Reads ranges of text. A file that needs converting is converted once, into a temporary file that has no name and so is never left behind. */
 export class TextRanges {
   readonly #storage: Storage
-  /** The position of each converted file in the temporary file. */
-  readonly #starts = new Map<string, number>()
+  /** The position of each converted text in the temporary file. Each text has its own form, also among the members of one archive. */
+  readonly #starts = new Map<TextForm, number>()
   #temporary: FileHandle | undefined
   #size = 0
   readonly #queue = pLimit(1)
@@ -165,7 +206,7 @@ export class TextRanges {
     }
     const read = async () => {
       this.#temporary ??= await openUnnamedFile()
-      const position = this.#starts.get(file.url) ?? (await this.#convert(file, form, this.#temporary, signal))
+      const position = this.#starts.get(form) ?? (await this.#convert(file, form, this.#temporary, signal))
       const { buffer, bytesRead } = await this.#temporary.read(Buffer.alloc(end - start), 0, end - start, position + start)
       return buffer.subarray(0, bytesRead)
     }
@@ -178,7 +219,7 @@ export class TextRanges {
       await temporary.appendFile(chunk)
       this.#size += chunk.length
     }
-    this.#starts.set(file.url, start)
+    this.#starts.set(form, start)
     return start
   }
 
