@@ -1,7 +1,6 @@
 // The Parquet format: files and folders written by pyarrow, pandas, Hugging Face `datasets`, Spark and others.
 import pLimit from 'p-limit'
-import { MalformedError, TooLargeError } from '../../common/index.ts'
-import { printable } from '../options.ts'
+import { TooLargeError } from '../../common/index.ts'
 import type { DataStorage, FileEntry } from '../storage/types.ts'
 import { concatenate } from './parquet/assemble.ts'
 import { ParquetFile, type RowRange } from './parquet/file.ts'
@@ -9,6 +8,7 @@ import { type Column, type Leaf, readFooter } from './parquet/footer.ts'
 import { isAuxiliary, splitFiles } from './split-files.ts'
 import { BLOCK_BYTES, listNames, mergeShapes, noRecords, noteAbsentColumns, readEach } from './tables/common.ts'
 import { partitionFields, partitionValues } from './tables/partitions.ts'
+import { isImage, mergeFields, neededEmptyFields } from './tables/typed-columns.ts'
 import type { Field, Format, IndexContext, NdArray, RecordReader, SplitIndex, Value } from './types.ts'
 
 /** Most writers end a page after this many rows, so blocks that are a multiple of it share no pages. */
@@ -49,48 +49,16 @@ export const parquetFormat: Format<ParquetDetails> = {
     if (train.every(file => file.footer.groups.length === 0)) throw noRecords(listing)
     const skipped = new Set(all.flatMap(file => file.footer.skipped))
     if (skipped.size > 0) context.note(`skipped ${listNames('column', [...skipped])}`)
-    const fields = await Promise.all(mergeFields(all).map(field => refineField(field, all, context.signal)))
-    fields.push(...neededEmptyFields(all, fields, context))
+    const namesOf = (file: ParquetFile) => [...file.footer.columns.keys()]
+    const typed = all.map(file => ({ entry: file.entry, fields: namesOf(file).flatMap(name => columnOf(file, name)?.field ?? []) }))
+    const fields = await Promise.all(mergeFields(typed).map(field => refineField(field, all, context.signal)))
+    fields.push(...neededEmptyFields(all.flatMap(namesOf), fields, context))
     const index = await indexSplit(train, fields, context)
     const testIndex = await indexSplit(test, fields, context)
     return { train: index, ...(testIndex.count > 0 && { test: testIndex }) }
   },
 
   open: (index, storage) => new ParquetReader(index, storage)
-}
-
-/** Matches columns by name. A column may have different numeric types in different files. */
-function mergeFields(files: ParquetFile[]): Field[] {
-  const merged = new Map<string, { field: Field; source: string }>()
-  for (const { entry, footer } of files) {
-    for (const [name, { field, leaves }] of footer.columns) {
-      // pyarrow gives a column that holds only nulls a type of its own.
-      if (leaves[0].element.logical_type?.type === 'NULL') continue
-      const known = merged.get(name) ?? { field: { ...field }, source: entry.displayName }
-      merged.set(name, known)
-      const conflict = (first: string, second: string) =>
-        new MalformedError(
-          `column '${printable(name)}' has ${first} in ${known.source} but ${second} in ${entry.displayName}; ` +
-            'write the files with one schema, or select matching files with a glob pattern'
-        )
-      const kind = ({ type, shape }: Field) =>
-        shape ? `${shape.length}-dimensional arrays` : type === 'image' || type === 'bytes' ? 'bytes' : `${type}s`
-      if (kind(field) !== kind(known.field)) throw conflict(kind(known.field), kind(field))
-      const [before, now] = [known.field, field].map(({ classes }) => classes && `the classes ${printable(JSON.stringify(classes.names))}`)
-      if (before && now && String(known.field.classes?.names) !== String(field.classes?.names)) throw conflict(before, now)
-      if (field.classes) known.field.classes = field.classes
-      if (field.elements !== known.field.elements)
-        known.field.elements = [field, known.field].some(f => f.elements === 'float') ? 'float' : 'integer'
-    }
-  }
-  return [...merged.values()].map(({ field }) => field)
-}
-
-/** Returns the columns that a trained model needs, but that hold only nulls and so have no type. That is common in a few rows. */
-function neededEmptyFields(files: ParquetFile[], typed: Field[], { columnHint }: IndexContext): Field[] {
-  const names = new Set(files.flatMap(file => [...file.footer.columns.keys()]))
-  for (const { name } of typed) names.delete(name)
-  return [...names].filter(name => columnHint?.(name) !== undefined).map(name => ({ name, type: 'string' }))
 }
 
 /** Completes what the schema leaves open from the first rows: whether binary values are images, and the shape of arrays. */
@@ -113,15 +81,10 @@ async function refineField(field: Field, files: ParquetFile[], signal: AbortSign
   return { ...field, shape: holders.every(fits) ? shape : [-1, ...shape.slice(1)] }
 }
 
+/** pyarrow gives a column that holds only nulls a type of its own. Such a column counts as absent. */
 function columnOf(file: ParquetFile, name: string): Column | undefined {
   const column = file.footer.columns.get(name)
   return column?.leaves[0].element.logical_type?.type === 'NULL' ? undefined : column
-}
-
-function isImage(bytes: Uint8Array): boolean {
-  const start = Buffer.from(bytes.subarray(0, 12)).toString('hex')
-  // These are the signatures of JPEG, PNG, GIF, WebP, TIFF, BMP and AVIF.
-  return /^(ffd8ff|89504e47|47494638|52494646.{8}57454250|49492a00|4d4d002a|424d.{8}00000000|.{8}6674797061766966)/.test(start)
 }
 
 async function indexSplit(all: ParquetFile[], allFields: Field[], context: IndexContext): Promise<SplitIndex<ParquetDetails>> {

@@ -1,7 +1,9 @@
 // Turns the levels and values of Parquet leaves into one value for each row.
+
+import { check } from '../damage.ts'
 import type { NdArray, NumberArray, Value } from '../types.ts'
 import { type Run, rowStarts } from './chunk.ts'
-import { check, type Leaf, valueType } from './footer.ts'
+import { type Leaf, valueType } from './footer.ts'
 import { allocateLike } from './page.ts'
 
 /** Sparse vectors are expanded, so this limit keeps a hashed feature space from exhausting the memory. */

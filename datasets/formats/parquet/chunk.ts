@@ -3,8 +3,9 @@ import { readOffsetIndex } from 'hyparquet'
 import { parquetHeader } from 'hyparquet/src/column.js'
 import type { PageHeader } from 'hyparquet/src/types.js'
 import pLimit from 'p-limit'
+import { check } from '../damage.ts'
 import type { NumberArray } from '../types.ts'
-import { type Chunk, check, type Leaf } from './footer.ts'
+import type { Chunk, Leaf } from './footer.ts'
 import {
   allocateLike,
   countOf,

@@ -1,10 +1,11 @@
 import pLimit from 'p-limit'
 import { printable } from '../../options.ts'
 import type { FileEntry, Storage } from '../../storage/types.ts'
+import { check } from '../damage.ts'
 import type { Value } from '../types.ts'
 import { assemble, assembleVectors } from './assemble.ts'
 import { buffered, ChunkReader, type ReadBytes } from './chunk.ts'
-import { type Chunk, type Column, check, explainDamage, type Footer, type Leaf } from './footer.ts'
+import { type Chunk, type Column, explainDamage, type Footer, type Leaf } from './footer.ts'
 
 const PARALLEL_COLUMNS = 8
 /** A whole row group is fetched in one request if that reads at most this many bytes of columns that are not needed. */

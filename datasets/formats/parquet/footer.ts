@@ -1,8 +1,10 @@
 // Reads the footer of a Parquet file and maps its schema to flat, named columns.
 import { type ColumnChunk, type FileMetaData, parquetMetadata, parquetSchema, type SchemaElement, type SchemaTree } from 'hyparquet'
-import { GradmeshError, MalformedError } from '../../../common/index.ts'
+import { MalformedError } from '../../../common/index.ts'
 import { printable } from '../../options.ts'
 import type { FileEntry, Storage } from '../../storage/types.ts'
+import { check, damageError } from '../damage.ts'
+import { classesOf, type Feature, huggingFaceFeatures, itemFeature } from '../tables/hugging-face.ts'
 import { markPandasFields } from '../tables/pandas.ts'
 import type { Field } from '../types.ts'
 
@@ -51,20 +53,12 @@ export interface Footer {
   groups: RowGroup[]
 }
 
-/** Throws an error that {@link explainDamage} completes with the file's name. */
-export function check(condition: unknown, problem: string): asserts condition {
-  if (!condition) throw new Error(problem)
-}
-
 /** Runs `read`, and converts a failure of the decoders, which throw plain errors, to a MalformedError that names `where`. */
 export async function explainDamage<T>(where: string, read: () => Promise<T>): Promise<T> {
   try {
     return await read()
   } catch (error) {
-    if (error instanceof GradmeshError || !(error instanceof Error) || error.name === 'AbortError' || 'syscall' in error) throw error
-    throw new MalformedError(`${where}: the Parquet data is damaged (${printable(error.message)}); copy or write the file again`, {
-      cause: error
-    })
+    throw damageError(error, where, 'Parquet')
   }
 }
 
@@ -116,16 +110,8 @@ function describeChunk({ meta_data: meta, offset_index_offset, offset_index_leng
   }
 }
 
-/** The description of a column that the Hugging Face `datasets` library stores. Structs and lists nest these. */
-type Feature = { _type?: unknown; names?: unknown; feature?: Feature } & Record<string, unknown>
-
 function metadataValue(metadata: FileMetaData, name: string): string | undefined {
   return metadata.key_value_metadata?.find(({ key }) => key === name)?.value
-}
-
-function huggingFaceFeatures(metadata: FileMetaData): Feature | undefined {
-  const text = metadataValue(metadata, 'huggingface')
-  return text === undefined ? undefined : JSON.parse(text)?.info?.features
 }
 
 /** Flattens structs to names such as `address.city`, and drops the levels that only wrap the items of a list. */
@@ -154,8 +140,7 @@ function mapSchema(metadata: FileMetaData): Pick<Footer, 'columns' | 'skipped'> 
     else columns.set(field.name, { field, leaves: own })
   }
   const visit = (node: SchemaTree, name: string, described: Feature | undefined): void => {
-    let feature = described
-    while (feature?.feature || Array.isArray(feature)) feature = Array.isArray(feature) ? feature[0] : feature.feature
+    const feature = itemFeature(described)
     const skip = (reason: string) => void skipped.push(`'${printable(name)}' (${reason})`)
     const annotation = node.element.converted_type ?? node.element.logical_type?.type
     const childNames = node.children.map(child => child.element.name).join()
@@ -179,15 +164,13 @@ function mapSchema(metadata: FileMetaData): Pick<Footer, 'columns' | 'skipped'> 
     } else if (!node.element.type) {
       for (const child of node.children) visit(child, `${name}.${child.element.name}`, feature?.[child.element.name] as Feature | undefined)
     } else {
-      const field: Field = { name, ...valueType(node.element) }
-      const names = feature?._type === 'ClassLabel' ? feature.names : undefined
-      if (Array.isArray(names) && names.length > 0) field.classes = { count: names.length, names: names.map(String) }
+      const field: Field = { name, ...valueType(node.element), ...classesOf(feature) }
       if (own[0].lists.length === 0) add(field, own)
       else if (field.type === 'number') add({ ...field, type: 'array', shape: own[0].lists.map(() => -1) }, own)
       else skip(`a list of ${field.type === 'string' ? 'strings' : 'binary values'}`)
     }
   }
-  const features = huggingFaceFeatures(metadata)
+  const features = huggingFaceFeatures(metadataValue(metadata, 'huggingface'))
   for (const child of root.children) visit(child, child.element.name, features?.[child.element.name] as Feature | undefined)
   const fields = [...columns.values()].map(column => column.field)
   markPandasFields(fields, metadataValue(metadata, 'pandas'))

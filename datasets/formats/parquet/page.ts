@@ -5,8 +5,9 @@ import type { SchemaElement } from 'hyparquet'
 import { convert, DEFAULT_PARSERS } from 'hyparquet/src/convert.js'
 import { readDataPage } from 'hyparquet/src/datapage.js'
 import type { ColumnDecoder, Encoding, PageHeader } from 'hyparquet/src/types.js'
+import { check } from '../damage.ts'
 import type { NumberArray } from '../types.ts'
-import { check, isTemporal, type Leaf, valueType } from './footer.ts'
+import { isTemporal, type Leaf, valueType } from './footer.ts'
 import { kernels } from './kernels.ts'
 
 const SCRATCH_BYTES = 2 ** 21

@@ -2,6 +2,7 @@
 import zlib from 'node:zlib'
 import { InvalidParametersError, MalformedError } from '../../../common/index.ts'
 import { asBuffer } from '../../images/pixels.ts'
+import { decompressLz4Block } from '../compression/lz4.ts'
 import { MAX_UNIT_BYTES } from '../containers/cursor.ts'
 import { kernels } from '../parquet/kernels.ts'
 import { quote } from '../tables/common.ts'
@@ -15,7 +16,7 @@ const CODECS = new Map<string, (bytes: Buffer) => Uint8Array>([
   ['DeflateCodec', bytes => zlib.inflateSync(bytes, LIMIT)],
   ['GzipCodec', bytes => zlib.gunzipSync(bytes, LIMIT)],
   ['SnappyCodec', bytes => decompressFrames(bytes, snappyChunk)],
-  ['Lz4Codec', bytes => decompressFrames(bytes, lz4Chunk)]
+  ['Lz4Codec', bytes => decompressFrames(bytes, decompressLz4Block)]
 ])
 
 /** Returns the decompressor for a codec's class name. The decompressor throws MalformedError. */
@@ -64,33 +65,4 @@ function snappyChunk(chunk: Buffer, output: Buffer): number {
   }
   if (size > output.length || !kernels().decompressSnappy(chunk, output.subarray(0, size))) throw new Error('a Snappy chunk is invalid')
   return size
-}
-
-/**
- * Decompresses an LZ4 block and returns its size, which Hadoop does not store and which the Parquet library's decoder does not return.
- *
- * @see https://github.com/lz4/lz4/blob/dev/doc/lz4_Block_format.md
- */
-function lz4Chunk(chunk: Buffer, output: Buffer): number {
-  let [read, written] = [0, 0]
-  const lengthFrom = (nibble: number): number => {
-    let length = nibble
-    for (let byte = nibble === 15 ? 255 : 0; byte === 255; length += byte) byte = chunk.readUInt8(read++)
-    return length
-  }
-  while (true) {
-    const token = chunk.readUInt8(read++)
-    const literals = lengthFrom(token >> 4)
-    if (read + literals > chunk.length || written + literals > output.length) throw new Error('an LZ4 literal is too long')
-    if (literals > 32) chunk.copy(output, written, read, read + literals)
-    else for (let i = 0; i < literals; i++) output[written + i] = chunk[read + i]!
-    read += literals
-    written += literals
-    if (read === chunk.length) return written
-    const distance = chunk.readUInt16LE(read)
-    read += 2
-    const end = written + lengthFrom(token & 15) + 4
-    if (distance === 0 || distance > written || end > output.length) throw new Error('an LZ4 match is out of range')
-    for (; written < end; written++) output[written] = output[written - distance]!
-  }
 }
