@@ -74,6 +74,9 @@ export function ledgerStep(state: LedgerState, event: LedgerEvent, env: Env): Le
         send(owner, { type: 'update', claim: claimOf(state), sections: new Uint8Array(0) }, effects)
       }
       break
+    case 'compare':
+      compare(state, event.with, effects)
+      break
     case 'leave':
       if (state.phase === 'new' || state.phase === 'left') break
       state.phase = 'left'
@@ -303,8 +306,7 @@ function join(state: LedgerState, env: Env, effects: LedgerEffect[]): void {
   }
   const claim = claimOf(state)
   for (const to of state.unwelcomed) send(to, { type: 'hello', claim }, effects)
-  if (!state.informed)
-    send(others[env.random.int(others.length)], { type: 'digest', claim, reply: false, digests: digestsOf(state.ledger) }, effects)
+  if (!state.informed) compare(state, others[env.random.int(others.length)], effects)
   effects.push({ type: 'setTimer', id: 'hello', delay: HELLO_INTERVAL_MS })
 }
 
@@ -317,11 +319,12 @@ function round(state: LedgerState, env: Env, effects: LedgerEffect[]): void {
   updateView(state, env)
   if (state.current !== undefined) lookAhead(state, env, effects)
   const others = state.ownership.view.filter(name => name !== state.self)
-  if (others.length > 0) {
-    const to = others[env.random.int(others.length)]
-    send(to, { type: 'digest', claim: claimOf(state), reply: false, digests: digestsOf(state.ledger) }, effects)
-  }
+  if (others.length > 0) compare(state, others[env.random.int(others.length)], effects)
   effects.push({ type: 'setTimer', id: 'round', delay: ROUND_INTERVAL_MS })
+}
+
+function compare(state: LedgerState, to: string, effects: LedgerEffect[]): void {
+  send(to, { type: 'digest', claim: claimOf(state), reply: false, digests: digestsOf(state.ledger) }, effects)
 }
 
 /** Gossips this trainer's claim and the range that it has just committed. `also` is an additional recipient. */

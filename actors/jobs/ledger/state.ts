@@ -7,6 +7,7 @@ import { type Ownership, ownership } from './ownership.ts'
  * - `start` is sent once, when this trainer starts the job. A trainer that joins a running job fetches the ledger before taking a range.
  * - `peers` lists the job's live trainers. It may or may not include this one.
  * - `trained` reports that the range of the last `train` effect has been trained and applied.
+ * - `compare` asks another trainer for the commits that this one is missing.
  * - `leave` reports that this trainer is stopping, which releases its ranges.
  */
 export type LedgerEvent =
@@ -15,6 +16,7 @@ export type LedgerEvent =
   | { type: 'trained'; epoch: number; range: number }
   | { type: 'message'; from: string; body: Uint8Array }
   | { type: 'timer'; id: string }
+  | { type: 'compare'; with: string }
   | { type: 'leave' }
 
 /**

@@ -17,6 +17,7 @@ import { JobSteps, stepsTaken } from './job-steps.ts'
 import { type LedgerDecision, LedgerExecutor, ledgerOf } from './ledger-executor.ts'
 import type { SessionInit } from './session.ts'
 import { BoundaryTasks, type Due } from './step-boundaries.ts'
+import { FINISH_RANGE_TIMEOUT_MS, StopBarrier } from './stop-barrier.ts'
 import { StrategyExecutor, type TrainingLoop } from './strategy-executor.ts'
 
 /** An asynchronous job has only one generation, because its trainers need no consensus on membership. */
@@ -25,8 +26,10 @@ export const GENERATION = 1
 const CONNECT_TIMEOUT_MS = 10_000
 /** How long a trainer waits for the updates that are in flight when the last epoch ends. */
 const DRAIN_TIMEOUT_MS = 3000
-/** How long a trainer that leaves may take to finish its range. The rest of the time that its node allows is needed for the handover. */
-const FINISH_RANGE_TIMEOUT_MS = 5000
+/** How long a stop collects replicas. A node that shuts down allows a minute for the whole checkpoint. */
+const GATHER_TIMEOUT_MS = 30_000
+/** The round in which a stop collects the replicas. Those of the final model start at 1. */
+const STOP_ROUND = 0
 
 interface Range {
   epoch: number
@@ -41,6 +44,8 @@ interface Range {
  * what to train on, and the strategy decides when to compute, exchange and apply. docs/asynchronous.md explains both.
  */
 export class AsynchronousSession implements TrainingLoop {
+  /** Called when another trainer stops this one permanently. The promise resolves when that trainer is gone. */
+  onStopped: ((collectorGone: Promise<void>) => void) | undefined
   readonly #init: SessionInit
   /** Its members are the job's initial members. */
   readonly #group: Group
@@ -60,10 +65,18 @@ export class AsynchronousSession implements TrainingLoop {
   #lastStepAt = 0
   #staleness: number | undefined
   #started = false
-  #leaving = false
+  #hadPeers = false
+  #stoppingTraining: Promise<void> | undefined
+  #stoppingAll: Promise<void> | undefined
+  /** Whether the parameters are the mean that `stopAll` has collected. */
+  #gathered = false
+  readonly #barrier: StopBarrier
+  /** The trainers that have stopped this one, each with a function to call when it is gone. */
+  readonly #collectors = new Map<string, () => void>()
   #exportingBest: Promise<void> | undefined
   #boundaryTasks: BoundaryTasks | undefined
-  #final: { round: number; weights: Map<string, (weight: number) => void> } | undefined
+  /** For each round in which this trainer collects replicas, the callbacks that receive their weights. */
+  readonly #collections = new Map<number, Map<string, (weight: number) => void>>()
 
   constructor(init: SessionInit, founders: string[], saved?: SavedRun) {
     this.#init = init
@@ -72,6 +85,7 @@ export class AsynchronousSession implements TrainingLoop {
     const { self } = init.peers
     const members = founders.map(trainer => ({ trainer }))
     this.#group = { job, generation: GENERATION, self, members, rank: founders.indexOf(self), ...run.sizes }
+    this.#barrier = new StopBarrier(init)
     this.#ledger = ledgerOf(run, saved)
     this.#epochReports = new EpochReports(this.#ledger, (...counts) => init.reporter.epoch(...counts))
     this.#stepsTaken = stepsTaken(spec, founders.length, () => samplesOf(this.progress(), run.dataset.train.count), saved)
@@ -95,9 +109,15 @@ export class AsynchronousSession implements TrainingLoop {
     return this.#started && this.#init.run.initialised
   }
 
-  /** Whether this trainer is computing a step or assembling the final model. */
+  /** Whether this trainer is computing a step, stopping, or assembling the final model. */
   get busy(): boolean {
-    return this.#executor.computing || this.#final !== undefined
+    return this.#executor.computing || this.#collections.size > 0 || this.#stoppingTraining !== undefined
+  }
+
+  /** Whether this trainer has lost contact with all others (`cut off`), or has never known another (`alone`). */
+  get isolation(): 'cut off' | 'alone' | undefined {
+    if (this.#connected().length > 0) return undefined
+    return this.#hadPeers ? 'cut off' : 'alone'
   }
 
   /** The samples in all ranges that this trainer knows to be finished. */
@@ -219,6 +239,8 @@ export class AsynchronousSession implements TrainingLoop {
     const joined = [...listed.keys()].some(p => !this.#known.has(p))
     for (const peer of dead) this.#known.delete(peer)
     for (const [peer, address] of listed) this.#known.set(peer, address)
+    this.#hadPeers ||= joined
+    for (const [collector, gone] of this.#collectors) if (!listed.has(collector)) gone()
     if (dead.length > 0 || joined) {
       this.#warnOfLoss(dead)
       this.#init.peers.allow(this.#known.keys())
@@ -250,20 +272,28 @@ export class AsynchronousSession implements TrainingLoop {
   }
 
   message(from: string, message: TrainerMessage): void {
+    // When all nodes shut down, each has a trainer collect the replicas, so one that has finished that still answers the others.
+    if (this.#ended.signal.aborted && !this.#gathered) return
     // After the end the ledger stays as it is, because a last checkpoint may have been written from it.
-    if (!this.#started || this.#ended.signal.aborted) return
+    const running = this.#started && !this.#ended.signal.aborted
     switch (message.type) {
       case 'strategy':
-        this.#executor.event({ type: 'message', from, body: message.body })
+        if (running) this.#executor.event({ type: 'message', from, body: message.body })
         break
       case 'ledger':
-        this.#ledgerExecutor.event({ type: 'message', from, body: message.body })
+        if (running) this.#ledgerExecutor.event({ type: 'message', from, body: message.body })
         break
       case 'final':
         void this.#sendReplica(from, message.round)
         break
       case 'weight':
-        if (this.#final?.round === message.round) this.#final.weights.get(from)?.(message.weight)
+        this.#collections.get(message.round)?.get(from)?.(message.weight)
+        break
+      case 'stop':
+        void this.#stopFor(from)
+        break
+      case 'stopped':
+        this.#barrier.answered(from, message.step)
         break
     }
   }
@@ -285,21 +315,78 @@ export class AsynchronousSession implements TrainingLoop {
     }
   }
 
-  /**
-   * Finishes the current range and then hands over what only this trainer holds. Another trainer would start an unfinished range from
-   * its beginning, so its first samples would be applied twice.
-   */
+  /** Finishes the current range and then hands over what only this trainer holds. */
   async leave(): Promise<void> {
+    await this.#stopTraining()
+    await this.#executor.settle('leave', this.#ended.signal)
+  }
+
+  /**
+   * Stops all trainers of the job and ends the session. This trainer then holds the mean of their replicas and all their commits, so its
+   * checkpoint contains every sample that it counts.
+   */
+  stopAll(): Promise<void> {
+    this.#stoppingAll ??= this.#gatherAll().finally(() => this.end())
+    return this.#stoppingAll
+  }
+
+  async #gatherAll(): Promise<void> {
+    const { run, reporter } = this.#init
+    const { signal } = this.#ended
+    if (!this.#started || signal.aborted) return
+    // Draining must wait until all have stopped, because with shards it also ends the training of the others, in the middle of a range.
+    const [stopped] = await Promise.all([this.#barrier.stop(() => this.#connected(), signal), this.#stopTraining()])
+    const silent = [...this.#known.keys()].filter(trainer => !stopped.has(trainer) && this.#ledger.indices.has(trainer))
+    // Messages arrive in order, so a trainer's commits arrive before its replica.
+    for (const trainer of stopped.keys()) this.#ledgerExecutor.event({ type: 'compare', with: trainer })
+    await this.#executor.settle('drain', signal, DRAIN_TIMEOUT_MS)
+    const inTime = AbortSignal.any([signal, AbortSignal.timeout(GATHER_TIMEOUT_MS)])
+    const model = stopped.size === 0 ? undefined : await this.#collect(STOP_ROUND, [...stopped.keys()], inTime, async () => {})
+    const missing = silent.length + (model?.missing ?? 0)
+    if (missing > 0) {
+      const whose = missing === 1 ? 'one trainer' : `${missing} trainers`
+      reporter.warn(`the checkpoint may lack the latest updates of ${whose} that did not answer in time, although their samples count`)
+    }
+    if (model === undefined || signal.aborted) return
+    this.end()
+    this.#gathered = true
+    run.arenas.parameters.set(model.mean)
+    // This checkpoint must be newer than any that another trainer has written.
+    this.#steps.setFurthest(Math.max(this.#steps.count(run.progress.step), ...stopped.values()) + 1)
+    this.#steps.count(run.progress.step)
+  }
+
+  /** Stops training because another trainer saves the job. */
+  async #stopFor(collector: string): Promise<void> {
+    const { run, peers } = this.#init
+    if (!this.#collectors.has(collector)) {
+      const gone = Promise.withResolvers<void>()
+      this.#collectors.set(collector, gone.resolve)
+      this.onStopped?.(gone.promise)
+    }
+    await this.#stopTraining()
+    peers.send(collector, { type: 'stopped', step: this.#steps.count(run.progress.step) })
+  }
+
+  /**
+   * Finishes the current range and takes no other. Another trainer would start an unfinished range from its beginning, so its first
+   * samples would be applied twice.
+   */
+  #stopTraining(): Promise<void> {
     const { clock } = this.#init
     const { signal } = this.#ended
-    this.#leaving = true
-    const deadline = clock.now() + FINISH_RANGE_TIMEOUT_MS
-    while (this.#range !== undefined && !signal.aborted && clock.now() < deadline) {
-      // The pause fails only when the session ends, which also ends the loop.
-      await pause(clock, 10, signal).catch(() => {})
+    const finishRange = async (): Promise<void> => {
+      const deadline = clock.now() + FINISH_RANGE_TIMEOUT_MS
+      while (this.#range !== undefined && !signal.aborted && clock.now() < deadline) {
+        // The pause fails only when the session ends, which also ends the loop.
+        await pause(clock, 10, signal).catch(() => {})
+      }
+      // A range that ended after this would be counted, although the replica may have been handed over without its last step.
+      this.#range = undefined
+      if (!signal.aborted) this.#ledgerExecutor.event({ type: 'leave' })
     }
-    this.#ledgerExecutor.event({ type: 'leave' })
-    await this.#executor.settle('leave', signal)
+    this.#stoppingTraining ??= finishRange()
+    return this.#stoppingTraining
   }
 
   /** Permanently ends the session. When it returns, no update is applied any more. */
@@ -313,17 +400,21 @@ export class AsynchronousSession implements TrainingLoop {
     return [this.#group.self, ...this.#known.keys()]
   }
 
+  /** Returns the other live trainers to which a channel is open. */
+  #connected(): string[] {
+    return [...this.#known.keys()].filter(trainer => this.#init.peers.channel(trainer) !== undefined)
+  }
+
   #notifyPeersChanged(dead: string[]): void {
     if (!this.#started) return
     this.#ledgerExecutor.event({ type: 'peers', alive: this.#alive() })
-    const connected = this.#alive().filter(p => p === this.#group.self || this.#init.peers.channel(p) !== undefined)
-    this.#executor.event({ type: 'peers', alive: connected, dead })
+    this.#executor.event({ type: 'peers', alive: [this.#group.self, ...this.#connected()], dead })
   }
 
   #onLedgerDecision(effect: LedgerDecision): void {
     switch (effect.type) {
       case 'train':
-        if (this.#leaving) break
+        if (this.#stoppingTraining !== undefined) break
         this.#range = { epoch: effect.epoch, range: effect.range, next: effect.start, end: effect.end }
         if (this.#waitingStep !== undefined) this.#executor.requestStep(this.#waitingStep)
         break
@@ -362,7 +453,8 @@ export class AsynchronousSession implements TrainingLoop {
     const { run } = this.#init
     queueMicrotask(() => {
       // A joining trainer has nothing to evaluate before its first step.
-      if (run.initialised && !this.#ended.signal.aborted) this.#boundaryTasks?.after(run.progress.step)
+      const trains = run.initialised && this.#stoppingTraining === undefined && !this.#ended.signal.aborted
+      if (trains) this.#boundaryTasks?.after(run.progress.step)
     })
   }
 
@@ -412,20 +504,9 @@ export class AsynchronousSession implements TrainingLoop {
         continue
       }
       await this.#executor.settle('drain', signal, DRAIN_TIMEOUT_MS)
-      const weights = new Map<string, (weight: number) => void>()
-      this.#final = { round, weights }
       let worst: number | undefined = 1
-      const model = await collectModel({
-        ...this.#init,
-        round,
-        weight: this.#weight(),
-        peers: [...this.#known.keys()],
-        channels: this.#init.peers,
-        weights,
-        onReplica: async local => {
-          worst = minAccuracy(worst, (await reporter.evaluate(local, signal))?.accuracy)
-        },
-        signal
+      const model = await this.#collect(round, [...this.#known.keys()], signal, async local => {
+        worst = minAccuracy(worst, (await reporter.evaluate(local, signal))?.accuracy)
       })
       // If every trainer that had parameters has died, the coordinator makes the others start over.
       if (model === undefined) continue
@@ -447,10 +528,17 @@ export class AsynchronousSession implements TrainingLoop {
     }
   }
 
+  /** Averages this trainer's replica and those of `peers`; see {@link collectModel}. */
+  #collect(round: number, peers: string[], signal: AbortSignal, onReplica: (parameters: Float32Array) => Promise<void>) {
+    const weights = new Map<string, (weight: number) => void>()
+    this.#collections.set(round, weights)
+    return collectModel({ ...this.#init, round, weight: this.#weight(), peers, channels: this.#init.peers, weights, onReplica, signal })
+  }
+
   async #sendReplica(to: string, round: number): Promise<void> {
     const { peers, run } = this.#init
     await this.#executor.settle('drain', this.#ended.signal, DRAIN_TIMEOUT_MS)
-    if (!this.#ended.signal.aborted)
+    if (this.#gathered || !this.#ended.signal.aborted)
       await sendReplica({ to, round, weight: this.#weight(), parameters: run.arenas.parameters, channels: peers })
   }
 

@@ -18,14 +18,23 @@ export type TrainerMessage =
   | { type: 'final'; round: number }
   /** Answers `final` with the push-sum weight of the parameters, which follow as a transfer. A weight of 0 means that none follow. */
   | { type: 'weight'; round: number; weight: number }
+  /** Asks a trainer of an asynchronous job to finish its range and to take no other. */
+  | { type: 'stop' }
+  /** Answers `stop` with the job's step number, as the sender knows it. */
+  | { type: 'stopped'; step: number }
   | StatisticsMessage
   | DriftMessage
 
-/** Release 0.1.0 knows the first five kinds, and must not be sent the others. */
+/**
+ * Release 0.1.0 knows the first five kinds, and must not be sent the others. `stop` and `stopped` are sent as `state` with a body, because
+ * an asynchronous trainer of an earlier release ignores that kind.
+ */
 const kinds = ['strategy', 'state', 'ledger', 'final', 'weight', 'statistics', 'drift'] as const
 
 function bodyOf(message: TrainerMessage): Uint8Array {
   const float64s = (...values: number[]) => new Uint8Array(Float64Array.from(values).buffer)
+  if (message.type === 'stop') return new Uint8Array(1)
+  if (message.type === 'stopped') return float64s(message.step)
   if (message.type === 'weight') return float64s(message.weight)
   if (message.type === 'statistics') return float64s(message.step, ...message.values)
   if (message.type === 'drift') return Buffer.concat([float64s(message.step), Buffer.from(message.hash)])
@@ -37,7 +46,7 @@ export function encodeMessage(message: TrainerMessage): Uint8Array {
   const body = bodyOf(message)
   const bytes = new Uint8Array(5 + body.length)
   const view = new DataView(bytes.buffer)
-  bytes[0] = kinds.indexOf(message.type)
+  bytes[0] = kinds.indexOf(message.type === 'stop' || message.type === 'stopped' ? 'state' : message.type)
   view.setUint32(1, 'generation' in message ? message.generation : 'round' in message ? message.round : 0, true)
   bytes.set(body, 5)
   return bytes
@@ -56,7 +65,7 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
     case 'ledger':
       return { type, body }
     case 'state':
-      return { type, generation: number }
+      return body.length === 0 ? { type, generation: number } : decodeStop(body)
     case 'final':
       return { type, round: number }
     case 'weight': {
@@ -76,6 +85,13 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
         : { type, ...header, values: new Float64Array(rest.buffer) }
     }
   }
+}
+
+function decodeStop(body: Uint8Array): TrainerMessage {
+  if (body.length === 1) return { type: 'stop' }
+  const step = body.length === 8 ? new DataView(body.buffer, body.byteOffset).getFloat64(0, true) : Number.NaN
+  if (!Number.isSafeInteger(step) || step < 0) throw new MalformedError('malformed stopped message: it holds no step number')
+  return { type: 'stopped', step }
 }
 
 /** Prefixes a transfer's id with its generation, so that a channel can cancel all transfers of a generation at once. */

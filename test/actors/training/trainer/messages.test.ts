@@ -10,6 +10,8 @@ const message: fc.Arbitrary<TrainerMessage> = fc.oneof(
   fc.record({ type: fc.constant('strategy' as const), generation: number, body }),
   fc.record({ type: fc.constant('state' as const), generation: number }),
   fc.record({ type: fc.constant('ledger' as const), body }),
+  fc.record({ type: fc.constant('stop' as const) }),
+  fc.record({ type: fc.constant('stopped' as const), step: number }),
   fc.record({ type: fc.constant('final' as const), round: number }),
   fc.record({ type: fc.constant('weight' as const), round: number, weight: fc.double({ min: 0, max: 1e6, noNaN: true }) })
 )
