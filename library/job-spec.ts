@@ -50,6 +50,8 @@ export interface JobFlags extends UpdateFlags, DataFlags {
   wait?: boolean
   logEvery?: number
   scaleLr?: boolean
+  /** Restarts a trainer that takes more than this many milliseconds for its own part of a step. 0 turns off a resumed run's timeout. */
+  stepTimeout?: number
   checkpointEvery?: number
   evaluateEvery?: number
   keepBest?: JobSpec['keepBest']
@@ -111,6 +113,7 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
       wait: flags.wait,
       logEvery: flags.logEvery,
       scaleLr: flags.scaleLr,
+      stepTimeout: flags.stepTimeout,
       checkpointEvery: flags.checkpointEvery,
       evaluateEvery: flags.evaluateEvery,
       keepBest: flags.keepBest,
@@ -140,6 +143,7 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
   if (flags.precision === 'fp32') delete spec.precision
   else if (flags.precision !== undefined) spec.precision = flags.precision
   if (spec.labelSmoothing === 0) delete spec.labelSmoothing
+  if (spec.stepTimeout === 0) delete spec.stepTimeout
   // If the learning rate decayed until the old last step, it now decays until the new one.
   const { schedule } = spec
   if (flags.steps !== undefined && flags.maxSteps === undefined && 'maxSteps' in schedule && schedule.maxSteps === earlier?.steps)

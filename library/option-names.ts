@@ -21,7 +21,7 @@ export const TRAIN_OPTIONS = [
   ...COMMON_OPTIONS,
   ...(['model', 'solver', 'engine', 'engines', 'loss', 'freeze', 'weights', 'out', 'resume', 'snapshot', 'mlflow'] as const),
   ...(['allowPlugins', 'optimizerOption'] as const),
-  ...(['strategy', 'strategyOption', 'codec', 'aggregate', 'stages', 'backupWorkers', 'onSplit'] as const),
+  ...(['strategy', 'strategyOption', 'codec', 'aggregate', 'stages', 'backupWorkers', 'onSplit', 'stepTimeout'] as const),
   ...(['epochs', 'steps', 'batch', 'globalBatch', 'accumulate', 'seed', 'logEvery', 'checkpointEvery', 'evaluateEvery'] as const),
   ...(['replaceHead', 'lora', 'loraAlpha', 'loraTarget', 'labelSmoothing'] as const),
   ...(['precision', 'deterministic', 'syncBatchNorm', 'balance', 'threads'] as const),

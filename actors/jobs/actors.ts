@@ -6,7 +6,7 @@ import type { Usage } from './queue/account-core.ts'
 import type { Account } from './queue/types.ts'
 import type { Complaint, Heartbeat, JobResult, Progress } from './records.ts'
 import type { JobState } from './types.ts'
-import type { LastCheckpoint, WorkerNotice } from './worker.ts'
+import type { CheckpointRequest, LastCheckpoint, WorkerNotice } from './worker.ts'
 
 /** The part of a job's durable state that changes. */
 export interface JobSummary {
@@ -63,6 +63,8 @@ export interface CoordinatorStatus {
   accuracy?: number
   /** The sum over all trainers. */
   samplesPerSecond?: number
+  /** The trainers that seem to hang, because a task of theirs is overdue. */
+  overdue?: string[]
 }
 
 /** The devices that a coordinator uses, for usage accounting. */
@@ -112,8 +114,8 @@ export type NodeCalls = {
    * are alive. Only the node's own trainers may call this.
    */
   relays(request: { trainer: string }): { relays: RelayAddress[]; own: RelayAddress[] | null; alive: string[] }
-  /** Makes the trainer in `slot` stop and write a checkpoint. */
-  checkpoint(request: { job: string; slot: string }): LastCheckpoint
+  /** Makes the trainer in `slot` stop and write a checkpoint. With `unlessBlocked`, it returns null if the trainer seems to hang. */
+  checkpoint(request: { job: string; slot: string } & CheckpointRequest): LastCheckpoint | null
   /** Returns the local paths of one of the job's checkpoints, and fetches it if necessary. Only the node's own trainers may call this. */
   locate(request: { job: string; checkpoint: string }): { state: string; manifest: string }
   /** Returns the names of a job's complete checkpoints on all nodes, newest first. Only the node's own trainers may call this. */

@@ -259,6 +259,8 @@ export const heartbeatSchema = z.object({
   ready: z.boolean(),
   /** Whether the trainer is computing, evaluating, writing a checkpoint or transferring data. Trainers of 0.1.0 omit it. */
   busy: z.boolean().optional(),
+  /** Set while the trainer seems to hang. It is the rest of a sentence that begins with the trainer's name. */
+  overdue: z.string().max(512).optional(),
   /** Whether the trainer has reached all trainers that the coordinator asked it to probe. Trainers of 0.1.0 omit it. */
   probed: z.boolean().optional(),
   /** In an asynchronous job, the version of the list of trainers that this trainer last received. */

@@ -41,10 +41,18 @@ export interface LastCheckpoint {
   samples: number
 }
 
+/** The options of a worker's last checkpoint. A worker may ignore them. */
+export interface CheckpointRequest {
+  /** Whether a worker that seems to hang should decline, because another one can write the checkpoint. */
+  unlessBlocked?: boolean
+  /** Whether all workers of the job are stopping, so that this one may stop the others and save their work too. */
+  stopsAll?: boolean
+}
+
 /** The calls that a worker accepts from its node. `checkpoint` is called only if the job's kind has checkpoints. */
 export type WorkerCalls = {
-  /** Permanently stops working and writes a checkpoint. */
-  checkpoint(argument: null): LastCheckpoint
+  /** Permanently stops working and writes a checkpoint. It may return null only if the request allows that. */
+  checkpoint(request: CheckpointRequest | null): LastCheckpoint | null
   /** Stops taking new work and hands over the state that only this worker holds. */
   leave(argument: null): void
   status(argument: null): WorkerState
@@ -67,8 +75,11 @@ export type WorkerNotice =
   | { type: 'files'; names: string[] }
   /** The job is done and its results have been written. */
   | { type: 'finished'; accuracy?: number; loss?: number; samples: number; step: number; dataWaitMs?: number }
-  /** The worker cannot continue. `mends` says what may fix that. */
-  | { type: 'failed'; message: string; mends: Remedy }
+  /**
+   * The worker cannot continue. `mends` says what may fix that. `alone` says that it knows no other worker, and that its failure says
+   * nothing about any that run on the other side of a partition.
+   */
+  | { type: 'failed'; message: string; mends: Remedy; alone?: boolean }
 
 /**
  * What may fix a worker's failure:

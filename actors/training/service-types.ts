@@ -182,6 +182,11 @@ export interface JobSpec extends CommonSpec {
   logEvery: number
   /** Whether to multiply the learning rate by the current world size divided by the initial world size. */
   scaleLr: boolean
+  /**
+   * Restarts a trainer that takes more than this many milliseconds to read a batch, compute a step or evaluate a batch. The time in which
+   * it waits for other trainers does not count. It is at least 1000. @default no timeout
+   */
+  stepTimeout?: number
   /** The number of steps between two checkpoints. @default at the end of each epoch */
   checkpointEvery?: number
   /** The number of steps between two evaluations on the test set. @default at the end of each epoch */

@@ -184,6 +184,13 @@ export function trainCommand(context: Context): Command {
         oneOf('wait', 'continue')
       )
     )
+    .addOption(
+      flag(
+        '--step-timeout <time>',
+        'restart a trainer that takes longer than this to read or compute a batch, such as 90s or 10m (default: off)',
+        (name, text) => (text === 'off' ? 0 : duration(1000, 7 * 86_400_000)(name, text))
+      )
+    )
     .option('--wait', 'wait for devices or labels that the mesh does not have yet, instead of failing')
     .addOption(
       flag(

@@ -117,3 +117,9 @@ t.test('a schedule that decays until the last step is extended when steps are ad
   t.match(jobSpec({ epochs: 9 }, '/', earlier).schedule, { maxSteps: 90 })
   t.match(jobSpec({ steps: 200 }, '/', { ...earlier, steps: 80 }).schedule, { maxSteps: 90 })
 })
+
+t.test('a resumed run keeps its step timeout unless it is turned off', async t => {
+  const earlier = jobSpec({ ...base, stepTimeout: 90_000 }, '/')
+  t.equal(jobSpec({}, '/', earlier).stepTimeout, 90_000)
+  t.notOk('stepTimeout' in jobSpec({ stepTimeout: 0 }, '/', earlier))
+})

@@ -84,27 +84,32 @@ export class JobCompletion {
 
   /**
    * Asks one of these trainers to stop and write a checkpoint. It tries the evaluator first and then the others in order, because a
-   * trainer may be unable to, for example if it has just started and holds no state.
+   * trainer may be unable to, for example if it has just started and holds no state. Trainers that seem to hang are tried last.
    *
-   * @param timeoutMs - the total time for all trainers that are tried
+   * @param options.timeoutMs - the total time for all trainers that are tried
+   * @param options.stopsAll - false if other trainers may have to continue the job
    * @returns undefined if there are no trainers, or if the job's kind has no checkpoints
    * @throws the error of the last trainer that was tried
    */
   async checkpoint(
     job: LocalJob,
     trainers: readonly Pick<GroupMember, 'trainer' | 'node' | 'slot'>[],
-    timeoutMs = TOTAL_CHECKPOINT_TIMEOUT_MS
+    { timeoutMs = TOTAL_CHECKPOINT_TIMEOUT_MS, stopsAll = true } = {}
   ): Promise<LastCheckpoint | undefined> {
     const id = job.record.job
     const ids = job.kind.checkpoints === undefined ? [] : trainers.map(t => t.trainer)
     const until = performance.now() + timeoutMs
     let last: unknown
-    for (const trainer of evaluatorsOf(id, ids)) {
+    const attempts = evaluatorsOf(id, ids).map(trainer => ({ trainer, unlessBlocked: ids.length > 1 }))
+    for (const { trainer, unlessBlocked } of attempts) {
       const { node, slot } = trainers.find(t => t.trainer === trainer)!
       const deadline = Math.min(CHECKPOINT_TIMEOUT_MS, until - performance.now())
       if (deadline <= 0) break
       try {
-        return await this.#init.runtime.at(Node, node, { node }).call('checkpoint', { job: id, slot }, { deadline })
+        const request = { job: id, slot, unlessBlocked, stopsAll }
+        const written = await this.#init.runtime.at(Node, node, { node }).call('checkpoint', request, { deadline })
+        if (written !== null) return written
+        if (unlessBlocked) attempts.push({ trainer, unlessBlocked: false })
       } catch (error) {
         this.#init.logger.debug(`${slot} did not write a checkpoint of job ${id}: ${(error as Error).message}`)
         last = error

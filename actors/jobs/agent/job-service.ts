@@ -159,7 +159,7 @@ export class JobService<Status extends AnyJobStatus> {
     }
     try {
       const reported = await runtime.at(Coordinator, record.job).call('status', null, { deadline: 1500, idempotent: true })
-      const { state, message, progress, ...metrics } = reported
+      const { state, message, progress, overdue: _, ...metrics } = reported
       Object.assign(status, metrics, { step: progress.step, epoch: progress.epoch })
       if (!job.stopping) status.state = state
       if (message !== '') status.message = mesh.withHostNames(message)

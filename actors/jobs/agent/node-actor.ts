@@ -49,11 +49,11 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
         const own = mesh.capabilities(mesh.peer)?.relays === undefined ? null : mesh.relaysOf(mesh.peer)
         return { relays: mesh.relaysOf(trainer), own, alive: mesh.alive() }
       },
-      checkpoint: async ({ from }, { job, slot }) => {
+      checkpoint: async ({ from }, { job, slot, ...request }) => {
         if (from !== mesh.peer) checkCoordinatorHost(runtime, from, job)
         const host = jobNamed(jobs, job).workers.get(slot)?.host
         if (host === undefined) throw new NotFoundError(`no trainer runs in ${slot}`)
-        return (await host.call('checkpoint', null, mesh.peer, { deadline: CHECKPOINT_TIMEOUT_MS })) as LastCheckpoint
+        return (await host.call('checkpoint', request, mesh.peer, { deadline: CHECKPOINT_TIMEOUT_MS })) as LastCheckpoint | null
       },
       locate: ({ from }, { job, checkpoint }) => {
         checkLocal(from)
@@ -72,6 +72,12 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
   })
 }
 
+/** Whether this node has lost at least half of the job's first voters, which were alive when the job was submitted. */
+function isCutOff(mesh: AgentContext['mesh'], { record: { voters } }: LocalJob): boolean {
+  const dead = mesh.members().filter(({ peer, state }) => state === 'dead' && voters.includes(peer))
+  return 2 * dead.length >= voters.length
+}
+
 async function handleNotice(init: NodeActorInit, job: LocalJob, slot: string, notice: WorkerNotice): Promise<void> {
   switch (notice.type) {
     case 'events':
@@ -84,9 +90,9 @@ async function handleNotice(init: NodeActorInit, job: LocalJob, slot: string, no
       return await init.completion.conclude(job, { ...ended('done', ''), step, samples, accuracy, loss, dataWaitMs })
     }
     case 'failed':
-      if (notice.mends === 'nothing') return init.completion.fail(job, notice.message)
+      if (notice.mends === 'nothing' && !(notice.alone && isCutOff(init.mesh, job))) return init.completion.fail(job, notice.message)
       job.add({ type: 'log', level: 'error', message: notice.message, node: init.mesh.peer })
-      if (notice.mends === 'restart') return job.workers.get(slot)?.host.crash(notice.message)
+      if (notice.mends !== 'elsewhere') return job.workers.get(slot)?.host.crash(notice.message)
       await init.workers.dismiss(job, slot)
       await init.runtime.at(Coordinator, job.record.job).call('unfit', { slot, reason: notice.message })
   }

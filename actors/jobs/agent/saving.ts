@@ -39,7 +39,7 @@ export async function stayingNodes({ mesh, runtime, clock }: SavingInit): Promis
 }
 
 /**
- * Checkpoints a job before this node stops, unless a node that stays also trains it. Otherwise its state would be lost with the trainers.
+ * Checkpoints a job before this node stops, unless a node that stays has a healthy trainer of it. Otherwise its state would be lost.
  *
  * @param staying - the result of {@link stayingNodes}
  * @returns 'held elsewhere' if a trainer on a node that stays holds the state, so that no checkpoint was needed
@@ -47,7 +47,7 @@ export async function stayingNodes({ mesh, runtime, clock }: SavingInit): Promis
 export async function saveBeforeShutdown(
   job: LocalJob,
   staying: readonly string[],
-  { mesh, runtime, logger, completion, files, voters }: SavingInit
+  { mesh, runtime, clock, logger, completion, files, voters }: SavingInit
 ): Promise<'held elsewhere' | undefined> {
   const id = job.record.job
   const trainers = [...job.workers.values()].flatMap(({ trainer, slot }) =>
@@ -55,15 +55,20 @@ export async function saveBeforeShutdown(
   )
   if (job.result !== undefined || trainers.length === 0 || job.kind.checkpoints === undefined) return undefined
   try {
+    let stopsAll = true
     if (staying.length > 0) {
       // If the coordinator does not answer, its node is stopping too.
       const status = await runtime
         .at(Coordinator, id)
         .call('status', null, { deadline: QUERY_TIMEOUT_MS, idempotent: true })
         .catch(() => undefined)
-      if (status?.members.some(m => staying.includes(m.peer))) return 'held elsewhere'
+      if (status?.members.some(m => staying.includes(m.peer) && !status.overdue?.includes(m.trainer))) return 'held elsewhere'
+      stopsAll = status !== undefined
     }
-    const { name, step } = (await completion.checkpoint(job, trainers, SAVE_TIMEOUT_MS))!
+    const { name, step } = (await completion.checkpoint(job, trainers, { timeoutMs: SAVE_TIMEOUT_MS, stopsAll }))!
+    // A node that got its signal later may still need the replica of this node's trainer for its own checkpoint.
+    const hasReplicas = job.outline.generations === undefined && mesh.alive().length > 1
+    if (staying.length === 0 && hasReplicas) await pause(clock, 2 * SIGNAL_SKEW_MS, new AbortController().signal)
     if (staying.length === 0) logger.info(`job ${id} is saved at step ${step} and resumes when ${neededToResume(mesh, voters.of(job))}`)
     else if (await files.copied(job, partsOf(name), staying)) logger.info(`job ${id} is saved at step ${step}, also on another node`)
     else logger.warn(`job ${id} is saved at step ${step}, on this node alone: other nodes would resume from an earlier checkpoint`)

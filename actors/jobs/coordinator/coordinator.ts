@@ -182,9 +182,12 @@ export class JobCoordinator implements LocalCoordinator {
     if (this.#stopped.step > progress.step) progress = this.#stopped
     for (const e of s.trainers.values()) if (e.progress.step > progress.step) progress = e.progress
     const members = s.phase === 'waiting' ? [] : s.synchronous ? holders(s) : training(s)
+    const overdue = this.#metrics.overdue(s.trainers)
+    const [hang] = s.phase === 'running' ? overdue.values() : []
     return {
       state: s.phase,
-      message: s.message,
+      message: hang ?? s.message,
+      ...(overdue.size > 0 && { overdue: [...overdue.keys()] }),
       generation: s.group?.generation ?? (s.initial === undefined ? 0 : 1),
       members: members.map(m => ({ trainer: m.trainer, peer: m.node })),
       progress,

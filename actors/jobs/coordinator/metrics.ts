@@ -4,14 +4,24 @@ import type { Heartbeat } from '../records.ts'
 /** Combines the metrics in the trainers' heartbeats into the metrics of the whole job. */
 export class JobMetrics {
   readonly #work = new Map<string, NonNullable<Heartbeat['work']>>()
+  /** The messages of the trainers that seem to hang. */
+  readonly #overdue = new Map<string, string>()
   /** The latest evaluation. It is kept when the trainer that reported it is gone. */
   #score: Heartbeat['score']
 
   /** @param live - the job's live trainers; the metrics of all others are dropped */
-  record({ member, work, score }: Heartbeat, live: { size: number; has(trainer: string): boolean }): void {
+  record({ member, work, score, overdue }: Heartbeat, live: { size: number; has(trainer: string): boolean }): void {
     if (work !== undefined) this.#work.set(member.trainer, work)
     if (this.#work.size > live.size) for (const trainer of this.#work.keys()) if (!live.has(trainer)) this.#work.delete(trainer)
+    if (overdue === undefined) this.#overdue.delete(member.trainer)
+    else this.#overdue.set(member.trainer, `the trainer ${member.slot} ${overdue}`)
+    for (const trainer of this.#overdue.keys()) if (!live.has(trainer)) this.#overdue.delete(trainer)
     if (score !== undefined && score.step >= (this.#score?.step ?? 0)) this.#score = score
+  }
+
+  /** Returns the live trainers that seem to hang, each with a message that says so. */
+  overdue(live: { has(trainer: string): boolean }): Map<string, string> {
+    return new Map([...this.#overdue].filter(([trainer]) => live.has(trainer)))
   }
 
   /** @param samples - the committed samples that the coordinator knows of; a trainer may report more */

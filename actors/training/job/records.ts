@@ -66,6 +66,7 @@ export const jobSpecSchema = z.strictObject({
   wait: z.boolean(),
   logEvery: positive,
   scaleLr: z.boolean(),
+  stepTimeout: z.int().min(1000, 'it is in milliseconds and must be at least 1000').optional(),
   checkpointEvery: positive.optional(),
   evaluateEvery: positive.optional(),
   evaluateFirst: z.boolean().optional(),

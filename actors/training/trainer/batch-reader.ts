@@ -1,5 +1,6 @@
 import type { BatchRange, Loader } from '../../../datasets/index.ts'
 import type { Batch } from '../engines/engine.ts'
+import type { Watchdog } from './watchdog.ts'
 
 /** A trainer names at most this many skipped samples, so that a damaged dataset does not flood the job's log. */
 const MAX_NAMED_SKIPS = 20
@@ -11,9 +12,11 @@ export class BatchReader {
   /** Receives the warnings about skipped samples. */
   onWarning: ((message: string) => void) | undefined
   readonly #loader: Loader
+  readonly #watchdog: Watchdog
   #skipped = 0
 
-  constructor(loader: Loader) {
+  constructor(loader: Loader, watchdog: Watchdog) {
+    this.#watchdog = watchdog
     this.#loader = loader
   }
 
@@ -24,7 +27,7 @@ export class BatchReader {
 
   async read({ epoch, start, end }: BatchRange): Promise<Batch> {
     const began = performance.now()
-    const batch = await this.#loader.batch({ epoch, start, end })
+    const batch = await this.#watchdog.watch('reading a batch', this.#loader.batch({ epoch, start, end }))
     this.waitMs += performance.now() - began
     for (const reason of batch.skipped ?? []) {
       this.#skipped++

@@ -76,10 +76,12 @@ async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFie
 }
 
 /** Computes the loss of parameters that are about to be saved; see `DivergenceDetector.checkProbe`. */
-async function probeLoss({ probe, initialLoss, engine, dataset, divergence }: TrainingRun, step: number, parameters: Float32Array) {
+async function probeLoss(run: TrainingRun, step: number, parameters: Float32Array) {
+  const { probe, initialLoss, engine, dataset, divergence, watchdog } = run
   if (probe === undefined || initialLoss === undefined) return
   try {
-    const { lossSum, denominator } = await engine.forward(await dataset.train.load(probe), parameters)
+    const computing = dataset.train.load(probe).then(batch => engine.forward(batch, parameters))
+    const { lossSum = 0, denominator = 0 } = (await watchdog.optional(watchdog.watch('checking a checkpoint', computing))) ?? {}
     if (denominator !== 0) divergence.checkProbe(step, lossSum / denominator, initialLoss, engine.statistics.total > 0)
   } catch (error) {
     // The state is finite, and it is most worth saving when the engine has failed. The next step or evaluation reports that failure.

@@ -3,6 +3,7 @@ import type { Engine, ResidentArena, ResidentState, StepOptions } from '../engin
 import type { JobSpec } from '../service-types.ts'
 import { strategyNamed } from '../strategies/index.ts'
 import type { TrainerArenas } from './arenas.ts'
+import type { Watchdog } from './watchdog.ts'
 
 const RESIDENT_ARENAS = ['parameters', 'optimizer'] as const
 
@@ -20,12 +21,14 @@ export class DeviceSync {
   readonly #resident: ResidentState | undefined
   readonly #canKeepGradients: boolean
   readonly #half: boolean
+  readonly #watchdog: Watchdog | undefined
   /** The arenas that are out of date on the host, each with the download that will end that, if one has been requested. */
   readonly #stale = new Map<ResidentArena, { download?: Promise<void> }>()
   /** The work that the engine has not finished. After a failure it stays here, so that every later wait fails too. */
   #pending: Promise<unknown> | undefined
 
-  constructor({ resident, accumulates }: Pick<Engine, 'resident' | 'accumulates'>, spec: JobSpec) {
+  constructor({ resident, accumulates }: Pick<Engine, 'resident' | 'accumulates'>, spec: JobSpec, watchdog?: Watchdog) {
+    this.#watchdog = watchdog
     this.#resident = resident
     this.#canKeepGradients = resident !== undefined && (accumulates === true || (spec.accumulate ?? 1) === 1)
     // With other strategies, the codec applies to something else than the gradients.
@@ -112,7 +115,8 @@ export class DeviceSync {
 
   /** Adds work to what is pending, and returns a promise for all of it. */
   #track(work: Promise<void>): Promise<void> {
-    const all: Promise<void> = Promise.all([this.#pending, work]).then(() => {
+    const watched = this.#watchdog?.watch('waiting for its device', work) ?? work
+    const all: Promise<void> = Promise.all([this.#pending, watched]).then(() => {
       if (this.#pending === all) this.#pending = undefined
     })
     // The next call that waits for the device rejects with this error.

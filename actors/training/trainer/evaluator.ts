@@ -10,6 +10,7 @@ import { evaluationBatchSize } from './batches.ts'
 import type { Evaluation } from './definition.ts'
 import type { TrainingRun } from './run.ts'
 import { checkFinite, readsInPlace, whileUnchanged } from './state-readers.ts'
+import type { Watchdog } from './watchdog.ts'
 
 /** The number of test batches that are loaded while one is evaluated. */
 const BATCHES_AHEAD = 2
@@ -29,7 +30,7 @@ export function evaluatorArgument(run: TrainingRun, parameters: Float32Array): F
 
 /** Evaluates parameters on the test split, or on its first `samples` samples. */
 export async function evaluateModel(
-  { engine, dataset }: { engine: Engine; dataset: Dataset },
+  { engine, dataset, watchdog }: { engine: Engine; dataset: Dataset; watchdog?: Watchdog },
   parameters: Float32Array,
   { batchSize, samples = dataset.test.count, signal }: { batchSize: number; samples?: number; signal?: AbortSignal }
 ): Promise<Evaluation & { lossSum: number }> {
@@ -48,12 +49,13 @@ export async function evaluateModel(
       loading.push(batch)
     }
   }
+  const watch = <T>(activity: string, work: Promise<T>) => watchdog?.watch(activity, work) ?? work
   let unchanged = false
   for (loadUpTo(1); loading.length > 0; unchanged = true) {
     signal?.throwIfAborted()
-    const running = engine.forward(await loading.shift()!, parameters, { unchanged })
+    const running = engine.forward(await watch('reading a test batch', loading.shift()!), parameters, { unchanged })
     loadUpTo(BATCHES_AHEAD)
-    const outcome = await running
+    const outcome = await watch('evaluating a batch', running)
     for (const key of ['lossSum', 'denominator', 'correct'] as const) sums[key] += outcome[key]
     sums.labelCount += outcome.labelCount ?? outcome.denominator
   }

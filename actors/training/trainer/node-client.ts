@@ -25,6 +25,11 @@ export class NodeClient {
     this.#logger = logger
   }
 
+  /** The node and the device of this trainer, by which messages name it. */
+  get slot(): string {
+    return this.#caller.slot
+  }
+
   /** Aborted when {@link fail} is called. */
   get failed(): AbortSignal {
     return this.#failed.signal

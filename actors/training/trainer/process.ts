@@ -11,7 +11,7 @@ serve((context: ProcessContext<TrainerInit>) => ({
     group: ({ state }, record) => state.group(record),
     freeze: ({ state }, generation) => state.freeze(generation),
     frozen: ({ state }) => state.frozen(),
-    checkpoint: ({ state }) => state.checkpoint(),
+    checkpoint: ({ state }, request) => state.checkpoint(request ?? {}),
     leave: ({ state }) => state.leave(),
     status: ({ state }) => state.status()
   } satisfies Handlers<Trainer, TrainerCalls>

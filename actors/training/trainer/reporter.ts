@@ -3,6 +3,7 @@ import { InvalidParametersError, type Logger } from '../../../common/index.ts'
 import type { Score, Work } from '../../jobs/records.ts'
 import { type Handle, host } from '../../runtime/index.ts'
 import type { CheckpointExtra } from '../checkpoint/saved-run.ts'
+import { isDivergence } from '../failure-message.ts'
 import type { JobEvent } from '../service-types.ts'
 import { writeCheckpoint } from './checkpoints.ts'
 import type { Evaluation } from './definition.ts'
@@ -66,6 +67,8 @@ export class Reporter {
   #epochLoss = { epoch: -1, sum: 0, samples: 0 }
   /** The latest metrics and accuracy, which each heartbeat passes on to the coordinator. */
   readonly latest: { work?: Work; score?: Score } = {}
+  /** Called when the run has diverged. It returns whether this trainer is `cut off` from the job's other trainers, or `alone`. */
+  onDiverged: (() => 'cut off' | 'alone' | undefined) | undefined
 
   constructor(run: TrainingRun, peers: Peers, node: NodeClient, logger: Logger) {
     this.#run = run
@@ -75,6 +78,8 @@ export class Reporter {
     this.#logger = logger
     run.divergence.onDiverged = error => this.failed(error)
     run.divergence.onSkipped = message => this.warn(message)
+    run.watchdog.onOverdue = text => this.warn(`the trainer ${node.slot} ${text}`)
+    run.watchdog.onTimeout = error => this.failed(error)
     run.batches.onWarning = message => this.warn(message)
     for (const message of run.engine.warnings ?? []) this.warn(message)
   }
@@ -195,21 +200,28 @@ export class Reporter {
     await this.#node.notify({ type: 'finished', ...evaluation, samples, step, dataWaitMs: this.#run.batches.waitMs })
   }
 
-  /** Reports that the trainer cannot continue. An error that every trainer would hit fails the job; any other restarts this trainer. */
+  /**
+   * Reports that the trainer cannot continue. An error that every trainer would hit fails the job; any other restarts this trainer. So does
+   * the divergence of a replica that is cut off, because the other replicas may be healthy.
+   */
   failed(error: Error): void {
     if (this.#failedPermanently) return
     const permanent = this.#run.divergence.error ?? (error instanceof InvalidParametersError ? error : undefined)
     this.#failedPermanently = permanent !== undefined
-    const sending =
-      permanent === undefined ? this.#node.notify({ type: 'failed', message: error.message, mends: 'restart' }) : this.#failJob(permanent)
+    const isolation = isDivergence(permanent?.message) ? this.onDiverged?.() : undefined
+    const restart = (message: string) => this.#node.notify({ type: 'failed', message, mends: 'restart' })
+    let sending: Promise<void>
+    if (permanent === undefined) sending = restart(error.message)
+    else if (isolation === 'cut off') sending = restart(`the trainer is cut off from the others, so only it restarts: ${permanent.message}`)
+    else sending = this.#failJob(permanent, isolation === 'alone')
     sending.catch(cause => this.#logger.error(`could not report this trainer's failure to its node (${cause.message}): ${error.message}`))
   }
 
-  async #failJob({ message }: Error): Promise<void> {
+  async #failJob({ message }: Error, alone: boolean): Promise<void> {
     // The node ends the trainer when the job fails, so a checkpoint in progress and the last metrics have to reach it first.
     await this.#writing(async () => {})
     await this.#flushing
-    await this.#node.notify({ type: 'failed', message, mends: 'nothing' })
+    await this.#node.notify({ type: 'failed', message, mends: 'nothing', ...(alone && { alone }) })
   }
 
   async #flush(): Promise<void> {

@@ -1,6 +1,6 @@
 import { join } from 'node:path'
 import pLimit from 'p-limit'
-import { InvalidParametersError, MalformedError } from '../../../common/index.ts'
+import { InvalidParametersError, MalformedError, systemClock } from '../../../common/index.ts'
 import { type DataFolders, type Dataset, type Loader, openLoader } from '../../../datasets/index.ts'
 import { type Progress, samplesOf } from '../../jobs/records.ts'
 import { startOf } from '../../runtime/index.ts'
@@ -20,6 +20,7 @@ import { DeviceSync } from './device-sync.ts'
 import { DivergenceDetector } from './divergence.ts'
 import { LossScaler } from './loss-scaler.ts'
 import { OptimizerStep } from './optimizer-step.ts'
+import { Watchdog } from './watchdog.ts'
 
 /** Before a checkpoint is written, its loss is checked on this many samples. */
 const PROBE_SAMPLES = 16
@@ -54,6 +55,7 @@ export class TrainingRun {
   /** The same memory as `arenas`, without that check. */
   readonly #host: EngineArenas
   readonly divergence: DivergenceDetector
+  readonly watchdog: Watchdog
   /** Set if the job trains in float16. */
   readonly scaler: LossScaler | undefined
   /** Set if the job exports its best model instead of its last one. */
@@ -77,7 +79,8 @@ export class TrainingRun {
     this.folder = folder
     this.best = BestModel.of(job)
     this.dataset = loader.dataset
-    this.batches = new BatchReader(loader)
+    this.watchdog = new Watchdog(systemClock, spec.stepTimeout)
+    this.batches = new BatchReader(loader, this.watchdog)
     this.engine = engine
     this.step = new OptimizerStep(engine, spec)
     const host = createArenas({
@@ -86,7 +89,7 @@ export class TrainingRun {
       optimizer: this.step.optimizer.stateFloats
     })
     this.#host = host
-    this.device = new DeviceSync(engine, spec)
+    this.device = new DeviceSync(engine, spec, this.watchdog)
     this.arenas = this.device.guard(host)
     const outvoted = strategyNamed(spec.strategy).rounds === true && spec.strategyOptions?.['aggregate'] !== undefined
     this.divergence = new DivergenceDetector(tensorsOf(engine), outvoted)
@@ -209,12 +212,15 @@ export class TrainingRun {
     allreduce?: StepOptions['allreduce'],
     pieces = this.job.spec.accumulate ?? 1
   ): Promise<Outcome> {
+    const sum: typeof allreduce = allreduce && (values => this.watchdog.exempt(allreduce(values)))
+    // A model's own `Dataset` is read by the engine.
+    const activity = isOwnData(this.job.spec.data) ? 'reading or computing a batch' : 'computing a step'
     return this.#inTurn(async () => {
       await this.device.idle()
       this.divergence.throwIfDiverged()
-      const options = { ...this.device.stepOptions, onReady, allreduce }
+      const options = { ...this.device.stepOptions, onReady, allreduce: sum }
       const pass = (options: StepOptions) => this.#forwardBackward(batch, Math.min(pieces, batch.count), options, signal)
-      const outcome = await (this.scaler?.compute(batch, this.#host.gradients, options, pass) ?? pass(options))
+      const outcome = await this.watchdog.watch(activity, this.scaler?.compute(batch, this.#host.gradients, options, pass) ?? pass(options))
       const loss = outcome.lossSum / outcome.denominator
       if (Number.isFinite(loss)) {
         this.probe ??= batch.ids.slice(0, PROBE_SAMPLES)
@@ -275,6 +281,7 @@ export class TrainingRun {
   }
 
   async close(): Promise<void> {
+    this.watchdog.close()
     await Promise.all([this.engine.close(), this.batches.close()])
   }
 }

@@ -3,7 +3,7 @@ import { createIdentity } from '../../../mesh/index.ts'
 import { nativeReport } from '../../../native/index.ts'
 import type { HeartbeatReply } from '../../jobs/actors.ts'
 import { groupRecord, type Progress } from '../../jobs/records.ts'
-import type { FrozenState, LastCheckpoint, WorkerState } from '../../jobs/worker.ts'
+import type { CheckpointRequest, FrozenState, LastCheckpoint, WorkerState } from '../../jobs/worker.ts'
 import type { ProcessContext } from '../../runtime/index.ts'
 import { readSavedRun, synchronousManifestFields } from '../checkpoint/saved-run.ts'
 import { type JobRecord, jobRecord } from '../job/records.ts'
@@ -122,11 +122,16 @@ export class Trainer implements CoordinatedTrainer {
    * Permanently stops training and writes a checkpoint of the state that it stopped in. Call it when the job is stopped or preempted, and
    * shut the trainer down afterwards. It never enters another generation, and it exits by itself after `STOP_TIMEOUT_MS`.
    *
+   * @returns null if it declines because it seems to hang, in which case it is not stopped
    * @throws GradmeshError if the trainer has no state yet, in which case it is not stopped, or if the run has diverged
    */
-  async checkpoint(): Promise<LastCheckpoint> {
+  async checkpoint({ unlessBlocked, stopsAll }: CheckpointRequest): Promise<LastCheckpoint | null> {
+    if (unlessBlocked && (await this.#loaded?.run.watchdog.isBlocked())) return null
     if (this.#loaded?.run.initialised !== true) throw new GradmeshError('this trainer has no state to write yet')
     const { run, reporter, initialState } = this.#loaded
+    run.watchdog.stopping()
+    const session = this.#asynchronous
+    if (stopsAll && session !== undefined) await this.#stopTimeout.after(() => session.stopAll())
     this.#generations.freeze(Number.MAX_SAFE_INTEGER)
     this.#asynchronous?.end()
     this.#phase = 'stopped'
@@ -171,12 +176,14 @@ export class Trainer implements CoordinatedTrainer {
     // After the last epoch, asynchronous trainers wait for the final evaluation and checkpoint. A synchronous session reports those itself.
     const finishing = this.#phase === 'stopped' || (!this.#strategy.synchronous && progress.epoch >= this.#record.spec.epochs)
     const working = finishing || this.#loaded?.initialState.loading || (this.#synchronous ?? this.#asynchronous)?.busy === true
+    const overdue = this.#loaded?.run.watchdog.overdue
     const bytesReceived = this.#peers.payloadBytesReceived()
     return {
       generation: this.#asynchronous?.holdsState ? GENERATION : this.#strategy.synchronous ? (this.currentGroup()?.generation ?? 0) : 0,
       ...(this.#generations.frozen && this.#phase !== 'stopped' && { fence: this.#generations.fence }),
       progress,
       ready: this.#loaded !== undefined && this.#phase !== 'failed',
+      ...(overdue !== undefined && { overdue }),
       ...latest,
       ...this.#activity.report(systemClock.now(), { step: progress.step, working, bytesReceived, ...latest })
     }
@@ -238,7 +245,7 @@ export class Trainer implements CoordinatedTrainer {
   }
 
   async #beginAsynchronous(loaded: Loaded, reply: HeartbeatReply, founders: string[]): Promise<void> {
-    const { initialState } = loaded
+    const { run, reporter, initialState } = loaded
     // Only initial members load the checkpoint. A trainer that joins later receives its parameters from a neighbour.
     if (reply.checkpoint !== undefined && founders.includes(this.#peers.self)) await initialState.use(reply.checkpoint)
     try {
@@ -246,7 +253,18 @@ export class Trainer implements CoordinatedTrainer {
     } catch (error) {
       return initialState.failJobIfInvalid(error)
     }
-    this.#asynchronous.peers(reply.peers ?? [], reply.step ?? 0)
-    await this.#asynchronous.begin()
+    const session = this.#asynchronous
+    session.onStopped = collectorGone => {
+      run.watchdog.stopping()
+      void this.#stopTimeout.after(() => collectorGone)
+    }
+    reporter.onDiverged = () => {
+      // The replica must not reach the others if they return before this trainer has been restarted.
+      queueMicrotask(() => session.end())
+      const { isolation } = session
+      return isolation === 'alone' && this.#record.spec.trainers === 1 ? undefined : isolation
+    }
+    session.peers(reply.peers ?? [], reply.step ?? 0)
+    await session.begin()
   }
 }

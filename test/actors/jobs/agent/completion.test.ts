@@ -6,7 +6,7 @@ import { evaluatorsOf } from '../../../../actors/jobs/coordinator/group.ts'
 import { GradmeshError, silentLogger } from '../../../../common/index.ts'
 import { jobOf, localJob, memberOn } from '../../training/job/jobs.ts'
 
-t.test('the next trainer writes the checkpoint if the evaluator has no state yet', async t => {
+t.test('the next trainer writes the checkpoint if the evaluator has no state yet, or hangs', async t => {
   const job = localJob(jobOf(), t.testdir())
   const trainers = ['a', 'b', 'c'].map(node => memberOn(node))
   const order = evaluatorsOf(
@@ -14,11 +14,12 @@ t.test('the next trainer writes the checkpoint if the evaluator has no state yet
     trainers.map(m => m.trainer)
   ).map(trainer => trainer.slice(2))
   const asked: string[] = []
-  const completion = (able: string[]) => {
+  const completion = (able: string[], blocked: string[] = []) => {
     asked.length = 0
     const at = (_: unknown, node: string) => ({
-      call: async () => {
+      call: async (_: string, { unlessBlocked }: { unlessBlocked: boolean }) => {
         asked.push(node)
+        if (unlessBlocked && blocked.includes(node)) return null
         if (!able.includes(node)) throw new GradmeshError(`${node} has no state`)
         return { name: '00000007', step: 7 }
       }
@@ -27,6 +28,10 @@ t.test('the next trainer writes the checkpoint if the evaluator has no state yet
   }
   t.same(await completion(order.slice(1)).checkpoint(job, trainers), { name: '00000007', step: 7 })
   t.same(asked, order.slice(0, 2))
+  await completion(order, order.slice(0, 2)).checkpoint(job, trainers)
+  t.same(asked, order)
+  t.same(await completion(order, order).checkpoint(job, trainers), { name: '00000007', step: 7 })
+  t.same(asked, [...order, order[0]], 'if all hang, one of them has to save its state')
   await t.rejects(completion([]).checkpoint(job, trainers), { message: `${order[2]} has no state` })
   t.equal(await completion(order).checkpoint(job, []), undefined)
 })

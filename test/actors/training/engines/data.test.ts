@@ -8,6 +8,8 @@ import { matchInputs } from '../../../../actors/training/model/inputs.ts'
 import { createArenas, initializeParameters } from '../../../../actors/training/trainer/arenas.ts'
 import { BatchReader } from '../../../../actors/training/trainer/batch-reader.ts'
 import { evaluateModel } from '../../../../actors/training/trainer/evaluator.ts'
+import { Watchdog } from '../../../../actors/training/trainer/watchdog.ts'
+import { systemClock } from '../../../../common/index.ts'
 import { type Loader, openDataset, type Tensor, type TensorSpec } from '../../../../datasets/index.ts'
 import { Emitter } from '../../../../models/graph/emitter.ts'
 import { createGraph } from '../../../../models/graph/types.ts'
@@ -142,7 +144,7 @@ t.test('evaluation loads the next batches while one is computed, and uses each s
 
 t.test('skipped samples are reported with a count, without flooding the log', async t => {
   const skipping = { ...batchOf(rows(), ints([2], -1, -1)), skipped: ['a.jpg is truncated', 'b.jpg is truncated'] }
-  const reader = new BatchReader({ batch: async () => skipping } as unknown as Loader)
+  const reader = new BatchReader({ batch: async () => skipping } as unknown as Loader, new Watchdog(systemClock))
   const warnings: string[] = []
   reader.onWarning = message => warnings.push(message)
   for (let i = 0; i < 40; i++) await reader.read({ epoch: 0, start: 0, end: 2 })
