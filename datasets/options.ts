@@ -26,6 +26,11 @@ export class UriOptions {
     return this.#values.some(([key]) => key === name)
   }
 
+  /** Returns the values of an option without marking it as read. */
+  peek(name: string): string[] {
+    return this.#values.filter(([key]) => key === name).map(([, value]) => value)
+  }
+
   /** Adds an option that the rest of the URI implies. */
   imply(name: string, value: string): void {
     this.#values.push([name, value])
@@ -35,7 +40,7 @@ export class UriOptions {
   /** Returns all values of an option that may be repeated. */
   all(name: string): string[] {
     this.#asked.add(name)
-    return this.#values.filter(([key]) => key === name).map(([, value]) => value)
+    return this.peek(name)
   }
 
   text(name: string): string | undefined {

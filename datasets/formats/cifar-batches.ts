@@ -178,7 +178,7 @@ async function indexSplit(
   context: IndexContext
 ): Promise<SplitIndex<CifarDetails>> {
   const { variant, binary } = copy
-  const index: Required<SplitIndex<CifarDetails>> = {
+  const index: SplitIndex<CifarDetails> & { blocks: number[]; bytes: number } = {
     count: 0,
     fields,
     files: [],

@@ -15,9 +15,10 @@ const TABLE_NAME = /\.[ct]sv$/i
 const TWO_CELLS = /^(?:"([^"]*)"|([^",;\t]*))[,;\t] *(?:"([^"]*)"|([^",;\t]*))$/
 /** The headers of a column that may name images without their extension. */
 const IMAGE_COLUMN = /^(id|name|path|(image|img|file|photo|picture).*|id.code)$/i
-const EXTENSIONS = ['.jpg', '.png', '.jpeg', '.tif', '.JPG', '.JPEG']
+/** The extensions that a list may leave out. */
+export const EXTENSIONS = ['.jpg', '.png', '.jpeg', '.tif', '.JPG', '.JPEG']
 const MAX_LINE = 4096
-const MAX_LIST_BYTES = 256 * 1024 * 1024
+export const MAX_LIST_BYTES = 256 * 1024 * 1024
 const MAX_CLASSES = 2 ** 20
 const CONCURRENT_STATS = 32
 /** For more remote files than this, listing their folder is faster than asking for each one. */
@@ -98,19 +99,35 @@ export async function readImageList(list: FileEntry, bases: string[], context: L
   const classes = labels.every(isNumber) ? undefined : labels.sort()
   const indexOf = new Map(classes?.map((name, i) => [name, i]))
   const entries = rows.map(([name, label]): Entry => ({ name: name + extension, label: indexOf.get(label) ?? Number(label) }))
-  const listed = await listCommonFolder(entries, base, context)
+  return { displayName, source: list, images: await findImages(entries, base, displayName, context), ...(classes && { classes }) }
+}
+
+/**
+ * Adds its file to each entry of a list. An entry without a file is reported as bad and left out.
+ *
+ * @param known - files that have been listed already, by location
+ */
+export async function findImages<T extends { name: string }>(
+  entries: T[],
+  base: string,
+  list: string,
+  context: ListContext,
+  known?: Map<string, FileEntry>
+): Promise<(T & { file: FileEntry })[]> {
+  const { storage, signal } = context
+  const pace = createPace(`reading ${list}`, signal)
+  const listed = known ?? (await listCommonFolder(entries, base, context))
   const files = await pLimit(CONCURRENT_STATS).map(entries, async ({ name }) => {
     if (pace.due()) await pace.rest()
     const location = joinLocation(base, name)
     return listed.get(location) ?? (await storage.stat(location, { signal }))
   })
-  const images = entries.flatMap(({ name, label }, i) => {
+  return entries.flatMap((entry, i) => {
     const file = files[i]
-    if (file !== undefined) return [{ file: { ...file, name }, label }]
-    context.bad(`${printable(name)}: there is no such file, but ${displayName} lists it`)
+    if (file !== undefined) return [{ ...entry, file: { ...file, name: entry.name } }]
+    context.bad(`${printable(entry.name)}: there is no such file, but ${list} lists it`)
     return []
   })
-  return { displayName, images, ...(classes && { classes }) }
 }
 
 /** Returns the folder of a list file and all folders above it, the nearest first. */
@@ -121,14 +138,14 @@ export function foldersAbove({ base }: Listing): string[] {
 }
 
 /** Returns the list's own folder and the folders in it that usually hold the images, such as `train` for `train.csv`. */
-function foldersBeside({ url, name }: FileEntry): string[] {
+export function foldersBeside({ url, name }: FileEntry): string[] {
   const stem = path.posix.parse(name).name.replace(/[_-]?labels$/i, '') || 'train'
   const own = joinLocation(url, '..')
   return [own, ...[stem, `${stem}/${stem}`, `${stem}_images`, 'images'].map(folder => joinLocation(own, folder))]
 }
 
 /** Decodes UTF-8, or UTF-16 as Windows PowerShell writes it, without the byte order mark. */
-function splitLines(bytes: Uint8Array): string[] {
+export function splitLines(bytes: Uint8Array): string[] {
   return new TextDecoder(bytes[0] === 0xff && bytes[1] === 0xfe ? 'utf-16le' : 'utf-8').decode(bytes).split(/\r\n?|\n/)
 }
 
@@ -170,7 +187,7 @@ function parseLine(line: string): Entry | undefined {
 }
 
 /** Tries the first few entries in turn, so that one missing file does not hide the folder. */
-async function findPlace(
+export async function findPlace(
   names: string[],
   bases: string[],
   extensions: string[],
@@ -194,7 +211,11 @@ async function findPlace(
 }
 
 /** Returns the files of the folder that contains all entries, by location, if listing it saves many requests. */
-async function listCommonFolder(entries: Entry[], base: string, { storage, signal }: ListContext): Promise<Map<string, FileEntry>> {
+async function listCommonFolder(
+  entries: { name: string }[],
+  base: string,
+  { storage, signal }: ListContext
+): Promise<Map<string, FileEntry>> {
   if (!isRemote(base) || isHttp(base) || entries.length <= MAX_REMOTE_STATS) return new Map()
   let common = path.posix.dirname(entries[0]!.name)
   for (const { name } of entries)

@@ -11,6 +11,8 @@ const IMAGE = /\.(jpe?g|jfif|png|webp|gif|tiff?|avif|bmp|p[bgpn]m)$/i
 /** Folders that archivers, file systems and file servers create. */
 const SYSTEM_FOLDER = /(^|\/)(__MACOSX|@eaDir|lost\+found)(\/|$)/
 const SPLIT_NAME = /^(train|test|val|dev|eval)/i
+/** A folder that holds neither a class nor a split that is used. */
+const UNLABELLED_NAME = /^(un|no[_-]?)label|^(extra|pred(ict(ions?)?)?|inference|holdout)$/i
 /** The usual names of a folder for evaluation, in order of preference. */
 const HELD_OUT_NAMES = ['val', 'valid', 'validation', 'test']
 
@@ -20,6 +22,8 @@ export interface ImageList {
   images: { file: FileEntry; label: number }[]
   /** The class names. A list file with class numbers leaves this undefined. */
   classes?: string[]
+  /** The list file, if there is one. */
+  source?: FileEntry
 }
 
 /** A folder within a listing. */
@@ -51,10 +55,11 @@ export function listImageFolder(listing: Listing, notes: Notes): { train: ImageL
   const heldOut = folders.filter(folder => folder !== train && hasClassFolders(folder))
   const test = findSplit(heldOut, HELD_OUT_NAMES, 'validation') ?? findSplit(heldOut, [], 'test')
   // Classes may be called `train` or `blood test`, so such names alone do not make the folders splits.
+  const named = train === undefined ? folders : folders.filter(({ name }) => !UNLABELLED_NAME.test(name))
   const onlySplits =
-    folders.every(({ name }) => splitOf(name) !== undefined) &&
-    (folders.every(({ name }) => SPLIT_NAME.test(name)) || hasClassFolders(train ?? folders[0]!))
-  if (train === undefined || !(onlySplits || (test !== undefined && hasClassFolders(train)))) {
+    named.every(({ name }) => splitOf(name) !== undefined) &&
+    (named.every(({ name }) => SPLIT_NAME.test(name)) || hasClassFolders(train ?? folders[0]!))
+  if (train === undefined || !(onlySplits || (test !== undefined && hasClassFolders(train)) || holdsClasses(train, folders, notes))) {
     if (folders.length > 1 && onlySplits) {
       throw new InvalidParametersError(
         `the subfolders of '${root.displayName}' (${printable(folders.map(({ name }) => name).join(', '))}) look like dataset splits, ` +
@@ -153,6 +158,17 @@ function findSplit(folders: Subfolder[], usualNames: string[], split: string): S
   const usual = usualNames.flatMap(name => folders.filter(folder => folder.name === name))
   const marked = folders.filter(({ name }) => splitOf(name) === split)
   return usual[0] ?? (marked.length === 1 ? marked[0] : undefined)
+}
+
+/** Returns whether a folder such as `train` is the training split, although the folders beside it are not named like splits. */
+function holdsClasses(train: Subfolder, folders: Subfolder[], { note }: Notes): boolean {
+  const classesIn = (folder: Subfolder) => subfolders(unwrap(folder)).filter(({ images }) => images.length > 0).length
+  if (classesIn(train) < 2) return false
+  // A class of vehicles may be divided into subfolders, but then the other classes are too.
+  const others = folders.filter(folder => folder !== train && folder.images.length > 0)
+  if (others.length < 2 || others.some(folder => classesIn(folder) < 2 || UNLABELLED_NAME.test(folder.name))) return true
+  note(`'${train.displayName}' is read as one class, like the folders beside it; if its subfolders are the classes, use it as the data`)
+  return false
 }
 
 function hasClassFolders({ images, prefixLength }: Subfolder): boolean {

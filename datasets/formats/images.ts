@@ -7,20 +7,30 @@ import type { FileEntry, Listing } from '../storage/types.ts'
 import type { InferenceHints } from '../types.ts'
 import { foldersAbove, isImageList, readImageList } from './image-list-file.ts'
 import { checkTrainingClasses, holdOutEveryTenth, type ImageList, isImageName, listImageFolder } from './image-listing.ts'
+import { findImageColumn, findMetadata, type ImageTable, readImageMetadata, readImageTable } from './image-table.ts'
 import { isAuxiliary, noteIgnored } from './split-files.ts'
-import type { Format, IndexContext, SplitIndex } from './types.ts'
+import type { Format, IndexContext, SplitIndex, Value } from './types.ts'
 
 /** Record i is file i of the index. */
 interface ImageDetails {
-  labels: Int32Array
+  /** The labels, and the other columns of a table that names the images. */
+  columns: Record<string, Int32Array | Value[]>
 }
 
-/** Image files in one folder per class, or named with their classes in a list file. */
+const IMAGE_FIELD = { name: 'image', type: 'image', role: 'input' } as const
+
+/** Image files in one folder per class, or named with their classes in a list file or a table. */
 export const imagesFormat: Format<ImageDetails> = {
   name: 'images',
-  async recognizes({ kind, files }, storage) {
-    if (kind === 'file') return isImageName(files[0]!.name) || (await isImageList(files[0]!, storage))
+  async recognizes(listing, storage, context) {
+    const { kind, files } = listing
+    if (kind === 'file') {
+      if (isImageName(files[0]!.name) || (await isImageList(files[0]!, storage))) return true
+      const column = context && (await findImageColumn(files[0]!, () => basesOf(listing, context), context))
+      return column !== undefined && (context?.modelColumns !== undefined || context?.useNewTableRule?.() !== false)
+    }
     const images = files.filter(file => isImageName(file.name))
+    if (images.length > 0 && (await findMetadata(listing, storage)).length > 0) return true
     const others = files.filter(file => !isImageName(file.name) && !isAuxiliary(file)).length
     const folders = new Set(images.map(file => posix.dirname(file.name))).size
     // Class folders may have an annotation file for each image, whereas a table may come with a few plots.
@@ -31,12 +41,15 @@ export const imagesFormat: Format<ImageDetails> = {
     const { options } = context
     const [first] = listing.files
     if (listing.kind === 'file' && first !== undefined && !isImageName(first.name)) {
-      const root = (context.split === 'test' ? options.text('test-root') : undefined) ?? options.text('root')
-      // An empty base leaves a path relative, so that the storage looks for it in the data roots or the working directory.
-      const bases = root ? [root] : [...foldersAbove(listing), ...(isRemote(listing.base) ? [] : [''])]
+      const bases = basesOf(listing, context)
+      const column = (await isImageList(first, context.storage)) ? undefined : await findImageColumn(first, () => bases, context)
+      if (column !== undefined) return { train: indexTable(await readImageTable(first, column, context), context) }
       const index = toIndex(await readImageList(first, bases, context), context)
       return { train: { ...index, files: [...index.files, first] } }
     }
+    const tables = await readImageMetadata(listing, context)
+    if (tables !== undefined)
+      return { train: indexTable(tables.train, context), ...(tables.test && { test: indexTable(tables.test, context) }) }
     if (context.labelsOptional && !hasClassFolders(listing, context.modelClasses)) return { train: indexUnlabelled(listing, context) }
     const found = listImageFolder(listing, context)
     if (context.split !== 'test') checkTrainingClasses(found.train)
@@ -46,15 +59,19 @@ export const imagesFormat: Format<ImageDetails> = {
     const { train, test } = needsTest ? holdOutEveryTenth(found.train, context) : found
     // Predictions are listed in the order of the files, unless the shuffled ids decide which samples are held out.
     const shuffled = !context.labelsOptional || holdsOut
-    return { train: toIndex(train, context, shuffled), ...(test && { test: toIndex(test, context, shuffled) }) }
+    return {
+      train: toIndex(train, context, shuffled),
+      ...(test && { test: { ...toIndex(test, context, shuffled), isHeldOut: needsTest } })
+    }
   },
 
   open: ({ files, details }, storage) => ({
     describe: id => files[id]!.displayName,
     async read(ids, fields, signal) {
       const readImage = (id: number) => storage.read(files[id]!, 0, files[id]!.size, { signal })
+      const columns = Object.entries(details.columns).filter(([name]) => fields.includes(name))
       return {
-        label: Int32Array.from(ids, id => details.labels[id]!),
+        ...Object.fromEntries(columns.map(([name, values]) => [name, Array.from(ids, id => values[id]!)])),
         ...(fields.includes('image') && { image: await Promise.all(Array.from(ids, readImage)) })
       }
     }
@@ -75,6 +92,13 @@ export function sizeProblem({ size }: FileEntry): string | undefined {
   return size > MAX_IMAGE_BYTES ? `its ${size} bytes exceed the limit of ${MAX_IMAGE_BYTES}` : undefined
 }
 
+/** Returns the folders that the paths in a list may start from. */
+function basesOf(listing: Listing, { options, split }: IndexContext): string[] {
+  const root = (split === 'test' ? options.text('test-root') : undefined) ?? options.text('root')
+  // An empty base leaves a path relative, so that the storage looks for it in the data roots or the working directory.
+  return root ? [root] : [...foldersAbove(listing), ...(isRemote(listing.base) ? [] : [''])]
+}
+
 /** Subfolders are classes if all images are in them, or if one is named after a class of the model. */
 function hasClassFolders({ kind, files }: Listing, modelClasses: string[] = []): boolean {
   const folders = new Set(files.filter(file => isImageName(file.name)).map(file => posix.dirname(file.name)))
@@ -89,12 +113,21 @@ function indexUnlabelled({ files, displayName }: Listing, context: IndexContext)
   return { ...index, fields: index.fields.filter(field => field.role === 'input') }
 }
 
-function toIndex(list: ImageList, { bad }: IndexContext, shuffled = true): SplitIndex<ImageDetails> {
-  const images = list.images.filter(({ file }) => {
-    const problem = sizeProblem(file)
-    if (problem !== undefined) bad(`${file.displayName}: ${problem}`)
-    return problem === undefined
-  })
+function hasUsableSize(file: FileEntry, { bad }: IndexContext): boolean {
+  const problem = sizeProblem(file)
+  if (problem !== undefined) bad(`${file.displayName}: ${problem}`)
+  return problem === undefined
+}
+
+function indexTable({ rows: all, fields, sources }: ImageTable, context: IndexContext): SplitIndex<ImageDetails> {
+  const rows = all.filter(row => hasUsableSize(row, context))
+  const columns = Object.fromEntries(fields.map(({ name }) => [name, rows.map(row => row.cells[name] ?? null)]))
+  const images = rows.map(({ cells: _, ...file }) => file)
+  return { count: rows.length, fields: [IMAGE_FIELD, ...fields], files: [...images, ...sources], details: { columns } }
+}
+
+function toIndex(list: ImageList, context: IndexContext, shuffled = true): SplitIndex<ImageDetails> {
+  const images = list.images.filter(({ file }) => hasUsableSize(file, context))
   if (images.length === 0) throw new MalformedError(`none of the images of '${list.displayName}' can be read: they are empty or too large`)
   const files = new Array<FileEntry>(images.length)
   const labels = new Int32Array(images.length)
@@ -106,10 +139,10 @@ function toIndex(list: ImageList, { bad }: IndexContext, shuffled = true): Split
   return {
     count: images.length,
     fields: [
-      { name: 'image', type: 'image', role: 'input' },
+      IMAGE_FIELD,
       { name: 'label', type: 'number', elements: 'integer', role: 'label', classes: names ? { count: names.length, names } : {} }
     ],
     files,
-    details: { labels }
+    details: { columns: { label: labels } }
   }
 }

@@ -67,6 +67,8 @@ export interface SplitIndex<Details = unknown> {
   blocks?: number[]
   /** The approximate memory of all decoded blocks together, in bytes. It sets the size of the shuffle window. @default the files' size */
   bytes?: number
+  /** Set on a test split that the format has taken from the training data by itself. */
+  isHeldOut?: boolean
   details: Details
 }
 
@@ -87,6 +89,8 @@ export interface IndexContext {
   split?: 'test'
   /** The training split and its format, while separately given test data is indexed. */
   training?: { format: string; train: SplitIndex }
+  /** The columns that a trained model and its labels are made from, with `image` for any column of images. */
+  modelColumns?: string[]
   /** Set if the data is read for a trained model. It returns undefined for a column that is not needed. */
   columnHint?(name: string): ColumnHint | undefined
   /**
@@ -110,7 +114,7 @@ export interface Format<Details = unknown> {
   /** The prefix that selects the format explicitly, as in `csv:data.txt`. */
   name: string
   /** Returns whether the listed files are in this format. It decides by their names and, if necessary, by their first bytes. */
-  recognizes(listing: Listing, storage: DataStorage): boolean | Promise<boolean>
+  recognizes(listing: Listing, storage: DataStorage, context?: IndexContext): boolean | Promise<boolean>
   /**
    * Finds the splits and their records. Data with only one split is returned as `train`, whatever its name.
    *
