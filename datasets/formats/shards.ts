@@ -21,7 +21,7 @@ interface Shard {
  *
  * @throws InvalidParametersError if a folder lacks a shard, or if the files belong to two versions of the data
  */
-export function checkShards(files: FileEntry[], listing: Listing, { note }: Pick<IndexContext, 'note'>): void {
+export function checkShards(files: FileEntry[], listing: Listing, context: Pick<IndexContext, 'note' | 'useNewTableRule'>): void {
   const sets = Map.groupBy(files.flatMap(parseShard), ({ prefix, suffix }) => `${prefix}\0${suffix}`)
   for (const shards of sets.values()) {
     checkOneVersion(shards, listing)
@@ -34,7 +34,7 @@ export function checkShards(files: FileEntry[], listing: Listing, { note }: Pick
     while (present.has(first)) first++
     const name = printable(`${prefix}${String(first).padStart(number.length, '0')}-of-${total}${suffix}`)
     const problem = `'${listing.displayName}' lacks ${missing} of ${Number(total)} shards${missing === 1 ? ':' : ', such as'} ${name}`
-    if (listing.kind === 'glob') note(problem)
+    if (listing.kind === 'glob' || context.useNewTableRule?.() === false) context.note(problem)
     else throw new InvalidParametersError(`${problem}; complete the copy, or use only the present shards with '${everyFile(listing)}'`)
   }
 }

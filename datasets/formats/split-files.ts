@@ -38,7 +38,7 @@ export function isAuxiliary({ name }: FileEntry): boolean {
 export function splitFiles(
   listing: Listing,
   matches: (file: FileEntry) => boolean,
-  context: Pick<IndexContext, 'note'>
+  context: Pick<IndexContext, 'note' | 'useNewTableRule'>
 ): { train: FileEntry[]; test?: FileEntry[] } {
   if (listing.kind === 'file') return { train: listing.files }
   const candidates = listing.files.filter(file => !isAuxiliary(file))
@@ -49,7 +49,10 @@ export function splitFiles(
     'of another format',
     context
   )
-  const splits = divideBySplit(files, file => file.name, context)
+  // Release 0.2.0 took any partition's key or value for a split, and its runs keep their samples.
+  const asWords = ({ name }: FileEntry) => name.replaceAll('=', '-')
+  const isAsReleased = files.some(file => splitOf(asWords(file)) !== splitOf(file.name)) && context.useNewTableRule?.() === false
+  const splits = divideBySplit(files, isAsReleased ? asWords : file => file.name, context)
   checkShards([...splits.train, ...(splits.test ?? [])], listing, context)
   noteSplitLikePartitions(splits.train, context)
   return splits
