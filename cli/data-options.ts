@@ -21,6 +21,8 @@ export function addDataOptions(command: Command): Command {
     .addOption(list('--input <name=column>', "the column for one of the model's inputs, or a comma-separated list; may be repeated", text))
     .addOption(flag('--test-data <uri>', "the test split (default: the data's own, if it has one)", location))
     .addOption(flag('--test-fraction <f>', 'hold out this fraction of the samples as the test split', number({ from: 0, to: 0.99 })))
+    .addOption(flag('--split-by <column>', 'hold out whole groups, such as patients, by this column (default fraction: 0.2)', text))
+    .addOption(flag('--split-after <column[=value]>', 'hold out the latest samples by this column, or those after the value', text))
     .addOption(flag('--augment <preset>', 'random transforms for training images, such as cifar or imagenet (docs/images.md)', text))
     .addOption(flag('--tokenizer <file>', 'a Hugging Face tokenizer.json that splits text into tokens', location))
     .addOption(

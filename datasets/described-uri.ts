@@ -12,7 +12,7 @@ import type { InferenceHints, ModelDescription, OpenOptions } from './types.ts'
 import { BUILT_IN_NAMES, joinUri, parseUri, type UriParts } from './uri.ts'
 
 /** The options that choose a test split. Giving one of them replaces all those of the training data. */
-const SPLIT_OPTIONS = ['test-data', 'test-fraction', 'validation']
+const SPLIT_OPTIONS = ['test-data', 'test-fraction', 'validation', 'split-by', 'split-after']
 /** The options that say what values mean, as opposed to how one file was saved. They apply to new files too. */
 const VALUE_OPTIONS = ['na', 'length', 'separator', 'ignore-label']
 /** The options whose effect is stored in the description. */
@@ -33,6 +33,12 @@ export function inheritedOptions(uri: UriParts, description: ModelDescription): 
   return [...uri.options, ...parseUri(description.data).options.filter(([name]) => applies(name))]
 }
 
+/** Returns whether the URI of the training data chooses another test split than the model's run had. */
+export function hasOtherSplit(uri: UriParts, { data }: ModelDescription): boolean {
+  const splitOf = ({ options }: UriParts) => SPLIT_OPTIONS.map(name => options.find(([other]) => other === name)?.[1] ?? '').join('\0')
+  return uri.options.some(([name]) => SPLIT_OPTIONS.includes(name)) && splitOf(uri) !== splitOf(parseUri(data))
+}
+
 /** Returns the options for reading files. One that repeats an option of the training data is accepted even if no reader asks for it. */
 export function describedOptions(uri: UriParts, description: ModelDescription): UriOptions {
   const options = new UriOptions(inheritedOptions(uri, description), joinUri(uri))
@@ -50,7 +56,7 @@ export function describedOptions(uri: UriParts, description: ModelDescription): 
 export function inferenceContext(
   uri: UriParts,
   { describedBy, labels = 'described', labelsOptional = false, keep = [] }: OpenOptions
-): InferenceHints & Pick<IndexContext, 'split' | 'training' | 'columnHint'> {
+): InferenceHints & Pick<IndexContext, 'split' | 'training' | 'columnHint' | 'modelColumns'> {
   if (describedBy === undefined) return { labelsOptional }
   const { classNames, preprocessing } = describedBy
   const newData = !isTrainingData(uri, describedBy)
@@ -62,6 +68,10 @@ export function inferenceContext(
     ...(newData && { split: 'test' }),
     modelClasses: labels === 'none' ? undefined : classNames,
     tokenizerJson: preprocessing.tokenizer,
+    modelColumns: [
+      ...preprocessing.inputs.flatMap(input => (input.encoding === 'image' ? 'image' : input.fields)),
+      ...preprocessing.label.fields
+    ],
     columnHint: columnHints(uri, describedBy, keep, labels === 'described'),
     // Plain text numbers its characters as the training split does.
     training: { format: 'model', train: { count: 0, fields: [label], files: [], details: undefined } }

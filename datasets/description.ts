@@ -34,6 +34,7 @@ export function describeDataset(dataset: DatasetInfo, loss?: string): ModelDescr
       inputs: preprocessing?.inputs ?? [basicInput(dataset)],
       label: preprocessing?.label.settings ? preprocessing.label : basicLabel(dataset)
     },
+    ...(dataset.contents && { contents: dataset.contents }),
     ...(loss !== undefined && { loss })
   }
 }

@@ -109,6 +109,20 @@ export interface Fingerprint {
   digest: string
 }
 
+/** Says what the files of a dataset contain. Checkpoints and models store it, so that a file that changes later can be named. */
+export interface DataContents {
+  /** The size and a hash of each file, or of each folder if there are many files. A folder's name ends with a slash. */
+  parts: { name: string; size: number; digest: string }[]
+  /** Identifies the way in which files were grouped into parts. */
+  grouping: number
+  /** Whether the hashes cover all bytes, rather than a sample. */
+  isComplete: boolean
+  /** Whether the test split is taken from the training data, so that a change in the files moves samples between the splits. */
+  isHeldOut: boolean
+  /** A hash of the splits and the preprocessing. */
+  layout?: string | undefined
+}
+
 /** The shapes and classes of a dataset's samples. */
 export interface SampleLayout {
   /** The canonical URI, with paths as the user wrote them. Any node that can reach the same files can reopen the dataset from it. */
@@ -122,6 +136,8 @@ export interface SampleLayout {
   /** Whether the labels are regression targets rather than classes. */
   readonly targets?: boolean
   readonly fingerprint: Fingerprint
+  /** It is absent for built-in datasets, and for new data that is read for a trained model. */
+  readonly contents?: DataContents
   /** How bytes were converted to floats. It is undefined if the values are not scaled bytes. */
   readonly scaling?: Scaling
   /** Whether the channels of images are blue, green, red. Where there is `preprocessing`, its settings say so instead. */
@@ -201,6 +217,8 @@ export interface ModelDescription {
   /** The name of each class, or the text of each token. */
   classNames?: string[]
   preprocessing: Preprocessing
+  /** The files of the training data. Release 0.2.0 did not store it. */
+  contents?: DataContents
   /** The name of the loss that the model was trained with. */
   loss?: string
 }

@@ -9,6 +9,10 @@ export interface DataFlags {
   input?: string[]
   testData?: string
   testFraction?: number
+  /** Holds out whole groups of samples that have the same value in this column, which is then not an input by default. */
+  splitBy?: string
+  /** Holds out the latest samples by this column of dates or numbers. `COLUMN=VALUE` holds out those after the value. */
+  splitAfter?: string
   augment?: string
   tokenizer?: string
   skipBad?: boolean
@@ -24,12 +28,14 @@ const PATH_OPTIONS = ['test-data', 'tokenizer', 'root', 'test-root']
  * directory. A path that does not exist here is left unchanged, since it may be relative to one of the node's data roots.
  */
 export function dataUri(data: string, flags: DataFlags, cwd: string): string {
-  const { label, input, testData, testFraction, augment, tokenizer, skipBad, ignoreLabel, dataOption = [] } = flags
+  const { label, input, testData, testFraction, splitBy, splitAfter, augment, tokenizer, skipBad, ignoreLabel, dataOption = [] } = flags
   const named = {
     label,
     input,
     'test-data': testData,
     'test-fraction': testFraction,
+    'split-by': splitBy,
+    'split-after': splitAfter,
     augment,
     tokenizer,
     'skip-bad': skipBad && 1,

@@ -3,9 +3,10 @@ import { realpath } from 'node:fs/promises'
 import { resolve } from 'node:path'
 import { InvalidParametersError, MalformedError, NotFoundError } from '../../common/index.ts'
 import { badRecordsError } from '../bad-records.ts'
+import { hashContents } from '../contents.ts'
 import { checkImage, decodeImage } from '../images/decode.ts'
 import { RangeFinder } from '../images/value-range.ts'
-import { printable } from '../options.ts'
+import { printable, UriOptions } from '../options.ts'
 import { createPace, throwIfAborted } from '../pace.ts'
 import { imageDataset } from '../storage/image-dataset.ts'
 import type { ImageSample, SplitSource } from '../storage/image-source.ts'
@@ -14,7 +15,7 @@ import type { FileEntry, Listing, Storage } from '../storage/types.ts'
 import type { BasicDataset, OpenOptions } from '../types.ts'
 import { type DatasetUri, formatUri } from '../uri.ts'
 import { DECODE_CONCURRENCY, type DecodedPlanes, decodeToPlanes, type ImageFormat, NeedsStreaming, unlessStreamed } from './decode-image.ts'
-import { foldersAbove, readImageList } from './image-list-file.ts'
+import { foldersAbove, isImageList, readImageList } from './image-list-file.ts'
 import {
   checkTrainingClasses,
   holdOutEveryTenth,
@@ -23,6 +24,7 @@ import {
   listImageFolder,
   withClassesOf
 } from './image-listing.ts'
+import { findImageColumn, readImageMetadata } from './image-table.ts'
 import { imageIds, sizeProblem } from './images.ts'
 import type { IndexContext } from './types.ts'
 
@@ -38,14 +40,14 @@ export const IMAGE_PARAMETERS = {
 /** The number of training images that are examined for values of more than 8 bits. */
 const DEPTH_PROBES = 16
 
-type Context = Pick<IndexContext, 'storage' | 'note' | 'bad'> & OpenOptions
+type Context = Pick<IndexContext, 'storage' | 'options' | 'note' | 'bad'> & OpenOptions
 
 /**
  * Opens `images:DIR` or `images:TRAIN,TEST` on this machine, and decodes and resizes every image once. The samples and the digest are those
  * of gradmesh 0.1.0.
  *
  * @returns undefined if the data needs `imagesFormat`: its images differ in size, are BMP or Netpbm files, or have values that do not fit
- *   into bytes, or it has no test split
+ *   into bytes, a table describes them, or it has no test split
  * @throws NotFoundError, InvalidParametersError, MalformedError or TooLargeError, with the name of the folder or of every bad file
  */
 export async function openImages(uri: DatasetUri, options: OpenOptions): Promise<BasicDataset | undefined> {
@@ -65,8 +67,8 @@ async function decodeAll(uri: DatasetUri, storage: LocalStorage, options: OpenOp
   if ((format.height === undefined) !== (format.width === undefined))
     throw new InvalidParametersError('images: needs both ?height= and width=, or neither')
   const [notes, bad] = [new Set<string>(), new Set<string>()]
-  const context: Context = { ...options, storage, note: text => notes.add(text), bad: text => bad.add(text) }
-  const lists = await findSplits(uri.path!, context)
+  const context: Context = { ...options, storage, options: new UriOptions(), note: text => notes.add(text), bad: text => bad.add(text) }
+  const { lists, isHeldOut } = await findSplits(uri.path!, context)
   const reject = () => rejectBadFiles(lists, bad, context)
   if (bad.size > 0) await reject()
   try {
@@ -82,9 +84,11 @@ async function decodeAll(uri: DatasetUri, storage: LocalStorage, options: OpenOp
     const source = { shape, splits: [split(lists[0]), split(lists[1])] as [SplitSource, SplitSource], hash }
     const dataset = await imageDataset(formatUri(uri), { ...source, origin: () => originOf(lists, format, options.signal) }, options)
     const classNames = lists[0].classes
+    const files = lists.flatMap(({ images, source }) => [...images.map(image => image.file), ...(source ? [source] : [])])
     return {
       ...dataset,
       notes: [...notes],
+      contents: { ...(await hashContents(files, storage, options.signal)), isHeldOut },
       ...(format.bgr && channels === 3 && { bgr: true }),
       ...(classNames?.length === dataset.classes && { classNames })
     }
@@ -97,19 +101,19 @@ async function decodeAll(uri: DatasetUri, storage: LocalStorage, options: OpenOp
 /** Ends decoding at the first bad file. The other bad files are then found without decoding everything. */
 class BadImage extends MalformedError {}
 
-async function findSplits(given: string, context: Context): Promise<[ImageList, ImageList]> {
+async function findSplits(given: string, context: Context): Promise<{ lists: [ImageList, ImageList]; isHeldOut: boolean }> {
   const { storage, signal } = context
   const [first, second, more] = given.split(',')
   const whole = await storage.list(given, { signal }).catch(error => {
     if (second === undefined || !(error instanceof NotFoundError || error instanceof InvalidParametersError)) throw error
   })
   if (whole !== undefined) {
-    if (whole.kind !== 'folder') throw new NeedsStreaming()
+    if (whole.kind !== 'folder' || (await readImageMetadata(whole, context))) throw new NeedsStreaming()
     const found = listImageFolder(whole, context)
     checkTrainingClasses(found.train)
     const { train, test } = found.test === undefined ? holdOutEveryTenth(found.train, context) : found
     if (test === undefined) throw new NeedsStreaming()
-    return [train, test]
+    return { lists: [train, test], isHeldOut: found.test === undefined }
   }
   if (!first || !second || more !== undefined) {
     throw new InvalidParametersError(
@@ -118,16 +122,19 @@ async function findSplits(given: string, context: Context): Promise<[ImageList, 
   }
   const train = await listImages(await storage.list(first, { signal }), context)
   checkTrainingClasses(train)
-  return [train, withClassesOf(train, await listImages(await storage.list(second, { signal }), context))]
+  const test = withClassesOf(train, await listImages(await storage.list(second, { signal }), context))
+  return { lists: [train, test], isHeldOut: false }
 }
 
 async function listImages(listing: Listing, context: Context): Promise<ImageList> {
-  if (listing.kind === 'glob') throw new NeedsStreaming()
+  if (listing.kind === 'glob' || (await readImageMetadata(listing, context))) throw new NeedsStreaming()
   if (listing.kind === 'folder') return listClassFolders(listing, context)
   const { dataRoots } = context
   const real = { ...listing, base: await realpath(listing.base) }
   const bases = dataRoots === undefined ? foldersAbove(real) : [real.base, ...dataRoots.map(root => resolve(root))]
-  return await readImageList(listing.files[0]!, bases, context)
+  const list = listing.files[0]!
+  if (!(await isImageList(list, context.storage)) && (await findImageColumn(list, () => bases, context))) throw new NeedsStreaming()
+  return await readImageList(list, bases, context)
 }
 
 /** Decoding in advance keeps the high byte of 16-bit values and rounds floats, which suits only images that use that whole range. */

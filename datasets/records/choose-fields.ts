@@ -28,8 +28,9 @@ export interface ChosenFields {
  * names.
  *
  * @param source - names the data in messages
+ * @param group - the column of `--split-by`, which is an input only if the option `input` names it
  */
-export function chooseFields(fields: Field[], source: string, context: IndexContext & InferenceHints): ChosenFields {
+export function chooseFields(fields: Field[], source: string, context: IndexContext & InferenceHints, group?: Field): ChosenFields {
   const { options } = context
   const columns = (list: string): Field[] => findFields(fields, list, source)
   const named = options.all('label').flatMap(columns)
@@ -39,7 +40,12 @@ export function chooseFields(fields: Field[], source: string, context: IndexCont
       `${source} has no column named label or target; choose one of ${listNames(fields)} with --label COLUMN`
     )
   }
-  const others = fields.filter(field => !labels.includes(field))
+  if (group !== undefined && labels.includes(group)) {
+    throw new InvalidParametersError(
+      `--split-by ${printable(group.name)} would hold out whole labels; name the column of the groups instead`
+    )
+  }
+  const others = fields.filter(field => !labels.includes(field) && field !== group)
 
   const inputs = givenInputs(fields, source, options)
   if (inputs.length > 0) return { inputs, labels }

@@ -1,6 +1,7 @@
 import { createHash } from 'node:crypto'
 import { InvalidParametersError, MalformedError, TooLargeError } from '../../common/index.ts'
 import { badRecordsError, listProblems } from '../bad-records.ts'
+import { hashContents } from '../contents.ts'
 import { inferenceContext } from '../described-uri.ts'
 import { encodings } from '../encodings/index.ts'
 import { ignoreLabelOption, type LabelSettings } from '../encodings/labels.ts'
@@ -9,13 +10,14 @@ import { printable, type UriOptions } from '../options.ts'
 import { MAX_SAMPLES } from '../order.ts'
 import { holdOut, holdOutOption, type Selection, selectAll, without } from '../selection.ts'
 import { type DataStorage, isRemote } from '../storage/index.ts'
-import type { InferenceHints, OpenOptions, Preprocessing } from '../types.ts'
+import type { DataContents, InferenceHints, OpenOptions, Preprocessing } from '../types.ts'
 import { joinUri, type UriParts } from '../uri.ts'
 import { LocalEncoder, mapClasses } from './batch-encoder.ts'
 import { isUnlabelled, noteUnseenCategories } from './check-test-split.ts'
 import { chooseFields, type InputFields } from './choose-fields.ts'
 import { keepPretrainedTable, matchFields, matchInput, noteUnknownCategories } from './described-inputs.ts'
 import { matchLabels } from './described-labels.ts'
+import { noteDuplicates } from './duplicates.ts'
 import { formatNamed, type IndexedSplit, indexSources, type Source } from './find-splits.ts'
 import { hashFiles } from './fingerprint.ts'
 import { findKeptFields } from './kept-columns.ts'
@@ -24,6 +26,7 @@ import { adaptCleaning, planCleaning } from './plan-cleaning.ts'
 import { type LabelContext, planLabels } from './plan-labels.ts'
 import { blocksPerWindow, bytesOf, RecordSource } from './record-source.ts'
 import { SelectedRecords } from './selected-records.ts'
+import { columnSplitOption, findSplitColumn, splitByColumn } from './split-by-column.ts'
 
 /** Every record of a dataset up to this size is checked before training. In a larger one, a bad record is found when it is read. */
 const CHECKED_BYTES = 128 * 2 ** 20
@@ -56,6 +59,8 @@ export interface DatasetPlan {
   skipBad: boolean
   notes: string[]
   digest: string
+  /** It is absent for new data that is read for a trained model. */
+  contents?: DataContents
   /** Set if gradmesh 0.1.0 gave the URI the same meaning. It holds that release's splits and the URI's `validation` option. */
   released?: { train: SplitIndex; test: SplitIndex; validation: number | undefined }
 }
@@ -97,15 +102,18 @@ export async function planDataset(
   }
   const skipBad = options.flag('skip-bad') ?? false
   const rule = holdOutOption(options)
-  if (sources.length > 1 && rule !== undefined && 'fraction' in rule) {
-    throw new InvalidParametersError('the test split is given twice; use either separate test data or --test-fraction')
+  const byColumn = columnSplitOption(options)
+  const splitFlag = byColumn?.option ?? (rule !== undefined && 'fraction' in rule ? 'test-fraction' : undefined)
+  if (sources.length > 1 && splitFlag !== undefined) {
+    throw new InvalidParametersError(`the test split is given twice; use either separate test data or --${splitFlag}`)
   }
 
   const found = await indexSources(sources, context)
   const { count, fields } = found.train.index
   if (count === 0) throw bad.size > 0 ? badRecordsError([...bad], false) : new MalformedError(`${name} contains no samples`)
   if (count > MAX_SAMPLES) throw new TooLargeError(`${name} has ${count} samples; the limit is ${MAX_SAMPLES}`)
-  const chosen = describedBy ? matchFields(describedBy, fields, name, labelMode, context) : chooseFields(fields, name, context)
+  const group = byColumn?.option === 'split-by' ? findSplitColumn(byColumn, fields, name).field : undefined
+  const chosen = describedBy ? matchFields(describedBy, fields, name, labelMode, context) : chooseFields(fields, name, context, group)
   if (await isUnlabelled(chosen.labels, found, context)) {
     const problem = `${found.test!.index.files[0]?.displayName} has no labels`
     if (sources.length > 1) {
@@ -115,9 +123,9 @@ export async function planDataset(
     notes.add(`${problem}, so it is not used as the test split`)
     delete found.test
   }
-  const held = rule === undefined ? undefined : holdOut(count, rule, name)
-  if (held !== undefined && found.test !== undefined && 'fraction' in rule!) {
-    notes.add(`--test-fraction replaces the ${found.test.index.count} test samples that ${name} has`)
+  const held = byColumn ? await splitByColumn(byColumn, rule, found.train, name, context) : rule && holdOut(count, rule, name)
+  if (found.test !== undefined && splitFlag !== undefined) {
+    notes.add(`--${splitFlag} replaces the ${found.test.index.count} test samples that ${name} has`)
   }
   const train: SplitPlan = { ...found.train, selection: held?.train ?? selectAll(count) }
   const test: SplitPlan =
@@ -179,19 +187,27 @@ export async function planDataset(
       const check: Check = (columns, ids) => encoder.check(mapClasses(columns, preprocessing, split.classMap), ids)
       split.selection = without(split.selection, await findBad(splits[i]!, namesOf(used), check, context))
     }
+    if (bad.size > 0 && (!skipBad || train.selection.count === 0)) throw badRecordsError([...bad], train.selection.count > 0)
+    if (bad.size > 0)
+      notes.add(`skipped ${bad.size === 1 ? '1 sample' : `${bad.size} samples`} that cannot be read: ${listProblems([...bad], 3)}`)
+    if (describedBy === undefined) {
+      const remaining = [train, test].map(({ selection }, i) => new SelectedRecords(splits[i]!.source, selection, signal))
+      await noteDuplicates(preprocessing, remaining, test.classMap, context)
+    }
   } finally {
     await Promise.all([...new Set([trainSource, testSource])].map(source => source.close()))
   }
-  if (bad.size > 0 && (!skipBad || train.selection.count === 0)) throw badRecordsError([...bad], train.selection.count > 0)
-  if (bad.size > 0)
-    notes.add(`skipped ${bad.size === 1 ? '1 sample' : `${bad.size} samples`} that cannot be read: ${listProblems([...bad], 3)}`)
 
   // The cleaning follows from the files and the options. Leaving it out keeps the digests of release 0.2.0.
   const hash = createHash('sha256').update(`index 1 ${JSON.stringify({ ...preprocessing, cleaning: undefined })}`)
   for (const { format, index, selection } of [train, test]) {
     hash.update(`${format} ${selection.count} ${index.blocks?.join()} ${blocksPerWindow(index)};`).update(selection.ids)
   }
-  hash.update(await hashFiles([...new Set([...train.index.files, ...test.index.files])], storage, signal))
+  const layout = hash.copy().digest('hex')
+  const files = [...new Set([...train.index.files, ...test.index.files])]
+  hash.update(await hashFiles(files, storage, signal))
+  const isHeldOut = test.selection.count > 0 && (test.index.isHeldOut === true || test.index === train.index)
+  const contents = context.newData ? undefined : { ...(await hashContents(files, storage, signal)), isHeldOut, layout }
   const unchanged =
     describedBy === undefined &&
     context.released &&
@@ -207,6 +223,7 @@ export async function planDataset(
     skipBad,
     notes: [...notes],
     digest: hash.digest('hex'),
+    ...(contents && { contents }),
     ...(unchanged && found.test && { released: { train: train.index, test: found.test.index, validation } })
   }
 }

@@ -139,6 +139,7 @@ function describe(plan: DatasetPlan, releasedDigest: string | undefined): Datase
     ...(label.names && { classNames: label.names }),
     notes,
     preprocessing,
+    ...(plan.contents && { contents: plan.contents }),
     portable: releasedDigest !== undefined,
     fingerprint: { count: train.selection.count, testCount: test.selection.count, ...layout, digest: releasedDigest ?? plan.digest }
   }

@@ -64,7 +64,7 @@ export function indexWindows<S extends TokenStream>(
   const holdsOut = test === undefined && context.split === undefined && !options.has('test-data') && !options.has('test-fraction')
   const cut = train.tokens - Math.max(Math.floor(train.tokens / TEST_PART), length + 1)
   const splits = holdsOut
-    ? { train: index(train, 0, cut), test: index(train, cut) }
+    ? { train: index(train, 0, cut), test: { ...index(train, cut), isHeldOut: true } }
     : { train: index(train), ...(test && { test: index(test) }) }
   if (vocabulary.count < 2) {
     throw new MalformedError(`${train.files[0]!.displayName} contains only one distinct ${unit}; there is nothing to learn`)

@@ -1,0 +1,80 @@
+// Counts the test records that are also in the training split, because a model can score on them by memorizing.
+import { MalformedError } from '../../common/index.ts'
+import { counted } from '../formats/tables/common.ts'
+import type { Columns, IndexContext } from '../formats/types.ts'
+import { firstWhere } from '../selection.ts'
+import { isRemote } from '../storage/index.ts'
+import type { Preprocessing } from '../types.ts'
+import { fieldsOf, mapClasses } from './batch-encoder.ts'
+import { hashRecords } from './record-hash.ts'
+import { bytesOf } from './record-source.ts'
+import type { Chunk, SelectedRecords } from './selected-records.ts'
+
+/** A split on this machine is compared completely up to this size. Of a larger one, a sample is compared. */
+const SCANNED_BYTES = 512 * 2 ** 20
+const SCANNED_REMOTE_BYTES = 128 * 2 ** 20
+const SCANNED_REMOTE_FILES = 1000
+/** Only the hashes of test records are kept, at 9 bytes each. */
+const MAX_TEST_RECORDS = 2 ** 22
+const SAMPLED_RECORDS = 100_000
+
+/**
+ * Reports how many test records have the same inputs and labels as a training record.
+ *
+ * @param classMap - the dataset's class for each class index of the test split
+ */
+export async function noteDuplicates(
+  preprocessing: Preprocessing,
+  [train, test]: SelectedRecords[],
+  classMap: number[] | undefined,
+  { note }: IndexContext
+): Promise<void> {
+  if (test.count === 0) return
+  const [scansTrain, scansTest] = [isScanned(train), isScanned(test) && test.count <= MAX_TEST_RECORDS]
+  // A sample of single records, such as image files, is too small to contain both of two equal ones.
+  if (!scansTrain && train.source.blockStarts === undefined) return
+  const fields = fieldsOf(preprocessing)
+  const hashesOf = (columns: Columns, count: number) =>
+    hashRecords(
+      fields.map(field => columns[field]!),
+      count
+    )
+  const read = async function* (records: SelectedRecords, isWhole: boolean): AsyncGenerator<Chunk> {
+    if (isWhole) yield* records.scan(fields)
+    else yield await records.sample(fields, SAMPLED_RECORDS)
+  }
+  try {
+    const room = new Float64Array(Math.min(test.count, MAX_TEST_RECORDS))
+    let compared = 0
+    for await (const { ids, columns } of read(test, scansTest)) {
+      room.set(hashesOf(mapClasses(columns, preprocessing, classMap), ids.length), compared)
+      compared += ids.length
+    }
+    const hashes = room.subarray(0, compared).sort()
+    const isFound = new Uint8Array(compared)
+    let equal = 0
+    for await (const { ids, columns } of read(train, scansTrain)) {
+      for (const hash of hashesOf(columns, ids.length)) {
+        for (let i = firstWhere(compared, k => hashes[k]! >= hash); hashes[i] === hash && !isFound[i]; i++) {
+          isFound[i] = 1
+          equal++
+        }
+      }
+    }
+    if (equal === 0) return
+    const scope = `${scansTrain ? '' : 'at least '}${equal} of ${counted(compared, scansTest ? 'test sample' : 'compared test sample')}`
+    note(
+      `${scope} ${equal === 1 ? 'equals' : 'equal'} a training sample, so the test score may be too high; ` +
+        'remove the copies, or keep related rows together with --split-by COLUMN'
+    )
+  } catch (error) {
+    // In large data, a damaged record is reported when training reaches it, where --skip-bad applies.
+    if (!(error instanceof MalformedError)) throw error
+    note(`the test samples were not compared with the training samples: ${error.message}`)
+  }
+}
+
+function isScanned({ source: { index } }: SelectedRecords): boolean {
+  if (!isRemote(index.files[0]!.url)) return bytesOf(index) <= SCANNED_BYTES
+  return bytesOf(index) <= SCANNED_REMOTE_BYTES && index.files.length <= SCANNED_REMOTE_FILES
+}

@@ -1,0 +1,167 @@
+// Holds out whole groups, or the latest records, so that related records do not end up in both splits.
+import { InvalidParametersError } from '../../common/index.ts'
+import { cellRules, cleanNumber, cleanText, isMissing } from '../encodings/cleaning.ts'
+import { dateOrderOption, findDateOrder, parseDate } from '../encodings/dates.ts'
+import { counted, quote } from '../formats/tables/common.ts'
+import type { Field, IndexContext, Value } from '../formats/types.ts'
+import type { UriOptions } from '../options.ts'
+import { firstWhere, type HoldOut, type Selection, selectAll } from '../selection.ts'
+import { findField, findFields } from './choose-fields.ts'
+import { formatNamed, type IndexedSplit } from './find-splits.ts'
+import { hashRecords } from './record-hash.ts'
+import { RecordSource } from './record-source.ts'
+import { SelectedRecords } from './selected-records.ts'
+
+const DEFAULT_FRACTION = 0.2
+/** The number of dates from which the order of their parts is derived. */
+const SAMPLED_DATES = 10_000
+const PLAIN_CELLS = cellRules({ missing: [''], columns: [] })('')
+
+/** One of the options `split-by` and `split-after`. */
+export interface ColumnSplit {
+  option: 'split-by' | 'split-after'
+  /** The column's name. For `split-after`, it may be followed by `=` and the last value of the training split. */
+  text: string
+}
+
+/** Gives the records their places on a line whose end is the test split. A text in place of a number says what is wrong with the value. */
+type KeysOf = (values: ArrayLike<Value>) => ArrayLike<number | string>
+
+export function columnSplitOption(options: UriOptions): ColumnSplit | undefined {
+  const [by, after] = [options.text('split-by'), options.text('split-after')]
+  if (by !== undefined && after !== undefined) throw new InvalidParametersError('give either --split-by or --split-after, not both')
+  return by !== undefined ? { option: 'split-by', text: by } : after !== undefined ? { option: 'split-after', text: after } : undefined
+}
+
+/** Returns the column that divides the records, and the value that follows its name. */
+export function findSplitColumn({ option, text }: ColumnSplit, fields: Field[], source: string): { field: Field; last?: string } {
+  const [name, last] = option === 'split-after' && findField(fields, text) === undefined ? text.split(/=(?=[^=]*$)/) : [text]
+  const [field, second] = findFields(fields, name!, source)
+  if (second !== undefined) throw new InvalidParametersError(`--${option} takes one column, not ${quote(text)}`)
+  if (field!.type !== 'number' && field!.type !== 'string') {
+    throw new InvalidParametersError(`--${option} needs a column of numbers or text, but ${quote(field!.name)} is of type ${field!.type}`)
+  }
+  return { field: field!, ...(last !== undefined && { last }) }
+}
+
+/**
+ * Divides the records by a column. Records with the same value always stay together. Those without a value are reported as bad and belong
+ * to neither split. It takes 16 bytes of memory per record.
+ *
+ * @param rule - the share of the test split, which is met as closely as the values allow
+ * @param source - names the data in messages
+ * @throws InvalidParametersError if one of the splits would be empty
+ */
+export async function splitByColumn(
+  split: ColumnSplit,
+  rule: HoldOut | undefined,
+  { format, index }: IndexedSplit,
+  source: string,
+  context: IndexContext
+): Promise<{ train: Selection; test: Selection }> {
+  const { field, last } = findSplitColumn(split, index.fields, source)
+  const column = quote(field.name)
+  if (last !== undefined && rule !== undefined) {
+    throw new InvalidParametersError(
+      '--split-after COLUMN=VALUE already fixes the size of the test split; omit the value or --test-fraction'
+    )
+  }
+  const fraction = rule === undefined ? DEFAULT_FRACTION : 'every' in rule ? 1 / rule.every : rule.fraction
+  const reader = new RecordSource(index, await formatNamed(format).open(index, context.storage), [field.name], true)
+  try {
+    const records = new SelectedRecords(reader, selectAll(index.count), context.signal)
+    const keysOf = split.option === 'split-by' ? groupKeys : await timeKeys(field, records, context.options)
+    const keys = await readKeys(field.name, keysOf, records, context)
+    // NaN is sorted to the end.
+    const all = keys.toSorted()
+    const sorted = all.subarray(
+      0,
+      firstWhere(all.length, i => Number.isNaN(all[i]))
+    )
+    const limit = last === undefined ? lastTrainingKey(sorted, fraction) : parseLast(last, field, keysOf)
+    const trained = firstWhere(sorted.length, i => sorted[i]! > limit)
+    if (trained === 0 || (trained === sorted.length && fraction > 0)) {
+      const reason = last === undefined ? 'fewer than two different values' : `${trained === 0 ? 'only' : 'no'} values after ${quote(last)}`
+      throw new InvalidParametersError(`column ${column} of ${source} has ${reason}, so --${split.option} would leave one split empty`)
+    }
+    const tested = idsWhere(keys, key => key > limit)
+    if (tested.length > 0) {
+      const firstId = keys.indexOf(sorted[trained]!)
+      const first = (await reader.read([firstId], [field.name], context.signal))[field.name]![0]
+      const which =
+        split.option === 'split-by'
+          ? `${countDistinct(sorted.subarray(trained))} of the ${countDistinct(sorted)} groups in ${column}`
+          : `the samples with ${column} from ${quote(String(first))} on`
+      context.note(`the test split has ${which}: ${tested.length} of ${counted(sorted.length, 'sample')}`)
+    }
+    return {
+      train: { count: trained, ids: idsWhere(keys, key => !(key <= limit)), except: true },
+      test: { count: tested.length, ids: tested, except: false }
+    }
+  } finally {
+    await reader.close()
+  }
+}
+
+/** A group's place depends only on its name, so the split does not depend on the order of the records or on the job's seed. */
+const groupKeys: KeysOf = values => {
+  // A column may be read as numbers for training and as text for a prediction.
+  const names = Array.from(values, value => cleanNumber(value, PLAIN_CELLS)).map(name => (isMissing(name) ? '' : cleanText(String(name))))
+  const hashes = hashRecords([names], names.length)
+  return names.map((name, i) => (name === '' ? Number.NaN : hashes[i]!))
+}
+
+async function timeKeys({ name }: Field, records: SelectedRecords, options: UriOptions): Promise<KeysOf> {
+  const sample = Array.from((await records.sample([name], SAMPLED_DATES)).columns[name]!).filter(value => !isMissing(value))
+  const rules = cellRules()(name)
+  if (sample.every(value => typeof cleanNumber(value, rules) === 'number')) {
+    const toKey = (number: number | string) => (typeof number === 'string' ? `${quote(number)}, which is not a number` : number)
+    return values => Array.from(values, value => toKey(cleanNumber(value, rules)))
+  }
+  const order = dateOrderOption(options) ?? findDateOrder(name, sample)
+  const parsed = sample.map(value => parseDate(value, order, rules))
+  if (parsed.every(key => typeof key === 'string')) {
+    throw new InvalidParametersError(`--split-after needs a column of numbers or dates, but ${quote(name)} has ${parsed[0]}`)
+  }
+  return values => Array.from(values, value => parseDate(value, order, rules))
+}
+
+async function readKeys(name: string, keysOf: KeysOf, records: SelectedRecords, { bad }: IndexContext): Promise<Float64Array> {
+  const keys = new Float64Array(records.count).fill(Number.NaN)
+  for await (const { ids, columns } of records.scan([name])) {
+    const found = keysOf(columns[name]!)
+    for (const [i, id] of ids.entries()) {
+      const key = found[i]!
+      if (typeof key === 'number' && !Number.isNaN(key)) keys[id] = key
+      else bad(`${records.describe(id)}: ${quote(name)}, which decides the split, has ${typeof key === 'string' ? key : 'no value'}`)
+    }
+  }
+  return keys
+}
+
+function parseLast(text: string, { name }: Field, keysOf: KeysOf): number {
+  const key = keysOf([text])[0]
+  if (typeof key === 'number' && !Number.isNaN(key)) return key
+  throw new InvalidParametersError(`--split-after gives ${quote(name)} ${typeof key === 'string' ? key : 'no value'}`)
+}
+
+/** Returns the key after which the share of the records is nearest to `fraction`, without leaving a split empty if that can be avoided. */
+function lastTrainingKey(sorted: Float64Array, fraction: number): number {
+  if (fraction === 0) return Number.POSITIVE_INFINITY
+  const wanted = Math.min(sorted.length - 1, Math.round(sorted.length * (1 - fraction)))
+  const key = sorted[wanted]!
+  const start = firstWhere(sorted.length, i => sorted[i]! >= key)
+  const end = firstWhere(sorted.length, i => sorted[i]! > key)
+  const isTested = start > 0 && (end === sorted.length || wanted - start <= end - wanted)
+  return isTested ? sorted[start - 1]! : key
+}
+
+function idsWhere(keys: Float64Array, condition: (key: number) => boolean): Uint32Array {
+  const ids = new Uint32Array(keys.reduce((count, key) => count + Number(condition(key)), 0))
+  for (let id = 0, next = 0; id < keys.length; id++) if (condition(keys[id]!)) ids[next++] = id
+  return ids
+}
+
+function countDistinct(sorted: Float64Array): number {
+  return sorted.reduce((count, key, i) => count + Number(key !== sorted[i - 1]), 0)
+}
