@@ -7,6 +7,8 @@ export const DATA_FLAGS = [
   'input',
   'testData',
   'testFraction',
+  'splitBy',
+  'splitAfter',
   'augment',
   'tokenizer',
   'skipBad',
