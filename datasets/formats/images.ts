@@ -48,6 +48,8 @@ export const imagesFormat: Format<ImageDetails> = {
       return { train: { ...index, files: [...index.files, first] } }
     }
     const tables = await readImageMetadata(listing, context)
+    // Recording the rule keeps nodes of release 0.2.0 out of the job.
+    if (tables !== undefined) context.useNewTableRule?.()
     if (tables !== undefined)
       return { train: indexTable(tables.train, context), ...(tables.test && { test: indexTable(tables.test, context) }) }
     if (context.labelsOptional && !hasClassFolders(listing, context.modelClasses)) return { train: indexUnlabelled(listing, context) }
