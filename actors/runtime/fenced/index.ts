@@ -9,5 +9,6 @@
  * await durable.commit(patch)
  */
 export type { RecoverOptions, Recovery } from './epochs.ts'
-export { Fenced, REPLICAS } from './fenced.ts'
+export { Fenced } from './fenced.ts'
+export { REPLICAS } from './ownership.ts'
 export { actorOf, isPartition, partitionOf } from './partitions/partition-core.ts'

@@ -141,13 +141,13 @@ export class Maintenance {
 
   /** Returns what this node must do for a partition next, if anything. */
   #repairOf(partition: string): Repair | undefined {
-    const { mesh, epochs, staying, needsVoters } = this.#init.context
+    const { mesh, epochs, staying } = this.#init.context
     const record = epochs.get(partition)!
     if (!this.#isResponsible(partition) || epochs.lost(record).length > 0) return undefined
     const misplaced = record.owner === mesh.peer && (this.#preferred(partition) ?? mesh.peer) !== mesh.peer
     if (misplaced && !staying().includes(mesh.peer)) return 'give-up'
     if (!isSettled(record)) return 'transfer'
-    if (needsVoters(partition, record)) return 'change-voters'
+    if (needsVoters(this.#init.context, partition, record)) return 'change-voters'
     return misplaced ? 'give-up' : undefined
   }
 
@@ -195,4 +195,19 @@ export class Maintenance {
       .catch(error => logger.debug(`the ${task} will be repeated: ${error.message}`))
       .finally(() => this.#blockedUntil.set(task, clock.now() + RETRY_MS))
   }
+}
+
+/**
+ * Whether a partition must get other voters. A voter that stops and that no node can replace keeps its place while the others are a
+ * majority. Otherwise restarting a node would copy every actor twice.
+ */
+export function needsVoters(context: PartitionContext, partition: string, { voters }: EpochRecord): boolean {
+  const { mesh, epochs, replicas } = context
+  const wanted = epochs.voters(partition, voters, replicas(partition))
+  if (wanted.some(peer => !voters.includes(peer))) return true
+  if (wanted.length === voters.length) return false
+  const staying = context.staying()
+  const known = [...mesh.members().flatMap(member => (member.state === 'left' ? [] : [member.peer])), ...mesh.missing()]
+  const isObsolete = (peer: string) => !wanted.includes(peer) && (staying.includes(peer) || !known.includes(peer))
+  return voters.some(isObsolete) || voters.filter(peer => staying.includes(peer)).length * 2 <= voters.length
 }

@@ -1,11 +1,15 @@
 import { FencedError } from '../../../../common/index.ts'
 import type { KeyValue } from '../../../../mesh/index.ts'
-import type { Durable } from '../../activation/index.ts'
+import type { Durable, Kind } from '../../activation/index.ts'
+import { isSettled } from '../epoch-core.ts'
 import type { RecoverOptions, Recovery } from '../epochs.ts'
 import type { Owner } from '../owner.ts'
+import type { Ownership, StateChange } from '../ownership.ts'
 import { type EpochRecord, laterThan, type Position, type ReplicaReply, type ReplicaRequest, type Snapshot } from '../replica-core.ts'
+import type { ReplicationMessage } from '../snapshot-transfer.ts'
+import { Batches } from './batches.ts'
 import type { PartitionContext } from './context.ts'
-import { Maintenance } from './maintenance.ts'
+import { Maintenance, needsVoters } from './maintenance.ts'
 import { activationEpoch, actorOf, isPartition, partitionEpochOf, partitionOf, storedSince } from './partition-core.ts'
 import { PartitionStore, type Shelf } from './partition-store.ts'
 import { PartitionedState, type PartitionedStateInit } from './partitioned-state.ts'
@@ -14,13 +18,14 @@ import { Requests } from './requests.ts'
 import { Terms } from './terms.ts'
 
 /** Manages the partitions of one node: those that it owns, and those that it stores as a voter. partition-core.ts explains the rules. */
-export class Partitions {
+export class Partitions implements Ownership {
   readonly policy: Policy
   readonly #context: PartitionContext
   readonly #store: PartitionStore
   readonly #terms: Terms
   readonly #requests: Requests
   readonly #maintenance: Maintenance
+  readonly #batches: Batches
   readonly #stateInit: PartitionedStateInit
 
   constructor(context: PartitionContext, disk: KeyValue) {
@@ -34,6 +39,7 @@ export class Partitions {
     this.#terms = terms
     this.#requests = requests
     this.#maintenance = new Maintenance({ context, policy, store, terms, requests })
+    this.#batches = new Batches(context)
     this.#stateInit = { context, terms, requests }
     for (const partition of [...store.partitions(), ...this.#recorded()]) policy.begin(partition)
   }
@@ -43,37 +49,54 @@ export class Partitions {
     return this.#requests.listed
   }
 
-  /** @param runs - whether the actor has a run loop; undefined if its code is not going to run */
-  durable(name: string, runs: boolean | undefined): Durable {
-    return new PartitionedState(this.#stateInit, name, runs)
+  termOf(name: string, epoch: number): { record: string; epoch: number } {
+    return { record: partitionOf(name), epoch: partitionEpochOf(epoch) }
   }
 
-  /** Returns the object that commits an actor's state on this node, if there is one. */
+  fenceOf(record: EpochRecord): number {
+    return activationEpoch(record.epoch, 0)
+  }
+
+  durable(name: string, kind: Kind): Durable {
+    return new PartitionedState(this.#stateInit, name, kind.traits.runs)
+  }
+
+  async edit(name: string, _kind: Kind | undefined, erase: boolean, change: StateChange): Promise<void> {
+    const durable = new PartitionedState(this.#stateInit, name, undefined)
+    let erased = false
+    try {
+      await durable.commit(change(await durable.open()))
+      erased = erase
+    } finally {
+      durable.close(erased, true)
+    }
+  }
+
   ownerOf(name: string): Owner | undefined {
     return this.#terms.get(partitionOf(name))?.ownerOf(name)
   }
 
-  /** Whether this node knows that an activation may no longer write. */
   isStale(name: string, epoch: number): boolean {
     const partition = partitionOf(name)
     const newest = this.#context.epochs.get(partition)?.epoch ?? 0
     return newest > partitionEpochOf(epoch) || this.#terms.get(partition)?.hasAbandoned(name, epoch) === true
   }
 
-  /** Returns the blocks of an actor's state that this node has. */
   blocks(name: string): Snapshot {
     if (!this.policy.hasBegun(name)) return []
     return [...this.#store.base(this.#shelf(partitionOf(name)), name), ...(this.ownerOf(name)?.base ?? [])]
   }
 
-  /** Fences all epochs of a partition before `epoch`. @throws if the fence cannot be written to disk */
-  promise(partition: string, epoch: number): Position {
+  async promise(partition: string, epoch: number): Promise<Position> {
     this.policy.begin(partition)
     this.#store.raiseFence(partition, epoch)
     return { epoch: 0, seq: 0 }
   }
 
-  /** Handles a request from the owner of the newest epoch that this node knows. */
+  transmit(to: string, message: ReplicationMessage): void {
+    this.#batches.send(to, message)
+  }
+
   request(from: string, request: ReplicaRequest): void {
     const { send, logger } = this.#context
     const { name, epoch, round, kind } = request
@@ -97,7 +120,6 @@ export class Partitions {
     else term?.ownerOf(reply.name)?.reply(from, reply)
   }
 
-  /** Handles the record of a partition's new epoch. */
   learned(partition: string, { epoch }: EpochRecord): void {
     this.policy.begin(partition)
     if ((this.#terms.get(partition)?.epoch ?? epoch) < epoch)
@@ -135,9 +157,13 @@ export class Partitions {
     return { ...recovery, survivors, from: newest.epoch === 0 ? undefined : newest }
   }
 
-  /** Passivates all actors and gives up all partitions of this node. */
-  async drain(): Promise<void> {
-    await Promise.all(this.#recorded().map(partition => this.#terms.giveUp(partition)))
+  async drain(signal: AbortSignal | undefined): Promise<void> {
+    if (!signal?.aborted) await Promise.all(this.#recorded().map(partition => this.#terms.giveUp(partition)))
+  }
+
+  /** The owner of a partition notices by itself that it needs other voters. */
+  release(records: [string, EpochRecord][]): number {
+    return records.filter(([partition, record]) => !isSettled(record) || needsVoters(this.#context, partition, record)).length
   }
 
   close(): void {
@@ -145,6 +171,7 @@ export class Partitions {
     this.#requests.close()
     this.#terms.close()
     this.#store.flush()
+    this.#batches.close()
   }
 
   #recorded(): string[] {
