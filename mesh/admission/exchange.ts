@@ -4,7 +4,7 @@ import { AdmissionError, GradmeshError, UnreachableError } from '../../common/in
 import type { Authority } from './authority.ts'
 import { type CertificateChain, CLOCK_TOLERANCE_MS, MAX_CHAIN_BYTES } from './certificate.ts'
 import { ClockSkewError } from './clock-skew.ts'
-import { Hello, Verdict } from './pb/admission.ts'
+import { Hello, Verdict } from './messages.ts'
 
 /** The first protocol of every connection, and the only one until both sides have accepted each other. */
 export const ADMISSION_PROTOCOL = '/gradmesh/admission/1.0.0'
@@ -41,7 +41,7 @@ export async function requestAdmission(
 ): Promise<Admitted> {
   const lp = lpStream(stream, { maxDataLength: MAX_MESSAGE_BYTES, maxBufferSize: 2 * MAX_MESSAGE_BYTES })
   const { mesh, certificate, claim } = authority.credentials()
-  const hello = { mesh, certificate: owned(certificate), grant: owned(claim?.grant), proof: owned(claim?.proof) }
+  const hello = { mesh, certificate, grant: claim?.grant, proof: claim?.proof }
   await lp.write(Hello.encode({ ...hello, time: Math.round(authority.now()) }), { signal })
   const verdict = await readVerdict(lp, signal)
   if (!verdict.accepted && verdict.time !== undefined) throw new ClockSkewError(peer, verdict.time, authority.now())
@@ -90,7 +90,7 @@ export async function answerAdmission(
     throw error
   }
   const time = Math.round(authority.now())
-  await writeVerdict(lp, { accepted: true, certificate: owned(authority.chain()?.bytes), issued: owned(issued), time }, signal)
+  await writeVerdict(lp, { accepted: true, certificate: authority.chain()?.bytes, issued, time }, signal)
   const answer = await readVerdict(lp, signal)
   if (!answer.accepted) throw refusal(peer, answer)
   accept(chain)
@@ -153,11 +153,6 @@ async function readMessage<T>(lp: LengthPrefixedStream<Stream>, signal: AbortSig
   } catch (error) {
     throw new AdmissionError('the peer sent a malformed admission message', { cause: error })
   }
-}
-
-/** The generated codecs require arrays that are backed by an ArrayBuffer, which all arrays here are. */
-function owned(bytes: Uint8Array | undefined): Uint8Array<ArrayBuffer> | undefined {
-  return bytes as Uint8Array<ArrayBuffer> | undefined
 }
 
 /** Makes a string from a peer safe to print on one line of a log. */

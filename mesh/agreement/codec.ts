@@ -1,7 +1,7 @@
 import { MalformedError, VersionError } from '../../common/index.ts'
 import { type Ballot, MAX_ROUND } from './ballot.ts'
 import { MAX_AGREEMENT_MESSAGE, MAX_KEY_BYTES, MAX_REPORT_BYTES, MAX_VALUE_BYTES } from './limits.ts'
-import { StoredRegister, AgreementMessage as Wire, type Ballot as WireBallot } from './pb/agreement.ts'
+import { StoredRegister, AgreementMessage as Wire, type Ballot as WireBallot } from './messages.ts'
 import type { AgreementMessage, RefuseReason, Register } from './state.ts'
 
 const kinds = ['prepare', 'promise', 'refuse', 'accept', 'accepted', 'decided', 'query', 'undecided'] as const
@@ -12,19 +12,17 @@ const FORMAT_VERSION = 1
 const MAX_PEER_BYTES = 128
 const MAX_GROUP_BYTES = 32
 
-type Bytes = Uint8Array<ArrayBuffer>
-
 export function encodeAgreement(message: AgreementMessage): Uint8Array {
   const wire: Partial<Wire> = { kind: kinds.indexOf(message.kind) + 1, key: message.key }
   if ('ballot' in message) wire.ballot = message.ballot
   if ('group' in message) wire.group = message.group
-  if ('value' in message) wire.value = message.value as Bytes
+  if ('value' in message) wire.value = message.value
   switch (message.kind) {
     case 'promise':
-      wire.report = message.report as Bytes
+      wire.report = message.report
       if (message.vote !== undefined) {
         wire.other = message.vote.ballot
-        wire.value = message.vote.value as Bytes
+        wire.value = message.vote.value
       }
       break
     case 'refuse':
@@ -89,8 +87,8 @@ export function encodeRegister(register: Register): Uint8Array {
     form: FORMAT_VERSION,
     group,
     ...(promised === undefined ? {} : { promised }),
-    ...(vote === undefined ? {} : { accepted: vote.ballot, value: vote.value as Bytes }),
-    ...(decision === undefined ? {} : { decided: true, value: decision.value as Bytes, forced: decision.forced })
+    ...(vote === undefined ? {} : { accepted: vote.ballot, value: vote.value }),
+    ...(decision === undefined ? {} : { decided: true, value: decision.value, forced: decision.forced })
   })
 }
 

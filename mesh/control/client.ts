@@ -2,8 +2,7 @@ import type { Stream } from '@libp2p/interface'
 import { AbortedError, DeadlineError, deadlines, NotDeliveredError, OutcomeUnknownError, OverloadedError } from '../../common/index.ts'
 import { Channel } from './channel.ts'
 import { MAX_FRAME_BYTES, MAX_IN_FLIGHT, MAX_QUEUE_BYTES } from './limits.ts'
-import { cancelFrame, errorOf, requestFrame } from './messages.ts'
-import { Frame } from './pb/control.ts'
+import { cancelFrame, errorOf, Frame, requestFrame } from './messages.ts'
 import type { RequestOptions } from './types.ts'
 
 interface Pending {

@@ -1,14 +1,12 @@
 import { MalformedError, TooLargeError } from '../../common/index.ts'
-import { MembershipMessage as Wire, type MemberRecord as WireRecord } from './pb/membership.ts'
+import { MembershipMessage as Wire, type MemberRecord as WireRecord } from './messages.ts'
 import {
   MAX_ADDRESS_BYTES,
-  MAX_ADDRESSES,
   MAX_EPOCH,
   MAX_INCARNATION,
   MAX_MEMBERSHIP_MESSAGE,
   MAX_PEER_BYTES,
   MAX_PROOF_BYTES,
-  MAX_RECORDS_PER_MESSAGE,
   MAX_VERSION_BYTES,
   type MemberRecord,
   type MemberState
@@ -24,7 +22,7 @@ export function encodeMembership(message: MembershipMessage): Uint8Array {
     kind: kinds.indexOf(message.kind) + 1,
     epoch: message.epoch,
     incarnation: message.incarnation,
-    records: message.records.map(toWire),
+    records: message.records.map(record => ({ ...record, state: states.indexOf(record.state) })),
     ...('probe' in message ? { probe: message.probe } : {}),
     ...('target' in message ? { target: message.target } : {}),
     ...('digest' in message ? { digest: message.digest } : {}),
@@ -36,15 +34,6 @@ export function encodeMembership(message: MembershipMessage): Uint8Array {
   return bytes
 }
 
-function toWire(record: MemberRecord): WireRecord {
-  return {
-    ...record,
-    state: states.indexOf(record.state),
-    version: record.version as Uint8Array<ArrayBuffer>,
-    proof: record.proof as Uint8Array<ArrayBuffer>
-  }
-}
-
 /** @throws MalformedError unless `bytes` is one complete message within the limits in record.ts */
 export function decodeMembership(bytes: Uint8Array): MembershipMessage {
   if (bytes.length > MAX_MEMBERSHIP_MESSAGE) {
@@ -52,7 +41,7 @@ export function decodeMembership(bytes: Uint8Array): MembershipMessage {
   }
   let wire: Wire
   try {
-    wire = Wire.decode(bytes, { limits: { records: MAX_RECORDS_PER_MESSAGE } })
+    wire = Wire.decode(bytes)
   } catch (error) {
     throw new MalformedError(`cannot decode a membership message of ${bytes.length} bytes: ${String(error)}`, { cause: error })
   }
@@ -109,8 +98,6 @@ function checkPeerId(text: string, what: string): string {
 }
 
 function addresses(texts: string[]): string[] {
-  if (texts.length > MAX_ADDRESSES)
-    throw new MalformedError(`membership record has ${texts.length} addresses; the limit is ${MAX_ADDRESSES}`)
   for (const text of texts) {
     if (text === '' || Buffer.byteLength(text) > MAX_ADDRESS_BYTES) {
       throw new MalformedError(`membership address has ${text.length} characters; expected 1 to ${MAX_ADDRESS_BYTES} bytes`)

@@ -2,7 +2,7 @@ import { encode } from '@ipld/dag-cbor'
 import { checkFormatVersion, MAX_RECORD_BYTES, MalformedError, TooLargeError } from '../../common/index.ts'
 import { type Authority, CLOCK_TOLERANCE_MS, formatDuration } from '../admission/index.ts'
 import { verifySignature } from '../identity/index.ts'
-import type { Record as Wire } from './pb/records.ts'
+import type { Record as Wire } from './messages.ts'
 
 /** One version of one replicated value. */
 export interface MeshRecord {
@@ -68,7 +68,7 @@ export function verifyRecord(wire: Wire, authority: Authority, now: number, know
 
 /** Returns the message in which a record is sent and stored. */
 export function toWire(record: SignedRecord): Wire {
-  return { ...record, format: RECORD_FORMAT } as Wire
+  return { ...record, format: RECORD_FORMAT }
 }
 
 /** Caches verified certificates, because all records of an author carry the same one. */

@@ -2,7 +2,7 @@ import { AbortedError, type Clock, type Logger, MalformedError, type Rng, shuffl
 import { type Authority, CLOCK_TOLERANCE_MS } from '../admission/index.ts'
 import type { Control } from '../control/index.ts'
 import type { KeyValue } from '../state/index.ts'
-import { Difference, Digest, type Entry, Records as RecordsMessage, Wanted, Record as Wire } from './pb/records.ts'
+import { BUCKETS, Difference, Digest, type Entry, MAX_BATCH, Records as RecordsMessage, Wanted, Record as Wire } from './messages.ts'
 import {
   CertificateCache,
   MAX_TTL_MS,
@@ -14,7 +14,7 @@ import {
   toWire,
   verifyRecord
 } from './record.ts'
-import { BUCKETS, type KindRule, RecordStore } from './store.ts'
+import { type KindRule, RecordStore } from './store.ts'
 
 const PUSH_PROTOCOL = '/gradmesh/records/1.0.0'
 const DIGEST_PROTOCOL = '/gradmesh/records-digest/1.0.0'
@@ -27,10 +27,8 @@ const COMPARE_TIMEOUT_MS = 5000
 const SMALL_MESH = 8
 /** A node with more peers pushes or forwards a change to this many random ones. */
 const FANOUT = 3
-/** The maximum number of records, and of bytes, in one message. */
-const MAX_BATCH = 1024
+/** The maximum size of the records in one message. */
 const MAX_BATCH_BYTES = 1024 * 1024
-const MAX_ENTRIES = 20_000
 
 export interface PutOptions {
   /** Milliseconds until the record counts as absent. @default a day */
@@ -103,9 +101,9 @@ class ReplicatedRecords implements Records {
     this.#log = (init.logger ?? silentLogger).child('records')
     const { control } = init
     this.#cleanups = [
-      control.onNotify(PUSH_PROTOCOL, (from, bytes) => this.#receive(from, RecordsMessage.decode(bytes, LIMITS))),
-      control.handle(DIGEST_PROTOCOL, bytes => this.#answerDigest(Digest.decode(bytes, { limits: { buckets: BUCKETS } }))),
-      control.handle(WANTED_PROTOCOL, bytes => this.#answerWanted(Wanted.decode(bytes, { limits: { entries: MAX_ENTRIES } })))
+      control.onNotify(PUSH_PROTOCOL, (from, bytes) => this.#receive(from, RecordsMessage.decode(bytes))),
+      control.handle(DIGEST_PROTOCOL, bytes => this.#answerDigest(Digest.decode(bytes))),
+      control.handle(WANTED_PROTOCOL, bytes => this.#answerWanted(Wanted.decode(bytes)))
     ]
     this.#restore()
     this.#schedule()
@@ -162,9 +160,7 @@ class ReplicatedRecords implements Records {
     const { control } = this.#init
     const ask = { ...options, deadline: COMPARE_TIMEOUT_MS }
     const digest = this.#store.digest(this.#now())
-    const { buckets, entries } = Difference.decode(await control.request(peer, DIGEST_PROTOCOL, Digest.encode({ buckets: digest }), ask), {
-      limits: { buckets: BUCKETS, entries: MAX_ENTRIES }
-    })
+    const { buckets, entries } = Difference.decode(await control.request(peer, DIGEST_PROTOCOL, Digest.encode({ buckets: digest }), ask))
     if (buckets.length === 0) return
     const theirs = new Map(entries.map(entry => [`${entry.kind}\n${entry.key}`, entry]))
     const differing = this.#store.inBuckets(new Set(buckets), this.#now()).filter(record => {
@@ -175,7 +171,7 @@ class ReplicatedRecords implements Records {
     let wanted = entries.filter(entry => this.#store.isNews(entry, this.#now()))
     while (wanted.length > 0) {
       const reply = await control.request(peer, WANTED_PROTOCOL, Wanted.encode({ entries: wanted }), ask)
-      this.#receive(peer, RecordsMessage.decode(reply, LIMITS))
+      this.#receive(peer, RecordsMessage.decode(reply))
       const rest = wanted.filter(entry => this.#store.isNews(entry, this.#now()))
       // Stop if the peer returns none of the records that it listed.
       if (rest.length === wanted.length) return
@@ -311,8 +307,6 @@ class ReplicatedRecords implements Records {
       )
   }
 }
-
-const LIMITS = { limits: { records: MAX_BATCH } }
 
 /** Whether a record that was refused could be read after an upgrade, or after a clock has been corrected. */
 function mayBecomeReadable(wire: Wire, now: number): boolean {

@@ -1,4 +1,5 @@
 import { hash32, InvalidParametersError, MAX_RECORDS, OverloadedError } from '../../common/index.ts'
+import { BUCKETS } from './messages.ts'
 import { type SignedRecord, sizeOf } from './record.ts'
 
 /** Who may write a key: only the node whose id is the key (`self`), the node that wrote it first (`first`), or any member (`any`). */
@@ -13,8 +14,6 @@ export interface KindRule {
   room?: number
 }
 
-/** The number of buckets in a digest. Two nodes compare one hash per bucket. */
-export const BUCKETS = 256
 /** The maximum total size of all records. */
 const MAX_TOTAL_BYTES = 128 * 1024 * 1024
 /** How long an expired record is retained, so that an older version with a later expiry is not accepted as new. */

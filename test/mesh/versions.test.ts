@@ -5,7 +5,7 @@ import { DatabaseSync } from 'node:sqlite'
 import { decode, encode } from '@ipld/dag-cbor'
 import t from 'tap'
 import { CAPABILITIES, decodeCapabilities, newKey, openFirstFree, openState, parseInvite, readKeyFile } from '../../mesh/index.ts'
-import { Record as Wire } from '../../mesh/records/pb/records.ts'
+import { Record as Wire } from '../../mesh/records/messages.ts'
 import { folder, newAuthority, node, recorder, together, until } from './fixtures.ts'
 
 const newer = { exitCode: 2, message: /has format version 2, but this release reads up to version 1; upgrade gradmesh/ }

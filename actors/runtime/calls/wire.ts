@@ -2,8 +2,7 @@ import { fromWireError, type GradmeshError, InvalidParametersError, MalformedErr
 import { type Address, address } from '../address.ts'
 import { decodeValue } from '../values.ts'
 import type { IncomingCall } from './incoming-call.ts'
-import { ActorCall, ActorReply } from './pb/actor.ts'
-import { MAX_CHAIN } from './scope.ts'
+import { ActorCall, ActorReply } from './messages.ts'
 import { checkTrace } from './trace.ts'
 
 export const ACTOR_PROTOCOL = '/gradmesh/actor/2.0.0'
@@ -14,7 +13,6 @@ export const INPUT_PROTOCOL = '/gradmesh/actor-input/1.0.0'
 
 const MAX_STRING_LENGTH = 600
 const MAX_ERROR_LENGTH = 2000
-const none = new Uint8Array(0)
 
 /** A call as it is sent. Fields with default values may be omitted. */
 export type OutgoingCall = Partial<ActorCall> & Pick<ActorCall, 'actor' | 'key'>
@@ -38,7 +36,7 @@ export interface ReceivedCall {
 export function decodeCall(bytes: Uint8Array, from: string, signal: () => AbortSignal, deadline: number): ReceivedCall {
   let wire: ActorCall
   try {
-    wire = ActorCall.decode(bytes, { limits: { chain: MAX_CHAIN } })
+    wire = ActorCall.decode(bytes)
   } catch (error) {
     throw new MalformedError(`malformed actor call: ${error instanceof Error ? error.message.slice(0, 200) : error}`)
   }
@@ -106,16 +104,15 @@ export class Elsewhere extends Moved {
 }
 
 export function valueReply(value: Uint8Array, activation: string): Uint8Array {
-  return ActorReply.encode({ value: value as Uint8Array<ArrayBuffer>, activation })
+  return ActorReply.encode({ value, activation })
 }
 
 /** Encodes the reply to a call that was redirected, refused or failed. */
 export function failureReply(error: unknown, activation = ''): Uint8Array {
-  if (error instanceof Moved)
-    return ActorReply.encode({ value: none, activation, elsewhere: error instanceof Elsewhere ? (error.node ?? '') : '' })
-  if (error instanceof Refused) return ActorReply.encode({ value: none, activation, refused: error.message.slice(0, MAX_ERROR_LENGTH) })
+  if (error instanceof Moved) return ActorReply.encode({ activation, elsewhere: error instanceof Elsewhere ? (error.node ?? '') : '' })
+  if (error instanceof Refused) return ActorReply.encode({ activation, refused: error.message.slice(0, MAX_ERROR_LENGTH) })
   const { name, message, retryable } = toWireError(error)
-  return ActorReply.encode({ value: none, activation, failure: { name, message: message.slice(0, MAX_ERROR_LENGTH), retryable } })
+  return ActorReply.encode({ activation, failure: { name, message: message.slice(0, MAX_ERROR_LENGTH), retryable } })
 }
 
 export type Reply =

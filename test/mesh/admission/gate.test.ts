@@ -9,7 +9,7 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { createLibp2p } from 'libp2p'
 import t from 'tap'
 import { ADMISSION_PROTOCOL, createAuthority, parseInvite, savedAuthority } from '../../../mesh/admission/index.ts'
-import { Hello, Verdict } from '../../../mesh/admission/pb/admission.ts'
+import { Hello, Verdict } from '../../../mesh/admission/messages.ts'
 import { createControl } from '../../../mesh/control/index.ts'
 import type { Host } from '../../../mesh/host.ts'
 import { createIdentity } from '../../../mesh/identity/index.ts'
@@ -250,7 +250,7 @@ t.test('admission withstands malformed input from a peer', async t => {
     const lp = lpStream(stream)
     await lp.write(message)
     const reply = await lp.read({ signal: AbortSignal.timeout(20_000) }).catch(() => undefined)
-    if (reply !== undefined) t.equal(Verdict.decode(reply).accepted, false)
+    if (reply !== undefined) t.equal(Verdict.decode(reply.subarray()).accepted, false)
     await until(() => node.getConnections().length === 0, 'the connection is closed')
   }
   t.same(member.peers(), [])

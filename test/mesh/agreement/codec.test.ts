@@ -4,7 +4,7 @@ import { MalformedError, VersionError } from '../../../common/index.ts'
 import { compareBallots, MAX_ROUND } from '../../../mesh/agreement/ballot.ts'
 import { decodeAgreement, decodeRegister, encodeAgreement, encodeRegister } from '../../../mesh/agreement/codec.ts'
 import { MAX_AGREEMENT_MESSAGE, MAX_REPORT_BYTES, MAX_VALUE_BYTES } from '../../../mesh/agreement/limits.ts'
-import { StoredRegister, AgreementMessage as Wire } from '../../../mesh/agreement/pb/agreement.ts'
+import { StoredRegister, AgreementMessage as Wire } from '../../../mesh/agreement/messages.ts'
 import type { AgreementMessage, Register } from '../../../mesh/agreement/state.ts'
 
 const seed = Math.floor(Math.random() * 2 ** 31)

@@ -2,7 +2,7 @@ import * as lp from 'it-length-prefixed'
 import t from 'tap'
 import { MAX_CONTROL_MESSAGE, NotFoundError, OverloadedError, UnreachableError } from '../../../common/index.ts'
 import { createControl } from '../../../mesh/control/index.ts'
-import { Frame } from '../../../mesh/control/pb/control.ts'
+import { Frame } from '../../../mesh/control/messages.ts'
 import { failure, pair, until } from '../fixtures.ts'
 import { encodeFrame, sides } from './fixtures.ts'
 

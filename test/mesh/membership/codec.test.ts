@@ -2,7 +2,7 @@ import fc from 'fast-check'
 import t from 'tap'
 import { MalformedError, TooLargeError } from '../../../common/index.ts'
 import { decodeMembership, encodeMembership } from '../../../mesh/membership/codec.ts'
-import { MembershipMessage as Wire } from '../../../mesh/membership/pb/membership.ts'
+import { MembershipMessage as Wire } from '../../../mesh/membership/messages.ts'
 import { MAX_EPOCH, MAX_MEMBERSHIP_MESSAGE, type MemberRecord, noBytes } from '../../../mesh/membership/record.ts'
 import type { MembershipMessage } from '../../../mesh/membership/state.ts'
 

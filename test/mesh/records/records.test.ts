@@ -3,7 +3,7 @@ import { createRng, systemClock } from '../../../common/index.ts'
 import { type Control, createControl } from '../../../mesh/control/index.ts'
 import type { Host } from '../../../mesh/host.ts'
 import { createRecords, type Records, type RecordsInit } from '../../../mesh/records/index.ts'
-import { Records as Message, type Record as Wire } from '../../../mesh/records/pb/records.ts'
+import { Records as Message, type Record as Wire } from '../../../mesh/records/messages.ts'
 import { type KeyValue, openState } from '../../../mesh/state/index.ts'
 import { admittedBy, failure, folder, host, newAuthority, pair, recorder, until } from '../fixtures.ts'
 
