@@ -14,10 +14,15 @@ import { isAuxiliary, splitOf } from './split-files.ts'
 import { quote } from './tables/common.ts'
 import { hasValidChecksum, type TarMember, tarMembers } from './tar.ts'
 import type { Format, IndexContext, NdArray } from './types.ts'
+import { chooseKeyRule, hasDottedKeys, type KeyRule, keyOf, middleOf } from './webdataset-keys.ts'
 
 const SIGNATURE: Signature = { name: /\.(tar|tar\.gz|tgz)$/i, magic: hasValidChecksum }
 /** The number of members that show whether an archive holds class folders. */
 const PROBED_MEMBERS = 64
+/** The number of members that show where keys end, if some names have several dots. */
+const PROBED_DOTTED_MEMBERS = 512
+/** No sample has more files than this, so a longer run of members need not be kept in memory to its end. */
+const MAX_RUN_MEMBERS = 4096
 const MAX_JSON_DEPTH = 8
 const LABEL_EXTENSION = /(^|\.)(cls2?|class|label|index|inx|id)$/
 const TEXT_EXTENSION = /(^|\.)(txt|text|transcript)$/
@@ -25,19 +30,24 @@ const JSON_EXTENSION = /(^|\.)jso?n$/
 const NPY_EXTENSION = /(^|\.)npy$/
 /** Hidden files, the by-products of macOS, and the names that WebDataset reserves for metadata. */
 const METADATA = /(^|\/)(\.[^/.][^/]*|__MACOSX)(\/|$)|^__[^/]*__(\/|$)/
+const DOTTED_KEYS = 'samples whose key was taken to end at the last dot (--data-option keys=first-dot changes that)'
 const NO_BYTES = new Uint8Array(0)
 
 interface TarLayout {
   /** Whether the archive holds only images in folders, each of which is a sample. */
   folders: boolean
+  keys: KeyRule
 }
 
 /** The adjacent members of an archive that have the same key. */
 interface Group {
   key: string
-  offset: number
-  end: number
-  members: { extension: string; path: string; bytes: Buffer | undefined }[]
+  members: (Member & { extension: string })[]
+}
+
+interface Member extends TarMember {
+  /** The content, unless the scan does not need it. */
+  bytes: Buffer | undefined
 }
 
 export function isTarName({ name }: FileEntry): boolean {
@@ -47,26 +57,34 @@ export function isTarName({ name }: FileEntry): boolean {
 const tarContainer: Container<TarLayout> = {
   async readHeader(cursor) {
     let [images, others, hasLabels] = [0, 0, false]
+    const paths: string[] = []
+    let hasDots = false
     try {
       for await (const { path, kind } of tarMembers(cursor, false)) {
         if (kind !== 'file' || METADATA.test(path)) continue
+        if (posix.basename(path).includes('.')) paths.push(path)
+        hasDots ||= middleOf(path) !== ''
+        if (images + others === PROBED_MEMBERS) {
+          if (!hasDots || paths.length >= PROBED_DOTTED_MEMBERS) break
+          continue
+        }
         if (path.endsWith('.cls')) hasLabels = true
         if (isImageName(path) && posix.dirname(path) !== '.') images++
         else if (!isAuxiliary({ name: path } as FileEntry)) others++
-        if (images + others === PROBED_MEMBERS) break
       }
     } catch (error) {
       // The scan reaches the same damage, and reports it after the samples that precede it.
       if (!(error instanceof MalformedError)) throw error
     }
     cursor.position = 0
-    return { folders: !hasLabels && images > 4 * others }
+    return { folders: !hasLabels && images > 4 * others, keys: chooseKeyRule(paths) }
   },
 
-  async *units(cursor, { folders }, observer) {
+  async *units(cursor, layout, observer) {
+    const { folders } = layout
     const firstExtensions = new Map<string, string>()
     const splits = new Set<string>()
-    for await (const group of groupMembers(cursor, folders, observer)) {
+    for await (const group of groupMembers(cursor, layout, observer)) {
       if (observer !== undefined && !folders) {
         const { extension, path } = group.members[0]!
         if ((firstExtensions.get(group.key) ?? extension) !== extension) {
@@ -98,7 +116,9 @@ export const webdatasetFormat: Format<ShardDetails<TarLayout>> = {
   },
 
   async index(listing, context) {
-    const splits = await scanShards(tarContainer, await shardFiles(listing, SIGNATURE, context), context)
+    const keys = context.options.choice('keys', ['first-dot', 'last-dot'])
+    const readHeader = async (cursor: Cursor) => ({ ...(await tarContainer.readHeader(cursor)), ...(keys && { keys }) })
+    const splits = await scanShards({ ...tarContainer, readHeader }, await shardFiles(listing, SIGNATURE, context), context)
     const shards = splits.flat().filter(shard => shard.offsets.length > 0)
     const [folders, samples] = [true, false].map(wanted => shards.find(shard => shard.header.folders === wanted))
     if (folders && samples) {
@@ -116,38 +136,52 @@ export const webdatasetFormat: Format<ShardDetails<TarLayout>> = {
   open: (index, storage) => openShards(tarContainer, index, storage)
 }
 
-/** Groups members as WebDataset does: the key is the path up to the first dot of the file's name, and the extension is the rest. */
-async function* groupMembers(cursor: Cursor, folders: boolean, observer: Observer | undefined): AsyncGenerator<Group> {
-  let group: Group | undefined
+/** Groups adjacent members by their key. The rest of a member's name is its extension. */
+async function* groupMembers(cursor: Cursor, { folders, keys }: TarLayout, observer: Observer | undefined): AsyncGenerator<Group> {
+  const outerRule = folders || keys === 'last-dot' ? 'last-dot' : 'first-dot'
+  const divide = (run: Member[]): Group[] => {
+    const paths = run.map(member => member.path)
+    const isDotted = !folders && keys === 'mixed' && hasDottedKeys(paths)
+    const groups: Group[] = []
+    for (const member of run) {
+      const key = keyOf(member.path, isDotted ? 'last-dot' : outerRule)
+      if (groups.at(-1)?.key !== key) {
+        groups.push({ key, members: [] })
+        if (isDotted && middleOf(member.path) !== '') observer?.count(DOTTED_KEYS)
+      }
+      groups.at(-1)!.members.push({ ...member, extension: member.path.slice(key.length + 1).toLowerCase() })
+    }
+    return groups
+  }
+  let run: Member[] = []
   for await (const member of tarMembers(cursor, observer !== undefined)) {
-    const { path, offset, end, size } = member
-    const dot = folders ? path.lastIndexOf('.') : path.indexOf('.', path.lastIndexOf('/') + 1)
-    const reason = reasonToSkip(member, dot, folders)
+    const { path, size } = member
+    const reason = reasonToSkip(member, folders)
     if (reason !== undefined) {
       observer?.count(`archive members that were skipped because they ${reason}`)
       continue
     }
-    const [key, extension] = [path.slice(0, dot), path.slice(dot + 1).toLowerCase()]
-    if (group !== undefined && (folders || group.key !== key)) {
-      yield group
-      group = undefined
+    const previous = run.at(-1)?.path
+    const rule = keys === 'mixed' && run.length >= MAX_RUN_MEMBERS ? 'last-dot' : outerRule
+    if (previous !== undefined && (folders || keyOf(previous, rule) !== keyOf(path, rule))) {
+      yield* divide(run)
+      run = []
     }
-    const isParsed = [LABEL_EXTENSION, TEXT_EXTENSION, JSON_EXTENSION, NPY_EXTENSION].some(pattern => pattern.test(extension))
-    group ??= { key, offset, end, members: [] }
-    group.end = end
-    group.members.push({ extension, path, bytes: isParsed || observer === undefined ? await cursor.take(size) : undefined })
+    const isParsed = [LABEL_EXTENSION, TEXT_EXTENSION, JSON_EXTENSION, NPY_EXTENSION].some(pattern => pattern.test(path.toLowerCase()))
+    run.push({ ...member, bytes: isParsed || observer === undefined ? await cursor.take(size) : undefined })
   }
-  if (group !== undefined) yield group
+  yield* divide(run)
 }
 
-function reasonToSkip({ path, kind }: TarMember, dot: number, folders: boolean): string | undefined {
+function reasonToSkip({ path, kind }: TarMember, folders: boolean): string | undefined {
   if (METADATA.test(path)) return 'are hidden or metadata'
   if (kind !== 'file') return 'are links or special files (tar --dereference --hard-dereference stores their content)'
   if (folders) return isImageName(path) ? undefined : 'are not images'
-  return dot < 0 ? 'have no extension' : /(^|\/)(readme|licen[cs]e)\.(md|txt)$/i.test(path) ? 'are documentation' : undefined
+  if (!posix.basename(path).includes('.')) return 'have no extension'
+  return /(^|\/)(readme|licen[cs]e)\.(md|txt)$/i.test(path) ? 'are documentation' : undefined
 }
 
-async function toUnit({ offset, end, members }: Group, folders: boolean, observer: Observer | undefined): Promise<Unit> {
+async function toUnit({ members }: Group, folders: boolean, observer: Observer | undefined): Promise<Unit> {
   const decode = async (): Promise<Sample> => {
     const sample: Sample = new Map()
     // The order decides which of two images or two equal names gets the plain name, so it must not depend on the archive.
@@ -160,6 +194,7 @@ async function toUnit({ offset, end, members }: Group, folders: boolean, observe
     // The path stands in for the class until the paths of all images are known.
     return folders ? sample.set('label', members[0]!.path) : sample
   }
+  const [{ offset }, { end }] = [members[0]!, members.at(-1)!]
   return { offset, length: end - offset, samples: [await sampleOrProblem(decode)] }
 }
 

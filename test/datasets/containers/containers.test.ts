@@ -126,6 +126,32 @@ await t.test('class names and splits come from the folders in an archive, and fr
   t.strictSame(await load(tfds), { ...expected, classNames: ['dog', 'cat'], tests: 6 })
 })
 
+await t.test('dots in keys do not join samples, and dots in extensions do not divide them', async t => {
+  const shard = (keyOf: (i: number) => string) => ({
+    'a.tar': tar(samples.map(([path, bytes], i) => [keyOf(i >> 1) + path.slice(1), bytes]))
+  })
+  const keys = {
+    'one prefix': (i: number) => `img.${i}`,
+    'classes and numbers': (i: number) => `${i < 3 ? 'cat' : 'dog'}.${i % 3}`,
+    versions: (i: number) => `${i}.v1.${7 * i}`,
+    'a single key': (i: number) => (i === 4 ? 'St.Bernard' : `${i}`),
+    'a key that extends the one before it': (i: number) => (i === 4 ? '3.5' : `${i}`)
+  }
+  for (const [name, keyOf] of Object.entries(keys)) t.strictSame(await load(write(shard(keyOf))), expected, name)
+  t.match((await read(webdatasetFormat, shard(keys['one prefix']))).notes, [/key was taken to end at the last dot .*: 6$/])
+  t.strictSame(await load(`${write(shard(i => `${i}.jpeg`))}?keys=last-dot`), expected, 'a common ending needs the option')
+
+  const namesOf = async (members: Member[]) => {
+    const { columns } = await read(webdatasetFormat, { 'a.tar': tar(members) })
+    return Object.entries(columns).map(([name, values]) => `${name} ${values.length}`)
+  }
+  const pairs = ids.flatMap(i =>
+    ['left.png', 'left.cls', 'right.png', 'right.cls'].map((name, k): Member => [`${i}.${name}`, samples[k][1]])
+  )
+  t.strictSame(await namesOf(pairs), ['left.cls 6', 'left.image 6', 'right.cls 6', 'right.image 6'])
+  t.strictSame(await namesOf([...samples, ['5.mask.png', pngs[0]]]), ['cls 6', 'image 6', 'mask.image 6'])
+})
+
 await t.test('members of an archive that are not samples are counted, and a scattered sample is refused', async t => {
   const extra: Member[] = [
     ['._0.png', 'x'],
