@@ -1,3 +1,4 @@
+import { arrowFormat } from './arrow.ts'
 import { cifarFormat } from './cifar-batches.ts'
 import { csvFormat } from './csv.ts'
 import { hdf5Format } from './hdf5.ts'
@@ -31,5 +32,6 @@ export const formats: readonly Format[] = [
   csvFormat,
   jsonFormat,
   textFormat,
+  arrowFormat,
   xlsxFormat
 ]

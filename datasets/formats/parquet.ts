@@ -8,7 +8,7 @@ import { type Column, type Leaf, readFooter } from './parquet/footer.ts'
 import { isAuxiliary, splitFiles } from './split-files.ts'
 import { BLOCK_BYTES, listNames, mergeShapes, noRecords, noteAbsentColumns, readEach } from './tables/common.ts'
 import { partitionFields, partitionValues } from './tables/partitions.ts'
-import { isImage, mergeFields, neededEmptyFields } from './tables/typed-columns.ts'
+import { isImage, MAX_ROWS, mergeFields, neededEmptyFields } from './tables/typed-columns.ts'
 import type { Field, Format, IndexContext, NdArray, RecordReader, SplitIndex, Value } from './types.ts'
 
 /** Most writers end a page after this many rows, so blocks that are a multiple of it share no pages. */
@@ -17,7 +17,6 @@ const USUAL_PAGE_ROWS = 20_000
 const LARGE_PAGE_BYTES = BLOCK_BYTES / 2
 const SAMPLE_ROWS = 16
 const CACHED_FOOTERS = 256
-const MAX_ROWS = 2 ** 32 - 1
 
 interface Part extends RowRange {
   file: number

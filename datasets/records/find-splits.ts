@@ -25,7 +25,7 @@ export interface IndexedSplit {
 const CONVERSIONS: [RegExp, string][] = [
   [/\.(xls|xlsb|ods|numbers)$/i, 'save the sheet as CSV or .xlsx'],
   [/\.(zip|7z|rar|tgz|gz|bz2|xz|zst)$/i, 'unpack it first'],
-  [/\.(arrow|feather|orc|avro)$/i, 'convert it to Parquet'],
+  [/\.(orc|avro)$/i, 'convert it to Parquet'],
   [/\.(pt|pth|pkl|pickle|mat)$/i, 'save the arrays with numpy.savez']
 ]
 

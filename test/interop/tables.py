@@ -74,6 +74,11 @@ write("types/plain.parquet", types, use_dictionary=False, store_decimal_as_integ
 encodings = {"int64": "DELTA_BINARY_PACKED", "float32": "BYTE_STREAM_SPLIT", "string": "DELTA_BYTE_ARRAY", "binary": "DELTA_LENGTH_BYTE_ARRAY"}
 write("types/delta.parquet", types, use_dictionary=False, column_encoding=encodings, use_compliant_nested_type=False)
 
+(folder / "arrow").mkdir()
+for name, new, codec in [("file.arrow", pa.ipc.new_file, None), ("lz4.feather", pa.ipc.new_file, "lz4"), ("zstd.arrows", pa.ipc.new_stream, "zstd")]:
+    with new(folder / "arrow" / name, types.schema, options=pa.ipc.IpcWriteOptions(compression=codec)) as writer:
+        writer.write_table(types, max_chunksize=70)
+
 # One row group of about 50 MB when it is decoded. Every value follows from its row's number.
 ids = np.arange(60_000)
 offsets = np.concatenate([[0], np.cumsum(ids % 200)])

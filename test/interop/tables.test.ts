@@ -5,6 +5,7 @@ import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { promisify } from 'node:util'
 import t from 'tap'
+import { arrowFormat } from '../../datasets/formats/arrow.ts'
 import { csvFormat } from '../../datasets/formats/csv.ts'
 import { jsonFormat } from '../../datasets/formats/json.ts'
 import { parquetFormat } from '../../datasets/formats/parquet.ts'
@@ -25,6 +26,15 @@ await t.test('tables written by Python', { skip: python.skip, timeout: 300_000 }
     t.strictSame(fields.matrix, { name: 'matrix', type: 'array', elements: 'uint8', shape: [2, 3] })
     t.strictSame(fields.tokens, { name: 'tokens', type: 'array', elements: 'integer', shape: [-1] })
     t.equal(fields.binary.type, 'bytes')
+  })
+
+  await t.test('Arrow files and streams give the same values and types as Parquet', async t => {
+    const { fields } = await readAll(parquetFormat, join(folder, 'types/snappy.parquet'))
+    for (const [name, path] of filesIn('arrow')) {
+      const found = await readAll(arrowFormat, path)
+      t.strictSame(found.columns, expected.types, name)
+      t.strictSame(found.fields, { ...fields, category: { ...fields.category, isCategorical: true } }, name)
+    }
   })
 
   await t.test('one large row group is divided into blocks that together hold every row once', async t => {

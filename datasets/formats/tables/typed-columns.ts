@@ -4,6 +4,8 @@ import { printable } from '../../options.ts'
 import type { FileEntry } from '../../storage/types.ts'
 import type { Field, IndexContext } from '../types.ts'
 
+export const MAX_ROWS = 2 ** 32 - 1
+
 /** Matches columns by name. A column may have different numeric types in different files. */
 export function mergeFields(files: { entry: FileEntry; fields: Field[] }[]): Field[] {
   const merged = new Map<string, { field: Field; source: string }>()

@@ -1,4 +1,4 @@
-import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
+import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { gzipSync } from 'node:zlib'
@@ -65,6 +65,53 @@ t.test('an ambiguous or damaged CSV file is reported with its cause', async t =>
   t.strictSame(columns.a, [1, 6, 9])
   t.match(bad, [/row 3: it has 2 cells instead of 3/, /row 5: it has 4 cells/, /row 7: it has 2 cells/])
   t.match(describe(2), /row 6$/)
+})
+
+t.test('stray quotes in a TSV file never join rows without a word', async t => {
+  const tsv = (texts: string[]) => `label\ttext\n${texts.map((text, i) => `${i % 3 ? 'ham' : 'spam'}\t${text}\n`).join('')}`
+  const plain = Array.from({ length: 300 }, (_, i) => `message ${i}, ok`)
+  const cases = {
+    'closed on a later line': ['see you', '"WIN a prize', 'ok', 'free tv 42"', '"Hi"'],
+    'never closed': ['see you', '"WIN a prize', 'ok'],
+    'in the first record': ['"WIN a prize', 'ok', 'fine'],
+    'after the sampled rows': [...plain, '"Wen u miss', 'he said "no" to me', ...plain]
+  }
+  for (const [name, texts] of Object.entries(cases)) {
+    const { columns, notes, bad } = await readCsv(tsv(texts))
+    t.strictSame([columns.text, bad], [texts, []], name)
+    t.match(notes, [/read quotes as ordinary characters/], name)
+  }
+  const headerless = await readCsv('ham\t"WIN\nspam\tok\nham\tfine\n')
+  t.strictSame(headerless.columns.column2, ['"WIN', 'ok', 'fine'])
+  t.equal((await readCsv(tsv(cases['closed on a later line']), 'quote=double')).index.count, 3)
+
+  const quoted = await readCsv(tsv(['"two\nlines"', '"a\tb"', '"say ""hi"""']))
+  t.strictSame([quoted.columns.text, quoted.notes], [['two\nlines', 'a\tb', 'say "hi"'], []], 'real quoting is kept')
+  const mixed = await readCsv(tsv(['"a\tb"', '"WIN', 'ok', 'tv 42"']))
+  t.match(mixed.notes, [/quotes join lines that look like records in 1 row, first in row 3; .* quote=none/])
+  const commas = tsv(cases['closed on a later line']).replaceAll('\t', ',')
+  t.match((await readCsv(commas)).notes, [/quotes join lines/])
+  t.strictSame((await readCsv(commas, 'quote=none')).columns.text, cases['closed on a later line'])
+})
+
+t.test('one JSON object is a table only if its keys say so', async t => {
+  const columnsIn = async (text: string, query = '') => (await readAll(jsonFormat, write('json', text), query)).columns
+  t.strictSame(await columnsIn('{"a":{"9":1,"2":NaN},"b":{"9":"x,\\"}","2":"y"}}'), { a: [1, null], b: ['x,"}', 'y'] })
+  t.strictSame(await columnsIn('[[1,"x"],[2,"y"]]'), { column1: [1, 2], column2: ['x', 'y'] })
+  t.strictSame(await columnsIn('{"a":[1,2],"b":[3,4]}', 'orient=columns'), { a: [1, 2], b: [3, 4] })
+  const nested = '{"from":{"x":1,"y":2},"to":{"x":3,"y":4}}'
+  t.strictSame(await columnsIn(nested), { 'from.x': [1], 'from.y': [2], 'to.x': [3], 'to.y': [4] })
+  t.strictSame(await columnsIn(nested, 'orient=index'), { x: [1, 3], y: [2, 4] })
+  t.strictSame(await columnsIn('{"a":{"0":1}}\n{"a":{"0":2}}\n'), { 'a.0': [1, 2] })
+  await t.rejects(columnsIn('{"a":{"0":1,"1":2},"b":{"1":3,"0":4}}', 'orient=columns'), /its columns have different rows/)
+})
+
+t.test('a compressed copy beside a table is not read as well', async t => {
+  const both = join(folder, 'both')
+  mkdirSync(both)
+  for (const name of ['a.csv', 'a.csv.xz', 'a.zip']) writeFileSync(join(both, name), 'x,label\n1,0\n2,1\n')
+  const { index, notes } = await readAll(csvFormat, both)
+  t.match([index.count, notes], [2, [/skipped 2 files/]])
 })
 
 t.test('rows with quoted line breaks stay whole across blocks', async t => {
