@@ -35,6 +35,8 @@ export interface LoadOptions {
   labelled?: boolean
   /** Trains the float initializers as they are stored, without undoing an exporter's optimizations, as release 0.1.0 did. @default false */
   verbatim?: boolean
+  /** Keeps the batch size of the export, if that is fixed. @default false */
+  keepBatch?: boolean
 }
 
 /** A model, and what was found out while reading it. */
@@ -52,6 +54,8 @@ export interface ReadModel {
   fixed?: Graph
   /** Why the batch size of the export could not be opened. The graph may still work, if it mixes the samples of a batch on purpose. */
   obstacle?: string
+  /** The operator of the node that is the obstacle. */
+  obstacleOperator?: string
 }
 
 /**
@@ -146,7 +150,8 @@ function build(model: ModelProto, options: LoadOptions): ReadModel {
     takeParameters(built, initializers, { module, producer: model.producerName, known: draft.isWeight })
     return built
   }
-  const read = withOpenBatch(assemble, first.shape[0])
+  const [batch] = first.shape
+  const read = options.keepBatch && typeof batch === 'number' ? { graph: assemble(batch) } : withOpenBatch(assemble, batch)
   const differs = draft.changed || assembler.unrolled || read.fixed !== undefined || opset < 13 || opset > OPSET
   const isBuffer = (name: string) => draft.isWeight.get(name) === false || module?.others.has(name)
   const buffers = [...initializers.keys()].filter(name => isBuffer(name) && read.graph.constants.get(name)?.type === 'float32')
@@ -154,11 +159,15 @@ function build(model: ModelProto, options: LoadOptions): ReadModel {
 }
 
 /**
- * Builds the graph with a symbolic batch size. If the export fixed that size in constants, they are changed.
+ * Builds the graph with a symbolic batch size. If the export fixed that size in constants, they are changed. If that fails and
+ * the graph cannot be built as it is either, it keeps the size of its export.
  *
  * @param assemble - builds the graph as the file has it, for the given batch size or else for a symbolic one
  */
-function withOpenBatch(assemble: (batch?: number) => Graph, exported: Dim | undefined): Pick<ReadModel, 'graph' | 'fixed' | 'obstacle'> {
+function withOpenBatch(
+  assemble: (batch?: number) => Graph,
+  exported: Dim | undefined
+): Pick<ReadModel, 'graph' | 'fixed' | 'obstacle' | 'obstacleOperator'> {
   if (typeof exported !== 'number') return { graph: assemble() }
   let graph: Graph | undefined
   try {
@@ -171,8 +180,7 @@ function withOpenBatch(assemble: (batch?: number) => Graph, exported: Dim | unde
   const fixed = assemble(exported)
   const opened = openBatch(fixed)
   if ('graph' in opened) return { graph: opened.graph, fixed }
-  if (graph === undefined) throw new InvalidParametersError(`${opened.obstacle}; export the model with a dynamic batch dimension`)
-  return { graph, obstacle: opened.obstacle }
+  return { graph: graph ?? fixed, ...opened }
 }
 
 /** Adds the data inputs with a symbolic batch size, and returns the type that the file declares for the first one. */

@@ -42,8 +42,8 @@ interface Position {
 /** Returns the replacement for a node, after emitting any helper nodes. It must work for any batch size of the emitter's graph. */
 type Edit = (e: Emitter) => GraphNode
 
-/** The opened graph, or the reason why there is none. */
-export type Opening = { graph: Graph } | { obstacle: string }
+/** The opened graph, or the reason why there is none and the operator of the node that it names. */
+export type Opening = { graph: Graph } | { obstacle: string; obstacleOperator: string }
 
 /** Whether a graph with a symbolic batch really accepts any batch size. It is assumed to if its inputs have other symbolic sizes. */
 export function acceptsAnyBatch(graph: Graph, size: number): boolean {
@@ -69,7 +69,10 @@ export function openBatch(fixed: Graph): Opening {
       continue
     }
     while (at >= 0 && choices[at].length === 1) at--
-    if (at < 0 || attempts-- === 0) return { obstacle: `node ${describe(nodes[furthest])} works only for a batch of ${size}` }
+    if (at < 0 || attempts-- === 0) {
+      const node = nodes[furthest]
+      return { obstacle: `node ${describe(node)} works only for a batch of ${size}`, obstacleOperator: node.op }
+    }
     choices.length = at + 1
     choices[at].shift()
   }

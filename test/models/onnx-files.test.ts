@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import t from 'tap'
 import { encodeSafetensors } from '../../actors/training/checkpoint/safetensors.ts'
 import { onnxSource } from '../../actors/training/model/onnx.ts'
-import { verifyOpenedBatch } from '../../actors/training/model/onnx-batch.ts'
+import { verifyIndependentSamples, verifyOpenedBatch } from '../../actors/training/model/onnx-batch.ts'
 import { InferenceSession, Tensor as OrtTensor } from '../../actors/training/onnx-runtime.ts'
 import { float } from '../../models/graph/attributes.ts'
 import { floats, int64s } from '../../models/graph/tensors.ts'
@@ -167,6 +167,16 @@ t.test('a model that really depends on its batch size is refused', async t => {
     readOnnx(f.bytes(f.op('MatMul', [f.weight('w', random(2, 2)), 'x'], {}, 'mix'))).obstacle,
     /MatMul 'mix' works only for a batch of 2/
   )
+})
+
+t.test('a model with a fixed batch size is cut into micro-batches only if it treats all samples alike', async t => {
+  const kept = (bytes: Uint8Array) => readOnnx(bytes, { keepBatch: true }).graph
+  const f = new FileBuilder([2, 3])
+  await t.resolves(verifyIndependentSamples(kept(f.bytes(f.op('MatMul', ['x', f.weight('w', random(3, 2))]))), 'net.onnx'))
+  await t.rejects(verifyIndependentSamples(kept(attention(2, random(2, 1, 4))), 'net.onnx'), {
+    exitCode: 2,
+    message: /only for a batch of 2, and a sample's result depends on .* dynamic batch dimension/
+  })
 })
 
 t.test('weights in Constant nodes are trained, but settings, scalars and the scaling of the input are not', async t => {

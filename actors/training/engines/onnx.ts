@@ -6,8 +6,9 @@ import { collectModel } from '../model/check.ts'
 import { openModel, sourceOf } from '../model/open.ts'
 import { needsHost } from '../optimizers/index.ts'
 import { channelBlockSize } from './channel-block.ts'
-import type { EngineDefinition } from './engine.ts'
+import type { Engine, EngineDefinition } from './engine.ts'
 import { feedsOf } from './feeds.ts'
+import { inMicroBatches } from './fixed-batch.ts'
 import { parkInitialWeights } from './initial-weights.ts'
 import { checkPrecision } from './numerics.ts'
 import { type GraphRunner, openRunner, usesDevice } from './onnx-runner.ts'
@@ -27,17 +28,18 @@ export const onnxEngine: EngineDefinition = {
       signal,
       verify: mode === 'check'
     })
-    const { graph, training, snapshot, restore, notes, summary } = model
+    const { graph, training, snapshot, restore, notes, summary, fixedBatch } = model
     const { layout, state: statistics } = training
     const weights = mode === 'simulate' ? undefined : await parkInitialWeights(layout, folder)
-    const onDevice = mode !== 'simulate' && usesDevice(provider)
+    // The micro-batches of a model with a fixed batch size are summed on the host.
+    const onDevice = mode !== 'simulate' && usesDevice(provider) && fixedBatch === undefined
     const resident = onDevice && !volatile && !needsHost(spec.optimizer)
     let runner: GraphRunner | undefined
     const started = (): GraphRunner => {
       invariant(runner !== undefined, 'an engine is started before it computes')
       return runner
     }
-    return {
+    const engine: Engine = {
       ...{ snapshot, restore, notes, summary, warnings },
       layout,
       statistics,
@@ -76,5 +78,7 @@ export const onnxEngine: EngineDefinition = {
         writeModel(into, [graph, layout, parameters, metadata, { layout: statistics, values: parameters.subarray(layout.total) }]),
       close: async () => void (await Promise.all([runner?.close(), weights?.close()]))
     }
+    if (fixedBatch === undefined) return engine
+    return Object.assign(engine, inMicroBatches({ ...engine }, fixedBatch), { buckets: undefined })
   }
 }

@@ -56,6 +56,9 @@ export const NEW_TABLES_FEATURE = 'tables:2'
 /** The feature of a job whose ONNX file release 0.1.0 cannot train, or would read differently. */
 export const NEW_ONNX_FEATURE = 'onnx:2'
 
+/** The feature of a job whose ONNX model runs in micro-batches of the size for which it was exported. */
+export const FIXED_BATCH_FEATURE = 'onnx:fixed-batch'
+
 /** The feature of a job with initial weights in a safetensors file, which release 0.1.0 would ignore. */
 const SAFETENSORS_FEATURE = 'weights:safetensors'
 
@@ -65,6 +68,7 @@ export function supportedFeatures(): string[] {
     NEW_DATA_FEATURE,
     NEW_TABLES_FEATURE,
     NEW_ONNX_FEATURE,
+    FIXED_BATCH_FEATURE,
     SAFETENSORS_FEATURE,
     ...Object.keys(jobSpecSchema.shape).map(field => `field:${field}`),
     ...[...strategies.keys()].map(name => `strategy:${name}`),

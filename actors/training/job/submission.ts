@@ -13,6 +13,7 @@ import { isOwnData, PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import { checkOwnDataOptions, ownDataset, UNKNOWN_DATA } from '../engines/pytorch/own-data.ts'
 import { readOwnDataInfo, SIGNATURE_FILE } from '../engines/pytorch/signature.ts'
 import { describeData, isSnapshot, modelFileName, type PrepareOptions, planTrial, prepareModel, sourceOf } from '../model/index.ts'
+import { FIXED_BATCH_MARKER } from '../model/onnx-batch.ts'
 import { READER_MARKER } from '../model/onnx-reader.ts'
 import { preprocessingWarnings, pretrainedInputsOf } from '../model/pretrained-inputs.ts'
 import { rateAt } from '../optimizers/index.ts'
@@ -22,7 +23,7 @@ import type { JobSpec } from '../service-types.ts'
 import { checkBackupWorkers, type StrategyTraits, strategyNamed, traitsOf } from '../strategies/index.ts'
 import type { TrainerInit } from '../trainer/definition.ts'
 import { checkBalance } from './balance.ts'
-import { NEW_DATA_FEATURE, NEW_ONNX_FEATURE, NEW_TABLES_FEATURE } from './features.ts'
+import { FIXED_BATCH_FEATURE, NEW_DATA_FEATURE, NEW_ONNX_FEATURE, NEW_TABLES_FEATURE } from './features.ts'
 import { type JobRecord, rangeSizeOf, samplesPerStep } from './records.ts'
 import { checkSyncBatchNorm } from './sync-batch-norm.ts'
 
@@ -176,6 +177,7 @@ async function prepareInputs(
   const located: JobSpec = { ...spec, resume: checkpoint ?? spec.resume }
   names ??= await prepare({ spec: located, data }, { trial, snapshot })
   if (names.includes(READER_MARKER.name)) submission.requires.push(NEW_ONNX_FEATURE)
+  if (names.includes(FIXED_BATCH_MARKER.name)) submission.requires.push(FIXED_BATCH_FEATURE)
   if (spec.engine === PYTORCH_ENGINE) names.push(SIGNATURE_FILE)
   const model = await submission.addInputs(names.map(name => `model/${name}`))
   const source = snapshot?.folder ?? checkpoint

@@ -5,7 +5,7 @@
  */
 import { join } from 'node:path'
 import { GradmeshError } from '../../../common/index.ts'
-import { type Graph, type GraphNode, nameMatcher, readOnnxFile } from '../../../models/index.ts'
+import { type Graph, type GraphNode, nameMatcher, type ReadModel, readOnnxFile } from '../../../models/index.ts'
 import { readSafetensors } from '../checkpoint/safetensors.ts'
 import type { CollectOptions, ModelFile } from './source.ts'
 
@@ -33,10 +33,9 @@ function isReleased({ op, inputs, attributes }: GraphNode): boolean {
   return RELEASED_OPERATORS.has(op) && !['batch_dims', 'antialias', 'exclude_outside'].some(name => attributes[name])
 }
 
-/** Reads a model, and returns whether its job needs {@link READER_MARKER}. */
-export async function needsNewerReader(path: string, options: CollectOptions): Promise<boolean> {
+/** Returns whether the job of a model that was read from `path` needs {@link READER_MARKER}. */
+export async function needsNewerReader(path: string, { graph, differs }: ReadModel, options: CollectOptions): Promise<boolean> {
   const { resume, freeze = [], patterns = [], signal } = options
-  const { graph, differs } = await readOnnxFile(path, { signal })
   if (!differs) return !graph.nodes.every(isReleased)
   const saved = resume === undefined ? undefined : await savedNames(resume)
   const namesOf = ({ parameters, states }: Graph) => new Set([...parameters.keys(), ...states.keys()])

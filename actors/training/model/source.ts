@@ -45,6 +45,8 @@ export interface OpenedModel {
   training: TrainingGraph
   /** The dataset's tensor for each of `training.inputs.named`. */
   sources: TensorSpec[]
+  /** The only batch size that the graphs take, if they do not take any. */
+  fixedBatch?: number | undefined
   /** Converts the labels of a batch to those of the training graph. */
   encodeLabels(labels: Tensor): Tensor
   /** What the user should know about how the data reaches the model, one sentence each. They are shown when the job is submitted. */

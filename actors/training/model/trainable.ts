@@ -62,7 +62,7 @@ export function trainable(whole: Graph, context: ModelContext, name: string): Op
   for (const [i, input] of training.inputs.named.entries()) checkInput(input, sources[i]!, data, graph, name)
   const scores = graph.outputs[0]!
   const shape = graph.types.get(scores)!.shape
-  if (!loss.startsWith('output:') && typeof shape[0] === 'number') {
+  if (!loss.startsWith('output:') && typeof shape[0] === 'number' && shape[0] !== graph.types.get(graph.inputs[0]!)!.shape[0]) {
     throw new InvalidParametersError(
       `${name}: its output '${scores}' has the fixed shape [${shape.join(', ')}]; export the model with a dynamic batch dimension`
     )
