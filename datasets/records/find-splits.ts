@@ -74,9 +74,12 @@ export async function indexSources(sources: Source[], context: IndexContext): Pr
   const found: ({ format: string } & Awaited<ReturnType<Format['index']>>)[] = []
   for (const { prefix, listing, notes } of sources) {
     for (const note of notes) context.note(note)
+    // Recording the rule keeps nodes of release 0.2.0, which would read removed files, out of the job.
+    if (notes.length > 0) context.useNewTableRule?.()
     // An archive of images is read in place, like the folder that it was made from.
     const name = prefix === 'images' && listing.files.length > 0 && listing.files.every(isTarName) ? 'webdataset' : prefix
-    const format = name === undefined ? await recognize(listing, context.storage) : formatNamed(name)
+    const format =
+      name === undefined ? await recognize(listing, found.length === 0 ? context : { ...context, split: 'test' }) : formatNamed(name)
     found.push({
       format: format.name,
       ...(await format.index(listing, found.length === 0 ? context : { ...context, split: 'test', training: found[0]! }))
@@ -87,12 +90,12 @@ export async function indexSources(sources: Source[], context: IndexContext): Pr
   return { train: { format: first.format, index: first.train }, ...(test && { test: { format: last.format, index: test } }) }
 }
 
-async function recognize(listing: Listing, storage: DataStorage): Promise<Format> {
+async function recognize(listing: Listing, context: IndexContext): Promise<Format> {
   const { files, displayName, kind } = listing
   if (files.every(file => file.size === 0)) {
     throw new InvalidParametersError(`'${printable(displayName)}' ${kind === 'file' ? 'is empty' : 'contains no data'}`)
   }
-  for (const format of formats) if (await format.recognizes(listing, storage)) return format
+  for (const format of formats) if (await format.recognizes(listing, context.storage, context)) return format
   const conversion = CONVERSIONS.find(([pattern]) => files.some(file => pattern.test(file.name)))?.[1]
   const example = kind === 'file' ? '' : `, which holds files such as ${printable(files[0]!.name)},`
   const advice = conversion ?? `name the format as in csv:PATH, with one of ${formats.map(format => format.name).join(', ')}`
