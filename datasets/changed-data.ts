@@ -1,18 +1,21 @@
 // Compares the data that a model is tested on, or that a run resumes with, with the data that it was trained on.
 import { InvalidParametersError } from '../common/index.ts'
 import { describeChanges, parseContents } from './contents.ts'
-import { hasOtherSplit, isTrainingData } from './described-uri.ts'
-import type { Dataset, DatasetInfo, ModelDescription } from './types.ts'
+import { differInSplit, hasOtherSplit, isTrainingData } from './described-uri.ts'
+import type { DataContents, Dataset, DatasetInfo, ModelDescription } from './types.ts'
 import { parseUri } from './uri.ts'
 
 const LEAK = 'may contain samples that the model was trained on'
+
+/** The warning for a run whose {@link DataContents.isResplit} is set. */
+export const resplitWarning = `the data was divided anew when the run was resumed, so the test split ${LEAK}; for a score that can be trusted, test on other files or start a new run`
 
 /** What a checkpoint says about its data. */
 export interface SavedData {
   /** The digest of the dataset. */
   data?: string | undefined
   dataUri?: string | undefined
-  contents?: unknown
+  contents?: DataContents | undefined
 }
 
 /** How the data of a resumed run differs from that of its checkpoint. */
@@ -21,7 +24,8 @@ export interface DataChange {
   isInPlace: boolean
   /** A sentence that says what has changed. */
   description: string
-  warning: string
+  /** Whether the test split is held out of the same files in another way than before. */
+  isResplit: boolean
 }
 
 /**
@@ -39,7 +43,7 @@ export function checkTestedData(description: ModelDescription | undefined, datas
   }
   const before = parseContents(description.contents)
   const changes = before && dataset.contents && describeChanges(before, dataset.contents)
-  if (changes === undefined) return []
+  if (changes === undefined) return before?.isResplit ? [resplitWarning] : []
   const problem = fingerprintDiffers(dataset, changes)
   if (!before!.isHeldOut) return [problem]
   if (!mayRefuse) return [`${problem}, so the test split ${LEAK}`]
@@ -51,7 +55,7 @@ export function checkTestedData(description: ModelDescription | undefined, datas
 /** Returns how a dataset differs from the one that a checkpoint was trained on, or undefined if it has the same samples. */
 export async function findDataChange(saved: SavedData, dataset: Dataset): Promise<DataChange | undefined> {
   if (saved.data === undefined) return undefined
-  const [before, now] = [parseContents(saved.contents), dataset.contents]
+  const [before, now] = [saved.contents, dataset.contents]
   const changes = before && now && describeChanges(before, now)
   if (changes === undefined) {
     // A server may give an identical file a new ETag, which the digest includes.
@@ -60,13 +64,19 @@ export async function findDataChange(saved: SavedData, dataset: Dataset): Promis
   }
   const [earlier, present] = [parseUri(saved.dataUri ?? dataset.uri), parseUri(dataset.uri)]
   const isSamePlace = earlier.location === present.location
-  const description = fingerprintDiffers(dataset, isSamePlace ? changes : undefined)
-  const mayLeak = isSamePlace && (now?.isHeldOut ?? false)
+  // Other options, such as an augmentation, change the digest although the files and the splits are the same.
+  const isInPlace = isSamePlace && (changes !== undefined || String(earlier.options.toSorted()) === String(present.options.toSorted()))
+  const wasResplit = before?.isResplit === true && changes === undefined
   return {
-    isInPlace: isSamePlace && (changes !== undefined || String(earlier.options.toSorted()) === String(present.options.toSorted())),
-    description,
-    warning: mayLeak ? `${description}, so the test split ${LEAK}; start a new run for a score that can be trusted` : description
+    isInPlace,
+    description: fingerprintDiffers(dataset, isSamePlace ? changes : undefined),
+    isResplit: now?.isHeldOut === true && (wasResplit || isInPlace || (isSamePlace && differInSplit(earlier, present)))
   }
+}
+
+/** Returns the dataset as the checkpoints and the model of a run describe it. */
+export function withResplit(dataset: DatasetInfo, isResplit: boolean | undefined): DatasetInfo {
+  return isResplit && dataset.contents ? { ...dataset, contents: { ...dataset.contents, isResplit } } : dataset
 }
 
 function fingerprintDiffers({ uri }: DatasetInfo, changes: string | undefined): string {

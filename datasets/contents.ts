@@ -36,6 +36,7 @@ const contentsSchema = z.object({
   grouping: z.number(),
   isComplete: z.boolean(),
   isHeldOut: z.boolean(),
+  isResplit: z.boolean().optional(),
   layout: z.string().optional()
 })
 

@@ -35,8 +35,13 @@ export function inheritedOptions(uri: UriParts, description: ModelDescription): 
 
 /** Returns whether the URI of the training data chooses another test split than the model's run had. */
 export function hasOtherSplit(uri: UriParts, { data }: ModelDescription): boolean {
-  const splitOf = ({ options }: UriParts) => SPLIT_OPTIONS.map(name => options.find(([other]) => other === name)?.[1] ?? '').join('\0')
-  return uri.options.some(([name]) => SPLIT_OPTIONS.includes(name)) && splitOf(uri) !== splitOf(parseUri(data))
+  return uri.options.some(([name]) => SPLIT_OPTIONS.includes(name)) && differInSplit(uri, parseUri(data))
+}
+
+/** Returns whether two URIs have different options for the test split. */
+export function differInSplit(first: UriParts, second: UriParts): boolean {
+  const [one, other] = [new Map(first.options), new Map(second.options)]
+  return SPLIT_OPTIONS.some(name => one.get(name) !== other.get(name))
 }
 
 /** Returns the options for reading files. One that repeats an option of the training data is accepted even if no reader asks for it. */

@@ -119,6 +119,8 @@ export interface DataContents {
   isComplete: boolean
   /** Whether the test split is taken from the training data, so that a change in the files moves samples between the splits. */
   isHeldOut: boolean
+  /** Whether the run has been resumed with another held-out test split, which may contain its earlier training samples. */
+  isResplit?: boolean | undefined
   /** A hash of the splits and the preprocessing. */
   layout?: string | undefined
 }

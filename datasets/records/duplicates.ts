@@ -1,6 +1,7 @@
-// Counts the test records that are also in the training split, because a model can score on them by memorizing.
+// Finds test records that have copies or relatives in the training split, because a model can score on them by memorizing.
 import { MalformedError } from '../../common/index.ts'
-import { counted } from '../formats/tables/common.ts'
+import { isMissing } from '../encodings/cleaning.ts'
+import { counted, quote } from '../formats/tables/common.ts'
 import type { Columns, IndexContext } from '../formats/types.ts'
 import { firstWhere } from '../selection.ts'
 import { isRemote } from '../storage/index.ts'
@@ -17,6 +18,10 @@ const SCANNED_REMOTE_FILES = 1000
 /** Only the hashes of test records are kept, at 9 bytes each. */
 const MAX_TEST_RECORDS = 2 ** 22
 const SAMPLED_RECORDS = 100_000
+/** The name of a column that identifies something, such as `patient_id` or `userId`. */
+const IDENTIFIER = /(^|[_ .-])(id|ID|Id)$|[a-z]I[dD]$/
+/** A column with fewer values than this is more likely a category than a group. */
+const MIN_GROUPS = 20
 
 /**
  * Reports how many test records have the same inputs and labels as a training record.
@@ -71,6 +76,22 @@ export async function noteDuplicates(
     // In large data, a damaged record is reported when training reaches it, where --skip-bad applies.
     if (!(error instanceof MalformedError)) throw error
     note(`the test samples were not compared with the training samples: ${error.message}`)
+  }
+}
+
+/** Reports the columns of identifiers whose values most test records share with training records. */
+export async function noteSharedGroups([train, test]: SelectedRecords[], names: string[], { note }: IndexContext): Promise<void> {
+  const identifiers = names.filter(name => IDENTIFIER.test(name))
+  if (identifiers.length === 0 || test.count === 0) return
+  const [trained, tested] = [await train.sample(identifiers, SAMPLED_RECORDS), await test.sample(identifiers, SAMPLED_RECORDS)]
+  for (const name of identifiers) {
+    const known = new Set(Array.from(trained.columns[name]!).filter(value => !isMissing(value)))
+    const shared = Array.from(tested.columns[name]!).filter(value => known.has(value)).length
+    if (known.size < MIN_GROUPS || 2 * shared <= tested.ids.length) continue
+    note(
+      `most test samples have the same ${quote(name)} as a training sample, and the model can read it; ` +
+        `to measure the model on new ones, pass --split-by ${quote(name)}`
+    )
   }
 }
 

@@ -17,7 +17,7 @@ import { isUnlabelled, noteUnseenCategories } from './check-test-split.ts'
 import { chooseFields, type InputFields } from './choose-fields.ts'
 import { keepPretrainedTable, matchFields, matchInput, noteUnknownCategories } from './described-inputs.ts'
 import { matchLabels } from './described-labels.ts'
-import { noteDuplicates } from './duplicates.ts'
+import { noteDuplicates, noteSharedGroups } from './duplicates.ts'
 import { formatNamed, type IndexedSplit, indexSources, type Source } from './find-splits.ts'
 import { hashFiles } from './fingerprint.ts'
 import { findKeptFields } from './kept-columns.ts'
@@ -193,6 +193,8 @@ export async function planDataset(
     if (describedBy === undefined) {
       const remaining = [train, test].map(({ selection }, i) => new SelectedRecords(splits[i]!.source, selection, signal))
       await noteDuplicates(preprocessing, remaining, test.classMap, context)
+      const inputColumns = preprocessing.inputs.flatMap(input => (input.encoding === 'table' ? input.fields : []))
+      if (held !== undefined && byColumn === undefined) await noteSharedGroups(remaining, inputColumns, context)
     }
   } finally {
     await Promise.all([...new Set([trainSource, testSource])].map(source => source.close()))

@@ -100,6 +100,11 @@ await t.test('test samples that equal a training sample are counted', async t =>
     /3 of 6 test samples equal a/
   )
   t.notMatch(notesOf(await open(`${train}?test-fraction=0.5`)), /equal/)
+  const groups = table('groups.csv', 'patient_id,rowId,label', i => `${i >> 2},${i},${i % 2}`)
+  t.match(
+    (await open(`${groups}?test-fraction=0.2`)).notes!.filter(note => /--split-by/.test(note)).join(),
+    /^most [^;]*'patient_id'[^;]*;[^;]*$/
+  )
   const repeated = table('repeated.csv', 'x,label', i => `${i % 5},${i % 5 > 2 ? 'a' : 'b'}`)
   t.match(notesOf(await open(`${repeated}?test-fraction=0.2`)), /20 of 20 test samples equal a training sample.*--split-by COLUMN/)
 })
@@ -118,12 +123,12 @@ await t.test('a changed file is named, and an identical one is no change', async
   t.equal(await findDataChange(saved, await open(`${folder}/copy.csv?test-fraction=0.2`)), undefined)
   t.equal(await findDataChange({ ...saved, data: 'with another ETag' }, await open(trained.uri)), undefined)
   t.match(await tested(`${path}?test-fraction=0.5`), [/divided differently than in training/])
-  t.match(await findDataChange(saved, await open(`${path}?test-fraction=0.5`)), { isInPlace: false, warning: /test split may contain/ })
+  t.match(await findDataChange(saved, await open(`${path}?test-fraction=0.5`)), { isInPlace: false, isResplit: true })
 
   rows(i => (i === 50 ? 1 : i % 2))
   await t.rejects(tested(path), { exitCode: 2, message: /fingerprint .* differs from the run's \(data\.csv has changed\).*--split test/ })
   t.match(await tested(path, false), [/data\.csv has changed.*may contain samples that the model was trained on/])
-  t.match(await findDataChange(saved, await open(trained.uri)), { isInPlace: true, warning: /data\.csv has changed/ })
+  t.match(await findDataChange(saved, await open(trained.uri)), { isInPlace: true, isResplit: true, description: /data\.csv has changed/ })
   const old = await findDataChange({ ...saved, contents: undefined }, await open(trained.uri))
   t.match(old, { isInPlace: true, description: /data\.csv differs from the run's$/ }, 'a checkpoint of 0.2.0 has only the digest')
 })

@@ -1,5 +1,7 @@
 import { readFile } from 'node:fs/promises'
 import { checkFormatVersion, InvalidParametersError, MalformedError } from '../../../common/index.ts'
+import { parseContents } from '../../../datasets/contents.ts'
+import type { DataContents } from '../../../datasets/index.ts'
 import { type GroupRecord, type Progress, parseProgress, type Start } from '../../jobs/records.ts'
 import type { OptimizerSpec } from '../optimizers/index.ts'
 import { STRATEGY_STATE_VERSION } from '../strategies/index.ts'
@@ -57,6 +59,9 @@ export interface SavedRun {
   seed?: number
   /** The digest of the dataset. */
   data?: string
+  dataUri?: string
+  /** What the files of the dataset contained. Release 0.2.0 does not write it. */
+  contents?: DataContents
   /** The result of `preprocessingDigests` for the dataset. Release 0.1.0 does not write it. */
   preprocessing?: Record<string, string>
 }
@@ -102,6 +107,8 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
   > & {
     ledger?: unknown
   }
+  const { spec, contents: stored } = manifest as { spec?: { data?: unknown } | null; contents?: unknown }
+  const contents = parseContents(stored)
   checkFormatVersion(`the strategy state in ${path}`, strategy?.['version'], STRATEGY_STATE_VERSION)
   return {
     progress,
@@ -114,6 +121,8 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
     ...(optimizer && { optimizer }),
     ...(seed !== undefined && { seed }),
     ...(data !== undefined && { data }),
+    ...(typeof spec?.data === 'string' && { dataUri: spec.data }),
+    ...(contents && { contents }),
     ...(preprocessing && { preprocessing })
   }
 }
