@@ -22,6 +22,8 @@ const FILE_COLUMN = 'file_name'
 const STEM_COLUMN = /^(image|img|photo|picture|file)[ _-]?(id|name|path)?$|^id.code$/i
 const SNIFFED_BYTES = 2 ** 16
 const SNIFFED_ROWS = 3
+/** The header is looked for in this many lines, because a title may precede it. */
+const SNIFFED_LINES = 16
 
 /** An image with the other cells of its row. */
 export interface ImageRow extends FileEntry {
@@ -81,7 +83,7 @@ export async function readImageTable(file: FileEntry, column: ImageColumn, conte
 /** Returns the metadata files of a folder, in the form that Hugging Face's `imagefolder` reads. */
 export async function findMetadata({ kind, files }: Listing, storage: Storage): Promise<FileEntry[]> {
   const named = kind === 'file' ? [] : files.filter(file => METADATA_NAME.test(file.name))
-  const hasColumn = await pLimit(16).map(named, async file => (await firstCells(file, storage)).has(FILE_COLUMN))
+  const hasColumn = await pLimit(16).map(named, async file => (await firstCells(file, storage)).get(FILE_COLUMN)?.some(isImageName))
   return named.filter((_, i) => hasColumn[i])
 }
 
@@ -125,7 +127,7 @@ export async function readImageMetadata(
 /** Returns the cells of the first rows by column. It is only a guess at the dialect, which is enough to find a file's name. */
 async function firstCells(file: FileEntry, storage: Storage): Promise<Map<string, string[]>> {
   const lines = splitLines(await storage.read(file, 0, Math.min(file.size, SNIFFED_BYTES))).filter(line => line.trim() !== '')
-  const rows = /\.jsonl$/i.test(file.name) ? lines.slice(0, SNIFFED_ROWS).map(jsonCells) : csvCells(lines.slice(0, SNIFFED_ROWS + 1))
+  const rows = /\.jsonl$/i.test(file.name) ? lines.slice(0, SNIFFED_ROWS).map(jsonCells) : csvCells(lines.slice(0, SNIFFED_LINES))
   return new Map([...Map.groupBy(rows.flat(), ([name]) => name)].map(([name, pairs]) => [name, pairs.map(([, cell]) => cell)]))
 }
 
@@ -139,11 +141,15 @@ function jsonCells(line: string): [string, string][] {
 }
 
 function csvCells(lines: string[]): [string, string][][] {
-  const delimiter = ['\t', ';', ','].find(mark => lines[0]?.includes(mark)) ?? ','
+  const linesWith = (mark: string) => lines.filter(line => line.includes(mark)).length
+  const [delimiter] = ['\t', ';', ','].sort((a, b) => linesWith(b) - linesWith(a))
   const cell = new RegExp(`(?<=^|${delimiter}) *(?:"((?:[^"]|"")*)"|([^${delimiter}]*))`, 'g')
-  const rows = lines.map(line => [...line.matchAll(cell)].map(([, quoted, plain]) => (quoted ?? plain!).trim()))
+  const all = lines
+    .filter(line => !line.startsWith('sep='))
+    .map(line => [...line.matchAll(cell)].map(([, quoted, plain]) => (quoted ?? plain!).trim()))
+  const [rows = []] = [...Map.groupBy(all, cells => cells.length).values()].sort((a, b) => b.length - a.length)
   const header = rows[0]?.some(isImageName) ? undefined : rows.shift()
-  return rows.map(cells => cells.map((text, i) => [header?.[i] || `column${i + 1}`, text]))
+  return rows.slice(0, SNIFFED_ROWS).map(cells => cells.map((text, i) => [header?.[i] || `column${i + 1}`, text]))
 }
 
 function isWanted(column: string, { options, modelColumns }: Pick<IndexContext, 'options' | 'modelColumns'>): boolean {

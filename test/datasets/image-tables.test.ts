@@ -38,12 +38,13 @@ t.test('a table with any number of columns is read as the images that it names',
     images: pngs(range, '00'),
     'three.csv': csv('file_name,label,site', i => `${i}.png,${kind(i)},s${i >> 1}`),
     'last.csv': csv('note;kind;path', i => `"a; ""b""";${kind(i)};${i}.png`),
+    'title.csv': csv('sep=,\nfile_name,label,site', i => `${i}.png,${kind(i)},a`),
     'stems.csv': csv('age,image_id,label', i => `${i},00${i},${kind(i)}`),
     'rows.jsonl': range.map(i => JSON.stringify({ label: kind(i), photo: `${i}.png`, site: i })).join('\n'),
     'gaps.csv': csv('file_name,label,site', i => `${i === 5 ? 'gone' : i}.png,${kind(i)},a`),
     'features.csv': csv('file_name,label,size', i => `absent${i}.png,${kind(i)},${i}`)
   })
-  for (const uri of ['three.csv', 'last.csv?label=kind', 'stems.csv', 'rows.jsonl']) {
+  for (const uri of ['three.csv', 'last.csv?label=kind', 'title.csv', 'stems.csv', 'rows.jsonl']) {
     t.match(await open(join(folder, uri)), { samples: EXPECTED, notes: /is read as a list of 8 images/ }, uri)
   }
   t.match(await open(`images:${folder}/three.csv,${folder}/rows.jsonl`), { samples: EXPECTED, dataset: { test: { count: COUNT } } })
