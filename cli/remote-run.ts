@@ -9,6 +9,7 @@ import { refuseCredentials } from '../datasets/storage/credentials.ts'
 import { isHttp, isRemote, joinLocation, schemeOf, toPath } from '../datasets/storage/location.ts'
 import type { RemoteStorage } from '../datasets/storage/remote/storage.ts'
 import type { FileEntry } from '../datasets/storage/types.ts'
+import { isTemporary } from '../disk/index.ts'
 import { TENSORBOARD } from '../library/tracking/tensorboard.ts'
 import { makeFolder } from '../mesh/state/index.ts'
 import type { Context } from './context.ts'
@@ -186,7 +187,7 @@ export class RemoteRun {
     const { folder, url } = this.#out
     const changed = new Map<string, string>()
     for (const entry of await readdir(folder, { recursive: true, withFileTypes: true })) {
-      if (!entry.isFile() || entry.name.endsWith('.tmp')) continue
+      if (!entry.isFile() || isTemporary(entry.name)) continue
       const name = relative(folder, join(entry.parentPath, entry.name))
       const version = await versionOf(join(folder, name))
       if (this.#transferred.get(name) !== version) changed.set(name, version)

@@ -1,24 +1,11 @@
-import {
-  closeSync,
-  existsSync,
-  fsyncSync,
-  openSync,
-  readdirSync,
-  readFileSync,
-  readSync,
-  renameSync,
-  rmdirSync,
-  rmSync,
-  statSync,
-  writeFileSync
-} from 'node:fs'
-import { open } from 'node:fs/promises'
+import { closeSync, existsSync, openSync, readdirSync, readFileSync, readSync, rmdirSync, rmSync, statSync, writeFileSync } from 'node:fs'
 import { basename, dirname, join } from 'node:path'
 import { StringDecoder } from 'node:string_decoder'
 import { version } from '../actors/jobs/version.ts'
 import type { CallOptions, JobEvent, JobFile, JobSpec, NodeService } from '../actors/training/service-types.ts'
 import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError, pause, systemClock } from '../common/index.ts'
 import { quote } from '../common/text/index.ts'
+import { writeAtomically, writeAtomicallySync } from '../disk/index.ts'
 import { makeFolder } from '../mesh/state/index.ts'
 import { TensorBoardWriter } from './tracking/tensorboard.ts'
 
@@ -128,7 +115,7 @@ export class RunFolder {
   }
 
   writeConfig(config: RunConfig): void {
-    writeAtomically(join(this.path, CONFIG), [`${JSON.stringify({ formatVersion: FORMAT_VERSION, ...config }, null, 2)}\n`])
+    writeRunFile(join(this.path, CONFIG), [`${JSON.stringify({ formatVersion: FORMAT_VERSION, ...config }, null, 2)}\n`])
   }
 
   /** Appends an event to the metrics, unless it is a log message. @throws InvalidParametersError if the file cannot be written */
@@ -235,34 +222,24 @@ export class RunFolder {
     const { describeDownload } = await import('./run-description.ts')
     const described = await describeDownload(this.path, [...this.#fetched.keys()])
     if (described === undefined) return
-    writeAtomically(described.path, [described.text])
+    writeRunFile(described.path, [described.text])
     if (existsSync(join(this.path, CONFIG))) this.writeConfig({ ...readConfig(this.path), ...described.config })
   }
 
   async #fetch(service: NodeService, job: string, file: JobFile, options: CallOptions): Promise<void> {
     const path = join(this.path, ...safeParts(file.name))
     wrap(this.path, () => makeFolder(dirname(path)))
-    const temporary = `${path}.${process.pid}.tmp`
-    const handle = await open(temporary, 'w', 0o644)
-    try {
+    async function* chunks(): AsyncGenerator<Uint8Array> {
       let size = 0
       for await (const chunk of service.file(job, file.name, options)) {
         size += chunk.byteLength
         if (size > file.bytes) break
-        await handle.writeFile(chunk)
+        yield chunk
       }
       if (size !== file.bytes)
         throw new MalformedError(`${file.name} of job ${job} should have ${file.bytes} bytes, but ${size} were received`)
-      await handle.sync()
-      await handle.close()
-      renameSync(temporary, path)
-      syncFolder(dirname(path))
-    } catch (error) {
-      // The file is being discarded, and the original error is the one to report.
-      await handle.close().catch(() => {})
-      rmSync(temporary, { force: true })
-      throw error
     }
+    await writeAtomically(path, chunks(), { mode: 0o644, flush: 'entry' })
   }
 }
 
@@ -281,7 +258,7 @@ function forgetMetrics(path: string, job: string): void {
       yield kept.map(line => `${line}\n`).join('')
     }
   }
-  writeAtomically(metrics, others())
+  writeRunFile(metrics, others())
 }
 
 /** Yields the lines of a file in batches. */
@@ -363,28 +340,8 @@ function newestCheckpoint(path: string): string | undefined {
 }
 
 /** Writes a file atomically and durably. @param content - the file's text, in parts */
-export function writeAtomically(path: string, content: Iterable<string>): void {
-  const temporary = `${path}.${process.pid}.tmp`
-  wrap(dirname(path), () => {
-    const file = openSync(temporary, 'w', 0o644)
-    try {
-      for (const part of content) writeFileSync(file, part)
-      fsyncSync(file)
-    } finally {
-      closeSync(file)
-    }
-    renameSync(temporary, path)
-    syncFolder(dirname(path))
-  })
-}
-
-function syncFolder(path: string): void {
-  const folder = openSync(path, 'r')
-  try {
-    fsyncSync(folder)
-  } finally {
-    closeSync(folder)
-  }
+export function writeRunFile(path: string, content: Iterable<string>): void {
+  wrap(dirname(path), () => writeAtomicallySync(path, content, { mode: 0o644, flush: 'entry' }))
 }
 
 /** Splits a file name that another node sent. The name must not escape the folder or replace the files that this command writes. */

@@ -1,6 +1,7 @@
 import { createHash } from 'node:crypto'
-import { existsSync, globSync, mkdirSync, readFileSync, renameSync, statSync, writeFileSync } from 'node:fs'
+import { existsSync, globSync, mkdirSync, readFileSync, statSync } from 'node:fs'
 import { dirname, join, relative, resolve } from 'node:path'
+import { writeAtomicallySync } from '../disk/index.ts'
 import { root } from './steps.ts'
 
 /** The record is deleted together with node_modules. */
@@ -38,9 +39,7 @@ export class Repeated {
   note(file: string, runs: number): void {
     this.#counts[file] = { of: this.#digests.get(file)!, runs }
     mkdirSync(dirname(STORE), { recursive: true })
-    const temporary = `${STORE}.${process.pid}`
-    writeFileSync(temporary, JSON.stringify(this.#counts, null, 1))
-    renameSync(temporary, STORE)
+    writeAtomicallySync(STORE, [JSON.stringify(this.#counts, null, 1)], { flush: 'nothing' })
   }
 }
 

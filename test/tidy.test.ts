@@ -13,6 +13,7 @@ const modules: Record<string, string[]> = {
   common: [],
   'common/text': [],
   'common/protobuf': [],
+  disk: [],
   native: ['common'],
   models: ['common'],
   datasets: ['common', 'common/text', 'native'],
@@ -168,7 +169,9 @@ t.test('imports go downwards only, and to another module only through its index.
         continue
       }
       if (to === from) continue
-      if (!modules[from]?.includes(to)) wrong.push(`${path} imports ${target}: ${from} may not import ${to}`)
+      // Every module may write files, except common, which does no I/O.
+      const allowed = to === 'disk' ? !from.startsWith('common') : modules[from]?.includes(to)
+      if (!allowed) wrong.push(`${path} imports ${target}: ${from} may not import ${to}`)
       else if (target !== `${to}/index.ts` && !excused(path, target)) wrong.push(`${path} imports ${target} past ${to}/index.ts`)
     }
   }

@@ -4,6 +4,7 @@ import { basename, join, relative, resolve, sep } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { type CallOptions, isFinal, type JobEvent, type JobFile, type JobSpec, type JobStatus } from '../actors/training/service-types.ts'
 import { InvalidParametersError, type Logger, NotFoundError } from '../common/index.ts'
+import { isTemporary } from '../disk/index.ts'
 import type { HistoryFeed } from './history/histories.ts'
 import type { JobReader } from './routes/node.ts'
 
@@ -105,7 +106,7 @@ export class RunFolders implements JobReader {
       for (const entry of await readdir(folder, { withFileTypes: true })) {
         const file = join(folder, entry.name)
         if (entry.isDirectory()) await visit(file)
-        else if (entry.isFile() && !entry.name.endsWith('.tmp'))
+        else if (entry.isFile() && !isTemporary(entry.name))
           files.push({ name: relative(path, file).replaceAll(sep, '/'), bytes: (await stat(file)).size, cid: '' })
       }
     }

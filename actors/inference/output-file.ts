@@ -1,10 +1,11 @@
 import { randomUUID } from 'node:crypto'
-import { type FileHandle, mkdir, open, rename, rm, stat } from 'node:fs/promises'
+import { type FileHandle, mkdir, open, rm, stat } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
 import { refuseCredentials } from '../../datasets/storage/credentials.ts'
 import { isRemote, toPath } from '../../datasets/storage/location.ts'
+import { createAtomically } from '../../disk/index.ts'
 import type { ResultBatch } from './types.ts'
 import { writerFor } from './writers.ts'
 
@@ -40,21 +41,29 @@ export async function writeFileAt(out: string, write: (file: FileHandle) => Prom
   refuseCredentials(out)
   const storage = isRemote(out) ? new (await import('../../datasets/storage/remote/storage.ts')).RemoteStorage() : undefined
   const temporary = join(storage ? tmpdir() : dirname(toPath(out)), `.${randomUUID()}.part`)
-  let file: FileHandle | undefined
+  async function fill(): Promise<void> {
+    const file = await open(temporary, 'wx')
+    try {
+      await write(file)
+      await file.sync()
+    } finally {
+      await file.close()
+    }
+  }
   try {
-    if (storage !== undefined) await storage.checkWritable(out)
-    else await checkDestination(toPath(out))
-    file = await open(temporary, 'wx')
-    await write(file)
-    await file.sync()
-    await (storage === undefined ? rename(temporary, toPath(out)) : storage.upload(temporary, out, { signal }))
+    if (storage === undefined) {
+      await checkDestination(toPath(out))
+      return await createAtomically(toPath(out), fill, temporary)
+    }
+    await storage.checkWritable(out)
+    await fill()
+    await storage.upload(temporary, out, { signal })
   } catch (cause) {
     const { syscall, message } = cause as NodeJS.ErrnoException
     if (syscall === undefined) throw cause
     throw new InvalidParametersError(`cannot write ${out} (${message.split(',')[0]}); choose another --out`, { cause })
   } finally {
-    await file?.close()
-    if (file !== undefined) await rm(temporary, { force: true })
+    if (storage !== undefined) await rm(temporary, { force: true })
     await storage?.close()
   }
 }

@@ -1,7 +1,8 @@
-import { createHash, randomBytes } from 'node:crypto'
-import { mkdir, readdir, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
+import { createHash } from 'node:crypto'
+import { mkdir, readdir, readFile, rm, stat } from 'node:fs/promises'
 import path from 'node:path'
 import { deserialize, serialize } from 'node:v8'
+import { writeAtomically } from '../../disk/index.ts'
 import type { Source } from './find-splits.ts'
 import type { DatasetPlan } from './plan.ts'
 
@@ -48,9 +49,7 @@ export async function cachedPlan(
 async function store(file: string, plan: DatasetPlan): Promise<void> {
   const folder = path.dirname(file)
   await mkdir(folder, { recursive: true, mode: 0o700 })
-  const partial = `${file}.${randomBytes(4).toString('hex')}`
-  await writeFile(partial, serialize(plan))
-  await rename(partial, file)
+  await writeAtomically(file, serialize(plan), { flush: 'nothing' })
   const files = await Promise.all(
     (await readdir(folder)).map(async name => ({ name, time: (await stat(path.join(folder, name))).mtimeMs }))
   )

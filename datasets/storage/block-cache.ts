@@ -1,9 +1,10 @@
-import { createHash, randomBytes } from 'node:crypto'
+import { createHash } from 'node:crypto'
 import { closeSync, openSync, readFileSync, readSync, rmSync, statSync } from 'node:fs'
-import { mkdir, opendir, readFile, rename, rm, statfs, writeFile } from 'node:fs/promises'
+import { mkdir, opendir, readFile, statfs, writeFile } from 'node:fs/promises'
 import path from 'node:path'
 import { crc32 } from 'node:zlib'
 import { InvalidParametersError } from '../../common/index.ts'
+import { createAtomically, isTemporary } from '../../disk/index.ts'
 import { createPace } from '../pace.ts'
 import type { StorageOptions } from './types.ts'
 
@@ -15,7 +16,6 @@ const MIN_ENTRY_BYTES = 16 * 1024
 const CHECKSUM_BYTES = 4
 const MAX_VERIFIED_KEYS = 65_536
 /** The suffix of a file that is being written. If it is not modified for an hour, its writer has died. */
-const PARTIAL_SUFFIX = '.part'
 const ABANDONED_AFTER_MS = 3_600_000
 /** The suffix of a whole file. These are evicted only after all blocks, until they have been unused for a day. */
 const WHOLE_SUFFIX = '.whole'
@@ -147,14 +147,7 @@ export class BlockCache {
       this.trimming = this.trim(size).finally(() => (this.trimming = undefined))
       await this.trimming
     }
-    const partial = `${at}.${randomBytes(4).toString('hex')}${PARTIAL_SUFFIX}`
-    try {
-      await write(partial)
-      await rename(partial, at)
-    } catch (error) {
-      await rm(partial, { force: true })
-      throw error
-    }
+    await createAtomically(at, write)
   }
 
   private pathOf(key: string): string {
@@ -173,7 +166,7 @@ export class BlockCache {
       const size = Math.max(info.size, MIN_ENTRY_BYTES)
       const used = Math.max(info.atimeMs, info.mtimeMs) + (at.endsWith(WHOLE_SUFFIX) ? WHOLE_FILE_BONUS_MS : 0)
       total += size
-      if (!at.endsWith(PARTIAL_SUFFIX) || Date.now() - used > ABANDONED_AFTER_MS) entries.push({ at, size, used })
+      if (!isTemporary(at) || Date.now() - used > ABANDONED_AFTER_MS) entries.push({ at, size, used })
     }
     // Checkpoints are stored on the same disk, so the cache takes at most half of the space that it could take.
     const { bavail, bsize } = await statfs(this.folder)

@@ -1,10 +1,11 @@
-import { createHash, randomBytes } from 'node:crypto'
+import { createHash } from 'node:crypto'
 import { createWriteStream } from 'node:fs'
-import { type FileHandle, mkdir, open, readdir, rename, rm, stat, statfs } from 'node:fs/promises'
+import { type FileHandle, mkdir, open, readdir, rm, stat, statfs } from 'node:fs/promises'
 import path from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import { setTimeout } from 'node:timers/promises'
 import { MalformedError, TooLargeError } from '../../common/index.ts'
+import { createAtomically, isTemporary } from '../../disk/index.ts'
 import { throwIfAborted } from '../pace.ts'
 import type { SourceFile } from './files.ts'
 import { acquireHostLock } from './host-lock.ts'
@@ -19,7 +20,6 @@ const MAX_AGE_MS = 30 * DAY_MS
 /** The age limit when disk space is short. File systems update access times only once a day, so a file in use can appear a day old. */
 const LOW_SPACE_MAX_AGE_MS = 2 * DAY_MS
 /** The suffix of a file that is still being written. */
-const PARTIAL_SUFFIX = '.part'
 
 /** A cache file that any process can create, with identical contents. */
 export interface CacheEntry<T> {
@@ -79,12 +79,10 @@ async function reopen<T>(file: string, { read }: CacheEntry<T>): Promise<{ found
 }
 
 async function write<T>(file: string, { size, content }: CacheEntry<T>): Promise<void> {
-  const part = `${file}.${randomBytes(4).toString('hex')}${PARTIAL_SUFFIX}`
+  const options = { flags: 'wx', mode: 0o600, highWaterMark: WRITE_BUFFER_BYTES, flush: true }
   try {
-    await pipeline(content(), createWriteStream(part, { flags: 'wx', mode: 0o600, highWaterMark: WRITE_BUFFER_BYTES, flush: true }))
-    await rename(part, file)
+    await createAtomically(file, temporary => pipeline(content(), createWriteStream(temporary, options)))
   } catch (error) {
-    await rm(part, { force: true })
     const { code } = error as NodeJS.ErrnoException
     throw code === 'ENOSPC' || code === 'EDQUOT' ? await diskFullError(file, size) : error
   }
@@ -103,8 +101,7 @@ async function freeDiskSpace(file: string, size: number): Promise<void> {
   for (const { at, idle } of others.sort((a, b) => b.idle - a.idle)) {
     // Only the lock holder writes this file, so any existing copy is damaged or was left by a process that died.
     const abandoned = at.startsWith(file) && process.platform === 'linux'
-    const unused =
-      idle > MAX_AGE_MS || (idle > LOW_SPACE_MAX_AGE_MS && (at.endsWith(PARTIAL_SUFFIX) || (await usableBytes(folder, size)) < size))
+    const unused = idle > MAX_AGE_MS || (idle > LOW_SPACE_MAX_AGE_MS && (isTemporary(at) || (await usableBytes(folder, size)) < size))
     if (abandoned || unused) await rm(at, { force: true })
   }
   if ((await usableBytes(folder, size)) < size) throw await diskFullError(file, size)

@@ -1,8 +1,9 @@
 import { createHash } from 'node:crypto'
-import { existsSync, readFileSync, renameSync, writeFileSync } from 'node:fs'
+import { existsSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { bundlesOf } from '../../actors/training/plugins/load.ts'
 import { checkFormatVersion, InvalidParametersError } from '../../common/index.ts'
+import { writeAtomicallySync } from '../../disk/index.ts'
 import { makeFolder } from '../../mesh/state/index.ts'
 import { filesOf } from './environment.ts'
 import { type MetricLine, MetricsFile } from './metrics-file.ts'
@@ -97,10 +98,7 @@ export class Store {
 
   /** Atomically writes a file in the output folder. */
   file(name: string, content: string | Uint8Array): void {
-    const path = join(this.path, name)
-    const temporary = `${path}.${process.pid}.tmp`
-    writeFileSync(temporary, content)
-    renameSync(temporary, path)
+    writeAtomicallySync(join(this.path, name), [content], { flush: 'nothing' })
   }
 }
 

@@ -6,7 +6,7 @@ import { join } from 'node:path'
 import type { JobSpec } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { JobRunner, type JobRunnerOptions, type JobTask } from '../../experiments/job-runner.ts'
-import { writeAtomically } from '../run-folder.ts'
+import { writeRunFile } from '../run-folder.ts'
 import type { Round } from './halving.ts'
 import { InputFiles } from './inputs.ts'
 import { type Metric, rank, type TrialRow, trialsCsv } from './results.ts'
@@ -105,7 +105,7 @@ class Sweep {
     const rows = this.#rows.map((row): TrialRow => (row.state === 'done' && row.round < rounds.length ? { ...row, state: 'pruned' } : row))
     const { metric: used, ranked } = rank(rows, metric)
     const csv = join(out, 'results.csv')
-    writeAtomically(csv, [trialsCsv(ranked)])
+    writeRunFile(csv, [trialsCsv(ranked)])
     return { metric: used, trials: ranked, best: ranked.find(row => row.state === 'done'), csv }
   }
 

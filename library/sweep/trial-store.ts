@@ -3,7 +3,7 @@ import { existsSync, readFileSync, rmSync } from 'node:fs'
 import { join, relative } from 'node:path'
 import { causeOf, isDivergence, isFinal, type JobSpec, type NodeService } from '../../actors/training/service-types.ts'
 import { checkFormatVersion, UnreachableError } from '../../common/index.ts'
-import { RunFolder, writeAtomically } from '../run-folder.ts'
+import { RunFolder, writeRunFile } from '../run-folder.ts'
 
 const FORMAT_VERSION = 1
 const RESULT = 'trial.json'
@@ -96,7 +96,7 @@ export class TrialStore {
         const [model, checkpoint] = [folder.model, folder.checkpoint].map(file => file && relative(path, file))
         result = { state: 'done', job, loss, accuracy, model, checkpoint }
       }
-      writeAtomically(join(path, RESULT), [`${JSON.stringify({ formatVersion: FORMAT_VERSION, ...result })}\n`])
+      writeRunFile(join(path, RESULT), [`${JSON.stringify({ formatVersion: FORMAT_VERSION, ...result })}\n`])
       return result
     } finally {
       folder.close()

@@ -1,6 +1,7 @@
 import { readdirSync } from 'node:fs'
 import { basename, join } from 'node:path'
 import { isFinal, type JobEvent, type JobState } from '../../actors/training/service-types.ts'
+import { isTemporary } from '../../disk/index.ts'
 import { MlflowClient, MlflowRefusal } from './mlflow-client.ts'
 import { ScalarCombiner } from './scalars.ts'
 
@@ -94,7 +95,7 @@ export class MlflowTracker {
       const status = this.#state === 'done' ? 'FINISHED' : this.#state === 'failed' ? 'FAILED' : 'KILLED'
       await this.#client.post('runs/update', { run_id, status, end_time: Date.now() })
       const { folder } = this.#init
-      const model = this.#state === 'done' ? readdirSync(folder).filter(name => /^model\.(?!.*\.tmp$)/.test(name)) : []
+      const model = this.#state === 'done' ? readdirSync(folder).filter(name => name.startsWith('model.') && !isTemporary(name)) : []
       for (const name of model) await this.#client.upload(artifact_uri, `model/${name}`, join(folder, name))
     } catch (error) {
       if (this.#run === undefined) return this.#warnOnce(error)

@@ -1,6 +1,7 @@
 import { readdirSync, rmSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
+import { isTemporary } from '../../disk/index.ts'
 import { goodFiles, goodRun } from './fake-node.ts'
 import { TestWorld } from './world.ts'
 
@@ -22,8 +23,5 @@ t.test("Ctrl-C while --resume fetches a job's newer files leaves nothing half wr
   await asked.promise
   w.interrupt()
   t.equal(await done, 130, w.stderr.text)
-  t.same(
-    readdirSync(join(w.folder, 'out')).filter(name => name.endsWith('.tmp')),
-    []
-  )
+  t.same(readdirSync(join(w.folder, 'out')).filter(isTemporary), [])
 })

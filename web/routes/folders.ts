@@ -1,10 +1,10 @@
 import { randomBytes } from 'node:crypto'
-import { createReadStream, createWriteStream, lstatSync } from 'node:fs'
-import { mkdir, rename, rm } from 'node:fs/promises'
+import { createReadStream, lstatSync } from 'node:fs'
+import { mkdir, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
-import { pipeline } from 'node:stream/promises'
 import { Hono } from 'hono'
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
+import { createAtomically } from '../../disk/index.ts'
 import type { TemporaryFolder, Upload } from '../api-types.ts'
 import { bodyChunks, type Env, sendDownload } from '../http.ts'
 
@@ -41,18 +41,12 @@ export function folderRoutes(root: () => Promise<string>): Hono<Env> {
   })
   app.put('/folders/:id/:name', async c => {
     const path = pathOf(c.req.param())
-    const partial = join(await root(), `${randomBytes(8).toString('hex')}.tmp`)
-    const file = createWriteStream(partial)
-    try {
-      await pipeline(bodyChunks(c, MAX_UPLOAD_BYTES), file)
+    const receive = async (temporary: string) => {
+      await writeFile(temporary, bodyChunks(c, MAX_UPLOAD_BYTES))
       await mkdir(dirname(path), { recursive: true })
-      await rename(partial, path)
-    } finally {
-      // The file may still be being opened, and would then appear after its removal.
-      if (!file.closed) await new Promise<void>(resolve => file.once('close', resolve))
-      await rm(partial, { force: true })
     }
-    return c.json({ path, bytes: file.bytesWritten } satisfies Upload)
+    await createAtomically(path, receive, join(await root(), `${randomBytes(8).toString('hex')}.part`))
+    return c.json({ path, bytes: lstatSync(path).size } satisfies Upload)
   })
   app.get('/folders/:id/:name', c => {
     const { id, name } = c.req.param()

@@ -1,9 +1,9 @@
 import { createHash } from 'node:crypto'
-import { createReadStream, createWriteStream } from 'node:fs'
-import { mkdir, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
+import { createReadStream } from 'node:fs'
+import { mkdir, readFile, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
-import { pipeline } from 'node:stream/promises'
 import { InvalidParametersError, MAX_BULK_CHUNK, MalformedError } from '../../../common/index.ts'
+import { writeAtomically } from '../../../disk/index.ts'
 import { digestId } from '../../runtime/index.ts'
 import type { Block } from '../records.ts'
 
@@ -46,26 +46,18 @@ export async function* chunks(path: string): AsyncGenerator<Uint8Array> {
 export async function store(folder: string, block: Block, content: AsyncIterable<Uint8Array>): Promise<void> {
   const path = pathOf(folder, block.name)
   await mkdir(dirname(path), { recursive: true })
-  const temporary = `${path}.${process.pid}.part`
-  const hash = createHash('sha256')
-  let bytes = 0
-  try {
-    await pipeline(
-      async function* () {
-        for await (const chunk of content) {
-          bytes += chunk.length
-          if (bytes > block.bytes) throw new MalformedError(`${block.name}: received more than the announced ${block.bytes} bytes`)
-          hash.update(chunk)
-          yield chunk
-        }
-      },
-      createWriteStream(temporary, { flush: true })
-    )
+  async function* verified(): AsyncGenerator<Uint8Array> {
+    const hash = createHash('sha256')
+    let bytes = 0
+    for await (const chunk of content) {
+      bytes += chunk.length
+      if (bytes > block.bytes) throw new MalformedError(`${block.name}: received more than the announced ${block.bytes} bytes`)
+      hash.update(chunk)
+      yield chunk
+    }
     if (bytes !== block.bytes || digestId(hash.digest()) !== block.cid) {
       throw new MalformedError(`${block.name}: the received data does not match the content id ${block.cid}`)
     }
-    await rename(temporary, path)
-  } finally {
-    await rm(temporary, { force: true })
   }
+  await writeAtomically(path, verified())
 }

@@ -1,9 +1,9 @@
-import { randomUUID } from 'node:crypto'
 import { existsSync, readdirSync, rmSync, statSync } from 'node:fs'
-import { mkdir, mkdtemp, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
+import { mkdir, mkdtemp, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { pathToFileURL } from 'node:url'
 import { MalformedError, NotFoundError, OverloadedError } from '../../../common/index.ts'
+import { createFolderAtomically, writeAtomically } from '../../../disk/index.ts'
 import { checkCode, type SignedManifest } from './manifest.ts'
 
 const CODE = 'bundle.mjs'
@@ -55,22 +55,14 @@ export class CodeStore {
    * @throws OverloadedError if the store is full
    */
   async put({ version, envelope }: Pick<SignedManifest, 'version' | 'envelope'>, code: Uint8Array): Promise<void> {
-    if (this.has(version)) {
-      const path = join(this.#path(version), ENVELOPE)
-      const temporary = `${path}.${randomUUID()}`
-      await writeFile(temporary, envelope, { flush: true })
-      return await rename(temporary, path)
-    }
+    if (this.has(version)) return await writeAtomically(join(this.#path(version), ENVELOPE), envelope)
     const sizes = this.versions().map(v => statSync(join(this.#folder, v, CODE), { throwIfNoEntry: false })?.size ?? 0)
     if (sizes.length >= MAX_BUNDLES || sizes.reduce((sum, size) => sum + size, code.byteLength) > MAX_BYTES) {
       throw new OverloadedError(`this node's bundle store is full (${sizes.length} bundles)`)
     }
-    await this.draft(code, async folder => {
+    await createFolderAtomically(this.#path(version), async folder => {
+      await writeFile(join(folder, CODE), code, { flush: true })
       await writeFile(join(folder, ENVELOPE), envelope, { flush: true })
-      await rename(folder, this.#path(version)).catch(error => {
-        // A concurrent call has stored the same bundle.
-        if (!['ENOTEMPTY', 'EEXIST'].includes((error as NodeJS.ErrnoException).code ?? '')) throw error
-      })
     })
   }
 

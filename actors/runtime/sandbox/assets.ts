@@ -1,8 +1,8 @@
-import { randomUUID } from 'node:crypto'
-import { mkdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
+import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { Plugin } from 'esbuild'
+import { writeAtomically } from '../../../disk/index.ts'
 import { moduleUrl } from '../definition.ts'
 import { programFolder } from '../program/program.mjs'
 
@@ -45,14 +45,8 @@ async function cachedAssets(): Promise<Assets> {
     // No node has built them yet.
   }
   const assets = await buildAssets()
-  const scratch = `${path}.${randomUUID()}`
-  try {
-    await writeFile(scratch, JSON.stringify(assets), { mode: 0o644 })
-    await rename(scratch, path)
-  } catch {
-    // The folder may be missing or read-only. Each node then builds the assets, and a leftover file does no harm.
-    await rm(scratch, { force: true }).catch(() => {})
-  }
+  // The folder may be missing or read-only. Each node then builds the assets.
+  await writeAtomically(path, JSON.stringify(assets), { mode: 0o644, flush: 'nothing' }).catch(() => {})
   return assets
 }
 

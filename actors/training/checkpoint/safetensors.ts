@@ -1,7 +1,7 @@
 import { type FileHandle, open } from 'node:fs/promises'
 import { MalformedError } from '../../../common/index.ts'
+import { writeAtomically } from '../../../disk/index.ts'
 import { widenHalves } from '../../../native/index.ts'
-import { writeAtomically } from './write-file.ts'
 
 /** A named float32 tensor of a safetensors file. */
 export interface NamedTensor {

@@ -1,7 +1,7 @@
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
+import { writeAtomically } from '../../../disk/index.ts'
 import { exportModel, inlineExternalData } from '../../../models/index.ts'
-import { writeAtomically } from './write-file.ts'
 
 /** ONNX runtimes cannot open a file of 2 GiB or more. This limit on the weights leaves space for the graph. */
 const MAX_INLINE_BYTES = 2 ** 31 - 2 ** 27

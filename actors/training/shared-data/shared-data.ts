@@ -1,5 +1,5 @@
 import { createReadStream, existsSync } from 'node:fs'
-import { mkdir, rename, writeFile } from 'node:fs/promises'
+import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { invariant, MalformedError, NotFoundError } from '../../../common/index.ts'
@@ -8,6 +8,7 @@ import { LocalStorage } from '../../../datasets/storage/local.ts'
 import { servedFileAt, sharedKey } from '../../../datasets/storage/shared/manifest.ts'
 import { type SharedDataProvider, type SharedJob, serveTrainers } from '../../../datasets/storage/shared/socket.ts'
 import type { FileEntry, StorageOptions } from '../../../datasets/storage/types.ts'
+import { writeAtomically } from '../../../disk/index.ts'
 import type { AgentContext, LocalJob } from '../../jobs/agent/local-job.ts'
 import { nodesSupporting } from '../../jobs/compatibility.ts'
 import { decodeOrUndefined } from '../../jobs/records.ts'
@@ -174,8 +175,7 @@ export class SharedData implements SharedDataProvider {
       }
     }
     await mkdir(job.folder, { recursive: true })
-    await writeFile(`${path}.part`, blocks(), { mode: 0o600, flush: true })
-    await rename(`${path}.part`, path)
+    await writeAtomically(path, blocks(), { mode: 0o600 })
   }
 }
 

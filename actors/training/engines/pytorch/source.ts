@@ -1,9 +1,10 @@
 /** Packs a model's Python file, with the modules and files that it needs from its folder, into one file that travels with a job. */
 import { existsSync } from 'node:fs'
-import { mkdir, mkdtemp, readdir, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
+import { mkdir, readdir, readFile, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname, join, relative, resolve } from 'node:path'
 import { z } from 'zod'
 import { checkFormatVersion, InvalidParametersError, MalformedError, TooLargeError } from '../../../../common/index.ts'
+import { createFolderAtomically } from '../../../../disk/index.ts'
 import { parseModuleName } from './names.ts'
 
 const SOURCE_VERSION = 1
@@ -108,17 +109,12 @@ export async function unpackSource(path: string, parent = dirname(path)): Promis
   const { file, builder, origin, files } = parseSource(path, String(await read(path)))
   const source = join(parent, '.source')
   if (!existsSync(source)) {
-    const scratch = await mkdtemp(`${source}-`)
-    try {
+    await createFolderAtomically(source, async scratch => {
       for (const [name, content] of files) {
         await mkdir(dirname(join(scratch, name)), { recursive: true })
         await writeFile(join(scratch, name), content, { encoding: 'base64', flush: true })
       }
-      await rename(scratch, source)
-    } catch (error) {
-      await rm(scratch, { recursive: true, force: true })
-      if (!existsSync(source)) throw error
-    }
+    })
   }
   return { source, file, builder, cwd: existsSync(origin) ? origin : source }
 }

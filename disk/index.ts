@@ -1,0 +1,87 @@
+/**
+ * @packageDocumentation
+ *
+ * Atomic writes. A file or a folder is made under a temporary name and then renamed, so that no reader sees it incomplete.
+ *
+ * @example
+ * await writeAtomically(join(folder, 'manifest.json'), JSON.stringify(manifest))
+ */
+import { randomBytes } from 'node:crypto'
+import { closeSync, existsSync, fsyncSync, openSync, renameSync, rmSync, writeFileSync } from 'node:fs'
+import { mkdir, rename, rm, writeFile } from 'node:fs/promises'
+import { dirname } from 'node:path'
+
+export interface WriteOptions {
+  mode?: number
+  /** What is on disk when the call returns: nothing for certain, the file's content, or also its entry in the folder. @default 'content' */
+  flush?: 'nothing' | 'content' | 'entry'
+}
+
+type Part = string | Uint8Array
+
+/** Whether a name is that of a file which is being written, or was when its process died. Stored run folders may contain `.tmp` files. */
+export function isTemporary(name: string): boolean {
+  return /\.(part|tmp)$/.test(name)
+}
+
+/**
+ * Lets `create` make a file or a folder, and renames it to `path`. Nothing is left behind if either step fails.
+ *
+ * @param temporary - an unused path on the same file system
+ */
+export async function createAtomically(path: string, create: (temporary: string) => Promise<void>, temporary = temporaryFor(path)) {
+  try {
+    await create(temporary)
+    await rename(temporary, path)
+  } catch (error) {
+    // The first error is the one to report.
+    await rm(temporary, { recursive: true, force: true }).catch(() => {})
+    throw error
+  }
+}
+
+/** Creates or replaces a file. The parts of an iterable are concatenated, and its error leaves the file as it was. */
+export async function writeAtomically(path: string, content: Part | Iterable<Part> | AsyncIterable<Part>, options: WriteOptions = {}) {
+  await createAtomically(path, temporary => writeFile(temporary, content, { mode: options.mode, flush: options.flush !== 'nothing' }))
+  if (options.flush === 'entry') withFile(dirname(path), 'r', undefined, fsyncSync)
+}
+
+export function writeAtomicallySync(path: string, parts: Iterable<Part>, options: WriteOptions = {}): void {
+  const temporary = temporaryFor(path)
+  try {
+    withFile(temporary, 'w', options.mode, file => {
+      for (const part of parts) writeFileSync(file, part)
+      if (options.flush !== 'nothing') fsyncSync(file)
+    })
+    renameSync(temporary, path)
+  } catch (error) {
+    if (existsSync(temporary)) rmSync(temporary)
+    throw error
+  }
+  if (options.flush === 'entry') withFile(dirname(path), 'r', undefined, fsyncSync)
+}
+
+/** Creates a private folder with the files that `fill` writes. If another call creates the folder first, that one's files stay. */
+export async function createFolderAtomically(path: string, fill: (folder: string) => Promise<void>): Promise<void> {
+  try {
+    await createAtomically(path, async folder => {
+      await mkdir(folder, { recursive: true, mode: 0o700 })
+      await fill(folder)
+    })
+  } catch (error) {
+    if (!existsSync(path)) throw error
+  }
+}
+
+function temporaryFor(path: string): string {
+  return `${path}.${randomBytes(4).toString('hex')}.part`
+}
+
+function withFile(path: string, flags: string, mode: number | undefined, use: (file: number) => void): void {
+  const file = openSync(path, flags, mode)
+  try {
+    use(file)
+  } finally {
+    closeSync(file)
+  }
+}

@@ -1,0 +1,37 @@
+import { readdirSync, readFileSync, statSync } from 'node:fs'
+import { writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import t from 'tap'
+import { createFolderAtomically, isTemporary, writeAtomically, writeAtomicallySync } from '../../disk/index.ts'
+
+for (const write of [writeAtomically, writeAtomicallySync]) {
+  t.test(`${write.name} replaces a file only when the new content is complete`, async t => {
+    const folder = t.testdir({ file: 'old' })
+    const path = join(folder, 'file')
+    function* parts(fails: boolean) {
+      yield 'a'
+      t.equal(readFileSync(path, 'utf8'), 'old')
+      t.equal(readdirSync(folder).filter(isTemporary).length, 1)
+      if (fails) throw new Error('no more parts')
+      yield Buffer.from('b')
+    }
+    await t.rejects(async () => write(path, parts(true)), /no more parts/)
+    await write(path, parts(false), { mode: 0o600, flush: 'entry' })
+    t.equal(readFileSync(path, 'utf8'), 'ab')
+    t.equal(statSync(path).mode & 0o777, 0o600)
+    t.same(readdirSync(folder), ['file'])
+    await t.rejects(async () => write(join(path, 'below'), ['x']), { code: 'ENOTDIR', syscall: 'open' })
+  })
+}
+
+t.test('of several calls that create one folder, one wins, and a failed call leaves nothing', async t => {
+  const parent = t.testdir()
+  const path = join(parent, 'folder')
+  await t.rejects(
+    createFolderAtomically(path, folder => writeFile(join(folder, 'missing', 'a'), '')),
+    { code: 'ENOENT' }
+  )
+  await Promise.all(['a', 'b', 'c'].map(name => createFolderAtomically(path, folder => writeFile(join(folder, name), ''))))
+  t.equal(readdirSync(path).length, 1)
+  t.same(readdirSync(parent), ['folder'])
+})
