@@ -103,7 +103,16 @@ export type JobEvent =
       time: number
     }
   /** A result on the test set. `accuracy` is absent if the loss does not define correct predictions. */
-  | { type: 'evaluation'; job: string; epoch: number; step: number; accuracy?: number; loss: number; worstLocalAccuracy?: number }
+  | {
+      type: 'evaluation'
+      job: string
+      epoch: number
+      step: number
+      accuracy?: number
+      loss: number
+      metrics?: Record<string, number>
+      worstLocalAccuracy?: number
+    }
   /** The set of trainers has changed. An asynchronous job has only one generation, which is reported again after each change. */
   | { type: 'generation'; job: string; generation: number; members: string[]; reason: string }
   | { type: 'epoch'; job: string; epoch: number; committed: number; duplicated: number }

@@ -59,7 +59,9 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
       const worst = event.worstLocalAccuracy === undefined ? '' : `, worst trainer's own ${percent(event.worstLocalAccuracy)}`
       const accuracy = event.accuracy === undefined ? '' : `test accuracy ${percent(event.accuracy)}, `
       const diverged = Number.isNaN(event.loss) ? '; the run has diverged, train with a lower --lr' : ''
-      return always(`epoch ${event.epoch + 1}, step ${event.step}: ${accuracy}test loss ${significant(event.loss)}${worst}${diverged}`)
+      const others = Object.entries(event.metrics ?? {}).map(([name, value]) => `, ${plain(name)} ${significant(value)}`)
+      const scores = `${accuracy}test loss ${significant(event.loss)}${others.join('')}`
+      return always(`epoch ${event.epoch + 1}, step ${event.step}: ${scores}${worst}${diverged}`)
     }
     case 'generation': {
       view.size = event.members.length

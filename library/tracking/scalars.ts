@@ -60,6 +60,8 @@ export class ScalarCombiner {
     if (event.type === 'evaluation') {
       const values: Scalars['values'] = [['test/loss', event.loss]]
       if (event.accuracy !== undefined) values.push(['test/accuracy', event.accuracy])
+      // MLflow accepts only some characters in a name.
+      for (const [name, value] of Object.entries(event.metrics ?? {})) values.push([`metrics/${name.replace(/[^\w-]/g, '_')}`, value])
       complete.push({ step: event.step, time: this.#time ?? Date.now(), values })
     }
     return complete

@@ -50,6 +50,7 @@ const eventSchema = z.discriminatedUnion('type', [
     step: count,
     accuracy: metric.optional(),
     loss: metric,
+    metrics: z.record(text, metric).optional(),
     worstLocalAccuracy: metric.optional()
   }),
   z.looseObject({ type: z.literal('generation'), job: id, generation: count, members: z.array(id).max(MAX_TRAINERS), reason: text }),

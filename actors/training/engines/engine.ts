@@ -1,7 +1,7 @@
 /** The interface between a trainer and the code that runs its model. See docs/engines.md. */
 import type { DataBatch, DatasetInfo } from '../../../datasets/index.ts'
 import type { ModelContext, ModelFile, OpenedModel } from '../model/source.ts'
-import type { Optimizer } from '../optimizers/index.ts'
+import type { Optimizer, SchedulePosition } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 
 /** A batch of named tensors. An engine may transfer their buffers to another thread, so a batch is used only once. */
@@ -44,6 +44,12 @@ export interface StepOptions {
   half?: boolean
 }
 
+/** The options of {@link Engine.forward}. */
+export interface ForwardOptions {
+  unchanged?: boolean
+  collect?: 'first' | 'later'
+}
+
 /** The arenas that can be on a device. */
 export type ResidentArena = 'parameters' | 'optimizer'
 
@@ -69,12 +75,15 @@ export interface ResidentUpdate {
   gradients: 'device' | 'host'
   /** Whether the arena holds a sum of 16-bit values, so that it may be copied to the device in 16 bits. */
   half: boolean
+  /** The job's position before this step. */
+  progress?: SchedulePosition | undefined
 }
 
 /** The places of named tensors in a flat array. Offsets and sizes count floats. The multipliers scale the learning rate and weight decay. */
 export interface TensorLayout {
   total: number
-  parameters: { name: string; shape: number[]; offset: number; size: number; lrMult: number; decayMult: number }[]
+  /** A statistic that is `optional` starts from its initial values if a checkpoint lacks it. */
+  parameters: { name: string; shape: number[]; offset: number; size: number; lrMult: number; decayMult: number; optional?: boolean }[]
 }
 
 /** The host memory that a trainer shares with its engine. */
@@ -111,6 +120,16 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
   readonly skipTrial?: boolean
   /** Replaces the job's optimizer. With `resident`, it only describes the state, and its `apply` is not called. */
   readonly optimizer?: Optimizer
+  /**
+   * Set this if a step can leave parameters without a gradient, so that the optimizer leaves them alone. The last running statistic must
+   * then have one element per parameter tensor. In the `gradients` arena, the engine sets it to the denominator if the tensor was used, and
+   * otherwise to 0. In the `parameters` arena, it counts the updates that left the tensor out.
+   */
+  readonly tracksUsage?: boolean
+  /** Set this if the loss of a batch is a sum, so that the optimizer gets its gradient without a division by the denominator. */
+  readonly sumsLoss?: boolean
+  /** Returns the rate of the engine's own `optimizer`, which then replaces the job's `lr`. The job's schedule multiplies it. */
+  baseRate?(position: SchedulePosition): number | undefined
   /** Keeps the parameters and the optimizer state on a device. It must be absent if the engine was opened as `volatile`. */
   readonly resident?: ResidentState
   /** Set this if the engine sums the gradients of micro-batches itself. See {@link StepOptions.microBatch}. */
@@ -127,8 +146,11 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
    * Evaluates a batch with other parameters, followed by their running statistics. It leaves the arenas unchanged.
    *
    * @param options.unchanged - whether this array was passed before and has not changed since, so that a copy on a device is still valid
+   * @param options.collect - set if the batch is the first or a later one of an evaluation, whose {@link Engine.metrics} will be asked for
    */
-  forward(batch: Batch, parameters: Float32Array, options?: { unchanged?: boolean }): Promise<Outcome>
+  forward(batch: Batch, parameters: Float32Array, options?: ForwardOptions): Promise<Outcome>
+  /** Returns further metrics of the batches that were collected, by name. */
+  metrics?(): Promise<Record<string, number> | undefined>
   /** Writes the trained model into an existing folder as `model.EXT`, with any further files as `model.EXT.*`. It returns their names. */
   export(folder: string, parameters: Float32Array, metadata: Record<string, string>): Promise<string[]>
   close(): void | Promise<void>
@@ -145,6 +167,8 @@ export interface EngineContext {
    * `simulate`, the engine may block the thread, and must keep its state in the arenas, which all simulated trainers take turns to use.
    */
   mode: 'train' | 'check' | 'simulate'
+  /** With `check`: the samples of a step over all trainers, and the size and first samples of the training split if they are known. */
+  plan?: { stepSamples: number; count?: number; batch?: Batch }
   /** The kind of device: `cpu`, `cuda` or `webgpu`. */
   provider: string
   /** The number of threads that a computation may use. */

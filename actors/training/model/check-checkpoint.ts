@@ -1,17 +1,21 @@
+import { existsSync } from 'node:fs'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { type SafetensorsFile, streamSafetensors } from '../checkpoint/safetensors.ts'
 import { readSavedRun } from '../checkpoint/saved-run.ts'
 import type { Engine } from '../engines/engine.ts'
+import { RESULT_FILE } from '../engines/pytorch/names.ts'
 import { createOptimizer, type Optimizer, type OptimizerSpec } from '../optimizers/index.ts'
 import { isPlugin } from '../plugins/references.ts'
-import { type Layouts, tensorsOf } from '../trainer/arenas.ts'
+import { type Layouts, tensorsOf, usageSize } from '../trainer/arenas.ts'
 import { firstNonFinite } from '../trainer/divergence.ts'
 
 /** A checkpoint that a job will resume from. */
 export interface CheckpointRequest {
   folder: string
   optimizer: OptimizerSpec
+  /** Whether the job has a file with initial weights. */
+  hasWeights?: boolean
 }
 
 type Tensors = ReadonlyMap<string, { shape: number[] }>
@@ -30,8 +34,8 @@ export function checkShapes(path: string, tensors: Tensors, layouts: Layouts, op
 }
 
 function checkParameters(path: string, tensors: Tensors, layouts: Layouts): void {
-  for (const { name, shape, size: wanted } of tensorsOf(layouts)) {
-    if (sizeOf(tensors, name) === wanted) continue
+  for (const { name, shape, size: wanted, optional } of tensorsOf(layouts)) {
+    if (sizeOf(tensors, name) === wanted || (optional && !tensors.has(name))) continue
     const problem = tensors.has(name) ? `has shape [${tensors.get(name)!.shape}]` : 'is missing'
     throw new InvalidParametersError(
       `${path} belongs to another model: parameter ${name} ${problem} there, but the job expects [${shape}]; resume with the run's model and data, or start a new run with another --out`
@@ -46,6 +50,21 @@ function checkFrozen(path: string, tensors: Tensors, { frozen = new Set() }: Eng
   throw new InvalidParametersError(
     `${path}: '${lost}' was trained in this run, and freezing it would reset it to its initial values; remove it from --freeze, or start a new run with another --out`
   )
+}
+
+/**
+ * Release 0.2.0 left the frozen parameters that a PyTorch module changes out of its checkpoints. Only the trained model has them.
+ *
+ * @returns a warning if they are lost
+ */
+function checkOptional({ folder, hasWeights }: CheckpointRequest, tensors: Tensors, engine: Engine): string[] {
+  const statistics = engine.statistics.parameters.slice(0, usageSize(engine) > 0 ? -1 : undefined)
+  const missing = statistics.find(({ name }) => !tensors.has(name))
+  if (missing === undefined) return []
+  const problem = `${folder} lacks '${missing.name}', which the module changes during training`
+  const model = join(folder, '../..', RESULT_FILE)
+  if (!hasWeights && existsSync(model)) throw new InvalidParametersError(`${problem}; to keep its values, pass --weights ${model}`)
+  return [`${problem}, so it starts from ${hasWeights ? 'the values in --weights' : 'its initial values'}`]
 }
 
 /** Release 0.1.0 kept writing checkpoints after a run had diverged. */
@@ -68,9 +87,11 @@ function sizeOf(tensors: Tensors, name: string): number | undefined {
 /**
  * Checks that a job can resume from a checkpoint, before the job is submitted.
  *
+ * @returns warnings
  * @throws InvalidParametersError
  */
-export async function checkCheckpoint({ folder, optimizer: spec }: CheckpointRequest, engine: Engine): Promise<void> {
+export async function checkCheckpoint(request: CheckpointRequest, engine: Engine): Promise<string[]> {
+  const { folder, optimizer: spec } = request
   const saved = await readSavedRun({ state: join(folder, 'state.safetensors'), manifest: join(folder, 'manifest.json') })
   const tensors = await streamSafetensors(saved.state, async file => {
     await checkFinite(folder, file)
@@ -86,7 +107,10 @@ export async function checkCheckpoint({ folder, optimizer: spec }: CheckpointReq
   const optimizer = engine.optimizer ?? createOptimizer(spec, engine.layout)
   const before =
     saved.optimizer === undefined || engine.optimizer !== undefined ? optimizer : createOptimizer(saved.optimizer, engine.layout)
-  if (JSON.stringify(before.stateParts) === JSON.stringify(optimizer.stateParts)) return checkShapes(folder, tensors, engine, optimizer)
+  if (JSON.stringify(before.stateParts) === JSON.stringify(optimizer.stateParts)) {
+    checkShapes(folder, tensors, engine, optimizer)
+    return checkOptional(request, tensors, engine)
+  }
   const parts = ({ stateParts }: Optimizer) => [...new Set(stateParts.map(part => part.name))].join(', ') || 'none'
   throw new InvalidParametersError(
     `${folder}: its optimizer's state is ${parts(before)} (${before.name}), but the job's would be ${parts(optimizer)} (${optimizer.name}); keep the run's optimizer, or start a new run with another --out`

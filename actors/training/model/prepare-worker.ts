@@ -35,8 +35,8 @@ async function prepare({ context, folder, snapshot, checkpoint, engines }: Prepa
     // A plug-in checks its settings when it is given the model's layout.
     if (isPlugin(optimizer?.name)) createOptimizer(optimizer, opened.layout)
     if (snapshot !== undefined) await writeRestored(snapshot, opened)
-    if (checkpoint !== undefined) await checkCheckpoint(checkpoint, opened)
-    await send({ names: files.map(file => file.name), notes: opened.notes ?? [], summary: opened.summary, parameters: opened.layout.total })
+    const notes = [...(opened.notes ?? []), ...(checkpoint === undefined ? [] : await checkCheckpoint(checkpoint, opened))]
+    await send({ names: files.map(file => file.name), notes, summary: opened.summary, parameters: opened.layout.total })
     return opened
   } catch (error) {
     // The user knows the file by the path that was given.

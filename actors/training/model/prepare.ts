@@ -30,7 +30,7 @@ export interface PrepareOptions {
 /** The request to the process that reads a model. */
 export interface PrepareData extends Omit<PrepareOptions, 'signal' | 'onNote' | 'onSummary' | 'onParameters'> {
   /** `context.spec.model` is a local path or a zoo name. */
-  context: Pick<EngineContext, 'spec' | 'data'>
+  context: Pick<EngineContext, 'spec' | 'data' | 'plan'>
   /** The folder to write the job's model files to. */
   folder: string
 }

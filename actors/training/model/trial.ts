@@ -10,6 +10,8 @@ import { balancedBatchSizes, evaluationBatchSizes, trainingBatchSizes } from '..
 /** A trial reads at most this many samples, and this many numbers, from each split. Larger batches repeat the samples. */
 const MAX_SAMPLES = 64
 const MAX_NUMBERS = 2 ** 20
+/** An engine that inspects the samples needs several, however small the job's batches are. */
+const MIN_SAMPLES = 8
 /** A batch that would take longer than this is tried with fewer samples, because the submitting node may be slower than the trainers. */
 const BATCH_BUDGET_MS = 500
 
@@ -32,7 +34,7 @@ export interface Trial {
 export async function planTrial(spec: JobSpec, dataset: Dataset, trainers: number, strategy?: StrategyTraits): Promise<Trial> {
   const size = dataset.shape.reduce((a, b) => a * b, 1)
   const take = async (split: Split, batchSizes: number[]): Promise<TrialSplit> => {
-    const count = Math.min(split.count, MAX_SAMPLES, Math.ceil(MAX_NUMBERS / size), Math.max(0, ...batchSizes))
+    const count = Math.min(split.count, MAX_SAMPLES, Math.ceil(MAX_NUMBERS / size), Math.max(MIN_SAMPLES, ...batchSizes))
     return { batch: await split.load(Array.from({ length: count }, (_, id) => id)), batchSizes }
   }
   return {

@@ -11,6 +11,8 @@ interface Run<T> {
   optimizer: Optimizer<T>
   /** The offset of the run's state in the state arena. */
   state: number
+  /** The indices of the run's parameters in the whole layout. */
+  indices: number[]
 }
 
 /**
@@ -39,6 +41,7 @@ export function grouped<T extends Floats<T>>(
   const unused = groups.findIndex((_, i) => !used.has(i))
   if (unused >= 0)
     throw new InvalidParametersError(`'${groups[unused]!.parameters}' matches no parameter that has no updater of its own yet`)
+  const indexOf = new Map(layout.parameters.map((p, i) => [p, i]))
   let stateFloats = 0
   const stateParts: StatePart[] = []
   const made = runs.map(({ group, parameters }): Run<T> => {
@@ -50,20 +53,21 @@ export function grouped<T extends Floats<T>>(
     const state = stateFloats
     stateFloats += optimizer.stateFloats
     for (const part of optimizer.stateParts) stateParts.push({ ...part, offset: state + part.offset })
-    return { start, end, optimizer, state }
+    return { start, end, optimizer, state, indices: parameters.map(p => indexOf.get(p)!) }
   })
   return {
     name: rest.name,
     stateFloats,
     stateParts,
-    apply({ parameters, gradients, state, rate, scale }) {
+    apply({ parameters, gradients, state, rate, scale, usage }) {
       for (const run of made) {
         run.optimizer.apply({
           parameters: parameters.subarray(run.start, run.end),
           gradients: gradients.subarray(run.start, run.end),
           state: state.subarray(run.state, run.state + run.optimizer.stateFloats),
           rate,
-          scale
+          scale,
+          usage: usage && run.indices.map(i => usage[i]!)
         })
       }
     }

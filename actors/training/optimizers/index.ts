@@ -23,7 +23,7 @@ import { gradientsOnly } from './gradients.ts'
 import { grouped } from './groups.ts'
 import { type Floats, hostKernels, type UpdateKernels } from './kernels.ts'
 import { lamb, lars } from './layerwise.ts'
-import type { Optimizer, OptimizerLayout } from './optimizer.ts'
+import type { Optimizer, OptimizerLayout, Update } from './optimizer.ts'
 import { createFromPlugin, type OptimizerPlugin } from './plugin.ts'
 import { type OptimizerSpec, parseOptimizer } from './settings.ts'
 import { sgd } from './sgd.ts'
@@ -64,8 +64,8 @@ export function createOptimizerWith<T extends Floats<T>>(
 export function createGradientRule(spec: OptimizerSpec, layout: OptimizerLayout) {
   const optimizer = composed(spec, layout, hostKernels, gradientsOnly)
   const state = new Float32Array(0)
-  return (parameters: Float32Array, gradients: Float32Array, denominator: number): void => {
-    if (denominator > 0) optimizer.apply({ parameters, gradients, state, rate: denominator, scale: 1 / denominator })
+  return (parameters: Float32Array, gradients: Float32Array, denominator: number, usage?: Update['usage']): void => {
+    if (denominator > 0) optimizer.apply({ parameters, gradients, state, rate: denominator, scale: 1 / denominator, usage })
   }
 }
 

@@ -5,6 +5,20 @@ export interface OptimizerLayout {
   parameters: { name?: string; shape?: readonly number[]; offset: number; size: number; lrMult: number; decayMult: number }[]
 }
 
+/** How far a job has come: the steps that it has applied, and the epochs that it has completed. */
+export interface SchedulePosition {
+  step: number
+  epoch: number
+}
+
+/** Whether a parameter has had a gradient. As in PyTorch, one without a gradient keeps its values and its optimizer state. */
+export interface ParameterUsage {
+  /** Whether no trainer has used it in this step. */
+  unused: boolean
+  /** The number of earlier updates that left it out. */
+  missed: number
+}
+
 /** The arguments of one in-place update. */
 export interface Update<T = Float32Array> {
   /** At least `layout.total` floats, like `gradients`. Any further floats are ignored. */
@@ -17,6 +31,10 @@ export interface Update<T = Float32Array> {
   rate: number
   /** The factor that turns the gradients into a mean: 1 / Σ denominators, or 0 if that sum is 0. */
   scale: number
+  /** One entry for each of the layout's parameters. It is absent if every update so far has used them all. */
+  usage?: readonly ParameterUsage[] | undefined
+  /** The job's position before this step, for an optimizer with a schedule of its own. */
+  progress?: SchedulePosition | undefined
 }
 
 /** One buffer of an optimizer's state. */

@@ -34,7 +34,24 @@ export function createFromPlugin(plugin: OptimizerPlugin<any>, given: Record<str
     }
     settings[key] = value as OptimizerSettings[string]
   }
-  return plugin.create(settings, layout)
+  return keepingUnused(plugin.create(settings, layout), layout)
+}
+
+/** A plug-in need not know about unused parameters, so their values are put back after its update. */
+function keepingUnused(optimizer: Optimizer, layout: OptimizerLayout): Optimizer {
+  const { name, stateFloats, stateParts } = optimizer
+  return {
+    name,
+    stateFloats,
+    stateParts,
+    apply(update) {
+      const { parameters, usage } = update
+      const unused = usage === undefined ? [] : layout.parameters.filter((_, i) => usage[i]!.unused)
+      const kept = unused.map(({ offset, size }) => ({ offset, values: parameters.slice(offset, offset + size) }))
+      optimizer.apply(update)
+      for (const { offset, values } of kept) parameters.set(values, offset)
+    }
+  }
 }
 
 /** Builds an optimizer from its update rule for one segment of the parameters. It lays out the state and applies the rate multipliers. */

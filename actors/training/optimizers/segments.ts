@@ -1,5 +1,5 @@
 import type { Floats, UpdateKernels } from './kernels.ts'
-import type { Optimizer, OptimizerLayout, StatePart, Update } from './optimizer.ts'
+import type { Optimizer, OptimizerLayout, ParameterUsage, StatePart, Update } from './optimizer.ts'
 
 /** Adjacent parameters with the same multipliers, which one kernel call updates. */
 export interface Segment {
@@ -7,6 +7,8 @@ export interface Segment {
   end: number
   lrMult: number
   decayMult: number
+  /** The number of earlier updates that left the segment out. @default 0 */
+  missed?: number
 }
 
 /** The arguments for updating one segment. The arrays are views of that segment. */
@@ -51,7 +53,7 @@ export function optimizerOf<T extends Floats<T>>(definition: OptimizerDefinition
     name,
     stateFloats,
     stateParts,
-    apply({ parameters, gradients, state, rate, scale }: Update<T>) {
+    apply({ parameters, gradients, state, rate, scale, usage }: Update<T>) {
       if (parameters.length < total || gradients.length < total || state.length < stateFloats) {
         throw new RangeError(
           `an update of ${total} parameters got arrays that are too short: ${parameters.length} parameters, ${gradients.length} gradients, ${state.length} floats of state`
@@ -67,8 +69,8 @@ export function optimizerOf<T extends Floats<T>>(definition: OptimizerDefinition
         step = Math.min(Math.round(count[0]!) + 1, MAX_STEP_COUNT)
         count[0] = step
       }
-      for (const segment of segments) {
-        const { start, end, lrMult } = segment
+      for (const segment of usage === undefined ? segments : usedSegments(layout, usage)) {
+        const { start, end, lrMult, missed = 0 } = segment
         update({
           w: parameters.subarray(start, end),
           g: gradients.subarray(start, end),
@@ -76,7 +78,7 @@ export function optimizerOf<T extends Floats<T>>(definition: OptimizerDefinition
           segment,
           rate: rate * lrMult,
           scale,
-          step
+          step: counts ? Math.max(1, step - missed) : 0
         })
       }
     }
@@ -91,6 +93,13 @@ function segmentsOf(layout: OptimizerLayout, layerwise: boolean): Segment[] {
     else if (size > 0) segments.push({ start: offset, end: offset + size, lrMult, decayMult })
   }
   return segments
+}
+
+function usedSegments({ parameters }: OptimizerLayout, usage: readonly ParameterUsage[]): Segment[] {
+  return parameters.flatMap(({ offset, size, lrMult, decayMult }, i) => {
+    const { unused, missed } = usage[i]!
+    return unused || size === 0 ? [] : [{ start: offset, end: offset + size, lrMult, decayMult, missed }]
+  })
 }
 
 /** Raises `base` to an integer power using only multiplication, which rounds identically on every machine. */

@@ -44,6 +44,11 @@ export function tensorsOf({ layout, statistics }: Layouts): PlacedTensor[] {
   return [...layout.parameters, ...statistics.parameters.map(p => ({ ...p, offset: layout.total + p.offset }))]
 }
 
+/** Returns the number of floats at the end of the running statistics that {@link Engine.tracksUsage} describes. */
+export function usageSize({ layout, tracksUsage }: Pick<Engine, 'layout' | 'tracksUsage'>): number {
+  return tracksUsage ? layout.parameters.length : 0
+}
+
 /** Writes the initial parameters and running statistics into an array with the layout of the `parameters` arena. */
 export function initializeParameters(engine: Engine, seed: number | string, into: Float32Array): void {
   engine.initialize('layout', seed, into.subarray(0, engine.layout.total))

@@ -97,10 +97,11 @@ export class BestModel {
    * Takes the state from a checkpoint's safetensors file. It starts again if that was written with another metric, data or model size.
    *
    * @param size - the number of parameters and running statistics
+   * @param optional - how many of them, at the end, are zeros if the checkpoint lacks them
    */
-  async load(path: string, size: number): Promise<void> {
+  async load(path: string, size: number, optional = 0): Promise<void> {
     const { text, parameters } = await streamSafetensors(path, async file => {
-      const fits = file.tensors.get(TENSOR)?.shape.join() === String(size)
+      const fits = [size, size - optional].some(length => file.tensors.get(TENSOR)?.shape.join() === String(length))
       const parameters = fits ? sharedFloats(size) : undefined
       if (parameters !== undefined) for await (const { offset, values } of file.chunks(TENSOR)) parameters.set(values, offset)
       return { text: file.metadata[METADATA_KEY], parameters }

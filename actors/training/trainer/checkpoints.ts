@@ -8,7 +8,7 @@ import { CHECKPOINT_FORMAT, type CheckpointExtra } from '../checkpoint/saved-run
 import { trainedState } from '../checkpoint/trained-state.ts'
 import { writeAtomically } from '../checkpoint/write-file.ts'
 import { checkShapes } from '../model/index.ts'
-import { type StateArenas, sharedCopy, tensorsOf } from './arenas.ts'
+import { type StateArenas, sharedCopy, tensorsOf, usageSize } from './arenas.ts'
 import type { TrainingRun } from './run.ts'
 import { checkFinite, readsInPlace, whileUnchanged } from './state-readers.ts'
 
@@ -82,7 +82,7 @@ async function probeLoss(run: TrainingRun, step: number, parameters: Float32Arra
   try {
     const computing = dataset.train.load(probe).then(batch => engine.forward(batch, parameters))
     const { lossSum = 0, denominator = 0 } = (await watchdog.optional(watchdog.watch('checking a checkpoint', computing))) ?? {}
-    if (denominator !== 0) divergence.checkProbe(step, lossSum / denominator, initialLoss, engine.statistics.total > 0)
+    if (denominator !== 0) divergence.checkProbe(step, lossSum / denominator, initialLoss, engine.statistics.total > usageSize(engine))
   } catch (error) {
     // The state is finite, and it is most worth saving when the engine has failed. The next step or evaluation reports that failure.
     if (!(error instanceof GradmeshError)) throw error
@@ -111,7 +111,11 @@ export async function restoreCheckpoint(run: TrainingRun, path: string, progress
     checkShapes(path, file.tensors, engine, run.step.optimizer)
     // A partial state must never be reported in a vote.
     run.initialised = false
-    for (const { name, offset } of tensorsOf(engine)) await load(name, arenas.parameters.subarray(offset))
+    // `checkShapes` lets only optional statistics be missing.
+    const tensors = tensorsOf(engine).filter(({ name }) => file.tensors.has(name))
+    if (tensors.length < tensorsOf(engine).length)
+      engine.initialize('statistics', run.job.spec.seed, arenas.parameters.subarray(engine.layout.total))
+    for (const { name, offset } of tensors) await load(name, arenas.parameters.subarray(offset))
     if (arenas.optimizer.length > 0) await load('@optimizer', arenas.optimizer)
     signal?.throwIfAborted()
     if (sameStrategy && file.tensors.get('@strategy')?.shape.join() === String(arenas.state.length)) await load('@strategy', arenas.state)

@@ -38,4 +38,6 @@ export interface Evaluation {
   accuracy?: number
   /** The mean over the test samples. */
   loss: number
+  /** Further metrics by name, if the model's code computes any. */
+  metrics?: Record<string, number>
 }

@@ -1,5 +1,6 @@
 import { invariant } from '../../../common/index.ts'
 import type { Engine, ResidentArena, ResidentState, StepOptions } from '../engines/engine.ts'
+import type { SchedulePosition } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import { strategyNamed } from '../strategies/index.ts'
 import type { TrainerArenas } from './arenas.ts'
@@ -58,11 +59,11 @@ export class DeviceSync {
   }
 
   /** Starts an optimizer step on the device. The `gradients` arena must not change until {@link idle} has resolved. */
-  update(rate: number, denominator: number): void {
+  update(rate: number, denominator: number, progress?: SchedulePosition): void {
     invariant(this.#resident !== undefined, 'only a resident engine updates its own parameters')
     for (const arena of RESIDENT_ARENAS) this.#stale.set(arena, {})
     const gradients = this.stepOptions.keepGradients ? 'device' : 'host'
-    this.#track(this.#resident.update({ rate, denominator, gradients, half: this.#half }))
+    this.#track(this.#resident.update({ rate, denominator, gradients, half: this.#half, ...(progress && { progress }) }))
   }
 
   /** Resolves when the engine has finished all updates and copies, and rejects if one has failed. */

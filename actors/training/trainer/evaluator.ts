@@ -53,14 +53,23 @@ export async function evaluateModel(
   let unchanged = false
   for (loadUpTo(1); loading.length > 0; unchanged = true) {
     signal?.throwIfAborted()
-    const running = engine.forward(await watch('reading a test batch', loading.shift()!), parameters, { unchanged })
+    const running = engine.forward(await watch('reading a test batch', loading.shift()!), parameters, {
+      unchanged,
+      ...(engine.metrics && { collect: unchanged ? 'later' : 'first' })
+    })
     loadUpTo(BATCHES_AHEAD)
     const outcome = await watch('evaluating a batch', running)
     for (const key of ['lossSum', 'denominator', 'correct'] as const) sums[key] += outcome[key]
     sums.labelCount += outcome.labelCount ?? outcome.denominator
   }
   const { lossSum, denominator, correct, labelCount } = sums
-  return { lossSum, loss: lossSum / denominator, ...(engine.classifies ? { accuracy: correct / labelCount } : {}) }
+  const metrics = count > 0 && Number.isFinite(lossSum) ? await engine.metrics?.() : undefined
+  return {
+    lossSum,
+    loss: lossSum / denominator,
+    ...(engine.classifies ? { accuracy: correct / labelCount } : {}),
+    ...(metrics && { metrics })
+  }
 }
 
 /**

@@ -1,6 +1,7 @@
 import { join } from 'node:path'
 import { GradmeshError, NotFoundError, TooLargeError } from '../../../common/index.ts'
 import { readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
+import { usageSize } from './arenas.ts'
 import { restoreCheckpoint } from './checkpoints.ts'
 import type { NodeClient } from './node-client.ts'
 import type { TrainingRun } from './run.ts'
@@ -54,7 +55,7 @@ export class InitialState {
     for (const name of await this.#node.checkpoints()) {
       if (name === this.#bestAsOf) return
       try {
-        await best.load((await this.#node.locate(name)).state, size)
+        await best.load((await this.#node.locate(name)).state, size, usageSize(engine))
         this.#bestAsOf = name
         return
       } catch (error) {
@@ -62,7 +63,9 @@ export class InitialState {
         if (!(error instanceof NotFoundError)) throw error
       }
     }
-    if (this.#bestAsOf === undefined && job.resume !== undefined) await best.load(join(folder, 'resume/state.safetensors'), size)
+    if (this.#bestAsOf === undefined && job.resume !== undefined) {
+      await best.load(join(folder, 'resume/state.safetensors'), size, usageSize(engine))
+    }
     this.#bestAsOf ??= ''
   }
 

@@ -160,6 +160,7 @@ export class Reporter {
       step,
       ...(evaluation.accuracy === undefined ? {} : { accuracy: evaluation.accuracy }),
       loss: evaluation.loss,
+      ...(evaluation.metrics && { metrics: evaluation.metrics }),
       ...(worstLocalAccuracy === undefined ? {} : { worstLocalAccuracy })
     })
   }

@@ -186,7 +186,7 @@ export class TrainingRun {
 
   /** Returns the learning rate of the next step. */
   rate(): number {
-    return this.step.rate(this.progress.step)
+    return this.step.rate(this.progress.step, this.progress.epoch)
   }
 
   /** The sizes that a strategy's `Group` needs. */
@@ -258,18 +258,18 @@ export class TrainingRun {
    */
   apply(scale: number, gradients = this.arenas.gradients): void {
     const { lossSum, denominator } = this.tail(gradients)
-    const { step } = this.progress
+    const { step, epoch } = this.progress
     this.progress = { ...this.progress, step: step + 1 }
     if (this.scaler?.skips(step + 1, gradients)) return
     if (denominator === 0 || !this.divergence.checkLoss(step + 1, lossSum, denominator)) return
-    if (scale !== 0) this.lastRate = this.step.rate(step) * scale
+    if (scale !== 0) this.lastRate = this.step.rate(step, epoch) * scale
     if (this.device.resident) {
       // State on a device is not copied for the check below. It is checked in full before each checkpoint and evaluation.
-      this.device.update(this.step.rate(step) * scale, denominator)
+      this.device.update(this.step.rate(step, epoch) * scale, denominator, { step, epoch })
       return
     }
     try {
-      this.step.apply({ ...this.#host, gradients }, step, scale)
+      this.step.apply({ ...this.#host, gradients }, step, scale, epoch)
     } catch (error) {
       if (!(error instanceof InvalidParametersError)) throw error
       // An engine's optimizer has failed halfway. As after a divergence, the job fails and this state is never saved.
