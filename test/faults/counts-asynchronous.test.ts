@@ -1,8 +1,9 @@
 // starts processes
-import { join } from 'node:path'
+import { globSync } from 'node:fs'
+import { basename, dirname, join } from 'node:path'
 import t from 'tap'
-import type { JobSpec } from '../../actors/training/index.ts'
-import { ended, Watch } from '../processes/cluster.ts'
+import type { JobEvent, JobSpec } from '../../actors/training/index.ts'
+import { ended, until, Watch } from '../processes/cluster.ts'
 import {
   assertEachEventOnce,
   base,
@@ -17,16 +18,20 @@ import {
   strategiesUnderKill,
   waitForEpochs
 } from './counts.ts'
-import { oneHotJob } from './one-hot.ts'
+import { oneHotJob, readCheckpoint } from './one-hot.ts'
 import { COUNTED } from './strategies.ts'
 
 /** Three trainers need at least 100 s for its first epoch. */
 const large = await oneHotJob(join(cluster.folder, 'large'), 120_000)
 const BATCH = 8
-/** Ten ranges of four batches. A kill and a stop interrupt four ranges, and the rest is for updates that were in flight. */
-const TOLERANCE = 10 * 4 * BATCH
-/** A kill or a stop also loses the updates that were not delivered yet. Their number depends on timing; on a busy machine it reached 6.5 %. */
-const allowedLoss = (samples: number) => Math.max(TOLERANCE, 0.15 * samples)
+/**
+ * A stop loses nothing, so only a killed trainer takes updates with it: those that it had not passed on. It starts an exchange in every step
+ * in which none is in progress. If exchanges are faster than steps, that leaves its last step and the one in flight, which is less than a
+ * range. Its unfinished range is trained again, and so are the gradients in flight to its shards.
+ */
+const RANGE = 4 * BATCH
+/** The time of a step around a kill. An exchange takes a few milliseconds. */
+const SLOW_STEP_MS = 500
 /** The owner of a shard applies each gradient as it is. */
 const sharded: JobSpec = { ...base, batch: BATCH, lr: BATCH, strategy: 'softsync', strategyOptions: { n: 0, rule: 'fixed', momentum: 0 } }
 
@@ -36,6 +41,19 @@ function sum(values: Iterable<number>): number {
 
 function warnedOfLoss(watch: Watch): boolean {
   return watch.events.some(e => e.type === 'log' && /lost while training/.test(e.message))
+}
+
+/** Replaces a node at a moment when the steps are so slow that the exchanges keep up with them. */
+async function replaceNodeBetweenSlowSteps(job: string, watch: Watch): Promise<void> {
+  const steps = (from: number) => Map.groupBy(watch.events.slice(from).filter(isSlowStep), e => e.trainer)
+  const from = watch.events.length
+  cluster.setBatchTime(SLOW_STEP_MS)
+  await until('three slow steps of each trainer', () => [...steps(from).values()].filter(own => own.length >= 3).length === 3)
+  await replaceNode(job, watch)
+}
+
+function isSlowStep(event: JobEvent): event is JobEvent & { type: 'metrics' } {
+  return event.type === 'metrics' && event.computeMs + event.exchangeMs >= SLOW_STEP_MS
 }
 
 t.test('shards: when a node leaves in order, the weights hold exactly the reported samples', async t => {
@@ -56,9 +74,9 @@ t.test('shards: when a node leaves in order, the weights hold exactly the report
   assertEachEventOnce(t, watch.events)
 })
 
-t.test('shards: after a kill and a join, the weights hold most of the reported samples', async t => {
-  const { job, watch } = await start(sharded)
-  await replaceNode(job, watch, { slowly: false })
+t.test('shards: after a kill and a join, the weights lack at most one range of the reported samples', async t => {
+  const { job, watch } = await start({ ...sharded, logEvery: 1 })
+  await replaceNodeBetweenSlowSteps(job, watch)
   await waitForEpochs(watch, 2)
   await client.stop(job)
   const stopped = await outcome(job, watch)
@@ -70,25 +88,35 @@ t.test('shards: after a kill and a join, the weights hold most of the reported s
   const repeated = sum(done.weights.map(weight => Math.max(0, weight - epochs)))
   const duplicated = sum([...watch.epochs().values(), ...rest.epochs().values()].map(e => e.duplicated))
   t.equal(done.samples, epochs * SAMPLES)
-  t.ok(lost <= allowedLoss(done.samples), `${lost} of ${done.samples} samples were lost`)
-  t.ok(repeated <= duplicated + TOLERANCE, `${repeated} were repeated, and ${duplicated} of them reported`)
+  t.ok(lost <= RANGE, `${lost} of ${done.samples} samples were lost`)
+  t.ok(repeated <= duplicated + 2 * RANGE, `${repeated} were repeated, and ${duplicated} of them reported`)
   assertEachEventOnce(t, watch.events)
 })
 
 // Averaging scales an update by the share of its replica, so here a weight only says whether its sample reached the model. The job is
 // therefore stopped within its first epoch.
 for (const strategy of ['gossip', 'd-psgd', 'ad-psgd']) {
-  t.test(`${strategy}: after a kill and a join, most reported samples are in the checkpoint`, async t => {
-    const { job, watch } = await start({ ...large, batch: BATCH, lr: BATCH, strategy })
-    await replaceNode(job, watch, { slowly: false })
+  t.test(`${strategy}: after a kill and a join, the checkpoint is within one range of the reported samples`, async t => {
+    const { job, watch } = await start({ ...large, batch: BATCH, lr: BATCH, strategy, logEvery: 1 })
+    await replaceNodeBetweenSlowSteps(job, watch)
     await client.stop(job)
     const stopped = await outcome(job, watch)
     const applied = stopped.weights.filter(weight => weight > 0).length
-    t.ok(
-      Math.abs(applied - stopped.samples) <= allowedLoss(stopped.samples),
-      `${applied} samples were applied and ${stopped.samples} reported`
-    )
+    t.ok(Math.abs(applied - stopped.samples) <= RANGE, `${applied} samples were applied and ${stopped.samples} reported`)
     t.ok(warnedOfLoss(watch), 'the job says that its count is not exact')
+  })
+}
+
+// With this probability, nearly all updates are still only in the replica that made them when the job is stopped.
+const rareGossip: JobSpec = { ...large, batch: BATCH, lr: BATCH, strategy: 'gosgd', strategyOptions: { probability: 0.001 } }
+
+for (const spec of [rareGossip, { ...sharded, model: large.model, data: large.data }]) {
+  t.test(`${spec.strategy}: a stop saves exactly the reported samples`, async t => {
+    const { job, watch } = await start(spec)
+    await client.stop(job)
+    const stopped = await outcome(job, watch)
+    t.equal(stopped.weights.filter(weight => weight > 0).length, stopped.samples)
+    t.ok(stopped.samples >= 3 * RANGE)
   })
 }
 
@@ -102,6 +130,18 @@ t.test('gossip: every epoch is reported once although a killed node returns', as
   await watch.over
   t.equal(watch.epochs().size, epochs)
   assertEachEventOnce(t, watch.events)
+})
+
+t.test('gosgd: when all nodes shut down, the newest checkpoint holds exactly the samples that it counts', async t => {
+  const { job } = await start(rareGossip)
+  const running = cluster.nodes.filter(({ process }) => process.exitCode === null && process.signalCode === null)
+  for (const node of running) node.process.kill('SIGTERM')
+  await Promise.all(running.map(node => ended(node.process)))
+  const manifests = globSync(join(cluster.folder, '*', 'jobs', job, 'checkpoints', '*', 'manifest.json')).map(path => dirname(path))
+  const newest = manifests.sort((a, b) => basename(a).localeCompare(basename(b))).at(-1)!
+  const { weights, position } = await readCheckpoint(newest)
+  t.equal(weights.filter(weight => weight > 0).length, position)
+  t.ok(position >= 3 * RANGE)
 })
 
 t.test('a node was killed under each strategy that strategies.test.ts leaves to this file', async t => {

@@ -30,20 +30,12 @@ export async function start(spec: JobSpec): Promise<{ job: string; watch: Watch 
   return { job, watch }
 }
 
-/**
- * Kills a node, adds a new one, and waits until its trainer has trained.
- *
- * @param options.slowly - whether the job slows down meanwhile. A test that allows a share of the samples to be lost needs many of them.
- */
-export async function replaceNode(job: string, watch: Watch, { slowly = true } = {}): Promise<void> {
+/** Kills a node, adds a new one, and waits until its trainer has trained. */
+export async function replaceNode(job: string, watch: Watch): Promise<void> {
   strategiesUnderKill.add((await client.job(job)).spec.strategy)
   const before = trainersOf(watch.events)
   const victim = others.shift()!
-  if (slowly) others.push(await cluster.replace(victim, newNodeName(), watch))
-  else {
-    await victim.kill()
-    others.push(await cluster.join(newNodeName()))
-  }
+  others.push(await cluster.replace(victim, newNodeName(), watch))
   await watch.event('the new trainer to train', e => e.type === 'metrics' && !before.has(e.trainer))
 }
 

@@ -47,10 +47,14 @@ export async function readApplied(service: NodeService, job: string, path: strin
   await until(awaited, async () => (await service.files(job)).some(file => file.name === awaited))
   const files = await folder.sync(service, job).finally(() => folder.close())
   const manifests = files.map(file => file.name).filter(name => /^checkpoints.*manifest.json$/.test(name))
-  const checkpoint = join(path, manifests.sort().at(-1)!, '..')
-  const { epoch } = JSON.parse(await readFile(join(checkpoint, 'manifest.json'), 'utf8'))
+  return await readCheckpoint(join(path, manifests.sort().at(-1)!, '..'))
+}
+
+/** Reads the checkpoint in a folder. `position` is the number of samples that it counts in its unfinished epoch. */
+export async function readCheckpoint(checkpoint: string): Promise<Applied & { position: number }> {
+  const { epoch, position } = JSON.parse(await readFile(join(checkpoint, 'manifest.json'), 'utf8'))
   const { tensors } = await readSafetensors(join(checkpoint, 'state.safetensors'))
-  return { checkpoint, epochs: epoch, weights: [...tensors].find(([name]) => name.startsWith('counts'))![1].data }
+  return { checkpoint, epochs: epoch, position, weights: [...tensors].find(([name]) => name.startsWith('counts'))![1].data }
 }
 
 /** Returns how many samples were applied how often, such as `{ 3: 1190, 4: 10 }`. Weights that are not whole keep two decimals. */
