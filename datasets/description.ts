@@ -40,7 +40,7 @@ export function describeDataset(dataset: DatasetInfo, loss?: string): ModelDescr
 }
 
 function needsVersion2({ inputs, label }: Preprocessing): boolean {
-  return tableColumns(inputs).some(column => column.kind === 'date') || (label.settings as LabelSettings | undefined)?.isMultiLabel === true
+  return tableColumns(inputs).some(column => column.kind === 'date') || (label.settings as LabelSettings | undefined)?.lists !== undefined
 }
 
 /**

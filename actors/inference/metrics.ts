@@ -147,7 +147,7 @@ export class TestTally {
       }
     }
     const classes = this.#classes.map(({ support, predicted, correct }, i): ClassReport => {
-      const name = (kind === 'multi-label' ? undefined : classNames?.[i]) ?? String(i)
+      const name = (kind === 'multi-label' && classNames?.length !== this.#classes.length ? undefined : classNames?.[i]) ?? String(i)
       const [precision, recall, f1] = [correct / predicted || 0, correct / support || 0, (2 * correct) / (support + predicted) || 0]
       return { name, precision, recall, f1, support }
     })

@@ -18,10 +18,11 @@ export function dataLines(summary: DataSummary): string[] {
   const column = labelColumns === undefined ? '' : ` in ${labelColumns.map(name => `'${name}'`).join(', ')}`
   const names = classNames?.slice(0, LISTED_CLASSES).map(name => cut(className(name), MAX_NAME_COLUMNS))
   const listed = names === undefined ? '' : `: ${names.join(', ')}${classes > names.length ? ', …' : ''}`
-  const each = labels.shape.length === 0 ? '' : ', with one label per position'
-  const outputs = targets
-    ? `${count(classes)} regression target${classes === 1 ? '' : 's'}${column}`
-    : `${count(classes)} classes${column}${each}${listed}`
+  const each = labels.shape.length === 0 ? '' : targets ? ', with any number of them per sample' : ', with one label per position'
+  const outputs =
+    targets && names === undefined
+      ? `${count(classes)} regression target${classes === 1 ? '' : 's'}${column}`
+      : `${count(classes)} classes${column}${each}${listed}`
   return [
     `data: ${count(samples.train)} training and ${test} test samples of shape ${shapes} (${format})`,
     ...(standardized ? [STANDARDIZED] : []),

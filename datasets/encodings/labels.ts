@@ -3,6 +3,7 @@ import { printable, type UriOptions } from '../options.ts'
 import type { Tensor } from '../types.ts'
 import { isArray, stackArrays } from './array.ts'
 import { textFinder } from './cleaning.ts'
+import { labelListEncoder } from './label-lists.ts'
 import type { BadRecord } from './types.ts'
 
 /** The label of a position that counts for neither loss nor accuracy. */
@@ -28,8 +29,8 @@ export interface LabelSettings {
   scale?: number
   /** The label that counts for neither loss nor accuracy. It is a class's name if there is such a class, and otherwise a class index. */
   ignored?: number
-  /** For targets: whether a value lists the sample's classes. It becomes a row with a 1 for each of them. */
-  isMultiLabel?: boolean
+  /** Set if a value lists the sample's classes, and says what the numbers in it are. The targets are 1 for those classes, and else 0. */
+  lists?: 'indices' | 'names'
 }
 
 export function ignoreLabelOption(options: UriOptions): number | undefined {
@@ -63,6 +64,10 @@ export function classFinder(names: string[], ignored?: number): (value: number |
 
 export function createLabelEncoder(fields: string[], settings: LabelSettings): LabelEncoder {
   const { kind, classes, shape, names, maxLength, scale = 1 } = settings
+  if (settings.lists !== undefined) {
+    const encode = labelListEncoder(classes, names, settings.lists === 'names')
+    return (columns, count) => encode(columns[fields[0]!]!, count)
+  }
   const findName = classFinder(kind === 'name' ? names! : [], settings.ignored)
   const ignored = ignoredIndex(settings)
   const classOf = (value: Value | undefined): number | undefined => {

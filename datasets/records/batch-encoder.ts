@@ -1,4 +1,5 @@
 import { invariant } from '../../common/index.ts'
+import { isArray } from '../encodings/array.ts'
 import { encodings } from '../encodings/index.ts'
 import { createLabelEncoder, IGNORED_LABEL, type LabelEncoder, type LabelSettings } from '../encodings/labels.ts'
 import type { BadRecord, Encoder, Encoding } from '../encodings/types.ts'
@@ -41,7 +42,11 @@ function absentLabels({ kind, shape }: LabelSettings): LabelEncoder {
 export function mapClasses(columns: Columns, { label }: Preprocessing, classMap: number[] | undefined): Columns {
   const [field] = label.fields
   if (classMap === undefined || field === undefined) return columns
-  return { ...columns, [field]: Array.from(columns[field]!, value => classMap[value as number] ?? value) }
+  const renumber = (index: number) => classMap[index] ?? index
+  const values = Array.from(columns[field]!, value =>
+    isArray(value) ? { ...value, data: Float64Array.from(value.data, renumber) } : renumber(value as number)
+  )
+  return { ...columns, [field]: values }
 }
 
 /** Applies a dataset's preprocessing in this thread. */

@@ -30,6 +30,14 @@ export async function matchLabels(
   { note }: IndexContext
 ): Promise<LabelSettings> {
   const field = fields[0]!
+  if (model.lists !== undefined) {
+    if (fields.length > 1) throw new InvalidParametersError(`the model takes one column that lists classes, not ${listNames(fields)}`)
+    const names = field.classes?.names
+    if (names === undefined) return model
+    const classMap = classMapOf(names, model, source, note).map(index => index ?? model.classes)
+    for (const { plan } of splits) plan.classMap = classMap
+    return { ...model, lists: 'indices' }
+  }
   const shape = fields.length > 1 ? [fields.length] : field.type === 'array' ? (field.shape ?? [-1]) : []
   const [size, expected] = [sampleSize(shape), sampleSize(model.shape)]
   if (model.kind !== 'target' && expected === 1 && fields.length === 1 && size === model.classes) return { ...model, kind: 'one-hot' }

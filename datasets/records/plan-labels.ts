@@ -5,8 +5,9 @@ import { nearDuplicates } from '../encodings/table-advice.ts'
 import type { Field, IndexContext } from '../formats/types.ts'
 import { printable } from '../options.ts'
 import { sampleSize } from '../splits.ts'
+import { looksLikeLabelLists, planLabelLists } from './plan-label-lists.ts'
 import type { SelectedRecords } from './selected-records.ts'
-import { noteTargetRange, targetScaleOption } from './target-scale.ts'
+import { noteTargetRange, targetScaleOption, withTargetScale } from './target-scale.ts'
 
 const MAX_CLASSES = 2 ** 24
 /** The number of distinct labels that are counted individually. */
@@ -27,6 +28,8 @@ interface LabelSummary {
   distinct: Set<number | string>
   min: number
   max: number
+  /** The sum of the squared values. */
+  squares: number
   negative: number
   /** The number of labels that `ignore-label` leaves out. They count towards nothing else here. */
   ignored: number
@@ -51,10 +54,18 @@ export interface LabelContext extends IndexContext {
 /** Decides whether the labels are classes or regression targets, and finds the classes. It reads all labels unless the format lists them. */
 export async function planLabels(fields: Field[], splits: SelectedRecords[], context: LabelContext): Promise<LabelSettings> {
   const { options, loss } = context
-  const task = options.choice<Task>('task', ['classification', 'regression'])
+  const name = `'${printable(fields[0]!.name)}'`
+  const task = options.choice('task', ['classification', 'regression', 'multi-label'] as const)
+  const isOpen = loss === 'bce' || (fields[0]!.role === undefined && (loss ?? 'softmax-ce') === 'softmax-ce')
+  const mayBeLists = task === undefined && fields.length === 1 && isOpen && (await looksLikeLabelLists(fields[0]!, splits[0]!))
+  if (task === 'multi-label' || (mayBeLists && loss === 'bce')) {
+    if (context.ignored !== undefined) throw new InvalidParametersError(`--ignore-label does not apply to the lists of classes in ${name}`)
+    if (task === undefined) context.imply('task', 'multi-label')
+    return await planLabelLists(fields, splits, context)
+  }
+  if (mayBeLists) context.note(`if each value of ${name} lists the classes that a sample belongs to, pass --loss bce`)
   const scale = targetScaleOption(options)
   const settings = await chooseSettings(fields, splits, task ?? (scale === undefined ? undefined : 'regression'), context)
-  const name = `'${printable(fields[0]!.name)}'`
   if (context.ignored !== undefined) {
     if (settings.kind === 'target') throw new InvalidParametersError(`--ignore-label applies to classes, but ${name} is read as quantities`)
     settings.ignored = context.ignored
@@ -127,7 +138,7 @@ async function chooseSettings(
   if (task === undefined) {
     throw new InvalidParametersError(
       `${name} has ${summary.distinct.size} different whole numbers in ${summary.values} samples; ` +
-        'add --loss mse if they are quantities, or --data-option task=classification if they are classes'
+        `add ${withTargetScale('--loss mse', summary)} if they are quantities, or --data-option task=classification if they are classes`
     )
   }
   if (!summary.whole) throw new InvalidParametersError(`${name} has labels that are not whole numbers, so they cannot be classes`)
@@ -149,7 +160,7 @@ async function chooseSettings(
   ) {
     context.note(
       `the ${summary.distinct.size} different numbers in ${name}, from ${summary.min} to ${summary.max}, are read as classes; ` +
-        'add --loss mse if they are quantities'
+        `add ${withTargetScale('--loss mse', summary)} if they are quantities`
     )
   }
   if (!indices && !dense && field.classes === undefined) {
@@ -158,7 +169,7 @@ async function chooseSettings(
   checkIndices(name, summary, context)
   if (size === 1 && !dense && summary.min >= 0 && field.classes === undefined) {
     const occur = `only ${summary.distinct.size} of the classes 0 to ${summary.max} occur in ${name}`
-    context.note(`${occur}; if the labels are quantities, add --data-option task=regression`)
+    context.note(`${occur}; if the labels are quantities, add ${withTargetScale('--data-option task=regression', summary)}`)
   }
   const shape = summary.sizes[0] === size && !(varies && size > 1) ? flat(size) : [-1]
   return { kind: 'index', classes: known ?? summary.max + 1, shape, ...(maxLength && { maxLength }) }
@@ -173,6 +184,7 @@ function chooseTask(field: Field, summary: LabelSummary, context: LabelContext):
   const sparse = !isVector && summary.distinct.size > FEW_CLASSES && summary.values < 5 * summary.distinct.size
   const plausible = isVector ? summary.oneHot || !floats : !sparse
   let byData: Task | undefined = plausible ? 'classification' : floats ? 'regression' : undefined
+  if (field.isCategorical) byData ??= 'classification'
   if (field.classes !== undefined || (field.role === 'label' && !floats)) byData = 'classification'
   else if (released) byData = 'regression'
 
@@ -201,14 +213,16 @@ function byName(names: string[], field: string, { values }: LabelSummary, given:
   return { kind: 'name', classes: names.length, shape: [], names }
 }
 
-function checkIndices(field: string, { min, max, negative, values, distinct, sizes }: LabelSummary, context: LabelContext): void {
+function checkIndices(field: string, summary: LabelSummary, context: LabelContext): void {
+  const { min, max, negative, values, distinct, sizes } = summary
   // Loss and accuracy ignore negative labels, so with labels of -1 and 1, half of the data would be ignored.
   if (min < 0 && sizes[1] === 1 && !distinct.has(0)) {
     throw new InvalidParametersError(`${field} has the label ${min} and no 0; classes are numbered from 0`)
   }
   if (max < 0) throw new InvalidParametersError(`every label in ${field} is negative, and negative labels are ignored`)
   if (max >= MAX_CLASSES) {
-    throw new MalformedError(`${field} has the label ${max}, which is not a valid class; add --data-option task=regression for quantities`)
+    const flags = withTargetScale('--data-option task=regression', summary)
+    throw new MalformedError(`${field} has the label ${max}, which is not a valid class; add ${flags} for quantities`)
   }
   if (negative > 0) context.note(`${negative} of ${values} labels in ${field} are negative, so they count for neither loss nor accuracy`)
 }
@@ -221,6 +235,7 @@ async function summarize({ name: field, type }: Field, splits: SelectedRecords[]
     distinct: new Set(),
     min,
     max,
+    squares: 0,
     negative: 0,
     ignored: 0,
     whole: true,
@@ -239,6 +254,7 @@ async function summarize({ name: field, type }: Field, splits: SelectedRecords[]
     if (typeof value === 'string') return
     if (value < summary.min) summary.min = value
     if (value > summary.max) summary.max = value
+    summary.squares += value ** 2
     if (value < 0) summary.negative++
     summary.whole &&= Number.isInteger(value)
   }

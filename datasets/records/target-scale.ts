@@ -15,6 +15,17 @@ export function targetScaleOption(options: UriOptions): number | undefined {
   return options.parse('target-scale', 'a positive number', text => (Number(text) > 0 && Number(text) < 1e300 ? Number(text) : undefined))
 }
 
+/** Returns the flag that brings targets with this root mean square near 1. */
+function scaleFlag(typical: number): string {
+  return `--data-option target-scale=${Number(`1e${Math.round(Math.log10(typical))}`)}`
+}
+
+/** Adds a scale to the flags that make whole numbers regression targets, if training would diverge without it. */
+export function withTargetScale(flags: string, { squares, values }: { squares: number; values: number }): string {
+  const typical = Math.sqrt(squares / values)
+  return typical >= FAR && Number.isFinite(typical) ? `${flags} ${scaleFlag(typical)}` : flags
+}
+
 /** Suggests a power of ten for `target-scale` if a sample of the scaled targets is far from 1. */
 export async function noteTargetRange(
   fields: Field[],
@@ -43,6 +54,6 @@ export async function noteTargetRange(
   const scope = ids.length < records.count ? `in ${ids.length} samples, ` : ''
   note(
     `${scope}the targets in ${listNames(fields)} range from ${from} to ${to}, so training may ${isLarge ? 'diverge' : 'fit them poorly'}; ` +
-      `--data-option target-scale=${Number(`1e${Math.round(Math.log10(typical))}`)} brings them near 1`
+      `${scaleFlag(typical)} brings them near 1`
   )
 }
