@@ -9,7 +9,8 @@ import {
   DESCRIPTION_FILE,
   type ModelDescription,
   parseDescription,
-  type Tensor
+  type Tensor,
+  type TensorSpec
 } from '../../datasets/index.ts'
 import { pythonIsMissing } from '../training/engines/pytorch/interpreter.ts'
 import { type LaunchInit, launch } from '../training/engines/pytorch/launch.ts'
@@ -20,8 +21,11 @@ import { Staging } from '../training/engines/pytorch/shared-memory.ts'
 import type { JobSpec } from '../training/service-types.ts'
 import type { InferenceSpec, OutputTensor } from './types.ts'
 
-/** The settings of a training job that decide what its file builds and which labels count. */
-export type PytorchSettings = Pick<JobSpec, 'seed' | 'ignoreLabel'>
+/** The settings of a training job that decide what its file builds, what it takes and which labels count. */
+export interface PytorchSettings extends Pick<JobSpec, 'seed' | 'ignoreLabel'> {
+  /** The tensors of the file's own dataset, if the module was trained on that. Other data is converted to their types. */
+  ownInputs?: TensorSpec[]
+}
 
 export interface PytorchRun {
   /** The paths of the packed code and of the trained weights. */
@@ -62,7 +66,7 @@ export async function findPytorchRun(path: string, options: { weights?: string |
   }) as [string, string, string]
   const description = parseDescription(await readFile(described, 'utf8'), described)
   const { data, loss } = description
-  const settings = { seed: spec.seed, ignoreLabel: spec.ignoreLabel }
+  const settings = { seed: spec.seed, ignoreLabel: spec.ignoreLabel, ...(isOwnData(data) && { ownInputs: description.inputs }) }
   return { code, weights, settings, description: isOwnData(data) ? undefined : description, data, loss }
 }
 
@@ -80,15 +84,39 @@ interface Predicted {
   loss?: { sum: number | string; denominator: number }
 }
 
+/**
+ * Converts the inputs of a batch to the types that a module was trained on, because a file's name decides how its integers are read.
+ *
+ * @throws InvalidParametersError if the module takes integers and a value is not one
+ */
+export function withInputTypes(batch: DataBatch, trained: TensorSpec[]): DataBatch {
+  const given = Object.entries(batch.inputs)
+  const inputs = given.map(([name, { data, shape }], i): [string, Tensor] => {
+    const byPosition = given.length === 1 || given.length === trained.length ? trained[i] : undefined
+    const type = (trained.find(input => input.name === name) ?? byPosition)?.type
+    if (type === 'float32' && data instanceof Int32Array) return [name, { data: Float32Array.from(data), shape }]
+    if (type !== 'int32' || data instanceof Int32Array) return [name, { data, shape }]
+    // Larger integers have been rounded to float32.
+    const other = data.find(value => !Number.isInteger(value) || Math.abs(value) >= 2 ** 24)
+    if (other === undefined) return [name, { data: Int32Array.from(data), shape }]
+    throw new InvalidParametersError(
+      `the module was trained on integers, but the data is read as floats such as ${other}; save integers in an array named input_ids`
+    )
+  })
+  return { ...batch, inputs: Object.fromEntries(inputs) }
+}
+
 export class PytorchModel {
   /** The file's own dataset, if it was asked for. */
   readonly dataset: Dataset | undefined
   readonly #python: PythonProcess
   readonly #request: object
+  readonly #ownInputs: TensorSpec[]
   readonly #staging = new Staging()
 
   private constructor(python: PythonProcess, data: OwnDataInfo | undefined, { spec, run }: PytorchModelInit) {
     this.#python = python
+    this.#ownInputs = run.settings.ownInputs ?? []
     this.dataset = data && ownDataset(data)
     const positions = (data ?? run.description)?.labels?.shape[0]
     this.#request = { measure: spec.task === 'test', layers: spec.layers, positions }
@@ -112,7 +140,8 @@ export class PytorchModel {
 
   /** Computes the scores of a batch, or the outputs of the layers. Wait for each batch before you pass the next. */
   async run(batch: DataBatch): Promise<Computed> {
-    const samples = this.dataset === undefined ? { ...this.#staging.batch(batch), ids: Array.from(batch.ids) } : samplesOf(batch)
+    const staged = () => ({ ...this.#staging.batch(withInputTypes(batch, this.#ownInputs)), ids: Array.from(batch.ids) })
+    const samples = this.dataset === undefined ? staged() : samplesOf(batch)
     const { result, payload } = await this.#python.call<Predicted>({ type: 'predict', ...samples, ...this.#request })
     const computed: Computed = { outputs: {}, labels: batch.labels }
     let offset = 0
