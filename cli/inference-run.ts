@@ -74,8 +74,8 @@ export async function runInference(
   if (flags.embedded && (flags.detach || flags.node !== undefined)) {
     throw new InvalidParametersError('--embedded runs the job inside this command, so it cannot be combined with --detach or --node')
   }
-  const { split, layers, loss, batch, topK, trainers, priority, where, after, name, wait, shareData } = flags
-  const settings = { split, layers, loss, batch, topK, trainers, priority, where, after, name, wait, shareData }
+  const { split, layers, keep, loss, batch, topK, trainers, priority, where, after, name, wait, shareData } = flags
+  const settings = { split, layers, keep, loss, batch, topK, trainers, priority, where, after, name, wait, shareData }
   const data = dataOf(context, flags)
   const client = await import('../actors/inference/client.ts')
   await withModelPaths(context, given, flags, (paths, signal) =>

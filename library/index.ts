@@ -12,6 +12,15 @@ export { Model, type ModelCalls } from '../actors/inference/model-actor-type.ts'
 export type { ArrayData, NumericArray, Samples } from './arrays.ts'
 export type { StrategyChoice } from './auto-strategy.ts'
 export { type ExportRunOptions, exportRun } from './export.ts'
-export { type Features, features, type InferenceOptions, type ModelSource, type Predictions, predict, test } from './inference.ts'
+export {
+  type Features,
+  features,
+  type InferenceOptions,
+  type ModelSource,
+  type Predictions,
+  type PredictOptions,
+  predict,
+  test
+} from './inference.ts'
 export type { SessionOptions } from './session.ts'
 export { type Run, type TrainOptions, train } from './train.ts'

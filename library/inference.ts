@@ -31,12 +31,17 @@ export type ModelSource = string | Pick<Run, 'model'>
 
 /** The options of {@link test}, {@link predict} and {@link features}. They are the commands' flags, and have the same defaults. */
 export interface InferenceOptions
-  extends Partial<Omit<InferenceSpec, 'kind' | 'task' | 'model' | 'data' | 'layers' | 'topK' | 'onSplit'>>,
+  extends Partial<Omit<InferenceSpec, 'kind' | 'task' | 'model' | 'data' | 'layers' | 'keep' | 'topK' | 'onSplit'>>,
     DataFlags,
     SessionOptions {
   /** The name, path or URL of a dataset, or arrays in memory. @default the data that the model was trained on */
   data?: string | ArrayData
   onProgress?(progress: InferenceProgress): void
+}
+
+export interface PredictOptions extends InferenceOptions {
+  /** The columns of the data that are copied to the results. One that is called `id` replaces the row number. */
+  keep?: string | string[]
 }
 
 /** The results of {@link predict} in memory. Each array has one entry per sample, in the order of the data. */
@@ -48,6 +53,8 @@ export interface Predictions {
   prediction: (string | number | number[])[]
   /** The probability of each class, or the regression values. */
   scores: Float32Array[]
+  /** The columns that `keep` names. A missing value is null. */
+  kept?: Record<string, (string | number | null)[]>
 }
 
 /** The results of {@link features} in memory. Each array has one entry per sample, in the order of the data. */
@@ -75,18 +82,17 @@ export async function test(model: ModelSource, options: InferenceOptions & { top
  *
  * @throws InvalidParametersError if an option is invalid or the data does not fit the model
  */
-export function predict(model: ModelSource, options: InferenceOptions & { out: string }): Promise<WrittenResults>
-export function predict(model: ModelSource, options?: InferenceOptions): Promise<Predictions>
-export async function predict(
-  model: ModelSource,
-  options: InferenceOptions & { out?: string } = {}
-): Promise<Predictions | WrittenResults> {
-  checkOptionNames('predict', options, [...INFERENCE_OPTIONS, 'out'])
-  const { out, ...rest } = options
+export function predict(model: ModelSource, options: PredictOptions & { out: string }): Promise<WrittenResults>
+export function predict(model: ModelSource, options?: PredictOptions): Promise<Predictions>
+export async function predict(model: ModelSource, options: PredictOptions & { out?: string } = {}): Promise<Predictions | WrittenResults> {
+  checkOptionNames('predict', options, [...INFERENCE_OPTIONS, 'out', 'keep'])
+  const { out, keep: given, ...rest } = options
+  const keep = typeof given === 'string' ? [given] : given
   return await withJobOptions<Predictions | WrittenResults>(model, rest, async (node, settings) => {
-    if (out !== undefined) return await runPredict(node, { ...settings, out })
-    const { job, columns } = await collect(node, { ...settings, task: 'predict' }, ['scores'])
-    return { job, ...Object.fromEntries(columns) } as Predictions
+    if (out !== undefined) return await runPredict(node, { ...settings, keep, out })
+    const { job, columns, kept } = await collect(node, { ...settings, keep, task: 'predict' }, ['scores'])
+    const [id, prediction, scores] = ['id', 'prediction', 'scores'].map(name => columns.get(name))
+    return { job, id, prediction, scores, ...(keep && { kept: Object.fromEntries(kept) }) } as Predictions
   })
 }
 
@@ -156,9 +162,10 @@ async function collect(
   node: NodeService,
   options: JobOptions & Pick<InferenceSpec, 'task'>,
   vectors: string[]
-): Promise<{ job: string; columns: Map<string, unknown[]> }> {
+): Promise<{ job: string; columns: Map<string, unknown[]>; kept: Map<string, unknown[]> }> {
   const { job } = await submitInference(node, options)
   const columns = new Map<string, unknown[]>()
+  const kept = new Map<string, unknown[]>()
   const append = (batch: ResultBatch): void => {
     for (const column of batch.columns) {
       const { name, values, width = 1 } = column
@@ -166,11 +173,12 @@ async function collect(
       const floats = vectors.includes(name) ? Float32Array.from(values as Float32Array) : undefined
       for (let row = 0; row < batch.count; row++) cells.push(floats?.subarray(row * width, (row + 1) * width) ?? cellOf(column, row))
       columns.set(name, cells)
+      if (column.isKept) kept.set(name, cells)
     }
   }
   try {
     for await (const batch of readResults(node, job, options)) append(batch)
-    return { job, columns }
+    return { job, columns, kept }
   } catch (error) {
     // The first error is the one to report. A job that cannot be stopped ends by itself.
     await node.stop(job).catch(() => {})

@@ -9,7 +9,7 @@ import { feedsOf } from './feeds.ts'
 import { dataOptions } from './job/plan.ts'
 import { Predictor } from './predictor.ts'
 import { findPytorchRun, PytorchModel, type PytorchRun } from './pytorch-model.ts'
-import { type Interpretation, interpret, predictionsOf, type ScoresInfo } from './scores.ts'
+import { type Interpretation, interpret, keptColumns, predictionsOf, type ScoresInfo, withId } from './scores.ts'
 import { isCaffeNet, openTrainedModel, recoverDescription, type TrainedModel, undescribedWarning } from './trained-model.ts'
 import type { OutputTensor, ResultBatch, ResultColumn } from './types.ts'
 
@@ -20,6 +20,8 @@ export interface PredictFilesOptions {
   weights?: string
   /** The loss that the model was trained with. @default the one in its description */
   loss?: string
+  /** The columns of the files that are copied to the results. */
+  keep?: string[]
   /** The interpreter that runs a PyTorch model. */
   python?: string
   /** The base of relative paths in `files`. @default the working directory */
@@ -39,7 +41,7 @@ export async function* predictFiles(
   files: string[],
   options: PredictFilesOptions = {}
 ): AsyncGenerator<ResultBatch & { interpretation: Interpretation }> {
-  const { weights, cwd = '.', signal, onWarning = () => {} } = options
+  const { weights, keep, cwd = '.', signal, onWarning = () => {} } = options
   const missing = files.find(file => !existsSync(resolve(cwd, file)))
   if (missing !== undefined)
     throw new NotFoundError(`there is no file ${missing}; to read a URL or a built-in dataset, pass it with --data`)
@@ -52,7 +54,7 @@ export async function* predictFiles(
   try {
     for (const file of files) {
       const dataset = await openDataset(joinUri({ location: resolve(cwd, file), options: [] }), {
-        ...dataOptions(description, { task: 'predict', loss }),
+        ...dataOptions(description, { task: 'predict', loss, keep }),
         signal
       })
       try {
@@ -63,11 +65,13 @@ export async function* predictFiles(
         for (const split of [dataset.train, dataset.test]) {
           for (let start = 0; start < split.count; start += BATCH) {
             const indices = Array.from({ length: Math.min(BATCH, split.count - start) }, (_, i) => start + i)
-            const { scores, info } = await scorer.score(dataset, await split.load(indices, { signal }))
+            const batch = await split.load(indices, { signal })
+            const { scores, info } = await scorer.score(dataset, batch)
             const interpretation = interpret(info, description ?? dataset, loss)
             const values = dataset.train.count + dataset.test.count === 1 ? [file] : (await split.ids(indices)).map(id => `${file}:${id}`)
             const id: ResultColumn = { name: 'id', type: 'string', values }
-            yield { count: indices.length, columns: [id, ...predictionsOf(scores, interpretation)], interpretation }
+            const columns = [...withId(id, keptColumns(batch, keep)), ...predictionsOf(scores, interpretation)]
+            yield { count: indices.length, columns, interpretation }
           }
         }
       } finally {

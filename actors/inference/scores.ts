@@ -1,6 +1,6 @@
 /** Interprets a model's scores as classes, probabilities or quantities. */
 import { InvalidParametersError } from '../../common/index.ts'
-import type { DatasetInfo } from '../../datasets/index.ts'
+import type { DataBatch, DatasetInfo } from '../../datasets/index.ts'
 import { sampleSize } from '../../datasets/splits.ts'
 import type { OnnxModel } from './onnx-model.ts'
 import type { OutputTensor, ResultColumn } from './types.ts'
@@ -115,6 +115,24 @@ export function predictionsOf(
   if (kind === 'multi-label') return [classColumn('prediction', decisions, count), scores(values)]
   const both = Float32Array.from({ length: 2 * count }, (_, i) => (i % 2 === 1 ? values[i >> 1]! : 1 - values[i >> 1]!))
   return [classColumn('prediction', decisions, count, classNames), scores(both)]
+}
+
+/**
+ * Returns the columns that `--keep` copies from a batch.
+ *
+ * @throws InvalidParametersError if the data has no columns, or if one has the name of a result
+ */
+export function keptColumns({ kept }: DataBatch, keep: string[] = []): ResultColumn[] {
+  if (keep.length === 0) return []
+  if (kept === undefined) throw new InvalidParametersError('--keep copies the columns of a table, but this data has none; remove the flag')
+  const clash = kept.find(({ name }) => name === 'prediction' || name === 'scores')
+  if (clash !== undefined) throw new InvalidParametersError(`the output would have two columns called '${clash.name}'; rename the data's`)
+  return kept.map(column => ({ ...column, isKept: true }))
+}
+
+/** Returns the id and the kept columns. A kept column that is called `id` replaces the id. */
+export function withId(id: ResultColumn, kept: ResultColumn[]): ResultColumn[] {
+  return kept.some(({ name }) => name === 'id') ? kept : [id, ...kept]
 }
 
 /** Returns a column of classes. A sample with one class gets its name, which is a number if all classes are named by numbers. */

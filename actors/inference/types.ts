@@ -15,6 +15,8 @@ export interface InferenceSpec extends CommonSpec {
   split?: 'train' | 'test'
   /** For `features`: the layers whose outputs are extracted. */
   layers?: string[]
+  /** For `predict`: the columns of the data that are copied to the results. One that is called `id` replaces the row number. */
+  keep?: string[]
   /** The loss that the model was trained with, which determines how its output is interpreted. @default the one in its description */
   loss?: string
   /** The number of samples that a device computes at a time. @default up to 256, depending on the size of a sample */
@@ -37,7 +39,10 @@ export interface ResultColumn {
   width?: number
   /** The values, row after row. `null` stands for a missing label. */
   values: (string | number | null)[] | Float32Array | Float64Array | Int32Array
-  type: 'string' | 'integer' | 'float'
+  /** A `float` has 32 bits, and a `double` has 64. */
+  type: 'string' | 'integer' | 'float' | 'double'
+  /** Whether the column was copied from the data. */
+  isKept?: boolean
 }
 
 /** Consecutive rows of a job's results. */

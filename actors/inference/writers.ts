@@ -70,7 +70,7 @@ function schemaOf({ name, type, width }: ResultColumn): SchemaElement[] {
   const leaf =
     type === 'string'
       ? ({ type: 'BYTE_ARRAY', converted_type: 'UTF8' } as const)
-      : ({ type: type === 'float' ? 'FLOAT' : integer } as const)
+      : ({ type: ({ float: 'FLOAT', double: 'DOUBLE', integer } as const)[type] } as const)
   if (width === undefined) return [{ name, repetition_type: 'OPTIONAL', ...leaf }]
   return [
     { name, repetition_type: 'REQUIRED', converted_type: 'LIST', num_children: 1 },
@@ -129,6 +129,9 @@ async function writeNpy(file: FileHandle, batches: AsyncIterable<ResultBatch>): 
   let columns: number | undefined
   await file.writeFile(new Uint8Array(NPY_HEADER_BYTES))
   for await (const batch of batches) {
+    if (batch.columns.some(column => column.isKept)) {
+      throw new InvalidParametersError('an npy file holds only the scores; write .parquet, .csv or .jsonl to use --keep')
+    }
     const { name, width, values } = batch.columns.find(({ name, width }) => name !== 'prediction' && width !== undefined)!
     columns ??= width
     if (width !== columns) throw new InvalidParametersError(`the size of '${name}' varies, which npy cannot store; write .parquet instead`)

@@ -15,6 +15,7 @@ import {
   showWritten,
   withModelPaths
 } from '../inference-run.ts'
+import { list, text } from '../options.ts'
 
 /** For a single file, this many classes are printed. */
 const SHOWN_CLASSES = 3
@@ -23,6 +24,7 @@ export function predictCommand(context: Context): Command {
   return inferenceCommand('predict', "write a trained model's predictions for a dataset, or print them for single files")
     .argument('[files...]', 'single files, such as images, which are predicted on this machine instead of --data')
     .option('--out <file>', OUT_HELP)
+    .addOption(list('--keep <column>', 'copy a column of the data, such as a key, to the output; may be repeated', text))
     .action(async (model: string, files: string[], flags: InferenceFlags) => {
       if (files.length > 0) return await predictSingleFiles(context, model, files, flags)
       const out = flags.detach ? '' : outputPath(context, flags.out)
@@ -41,8 +43,8 @@ async function predictSingleFiles(context: Context, given: string, files: string
   await withModelPaths(context, given, flags, async ({ model, weights }, signal) => {
     const node = existsSync(model) ? undefined : await findNode({ base: context.stateBase, node: flags.node, signal })
     await withModelFile(node?.client, model, async path => {
-      const { loss, python } = flags
-      const batches = predictFiles(path, files, { weights, loss, python, cwd, signal, onWarning: message => output.warn(message) })
+      const { loss, python, keep } = flags
+      const batches = predictFiles(path, files, { weights, loss, python, keep, cwd, signal, onWarning: message => output.warn(message) })
       if (flags.out !== undefined) {
         const out = outputPath(context, flags.out)
         for (const file of files) checkNotInput(out, outputPath(context, file))
@@ -50,9 +52,12 @@ async function predictSingleFiles(context: Context, given: string, files: string
       }
       for await (const { count, columns, interpretation } of batches) {
         for (let row = 0; row < count; row++) {
-          const [id, prediction, scores] = columns.map(column => cellOf(column, row))
-          output.record({ type: 'prediction', id, prediction, scores })
-          output.line(plain(`${id}: ${describe(prediction, scores as number[], interpretation)}`))
+          const cellsOf = (some: typeof columns) => Object.fromEntries(some.map(column => [column.name, cellOf(column, row)]))
+          const { id, prediction, scores } = cellsOf(columns)
+          const kept = cellsOf(columns.filter(column => column.isKept))
+          output.record({ type: 'prediction', id, prediction, scores, ...(keep && { kept }) })
+          const others = Object.entries(kept).flatMap(([name, value]) => (name === 'id' ? [] : [` ${name}=${value ?? ''}`]))
+          output.line(plain(`${id}${others.join('')}: ${describe(prediction, scores as number[], interpretation)}`))
         }
       }
     })
@@ -61,6 +66,9 @@ async function predictSingleFiles(context: Context, given: string, files: string
 
 function describe(prediction: unknown, scores: number[], { kind, loss, classNames }: Interpretation): string {
   if (kind === 'regression') return scores.map(significant).join(', ')
+  if (kind === 'multi-label' && classNames?.length === scores.length) {
+    return classNames.flatMap((name, i) => (scores[i]! > 0.5 ? [`${name} (${percent(scores[i]!, 1)})`] : [])).join(', ') || 'no class'
+  }
   if (Array.isArray(prediction) || ['mse', 'l1', 'huber'].includes(loss)) return [prediction].flat().join(' ')
   const ranked = [...scores.keys()].sort((a, b) => scores[b]! - scores[a]!).slice(0, SHOWN_CLASSES)
   return ranked.map(index => `${classNames?.[index] ?? index} (${percent(scores[index]!, 1)})`).join(', ')

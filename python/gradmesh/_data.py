@@ -59,7 +59,9 @@ def _cell(value: Any) -> Any:
 def _with_float_scores(table: pd.DataFrame) -> pd.DataFrame:
     """Restores the type of scores and features, which JSON does not record."""
     for name in table.columns.difference(["id", "prediction", "label"]):
-        table[name] = [np.asarray(cell, np.float32) for cell in table[name]]
+        # A column that was kept from the data has single values.
+        if isinstance(table[name].iloc[0], np.ndarray):
+            table[name] = [np.asarray(cell, np.float32) for cell in table[name]]
     return table
 
 

@@ -60,12 +60,13 @@ export function addModelRoutes(app: Hono<Env>, model: ServedByRoutes): void {
   app.post('/v2/models/:name/predict', async c => {
     const { predictUpload } = await import('../../actors/inference/serving/upload.ts')
     const files = await filesOf(c)
+    const keep = c.req.queries('keep')
     const bytes = files.reduce((sum, { content }) => sum + content.length, 0)
     if (waitingBytes + bytes > MAX_WAITING_UPLOAD_BYTES) throw new OverloadedError('too many uploads are waiting; try again later')
     waitingBytes += bytes
     try {
       const results = []
-      for (const { content, extension } of files) results.push(await uploads(() => predictUpload(model, content, extension)))
+      for (const { content, extension } of files) results.push(await uploads(() => predictUpload(model, content, extension, keep)))
       const warnings = results.flatMap(result => result.warnings)
       return c.json({
         model_name: name,

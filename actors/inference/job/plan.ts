@@ -21,8 +21,11 @@ export interface Plan {
 }
 
 /** Returns the options with which every node opens the data for a model. */
-export function dataOptions(description: ModelDescription | undefined, { task, loss }: Pick<InferenceSpec, 'task' | 'loss'>): OpenOptions {
-  if (description === undefined) return { labelsOptional: true, model: { loss } }
+export function dataOptions(
+  description: ModelDescription | undefined,
+  { task, loss, keep }: Pick<InferenceSpec, 'task' | 'loss' | 'keep'>
+): OpenOptions {
+  if (description === undefined) return { labelsOptional: true, model: { loss }, keep }
   // Only a test needs labels that the model knows. Features are often extracted for other classes.
-  return { describedBy: description, ...(task !== 'test' && { labels: task === 'predict' ? 'none' : 'own' }) }
+  return { describedBy: description, keep, ...(task !== 'test' && { labels: task === 'predict' ? 'none' : 'own' }) }
 }

@@ -14,6 +14,7 @@ export const specSchema = z.strictObject({
   data: path.optional(),
   split: split.optional(),
   layers: z.array(z.string().min(1).max(1024)).max(256).optional(),
+  keep: z.array(z.string().min(1).max(1024)).max(256).optional(),
   loss: z.string().max(256).optional(),
   batch: batch.optional(),
   topK: z.int().min(1).optional(),

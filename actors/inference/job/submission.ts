@@ -8,9 +8,10 @@ import type { Submission } from '../../jobs/index.ts'
 import { startOf } from '../../runtime/index.ts'
 import { isOwnData, PYTORCH_ENGINE } from '../../training/engines/pytorch/names.ts'
 import { checkOwnDataOptions } from '../../training/engines/pytorch/own-data.ts'
+import { NEW_TABLES_FEATURE } from '../../training/job/features.ts'
 import { feedsOf } from '../feeds.ts'
 import { findPytorchRun, PytorchModel, type PytorchRun, type PytorchSettings } from '../pytorch-model.ts'
-import { interpret, type ScoresInfo } from '../scores.ts'
+import { interpret, keptColumns, type ScoresInfo } from '../scores.ts'
 import { isCaffeNet, openTrainedModel, recoverDescription, undescribedWarning } from '../trained-model.ts'
 import { CODE_FILE, dataOptions, MODEL_FILE, PLAN_FILE, type Plan, WEIGHTS_FILE } from './plan.ts'
 import type { InferenceRecord } from './records.ts'
@@ -109,6 +110,7 @@ async function openPytorch(given: Spec, submission: Submission, folders: DataFol
 export async function prepareJob(given: Spec, submission: Submission, folders: DataFolders, python?: string) {
   const { folder, signal, warnings, workers } = submission
   await mkdir(join(folder, 'model'), { recursive: true })
+  if (given.keep !== undefined && given.task !== 'predict') throw new InvalidParametersError('keep applies only to predictions')
   const run = await findPytorchRun(given.model, given)
   const model = await (run === undefined ? openOnnx(given, submission, folders) : openPytorch(given, submission, folders, run, python))
   const { dataset, data, loss, description, pytorch } = model
@@ -119,7 +121,10 @@ export async function prepareJob(given: Spec, submission: Submission, folders: D
     if (given.task === 'test' && !dataset.labelled) {
       throw new InvalidParametersError(`${data} has no labels, which a test needs; name their column with --label, or use mesh predict`)
     }
-    const info = await model.check(await dataset[split].load([0], { signal }))
+    const first = await dataset[split].load([0], { signal })
+    const info = await model.check(first)
+    const isReadDifferently = dataset.preprocessing?.cleaning !== undefined || (description?.version ?? 1) > 1
+    if (keptColumns(first, given.keep).length > 0 || isReadDifferently) submission.requires.push(NEW_TABLES_FEATURE)
     warnings.push(...(dataset.notes ?? []))
     if (given.task !== 'test' && given.split === undefined && split === 'test') {
       warnings.push(`this uses the test split, ${samples} of ${samples + dataset.train.count} samples; --split train selects the others`)

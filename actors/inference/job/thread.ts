@@ -16,7 +16,7 @@ import { measure, ownLossColumns } from '../metrics.ts'
 import { OnnxModel } from '../onnx-model.ts'
 import { Predictor } from '../predictor.ts'
 import { type Computed, PytorchModel, type PytorchModelInit, type PytorchSettings } from '../pytorch-model.ts'
-import { classColumn, floatsOf, predictionsOf, targetScale, widthOf } from '../scores.ts'
+import { classColumn, floatsOf, keptColumns, predictionsOf, targetScale, widthOf, withId } from '../scores.ts'
 import type { ResultBatch, ResultColumn } from '../types.ts'
 import { encodeFrame } from './frames.ts'
 import type { InferenceInit, ThreadMessage } from './messages.ts'
@@ -92,7 +92,7 @@ async function compute({ dataset, run }: Opened, { batch, ids, skipped }: Loaded
   const [scores] = Object.values(outputs)
   if (spec.task === 'test') return result([...measure(scores!, labels, interpretation), ...(loss ? ownLossColumns(loss, count) : [])])
   const id: ResultColumn = { name: 'id', type: typeof ids[0] === 'string' ? 'string' : 'integer', values: ids }
-  if (spec.task === 'predict') return result([id, ...predictionsOf(scores!, interpretation)])
+  if (spec.task === 'predict') return result([...withId(id, keptColumns(batch, spec.keep)), ...predictionsOf(scores!, interpretation)])
   const layers = spec.layers!.map((name): ResultColumn => {
     const values = floatsOf(outputs[name]!)
     return { name, type: 'float', width: values.length / count, values }

@@ -5,7 +5,7 @@ import { GradmeshError, InvalidParametersError, TooLargeError } from '../../../c
 import { type Dataset, openDataset } from '../../../datasets/index.ts'
 import { feedsOf } from '../feeds.ts'
 import type { OnnxModel } from '../onnx-model.ts'
-import { predictionsOf } from '../scores.ts'
+import { keptColumns, predictionsOf } from '../scores.ts'
 import { cellOf } from '../writers.ts'
 import type { ServedModel } from './served-model.ts'
 import { type ElementType, fromRaw, toRaw } from './tensors.ts'
@@ -21,19 +21,23 @@ export interface Prediction {
   prediction: unknown
   /** The probability of each class, or the regression values. */
   scores: number[]
+  /** The columns that were kept. */
+  [column: string]: unknown
 }
 
 /**
  * Reads a file as the model's training data was read, and predicts each of its samples.
  *
  * @param extension - the extension that tells the file's format, such as `csv`
+ * @param keep - the columns that are copied to each prediction
  * @returns the predictions, and a warning for each value that had to be reinterpreted, such as an unknown category
  * @throws InvalidParametersError or MalformedError if the file does not fit the model
  */
 export async function predictUpload(
   model: Model,
   content: Uint8Array,
-  extension: string
+  extension: string,
+  keep: string[] = []
 ): Promise<{ predictions: Prediction[]; warnings: string[] }> {
   const { description } = model.signature
   if (description === undefined) {
@@ -46,9 +50,10 @@ export async function predictUpload(
     const path = join(folder, `upload.${extension}`)
     await writeFile(path, content)
     // An upload may contain paths, as a list of images does, but it must not make the server read its own files.
-    dataset = await openDataset(path, { describedBy: description, labels: 'none', dataRoots: [folder], cache: join(folder, '.cache') })
+    const folders = { dataRoots: [folder], cache: join(folder, '.cache') }
+    dataset = await openDataset(path, { describedBy: description, labels: 'none', keep, ...folders })
     const warnings = (dataset.notes ?? []).map(note => note.replaceAll(`${folder}/`, ''))
-    return { predictions: await predictAll(model, dataset), warnings }
+    return { predictions: await predictAll(model, dataset, keep), warnings }
   } catch (error) {
     // The client does not know the temporary folder.
     if (error instanceof GradmeshError && error.message.includes(folder)) error.message = error.message.replaceAll(`${folder}/`, '')
@@ -59,7 +64,7 @@ export async function predictUpload(
   }
 }
 
-async function predictAll(model: Model, dataset: Dataset): Promise<Prediction[]> {
+async function predictAll(model: Model, dataset: Dataset, keep: string[]): Promise<Prediction[]> {
   const { inputs, scores, interpretation } = model.signature
   const { count } = dataset.train
   if (dataset.test.count > 0) throw new InvalidParametersError('the upload has a training split and a test split; send one of them')
@@ -67,11 +72,14 @@ async function predictAll(model: Model, dataset: Dataset): Promise<Prediction[]>
   const predictions: Prediction[] = []
   for (let start = 0; start < count; start += SAMPLES_PER_BATCH) {
     const ids = Array.from({ length: Math.min(SAMPLES_PER_BATCH, count - start) }, (_, i) => start + i)
-    const feeds = feedsOf({ inputs, name: `the model '${model.name}'` } as OnnxModel, dataset, await dataset.train.load(ids))
+    const batch = await dataset.train.load(ids)
+    const kept = keptColumns(batch, keep)
+    const feeds = feedsOf({ inputs, name: `the model '${model.name}'` } as OnnxModel, dataset, batch)
     const tensors = inputs.map(({ name, type }) => [name, toRaw(name, type as ElementType, feeds[name]!.shape, feeds[name]!.data)])
     const outputs = await model.run(Object.fromEntries(tensors))
     const [predicted, scored] = predictionsOf(fromRaw(outputs[scores]!), interpretation)
-    predictions.push(...ids.map((_, row) => ({ prediction: cellOf(predicted, row), scores: cellOf(scored, row) as number[] })))
+    const rowOf = (row: number) => Object.fromEntries([...kept, predicted, scored].map(column => [column.name, cellOf(column, row)]))
+    predictions.push(...ids.map((_, row) => rowOf(row) as Prediction))
   }
   return predictions
 }
