@@ -57,6 +57,8 @@ export interface JobFlags extends UpdateFlags, DataFlags {
   keepBest?: JobSpec['keepBest']
   earlyStop?: number
   name?: string
+  /** With `resume`, begins the checkpoint's unfinished epoch again, so that the data and the seed may change. */
+  restartEpoch?: boolean
 }
 
 /** The epoch limit of a job that is limited only by `--steps`. */
@@ -94,7 +96,7 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
   const data = flags.data ?? earlier?.data
   if (model === undefined) throw new InvalidParametersError('--model is missing; for example --model lenet')
   if (data === undefined) throw new InvalidParametersError('--data is missing; for example --data digits')
-  const spec: JobSpec = {
+  const spec: JobSpec & Pick<JobFlags, 'restartEpoch'> = {
     ...defaults,
     ...earlier,
     ...defined({
@@ -161,6 +163,8 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
   }) as Record<string, string | number>
   if (Object.keys(named).length > 0) spec.strategyOptions = { ...spec.strategyOptions, ...named }
   delete spec.resume
+  if (flags.restartEpoch) spec.restartEpoch = true
+  else delete spec.restartEpoch
   // Files are shared only if this command asks for it, never because a run folder says so.
   if (flags.shareData) spec.shareData = true
   else delete spec.shareData

@@ -22,7 +22,7 @@ export const INFERENCE_OPTIONS = [...COMMON_OPTIONS, 'weights', 'split', 'loss',
 export const TRAIN_OPTIONS = [
   ...COMMON_OPTIONS,
   ...(['model', 'solver', 'engine', 'engines', 'loss', 'freeze', 'weights', 'out', 'resume', 'snapshot', 'mlflow'] as const),
-  ...(['allowPlugins', 'optimizerOption'] as const),
+  ...(['allowPlugins', 'restartEpoch', 'optimizerOption'] as const),
   ...(['strategy', 'strategyOption', 'codec', 'aggregate', 'stages', 'backupWorkers', 'onSplit', 'stepTimeout'] as const),
   ...(['epochs', 'steps', 'batch', 'globalBatch', 'accumulate', 'seed', 'logEvery', 'checkpointEvery', 'evaluateEvery'] as const),
   ...(['replaceHead', 'lora', 'loraAlpha', 'loraTarget', 'labelSmoothing'] as const),

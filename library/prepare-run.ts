@@ -70,6 +70,7 @@ export async function prepareRun(context: RunContext, given: RunFlags): Promise<
     const spec = await checked(context, flags, { ...jobSpec({ ...flags, model, weights }, context.cwd, earlier), resume: checkpoint })
     return { spec, folder: inPlace ? RunFolder.resume(path) : newFolder(context, flags, spec), resumed: checkpoint }
   }
+  if (flags.restartEpoch) throw new InvalidParametersError('--restart-epoch applies to a resumed run; pass --resume too')
   // Another engine has its own model formats.
   const file = flags.engine === undefined ? (flags.solver ?? flags.model) : undefined
   const asked = jobSpec(flags, context.cwd, await settingsFromFile(context, file, flags.data))

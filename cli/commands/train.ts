@@ -211,6 +211,7 @@ export function trainCommand(context: Context): Command {
       '--resume <dir>',
       'resume a run from its newest checkpoint, or start a new run from DIR/checkpoints/STEP; other flags override its settings'
     )
+    .option('--restart-epoch', 'with --resume, begin the unfinished epoch again, so that the data or the seed may change')
     .option('--allow-plugins', 'run the plug-ins that a resumed run or a model file names (docs/plugins.md)')
     .option('--snapshot <file>', 'resume from a Caffe .solverstate file and the weights that it refers to')
     .option('--mlflow <url>', 'log the parameters, metrics and model to this MLflow tracking server (docs/tracking.md)')

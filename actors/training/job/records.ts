@@ -74,6 +74,7 @@ export const jobSpecSchema = z.strictObject({
   keepBest: z.enum(['loss', 'accuracy']).optional(),
   earlyStop: positive.optional(),
   shareData: z.boolean().optional(),
+  restartEpoch: z.boolean().optional(),
   resume: z.string().max(4096).optional()
 })
 
@@ -124,6 +125,8 @@ const jobRecordSchema = z.object({
   ...jobRecordFields,
   spec: jobSpecSchema,
   fingerprint: fingerprintSchema,
+  /** Whether the run was resumed with a test split that may contain its earlier training samples. */
+  isResplit: z.boolean().optional(),
   /** The files of the checkpoint to start from. At first only the submitter holds them. */
   resume: z.array(blockSchema).max(8).optional(),
   /** The files of a model that is not built in. At first only the submitter holds them. `spec.model` identifies the first one. */

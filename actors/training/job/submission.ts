@@ -1,10 +1,10 @@
-import { copyFile, mkdir, readdir, rm, stat } from 'node:fs/promises'
+import { copyFile, mkdir, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
+import { type DataChange, findDataChange, resplitWarning } from '../../../datasets/changed-data.ts'
 import { type DataFolders, type Dataset, openInBackground, parseUri, preprocessingDigests, summarize } from '../../../datasets/index.ts'
 import { BUILT_IN_NAMES } from '../../../datasets/uri.ts'
 import type { Submission } from '../../jobs/index.ts'
-import { decodeLedger } from '../../jobs/ledger/index.ts'
 import { type Block, samplesOf, trainersOf } from '../../jobs/records.ts'
 import { startOf } from '../../runtime/index.ts'
 import { readManifest, readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
@@ -24,20 +24,21 @@ import { checkBackupWorkers, type StrategyTraits, strategyNamed, traitsOf } from
 import type { TrainerInit } from '../trainer/definition.ts'
 import { checkBalance } from './balance.ts'
 import { FIXED_BATCH_FEATURE, NEW_DATA_FEATURE, NEW_ONNX_FEATURE, NEW_TABLES_FEATURE } from './features.ts'
-import { type JobRecord, rangeSizeOf, samplesPerStep } from './records.ts'
+import { type JobRecord, samplesPerStep } from './records.ts'
+import { atEpochStart, checkResumePoint, epochsOf, manifestAtEpochStart, type ResumePoint } from './resume-point.ts'
 import { checkSyncBatchNorm } from './sync-batch-norm.ts'
 
 const NO_TEST_SPLIT = 'the data has no test split, so the model is not evaluated; pass --test-data or --test-fraction to get one'
 const NO_TEST_DATASET = "the model's file has no test_dataset(), so the model is not evaluated"
 
-type Prepared = Pick<JobRecord, 'spec' | 'fingerprint' | 'model' | 'resume' | 'plugins'>
+type Prepared = Pick<JobRecord, 'spec' | 'fingerprint' | 'model' | 'resume' | 'plugins' | 'isResplit'>
 
 function usesOwnData({ engine, data }: JobSpec): boolean {
   return engine === PYTORCH_ENGINE && isOwnData(data)
 }
 
 function isNewTableOption([name, value]: [string, string]): boolean {
-  return name === 'table-rules' || name === 'dates' || (name === 'task' && value === 'multi-label')
+  return ['table-rules', 'dates', 'split-by', 'split-after'].includes(name) || (name === 'task' && value === 'multi-label')
 }
 
 /**
@@ -51,9 +52,8 @@ async function inspectData(
   strategy: StrategyTraits,
   submission: Submission,
   folders: DataFolders,
-  resumed?: Pick<SavedRun, 'data' | 'preprocessing'>
+  resumed?: Pick<SavedRun, 'data' | 'dataUri' | 'contents' | 'preprocessing'>
 ) {
-  const resumedDigest = resumed?.data
   const fromZoo = sourceOf(given.model) === undefined && given.engine === undefined
   const model = { loss: given.loss ?? (fromZoo ? 'softmax-ce' : undefined), channelsFirst: fromZoo && !given.model.startsWith('mlp') }
   const ownData = usesOwnData(given)
@@ -76,11 +76,21 @@ async function inspectData(
     if (dataset.test.count === 0) submission.warnings.push(ownData ? NO_TEST_DATASET : NO_TEST_SPLIT)
     if (!dataset.portable) submission.requires.push(NEW_DATA_FEATURE)
     if (parseUri(dataset.uri).options.some(isNewTableOption)) submission.requires.push(NEW_TABLES_FEATURE)
+    const change = resumed && (await findDataChange(resumed, dataset))
+    if (change !== undefined) submission.warnings.push(change.description, ...checkPreprocessing(resumed?.preprocessing, dataset, change))
+    const isResplit = change?.isResplit ?? resumed?.contents?.isResplit ?? false
+    if (isResplit) submission.warnings.push(resplitWarning)
     // An earlier release may have computed another digest for the same data.
-    const isSameData = resumedDigest !== undefined && (await dataset.matches(resumedDigest))
-    if (!isSameData) submission.warnings.push(...checkPreprocessing(resumed?.preprocessing, dataset))
-    const fingerprint = isSameData ? { ...dataset.fingerprint, digest: resumedDigest } : dataset.fingerprint
-    return { spec, fingerprint, data: describeData(dataset), trial: await planTrial(spec, dataset, submission.workers, strategy) }
+    const keepsDigest = change === undefined && resumed?.data !== undefined && (await dataset.matches(resumed.data))
+    const fingerprint = keepsDigest ? { ...dataset.fingerprint, digest: resumed.data! } : dataset.fingerprint
+    return {
+      spec,
+      fingerprint,
+      change,
+      isResplit,
+      data: describeData(dataset),
+      trial: await planTrial(spec, dataset, submission.workers, strategy)
+    }
   } finally {
     // Only trainers read more samples.
     await dataset.close()
@@ -92,9 +102,15 @@ async function inspectData(
  *
  * @throws InvalidParametersError if the elements of the model's input would change their meaning
  */
-export function checkPreprocessing(saved: SavedRun['preprocessing'], dataset: Dataset): string[] {
+export function checkPreprocessing(saved: SavedRun['preprocessing'], dataset: Dataset, change?: DataChange): string[] {
   if (saved === undefined) return []
   const { columns, scaling, classes } = preprocessingDigests(dataset)
+  if (columns !== saved['columns'] && change?.isInPlace) {
+    throw new InvalidParametersError(
+      `${change.description}, and the data has other columns, categories or missing values, so the model's inputs would change their ` +
+        'meaning; restore the data, or start a new run'
+    )
+  }
   if (columns !== saved['columns']) {
     throw new InvalidParametersError(
       `${dataset.uri} has other columns, categories or missing values than the run's data, so the model's inputs would change their ` +
@@ -131,14 +147,15 @@ export async function prepareJob(spec: JobSpec, submission: Submission, node: Pi
 
 /** Checks the data, the model and the starting checkpoint against each other, and copies the last two into the job's folder. */
 async function prepareInputs(
-  submitted: JobSpec,
+  { restartEpoch, ...submitted }: JobRecord['spec'],
   strategy: StrategyTraits,
   submission: Submission,
   node: Pick<TrainerInit, 'data' | 'engines'>
 ): Promise<Prepared> {
   const { folder, workers, signal } = submission
   const checkpoint = submitted.resume === undefined || isSnapshot(submitted.resume) ? undefined : await latestCheckpoint(submitted.resume)
-  const from = checkpoint === undefined ? undefined : await readManifest(join(checkpoint, 'manifest.json'))
+  const manifest = checkpoint === undefined ? undefined : await readManifest(join(checkpoint, 'manifest.json'))
+  const from = manifest !== undefined && restartEpoch ? atEpochStart(manifest) : manifest
   const prepare = (context: Parameters<typeof prepareModel>[0], options?: PrepareOptions): Promise<string[]> =>
     prepareModel(context, join(folder, 'model'), {
       signal,
@@ -159,7 +176,7 @@ async function prepareInputs(
     checkOwnDataOptions(submitted.data)
     names = await prepare({ spec: submitted, data: UNKNOWN_DATA })
   }
-  const { spec: given, fingerprint, data, trial } = await inspectData(submitted, strategy, submission, node.data, from)
+  const { spec: given, fingerprint, change, isResplit, data, trial } = await inspectData(submitted, strategy, submission, node.data, from)
   const { count } = fingerprint
   checkBatch(given, workers, count, strategy)
   const samples = given.globalBatch ?? samplesPerStep(given)! * workers
@@ -184,21 +201,21 @@ async function prepareInputs(
   let resume: Block[] | undefined
   if (source !== undefined) {
     const saved = await readSavedRun({ state: join(source, 'state.safetensors'), manifest: join(source, 'manifest.json') })
-    checkResumePoint(snapshot?.path ?? source, saved, spec, fingerprint.digest, strategy)
+    checkResumePoint(snapshot?.path ?? source, restartEpoch ? atEpochStart(saved) : saved, spec, change, strategy)
     const parts = ['state.safetensors', 'manifest.json']
     await mkdir(join(folder, 'resume'), { recursive: true })
     await Promise.all(parts.map(part => copyFile(join(source, part), join(folder, 'resume', part))))
+    const copy = join(folder, 'resume/manifest.json')
+    if (restartEpoch) await writeFile(copy, manifestAtEpochStart(await readFile(copy, 'utf8'), saved))
     resume = await submission.addInputs(parts.map(part => `resume/${part}`))
     await rm(converted, { recursive: true, force: true })
   }
-  if (model.length === 0) return { spec, fingerprint, resume }
-  if (spec.engine === undefined && sourceOf(spec.model) === undefined) return { spec, fingerprint, model, resume }
+  const prepared = { spec, fingerprint, resume, ...(isResplit && { isResplit }) }
+  if (model.length === 0) return prepared
+  if (spec.engine === undefined && sourceOf(spec.model) === undefined) return { ...prepared, model }
   // The submitter's path means nothing on other nodes, so the record names the model's file as the job stores it.
-  return { spec: { ...spec, model: modelFileName(spec.model) }, fingerprint, model, resume }
+  return { ...prepared, spec: { ...spec, model: modelFileName(spec.model) }, model }
 }
-
-/** The point from which a job resumes. */
-type ResumePoint = Pick<SavedRun, 'progress' | 'ledger' | 'taken'>
 
 const FRESH_START: ResumePoint = { progress: { step: 0, epoch: 0, position: 0 } }
 
@@ -235,39 +252,6 @@ export function checkBatch(spec: JobSpec, trainers: number, samples: number, { s
   if (batch <= samples) return
   throw new InvalidParametersError(
     `a batch of ${batch}${together ? ' over all trainers' : ''} is larger than the ${samples} samples of ${spec.data}`
-  )
-}
-
-/** Returns how many epochs a checkpoint has completed (`whole`) and how many it has started (`begun`). */
-function epochsOf({ ledger: encoded, progress: { epoch, position, returned } }: ResumePoint) {
-  const ledger = encoded === undefined ? undefined : decodeLedger('', encoded)
-  const begun = ledger?.epochs.length ?? (position > 0 || returned !== undefined ? epoch + 1 : epoch)
-  return { ledger, whole: ledger?.low ?? epoch, begun }
-}
-
-/**
- * Rejects a checkpoint from which the job could not train every sample exactly once. In the middle of an epoch, the settings that determine
- * the order of the samples must not change. Between two epochs any setting may change.
- *
- * @param path - the checkpoint's name in error messages
- * @param data - the digest of the job's dataset
- * @throws InvalidParametersError that says which flags to pass
- */
-export function checkResumePoint(path: string, saved: SavedRun, spec: JobSpec, data: string, { synchronous } = traitsOf(spec)): void {
-  const { ledger, whole, begun } = epochsOf(saved)
-  if (!synchronous && begun > spec.epochs)
-    throw new InvalidParametersError(
-      `${path}: the checkpoint has already started epoch ${begun}, but --epochs is ${spec.epochs}; pass --epochs ${begun} or more`
-    )
-  if (whole === begun) return
-  const changed: string[] = []
-  if ((saved.seed ?? spec.seed) !== spec.seed) changed.push('another --seed')
-  if ((saved.data ?? data) !== data) changed.push('other data')
-  if (synchronous !== (ledger === undefined)) changed.push(`--strategy ${spec.strategy}`)
-  else if (ledger !== undefined && ledger.spec.rangeSize !== rangeSizeOf(spec)) changed.push('another batch')
-  if (changed.length === 0) return
-  throw new InvalidParametersError(
-    `${path} was saved in the middle of epoch ${whole + 1}, so with ${changed.join(' and ')} samples would be skipped or trained twice; resume with the old settings and --epochs ${begun} first, then change them`
   )
 }
 

@@ -1,7 +1,8 @@
 // Tests that an impossible job is refused before it starts.
 import t from 'tap'
 import { commit, createLedger, encodeLedger } from '../../../../actors/jobs/ledger/index.ts'
-import { checkBatch, checkResumePoint, checkStrategy, withEpochs, zeroLrWarning } from '../../../../actors/training/job/submission.ts'
+import { atEpochStart, checkResumePoint, manifestAtEpochStart } from '../../../../actors/training/job/resume-point.ts'
+import { checkBatch, checkStrategy, withEpochs, zeroLrWarning } from '../../../../actors/training/job/submission.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { defaults } from '../../../processes/embedded.ts'
 
@@ -46,11 +47,13 @@ t.test('a run can resume mid-epoch only if every sample is then trained once', a
   commit(ledger, 2, 0, 'a')
   const ahead = { ...between, ledger: encodeLedger(ledger) }
   const { ledger: _, ...synchronous } = { ...between, progress: { step: 9, epoch: 1, position: 8 } }
-  const goesOn = (saved: typeof synchronous, next: JobSpec, data = 'd') => t.doesNotThrow(() => checkResumePoint('run', saved, next, data))
-  const refused = (saved: typeof synchronous, next: JobSpec, message: RegExp, data = 'd') =>
+  const other = { isInPlace: false, isResplit: false, description: 'a.csv has changed' }
+  const goesOn = (saved: typeof synchronous, next: JobSpec, data?: typeof other) =>
+    t.doesNotThrow(() => checkResumePoint('run', saved, next, data))
+  const refused = (saved: typeof synchronous, next: JobSpec, message: RegExp, data?: typeof other) =>
     t.throws(() => checkResumePoint('run', saved, next, data), { name: 'InvalidParametersError', message })
 
-  for (const next of [spec, gossip, { ...gossip, batch: 5, seed: 2 }]) goesOn(between, next, 'other')
+  for (const next of [spec, gossip, { ...gossip, batch: 5, seed: 2 }]) goesOn(between, next, other)
   goesOn(ahead, gossip)
   goesOn(ahead, { ...gossip, strategy: 'ssp', batch: 4, accumulate: 2 })
   goesOn(synchronous, { ...spec, batch: 5 })
@@ -59,7 +62,15 @@ t.test('a run can resume mid-epoch only if every sample is then trained once', a
   refused(ahead, { ...gossip, epochs: 2 }, /pass --epochs 3 or more/)
   refused(synchronous, gossip, /--strategy gossip.*--epochs 2 first/)
   refused(synchronous, { ...spec, seed: 2 }, /another --seed/)
-  refused(synchronous, spec, /other data/, 'other')
+  refused(synchronous, spec, /other data.*--epochs 2 first.*or add --restart-epoch/, other)
+  refused(synchronous, spec, /^a\.csv has changed.*; restore the data, or add --restart-epoch/, { ...other, isInPlace: true })
+
+  for (const saved of [synchronous, ahead]) {
+    for (const next of [spec, gossip]) goesOn(atEpochStart(saved), { ...next, seed: 2 }, other)
+    const manifest = JSON.stringify({ ...saved.progress, counted: 8, ledger: 'text', seed: 1 })
+    t.strictSame(JSON.parse(manifestAtEpochStart(manifest, saved)), { step: saved.progress.step, epoch: 1, position: 0, seed: 1 })
+  }
+  t.equal(atEpochStart(between), between)
 })
 
 t.test('the remaining steps are computed for the trainers that will take them', async t => {
