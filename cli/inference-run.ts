@@ -1,4 +1,5 @@
 // What `mesh test`, `mesh predict` and `mesh features` share: their flags, the choice of a node, and the progress line.
+
 import { existsSync } from 'node:fs'
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
@@ -8,6 +9,7 @@ import { DEFAULT_PRIORITY, MAX_PRIORITY, type NodeService } from '../actors/trai
 import { InvalidParametersError } from '../common/index.ts'
 import { count, percent, plain } from '../common/text/index.ts'
 import { isRemote } from '../datasets/storage/location.ts'
+import { DATA_FLAGS } from '../library/option-names.ts'
 import type { Context } from './context.ts'
 import { findNode, otherNode } from './control/discover.ts'
 import { serveEmbedded } from './control/embedded.ts'
@@ -139,8 +141,7 @@ export function showWritten({ output }: Context, type: string, written: Omit<Wri
 
 /** Whether any flag says how to read `--data`. */
 export function hasDataFlags(flags: DataFlags): boolean {
-  const { label, input, testData, testFraction, augment, tokenizer, skipBad, dataOption } = flags
-  return [label, input, testData, testFraction, augment, tokenizer, skipBad, dataOption].some(value => value !== undefined)
+  return DATA_FLAGS.some(name => name !== 'ignoreLabel' && flags[name] !== undefined)
 }
 
 function dataOf(context: Context, flags: InferenceFlags): string | undefined {

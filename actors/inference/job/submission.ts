@@ -1,6 +1,7 @@
 import { copyFile, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
+import { checkTestedData } from '../../../datasets/changed-data.ts'
 import { type DataBatch, type DataFolders, type Dataset, type ModelDescription, openInBackground } from '../../../datasets/index.ts'
 import { sampleSize } from '../../../datasets/splits.ts'
 import { MAX_PARTS } from '../../jobs/coordinator/parts.ts'
@@ -122,6 +123,9 @@ export async function prepareJob(given: Spec, submission: Submission, folders: D
       throw new InvalidParametersError(`${data} has no labels, which a test needs; name their column with --label, or use mesh predict`)
     }
     const first = await dataset[split].load([0], { signal })
+    if (given.task === 'test' || split === 'test') {
+      warnings.push(...checkTestedData(description, dataset, given.task === 'test' && given.split === undefined))
+    }
     const info = await model.check(first)
     const isReadDifferently = dataset.preprocessing?.cleaning !== undefined || (description?.version ?? 1) > 1
     if (keptColumns(first, given.keep).length > 0 || isReadDifferently) submission.requires.push(NEW_TABLES_FEATURE)
