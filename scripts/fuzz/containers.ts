@@ -20,6 +20,7 @@ export function tarSeeds(png: Uint8Array): Files {
   ])
   return {
     'images.tar': write.tar(images),
+    'dotted.tar': write.tar(images.map(([path, content]) => [`img.${path}`, content])),
     'arrays.tar': write.tar(arrays, 'gnu'),
     'packed.tar.gz': gzipSync(write.tar(images)),
     'folders.tar': write.tar(ids.map(i => [`pets/${i % 2 ? 'cat' : 'dog'}/${i}.png`, png]))

@@ -2,6 +2,7 @@
 import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { gunzipSync, gzipSync } from 'node:zlib'
+import { binary, struct, tableFromArrays, tableToIPC, utf8 } from '@uwdata/flechette'
 import { parquetWriteBuffer } from 'hyparquet-writer'
 import { writeCifarFolder, writeIdxFolder } from '../../test/datasets/fixtures.ts'
 import { bmp, drawImage, floatTiff, pickledBatch } from '../../test/datasets/image-fixtures.ts'
@@ -17,8 +18,15 @@ function writeFiles(folder: string, files: Record<string, string | Uint8Array>):
   )
 }
 
+/** Returns files that pandas wrote, by their names. */
+async function tableFiles(...names: string[]): Promise<Record<string, Uint8Array>> {
+  const read = (name: string) => readFile(new URL(`../../test/datasets/tables/files/${name}`, import.meta.url))
+  return Object.fromEntries(await Promise.all(names.map(async name => [name, await read(name)])))
+}
+
 const ids = Array.from({ length: 12 }, (_, i) => i)
 const records = ids.map(i => ({ x: i / 4, city: ['Köln', 'a "b"', null][i % 3], list: [i, 1], label: i % 2 }))
+const columns = Object.fromEntries((['x', 'city', 'list', 'label'] as const).map(name => [name, records.map(record => record[name])]))
 const csv = `x,city,label\n${ids.map(i => `${i / 4},${['Köln', '"a,\n""b"""', 'NA'][i % 3]},${i % 2}\n`).join('')}`
 const lines = records.map(record => `${JSON.stringify(record)}\n`).join('')
 const png = (shade: number) =>
@@ -35,8 +43,10 @@ export const seeds: Record<string, WriteSeeds> = {
 
   sequencefile: async folder => writeFiles(folder, sequenceFileSeeds(await png(0))),
 
-  csv: folder =>
+  csv: async folder =>
     writeFiles(folder, {
+      ...(await tableFiles('table.csv.zip', 'table.csv.zst', 'table.csv.bz2', 'table.csv.xz')),
+      'quotes.tsv': `label\ttext\n${ids.map(i => `${i % 2}\t${['"open', 'plain', 'closed"'][i % 3]}\n`).join('')}`,
       'plain.csv': csv,
       'packed.csv.gz': gzipSync(csv),
       'wide.csv': Buffer.from(`\ufeff${csv}`, 'utf16le'),
@@ -44,7 +54,35 @@ export const seeds: Record<string, WriteSeeds> = {
     }),
 
   json: folder =>
-    writeFiles(folder, { 'lines.jsonl': lines, 'packed.jsonl.gz': gzipSync(lines), 'array.json': JSON.stringify(records, null, 1) }),
+    writeFiles(folder, {
+      'lines.jsonl': lines,
+      'packed.jsonl.gz': gzipSync(lines),
+      'array.json': JSON.stringify(records, null, 1),
+      'columns.json': JSON.stringify({ x: { ...columns.x }, city: { ...columns.city }, label: { ...columns.label } }),
+      'index.json': JSON.stringify({ ...records }),
+      'split.json': JSON.stringify({ columns: Object.keys(columns), index: ids, data: records.map(Object.values) }),
+      'table.json': JSON.stringify({ schema: { primaryKey: ['index'] }, data: records })
+    }),
+
+  xlsx: async folder => writeFiles(folder, await tableFiles('table.xlsx')),
+
+  async arrow(folder) {
+    const write = (table: Record<string, unknown[]>, format: 'file' | 'stream') =>
+      tableToIPC(tableFromArrays(table, { maxBatchRows: 8 }), { format })!
+    const image = { bytes: new Uint8Array(await png(0)), path: 'a.png' }
+    const saved = join(folder, 'saved')
+    await mkdir(saved)
+    const table = tableFromArrays(
+      { image: ids.map(() => image), label: columns.label },
+      { types: { image: struct({ bytes: binary(), path: utf8() }) } }
+    )
+    await writeFiles(saved, {
+      'data.arrow': tableToIPC(table, { format: 'stream' })!,
+      'state.json': '{"_data_files":[{"filename":"data.arrow"}]}'
+    })
+    const files = { 'file.arrow': write(columns, 'file'), 'stream.arrow': write({ ...columns, list: ids.map(i => [[i], [1]]) }, 'stream') }
+    return [saved, ...(await writeFiles(folder, { ...files, ...(await tableFiles('lz4.feather', 'zstd.feather')) }))]
+  },
 
   parquet(folder) {
     const write = (names: (keyof (typeof records)[0])[], codec: 'SNAPPY' | 'UNCOMPRESSED') => {

@@ -1,14 +1,17 @@
-import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
+import { mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { gzipSync } from 'node:zlib'
 import fc from 'fast-check'
 import { parquetWriteBuffer } from 'hyparquet-writer'
 import t from 'tap'
+import { arrowFormat } from '../../../datasets/formats/arrow.ts'
 import { csvFormat } from '../../../datasets/formats/csv.ts'
 import { jsonFormat } from '../../../datasets/formats/json.ts'
 import { referenceKernels } from '../../../datasets/formats/parquet/kernels.ts'
 import { parquetFormat } from '../../../datasets/formats/parquet.ts'
+import type { Format } from '../../../datasets/formats/types.ts'
+import { xlsxFormat } from '../../../datasets/formats/xlsx.ts'
 import { openDataset } from '../../../datasets/index.ts'
 import { parquetKernels } from '../../../native/index.ts'
 import { readAll } from './read.ts'
@@ -104,6 +107,19 @@ t.test('one JSON object is a table only if its keys say so', async t => {
   t.strictSame(await columnsIn(nested, 'orient=index'), { x: [1, 3], y: [2, 4] })
   t.strictSame(await columnsIn('{"a":{"0":1}}\n{"a":{"0":2}}\n'), { 'a.0': [1, 2] })
   await t.rejects(columnsIn('{"a":{"0":1,"1":2},"b":{"1":3,"0":4}}', 'orient=columns'), /its columns have different rows/)
+})
+
+t.test('compressed tables, Feather files and workbooks are read whole or not at all', async t => {
+  const ids = Array.from({ length: 12 }, (_, i) => i)
+  const expected = { x: ids.map(i => i / 4), city: ids.map(i => ['Köln', 'a "b"', null][i % 3]), label: ids.map(i => i % 2) }
+  const stored = new URL('files/', import.meta.url)
+  for (const name of readdirSync(stored).filter(name => name !== 'write.py')) {
+    const format: Format = name.endsWith('.feather') ? arrowFormat : name.endsWith('.xlsx') ? xlsxFormat : csvFormat
+    const bytes = readFileSync(new URL(name, stored))
+    t.strictSame((await readAll(format, write(name, bytes))).columns, expected, name)
+    for (const length of [bytes.length - 1, bytes.length >> 1])
+      await t.rejects(readAll(format, write(name, bytes.subarray(0, length))), { exitCode: 2 }, `${length} bytes of ${name}`)
+  }
 })
 
 t.test('a compressed copy beside a table is not read as well', async t => {
