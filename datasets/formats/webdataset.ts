@@ -50,11 +50,16 @@ interface Member extends TarMember {
   bytes: Buffer | undefined
 }
 
+function keysOption(context: IndexContext | undefined): KeyRule | undefined {
+  return context?.options.choice('keys', ['first-dot', 'last-dot'])
+}
+
 export function isTarName({ name }: FileEntry): boolean {
   return SIGNATURE.name.test(name)
 }
 
-const tarContainer: Container<TarLayout> = {
+/** @param context - is given while the archives are scanned */
+const tarContainer = (context?: IndexContext): Container<TarLayout> => ({
   async readHeader(cursor) {
     let [images, others, hasLabels] = [0, 0, false]
     const paths: string[] = []
@@ -77,14 +82,14 @@ const tarContainer: Container<TarLayout> = {
       if (!(error instanceof MalformedError)) throw error
     }
     cursor.position = 0
-    return { folders: !hasLabels && images > 4 * others, keys: chooseKeyRule(paths) }
+    return { folders: !hasLabels && images > 4 * others, keys: keysOption(context) ?? chooseKeyRule(paths) }
   },
 
   async *units(cursor, layout, observer) {
     const { folders } = layout
     const firstExtensions = new Map<string, string>()
     const splits = new Set<string>()
-    for await (const group of groupMembers(cursor, layout, observer)) {
+    for await (const group of groupMembers(cursor, layout, observer, context)) {
       if (observer !== undefined && !folders) {
         const { extension, path } = group.members[0]!
         if ((firstExtensions.get(group.key) ?? extension) !== extension) {
@@ -101,7 +106,7 @@ const tarContainer: Container<TarLayout> = {
       yield await toUnit(group, folders, observer)
     }
   }
-}
+})
 
 /** Tar archives of WebDataset samples, or of images in one folder per class. */
 export const webdatasetFormat: Format<ShardDetails<TarLayout>> = {
@@ -116,9 +121,9 @@ export const webdatasetFormat: Format<ShardDetails<TarLayout>> = {
   },
 
   async index(listing, context) {
-    const keys = context.options.choice('keys', ['first-dot', 'last-dot'])
-    const readHeader = async (cursor: Cursor) => ({ ...(await tarContainer.readHeader(cursor)), ...(keys && { keys }) })
-    const splits = await scanShards({ ...tarContainer, readHeader }, await shardFiles(listing, SIGNATURE, context), context)
+    // Release 0.2.0 does not know this option, so its nodes must stay out of the job.
+    if (keysOption(context) !== undefined) context.useNewTableRule?.()
+    const splits = await scanShards(tarContainer(context), await shardFiles(listing, SIGNATURE, context), context)
     const shards = splits.flat().filter(shard => shard.offsets.length > 0)
     const [folders, samples] = [true, false].map(wanted => shards.find(shard => shard.header.folders === wanted))
     if (folders && samples) {
@@ -133,15 +138,19 @@ export const webdatasetFormat: Format<ShardDetails<TarLayout>> = {
     return found
   },
 
-  open: (index, storage) => openShards(tarContainer, index, storage)
+  open: (index, storage) => openShards(tarContainer(), index, storage)
 }
 
 /** Groups adjacent members by their key. The rest of a member's name is its extension. */
-async function* groupMembers(cursor: Cursor, { folders, keys }: TarLayout, observer: Observer | undefined): AsyncGenerator<Group> {
+async function* groupMembers(cursor: Cursor, layout: TarLayout, observer?: Observer, context?: IndexContext): AsyncGenerator<Group> {
+  const { folders, keys } = layout
   const outerRule = folders || keys === 'last-dot' ? 'last-dot' : 'first-dot'
   const divide = (run: Member[]): Group[] => {
     const paths = run.map(member => member.path)
-    const isDotted = !folders && keys === 'mixed' && hasDottedKeys(paths)
+    const couldBeDotted = !folders && layout.keys === 'mixed' && paths.some(middleOf) && hasDottedKeys(paths)
+    // A run that release 0.2.0 started keeps its samples.
+    if (couldBeDotted && context?.useNewTableRule?.() === false) layout.keys = 'first-dot'
+    const isDotted = couldBeDotted && layout.keys === 'mixed'
     const groups: Group[] = []
     for (const member of run) {
       const key = keyOf(member.path, isDotted ? 'last-dot' : outerRule)
@@ -162,7 +171,7 @@ async function* groupMembers(cursor: Cursor, { folders, keys }: TarLayout, obser
       continue
     }
     const previous = run.at(-1)?.path
-    const rule = keys === 'mixed' && run.length >= MAX_RUN_MEMBERS ? 'last-dot' : outerRule
+    const rule = layout.keys === 'mixed' && run.length >= MAX_RUN_MEMBERS ? 'last-dot' : outerRule
     if (previous !== undefined && (folders || keyOf(previous, rule) !== keyOf(path, rule))) {
       yield* divide(run)
       run = []

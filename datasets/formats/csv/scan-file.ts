@@ -33,12 +33,14 @@ export async function scanFile(entry: FileEntry, form: TextForm, options: SniffO
   const joinsRows = isOpen && merged.count > 0 && table.width > 1
   if (isOpen && hasTabs && (error || joinsRows)) {
     const plain = await attempt({ ...options, delimiter: '\t', quote: 'none' })
-    if (!plain.error && plain.scan.rows.bad.length === 0 && (error || context.useNewTableRule?.() !== false)) {
+    if (!plain.error && plain.scan.rows.bad.length === 0 && (context.useNewTableRule?.() !== false || error)) {
       notes.push(UNQUOTED)
       return plain.scan
     }
   }
   if (error) throw error
+  // Release 0.2.0 always honours quotes, so its nodes must stay out of the job.
+  if (table?.dialect.quote === 'none') context.useNewTableRule?.()
   if (isOpen && table.dialect.quote === 'none') notes.push(UNQUOTED)
   if (joinsRows || (isOpen && hasTabs && merged.count > 0)) {
     notes.push(
