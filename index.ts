@@ -73,10 +73,12 @@ export type {
 } from './actors/training/index.ts'
 export {
   type EmbeddedNode,
+  type FileOptions,
   type JobEvent,
   type JobRecovery,
   type JobSpec,
   type JobStatus,
+  type KeepReason,
   type Link,
   type LinkNode,
   type LinkProblem,
@@ -84,6 +86,8 @@ export {
   type MeasureLinksOptions,
   type NodeService,
   type NodeStatus,
+  type RetentionSettings,
+  type RetentionStatus,
   type RunningNode,
   type StartEmbeddedOptions,
   type StartNodeOptions,

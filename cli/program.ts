@@ -23,11 +23,14 @@ import { killCommand } from './commands/kill.ts'
 import { leaveCommand } from './commands/leave.ts'
 import { logsCommand } from './commands/logs.ts'
 import { modelCommand } from './commands/model.ts'
+import { pinCommand, unpinCommand } from './commands/pin.ts'
 import { policyCommand } from './commands/policy.ts'
 import { predictCommand } from './commands/predict.ts'
 import { psCommand } from './commands/ps.ts'
 import { recoverCommand } from './commands/recover.ts'
+import { retentionCommand } from './commands/retention.ts'
 import { revokeCommand } from './commands/revoke.ts'
+import { rmCommand } from './commands/rm.ts'
 import { serveCommand } from './commands/serve.ts'
 import { simulateCommand } from './commands/simulate.ts'
 import { stateCommand } from './commands/state.ts'
@@ -58,6 +61,10 @@ const commands = [
   logsCommand,
   stopCommand,
   fetchCommand,
+  pinCommand,
+  unpinCommand,
+  rmCommand,
+  retentionCommand,
   exportCommand,
   deployCommand,
   devCommand,

@@ -254,6 +254,8 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     records.define('job-control', { owner: 'any', kept: true, room: 2 })
     // Without the extra capacity, jobs would fail at their next checkpoint once the queue is full.
     records.define('job-files', { owner: 'any', kept: true, room: 2 })
+    // Without the extra capacity, no job could be pinned or deleted once the queue is full.
+    records.define('job-retention', { owner: 'any', kept: true, room: 2 })
     records.define('deployment', { owner: 'any', kept: true })
     records.define('actor-policy', { owner: 'any', kept: true })
     const revocations = createRevocations({ records, authority, host, clock, wallClock })

@@ -77,6 +77,12 @@ export function describeOutdated(mesh: Pick<Mesh, 'capabilities' | 'alive' | 'ho
   return `${hosts.join(', ')}${others} cannot run this job, which needs ${flags ? `a node that was started with ${flags}` : missing.join(', ')}`
 }
 
+/** Whether a node with these kinds of jobs has the features that an encoded job record needs. @throws MalformedError */
+export function canRead(payload: Uint8Array, kinds: readonly JobKind[]): boolean {
+  const supported = featuresOf(kinds)
+  return requirementsOf(payload).every(feature => supported.includes(feature))
+}
+
 /**
  * Decodes a job record that this node has received.
  *

@@ -22,7 +22,7 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
   }
 
   async status(): Promise<NodeStatus> {
-    const { mesh, delay, node } = this.#init
+    const { mesh, delay, node, retention } = this.#init
     const self = mesh.capabilities(mesh.peer)
     return {
       node,
@@ -37,7 +37,7 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
       eventLoopDelay: delay.read(),
       jobs: await this.jobs(),
       waiting: mesh.isWaiting(),
-      problems: mesh.problems()
+      problems: [...mesh.problems(), ...(await retention.warnings())]
     }
   }
 

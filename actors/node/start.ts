@@ -24,7 +24,7 @@ import { inferenceKind } from '../inference/job/kind.ts'
 import { modelActor } from '../inference/model-actor.ts'
 import { Model } from '../inference/model-actor-type.ts'
 import { servingKind } from '../inference/serving/kind.ts'
-import { featuresOf, type JobKind, NodeAgent, version } from '../jobs/index.ts'
+import { featuresOf, type JobKind, NodeAgent, RETENTION_FEATURE, version } from '../jobs/index.ts'
 import {
   Actors,
   type ActorType,
@@ -165,7 +165,7 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
     {
       state,
       release: version,
-      features: [...featuresOf(kinds), MODEL_FEATURE],
+      features: [...featuresOf(kinds), MODEL_FEATURE, RETENTION_FEATURE],
       devices,
       fabrics: allowedFabrics(await findFabrics(), options.fabrics),
       logger,

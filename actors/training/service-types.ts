@@ -11,10 +11,13 @@ import type {
   CallOptions,
   CommonSpec,
   EventLoopDelay,
+  FileOptions,
   FollowOptions,
   JobEvent,
   JobFile,
   JobRecovery,
+  RetentionSettings,
+  RetentionStatus,
   TrainerStatus
 } from '../jobs/types.ts'
 import type {
@@ -109,7 +112,7 @@ export interface NodeStatus {
   jobs: JobStatus[]
   /** Whether the node expects other members, because it has a shared key or remembers some, but is connected to none. */
   waiting?: boolean
-  /** Problems that keep nodes from connecting and need an operator, such as a wrong clock. */
+  /** Problems that need an operator, such as a wrong clock or a disk that is almost full. */
   problems?: string[]
 }
 
@@ -245,7 +248,20 @@ export interface NodeService {
   /** Lists the job's files on all nodes. */
   files(id: string, options?: CallOptions): Promise<JobFile[]>
   /** Yields the content of one of the job's files, from whichever node holds it. @throws NotFoundError */
-  file(id: string, name: string, options?: CallOptions): AsyncIterable<Uint8Array>
+  file(id: string, name: string, options?: FileOptions): AsyncIterable<Uint8Array>
+  /** Keeps a job and its results until it is unpinned or removed. It resolves with the job's id, and warnings for the user. */
+  pin(id: string, options?: CallOptions): Promise<{ job: string; warnings: string[] }>
+  /** Lets the retention rules apply to a pinned job again. */
+  unpin(id: string, options?: CallOptions): Promise<{ job: string; warnings: string[] }>
+  /**
+   * Deletes an ended job and its files on every node. A node that is down deletes its copy when it returns.
+   *
+   * @throws InvalidParametersError if the job has not ended, or InUseError if another job waits for it, or if it is pinned or its model is
+   * in use and `force` is not set
+   */
+  removeJob(id: string, options?: CallOptions & { force?: boolean }): Promise<{ job: string; warnings: string[] }>
+  /** Returns the rules by which the mesh deletes ended jobs, and the jobs that it keeps. `change` sets rules for all nodes first. */
+  retention(change?: Partial<RetentionSettings>, options?: CallOptions): Promise<RetentionStatus>
   /** Creates an invite with which other nodes can join the mesh. It is valid for `ttl` milliseconds. */
   invite(options: CallOptions & { ttl: number }): Promise<string>
   /**

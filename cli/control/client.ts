@@ -1,6 +1,7 @@
 import type { ActorService, RecoverOptions, Recovery } from '../../actors/runtime/index.ts'
 import {
   type CallOptions,
+  type FileOptions,
   type JobEvent,
   type JobFile,
   type JobRecovery,
@@ -10,6 +11,8 @@ import {
   type MeasureLinksOptions,
   type NodeService,
   type NodeStatus,
+  type RetentionSettings,
+  type RetentionStatus,
   restoreNaN
 } from '../../actors/training/service-types.ts'
 import { NotFoundError, VersionError } from '../../common/index.ts'
@@ -73,9 +76,41 @@ export class ControlClient implements NodeService {
     return this.#node.json({ method: 'GET', path: `/jobs/${encodeURIComponent(id)}/files`, ...options })
   }
 
-  async *file(id: string, name: string, options: CallOptions = {}): AsyncGenerator<Uint8Array> {
-    const path = `/jobs/${encodeURIComponent(id)}/files/${encodeURIComponent(name)}`
+  async *file(id: string, name: string, { purpose, ...options }: FileOptions = {}): AsyncGenerator<Uint8Array> {
+    const path = `/jobs/${encodeURIComponent(id)}/files/${encodeURIComponent(name)}${purpose === undefined ? '' : `?purpose=${purpose}`}`
     yield* this.#node.bytes({ method: 'GET', path, ...options })
+  }
+
+  pin(id: string, options?: CallOptions): Promise<{ job: string; warnings: string[] }> {
+    return this.#retain({ method: 'POST', path: `/jobs/${encodeURIComponent(id)}/pin`, ...options })
+  }
+
+  unpin(id: string, options?: CallOptions): Promise<{ job: string; warnings: string[] }> {
+    return this.#retain({ method: 'POST', path: `/jobs/${encodeURIComponent(id)}/unpin`, ...options })
+  }
+
+  removeJob(id: string, { force, signal }: CallOptions & { force?: boolean } = {}): Promise<{ job: string; warnings: string[] }> {
+    return this.#retain({ method: 'POST', path: `/jobs/${encodeURIComponent(id)}/remove`, body: { force }, signal })
+  }
+
+  retention(change?: Partial<RetentionSettings>, options?: CallOptions): Promise<RetentionStatus> {
+    return this.#retain({
+      ...(change === undefined ? { method: 'GET' } : { method: 'POST', body: change }),
+      path: '/retention',
+      ...options
+    })
+  }
+
+  /** Makes a call about retention. @throws VersionError if the node's release does not have the route */
+  async #retain<T>(call: Parameters<Transport['json']>[0]): Promise<T> {
+    try {
+      return await this.#node.json<T>(call)
+    } catch (cause) {
+      if (!(cause instanceof NotFoundError && cause.message.includes(`has no ${call.method} `))) throw cause
+      throw new VersionError('the node on this machine runs a release that cannot pin or remove jobs; restart it with this release', {
+        cause
+      })
+    }
   }
 
   async invite({ ttl, signal }: CallOptions & { ttl: number }): Promise<string> {

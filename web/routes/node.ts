@@ -7,6 +7,7 @@ import { actorRoutes } from './actors.ts'
 // A name may be empty, so that the node explains the mistake instead of the router reporting an unknown route.
 const JOB = '/jobs/:job{[^/]*}'
 const MEMBER = '/members/:member{[^/]*}'
+const PURPOSES = ['keep', 'temporary', 'actor'] as const
 
 /** The operations that read jobs. Both a node and a set of run folders have them. */
 export type JobReader = Pick<NodeService, 'jobs' | 'job' | 'follow' | 'files' | 'file'>
@@ -20,7 +21,9 @@ export function jobRoutes(readerOf: (c: RequestContext) => JobReader): Hono<Env>
     .get(`${JOB}/files`, c => sendResult(c, readerOf(c).files(c.req.param('job'), { signal: c.var.signal })))
     .get(`${JOB}/files/:name{[^/]*}`, c => {
       const { job, name } = c.req.param()
-      return sendDownload(c, name, readerOf(c).file(job, name, { signal: c.var.signal }))
+      const purpose = PURPOSES.find(known => known === (c.req.query('purpose') ?? 'keep'))
+      if (purpose === undefined) throw new InvalidParametersError(`the parameter "purpose" must be one of ${PURPOSES.join(', ')}`)
+      return sendDownload(c, name, readerOf(c).file(job, name, { signal: c.var.signal, purpose }))
     })
 }
 
@@ -40,6 +43,13 @@ export function nodeRoutes(): Hono<Env> {
   app.post(`${JOB}/recover`, async c =>
     sendResult(c, c.var.node.recoverJob(c.req.param('job'), { force: (await jsonBody(c)).force === true, signal: c.var.signal }))
   )
+  app.post(`${JOB}/pin`, c => sendResult(c, c.var.node.pin(c.req.param('job'), { signal: c.var.signal })))
+  app.post(`${JOB}/unpin`, c => sendResult(c, c.var.node.unpin(c.req.param('job'), { signal: c.var.signal })))
+  app.post(`${JOB}/remove`, async c =>
+    sendResult(c, c.var.node.removeJob(c.req.param('job'), { force: (await jsonBody(c)).force === true, signal: c.var.signal }))
+  )
+  app.get('/retention', c => sendResult(c, c.var.node.retention(undefined, { signal: c.var.signal })))
+  app.post('/retention', async c => sendResult(c, c.var.node.retention(await jsonBody(c), { signal: c.var.signal })))
   app.post('/invite', async c => {
     const { ttl } = await jsonBody(c)
     if (typeof ttl !== 'number' || !(ttl > 0)) throw new InvalidParametersError('an invite requires a positive ttl in milliseconds')

@@ -5,6 +5,7 @@ import { forgetOrphanedRegisters } from '../files/cleanup.ts'
 import { Files } from '../files/file-exchange.ts'
 import { jobActor } from '../job-actor.ts'
 import { JobQueue } from '../queue/job-queue.ts'
+import { Retention } from '../retention/retention.ts'
 import { JobCompletion } from './completion.ts'
 import { coordinatorActor, hostCoordinators } from './coordinator-host.ts'
 import { JobDirectory } from './job-directory.ts'
@@ -25,6 +26,7 @@ export interface AgentComponents extends AgentContext {
   completion: JobCompletion
   voters: JobVoters
   queue: JobQueue
+  retention: Retention
 }
 
 /** Does one node's part of all jobs. It creates, starts and stops the components that run workers, vote, and host coordinators. */
@@ -40,7 +42,8 @@ export class NodeAgent {
     const workers = new LocalWorkers({ ...context, files })
     const completion = new JobCompletion(context)
     const voters = new JobVoters({ ...context, files, workers })
-    this.components = { ...context, files, workers, completion, voters, queue: new JobQueue({ ...context, completion }) }
+    const queue = new JobQueue({ ...context, completion })
+    this.components = { ...context, files, workers, completion, voters, queue, retention: new Retention({ ...context, files }) }
   }
 
   /** Registers the actors and protocols. Call it before the node accepts connections. */
@@ -56,6 +59,7 @@ export class NodeAgent {
     this.#subscriptions = [
       ...new JobDirectory(node).start(),
       node.queue.start(),
+      node.retention.start(),
       ...node.voters.start(),
       ...node.files.start(),
       ...hostCoordinators(node, coordinator),

@@ -1,19 +1,19 @@
+import { existsSync } from 'node:fs'
+import { join } from 'node:path'
 import { MalformedError } from '../../../common/index.ts'
 import { Coordinator } from '../actors.ts'
-import { kindNamed, readJobRecord } from '../compatibility.ts'
+import { canRead, kindNamed, readJobRecord } from '../compatibility.ts'
 import type { Files } from '../files/file-exchange.ts'
 import type { JobQueue } from '../queue/job-queue.ts'
-import { checkRecord, decodeOrUndefined, jobResultSchema, parseGenerationKey } from '../records.ts'
+import { checkRecord, decodeOrUndefined, type JobResult, jobResultSchema, parseGenerationKey } from '../records.ts'
+import type { Retention } from '../retention/retention.ts'
 import { type AgentContext, LocalJob } from './local-job.ts'
 import type { LocalWorkers } from './local-workers.ts'
-import { expireJobRecords, isExpiring } from './record-expiry.ts'
+import { isExpiring } from './record-expiry.ts'
 
-/** The node remembers this many ended jobs and keeps their folders. */
-const KEPT_JOBS = 50
+type JobDirectoryInit = AgentContext & { files: Files; queue: JobQueue; workers: LocalWorkers; retention: Retention }
 
-type JobDirectoryInit = AgentContext & { files: Files; queue: JobQueue; workers: LocalWorkers }
-
-/** Keeps this node's table of jobs in step with the mesh's records. It adds new jobs, cleans up after ended ones, and forgets old ones. */
+/** Keeps this node's table of jobs in step with the mesh's records. It adds new jobs, and cleans up after ended ones. */
 export class JobDirectory {
   readonly #init: JobDirectoryInit
 
@@ -23,17 +23,21 @@ export class JobDirectory {
 
   /** Reads the records that the mesh already has, and subscribes to new ones. Returns functions that unsubscribe. */
   start(): (() => void)[] {
-    const { mesh } = this.#init
+    const { mesh, retention } = this.#init
     for (const record of mesh.records.list('job')) if (!isExpiring(mesh, record)) this.#learnJob(record.key, record.payload)
     return [
       mesh.records.on('job', record => isExpiring(mesh, record) || this.#learnJob(record.key, record.payload)),
-      mesh.records.on('job-control', record => this.#learnControl(record.key, record.payload))
+      mesh.records.on('job-control', record => this.#learnControl(record.key, record.payload)),
+      retention.marks.watch(id => this.#learnMarks(id))
     ]
   }
 
-  #learnJob(key: string, payload: Uint8Array): void {
-    const { mesh, logger, kinds, folder, jobs, queue, files } = this.#init
+  /** @param isDependency - adds the job even if it has been deleted */
+  #learnJob(key: string, payload: Uint8Array, isDependency = false): void {
+    const { mesh, logger, kinds, folder, jobs, queue, files, retention } = this.#init
     try {
+      // A deleted job whose folder is still here is added, so that the folder is deleted too.
+      if (!isDependency && retention.isDeleted(key) && !existsSync(join(folder, key))) return
       const record = readJobRecord(key, payload, kinds)
       if (jobs.has(record.job)) return
       // The mesh protects the ownership of a record by its key, so the payload must not claim another job's id.
@@ -42,13 +46,13 @@ export class JobDirectory {
       jobs.set(record.job, job)
       queue.discover(job)
       files.discover(job).catch(error => logger.error(`cannot use the folder of job ${record.job}: ${error.message}`))
-      for (const control of mesh.records.list('job-control')) {
-        if (control.key.startsWith(`${record.job}/`)) this.#learnControl(control.key, control.payload)
-      }
+      for (const control of ['stop', 'result'].flatMap(name => mesh.records.get('job-control', `${key}/${name}`) ?? []))
+        this.#learnControl(control.key, control.payload)
+      if (job.result === undefined) this.#learnMarks(key)
       // The results of the jobs that this one depends on are needed, even if this node has already forgotten those jobs.
       for (const { job: dependency } of job.result === undefined ? (record.spec.after ?? []) : []) {
         const known = mesh.records.get('job', dependency)
-        if (known !== undefined) this.#learnJob(dependency, known.payload)
+        if (known !== undefined) this.#learnJob(dependency, known.payload, true)
       }
     } catch (error) {
       logger.warn(`ignoring a job record: ${(error as Error).message}`)
@@ -65,12 +69,41 @@ export class JobDirectory {
     }
     if (!key.endsWith('/result') || job.result !== undefined) return
     try {
-      job.result = checkRecord('job result', jobResultSchema, decodeOrUndefined(payload))
+      this.#end(job, checkRecord('job result', jobResultSchema, decodeOrUndefined(payload)))
     } catch (error) {
       this.#init.logger.warn(`ignoring the result of job ${job.record.job}: ${(error as Error).message}`)
-      return
     }
-    this.#finish(job).catch(error => this.#init.logger.error(`cannot clean up after job ${job.record.job}: ${error.message}`))
+  }
+
+  /** Learns of an ended job whose own records have expired, or of a change in how a job is retained. */
+  #learnMarks(id: string): void {
+    const { jobs, retention, logger } = this.#init
+    try {
+      const job = jobs.get(id)
+      const ended = retention.marks.get(id, 'ended')
+      if (job === undefined) {
+        // A job that this node cannot read was reported when its record arrived.
+        if (ended !== undefined && canRead(ended.record, this.#init.kinds)) this.#learnJob(id, ended.record)
+        return
+      }
+      const result = (ended ?? retention.marks.get(id, 'deleted'))?.result
+      if (job.result === undefined && result !== undefined) this.#end(job, result)
+      else this.#retain(job)
+    } catch (error) {
+      logger.warn(`ignoring an update of job ${id}: ${(error as Error).message}`)
+    }
+  }
+
+  #end(job: LocalJob, result: JobResult): void {
+    job.result = result
+    job.cleanup = this.#finish(job).catch(error => this.#init.logger.error(`cannot clean up after job ${job.record.job}: ${error.message}`))
+    this.#retain(job)
+  }
+
+  #retain(job: LocalJob): void {
+    this.#init.retention
+      .update(job)
+      .catch(error => this.#init.logger.error(`cannot keep or delete job ${job.record.job}: ${error.message}`))
   }
 
   /** Cleans up after a job has ended: forgets its registers, stops its coordinator and local workers, and closes its journal. */
@@ -82,20 +115,5 @@ export class JobDirectory {
     await this.#init.runtime.deactivate(Coordinator, job.record.job)
     await Promise.all([...job.workers.keys()].map(slot => this.#init.workers.dismiss(job, slot)))
     await job.journal.close()
-    await this.#forgetOld()
-  }
-
-  /** Forgets ended jobs, except for the newest ones and those that an unfinished job depends on. */
-  async #forgetOld(): Promise<void> {
-    const jobs = [...this.#init.jobs.values()]
-    const awaited = new Set(jobs.flatMap(j => (j.result === undefined ? (j.record.spec.after ?? []).map(a => a.job) : [])))
-    const ended = jobs.filter(j => j.result !== undefined && !awaited.has(j.record.job))
-    ended.sort((a, b) => b.result!.finished - a.result!.finished)
-    for (const job of ended.slice(KEPT_JOBS)) {
-      this.#init.jobs.delete(job.record.job)
-      await job.journal.flush()
-      await this.#init.files.forget(job)
-      expireJobRecords(this.#init.mesh, job.record.job)
-    }
   }
 }

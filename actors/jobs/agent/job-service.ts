@@ -9,11 +9,14 @@ import { samplesOf } from '../records.ts'
 import {
   type AnyJobStatus,
   type CallOptions,
+  type FileOptions,
   type FollowOptions,
   isFinal,
   type JobEvent,
   type JobFile,
   type JobRecovery,
+  type RetentionSettings,
+  type RetentionStatus,
   type TrainerStatus
 } from '../types.ts'
 import type { WorkerState } from '../worker.ts'
@@ -84,8 +87,31 @@ export class JobService<Status extends AnyJobStatus> {
     return this.#node.files.list(await this.#find(id))
   }
 
-  async *file(id: string, name: string, options: CallOptions = {}): AsyncIterable<Uint8Array> {
-    yield* this.#node.files.read(await this.#find(id), name, options.signal)
+  async *file(id: string, name: string, { purpose = 'keep', signal }: FileOptions = {}): AsyncIterable<Uint8Array> {
+    const job = await this.#find(id)
+    if (purpose === 'actor') this.#node.retention.loaded(job)
+    yield* this.#node.files.read(job, name, signal)
+    if (purpose === 'keep') this.#node.retention.downloaded(job, name)
+  }
+
+  async pin(id: string): Promise<{ job: string; warnings: string[] }> {
+    const job = await this.#find(id)
+    return { job: job.record.job, warnings: this.#node.retention.pin(job, true) }
+  }
+
+  async unpin(id: string): Promise<{ job: string; warnings: string[] }> {
+    const job = await this.#find(id)
+    return { job: job.record.job, warnings: this.#node.retention.pin(job, false) }
+  }
+
+  async removeJob(id: string, options: { force?: boolean } = {}): Promise<{ job: string; warnings: string[] }> {
+    const job = await this.#find(id)
+    return { job: job.record.job, warnings: await this.#node.retention.remove(job, options.force === true) }
+  }
+
+  async retention(change?: Partial<RetentionSettings>): Promise<RetentionStatus> {
+    if (change !== undefined) await this.#node.retention.changeSettings(change)
+    return await this.#node.retention.status()
   }
 
   async recoverJob(id: string, options: CallOptions & { force: boolean }): Promise<JobRecovery> {
@@ -122,7 +148,7 @@ export class JobService<Status extends AnyJobStatus> {
         // The job may exist in a form that this release cannot read. Reading it then throws the reason.
         const records = this.#node.mesh.records.list('job').filter(record => record.key.startsWith(id))
         if (records.length === 1) readJobRecord(records[0]!.key, records[0]!.payload, this.#node.kinds)
-        if (attempt >= 20) throw error
+        if (attempt >= 20) throw new NotFoundError(this.#node.retention.explainAbsence(id) ?? error.message)
         await sleep(100)
       }
     }

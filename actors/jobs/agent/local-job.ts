@@ -18,7 +18,7 @@ export interface AgentContext {
   kinds: readonly JobKind[]
   /** The folder that contains one folder per job. */
   folder: string
-  /** The jobs that this node knows, by id. Only `JobDirectory` adds and removes them. */
+  /** The jobs that this node knows, by id. Only `JobDirectory` adds them, and only `Retention` removes them. */
   jobs: Map<string, LocalJob>
   /** Aborted when the node begins to shut down. */
   stopping: AbortSignal
@@ -68,6 +68,8 @@ export class LocalJob {
   usage: { n: number; account: Account } | undefined
   /** Whether this node is already stopping, failing or skipping the job. */
   ending = false
+  /** Once the job has ended, it resolves when this node has stopped the job's workers and closed its journal. */
+  cleanup: Promise<void> | undefined
 
   constructor(record: AnyJobRecord, kind: JobKind, jobsFolder: string, logger?: Logger) {
     this.record = record

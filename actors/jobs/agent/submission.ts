@@ -26,6 +26,7 @@ export async function submitJob(node: AgentComponents, input: unknown, signal?: 
   const { kind: name, ...fields } = (input ?? {}) as { kind?: unknown }
   const kind = kindNamed(node.kinds, name)
   const spec = kind.parseSpec(fields)
+  node.retention.checkRoom()
   if (spec.after !== undefined) spec.after = resolveAfter(spec.after, node.jobs)
   const requires = [...kindFeatures(kind), ...(kind.requiredFeatures?.(spec) ?? [])]
   const workers = Math.max(trainersOf(spec).min, place(node, spec, requires).length)
@@ -65,6 +66,7 @@ export async function submitJob(node: AgentComponents, input: unknown, signal?: 
   } catch (error) {
     warnings.unshift(`until a quorum can store this job, only the nodes that are running now know it: ${(error as Error).message}`)
   }
+  warnings.push(...(await node.retention.warnings()))
   if (signal?.aborted !== true)
     return { ...details, job, warnings: [...warnings.map(warning => mesh.withHostNames(warning)), ...mesh.problems()] }
   node.completion.requestStop(job)

@@ -39,19 +39,23 @@ export class Journal {
   #mayEndMidLine = true
   #failing = false
   #count = 0
-  #loaded: Promise<void>
+  /** The file is loaded on first use, because a node keeps many ended jobs that nobody looks at. */
+  #loaded: Promise<void> | undefined
   #closed = false
 
   constructor(path: string, logger: Logger = silentLogger) {
     this.#path = path
     this.#logger = logger
-    // A new job has no file yet. A journal also works from memory if its file is unusable, and `#write` logs that.
-    this.#loaded = this.#load().catch(() => {})
+    try {
+      makeFolder(dirname(path))
+    } catch {
+      // A journal works from memory if its file is unusable, and `#write` logs that.
+    }
   }
 
   /** Adds an event. It is written to disk asynchronously. */
   add(event: JobEvent): void {
-    this.#loaded = this.#loaded.then(() => {
+    this.#loaded = this.#open().then(() => {
       const entry = { n: ++this.#count, time: Date.now(), event }
       this.#keep(entry)
       this.#unwritten += JSON.stringify({ version: VERSION, ...entry }) + '\n'
@@ -74,11 +78,17 @@ export class Journal {
     this.#changes.emit('change')
   }
 
+  /** Frees the memory of a closed journal. Later readers get all entries from the file. */
+  release(): void {
+    if (this.#closed && this.#unwritten === '') this.#entries.length = 0
+  }
+
   /**
    * Yields all entries in order, with one `undefined` between the history and the live entries. It ends when the journal is closed, or
    * after the history if `live` is false.
    */
   async *read(options: { live: boolean; signal?: AbortSignal }): AsyncGenerator<JournalEntry | undefined> {
+    await this.#open()
     await this.flush()
     let next = 1
     let past = true
@@ -94,7 +104,7 @@ export class Journal {
         next = Math.max(next, first)
       }
       while (next <= this.#count) {
-        const entry = this.#entries[next - this.#entries[0]!.n]
+        const entry = this.#entries[next - (this.#entries[0]?.n ?? 0)]
         if (entry === undefined) break
         next++
         yield entry
@@ -119,8 +129,13 @@ export class Journal {
     if (this.#entries.length > MAX_ENTRIES) this.#entries.splice(0, MAX_ENTRIES / 4)
   }
 
+  #open(): Promise<void> {
+    // A new job has no file yet.
+    this.#loaded ??= this.#load().catch(() => {})
+    return this.#loaded
+  }
+
   async #load(): Promise<void> {
-    makeFolder(dirname(this.#path))
     const { size } = await stat(this.#path)
     for await (const entry of this.#readFile(Math.max(0, size - LOADED_BYTES))) {
       // A write that failed partway was repeated, so the file may contain an entry twice.

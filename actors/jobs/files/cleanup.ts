@@ -19,6 +19,8 @@ const ENDED_MARKER = 'ended'
  */
 const UNKNOWN_JOB_TTL_MS = 180 * 86_400_000
 const ENDED_JOB_TTL_MS = 14 * 86_400_000
+/** Matches the entries of a job's folder that hold its results. */
+const RESULTS = /^(model\..+|checkpoints|parts|result\.json)$/
 /** A checkpoint is kept this long after it became old or was last read, because a client or trainer may be about to copy it. */
 const GRACE_PERIOD_MS = 60_000
 
@@ -93,8 +95,14 @@ export async function markEnded(folder: string, find: (job: string) => LocalJob 
   return jobs
 }
 
-/** Deletes the folders of unknown jobs that have not been modified for 180 days, or for two weeks if the job has ended. */
-export async function removeForgotten(folder: string, known: (job: string) => boolean): Promise<void> {
+/**
+ * Deletes the folders of unknown jobs that have not been modified for 180 days, or for two weeks if the job has ended. A folder with
+ * results is kept, because nothing tells whether they were fetched.
+ *
+ * @returns the paths of those folders
+ */
+export async function removeForgotten(folder: string, known: (job: string) => boolean): Promise<Record<'removed' | 'kept', string[]>> {
+  const outcome = { removed: [] as string[], kept: [] as string[] }
   for (const job of await readdir(folder).catch(() => [])) {
     if (known(job)) continue
     // The rename modifies the folder, so the two weeks start when the job is first found unknown. This node may have been down that long.
@@ -103,8 +111,12 @@ export async function removeForgotten(folder: string, known: (job: string) => bo
     const age = existsSync(found) ? ENDED_JOB_TTL_MS : UNKNOWN_JOB_TTL_MS
     const paths = ['.', 'checkpoints', 'events.jsonl'].map(name => join(folder, job, name))
     const times = await Promise.all(paths.map(async path => (await stat(path).catch(() => undefined))?.mtimeMs ?? 0))
-    if (Date.now() - Math.max(...times) > age) await rm(join(folder, job), { recursive: true, force: true })
+    if (Date.now() - Math.max(...times) <= age) continue
+    const hasResults = (await readdir(join(folder, job)).catch(() => [])).some(name => RESULTS.test(name))
+    if (!hasResults) await rm(join(folder, job), { recursive: true, force: true })
+    outcome[hasResults ? 'kept' : 'removed'].push(join(folder, job))
   }
+  return outcome
 }
 
 /**

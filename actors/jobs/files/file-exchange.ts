@@ -2,12 +2,14 @@ import { readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { encode } from 'cborg'
+import pLimit from 'p-limit'
 import { z } from 'zod'
 import { MalformedError, NotFoundError, orAborted, pause, rendezvousOrder, systemClock } from '../../../common/index.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'
 import { FORGOTTEN_RECORD_TTL_MS } from '../agent/record-expiry.ts'
-import { nodesSupporting } from '../compatibility.ts'
+import { nodesSupporting, supports } from '../compatibility.ts'
 import { type Block, decodeOrUndefined, FRESH_START, RECORD_TTL_MS, type Start } from '../records.ts'
+import { RETENTION_FEATURE } from '../retention/records.ts'
 import { isOld, markEnded, OldCheckpoints, removeForgotten } from './cleanup.ts'
 import { chunks, describe, pathOf, store } from './file-store.ts'
 import { checkMissing, completeCheckpoints, isExchanged, offersOf, readOffer } from './offers.ts'
@@ -37,6 +39,9 @@ export class Files {
   readonly #adopted = new Map<string, Block[]>()
   readonly #discovering = new WeakMap<LocalJob, Promise<void>>()
   readonly #old = new OldCheckpoints(systemClock)
+  /** A node that starts finds up to a thousand ended jobs, and cannot open all of their files at once. */
+  readonly #scans = pLimit(32)
+  readonly #reportedFolders = new Set<string>()
   readonly #started = performance.now()
 
   constructor(init: FilesInit) {
@@ -62,13 +67,21 @@ export class Files {
 
   /** Deletes all but the newest checkpoint of each ended job, and the folders of jobs that have long been forgotten. */
   async sweep(): Promise<void> {
-    const { folder, jobs } = this.#init
+    const { folder, jobs, mesh, logger } = this.#init
     for (const ended of await markEnded(folder, id => jobs.get(id))) {
       // Old checkpoints are withdrawn from the offer first, so that no node relies on files that the next sweep deletes.
-      if ([...ended.files.keys()].some(name => isOld(ended, name))) this.#announce(ended)
+      const hasOld = [...ended.files.keys()].some(name => isOld(ended, name))
+      // A job may be kept for longer than an offer lasts.
+      const { expiry = 0 } = mesh.records.get('job-files', `${ended.record.job}/${mesh.peer}`) ?? {}
+      if (hasOld || (ended.files.size > 0 && expiry < Date.now() + RECORD_TTL_MS / 2)) this.#announce(ended)
       this.#removeOld(ended)
     }
-    await removeForgotten(folder, id => jobs.has(id))
+    const { removed, kept } = await removeForgotten(folder, id => jobs.has(id))
+    for (const path of removed) logger.info(`deleted ${path}: it holds no results, and the mesh has forgotten its job`)
+    for (const path of kept.filter(path => !this.#reportedFolders.has(path))) {
+      logger.warn(`${path} holds results of a job that this node does not know; copy what you need, and delete the folder`)
+      this.#reportedFolders.add(path)
+    }
   }
 
   /**
@@ -96,7 +109,7 @@ export class Files {
   async discover(job: LocalJob): Promise<void> {
     for (const block of this.#adopted.get(job.record.job) ?? []) job.files.set(block.name, block)
     this.#adopted.delete(job.record.job)
-    const scan = this.#scan(job)
+    const scan = this.#scans(() => this.#scan(job))
     this.#discovering.set(job, scan)
     await scan
     if (job.files.size > 0) this.#announce(job)
@@ -301,8 +314,10 @@ export class Files {
     const blocks = readOffer(payload, job.kind)
     // A node that cannot run the job does not know it, and would never copy its files.
     const others = nodesSupporting(mesh, job.record.requires).filter(peer => peer !== author)
-    const keepers = rendezvousOrder(`${job.record.job}/files`, others).slice(0, COPIES - 1)
-    if (!keepers.includes(mesh.peer)) return
+    const order = rendezvousOrder(`${job.record.job}/files`, others)
+    // Nodes of release 0.2.0 delete their copies after 50 jobs, so one copy goes to a node that retains it.
+    const retains = (peer: string) => supports(mesh, peer, [RETENTION_FEATURE])
+    if (!order.slice(0, COPIES - 1).includes(mesh.peer) && (retains(author) || order.find(retains) !== mesh.peer)) return
     const isResult = ({ name }: Block) => job.kind.resultFiles.test(name)
     // The results are copied and announced first, because the job cannot finish until they have a replica.
     for (const part of [blocks.filter(isResult), blocks.filter(block => !isResult(block))]) {
@@ -317,7 +332,9 @@ export class Files {
           logger.debug(`cannot copy ${block.name}: ${(error as Error).message}`)
         }
       }
-      if (copied) this.#announce(job)
+      // The job may have been deleted during the transfer.
+      if (copied && !this.#init.jobs.has(job.record.job)) await this.forget(job)
+      else if (copied) this.#announce(job)
     }
   }
 

@@ -1,5 +1,5 @@
 // Tests which jobs a node remembers. The fake mesh has only records.
-import { mkdirSync, readdirSync } from 'node:fs'
+import { existsSync, mkdirSync, readdirSync } from 'node:fs'
 import { join } from 'node:path'
 import { encode } from 'cborg'
 import t, { type Test } from 'tap'
@@ -10,8 +10,10 @@ import { submitJob } from '../../../../actors/jobs/agent/submission.ts'
 import { groupRecord } from '../../../../actors/jobs/records.ts'
 import type { Runtime } from '../../../../actors/runtime/index.ts'
 import { jobRecord } from '../../../../actors/training/job/records.ts'
-import { OverloadedError, silentLogger, systemClock } from '../../../../common/index.ts'
+import { OverloadedError, silentLogger } from '../../../../common/index.ts'
 import type { Mesh, MeshRecord } from '../../../../mesh/index.ts'
+import { ManualClock } from '../../../manual-clock.ts'
+import { until } from '../../../processes/cluster.ts'
 import { jobOf, memberOn, training } from '../../training/job/jobs.ts'
 
 /** Stands in for the preparation of a training job, and leaves a folder behind as that does. */
@@ -24,9 +26,9 @@ const queued = jobOf({ wait: true }).spec
 function world(
   t: Test,
   call: (method: string, argument: unknown, options: { signal?: AbortSignal }) => Promise<unknown> = async () => {},
-  decided = new Map<string, Uint8Array>()
+  decided = new Map<string, Uint8Array>(),
+  known = new Map<string, MeshRecord>()
 ) {
-  const known = new Map<string, MeshRecord>()
   const listeners = new Map<string, ((record: MeshRecord) => void)[]>()
   const records = {
     on(kind: string, callback: (record: MeshRecord) => void) {
@@ -39,8 +41,8 @@ function world(
       for (const callback of listeners.get(kind) ?? []) callback(record)
       return record
     },
-    get: (kind: string, key: string) => known.get(`${kind} ${key}`),
-    list: (kind: string) => [...known.values()].filter(r => r.kind === kind)
+    get: (kind: string, key: string) => [known.get(`${kind} ${key}`)].find(r => r !== undefined && r.expiry > Date.now()),
+    list: (kind: string) => [...known.values()].filter(r => r.kind === kind && r.expiry > Date.now())
   }
   const none = () => () => {}
   const agreement = {
@@ -55,6 +57,8 @@ function world(
     peer: 'a',
     alive: () => ['a'],
     members: () => [],
+    missing: (): string[] => [],
+    hostName: (peer: string) => peer,
     capabilities: () => undefined,
     handleStream: none,
     onBlackHole: none,
@@ -63,16 +67,36 @@ function world(
   }
   const runtime = { register: none, owner: () => 'b', deactivate: async () => {}, close: async () => {}, at: () => ({ call }) }
   const stateDir = t.testdir()
+  const clock = new ManualClock()
+  const logged: string[] = []
+  const log = (message: string) => void logged.push(message)
   const agent = new NodeAgent({
     mesh: mesh as unknown as Mesh,
     runtime: runtime as unknown as Runtime,
-    logger: silentLogger,
-    clock: systemClock,
+    logger: { ...silentLogger, info: log, warn: log, error: log },
+    clock,
     folder: join(stateDir, 'jobs'),
     kinds: [{ ...training, prepare }]
   })
-  return { agent, records, stateDir }
+  const learn = (job: string, spec = {}) => records.put('job', job, jobRecord.encode({ ...jobOf(spec), job }))
+  const end = (job: string, finished = Date.now()) =>
+    records.put('job-control', `${job}/result`, encode({ ...ended('done', ''), finished }))
+  return { agent, records, stateDir, known, clock, logged, mesh, learn, end }
 }
+
+/** Returns a node that has started, and knows these jobs as done. */
+function started(t: Test, jobs: string[], known?: Map<string, MeshRecord>) {
+  const node = world(t, undefined, undefined, known)
+  node.agent.start()
+  t.teardown(() => node.agent.close())
+  for (const job of jobs) {
+    node.learn(job)
+    node.end(job)
+  }
+  return { ...node, ...node.agent.components, clock: node.clock, fakeMesh: node.mesh }
+}
+
+const names = (count: number) => Array.from({ length: count }, (_, i) => `job${i}`)
 
 t.test('a job whose submission is cancelled does not run', async t => {
   const giveUp = new AbortController()
@@ -95,33 +119,64 @@ t.test('a job that the mesh rejects leaves no files', async t => {
   t.same(readdirSync(join(stateDir, 'jobs')), [])
 })
 
-t.test('a node keeps the last 50 ended jobs with their folders, and those that another job depends on', async t => {
-  const { agent, records, stateDir } = world(t)
-  agent.start()
-  t.teardown(() => agent.close())
-  const learn = (job: string, spec = {}) => records.put('job', job, jobRecord.encode({ ...jobOf(spec), job }))
-  const end = (job: string, finished: number) => records.put('job-control', `${job}/result`, encode({ ...ended('done', ''), finished }))
-  learn('next', { after: [{ job: 'old0', exit: 'done' }] })
-  for (let i = 0; i < 52; i++) {
-    learn(`old${i}`)
-    end(`old${i}`, i)
-  }
-  const folders = () => readdirSync(join(stateDir, 'jobs')).length
-  const lasting = (kind: string) =>
-    records
-      .list(kind)
-      .filter(r => r.expiry > Date.now() + 4_000_000)
-      .map(r => r.key)
-  // The expiry of the job's records is the last step.
-  for (let i = 0; i < 1000 && lasting('job').includes('old1'); i++) await new Promise(resolve => setTimeout(resolve, 10))
-  t.equal(folders(), 52)
-  t.throws(() => jobNamed(agent.components.jobs, 'old1'), { name: 'NotFoundError' })
-  t.equal(jobNamed(agent.components.jobs, 'old0').result?.state, 'done')
-  learn('late', { after: [{ job: 'old1', exit: 'done' }] })
-  t.equal(jobNamed(agent.components.jobs, 'old1').result?.state, 'done', 'what the mesh still knows of it is learnt again')
-  t.notOk(lasting('job').includes('old1'), 'but that goes soon: it would fill the mesh')
-  t.notOk(lasting('job-control').includes('old1/result'))
-  t.equal(lasting('job').length, 53)
+t.test('an unfetched job outlives any number of newer jobs, and the expiry of its own records', async t => {
+  const { clock, records, known, agent } = started(t, names(60))
+  await clock.advance(60_000)
+  t.equal(records.list('job').filter(record => record.expiry > Date.now() + 4_000_000).length, 50, 'older jobs need only one record')
+  await agent.close()
+  const now = Date.now() + 400 * 86_400_000
+  t.intercept(Date, 'now', { value: () => now })
+  t.same(records.list('job'), [])
+  const restarted = started(t, [], known)
+  await restarted.clock.advance(120_000)
+  t.equal(restarted.jobs.size, 60)
+  t.equal(jobNamed(restarted.jobs, 'job0').result?.state, 'done')
+  t.same(restarted.logged, [])
+})
+
+t.test('a fetched job is deleted by age and logged, unless another job waits for it or a node is missing', async t => {
+  const { clock, retention, jobs, logged, learn, end, stateDir, fakeMesh, records } = started(t, ['old', 'awaited'])
+  learn('next', { after: [{ job: 'awaited', exit: 'done' }] })
+  for (const job of ['old', 'awaited']) retention.marks.set(job, 'fetched', { at: Date.now() })
+  await t.rejects(retention.remove(jobs.get('awaited')!, true), { name: 'InUseError' })
+  await t.rejects(retention.remove(jobs.get('next')!, true), { message: /has not ended/ })
+  const now = Date.now() + 31 * 86_400_000
+  t.intercept(Date, 'now', { value: () => now })
+  fakeMesh.missing = () => ['b']
+  await clock.advance(60_000)
+  t.equal(jobs.size, 3, 'the missing node may know of a pin')
+  fakeMesh.missing = () => []
+  await clock.advance(60_000)
+  await until('the deletion', () => logged[0])
+  t.match(logged, [/^deleted job old .*older than 30 d/])
+  t.notOk(existsSync(join(stateDir, 'jobs/old')))
+  t.same([...jobs.keys()], ['awaited', 'next'])
+  end('next')
+  await retention.changeSettings({})
+  t.same([...jobs.keys()], ['next'])
+  const lasting = records.list('job-retention').filter(record => record.expiry > now + 4_000_000)
+  t.same(lasting.map(record => record.key).sort(), ['next/ended', 'settings'], 'the records of deleted jobs make room')
+})
+
+t.test('a pin wins against a node that deletes by rule, and outlives the node that set it', async t => {
+  const { clock, retention, jobs, known } = started(t, ['pinned'])
+  const job = jobs.get('pinned')!
+  retention.pin(job, true)
+  retention.marks.set('pinned', 'deleted', { reason: 'old', requested: false, result: job.result! })
+  known.delete('job-retention pinned/pin')
+  await clock.advance(60_000)
+  t.equal(jobs.get('pinned'), job)
+  t.ok(known.has('job-retention pinned/pin'))
+})
+
+t.test('a mesh that is full of unfetched results refuses new jobs and deletes nothing', async t => {
+  const { agent, retention, jobs, logged } = started(t, names(1000))
+  await retention.changeSettings({ maxJobs: 0 })
+  t.equal(jobs.size, 1000)
+  t.match(logged, [/keeps 1000 ended jobs/])
+  await t.rejects(submitJob(agent.components, queued), { name: 'OverloadedError', message: /no room for another.*mesh fetch.*mesh rm/ })
+  await retention.remove(jobs.get('job7')!, false)
+  t.doesNotThrow(() => retention.checkRoom())
 })
 
 t.test('a restarted node knows the last generation that it voted on', async t => {

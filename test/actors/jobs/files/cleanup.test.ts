@@ -62,6 +62,13 @@ t.test('the folder of an unknown job is removed when it has not been modified fo
   await job.journal.flush()
 })
 
+t.test('the folder of an unknown job is kept if it holds results', async t => {
+  const folder = t.testdir({ model: { 'model.onnx': '' }, inputs: { model: {} } })
+  for (const name of ['model', 'inputs']) utimesSync(join(folder, name), 0, 0)
+  t.same(await removeForgotten(folder, () => false), { removed: [join(folder, 'inputs')], kept: [join(folder, 'model')] })
+  t.ok(existsSync(join(folder, 'model/model.onnx')))
+})
+
 t.test('a job counts as ended even if the marker cannot be written, as on a full disk', async t => {
   const job = localJob(jobOf(), t.testdir({ j1: { ended: {} } }))
   job.result = { state: 'done', message: '', step: 6, samples: 6, finished: 0 }

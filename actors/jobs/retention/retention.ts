@@ -1,0 +1,309 @@
+/**
+ * Keeps ended jobs until a user or a rule deletes them.
+ *
+ * What protects a job, and its deletion, are replicated marks (records.ts). Once a minute each node applies the rules (core.ts) and marks
+ * the jobs that they select as deleted. Every node then deletes its own copy, also one that was down and learns of the mark later. A node
+ * that knows of a protection ignores a deletion by rule, so a pin wins against a node that has not heard of it.
+ */
+import { statfs } from 'node:fs/promises'
+import { dirname } from 'node:path'
+import { InUseError, InvalidParametersError, OverloadedError } from '../../../common/index.ts'
+import { bytes } from '../../../common/text/index.ts'
+import type { AgentContext, LocalJob } from '../agent/local-job.ts'
+import { expireJobRecords } from '../agent/record-expiry.ts'
+import { releaseOf, supports } from '../compatibility.ts'
+import type { Files } from '../files/file-exchange.ts'
+import { completeCheckpoints, partsOf } from '../files/offers.ts'
+import type { KeepReason, RetentionSettings, RetentionStatus } from '../types.ts'
+import { type EndedJob, HOW_TO_MAKE_ROOM, MAX_KEPT_JOBS, planDeletions, spaceWarnings, totalBytes } from './core.ts'
+import { RETENTION_FEATURE, RetentionRecords } from './records.ts'
+
+/** How often the rules are applied. The first time is this long after the start, when the node has caught up with the mesh's records. */
+const SWEEP_INTERVAL_MS = 60_000
+/** Only this many of the newest ended jobs keep the records that release 0.2.0 reads, and their events in memory. */
+const RECENT_JOBS = 50
+
+const PROTECTIONS: Partial<Record<KeepReason, string>> = {
+  pinned: 'is pinned',
+  loaded: 'has a model that actors have loaded',
+  serving: 'has a model that a running job uses'
+}
+
+export class Retention {
+  readonly marks: RetentionRecords
+  readonly #init: AgentContext & { files: Files }
+  /** The content ids of the files that clients have downloaded through this node, until the job counts as fetched. */
+  readonly #downloads = new WeakMap<LocalJob, Set<string>>()
+  readonly #deleting = new WeakMap<LocalJob, Promise<void>>()
+  readonly #retired = new WeakSet<LocalJob>()
+  #logged = new Set<string>()
+
+  constructor(init: AgentContext & { files: Files }) {
+    this.#init = init
+    this.marks = new RetentionRecords(init.mesh.records)
+  }
+
+  /** Starts to apply the rules periodically. Returns a function that ends that. */
+  start(): () => void {
+    const { clock, logger } = this.#init
+    const tick = () => {
+      cancel = clock.setTimer(SWEEP_INTERVAL_MS, tick)
+      this.#sweep().catch(error => logger.warn(`cannot apply the retention rules: ${error.message}`))
+    }
+    let cancel = clock.setTimer(SWEEP_INTERVAL_MS, tick)
+    return () => cancel()
+  }
+
+  /** Call it when a job has ended or its marks have changed. */
+  async update(job: LocalJob): Promise<void> {
+    if (job.result === undefined) return
+    if (this.#mustDelete(job)) return await this.#delete(job)
+    // The other nodes would only write the same record again. They do so in their next sweep if it is missing.
+    if (job.files.size > 0) this.#archive(job)
+    this.#checkFetched(job)
+  }
+
+  /** Whether a job that this node does not hold has been deleted. */
+  isDeleted(id: string): boolean {
+    const deletion = this.marks.get(id, 'deleted')
+    if (deletion === undefined) return false
+    return deletion.requested || (this.marks.get(id, 'pin')?.pinned !== true && this.marks.get(id, 'loaded') === undefined)
+  }
+
+  /** Says why the job with this id or name is gone, if the mesh still remembers that. */
+  explainAbsence(name: string): string | undefined {
+    for (const id of this.marks.jobsWith('deleted')) {
+      const deletion = this.marks.get(id, 'deleted')
+      if (deletion !== undefined && (id === name || deletion.name === name)) return `job ${name} was deleted: ${deletion.reason}`
+    }
+    return undefined
+  }
+
+  /** Notes that a client has downloaded the whole of a file. */
+  downloaded(job: LocalJob, name: string): void {
+    const cid = job.files.get(name)?.cid
+    if (cid === undefined || (!job.kind.resultFiles.test(name) && !name.startsWith('checkpoints/'))) return
+    this.#downloads.set(job, (this.#downloads.get(job) ?? new Set<string>()).add(cid))
+    this.#checkFetched(job)
+  }
+
+  /** Notes that an actor has loaded the job's model. Nothing tells when it will call the model again, so the mark does not expire. */
+  loaded({ record }: LocalJob): void {
+    if (this.marks.get(record.job, 'loaded') === undefined) this.marks.set(record.job, 'loaded', {})
+  }
+
+  /** Returns warnings for the user. */
+  pin({ record }: LocalJob, pinned: boolean): string[] {
+    this.marks.set(record.job, 'pin', { pinned })
+    return pinned ? this.#olderNodes() : []
+  }
+
+  /** @throws InvalidParametersError if the job has not ended, or InUseError if it is protected */
+  async remove(job: LocalJob, force: boolean): Promise<string[]> {
+    const id = job.record.job
+    if (job.result === undefined) throw new InvalidParametersError(`job ${id} has not ended; stop it first with mesh stop ${id}`)
+    const kept = this.reasonsToKeep(job)
+    if (kept.includes('awaited')) throw new InUseError(`another job waits for job ${id} with --after; stop that job, or let it end first`)
+    const protection = kept.map(reason => PROTECTIONS[reason]).find(text => text !== undefined)
+    if (protection !== undefined && !force) throw new InUseError(`job ${id} ${protection}; pass --force to delete it anyway`)
+    await this.#markDeleted(job, `mesh rm was run on ${this.#init.mesh.hostName(this.#init.mesh.peer)}`, true)
+    return this.#olderNodes()
+  }
+
+  async changeSettings(change: Partial<RetentionSettings>): Promise<void> {
+    this.marks.changeSettings(change)
+    await this.#sweep()
+  }
+
+  async status(): Promise<RetentionStatus> {
+    const [jobs, settings, freeBytes] = [this.#endedJobs(), this.marks.settings(), await this.#freeBytes()]
+    const warnings = [...spaceWarnings(jobs, settings, freeBytes).values(), ...this.#olderNodes()]
+    const named = jobs.map(job => ({ ...job, name: this.#init.jobs.get(job.job)?.record.spec.name }))
+    return { ...settings, bytes: totalBytes(jobs), freeBytes, jobs: named, warnings }
+  }
+
+  /** Returns warnings about the limits that this node or the mesh is about to reach. */
+  async warnings(): Promise<string[]> {
+    const freeBytes = await this.#freeBytes()
+    try {
+      return [...spaceWarnings(this.#endedJobs(), this.marks.settings(), freeBytes).values()]
+    } catch (error) {
+      return [`this node deletes no ended jobs: ${(error as Error).message}`]
+    }
+  }
+
+  /** @throws OverloadedError if the mesh cannot keep the results of another job */
+  checkRoom(): void {
+    if (this.#init.jobs.size < MAX_KEPT_JOBS) return
+    const kept = this.#endedJobs().filter(job => job.kept.length > 0).length
+    if (kept < MAX_KEPT_JOBS) return
+    const full = `the mesh keeps ${kept} ended jobs that are unfetched, pinned or in use, and has no room for another`
+    throw new OverloadedError(`${full}; ${HOW_TO_MAKE_ROOM}`, { retryable: false })
+  }
+
+  /** Returns why no rule may delete a job. */
+  reasonsToKeep(job: LocalJob, needed = this.#neededJobs()): KeepReason[] {
+    const id = job.record.job
+    const holds: Record<KeepReason, boolean> = {
+      pinned: this.marks.get(id, 'pin')?.pinned === true,
+      unfetched: this.marks.get(id, 'fetched') === undefined && this.#hasResults(job),
+      loaded: this.marks.get(id, 'loaded') !== undefined,
+      serving: needed.serving.has(id),
+      awaited: needed.awaited.has(id)
+    }
+    return (Object.keys(holds) as KeepReason[]).filter(reason => holds[reason])
+  }
+
+  async #sweep(): Promise<void> {
+    const { mesh, jobs, logger } = this.#init
+    this.marks.restore()
+    for (const job of [...jobs.values()]) if (job.result !== undefined && this.#mustDelete(job)) await this.#delete(job)
+    // A node that is cut off, or whose mesh is still starting, may not have heard of a pin.
+    const unreachable = mesh.members().filter(member => member.state === 'dead').length
+    if (mesh.missing().length === 0 && unreachable < mesh.alive().length) {
+      for (const { job: id, reason } of planDeletions(this.#endedJobs(), this.marks.settings(), Date.now())) {
+        // The job may have been deleted or pinned while the previous one was being deleted.
+        const job = jobs.get(id)
+        if (job !== undefined && this.reasonsToKeep(job).length === 0) await this.#markDeleted(job, reason, false)
+      }
+    }
+    this.#tidyRecords()
+    const warnings = spaceWarnings(this.#endedJobs(), this.marks.settings(), await this.#freeBytes())
+    for (const [limit, warning] of warnings) if (!this.#logged.has(limit)) logger.warn(warning)
+    this.#logged = new Set(warnings.keys())
+  }
+
+  /** Makes sure that each kept job has a lasting record, and lets all records expire that are not needed for that. */
+  #tidyRecords(): void {
+    const { mesh, jobs } = this.#init
+    const ended = [...jobs.values()].filter(job => job.result !== undefined).sort((a, b) => b.result!.finished - a.result!.finished)
+    const { awaited } = this.#neededJobs()
+    for (const [index, job] of ended.entries()) {
+      if (!this.#archive(job) || index < RECENT_JOBS || awaited.has(job.record.job)) continue
+      job.journal.release()
+      if (!this.#retired.has(job)) expireJobRecords(mesh, job.record.job)
+      this.#retired.add(job)
+    }
+    // An offer that is not empty means that a node which is down still has files of the job.
+    const offered = mesh.records.list('job-files').filter(offer => offer.payload.length > 1)
+    const held = new Set(offered.map(offer => offer.key.split('/')[0]))
+    for (const id of this.marks.jobsWith('deleted')) {
+      if (jobs.has(id) || !this.isDeleted(id)) continue
+      this.marks.withdraw(id)
+      const awaitsNodes = this.marks.get(id, 'deleted')?.requested && mesh.members().length + mesh.missing().length > mesh.alive().length
+      if (!awaitsNodes && !held.has(id) && mesh.records.get('job', id) === undefined) this.marks.expireDeletion(id)
+    }
+  }
+
+  /** Writes the lasting record of an ended job unless it exists. Returns whether it exists afterwards. */
+  #archive(job: LocalJob): boolean {
+    const id = job.record.job
+    try {
+      if (this.marks.get(id, 'ended') === undefined && !this.isDeleted(id))
+        this.marks.set(id, 'ended', { record: job.kind.records.encode(job.record), result: job.result! })
+      return true
+    } catch (error) {
+      this.#init.logger.warn(`cannot write the lasting record of job ${id}: ${(error as Error).message}`)
+      return false
+    }
+  }
+
+  #mustDelete(job: LocalJob): boolean {
+    const deletion = this.marks.get(job.record.job, 'deleted')
+    if (deletion === undefined) return false
+    // A deletion by rule implies that the results were fetched, even if that mark has been withdrawn.
+    return this.reasonsToKeep(job).every(reason => (deletion.requested ? reason !== 'awaited' : reason === 'unfetched'))
+  }
+
+  async #markDeleted(job: LocalJob, reason: string, requested: boolean): Promise<void> {
+    const { name } = job.record.spec
+    const result = { ...job.result!, message: '' }
+    this.marks.set(job.record.job, 'deleted', { reason, requested, result, ...(name !== undefined && { name }) })
+    await this.#delete(job)
+  }
+
+  /** Deletes this node's copy of a job that is marked as deleted. */
+  #delete(job: LocalJob): Promise<void> {
+    const { mesh, jobs, files, logger } = this.#init
+    const { job: id, spec } = job.record
+    const run = async () => {
+      const reason = this.marks.get(id, 'deleted')?.reason
+      jobs.delete(id)
+      await job.cleanup
+      await job.journal.flush()
+      const size = totalBytes(job.files.values())
+      await files.forget(job)
+      logger.info(`deleted job ${id}${spec.name === undefined ? '' : ` (${spec.name})`} and its ${bytes(size)} on this node: ${reason}`)
+      expireJobRecords(mesh, id)
+      if (this.isDeleted(id)) this.marks.withdraw(id)
+    }
+    if (!this.#deleting.has(job)) this.#deleting.set(job, run())
+    return this.#deleting.get(job)!
+  }
+
+  #hasResults(job: LocalJob): boolean {
+    const { result } = job
+    if (result === undefined) return false
+    // The files of a job that is done count even if no node offers them, because the node that has them may return.
+    if (result.state === 'done' || result.checkpoint !== undefined) return true
+    return job.kind.checkpoints !== undefined && result.step > 0 && this.#resultsOf(job).length > 0
+  }
+
+  /** Returns the content ids of a job's results: its result files if it is done, and otherwise its newest checkpoint. */
+  #resultsOf(job: LocalJob): string[] {
+    const files = this.#init.files.list(job)
+    if (job.result?.state === 'done') return files.filter(({ name }) => job.kind.resultFiles.test(name)).map(file => file.cid)
+    const [newest] = completeCheckpoints(files.map(file => file.name))
+    if (newest === undefined || newest < (job.result?.checkpoint ?? '')) return []
+    return files.filter(({ name }) => partsOf(newest).includes(name)).map(file => file.cid)
+  }
+
+  /** A client that follows a job may download its results before the job has ended, so this runs after either event. */
+  #checkFetched(job: LocalJob): void {
+    const downloads = this.#downloads.get(job)
+    if (downloads === undefined || job.result === undefined) return
+    const results = this.#resultsOf(job)
+    if (results.length === 0 || !results.every(cid => downloads.has(cid))) return
+    this.#downloads.delete(job)
+    try {
+      this.marks.set(job.record.job, 'fetched', { at: Date.now() })
+    } catch (error) {
+      // The download itself has succeeded.
+      this.#init.logger.warn(`job ${job.record.job} still counts as unfetched: ${(error as Error).message}`)
+    }
+  }
+
+  /** Returns the ids of the jobs that unfinished jobs depend on. */
+  #neededJobs(): Record<'awaited' | 'serving', Set<string>> {
+    const unfinished = [...this.#init.jobs.values()].filter(job => job.result === undefined)
+    return {
+      awaited: new Set(unfinished.flatMap(job => (job.record.spec.after ?? []).map(after => after.job))),
+      serving: new Set(unfinished.flatMap(job => job.outline.modelOf ?? []))
+    }
+  }
+
+  /** Returns the ended jobs, oldest first. */
+  #endedJobs(): EndedJob[] {
+    const needed = this.#neededJobs()
+    const ended = [...this.#init.jobs].flatMap(([id, job]) => {
+      if (job.result === undefined) return []
+      const since = Math.max(job.result.finished, this.marks.get(id, 'fetched')?.at ?? 0)
+      return [{ job: id, since, bytes: totalBytes(job.files.values()), kept: this.reasonsToKeep(job, needed) }]
+    })
+    return ended.sort((a, b) => a.since - b.since)
+  }
+
+  async #freeBytes(): Promise<number | undefined> {
+    // Some file systems do not report their space.
+    const disk = await statfs(dirname(this.#init.folder)).catch(() => undefined)
+    return disk === undefined || disk.blocks === 0 ? undefined : disk.bavail * disk.bsize
+  }
+
+  #olderNodes(): string[] {
+    const { mesh } = this.#init
+    const older = mesh.alive().filter(peer => releaseOf(mesh, peer) !== undefined && !supports(mesh, peer, [RETENTION_FEATURE]))
+    if (older.length === 0) return []
+    const hosts = `${mesh.hostName(older[0]!)}${older.length > 1 ? ` and ${older.length - 1} more nodes` : ''}`
+    return [`the release on ${hosts} ignores pins and mesh rm, and keeps its own copies of the last 50 ended jobs; upgrade it`]
+  }
+}
