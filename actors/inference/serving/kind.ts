@@ -4,6 +4,7 @@ import { InvalidParametersError } from '../../../common/index.ts'
 import { type JobKind, parseSpec, type WorkerCalls } from '../../jobs/index.ts'
 import { moduleUrl, processActor } from '../../runtime/index.ts'
 import { pinnedTo } from '../../training/engines/probe.ts'
+import { NEW_TABLES_FEATURE } from '../../training/job/features.ts'
 import { jobOfModelFolder } from '../job-model-folder.ts'
 import { interpret } from '../scores.ts'
 import { openTrainedModel } from '../trained-model.ts'
@@ -22,7 +23,7 @@ export const servingKind: JobKind<ServingRecord> = {
   resultFiles: /(?!)/,
   otherFiles: /^model\/(model\.onnx|signature\.json)$/,
   parseSpec: input => parseSpec(specSchema, input),
-  async prepare(spec, { folder, signal, warnings, addInputs }) {
+  async prepare(spec, { folder, signal, warnings, requires, addInputs }) {
     const { onnx, description, loss } = await openTrainedModel(spec.model, { weights: spec.weights, signal })
     const unsupported = [...onnx.inputs, onnx.scores].find(({ type }) => !isElementType(type))
     if (unsupported !== undefined) {
@@ -32,6 +33,8 @@ export const servingKind: JobKind<ServingRecord> = {
     const outputs = onnx.outputs.filter(({ type }) => isElementType(type))
     for (const { name, type } of onnx.outputs) if (!isElementType(type)) warnings.push(`the ${type} output '${name}' is not served`)
     const interpretation = interpret(onnx, description ?? {}, loss)
+    // An entry point of release 0.2.0 would apply a newer description without checking its version.
+    if ((description?.version ?? 1) > 1) requires.push(NEW_TABLES_FEATURE)
     const { inputs, scores } = onnx
     const signature: Signature = { version: SIGNATURE_VERSION, inputs, outputs, scores: scores.name, interpretation, description }
     await mkdir(dirname(join(folder, MODEL_FILE)), { recursive: true })

@@ -116,6 +116,7 @@ export class TrainingRun {
       signal,
       locate: startOf,
       pretrainedInputs: await pretrainedInputsOf(join(init.folder, 'model', spec.model), spec.engine),
+      isStoredUri: true,
       jobSeed: spec.seed,
       epochs: spec.epochs
     })
