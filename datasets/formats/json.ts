@@ -7,6 +7,7 @@ import { detectFraming, type Framing, forEachRow, parseRecord, toArray } from '.
 import { isAuxiliary } from './split-files.ts'
 import { CellCounts, columnsOption, isNumericColumn, missingWords, numberCell } from './tables/cells.ts'
 import { listNames, mergeShapes, quote, readEach } from './tables/common.ts'
+import { isLabelColumn } from './tables/label-column.ts'
 import { type DecodeBlock, indexTextFiles, openTextFiles, RowBlocks, requireRecords, type TextDetails } from './tables/row-blocks.ts'
 import { holdsPacked, splitTextFiles, storedFile, type TextEntry } from './tables/text-files.ts'
 import { detectForm, encodingOption, type Piece, scanText, type TextForm, wholeText } from './tables/text-source.ts'
@@ -155,6 +156,7 @@ function chooseFields(files: { counts: Map<string, KeyCounts> }[], context: Inde
     const total = (kind: 'numbers' | 'words' | 'arrays' | 'others') => counts.reduce((sum, count) => sum + count[kind], 0)
     const [scalars, arrays, others] = [total('numbers') + total('words'), total('arrays'), total('others')]
     const shapes = counts.flatMap(({ shape }) => (shape ? [shape] : []))
+    if (others > arrays && isLabelColumn(name, names, context) && scalars === 0) return { name, type: 'string', isList: true }
     if (others > Math.max(scalars, arrays) || shapes.some(shape => shape.length !== shapes[0].length)) {
       skipped.push(`${quote(name)} (lists that are not arrays of numbers)`)
       return []
@@ -194,6 +196,7 @@ function convert(value: unknown, field: Field, missing: ReadonlySet<string>): Va
     const array = Array.isArray(value) ? toArray(value) : undefined
     return array && array.shape.length === field.shape?.length ? array : null
   }
+  if (field.isList) return JSON.stringify(value)
   const text = typeof value === 'object' ? '[…]' : String(value).trim()
   if (field.type === 'string') return (field.isVerbatim ? text === '' : missing.has(text)) ? null : text
   const mark = field.hasDecimalComma ? ',' : '.'

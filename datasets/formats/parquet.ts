@@ -6,7 +6,8 @@ import { concatenate } from './parquet/assemble.ts'
 import { ParquetFile, type RowRange } from './parquet/file.ts'
 import { type Column, type Leaf, readFooter } from './parquet/footer.ts'
 import { isAuxiliary, splitFiles } from './split-files.ts'
-import { BLOCK_BYTES, listNames, mergeShapes, noRecords, noteAbsentColumns, readEach } from './tables/common.ts'
+import { BLOCK_BYTES, listNames, mergeShapes, noRecords, noteAbsentColumns, quote, readEach } from './tables/common.ts'
+import { isLabelColumn } from './tables/label-column.ts'
 import { partitionFields, partitionValues } from './tables/partitions.ts'
 import { isImage, MAX_ROWS, mergeFields, neededEmptyFields } from './tables/typed-columns.ts'
 import type { Field, Format, IndexContext, NdArray, RecordReader, SplitIndex, Value } from './types.ts'
@@ -46,9 +47,16 @@ export const parquetFormat: Format<ParquetDetails> = {
     const [train, test] = await readEach([splits.train, splits.test ?? []], open, context)
     const all = [...train, ...test].filter(file => file.footer.groups.length > 0)
     if (train.every(file => file.footer.groups.length === 0)) throw noRecords(listing)
-    const skipped = new Set(all.flatMap(file => file.footer.skipped))
-    if (skipped.size > 0) context.note(`skipped ${listNames('column', [...skipped])}`)
     const namesOf = (file: ParquetFile) => [...file.footer.columns.keys()]
+    const skipped = new Set(all.flatMap(file => file.footer.skipped))
+    for (const file of all) {
+      for (const [name, { field }] of file.footer.columns) {
+        if (!field.isList || isLabelColumn(name, namesOf(file), context)) continue
+        skipped.add(`${quote(name)} (a list of strings)`)
+        file.footer.columns.delete(name)
+      }
+    }
+    if (skipped.size > 0) context.note(`skipped ${listNames('column', [...skipped])}`)
     const typed = all.map(file => ({ entry: file.entry, fields: namesOf(file).flatMap(name => columnOf(file, name)?.field ?? []) }))
     const fields = await Promise.all(mergeFields(typed).map(field => refineField(field, all, context.signal)))
     fields.push(...neededEmptyFields(all.flatMap(namesOf), fields, context))

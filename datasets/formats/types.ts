@@ -40,6 +40,8 @@ export interface Field {
   isCategorical?: boolean
   /** For numbers in a text format: whether they are written with a decimal comma. */
   hasDecimalComma?: boolean
+  /** For text: whether each value is a list of strings in JSON notation. */
+  isList?: boolean
   /** For text: whether words such as `NA` are returned as they are. Only an empty cell is then missing. */
   isVerbatim?: boolean
 }

@@ -1,11 +1,10 @@
 import { InvalidParametersError, nearest } from '../../common/index.ts'
 import { DEFAULT_INPUT } from '../basic-dataset.ts'
+import { LABEL_NAMES } from '../formats/tables/label-column.ts'
 import type { Field, IndexContext } from '../formats/types.ts'
 import { printable, type UriOptions } from '../options.ts'
 import type { InferenceHints } from '../types.ts'
 
-/** The names that a label column is recognized by, in order of preference. */
-const LABEL_NAMES = ['label', 'labels', 'target', 'class', 'cls', 'y']
 /** The columns that Hugging Face's tokenizers write. Each becomes an input of the same name. */
 const TOKEN_INPUTS = ['input_ids', 'attention_mask', 'token_type_ids']
 const TEXT_NAMES = ['text', 'sentence', 'content', 'review']

@@ -33,8 +33,8 @@ export function concatenate(allParts: ArrayLike<Value>[]): ArrayLike<Value> {
 
 /** Returns the value of each row of a leaf. */
 export function assemble(runs: Run[], leaf: Leaf): ArrayLike<Value> {
-  if (leaf.lists.length > 0) return assembleLists(runs, leaf)
   const isNumber = valueType(leaf.element).type === 'number'
+  if (leaf.lists.length > 0) return isNumber ? assembleLists(runs, leaf) : assembleStringLists(runs, leaf)
   const parts = runs.map(({ entries, definitions, values }) => {
     if (!definitions) return values
     const output: Value[] | Float64Array = isNumber ? new Float64Array(entries).fill(Number.NaN) : new Array(entries).fill(null)
@@ -61,6 +61,19 @@ function assembleLists(runs: Run[], leaf: Leaf): Value[] {
     }
   }
   return rows
+}
+
+/** Returns each list of strings in JSON notation, without its null items. */
+function assembleStringLists(runs: Run[], leaf: Leaf): Value[] {
+  const rows: (Value[] | null)[] = []
+  for (const { entries, definitions, repetitions, values } of joinSplitRows(runs, leaf)) {
+    for (let i = 0, next = 0; i < entries; i++) {
+      const level = definitions?.[i] ?? leaf.maxDefinition
+      if (repetitions?.[i] === 0) rows.push(level < leaf.lists[0] - 1 ? null : [])
+      if (level === leaf.maxDefinition) rows.at(-1)?.push(values[next++])
+    }
+  }
+  return rows.map(items => items && JSON.stringify(items))
 }
 
 /** Merges each run that starts in the middle of a row with the run before it. */

@@ -167,6 +167,7 @@ function mapSchema(metadata: FileMetaData): Pick<Footer, 'columns' | 'skipped'> 
       const field: Field = { name, ...valueType(node.element), ...classesOf(feature) }
       if (own[0].lists.length === 0) add(field, own)
       else if (field.type === 'number') add({ ...field, type: 'array', shape: own[0].lists.map(() => -1) }, own)
+      else if (field.type === 'string' && own[0].lists.length === 1) add({ ...field, isList: true }, own)
       else skip(`a list of ${field.type === 'string' ? 'strings' : 'binary values'}`)
     }
   }
