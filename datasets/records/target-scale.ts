@@ -15,9 +15,9 @@ export function targetScaleOption(options: UriOptions): number | undefined {
   return options.parse('target-scale', 'a positive number', text => (Number(text) > 0 && Number(text) < 1e300 ? Number(text) : undefined))
 }
 
-/** Returns the flag that brings targets with this root mean square near 1. */
+/** Returns the flag that brings this root mean square between 1 and 10. Smaller targets would drown in an untrained model's outputs. */
 function scaleFlag(typical: number): string {
-  return `--data-option target-scale=${Number(`1e${Math.round(Math.log10(typical))}`)}`
+  return `--data-option target-scale=${Number(`1e${Math.floor(Math.log10(typical))}`)}`
 }
 
 /** Adds a scale to the flags that make whole numbers regression targets, if training would diverge without it. */

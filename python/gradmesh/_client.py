@@ -132,7 +132,10 @@ class Client:
     @overload
     def predict(self, model: Model, data: "Data | None" = None, *, out: Location, **options: Any) -> str: ...
     def predict(self, model: Model, data: "Data | None" = None, *, out: "Location | None" = None, **options: Any) -> "pd.DataFrame | str":
-        """Returns the columns `id`, `prediction` and `scores` in input order. With `out`, writes that file and returns its path."""
+        """Returns the columns `id`, `prediction` and `scores` in input order. With `out`, writes that file and returns its path.
+
+        `keep` names a column of the data, or a list of columns, to copy to the result.
+        """
         return self._infer("predict", model, data, out, options)
 
     @overload

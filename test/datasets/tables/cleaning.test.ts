@@ -213,7 +213,8 @@ t.test('lists of classes become rows of 0 and 1 with the loss bce', async t => {
   const expected = ['1,0,1', '0,0,0', '0,1,0']
   const indices = write('jsonl', '{"x":1,"label":[2,0]}\n{"x":2,"label":[]}\n{"x":3,"label":[1]}\n')
   const names = write('csv', `x,label\n1,"['c', 'a']"\n2,[]\n3,"[""b""]"\n`)
-  for (const path of [indices, names]) {
+  const strings = write('jsonl', '{"x":1,"label":["c","a"]}\n{"x":2,"label":[]}\n{"x":3,"label":["b"]}\n')
+  for (const path of [indices, names, strings]) {
     const { labels, dataset, description } = await read(path, bce)
     t.same([labels.map(String), dataset.uri, dataset.targets], [expected, `${path}?task=multi-label`, true])
     t.same((await read(path, { describedBy: description })).labels, labels)
@@ -229,7 +230,7 @@ t.test('lists of classes become rows of 0 and 1 with the loss bce', async t => {
 
 t.test('the first message about whole prices gives flags that bring them near 1', async t => {
   const prices = (step: number) => Array.from({ length: 200 }, (_, i) => ({ area: i, label: 150_000 + 5000 * Math.floor(i / step) }))
-  const flags = /add --loss mse --data-option target-scale=(1000000|100000) if they are quantities/
+  const flags = /add --loss mse --data-option target-scale=100000 if they are quantities/
   await t.rejects(read(write('csv', toCsv(prices(1)))), flags)
   t.match((await read(write('csv', toCsv(prices(10))))).notes, flags)
 })
