@@ -1,6 +1,7 @@
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { GradmeshError } from '../../../common/index.ts'
+import { withResplit } from '../../../datasets/changed-data.ts'
 import { preprocessingDigests } from '../../../datasets/index.ts'
 import { writeAtomically } from '../../../disk/index.ts'
 import type { Progress } from '../../jobs/records.ts'
@@ -47,6 +48,7 @@ async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFie
     ...run.progress,
     seed: job.spec.seed,
     data: job.fingerprint.digest,
+    contents: withResplit(run.dataset, job.isResplit).contents,
     preprocessing: preprocessingDigests(run.dataset),
     optimizer: job.spec.optimizer,
     spec: job.spec,

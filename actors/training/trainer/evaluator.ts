@@ -1,6 +1,7 @@
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
+import { withResplit } from '../../../datasets/changed-data.ts'
 import { type DataBatch, type Dataset, DESCRIPTION_FILE, DESCRIPTION_KEY, describeDataset } from '../../../datasets/index.ts'
 import { writeAtomically } from '../../../disk/index.ts'
 import { actor, type Handlers } from '../../runtime/index.ts'
@@ -104,7 +105,7 @@ export async function exportRun(run: TrainingRun, parameters: Float32Array, { ac
   const score: Record<string, string> = accuracy === undefined ? {} : { accuracy: String(accuracy) }
   await mkdir(folder, { recursive: true })
   const step = String(run.best?.model?.step ?? progress.step)
-  const description = JSON.stringify(describeDataset(run.dataset, job.spec.loss))
+  const description = JSON.stringify(describeDataset(withResplit(run.dataset, job.isResplit), job.spec.loss))
   const metadata = { job: job.job, step, ...score, data: job.spec.data, [DESCRIPTION_KEY]: description }
   const names = await run.engine.export(folder, parameters, metadata)
   if (!names.some(name => /^model\.\w+$/.test(name))) {
