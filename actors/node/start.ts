@@ -228,7 +228,7 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
       runtime.spawn(type, key, argument, how)
       return Object.assign(runtime.at(type, key, { node: mesh.peer }), { end: () => runtime.stop(type, key) })
     },
-    lease: (device: string, holder: string) => runtime.ledger.lease(device, holder),
+    lease: (device: string, holder: string) => runtime.leases.lease(device, holder),
     deploy: async (path: string, how: DeployOptions = {}) => actors.deploy(await bundleModule(path, how), how),
     stateDir: state.directory,
     taken: taken.map(t => basename(t)),

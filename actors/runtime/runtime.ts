@@ -31,7 +31,7 @@ import {
 import { type ActorType, type CallTable, type Down, type EventTable, identityOf } from './definition.ts'
 import { actorOf, Fenced, isPartition, partitionOf, REPLICAS, type RecoverOptions, type Recovery } from './fenced/index.ts'
 import { Moves } from './moves.ts'
-import { LeaseTable, type LedgerInit, Places } from './placement/index.ts'
+import { LeaseTable, type LeaseTableInit, Places } from './placement/index.ts'
 import { Processes, type ProcessHost, type SpawnOptions } from './process/index.ts'
 import type { ActiveActor, RuntimeMesh } from './runtime-types.ts'
 import { encodeValue } from './values.ts'
@@ -47,8 +47,8 @@ export interface RuntimeInit {
   active?: number
   /** The number of ownership records in the mesh from which numerous types of fenced actors are partitioned. @default 1000 */
   partitionFrom?: number
-  /** Stops other nodes on this machine from using a GPU that is leased to an actor; see `LedgerInit`. */
-  hold?: LedgerInit['hold']
+  /** Stops other nodes on this machine from using a GPU that is leased to an actor; see `LeaseTableInit`. */
+  hold?: LeaseTableInit['hold']
   /** The deployed actor types. The runtime closes them when it closes. */
   deployed?: DeployedKinds
 }
@@ -78,7 +78,7 @@ export interface DeployedKinds {
 
 /** Hosts the actors of one node, and routes calls to actors on other nodes. */
 export class Runtime {
-  readonly ledger: LeaseTable
+  readonly leases: LeaseTable
   /** Reads, replaces and erases the state of actors, and kills activations. */
   readonly administration: Administration
   readonly #mesh: RuntimeMesh
@@ -104,11 +104,11 @@ export class Runtime {
     this.#logger = logger
     this.#deployed = init.deployed
     const life = randomBytes(6).toString('base64url')
-    this.ledger = new LeaseTable({
+    this.leases = new LeaseTable({
       devices: () => usable(mesh.capabilities(mesh.peer)?.devices ?? []),
       ...(init.memory === undefined ? {} : { memory: init.memory }),
       hold: init.hold,
-      onChange: () => this.#closed || mesh.publishCapabilities({ free: this.ledger.free(), held: this.ledger.held() })
+      onChange: () => this.#closed || mesh.publishCapabilities({ free: this.leases.free(), held: this.leases.held() })
     })
     this.#places = new Places({
       mesh,
@@ -168,7 +168,7 @@ export class Runtime {
       life,
       clock: systemClock,
       logger,
-      ledger: this.ledger,
+      leases: this.leases,
       callable: this.#router,
       most: init.active,
       kind: actor => this.#kind(actor),
@@ -333,7 +333,7 @@ export class Runtime {
     this.#moves.close()
     for (const off of this.#unregister) off()
     await Promise.all([this.#processes.close(), this.#activations.close()])
-    this.ledger.close()
+    this.leases.close()
     await this.#deployed?.close()
     this.#router.close()
     this.#fenced.close()

@@ -40,7 +40,7 @@ export class LocalWorkers {
     if (job.workers.has(slot)) return
     const found = mesh.capabilities(mesh.peer)?.devices.find(d => d.id === device)
     if (found === undefined || slotName({ node: mesh.peer, device }) !== slot) throw new NotFoundError(`this node has no device ${device}`)
-    const lease = runtime.ledger.lease(device, holderOf(id), { itself: true })
+    const lease = runtime.leases.lease(device, holderOf(id), { itself: true })
     try {
       await files.fetchInputs(job)
       if (job.result !== undefined || closed.aborted) throw new NotFoundError(`job ${id} has ended, or this node is closing`)

@@ -72,7 +72,7 @@ export interface ActivationsInit {
   life: string
   clock: Clock
   logger: Logger
-  ledger: LeaseTable
+  leases: LeaseTable
   callable: Callable
   /** The most actors that may be active at a time. @default 50000 */
   most: number | undefined
@@ -406,7 +406,7 @@ export class Activations {
     const { needs } = kind.traits
     if (needs?.devices === undefined && needs?.memory === undefined) return undefined
     try {
-      return this.#init.ledger.admit(needs, name)
+      return this.#init.leases.admit(needs, name)
     } catch (error) {
       if (error instanceof OverloadedError || error instanceof NotFoundError) throw this.#refuse(kind, name, error.message)
       throw error

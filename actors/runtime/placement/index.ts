@@ -7,5 +7,5 @@
  * const places = new Places({ mesh, kind, ownerOf, partitionOf })
  * places.where(address('counter', 'a'), kind, 0) // a peer id
  */
-export { type Lease, LeaseTable, type LedgerInit } from './lease-table.ts'
+export { type Lease, LeaseTable, type LeaseTableInit } from './lease-table.ts'
 export { DRAINING, Places } from './places.ts'

@@ -10,7 +10,7 @@ export interface Lease {
   release(): void
 }
 
-export interface LedgerInit {
+export interface LeaseTableInit {
   /** Ids and kinds of this node's devices. */
   devices(): Pick<Device, 'id' | 'kind' | 'uuid'>[]
   /** The total bytes that actors may reserve. @default the memory that is free when the table is created */
@@ -28,14 +28,14 @@ export interface LedgerInit {
 
 /** The lease table of one node. Each device has at most one holder, and this table decides regardless of what other nodes believe. */
 export class LeaseTable {
-  readonly #init: LedgerInit
+  readonly #init: LeaseTableInit
   readonly #leases = new Set<Lease>()
   readonly #holders = new Map<string, string>()
   /** The total bytes that actors may reserve. */
   readonly memory: number
   #taken = 0
 
-  constructor(init: LedgerInit) {
+  constructor(init: LeaseTableInit) {
     this.#init = init
     this.memory = init.memory ?? availableMemory()
   }

@@ -14,7 +14,7 @@ function activationsOf(t: Test, init: Partial<ActivationsInit>): Activations {
     clock: systemClock,
     heard: (_, logger) => logger,
     logger: silentLogger,
-    ledger: new LeaseTable({ devices: () => [], onChange: () => {} }),
+    leases: new LeaseTable({ devices: () => [], onChange: () => {} }),
     callable: undefined as never,
     most: undefined,
     kind: () => undefined,

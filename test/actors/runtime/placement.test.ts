@@ -96,25 +96,25 @@ t.test('pack puts a kind on one node, near puts an actor with another', async t 
 })
 
 t.test('a device has one holder, and an actor that does not fit is refused and tried on the next node', async t => {
-  const ledger = new LeaseTable({ devices: () => [gpu(0), gpu(1)], memory: 100 })
-  const lease = ledger.lease('gpu:0', 'job')
-  t.throws(() => ledger.lease('gpu:0', 'other'), OverloadedError)
-  t.throws(() => ledger.lease('gpu:9', 'other'), NotFoundError)
-  t.throws(() => ledger.admit({ devices: { kind: 'gpu', count: 2 } }, 'actor'), OverloadedError)
-  const both = ledger.admit({ devices: { kind: 'gpu' }, memory: 60 }, 'actor')
-  t.same(ledger.free(), [])
-  t.throws(() => ledger.admit({ memory: 41 }, 'more'), OverloadedError)
+  const leases = new LeaseTable({ devices: () => [gpu(0), gpu(1)], memory: 100 })
+  const lease = leases.lease('gpu:0', 'job')
+  t.throws(() => leases.lease('gpu:0', 'other'), OverloadedError)
+  t.throws(() => leases.lease('gpu:9', 'other'), NotFoundError)
+  t.throws(() => leases.admit({ devices: { kind: 'gpu', count: 2 } }, 'actor'), OverloadedError)
+  const both = leases.admit({ devices: { kind: 'gpu' }, memory: 60 }, 'actor')
+  t.same(leases.free(), [])
+  t.throws(() => leases.admit({ memory: 41 }, 'more'), OverloadedError)
   lease.release()
   lease.release()
   both.release()
-  t.same(ledger.free(), ['gpu:0', 'gpu:1'])
+  t.same(leases.free(), ['gpu:0', 'gpu:1'])
   const meshes = await Meshes.of(t, ['a', 'b', 'c'], peer => ({ devices: peer === 'c' ? [] : [gpu(0)] }))
   const Holder = actor('holder', { needs: { devices: { kind: 'gpu' } }, calls: { ping: ({ key }) => key } })
   for (const r of meshes.runtimes) r.register(Holder)
   const [a] = meshes.runtimes
   for (const key of ['x', 'y']) t.equal(await a!.at(Holder, key).call('ping'), key)
   t.same(
-    meshes.runtimes.map(r => r.ledger.free().length),
+    meshes.runtimes.map(r => r.leases.free().length),
     [0, 0, 0],
     'one on each node that has a device, whatever their first choices were'
   )
@@ -171,12 +171,12 @@ t.test("if a fenced actor's owner is full, it is skipped and every other node is
   for (const r of meshes.runtimes) r.register(Kept)
   const [a, b] = meshes.runtimes
   const key = keyOn(a!, 'kept', 'a')
-  const held = a!.ledger.lease('gpu:0', 'other')
+  const held = a!.leases.lease('gpu:0', 'other')
   await a!.at(Kept, key).call('ping')
   t.ok(b!.isActive(Kept, key))
   await b!.deactivate(Kept, key)
   held.release()
-  b!.ledger.lease('gpu:0', 'other')
+  b!.leases.lease('gpu:0', 'other')
   await a!.at(Kept, key).call('ping')
   t.ok(a!.isActive(Kept, key), 'the first choice of its placement is asked again')
 })

@@ -301,7 +301,7 @@ t.test('an actor that crashes mid-turn releases its resources only after that tu
   t.type(await fragile.call('crash').catch(error => error), Error)
   t.type(await work, OutcomeUnknownError)
   await until('it to begin again', () => a.isActive(Fragile, 'x'))
-  t.equal(a.ledger.free().length, 0, 'what it had leased is not free')
+  t.equal(a.leases.free().length, 0, 'what it had leased is not free')
   gate.resolve()
   await until('the next one to be made', () => log.length === 5)
   t.same(log, ['create', 'work begins', 'work ends', 'destroy', 'create'])

@@ -35,7 +35,7 @@ t.test("workers listen on their node's interfaces, and announce its addresses wi
     host: { listening: () => ['/ip4/172.17.0.2/tcp/4001', '/ip4/127.0.0.1/tcp/4001'] }
   }
   const runtime = {
-    ledger: { lease: () => ({ release() {} }) },
+    leases: { lease: () => ({ release() {} }) },
     spawn: (_: unknown, _name: string, init: TrainerInit) => void spawned.push(init)
   }
   const files = { fetchInputs: async () => {} }
