@@ -62,7 +62,8 @@ pd.DataFrame({"id": np.arange(200_000), "noise": random.random(200_000), "step":
 
 book = openpyxl.Workbook()
 book.epoch = CALENDAR_MAC_1904
-book.active.title = "Empty"
+book.active.title = "Cover"
+book.active.append(["Exported today"])
 sheet = book.create_sheet("Sales")
 sheet.append(["Report"])
 sheet.append([])

@@ -61,10 +61,10 @@ await t.test('files written by pandas, openpyxl and Hugging Face datasets', { sk
       twice: [null, 3, 4],
       note: ['first', null, 'last']
     })
-    t.match(notes, [/read the sheet 'Sales' and skipped 2 sheets/, /formulas without a stored result/, /1 title row: 'Report'/])
+    t.match(notes, [/read the sheet 'Sales' and skipped 2 sheets/, /1 formula without a stored result/, /1 title row: 'Report'/])
     t.match(describe(1), /book\.xlsx, row 5$/)
     t.strictSame((await readAll(xlsxFormat, path, 'sheet=Other')).columns, { column1: [1], column2: [2] })
-    await t.rejects(readAll(xlsxFormat, path, 'sheet=sales'), /has no sheet 'sales'; it has 3 sheets: 'Empty', 'Sales', 'Other'/)
+    await t.rejects(readAll(xlsxFormat, path, 'sheet=sales'), /has no sheet 'sales'; it has 3 sheets: 'Cover', 'Sales', 'Other'/)
   })
 
   await t.test('a saved DatasetDict has images, class names and splits, and none of the files that were left beside them', async t => {
@@ -84,7 +84,7 @@ await t.test('files written by pandas, openpyxl and Hugging Face datasets', { sk
     const launcher = fileURLToPath(new URL('../../cli/launcher.mjs', import.meta.url))
     const env = { ...process.env, XDG_STATE_HOME: join(folder, 'state'), XDG_CACHE_HOME: join(folder, 'cache') }
     const mesh = (command: string) => promisify(execFile)(process.execPath, [launcher, ...command.split(' ')], { cwd: folder, env })
-    await mesh('train --model mlp?hidden=8 --data frame/saved --test-data frame/parts.csv.xz --epochs 2 --batch-size 8 --out run')
+    await mesh('train --model mlp?hidden=8 --data frame/saved --test-data frame/parts.csv.xz --epochs 2 --batch 8 --out run')
     const outputs: string[] = []
     for (const name of ['table.xlsx', 'default.json']) {
       await mesh(`predict run --data frame/${name} --out ${name}.csv`)

@@ -10,7 +10,8 @@ import type { SniffOptions } from './sniff.ts'
 const UNQUOTED = 'read quotes as ordinary characters, because they would join rows; --data-option quote=double changes that'
 
 /**
- * A file with tabs is read without quoting if quotes break it or join its rows, provided that every line is then a whole row.
+ * A file with tabs is read without quoting if quotes break it or join its rows, provided that every line is then a whole row and that
+ * most rows have no quoted cells.
  *
  * @param notes - receives what was guessed, as phrases that follow the file's name
  */
@@ -31,7 +32,8 @@ export async function scanFile(entry: FileEntry, form: TextForm, options: SniffO
   const hasTabs = table?.dialect.delimiter === '\t' || (table?.width === 1 && /\.tsv\b/i.test(entry.name))
   // With one column, any cell of several lines looks like joined rows.
   const joinsRows = isOpen && merged.count > 0 && table.width > 1
-  if (isOpen && hasTabs && (error || joinsRows)) {
+  const isMostlyQuoted = 2 * scan.quotedRows >= scan.rows.row
+  if (isOpen && hasTabs && !isMostlyQuoted && (error || joinsRows)) {
     const plain = await attempt({ ...options, delimiter: '\t', quote: 'none' })
     if (!plain.error && plain.scan.rows.bad.length === 0 && (context.useNewTableRule?.() !== false || error)) {
       notes.push(UNQUOTED)

@@ -34,6 +34,8 @@ export class CsvScan {
   hasDistinctFirstCells = true
   /** The rows in which quotes join lines that would be records of their own: how many there are, and the first one's number. */
   readonly merged = { count: 0, firstRow: 0 }
+  /** The number of rows on one line whose quotes enclose whole cells. */
+  quotedRows = 0
   readonly #name: string
   readonly #options: SniffOptions
   readonly #firstCells = new Set<string>()
@@ -68,6 +70,7 @@ export class CsvScan {
         const advice = 'close it, or pass --data-option quote=none if quotes are ordinary characters in this file'
         throw new MalformedError(`${this.#name}, row ${rows.row}: a quote is opened and not closed; ${advice}`)
       }
+      if (tokenizer.quotedCells > 0 && tokenizer.strayQuotes === 0 && !tokenizer.spansLines) this.quotedRows++
       if (tokenizer.spansLines && looksLikeRecords(bytes.subarray(tokenizer.rowStart, tokenizer.position), table)) {
         this.merged.count++
         this.merged.firstRow ||= rows.row

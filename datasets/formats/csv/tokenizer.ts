@@ -29,6 +29,8 @@ export class Tokenizer {
   isUnclosed = false
   /** Whether the current row has a line break inside quotes. */
   spansLines = false
+  /** The number of cells in the current row that start with a quote. */
+  quotedCells = 0
   readonly #bytes: Buffer
   readonly #dialect: Dialect
   readonly #delimiter: number
@@ -55,6 +57,7 @@ export class Tokenizer {
     this.strayQuotes = 0
     this.isUnclosed = false
     this.spansLines = false
+    this.quotedCells = 0
     let count = 0
     for (;;) {
       while (i < length && bytes[i] === SPACE) i++
@@ -94,6 +97,7 @@ export class Tokenizer {
   #skipQuoted(open: number): number {
     const bytes = this.#bytes
     const end = this.#closingQuote(open)
+    this.quotedCells++
     if (end < 0) {
       this.isUnclosed = true
       return bytes.length

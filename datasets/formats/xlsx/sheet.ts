@@ -82,15 +82,21 @@ function cellHandlers(visit: (cell: Cell) => void): XmlHandlers {
   }
 }
 
-/** Finds the width of a sheet from its cells, because the size that it states is often wrong. It also counts formulas without a result. */
-export async function measureSheet(source: ByteSource, cells: Member): Promise<{ width: number; uncomputed: number }> {
-  let [width, uncomputed] = [0, 0]
-  const visit = ({ column, text, isUncomputed }: Cell) => {
-    if (text !== '') width = Math.max(width, column + 1)
+/**
+ * Finds the width of a sheet from its cells, because the size that it states is often wrong. It also counts the rows with values, and the
+ * formulas without a result.
+ */
+export async function measureSheet(source: ByteSource, cells: Member): Promise<{ width: number; rows: number; uncomputed: number }> {
+  let [width, rows, lastRow, uncomputed] = [0, 0, 0, 0]
+  const visit = ({ row, column, text, isUncomputed }: Cell) => {
     if (isUncomputed) uncomputed++
+    if (text === '') return
+    width = Math.max(width, column + 1)
+    if (row > lastRow) rows++
+    lastRow = row
   }
   await readXml(source, cells, cellHandlers(visit))
-  return { width, uncomputed }
+  return { width, rows, uncomputed }
 }
 
 async function readStrings(source: ByteSource, member: Member | undefined): Promise<string[]> {

@@ -3,7 +3,7 @@ import { posix } from 'node:path'
 import { InvalidParametersError, MalformedError, TooLargeError } from '../../../common/index.ts'
 import type { ByteSource } from '../byte-source.ts'
 import { listZip, type Member } from '../compression/zip.ts'
-import { listNames, quote } from '../tables/common.ts'
+import { counted, listNames, quote } from '../tables/common.ts'
 import { measureSheet, type Sheet, type StyleKind } from './sheet.ts'
 import { readXml } from './xml.ts'
 
@@ -11,7 +11,7 @@ import { readXml } from './xml.ts'
 const MAX_STRINGS_BYTES = 2 ** 29
 
 /**
- * Opens the sheet called `wanted`, or else the first visible one that has values.
+ * Opens the sheet called `wanted`, or else the first visible one, preferring one with values in several rows to a cover sheet.
  *
  * @param notes - receives what is left out, as phrases that follow the file's name
  */
@@ -56,17 +56,20 @@ export async function openSheet(source: ByteSource, wanted: string | undefined, 
   const [strings, styles] = ['sharedStrings', 'styles'].map(wanted => relations.find(({ type }) => type === wanted)?.member)
   if (strings && strings.size > MAX_STRINGS_BYTES)
     throw new TooLargeError(`${source.displayName} has more than ${MAX_STRINGS_BYTES / 2 ** 20} MiB of text; save the sheet as CSV`)
+  const filled: { sheet: (typeof sheets)[number]; width: number; rows: number; uncomputed: number }[] = []
   for (const sheet of candidates) {
-    const { width, uncomputed } = await measureSheet(source, sheet.member)
-    if (width === 0) continue
-    const others = sheets.filter(other => other !== sheet)
-    if (wanted === undefined && others.length > 0)
-      notes.push(`read the sheet ${quote(sheet.name)} and skipped ${namesOf(others)}; --data-option sheet=NAME chooses another`)
-    if (uncomputed > 0)
-      notes.push(`formulas without a stored result count as missing, and there are ${uncomputed}; open and save the file to compute them`)
-    return { cells: sheet.member, strings, width, styles: await readStyles(source, styles), countsFrom1904 }
+    const size = await measureSheet(source, sheet.member)
+    if (size.rows > 0) filled.push({ sheet, ...size })
+    if (size.rows > 1) break
   }
-  throw refuse(wanted === undefined ? 'no visible sheet has values' : `the sheet ${quote(wanted)} has no values`)
+  if (filled.length === 0) throw refuse(wanted === undefined ? 'no visible sheet has values' : `the sheet ${quote(wanted)} has no values`)
+  const { sheet, width, uncomputed } = filled.find(({ rows }) => rows > 1) ?? filled[0]
+  const others = sheets.filter(other => other !== sheet)
+  if (wanted === undefined && others.length > 0)
+    notes.push(`read the sheet ${quote(sheet.name)} and skipped ${namesOf(others)}; --data-option sheet=NAME chooses another`)
+  if (uncomputed > 0)
+    notes.push(`${counted(uncomputed, 'formula')} without a stored result will count as missing; open and save the file to compute them`)
+  return { cells: sheet.member, strings, width, styles: await readStyles(source, styles), countsFrom1904 }
 }
 
 /** A date is stored as a number, and only the format of its cell's style tells the two apart. */

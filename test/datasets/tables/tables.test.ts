@@ -90,6 +90,8 @@ t.test('stray quotes in a TSV file never join rows without a word', async t => {
 
   const quoted = await readCsv(tsv(['"two\nlines"', '"a\tb"', '"say ""hi"""']))
   t.strictSame([quoted.columns.text, quoted.notes], [['two\nlines', 'a\tb', 'say "hi"'], []], 'real quoting is kept')
+  const allQuoted = (texts: string[]) => tsv(texts).replace(/^(\w+)\t/gm, '"$1"\t')
+  await t.rejects(readCsv(allQuoted(['"a"', '"b"', '"cut off'])), /row 4: a quote is opened and not closed; .* quote=none/)
   const mixed = await readCsv(tsv(['"a\tb"', '"WIN', 'ok', 'tv 42"']))
   t.match(mixed.notes, [/quotes join lines that look like records in 1 row, first in row 3; .* quote=none/])
   const commas = tsv(cases['closed on a later line']).replaceAll('\t', ',')
