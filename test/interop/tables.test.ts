@@ -33,7 +33,9 @@ await t.test('tables written by Python', { skip: python.skip, timeout: 300_000 }
     for (const [name, path] of filesIn('arrow')) {
       const found = await readAll(arrowFormat, path)
       t.strictSame(found.columns, expected.types, name)
-      t.strictSame(found.fields, { ...fields, category: { ...fields.category, isCategorical: true } }, name)
+      // Parquet counts a null as one item, so it takes lists of one item or none for a fixed size.
+      const differing = { category: { ...fields.category, isCategorical: true }, 'point.y': { ...fields['point.y'], shape: [-1] } }
+      t.strictSame(found.fields, { ...fields, ...differing }, name)
     }
   })
 

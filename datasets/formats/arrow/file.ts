@@ -33,7 +33,7 @@ function aligned(bytes: Uint8Array): Uint8Array {
 }
 
 function decode(messages: Uint8Array[]): Table {
-  return tableFromIPC(messages.map(aligned), { useBigInt: true, useBigIntTimestamp: true })
+  return tableFromIPC(messages.map(aligned), { useBigInt: true, useBigIntTimestamp: true, useDecimalInt: true })
 }
 
 /** Reads batches from one Arrow file or stream. Its methods throw MalformedError if the data is damaged. */

@@ -72,7 +72,9 @@ function scalars(level: Level): ArrayLike<Value> {
   const isPlain = (type.typeId === Type.Int && type.bitWidth < 64) || (type.typeId === Type.Float && !(values instanceof Uint16Array))
   if (isPlain && nullCount === 0) return values as NumberArray
   const numbers = new Float64Array(length)
-  for (let i = 0; i < length; i++) numbers[i] = Number(at(i) ?? Number.NaN)
+  // Parsing rounds a decimal once, whereas dividing its digits can round twice.
+  const toNumber = logical.typeId === Type.Decimal ? (digits: unknown) => Number(`${digits}e${-logical.scale}`) : Number
+  for (let i = 0; i < length; i++) numbers[i] = toNumber(at(i) ?? Number.NaN)
   return numbers
 }
 
