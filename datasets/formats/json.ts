@@ -184,7 +184,7 @@ function chooseFields(files: { counts: Map<string, KeyCounts> }[], context: Inde
 /** Many programs write numbers as strings, so only a leading zero shows that strings of digits are text. */
 function holdsCodes(name: string, counts: KeyCounts[], context: IndexContext): boolean {
   const code = counts.find(count => count.code !== undefined)?.code
-  // A trained model decides by itself what a column means.
+  // A trained model or the training split decides what a column means.
   if (code === undefined || context.columnHint !== undefined || context.useNewTableRule?.() === false) return false
   context.note(`read column ${quote(name)} as text, because it has strings with a leading zero, such as ${quote(code)}`)
   return true

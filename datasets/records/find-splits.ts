@@ -1,7 +1,8 @@
 import { InvalidParametersError, invariant, NotFoundError, nearest } from '../../common/index.ts'
 import { formats } from '../formats/index.ts'
+import { isLabelColumn } from '../formats/tables/label-column.ts'
 import { resolveTables } from '../formats/tables/table-folders.ts'
-import type { Format, IndexContext, SplitIndex } from '../formats/types.ts'
+import type { Field, Format, IndexContext, SplitIndex } from '../formats/types.ts'
 import { isTarName } from '../formats/webdataset.ts'
 import { printable, type UriOptions } from '../options.ts'
 import type { DataStorage, Listing } from '../storage/index.ts'
@@ -82,12 +83,22 @@ export async function indexSources(sources: Source[], context: IndexContext): Pr
       name === undefined ? await recognize(listing, found.length === 0 ? context : { ...context, split: 'test' }) : formatNamed(name)
     found.push({
       format: format.name,
-      ...(await format.index(listing, found.length === 0 ? context : { ...context, split: 'test', training: found[0]! }))
+      ...(await format.index(listing, found.length === 0 ? context : testContext(context, found[0]!)))
     })
   }
   const [first, last] = [found[0]!, found.at(-1)!]
   const test = found.length > 1 ? (last.test ?? last.train) : first.test
   return { train: { format: first.format, index: first.train }, ...(test && { test: { format: last.format, index: test } }) }
+}
+
+/** A column of text in the training data is text in separate test data too, even if that holds only values such as `007` or `NA`. */
+function testContext(context: IndexContext, training: NonNullable<IndexContext['training']>): IndexContext {
+  const { fields } = training.train
+  const names = fields.map(field => field.name)
+  const isCategory = ({ name, type }: Field) => type === 'string' && !isLabelColumn(name, names, context)
+  const categories = new Set(context.options.has('tokenizer') ? [] : fields.filter(isCategory).map(field => field.name))
+  const columnHint = context.columnHint ?? (name => (categories.has(name) ? { isVerbatim: true } : undefined))
+  return { ...context, split: 'test', training, columnHint }
 }
 
 async function recognize(listing: Listing, context: IndexContext): Promise<Format> {

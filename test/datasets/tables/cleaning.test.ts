@@ -125,6 +125,13 @@ t.test('a category is never missing, also for a model whose description has no c
   t.equal(description.version, 1, 'release 0.2.0 can read the description')
 })
 
+t.test('separate test data in another format has the categories of the training data', async t => {
+  const rows = table({ region: ['NA', 'EU'], code: ['007', '7'] })
+  const dataset = await openDataset(`${write('parquet', toParquet(rows))}?test-data=${write('csv', toCsv(rows))}`)
+  t.teardown(() => dataset.close())
+  t.same((await dataset.test.load([0, 1])).inputs, (await dataset.train.load([0, 1])).inputs)
+})
+
 t.test('spellings of one category are merged, except in a run that began without that', async t => {
   const path = write('parquet', toParquet(table({ zip: ['94110', '94110.0', ' 94110', '3.1', '3.10', '', null] })))
   const merged = await read(path)
