@@ -20,7 +20,7 @@ const modules: Record<string, string[]> = {
   mesh: ['common', 'common/protobuf', 'native'],
   'mesh/simulation': ['common', 'native', 'mesh'],
   'actors/runtime': ['common', 'common/protobuf', 'native', 'mesh'],
-  'actors/jobs': ['common', 'native', 'mesh', 'actors/runtime'],
+  'actors/jobs': ['common', 'common/text', 'native', 'mesh', 'actors/runtime'],
   'actors/training': ['common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'models', 'datasets'],
   'actors/inference': ['common', 'common/text', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'models', 'datasets'],
   'actors/node': ['common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'actors/inference'],

@@ -80,7 +80,7 @@ export class RecordStore {
       this.forget(now, 0)
       if (this.#isFull(known === undefined, size, room))
         throw new OverloadedError(
-          `this mesh has reached its limit of ${this.#most} records; the records of finished jobs expire within an hour`
+          `this mesh has reached its limit of ${this.#most} records; delete ended jobs with mesh rm, which frees their records within an hour`
         )
     }
     this.#records.set(id, record)

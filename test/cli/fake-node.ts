@@ -202,6 +202,18 @@ export class FakeNode implements LocalNode {
     return `12D3KooW${member}`
   }
 
+  async pin(id: string) {
+    this.#known(id)
+    return { job: id, warnings: [] }
+  }
+
+  unpin = this.pin
+  removeJob = this.pin
+
+  async retention() {
+    return { maxAgeMs: 1000, maxBytes: 0, maxJobs: 0, bytes: 0, jobs: [], warnings: [] }
+  }
+
   async recover(actor: string, { force }: RecoverOptions): Promise<Recovery> {
     if (!force)
       throw new InvalidParametersError(`${actor} lacks 2 of its 3 voters (b, c): bring them back, or force it and lose what only they held`)

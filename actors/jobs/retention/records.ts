@@ -6,7 +6,7 @@ import type { Mesh, MeshRecord } from '../../../mesh/index.ts'
 import { FORGOTTEN_RECORD_TTL_MS } from '../agent/record-expiry.ts'
 import { checkRecord, decodeOrUndefined, jobResultSchema, RECORD_FORMAT } from '../records.ts'
 import type { RetentionSettings } from '../types.ts'
-import { DEFAULT_RETENTION, MAX_KEPT_JOBS } from './core.ts'
+import { DEFAULT_RETENTION, MAX_KEPT_JOBS } from './rules.ts'
 
 const KIND = 'job-retention'
 const SETTINGS_KEY = 'settings'

@@ -1,7 +1,7 @@
 /**
  * Keeps ended jobs until a user or a rule deletes them.
  *
- * What protects a job, and its deletion, are replicated marks (records.ts). Once a minute each node applies the rules (core.ts) and marks
+ * What protects a job, and its deletion, are replicated marks (records.ts). Once a minute each node applies the rules (rules.ts) and marks
  * the jobs that they select as deleted. Every node then deletes its own copy, also one that was down and learns of the mark later. A node
  * that knows of a protection ignores a deletion by rule, so a pin wins against a node that has not heard of it.
  */
@@ -15,8 +15,8 @@ import { releaseOf, supports } from '../compatibility.ts'
 import type { Files } from '../files/file-exchange.ts'
 import { completeCheckpoints, partsOf } from '../files/offers.ts'
 import type { KeepReason, RetentionSettings, RetentionStatus } from '../types.ts'
-import { type EndedJob, HOW_TO_MAKE_ROOM, MAX_KEPT_JOBS, planDeletions, spaceWarnings, totalBytes } from './core.ts'
 import { RETENTION_FEATURE, RetentionRecords } from './records.ts'
+import { type EndedJob, HOW_TO_MAKE_ROOM, MAX_KEPT_JOBS, planDeletions, spaceWarnings, totalBytes } from './rules.ts'
 
 /** How often the rules are applied. The first time is this long after the start, when the node has caught up with the mesh's records. */
 const SWEEP_INTERVAL_MS = 60_000

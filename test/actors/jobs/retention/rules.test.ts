@@ -1,5 +1,5 @@
 import t from 'tap'
-import { DEFAULT_RETENTION, type EndedJob, MAX_KEPT_JOBS, planDeletions, spaceWarnings } from '../../../../actors/jobs/retention/core.ts'
+import { DEFAULT_RETENTION, type EndedJob, MAX_KEPT_JOBS, planDeletions, spaceWarnings } from '../../../../actors/jobs/retention/rules.ts'
 
 const DAY = 86_400_000
 const NOW = 1000 * DAY
