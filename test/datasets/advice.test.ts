@@ -77,7 +77,7 @@ t.test('a list of images may have a header, class names and no extensions', asyn
   t.equal((await list('train.csv', 'name,label', i => `n${i % 3},${i % 2}`)).dataset.format, 'csv', 'a table without images stays one')
   const fractions = list('train.csv', 'image,score', i => `i${i}.pgm,${i}.5`)
   await t.rejects(fractions, { exitCode: 2, message: /train.csv:2: expected an image path followed by a class/ })
-  t.match((await list('train.csv', 'image,size,label', i => `i${i}.pgm,${i},${i % 2}`)).notes, /to train on the images that 'image' names/)
+  t.match((await list('train.csv', 'image,size,label', i => `i${i}.pgm,${i},${i % 2}`)).notes, /is read as a list of 15 images/)
 })
 
 t.test('values that are probably not meant as they are read get a warning', async t => {
