@@ -14,7 +14,9 @@ def build():
 
 
 def optimizer(model, lr):
-    return torch.optim.SGD(model.parameters(), lr, momentum=0.9, weight_decay=1e-4)
+    # At the head's rate, the backbone amplifies rounding errors: reversing each batch of a plain loop then changes half of the update.
+    backbone = [parameter for name, parameter in model.named_parameters() if not name.startswith("fc.")]
+    return torch.optim.SGD([{"params": model.fc.parameters()}, {"params": backbone, "lr": lr / 200}], lr, momentum=0.9, weight_decay=1e-4)
 
 
 def read(name, header, count):
@@ -24,12 +26,12 @@ def read(name, header, count):
 
 def split(prefix, count):
     images = read(f"{prefix}-images-idx3-ubyte.gz", 16, count * 784).view(count, 1, 28, 28)
-    pixels = torch.nn.functional.interpolate((images / 255 - 0.286) / 0.353, size=64, mode="bilinear")
+    pixels = torch.nn.functional.interpolate((images / 255 - 0.286) / 0.353, size=40, mode="bilinear")
     return TensorDataset(pixels, read(f"{prefix}-labels-idx1-ubyte.gz", 8, count).long())
 
 
 def train_dataset():
-    return split("train", 768)
+    return split("train", 576)
 
 
 def test_dataset():

@@ -34,6 +34,7 @@ def flat(model):
     return parameters_to_vector(model.parameters()).detach().double()
 
 
+torch.set_num_threads(1)
 torch.manual_seed(1)
 model = file.build().train()
 initial = flat(model)
