@@ -235,7 +235,7 @@ function reconcileSlots(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   }
   if (s.phase === 'waiting' && s.starting.size > 0) effects.push(...enter(s, 'starting', '', []))
   else if (s.phase !== 'paused' && used.size + s.starting.size === 0 && !whole)
-    effects.push(...enter(s, 'waiting', 'other jobs are still releasing their devices', []))
+    effects.push(...enter(s, 'waiting', 'the devices that it was given are not free yet', []))
   // A member of the group is released by the next generation.
   const grouped = new Set(s.group?.members.map(m => m.trainer))
   for (const e of s.trainers.values()) {
