@@ -1,7 +1,7 @@
 /**
  * Fills in a command's flags from the environment and from a configuration file. The flag `--foo-bar` is the variable `GRADMESH_FOO_BAR`
  * and the key `foo-bar`. Everything is derived from the command's own options, so a new flag needs no change here: it takes several values
- * if its description says "may be repeated", and it is a path if its placeholder is `<file>`, `<dir>` or `<path>`.
+ * if its description says "may be repeated", and its placeholder, such as `<file>`, says whether it is a path.
  */
 import { readFile, stat } from 'node:fs/promises'
 import { homedir } from 'node:os'
@@ -9,11 +9,22 @@ import { dirname, resolve } from 'node:path'
 import type { Command, Option } from 'commander'
 import { decodeText, InvalidParametersError, nearest } from '../common/index.ts'
 import { isRemote } from '../datasets/storage/location.ts'
+import { dataUri } from '../library/data-uri.ts'
 import type { World } from './context.ts'
 
 const MAX_FILE_BYTES = 1024 * 1024
 /** GRADMESH_PYTHON selects the interpreter of the benchmarks. Setting it must not make a node run the code of PyTorch jobs. */
 const RENAMED_VARIABLES: Record<string, string> = { python: 'GRADMESH_JOIN_PYTHON' }
+
+/** The values that are paths, by the placeholder of their flag. */
+const PATH_PATTERNS: Record<string, RegExp | undefined> = {
+  file: /^/,
+  dir: /^/,
+  // A program's name without a slash is looked up on the PATH.
+  path: /\//,
+  // A name such as `top-k:0.01` or `mlp?dropout=0.1` has no dot or slash before its options.
+  'name|file': /^[^?:]*[./]/
+}
 
 /** The value of one variable or key, before it is parsed. */
 interface Setting {
@@ -34,19 +45,23 @@ interface Setting {
  * @throws InvalidParametersError for a file, key or value that is invalid, even if the value is overridden
  */
 export async function applyConfiguration(command: Command, world: Pick<World, 'env' | 'cwd'>, alternatives: string[] = []): Promise<void> {
-  const options = optionsByName(command)
-  const apply = (settings: Setting[], source: 'env' | 'config'): void => {
-    const isGiven = (key: string) => ![undefined, 'default', source].includes(command.getOptionValueSource(key))
-    for (const setting of settings) {
-      const key = setting.option.attributeName()
-      const value = parse(setting)
-      if (!(alternatives.includes(key) ? alternatives : [key]).some(isGiven)) command.setOptionValueWithSource(key, value, source)
-    }
-  }
-  apply(fromEnvironment(options, world), 'env')
+  apply(command, fromEnvironment(optionsByName(command), world), 'env', alternatives)
+  await applyConfigurationFile(command, world.cwd, alternatives)
+}
+
+/** Like {@link applyConfiguration}, but ignores the environment. */
+export async function applyConfigurationFile(command: Command, cwd: string, alternatives: string[] = []): Promise<void> {
   const file: string | undefined = command.getOptionValue('config')
-  options.delete('config')
-  if (file !== undefined) apply(await fromFile(options, resolve(world.cwd, file)), 'config')
+  if (file !== undefined) apply(command, await fromFile(command, resolve(cwd, file)), 'config', alternatives)
+}
+
+function apply(command: Command, settings: Setting[], source: 'env' | 'config', alternatives: string[]): void {
+  const isGiven = (key: string) => ![undefined, 'default', source].includes(command.getOptionValueSource(key))
+  for (const setting of settings) {
+    const key = setting.option.attributeName()
+    const value = parse(setting)
+    if (!(alternatives.includes(key) ? alternatives : [key]).some(isGiven)) command.setOptionValueWithSource(key, value, source)
+  }
 }
 
 function optionsByName(command: Command): Map<string, Option> {
@@ -72,7 +87,9 @@ function fromEnvironment(options: Map<string, Option>, { env, cwd }: Pick<World,
   })
 }
 
-async function fromFile(options: Map<string, Option>, path: string): Promise<Setting[]> {
+async function fromFile(command: Command, path: string): Promise<Setting[]> {
+  const options = optionsByName(command)
+  options.delete('config')
   // The package is CommonJS, so a bundle gives it only a default export.
   const { isAlias, isMap, isScalar, isSeq, LineCounter, parseDocument } = (await import('yaml')).default
   const lineCounter = new LineCounter()
@@ -86,14 +103,18 @@ async function fromFile(options: Map<string, Option>, path: string): Promise<Set
   }
   const { contents } = document
   if (contents === null || (isScalar(contents) && contents.value === null)) return []
-  if (!isMap(contents)) throw new InvalidParametersError(`${path} is not a configuration file: it must have lines such as 'gpus: 4'`)
+  if (!isMap(contents))
+    throw new InvalidParametersError(
+      `${path} is not a configuration file: it must have lines such as '${options.has('gpus') ? 'gpus: 4' : 'epochs: 5'}'`
+    )
 
   return contents.items.map(({ key, value }) => {
     const name = String(key)
     const line = place(key?.range[0])
     const option = options.get(name)
     if (option === undefined) {
-      const advice = nearest(name, options.keys()) || '; the keys are the flags of mesh join --help without their dashes, except config'
+      const advice =
+        nearest(name, options.keys()) || `; the keys are the flags of mesh ${command.name()} --help without their dashes, except config`
       throw new InvalidParametersError(`${line}: unknown key '${name.slice(0, 40)}'${advice}`)
     }
     const origin = `${line}: ${name}`
@@ -109,7 +130,7 @@ async function fromFile(options: Map<string, Option>, path: string): Promise<Set
     let texts: string[]
     if (isSeq(node) && isRepeatable(option)) texts = node.items.map(textOf)
     else if (isSeq(node) && option.description.includes('comma-separated')) texts = [node.items.map(textOf).join(',')]
-    else if (isMap(node) && option.flags.includes('<key=value>'))
+    else if (isMap(node) && /<(\w+=\w+|labels)>/.test(option.flags))
       texts = node.items.map(pair => `${textOf(pair.key)}=${textOf(pair.value)}`)
     else texts = [textOf(node)]
     return { name, option, texts, origin, folder: dirname(path) }
@@ -154,8 +175,8 @@ function parse({ name, option, texts, origin, folder }: Setting): unknown {
 
 /** Resolves the value of a flag that takes a path. It expands `~/`, because no shell has done so. */
 function withAbsolutePath(option: Option, text: string, folder: string): string {
-  // A program's name without a slash is looked up on the PATH.
-  const isPath = /<(file|dir)>/.test(option.flags) || (option.flags.includes('<path>') && text.includes('/'))
-  if (!isPath || isRemote(text)) return text
-  return text.startsWith('~/') ? resolve(homedir(), text.slice(2)) : resolve(folder, text)
+  const [, placeholder = ''] = /<(.*)>/.exec(option.flags) ?? []
+  const expanded = text.startsWith('~/') ? resolve(homedir(), text.slice(2)) : text
+  if (placeholder === 'uri') return dataUri(expanded, {}, folder)
+  return PATH_PATTERNS[placeholder]?.test(text) && !isRemote(text) ? resolve(folder, expanded) : text
 }

@@ -5,18 +5,18 @@ import { resolve } from 'node:path'
 import type { Command } from 'commander'
 import type { InferenceOptions, InferenceService, ResultOptions, WrittenResults } from '../actors/inference/client.ts'
 import type { InferenceSpec } from '../actors/inference/types.ts'
-import { DEFAULT_PRIORITY, MAX_PRIORITY, type NodeService } from '../actors/training/service-types.ts'
+import type { NodeService } from '../actors/training/service-types.ts'
 import { InvalidParametersError } from '../common/index.ts'
+import { pick } from '../common/options/index.ts'
 import { count, percent, plain } from '../common/text/index.ts'
 import { isRemote } from '../datasets/storage/location.ts'
-import { DATA_FLAGS } from '../library/option-names.ts'
+import { DATA_FLAGS, type DataFlags, dataRoots, dataUri } from '../library/data-uri.ts'
+import { inferenceOptions, localOptions, resultOptions as runOptions } from '../library/run-options.ts'
 import type { Context } from './context.ts'
 import { findNode, otherNode } from './control/discover.ts'
 import { serveEmbedded } from './control/embedded.ts'
-import { addDataOptions, DATA_HELP, type DataFlags, dataUri } from './data-options.ts'
 import { abortable } from './interrupt.ts'
-import { atNode, dataRoots, flag, list, nodeCommand, text } from './options.ts'
-import { after, integer, oneOf, trainers, where } from './parse.ts'
+import { addFlags, atNode, nodeCommand } from './options.ts'
 import { withRemoteFiles } from './remote-run.ts'
 import { nodeLogger } from './terminal/logger.ts'
 
@@ -36,27 +36,9 @@ export const OUT_HELP = 'the output file or URL, whose extension chooses the for
 
 /** Creates a command with the argument and the flags of an inference job. */
 export function inferenceCommand(name: InferenceSpec['task'], description: string): Command {
-  const command = nodeCommand(name, description)
-    .argument('<model>', "a run folder, a job's id, an ONNX file, or a Caffe net (.prototxt) with --weights")
-    .addOption(flag('--weights <file>', 'the weights of a Caffe net, as a .caffemodel file', text))
-    .addOption(flag('--data <uri>', `${DATA_HELP}; the default is the data that the model was trained on`, text))
-    .addOption(flag('--split <name>', 'the split to use: train or test (default: test, if the data has one)', oneOf('train', 'test')))
-  return addDataOptions(command)
-    .addOption(flag('--loss <name>', 'the loss that the model was trained with, if the model does not say so', text))
-    .addOption(flag('--batch <n>', 'batch size per device (default: up to 256, depending on the size of a sample)', integer(1, 1_000_000)))
-    .addOption(flag('--trainers <n|min..max|all>', 'number of devices; a range uses as many as are available (default: all)', trainers))
-    .addOption(
-      flag('--priority <n>', `scheduling priority from 0 to ${MAX_PRIORITY} (default: ${DEFAULT_PRIORITY})`, integer(0, MAX_PRIORITY))
-    )
-    .addOption(flag('--where <labels>', 'use only nodes with these labels, such as gpu=h200; device=cpu selects CPUs', where))
-    .addOption(flag('--after <job>', 'start after this job succeeds; JOB:failed and JOB:any work too; may be repeated', after))
-    .addOption(flag('--name <text>', 'a display name for the job', text))
-    .option('--wait', 'wait for devices or labels that the mesh does not have yet, instead of failing')
-    .option('--share-data', 'serve the files of --data from this node to the other nodes (docs/storage.md)')
-    .option('--detach', 'submit the job and exit; mesh fetch gets its results (requires a running node)')
-    .option('--embedded', "use this machine's devices directly even if a node runs on it")
-    .addOption(flag('--python <path>', 'without a node, the Python interpreter that runs a PyTorch model (docs/pytorch.md)', text))
-    .addOption(list('--data-root <dir>', 'without a node, allow --data to read only from this folder or URL prefix; may be repeated', text))
+  const model = "a run folder, a job's id, an ONNX file, or a Caffe net (.prototxt) with --weights"
+  const placement = { ...pick(runOptions, 'detach'), ...pick(localOptions, 'embedded', 'python', 'dataRoot') }
+  return addFlags(nodeCommand(name, description).argument('<model>', model), { ...inferenceOptions, ...placement })
 }
 
 type Client = typeof import('../actors/inference/client.ts')
@@ -76,8 +58,8 @@ export async function runInference(
   if (flags.embedded && (flags.detach || flags.node !== undefined)) {
     throw new InvalidParametersError('--embedded runs the job inside this command, so it cannot be combined with --detach or --node')
   }
-  const { split, layers, keep, loss, batch, topK, trainers, priority, where, after, name, wait, shareData } = flags
-  const settings = { split, layers, keep, loss, batch, topK, trainers, priority, where, after, name, wait, shareData }
+  const { split, layers, keep, loss, batch, topK, trainers, priority, slice, where, after, name, wait, shareData } = flags
+  const settings = { split, layers, keep, loss, batch, topK, trainers, priority, slice, where, after, name, wait, shareData }
   const data = dataOf(context, flags)
   const client = await import('../actors/inference/client.ts')
   await withModelPaths(context, given, flags, (paths, signal) =>

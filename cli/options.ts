@@ -1,8 +1,6 @@
-import { resolve } from 'node:path'
 import { Command, Option } from 'commander'
+import { type Declarations, dashed, optionsFor, type Parser } from '../common/options/index.ts'
 import { quote } from '../common/text/index.ts'
-import { isRemote } from '../datasets/storage/location.ts'
-import type { Parser } from './parse.ts'
 
 /** Creates a flag whose parser receives the flag's name, for use in error messages, and the value so far if the flag is repeated. */
 export function flag<T>(flags: string, description: string, parser: Parser<T>, fallback?: T): Option {
@@ -20,9 +18,25 @@ export function list(flags: string, description: string, parser: Parser<string>)
 /** Accepts any string. */
 export const text: Parser<string> = (_, value) => value
 
-/** Resolves the values of `--data-root`, which are folders or URLs. */
-export function dataRoots(roots: string[] | undefined, cwd: string): string[] | undefined {
-  return roots?.map(root => (isRemote(root) ? root : resolve(cwd, root)))
+/** Adds the flags of declared options. The common ones come first in the help, and the others under the headings of their groups. */
+export function addFlags(command: Command, options: Declarations): Command {
+  for (const [name, { type, value, help, common, group, ...defaults }] of Object.entries(options)) {
+    const fallback = defaults.defaultHelp ?? defaults.default ?? defaults.implied
+    const withDefault = help.replace(/( \((docs\/[^)]*)\))?$/, (_, link, page) => ` (default: ${fallback}${link ? `; ${page}` : ''})`)
+    const description = value === undefined || fallback === undefined ? help : withDefault
+    const long = `--${dashed(name)}`
+    const option = value === undefined ? new Option(long, description) : flag(`${long} ${value}`, description, type)
+    command.addOption(common || group === undefined ? option : option.helpGroup(`${group}:`))
+  }
+  return command
+}
+
+/** Adds the `--no-` form of each switch that a resumed run inherits. */
+export function addNegations(command: Command, options: Declarations): Command {
+  for (const { name, value, onResume } of optionsFor(options, 'spec')) {
+    if (value === undefined && onResume === undefined) command.addOption(new Option(`--no-${dashed(name)}`).hideHelp())
+  }
+  return command
 }
 
 /** Creates a subcommand with the `--json` flag. */

@@ -1,24 +1,12 @@
 import { existsSync } from 'node:fs'
 import { dirname, resolve } from 'node:path'
+import { readingOptions } from '../actors/training/service-types.ts'
+import { type OptionValues, valuesFor } from '../common/options/index.ts'
 import { isRemote, toPath } from '../datasets/storage/location.ts'
 import { BUILT_IN_NAMES, joinUri, parseUri, type UriParts, withOptions } from '../datasets/uri.ts'
 
-/** The flags that say how to read a dataset. Each becomes an option of the dataset's URI, so the URI alone describes the data. */
-export interface DataFlags {
-  label?: string[]
-  input?: string[]
-  testData?: string
-  testFraction?: number
-  /** Holds out whole groups of samples that have the same value in this column, which is then not an input by default. */
-  splitBy?: string
-  /** Holds out the latest samples by this column of dates or numbers. `COLUMN=VALUE` holds out those after the value. */
-  splitAfter?: string
-  augment?: string
-  tokenizer?: string
-  skipBad?: boolean
-  ignoreLabel?: number
-  dataOption?: string[]
-}
+export type DataFlags = OptionValues<typeof readingOptions>
+export const DATA_FLAGS = Object.keys(readingOptions) as (keyof DataFlags)[]
 
 /** The options whose values are paths. */
 const PATH_OPTIONS = ['test-data', 'tokenizer', 'root', 'test-root']
@@ -28,21 +16,11 @@ const PATH_OPTIONS = ['test-data', 'tokenizer', 'root', 'test-root']
  * directory. A path that does not exist here is left unchanged, since it may be relative to one of the node's data roots.
  */
 export function dataUri(data: string, flags: DataFlags, cwd: string): string {
-  const { label, input, testData, testFraction, splitBy, splitAfter, augment, tokenizer, skipBad, ignoreLabel, dataOption = [] } = flags
-  const named = {
-    label,
-    input,
-    'test-data': testData,
-    'test-fraction': testFraction,
-    'split-by': splitBy,
-    'split-after': splitAfter,
-    augment,
-    tokenizer,
-    'skip-bad': skipBad && 1,
-    'ignore-label': ignoreLabel
-  }
+  const { ignoreLabel, dataOption = [] } = flags
+  const named = { ...valuesFor(readingOptions, 'data', flags), 'ignore-label': ignoreLabel }
+  const textOf = (value: unknown): string => (value === true ? '1' : String(value))
   const options: UriParts['options'] = [
-    ...Object.entries(named).flatMap(([name, values]) => [values ?? []].flat().map((value): [string, string] => [name, String(value)])),
+    ...Object.entries(named).flatMap(([name, values]) => [values ?? []].flat().map((value): [string, string] => [name, textOf(value)])),
     ...dataOption.map((option): [string, string] => [option.split('=', 1)[0]!, option.includes('=') ? option.replace(/^.*?=/s, '') : '1'])
   ]
   const parts = parseUri(withOptions(data, options))
@@ -56,6 +34,11 @@ export function dataUri(data: string, flags: DataFlags, cwd: string): string {
     location: builtIn ? parts.location : absolute(parts.location, cwd),
     options: parts.options.map(([name, value]) => [name, PATH_OPTIONS.includes(name) && value !== '' ? absoluteUri(value) : value])
   })
+}
+
+/** Resolves the values of `--data-root`, which are folders or URLs. */
+export function dataRoots(roots: string[] | undefined, cwd: string): string[] | undefined {
+  return roots?.map(root => (isRemote(root) ? root : resolve(cwd, root)))
 }
 
 /** Resolves a path, a pair of paths with a comma between them, or a glob pattern. */

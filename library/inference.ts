@@ -21,10 +21,12 @@ import {
 import type { NodeService } from '../actors/training/index.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import { type ArrayData, writeArrays } from './arrays.ts'
-import { type DataFlags, dataUri } from './data-uri.ts'
-import { DATA_FLAGS, INFERENCE_OPTIONS } from './option-names.ts'
+import { DATA_FLAGS, type DataFlags, dataUri } from './data-uri.ts'
+import { inferenceOptions } from './run-options.ts'
 import { checkOptionNames, Session, type SessionOptions } from './session.ts'
 import type { Run } from './train.ts'
+
+const INFERENCE_OPTIONS = Object.keys(inferenceOptions)
 
 /** The result of `train`, a run folder, an ONNX file, a Caffe net with `weights`, or with `node` the id of a training job. */
 export type ModelSource = string | Pick<Run, 'model'>
@@ -135,7 +137,7 @@ function withJobOptions<T>(
     const data = await dataOf(session, model, options)
     const shareData = options.shareData ?? (typeof options.data === 'object' && (await session.hasOtherNodes()))
     const settings = Object.fromEntries(Object.entries(options).filter(([name]) => !['node', 'python', ...DATA_FLAGS].includes(name)))
-    const node = await session.node(options.trainers ?? 'all')
+    const node = await session.node({ trainers: options.trainers ?? 'all' })
     return await run(node, { ...settings, model: existsSync(model) ? resolve(model) : model, data, shareData, onWarning: session.warn })
   })
 }

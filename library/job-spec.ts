@@ -1,82 +1,16 @@
 import { resolve } from 'node:path'
 import { withPluginPaths } from '../actors/training/plugins/references.ts'
-import type { JobSpec } from '../actors/training/service-types.ts'
+import { DEFAULT_BATCH, EXPLICIT_FIELDS, type JobSpec, jobOptions, MAX_EPOCHS } from '../actors/training/service-types.ts'
 import { InvalidParametersError } from '../common/index.ts'
-import { type DataFlags, dataUri } from './data-uri.ts'
-import { isSameAlgorithm, optimizerOf, scheduleOf, type UpdateFlags } from './update-settings.ts'
+import { type OptionValues, optionsFor, valuesFor, withoutImplied } from '../common/options/index.ts'
+import { dataUri } from './data-uri.ts'
+import { isSameAlgorithm, optimizerOf, scheduleOf } from './update-settings.ts'
 
 /** The flags of `mesh train` that describe the job. */
-export interface JobFlags extends UpdateFlags, DataFlags {
-  model?: string
-  /** A Caffe solver, given instead of a model. */
-  solver?: string
-  engine?: string
-  loss?: string
-  freeze?: string[]
-  weights?: string
-  replaceHead?: boolean
-  lora?: number
-  loraAlpha?: number
-  loraTarget?: string[]
-  labelSmoothing?: number
-  precision?: 'fp32' | 'fp16' | 'bf16'
-  deterministic?: boolean
-  syncBatchNorm?: boolean
-  threads?: number
-  data?: string
-  shareData?: boolean
-  strategy?: string
-  strategyOption?: Record<string, string | number | boolean>
-  codec?: string
-  aggregate?: string
-  stages?: number
-  backupWorkers?: number
-  trainers?: JobSpec['trainers']
-  priority?: number
-  slice?: number
-  where?: Record<string, string>
-  after?: JobSpec['after']
-  epochs?: number
-  steps?: number
-  /** The batch size of each trainer. With `balance`, it is the most samples that a trainer computes at once. */
-  batch?: number
-  globalBatch?: number
-  /** Splits `globalBatch` in proportion to the measured speed of the trainers. */
-  balance?: boolean
-  lr?: number
-  accumulate?: number
-  seed?: number
-  onSplit?: 'wait' | 'continue'
-  wait?: boolean
-  logEvery?: number
-  scaleLr?: boolean
-  /** Restarts a trainer that takes more than this many milliseconds for its own part of a step. 0 turns off a resumed run's timeout. */
-  stepTimeout?: number
-  checkpointEvery?: number
-  evaluateEvery?: number
-  keepBest?: JobSpec['keepBest']
-  earlyStop?: number
-  name?: string
-  /** With `resume`, begins the checkpoint's unfinished epoch again, so that the data and the seed may change. */
-  restartEpoch?: boolean
-}
+export type JobFlags = OptionValues<typeof jobOptions>
 
-/** The epoch limit of a job that is limited only by `--steps`. */
-const MAX_EPOCHS = 1_000_000
-
-/** The values of flags that neither the command line nor the resumed run specifies. */
-export const defaults = {
-  strategy: 'allreduce',
-  trainers: 'all',
-  epochs: 3,
-  batch: 32,
-  lr: 0.01,
-  seed: 1,
-  onSplit: 'wait',
-  wait: false,
-  logEvery: 10,
-  scaleLr: false
-} as const satisfies Partial<JobSpec>
+/** The node fills in the other defaults. A sweep finds its finished trials by a hash of these specifications, so the list must not grow. */
+const defaults = { ...Object.fromEntries(EXPLICIT_FIELDS.map(name => [name, jobOptions[name].default])), batch: DEFAULT_BATCH }
 
 /**
  * Builds the job that `flags` describe.
@@ -96,56 +30,17 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
   const data = flags.data ?? earlier?.data
   if (model === undefined) throw new InvalidParametersError('--model is missing; for example --model lenet')
   if (data === undefined) throw new InvalidParametersError('--data is missing; for example --data digits')
-  const spec: JobSpec & Pick<JobFlags, 'restartEpoch'> = {
+  const spec = withoutImplied(jobOptions, {
     ...defaults,
-    ...earlier,
-    ...defined({
-      strategy: flags.strategy,
-      trainers: flags.trainers,
-      priority: flags.priority,
-      slice: flags.slice,
-      where: flags.where,
-      after: flags.after,
-      epochs: flags.epochs ?? (flags.steps === undefined ? undefined : MAX_EPOCHS),
-      steps: flags.steps,
-      lr: flags.lr,
-      accumulate: flags.accumulate,
-      seed: flags.seed,
-      onSplit: flags.onSplit,
-      wait: flags.wait,
-      logEvery: flags.logEvery,
-      scaleLr: flags.scaleLr,
-      stepTimeout: flags.stepTimeout,
-      checkpointEvery: flags.checkpointEvery,
-      evaluateEvery: flags.evaluateEvery,
-      keepBest: flags.keepBest,
-      earlyStop: flags.earlyStop,
-      name: flags.name,
-      engine: flags.engine,
-      loss: flags.loss,
-      freeze: flags.freeze,
-      lora: flags.lora,
-      loraAlpha: flags.loraAlpha,
-      loraTargets: flags.loraTarget,
-      ignoreLabel: flags.ignoreLabel,
-      labelSmoothing: flags.labelSmoothing,
-      threads: flags.threads,
-      weights: flags.weights === undefined ? undefined : resolve(cwd, flags.weights)
-    }),
+    ...inherited(earlier),
+    ...valuesFor(jobOptions, 'spec', flags),
     model,
     data: dataUri(data, flags, cwd),
     optimizer: optimizerOf(flags, earlier?.optimizer),
     schedule: scheduleOf(flags, earlier?.schedule)
-  }
-  // A setting that is turned off is absent, so that nodes of an earlier release can take part in the job.
-  for (const key of ['replaceHead', 'deterministic', 'syncBatchNorm', 'balance'] as const) {
-    if (flags[key] ?? spec[key]) spec[key] = true
-    else delete spec[key]
-  }
-  if (flags.precision === 'fp32') delete spec.precision
-  else if (flags.precision !== undefined) spec.precision = flags.precision
-  if (spec.labelSmoothing === 0) delete spec.labelSmoothing
-  if (spec.stepTimeout === 0) delete spec.stepTimeout
+  } as JobSpec)
+  if (flags.weights !== undefined) spec.weights = resolve(cwd, flags.weights)
+  if (flags.steps !== undefined && flags.epochs === undefined) spec.epochs = MAX_EPOCHS
   // If the learning rate decayed until the old last step, it now decays until the new one.
   const { schedule } = spec
   if (flags.steps !== undefined && flags.maxSteps === undefined && 'maxSteps' in schedule && schedule.maxSteps === earlier?.steps)
@@ -153,30 +48,15 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
   // --epochs replaces the step limit of a model file or an earlier run.
   if (flags.epochs !== undefined && flags.steps === undefined) delete spec.steps
   // Options belong to the strategy they were given for.
-  if (flags.strategy !== undefined && !isSameAlgorithm(earlier?.strategy, flags.strategy)) delete spec.strategyOptions
-  if (flags.strategyOption !== undefined) spec.strategyOptions = { ...spec.strategyOptions, ...flags.strategyOption }
-  const named = defined({
-    codec: flags.codec,
-    aggregate: flags.aggregate,
-    stages: flags.stages,
-    'backup-workers': flags.backupWorkers
-  }) as Record<string, string | number>
-  if (Object.keys(named).length > 0) spec.strategyOptions = { ...spec.strategyOptions, ...named }
-  delete spec.resume
-  if (flags.restartEpoch) spec.restartEpoch = true
-  else delete spec.restartEpoch
-  // Files are shared only if this command asks for it, never because a run folder says so.
-  if (flags.shareData) spec.shareData = true
-  else delete spec.shareData
-  // The dependencies of a run have already finished when it is resumed.
-  if (flags.after === undefined) delete spec.after
+  const keepsStrategy = flags.strategy === undefined || isSameAlgorithm(earlier?.strategy, flags.strategy)
+  const given = { ...flags.strategyOption, ...valuesFor(jobOptions, 'strategy', flags) } as JobSpec['strategyOptions']
+  spec.strategyOptions = { ...(keepsStrategy && earlier?.strategyOptions), ...given }
+  if (Object.keys(spec.strategyOptions).length === 0) delete spec.strategyOptions
   if (!spec.balance) delete spec.maxBatch
   else if (flags.batch !== undefined) spec.maxBatch = flags.batch
   if (flags.batch !== undefined && !spec.balance) {
-    spec.batch = flags.batch
     delete spec.globalBatch
-  } else if (flags.globalBatch !== undefined || spec.globalBatch !== undefined) {
-    spec.globalBatch = flags.globalBatch ?? (spec.globalBatch as number)
+  } else if (spec.globalBatch !== undefined) {
     delete spec.batch
   }
   if (spec.scaleLr && spec.globalBatch !== undefined) {
@@ -187,8 +67,8 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
   return withPluginPaths(spec, path => resolve(cwd, path))
 }
 
-function defined<T extends object>(values: T): { [K in keyof T]?: Exclude<T[K], undefined> } {
-  return Object.fromEntries(Object.entries(values).filter(([, value]) => value !== undefined)) as {
-    [K in keyof T]?: Exclude<T[K], undefined>
-  }
+/** Returns the fields that a job takes over from the run that it resumes. */
+function inherited({ resume: _, ...earlier }: Partial<JobSpec> = {}): Partial<JobSpec> {
+  const reset = optionsFor(jobOptions, 'spec').flatMap(({ key, onResume }) => (onResume === 'reset' ? key : []))
+  return Object.fromEntries(Object.entries(earlier).filter(([key]) => !reset.includes(key)))
 }

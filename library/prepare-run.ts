@@ -3,27 +3,17 @@ import { basename, join, parse, resolve } from 'node:path'
 import { codeFileName, PYTORCH_ENGINE, withPytorchDefaults } from '../actors/training/engines/pytorch/names.ts'
 import { modelFileName, weightsFileName } from '../actors/training/model/file-name.ts'
 import { bundleFileName, type PluginKind, pluginsOf, withPluginPaths } from '../actors/training/plugins/references.ts'
-import type { JobSpec } from '../actors/training/service-types.ts'
-import { InvalidParametersError } from '../common/index.ts'
+import { type JobSpec, jobOptions } from '../actors/training/service-types.ts'
+import { GradmeshError, InvalidParametersError } from '../common/index.ts'
+import { dashed, type OptionValues, optionsFor } from '../common/options/index.ts'
+import { percent } from '../common/text/index.ts'
 import { parseUri } from '../datasets/uri.ts'
-import { type JobFlags, jobSpec } from './job-spec.ts'
+import { jobSpec } from './job-spec.ts'
 import { earlierRun, RunFolder, readConfig, runOf } from './run-folder.ts'
+import type { trainOptions } from './run-options.ts'
 import { checkMlflow } from './tracking/mlflow-client.ts'
 
-export interface RunFlags extends JobFlags {
-  /** The run folder. @default runs/MODEL-DATA-TIME */
-  out?: string
-  /** A run folder to continue, or one of its checkpoints to start a new run from. */
-  resume?: string
-  /** A Caffe `.solverstate` file to continue from. */
-  snapshot?: string
-  /** Runs the plug-ins that the resumed run or the model file names. Those that other options name need no permission. */
-  allowPlugins?: boolean
-  /** Whether nobody follows the job, so that it needs no run folder. */
-  detach?: boolean
-  /** The URL of an MLflow tracking server that receives the run's parameters, metrics and model. */
-  mlflow?: string
-}
+export type RunFlags = OptionValues<typeof trainOptions>
 
 export interface RunContext {
   /** The base of relative paths. */
@@ -57,10 +47,7 @@ export async function prepareRun(context: RunContext, given: RunFlags): Promise<
     if (config.spec.shareData && !flags.shareData && flags.data === undefined) {
       context.warn('this run used --share-data; pass it again, or only nodes that have the files themselves can train')
     }
-    const { lora, loraAlpha = lora } = config.spec
-    if (lora !== undefined && (flags.loraAlpha ?? loraAlpha) !== loraAlpha) {
-      throw new InvalidParametersError(`the run's adapters were trained with --lora-alpha ${loraAlpha}; omit the flag, or start a new run`)
-    }
+    checkFixedOptions(flags, config.spec)
     // Prefer the run's own copy of the model to the original file.
     const model = flags.solver === undefined ? (flags.model ?? copyOf(config.spec, path)) : undefined
     // A solver that is given on resume starts the next stage of training, so its settings override those of the run.
@@ -80,6 +67,22 @@ export async function prepareRun(context: RunContext, given: RunFlags): Promise<
     flags.snapshot === undefined ? asked : { ...asked, resume: snapshotFile(context, flags.snapshot) }
   )
   return { spec, folder: newFolder(context, flags, spec) }
+}
+
+/** @throws GradmeshError if a finished run has less accuracy than `--min-accuracy` asks for, or has none */
+export function checkAccuracy(accuracy = 0, minAccuracy = 0): void {
+  if (accuracy < minAccuracy)
+    throw new GradmeshError(`the test accuracy ${percent(accuracy)} is below --min-accuracy ${percent(minAccuracy)}`)
+}
+
+/** @throws InvalidParametersError if a flag differs from a setting that a resumed run cannot change */
+function checkFixedOptions(flags: RunFlags, spec: JobSpec): void {
+  const stored: Record<string, unknown> = { loraAlpha: spec.lora, ...spec }
+  for (const { name, key, onResume } of optionsFor(jobOptions, 'spec')) {
+    const given = flags[name as keyof RunFlags]
+    if (onResume !== 'fixed' || given === undefined || stored[key] === undefined || given === stored[key]) continue
+    throw new InvalidParametersError(`the run was trained with --${dashed(name)} ${stored[key]}; omit the flag, or start a new run`)
+  }
 }
 
 /** @throws InvalidParametersError when the run in `path` cannot be resumed in its own folder */

@@ -2,7 +2,7 @@ import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { startEmbedded } from '../actors/node/index.ts'
-import type { EmbeddedNode, JobSpec, NodeService } from '../actors/training/index.ts'
+import type { EmbeddedNode, NodeService, StartEmbeddedOptions } from '../actors/training/index.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import { throwIfAborted } from '../datasets/pace.ts'
 
@@ -55,17 +55,18 @@ export class Session {
   }
 
   /** Returns the caller's node, or else starts an embedded one. */
-  async node(trainers: JobSpec['trainers'], engines?: (string | URL)[], threads?: number, allowPlugins?: boolean): Promise<NodeService> {
+  async node(settings: StartEmbeddedOptions): Promise<NodeService> {
     const { node, python, signal } = this.#options
     if (node !== undefined) return node
-    this.embedded = await startEmbedded({ trainers, engines, threads, python, allowPlugins, signal })
+    this.embedded = await startEmbedded({ ...settings, python, signal })
     for (const warning of this.embedded.warnings) this.warn(warning)
     return this.embedded
   }
 }
 
-/** @throws InvalidParametersError if an option is not in `known`, because a misspelled one would otherwise be ignored */
-export function checkOptionNames(caller: string, options: object, known: readonly string[]): void {
+/** @throws InvalidParametersError if an option is neither a session's nor in `own`, because a misspelled one would otherwise be ignored */
+export function checkOptionNames(caller: string, options: object, own: readonly string[]): void {
+  const known = [...new Set([...own, 'node', 'python', 'signal', 'onWarning', 'onProgress'])]
   const unknown = Object.keys(options).find(name => !known.includes(name))
   if (unknown === undefined) return
   throw new InvalidParametersError(`${caller}() has no option '${unknown}'; its options are ${known.toSorted().join(', ')}`)

@@ -1,20 +1,21 @@
 import { writeFile } from 'node:fs/promises'
-import { join } from 'node:path'
+import { join, resolve } from 'node:path'
 import { causeOf, isFinal, type JobEvent, type JobStatus, type NodeService } from '../actors/training/index.ts'
 import { pluginsOf } from '../actors/training/plugins/references.ts'
-import { GradmeshError, InvalidParametersError, invariant } from '../common/index.ts'
+import { GradmeshError, InvalidParametersError } from '../common/index.ts'
 import { throwIfAborted } from '../datasets/pace.ts'
 import { type LayerBuilder, printYaml } from '../models/index.ts'
 import { type ArrayData, writeArrays } from './arrays.ts'
 import { chooseStrategy, type StrategyChoice, withChoice } from './auto-strategy.ts'
-import { TRAIN_OPTIONS } from './option-names.ts'
-import { prepareRun, type RunFlags } from './prepare-run.ts'
+import { dataRoots } from './data-uri.ts'
+import { checkAccuracy, prepareRun, type RunFlags } from './prepare-run.ts'
 import { RunFolder } from './run-folder.ts'
+import { trainOptions } from './run-options.ts'
 import { RunRecorder } from './run-recorder.ts'
 import { checkOptionNames, Session, type SessionOptions } from './session.ts'
 
-/** The options of {@link train}. Most are the flags of `mesh train` in camel case, and have the same defaults. */
-export interface TrainOptions extends Omit<RunFlags, 'model' | 'data' | 'detach'>, SessionOptions {
+/** The options of {@link train}. Most are the flags of `mesh train` in camel case, with the same defaults and with times in milliseconds. */
+export interface TrainOptions extends Omit<RunFlags, 'model' | 'data' | 'detach' | 'python'>, SessionOptions {
   /** The name of a built-in model, the path of a model file, or the result of `layers()`. */
   model?: string | LayerBuilder
   /** The name, path or URL of a dataset, or arrays in memory. */
@@ -42,6 +43,8 @@ export interface Run {
   choice?: StrategyChoice
 }
 
+/** Submits the job to `node`, and returns its id without waiting for it. */
+export function train(options: TrainOptions & { detach: true; node: NodeService }): Promise<Pick<Run, 'job'>>
 /**
  * Trains a model as `mesh train` does, and saves the metrics, the checkpoints and the model in a run folder. If `signal` aborts, the job
  * writes a checkpoint, from which `resume` continues it, and the call then rejects.
@@ -51,32 +54,58 @@ export interface Run {
  * const run = await train({ model: 'lenet', data: 'digits', epochs: 2 })
  * console.log(run.accuracy, run.model)
  */
-export async function train(options: TrainOptions): Promise<Run> {
-  checkOptionNames('train', options, TRAIN_OPTIONS satisfies readonly (keyof TrainOptions)[])
-  const { signal } = options
+export function train(options: TrainOptions): Promise<Run>
+export async function train(options: TrainOptions & { detach?: boolean }): Promise<Run | Pick<Run, 'job'>> {
+  checkOptions(options)
+  const { signal, engines = [], engineModule = [] } = options
   return await Session.run(options, async session => {
     const { warn } = session
     const readyToResume = (job: string, path: string) => catchUp(options.node, job, path, warn)
     const context = { cwd: process.cwd(), date: () => new Date(), warn, readyToResume }
     const { spec: asked, folder, resumed } = await prepareRun(context, await flagsOf(session, options))
-    invariant(folder !== undefined, 'a run that is followed has a folder')
     try {
-      const service = await session.node(asked.trainers, options.engines, asked.threads, pluginsOf(asked).length > 0)
+      const service = await session.node({
+        trainers: asked.trainers,
+        threads: asked.threads,
+        engines: [...engines, ...engineModule.map(file => resolve(file))],
+        allowPlugins: pluginsOf(asked).length > 0,
+        dataRoots: dataRoots(options.dataRoot, context.cwd)
+      })
       const choice = asked.strategy === 'auto' ? await chooseStrategy(service, asked, { signal, warn }) : undefined
       const spec = withChoice(asked, choice)
       const { job, warnings } = await service.submit(spec, { signal })
       for (const warning of warnings) warn(warning)
+      if (folder === undefined) return { job }
       folder.begin(job, spec, new Date(), resumed)
       const recorder = new RunRecorder(folder, { service }, job, { warn, mlflow: options.mlflow })
       const { state, message, step, accuracy, loss } = await record(service, job, recorder, session, options)
-      if (state === 'done') return { job, out: folder.path, model: folder.model as string, step, accuracy, loss, ...(choice && { choice }) }
+      if (state === 'done') {
+        checkAccuracy(accuracy, options.minAccuracy)
+        return { job, out: folder.path, model: folder.model as string, step, accuracy, loss, ...(choice && { choice }) }
+      }
       const advice = folder.checkpoint === undefined ? '' : `; to continue it, pass resume: '${folder.path}'`
       const ending = state === 'failed' ? `failed: ${causeOf(message ?? 'no reason was given')}` : `was ${state}`
       throw new GradmeshError(`job ${job} ${ending}${advice}`)
     } finally {
-      folder.abandon()
+      folder?.abandon()
     }
   })
+}
+
+/** @throws InvalidParametersError for an unknown option, or for options that contradict each other */
+function checkOptions(options: TrainOptions & { detach?: boolean }): void {
+  checkOptionNames('train', options, [...Object.keys(trainOptions), 'engines'])
+  const { node, embedded, detach, dataRoot, minAccuracy } = options
+  if (minAccuracy !== undefined) trainOptions.minAccuracy.type('minAccuracy', String(minAccuracy))
+  if (node !== undefined && (embedded || dataRoot !== undefined)) {
+    throw new InvalidParametersError('embedded and dataRoot apply to a private node; omit them, or omit node')
+  }
+  if (!detach) return
+  if (node === undefined)
+    throw new InvalidParametersError('detach needs a node that keeps the job alive; pass the result of join() as node')
+  const needsFollowing = (['out', 'minAccuracy', 'onProgress'] as const).find(name => options[name] !== undefined)
+  if (needsFollowing !== undefined) throw new InvalidParametersError(`${needsFollowing} cannot be combined with detach; omit one of them`)
+  if (typeof options.data === 'object') throw new InvalidParametersError('arrays last only for this call, so detach needs data in files')
 }
 
 /** Writes a model and data that are in memory to files, and returns the command's flags. */

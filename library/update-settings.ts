@@ -2,6 +2,7 @@ import { pluginName } from '../actors/training/plugins/references.ts'
 import {
   defaultOptimizer,
   isPlugin,
+  jobOptions,
   type OptimizerSpec,
   parseOptimizer,
   parseSchedule,
@@ -10,45 +11,9 @@ import {
   settingsOf
 } from '../actors/training/service-types.ts'
 import { InvalidParametersError } from '../common/index.ts'
+import { dashed, type OptionValues, optionsFor, valuesFor } from '../common/options/index.ts'
 
-/** The flags of `mesh train` that configure the optimizer and the learning rate schedule. */
-export interface UpdateFlags {
-  optimizer?: OptimizerSpec['name']
-  /** The optimizer's settings that have no flag of their own. */
-  optimizerOption?: Record<string, string | number | boolean>
-  momentum?: number
-  nesterov?: boolean
-  optimizerForm?: 'caffe' | 'pytorch'
-  beta1?: number
-  beta2?: number
-  rho?: number
-  epsilon?: number
-  trust?: number
-  weightDecay?: number
-  l1?: number
-  clipNorm?: number
-  schedule?: Schedule['policy']
-  gamma?: number
-  stepSize?: number
-  stepValues?: number[]
-  power?: number
-  maxSteps?: number
-  minRate?: number
-  warmUp?: number
-  warmUpFrom?: number
-}
-
-/** Pairs of a flag and the setting that it controls. */
-const optimizerFlags: [keyof UpdateFlags, string][] = [
-  ...(['momentum', 'nesterov', 'beta1', 'beta2', 'rho', 'epsilon', 'trust', 'weightDecay', 'l1', 'clipNorm'] as const).map(
-    (name): [keyof UpdateFlags, string] => [name, name]
-  ),
-  ['optimizerForm', 'form']
-]
-const scheduleFlags: [keyof UpdateFlags, string][] = [
-  ...(['gamma', 'stepSize', 'stepValues', 'power', 'maxSteps'] as const).map((name): [keyof UpdateFlags, string] => [name, name]),
-  ['minRate', 'min']
-]
+type UpdateFlags = OptionValues<typeof jobOptions>
 
 const scheduleDefaults: Partial<Record<Schedule['policy'], object>> = {
   step: { gamma: 0.1 },
@@ -61,8 +26,8 @@ export function optimizerOf(flags: UpdateFlags, earlier: OptimizerSpec | undefin
   const name = flags.optimizer ?? earlier?.name ?? 'sgd'
   const base = isSameAlgorithm(earlier?.name, name) ? earlier : { ...defaultOptimizer(name), ...inheritedSettings(earlier, name) }
   // Only a loaded plug-in can tell which settings it takes.
-  const settings = isPlugin(name) ? optimizerFlags.map(([, setting]) => setting) : settingsOf(name)
-  return parseOptimizer({ ...base, ...flags.optimizerOption, ...chosen(flags, optimizerFlags, settings, `--optimizer ${name}`), name })
+  const settings = isPlugin(name) ? optionsFor(jobOptions, 'optimizer').map(({ key }) => key) : settingsOf(name)
+  return parseOptimizer({ ...base, ...flags.optimizerOption, ...chosen(flags, 'optimizer', settings, `--optimizer ${name}`), name })
 }
 
 /** Whether two names stand for the same strategy or optimizer. A plug-in is the same as its copy in a run folder. */
@@ -87,8 +52,8 @@ export function scheduleOf(flags: UpdateFlags, earlier: Schedule | undefined): S
     ...(earlier?.policy === policy ? earlier : { policy, ...scheduleDefaults[policy] })
   }
   const { all, needed } = scheduleSettings(policy)
-  const spec: Record<string, unknown> = { ...base, ...chosen(flags, scheduleFlags, all, `--schedule ${policy}`) }
-  const missing = needed.filter(setting => spec[setting] === undefined).map(setting => dashed(flagOf(scheduleFlags, setting)))
+  const spec: Record<string, unknown> = { ...base, ...chosen(flags, 'schedule', all, `--schedule ${policy}`) }
+  const missing = flagsOf('schedule', setting => needed.includes(setting) && spec[setting] === undefined)
   if (missing.length > 0) throw new InvalidParametersError(`--schedule ${policy} needs ${missing.join(' and ')}`)
   if (flags.warmUpFrom !== undefined && (flags.warmUp ?? before) === undefined) {
     throw new InvalidParametersError('--warm-up-from requires --warm-up')
@@ -103,27 +68,15 @@ export function scheduleOf(flags: UpdateFlags, earlier: Schedule | undefined): S
   return parseSchedule(spec)
 }
 
-function chosen(flags: UpdateFlags, table: [keyof UpdateFlags, string][], settings: string[], owner: string): Record<string, unknown> {
-  const result: Record<string, unknown> = {}
-  for (const [name, setting] of table) {
-    if (flags[name] === undefined) continue
-    if (!settings.includes(setting)) {
-      // Settings without a flag, such as `groups`, cannot be given on the command line and are not listed.
-      const takes = table
-        .filter(([, s]) => settings.includes(s))
-        .map(([flag]) => dashed(flag))
-        .join(', ')
-      throw new InvalidParametersError(`${dashed(name)} does not apply to ${owner}, which takes ${takes === '' ? 'no options' : takes}`)
-    }
-    result[setting] = flags[name]
-  }
-  return result
+/** Returns the settings that the flags give. @throws InvalidParametersError if one of them is not among the `settings` of `owner` */
+function chosen(flags: UpdateFlags, to: 'optimizer' | 'schedule', settings: string[], owner: string): Record<string, unknown> {
+  const given = valuesFor(jobOptions, to, flags)
+  const [foreign] = flagsOf(to, setting => setting in given && !settings.includes(setting))
+  if (foreign === undefined) return given
+  const takes = flagsOf(to, setting => settings.includes(setting)).join(', ')
+  throw new InvalidParametersError(`${foreign} does not apply to ${owner}, which takes ${takes || 'no options'}`)
 }
 
-function flagOf(table: [keyof UpdateFlags, string][], setting: string): string {
-  return table.find(([, name]) => name === setting)![0]
-}
-
-function dashed(name: string): string {
-  return `--${name.replace(/[A-Z]/g, letter => `-${letter.toLowerCase()}`)}`
+function flagsOf(to: 'optimizer' | 'schedule', includes: (setting: string) => boolean): string[] {
+  return optionsFor(jobOptions, to).flatMap(({ name, key }) => (includes(key) ? `--${dashed(name)}` : []))
 }

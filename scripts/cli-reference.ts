@@ -1,7 +1,7 @@
 // Generates docs/cli.md from the command tree, so that the page always agrees with `mesh --help`.
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import type { Command } from 'commander'
+import type { Command, Option } from 'commander'
 import type { Context } from '../cli/context.ts'
 import { allCommands, program } from '../cli/program.ts'
 import { wrap } from '../common/text/index.ts'
@@ -36,7 +36,7 @@ export function cliReference(): string {
 /** Returns the Markdown blocks that describe one command. */
 function section(command: Command): (string | string[])[] {
   const help = command.createHelp()
-  const own = command.options.filter(option => !COMMON_OPTIONS.includes(option.long ?? ''))
+  const own = help.visibleOptions(command).filter(option => ![...COMMON_OPTIONS, '--help'].includes(option.long ?? ''))
   const args = command.registeredArguments.map(argument => ({
     term: argument.required ? `<${argument.name()}>` : `[${argument.name()}]`,
     description: help.argumentDescription(argument)
@@ -46,15 +46,18 @@ function section(command: Command): (string | string[])[] {
     ...args.map(({ term }) => term),
     ...own.filter(option => option.mandatory).map(option => option.flags),
     ...(own.some(option => !option.mandatory) ? ['[options]'] : []),
-    ...command.options.filter(option => !own.includes(option)).map(option => `[${option.flags}]`)
+    ...command.options.filter(option => COMMON_OPTIONS.includes(option.long ?? '')).map(option => `[${option.flags}]`)
   ]
-  const entries = [...args, ...own.map(option => ({ term: option.flags, description: help.optionDescription(option) }))]
+  const groups = Map.groupBy(own, option => option.helpGroupHeading)
+  const bullets = (options: Option[] = []) => options.flatMap(option => bullet(`\`${option.flags}\``, help.optionDescription(option)))
+  const first = [...args.flatMap(({ term, description }) => bullet(`\`${term}\``, description)), ...bullets(groups.get(undefined))]
   const description = command.description().replace(/^./, letter => letter.toUpperCase())
   return [
     `## ${nameOf(command)}`,
     wrap(`${markdown(description)}.`, COLUMNS),
     ['```text', usage.join(' '), '```'],
-    ...(entries.length === 0 ? [] : [entries.flatMap(({ term, description }) => bullet(`\`${term}\``, description))])
+    ...(first.length === 0 ? [] : [first]),
+    ...[...groups].flatMap(([heading, options]) => (heading === undefined ? [] : [heading, bullets(options)]))
   ]
 }
 

@@ -12,6 +12,7 @@ const root = dirname(dirname(fileURLToPath(import.meta.url)))
 const modules: Record<string, string[]> = {
   common: [],
   'common/text': [],
+  'common/options': ['common'],
   'common/protobuf': [],
   disk: [],
   native: ['common'],
@@ -20,8 +21,8 @@ const modules: Record<string, string[]> = {
   mesh: ['common', 'common/protobuf', 'native'],
   'mesh/simulation': ['common', 'native', 'mesh'],
   'actors/runtime': ['common', 'common/protobuf', 'native', 'mesh'],
-  'actors/jobs': ['common', 'common/text', 'native', 'mesh', 'actors/runtime'],
-  'actors/training': ['common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'models', 'datasets'],
+  'actors/jobs': ['common/options', 'common', 'common/text', 'native', 'mesh', 'actors/runtime'],
+  'actors/training': ['common/options', 'common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'models', 'datasets'],
   'actors/inference': ['common', 'common/text', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'models', 'datasets'],
   'actors/node': ['common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'actors/inference'],
   experiments: [
@@ -38,6 +39,7 @@ const modules: Record<string, string[]> = {
     'datasets'
   ],
   library: [
+    'common/options',
     'experiments',
     'actors/node',
     'common',
@@ -52,6 +54,7 @@ const modules: Record<string, string[]> = {
   ],
   web: ['library', 'actors/inference', 'common', 'common/text', 'actors/runtime', 'actors/jobs', 'actors/training'],
   cli: [
+    'common/options',
     'actors/node',
     'library',
     'actors/inference',
@@ -120,6 +123,11 @@ const deepImports: { from: string; to: string; reason: string }[] = [
     from: 'actors/training/shared-data/',
     to: 'datasets/storage/',
     reason: 'a node serves shared data, which is not part of the public API'
+  },
+  {
+    from: 'actors/training/job/options/',
+    to: 'datasets/storage/credentials.ts',
+    reason: 'commands start without loading the file formats'
   },
   { from: 'actors/training/', to: 'datasets/uri.ts', reason: 'it lists the built-in datasets' },
   { from: 'cli/', to: 'experiments/', reason: 'each command loads only the part that it needs' },

@@ -3,8 +3,9 @@ import * as dagCbor from '@ipld/dag-cbor'
 import { decode } from 'cborg'
 import { z } from 'zod'
 import { checkFormatVersion, InvalidParametersError, MAX_TRAINERS, MalformedError } from '../../common/index.ts'
+import { specShape } from '../../common/options/index.ts'
+import { queueOptions } from './options.ts'
 import { progressSchema } from './progress.ts'
-import { MAX_PRIORITY } from './queue/limits.ts'
 import type { CommonSpec } from './types.ts'
 
 export * from './progress.ts'
@@ -18,28 +19,17 @@ const jobId = z.string().regex(/^[A-Za-z0-9][\w-]{0,63}$/)
 const positive = z.int().positive()
 const count = z.int().nonnegative()
 
+const declared = specShape(z, queueOptions)
+
 /** The schemas of the fields of {@link CommonSpec}. Each kind of job includes them in the schema of its specification. */
 export const commonSpecFields = {
-  trainers: z.union([
-    positive.max(MAX_TRAINERS),
-    z.literal('all'),
-    z
-      .strictObject({ min: positive.max(MAX_TRAINERS), max: positive.max(MAX_TRAINERS) })
-      .refine(({ min, max }) => min <= max, 'min must not be greater than max')
-  ]),
-  priority: z.number().int().min(0).max(MAX_PRIORITY).optional(),
-  slice: z.number().int().min(1000).max(86_400_000).optional(),
-  where: z
-    .record(z.string().regex(/^[A-Za-z0-9][\w.-]{0,62}$/), z.string().max(255))
-    .refine(labels => Object.keys(labels).length <= 32, 'at most 32 labels')
-    .optional(),
-  after: z
-    .array(z.strictObject({ job: z.string().min(1).max(64), exit: z.enum(['done', 'failed', 'any']) }))
-    .max(64)
-    .optional(),
-  onSplit: z.enum(['wait', 'continue']).optional(),
-  wait: z.boolean().optional(),
-  name: z.string().max(64).optional()
+  ...declared,
+  // Programs derive the types of their own specifications from these schemas, so a default must not make a field required there.
+  trainers: declared.trainers.unwrap(),
+  priority: declared.priority.unwrap().optional(),
+  slice: declared.slice.unwrap().optional(),
+  onSplit: declared.onSplit.unwrap().optional(),
+  wait: declared.wait.unwrap().optional()
 }
 
 /** Validates a job specification. @throws InvalidParametersError that names the first invalid field */

@@ -1,22 +1,10 @@
+import type { SpecFields } from '../../common/options/index.ts'
+import type { queueOptions } from './options.ts'
 // The public types that all kinds of jobs share. This file imports nothing, so that commands which only talk to a node start quickly.
 
 /** The part of a job's specification that the queue and the coordinator read. Each kind of job adds its own fields. */
-export interface CommonSpec {
-  /** The number of trainers: an exact number, a range that is filled as devices are available, or `all` for one to any number. */
+export interface CommonSpec extends SpecFields<typeof queueOptions> {
   trainers: number | 'all' | { min: number; max: number }
-  /** The priority from 0 to 9. Higher priorities run first. @default 5 */
-  priority?: number
-  /** The time slice in milliseconds: how long the job keeps its devices against jobs of equal priority. @default 60000 */
-  slice?: number
-  /** The labels that a node must have to host the job's trainers. The label `device` is `gpu` or `cpu`, unless the node overrides it. */
-  where?: Record<string, string>
-  /** The jobs that must end before this one starts, each with the state in which it must end. */
-  after?: { job: string; exit: 'done' | 'failed' | 'any' }[]
-  /** What a job that runs in generations does when its voters have no majority: pause, or continue without one. @default wait */
-  onSplit?: 'wait' | 'continue'
-  /** Whether to queue the job if the mesh has too few devices for it. Otherwise such a job is rejected. */
-  wait?: boolean
-  name?: string
 }
 
 /** The state of a job. A job is `skipped` if its `after` condition can no longer be met. */

@@ -3,6 +3,7 @@
  * started in its own process with `startNode` or `startEmbedded`.
  */
 import type { Logger } from '../../common/index.ts'
+import type { SpecFields } from '../../common/options/index.ts'
 import type { DataSummary } from '../../datasets/index.ts'
 import type { LinkReport, MeasureLinksOptions } from '../../mesh/index.ts'
 import type { JobKind } from '../jobs/kind.ts'
@@ -34,6 +35,7 @@ import type {
   Recovery,
   SpawnOptions
 } from '../runtime/index.ts'
+import type { jobOptions } from './job/options/index.ts'
 import type { Schedule } from './optimizers/schedules.ts'
 import type { OptimizerSpec } from './optimizers/settings.ts'
 
@@ -41,6 +43,7 @@ export type { Link, LinkNode, LinkProblem, LinkReport, MeasureLinksOptions } fro
 export { DEFAULT_PRIORITY, DEFAULT_SLICE, MAX_PRIORITY } from '../jobs/queue/limits.ts'
 export * from '../jobs/types.ts'
 export { causeOf, isDivergence, resumeFlags, withResumeAdvice } from './failure-message.ts'
+export * from './job/options/index.ts'
 export { parseSchedule, type Schedule, schedulePolicies, scheduleSettings } from './optimizers/schedules.ts'
 export { defaultOptimizer, type OptimizerSpec, optimizerNames, parseOptimizer, settingsOf } from './optimizers/settings.ts'
 export { isPlugin, pluginsOf } from './plugins/references.ts'
@@ -119,89 +122,25 @@ export interface NodeStatus {
 /** A transport that `--fabric` accepts. `infiniband` and `roce` select `rdma` and override the link layer that the system reports. */
 export type FabricChoice = 'shm' | 'rdma' | 'infiniband' | 'roce' | 'stream'
 
-/** Describes a training job. */
-export interface JobSpec extends CommonSpec {
-  /** The name of a built-in model, with options after a question mark, or the path of a model file. The file is copied to the nodes. */
-  model: string
-  /** The engine that runs the model. It is absent for the ONNX engine, and `pytorch` for a model such as `net.py:build`. */
-  engine?: string
-  /** The loss: `softmax-ce`, `soft-ce`, `bce`, `mse`, `l1`, `huber`, or `output:NAME` for a model output. @default softmax-ce or mse */
-  loss?: string
-  /** The path of a file with initial weights: a `.safetensors` file or a Caffe net's `.caffemodel`. The file is copied to the nodes. */
-  weights?: string
-  /** The names of parameters that are not trained. In a name, `*` matches any characters and `?` matches one. */
-  freeze?: string[]
-  /** Replaces the model's last layer with a new one that has one output for each class of the data. */
-  replaceHead?: true
-  /** The rank of low-rank adapters (LoRA). Only the adapters and a replaced head are trained. The exported model has them merged. */
-  lora?: number
-  /** Adapters are scaled by `loraAlpha / lora`. @default the rank */
-  loraAlpha?: number
-  /** Patterns for the names of the weights that get adapters, as in `freeze`. @default the weights of all linear and convolution layers */
-  loraTargets?: string[]
-  /** A label that counts for neither the loss nor the accuracy, like `ignore_index` in PyTorch. It may be negative. */
-  ignoreLabel?: number
-  /** The share of each label's probability that is spread evenly over all classes, from 0 to 1. @default 0 */
-  labelSmoothing?: number
-  /** The 16-bit type for mixed-precision training. It is absent for float32. */
-  precision?: 'fp16' | 'bf16'
-  /** Uses only algorithms that give the same result in every run. */
-  deterministic?: true
-  /** Computes the statistics of batch normalization over the batches of all trainers. */
-  syncBatchNorm?: true
-  /** The number of CPU threads of each trainer. */
-  threads?: number
-  data: string
-  /** The name of a strategy, or the path of a plug-in on the submitting node. A codec and an optimizer can be such paths too. */
-  strategy: string
-  /** The strategy's options by name. docs/strategies.md lists them. */
-  strategyOptions?: Record<string, string | number | boolean>
-  epochs: number
-  /** Ends the job after this many steps, unless `epochs` ends it first. An asynchronous job rounds the steps up to whole epochs. */
-  steps?: number
-  /** The batch size of each trainer. Set exactly one of `batch` and `globalBatch`. */
-  batch?: number
-  /** The samples per step over all trainers. They are redistributed when the number of trainers changes. */
-  globalBatch?: number
-  /** Splits the `globalBatch` samples of each step in proportion to the measured speed of the trainers. See docs/balance.md. */
-  balance?: true
-  /** With `balance`: the most samples that a trainer computes at once. @default as many as with an even split */
-  maxBatch?: number
-  /**
-   * Gradient accumulation: the number of batches per step, which are computed one after another. With `batch`, a trainer's step has this
-   * many times `batch` samples. With `globalBatch`, each trainer splits its part into this many batches. @default 1
-   */
-  accumulate?: number
-  /** The base learning rate, to which `schedule` is applied. */
-  lr: number
+/** The fields that a {@link JobSpec} always has, although they have defaults. */
+export const EXPLICIT_FIELDS = ['strategy', 'trainers', 'epochs', 'lr', 'seed', 'onSplit', 'wait', 'logEvery', 'scaleLr'] as const
+
+type DeclaredFields = SpecFields<typeof jobOptions>
+type RequiredField = (typeof EXPLICIT_FIELDS)[number] | 'model' | 'data'
+
+/**
+ * Describes a training job. Most fields are the flags of `mesh train` in camel case, with times in milliseconds. Exactly one of `batch` and
+ * `globalBatch` must be set.
+ */
+export interface JobSpec extends Omit<DeclaredFields, RequiredField | 'shareData'>, Required<Pick<DeclaredFields, RequiredField>> {
   optimizer: OptimizerSpec
   schedule: Schedule
-  seed: number
-  /** What a synchronous job does when its voters have no majority, as in a network partition: pause, or continue without one. */
-  onSplit: 'wait' | 'continue'
-  /** Whether to queue the job if the mesh has too few devices for it. Otherwise such a job is rejected. */
-  wait: boolean
-  /** The number of steps between two `metrics` events of a trainer. */
-  logEvery: number
-  /** Whether to multiply the learning rate by the current world size divided by the initial world size. */
-  scaleLr: boolean
-  /**
-   * Restarts a trainer that takes more than this many milliseconds to read a batch, compute a step or evaluate a batch. The time in which
-   * it waits for other trainers does not count. It is at least 1000. @default no timeout
-   */
-  stepTimeout?: number
-  /** The number of steps between two checkpoints. @default at the end of each epoch */
-  checkpointEvery?: number
-  /** The number of steps between two evaluations on the test set. @default at the end of each epoch */
-  evaluateEvery?: number
+  /** With `balance`: the most samples that a trainer computes at once. @default as many as with an even split */
+  maxBatch?: number
   /** Whether to evaluate before the first step too. It applies only with `evaluateEvery`. */
   evaluateFirst?: boolean
   /** Limits each evaluation to this many samples from the start of the test set. @default all */
   evaluateSamples?: number
-  /** Exports the model with the best value of this metric on the test set, instead of the last one. */
-  keepBest?: 'loss' | 'accuracy'
-  /** Ends the job after this many evaluations in a row without improvement, and exports the best model. The metric defaults to `loss`. */
-  earlyStop?: number
   /** Whether the submitting node serves the local files of `data` to trainers on other nodes while the job runs. @default false */
   shareData?: boolean
   /** The folder of an earlier run, or of one of its checkpoints, to resume from. */

@@ -1,10 +1,10 @@
 import type { Command } from 'commander'
 import { DeadlineError, InvalidParametersError } from '../../common/index.ts'
+import { duration } from '../../common/options/index.ts'
 import { quote } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { untilInterrupted } from '../interrupt.ts'
 import { flag, nodeCommand } from '../options.ts'
-import { duration } from '../parse.ts'
 
 export function callCommand(context: Context): Command {
   return nodeCommand('call', 'call a method of an actor on any node and print the result as JSON')

@@ -1,7 +1,8 @@
 import { join, relative, resolve } from 'node:path'
 import type { Command } from 'commander'
-import { MAX_PRIORITY } from '../../actors/training/service-types.ts'
+import { jobOptions, MAX_PRIORITY } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
+import { integer, number } from '../../common/options/index.ts'
 import { plain, quote, table, time } from '../../common/text/index.ts'
 import type { MeshOptions } from '../../experiments/compare/mesh/mesh-runs.ts'
 import type { Progress } from '../../experiments/compare/runner.ts'
@@ -9,7 +10,6 @@ import type { Experiment, ExperimentSettings, RunSpec } from '../../experiments/
 import { dataUri } from '../../library/data-uri.ts'
 import type { Context } from '../context.ts'
 import { flag, list, subcommand, text } from '../options.ts'
-import { integer, number, where } from '../parse.ts'
 import { printingJobs, resumable } from '../resumable.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 
@@ -56,7 +56,7 @@ export function compareCommand(context: Context): Command {
     .option('--no-beside-real', 'only simulate')
     .option('--on-mesh', "run each simulated or real run as a job on the mesh of this machine's node (docs/sweep.md)")
     .option('--node <name|folder>', 'with --on-mesh, the local node to use, by name or state folder (default: the first running node)')
-    .addOption(flag('--where <labels>', 'with --on-mesh, use only nodes with these labels, as in mesh train', where))
+    .addOption(flag('--where <labels>', 'with --on-mesh, use only nodes with these labels, as in mesh train', jobOptions.where.type))
     .addOption(flag('--priority <n>', 'with --on-mesh, the priority of the jobs, as in mesh train', integer(0, MAX_PRIORITY)))
     .addOption(
       flag(

@@ -1,12 +1,13 @@
 import { writeFile } from 'node:fs/promises'
 import { resolve } from 'node:path'
 import { Command } from 'commander'
+import { DATA_HELP, readingOptions } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { count, percent, plain, significant, table } from '../../common/text/index.ts'
 import type { DataSummary, SplitStatistics } from '../../datasets/index.ts'
+import { type DataFlags, dataUri } from '../../library/data-uri.ts'
 import type { Context } from '../context.ts'
-import { addDataOptions, DATA_HELP, type DataFlags, dataUri } from '../data-options.ts'
-import { flag, subcommand, text } from '../options.ts'
+import { addFlags, flag, subcommand, text } from '../options.ts'
 import { className, dataLines, shapeText } from '../terminal/data-summary.ts'
 
 interface ShowFlags extends DataFlags {
@@ -22,7 +23,7 @@ type Statistics = { train: SplitStatistics; test?: SplitStatistics }
 
 export function dataCommand(context: Context): Command {
   const show = subcommand('show', "print a dataset's splits, shapes, value ranges and class counts, and draw some of its images")
-  addDataOptions(show.argument('<uri>', DATA_HELP))
+  addFlags(show.argument('<uri>', DATA_HELP), readingOptions)
     .addOption(flag('--loss <name>', 'read the labels as mesh train does with this loss', text))
     .addOption(flag('--sheet <file>', `the PNG file for the contact sheet of images (default: ${DEFAULT_SHEET})`, text))
     .option('--no-sheet', 'do not write a contact sheet')

@@ -1,9 +1,9 @@
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
+import { oneOf } from '../../common/options/index.ts'
 import type { Context } from '../context.ts'
 import { abortable } from '../interrupt.ts'
 import { flag, subcommand } from '../options.ts'
-import { oneOf } from '../parse.ts'
 
 export function exportCommand(context: Context): Command {
   return subcommand('export', 'write a trained model to one file, with its preprocessing or as weights for PyTorch')

@@ -1,8 +1,8 @@
 import type { Command } from 'commander'
+import type { Parser } from '../../common/options/index.ts'
 import type { Context } from '../context.ts'
 import { type InferenceFlags, inferenceCommand, OUT_HELP, outputPath, runInference, showWritten } from '../inference-run.ts'
 import { flag } from '../options.ts'
-import type { Parser } from '../parse.ts'
 
 const names: Parser<string[]> = (_, text, before = []) => [...before, ...text.split(',').map(name => name.trim())]
 

@@ -1,8 +1,8 @@
 import type { Command } from 'commander'
+import { duration } from '../../common/options/index.ts'
 import { time } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { flag, nodeCommand } from '../options.ts'
-import { duration } from '../parse.ts'
 
 const MINUTE_MS = 60_000
 const DAY_MS = 24 * 60 * MINUTE_MS

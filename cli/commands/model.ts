@@ -1,11 +1,11 @@
 import { resolve } from 'node:path'
 import { Command } from 'commander'
 import { InvalidParametersError } from '../../common/index.ts'
+import { integer, type Parser } from '../../common/options/index.ts'
 import { count, plain, table } from '../../common/text/index.ts'
 import type { SummaryRow } from '../../models/index.ts'
 import type { Context } from '../context.ts'
 import { flag, subcommand, text } from '../options.ts'
-import { integer, type Parser } from '../parse.ts'
 
 interface Flags {
   input?: number[]

@@ -1,10 +1,10 @@
 import type { Command } from 'commander'
 import type { PathGrant, Policy } from '../../actors/runtime/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
+import { integer, number } from '../../common/options/index.ts'
 import { plain } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { flag, nodeCommand } from '../options.ts'
-import { integer, number } from '../parse.ts'
 
 export function policyCommand(context: Context): Command {
   return nodeCommand(

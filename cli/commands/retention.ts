@@ -1,10 +1,10 @@
 import type { Command } from 'commander'
 import type { KeepReason, RetentionStatus } from '../../actors/training/service-types.ts'
+import { duration, integer } from '../../common/options/index.ts'
 import { bytes, plain, table, time } from '../../common/text/index.ts'
 import { parseSize } from '../../datasets/index.ts'
 import type { Context } from '../context.ts'
 import { flag, nodeCommand } from '../options.ts'
-import { duration, integer } from '../parse.ts'
 
 const REASONS: Record<KeepReason, string> = {
   pinned: 'pinned',

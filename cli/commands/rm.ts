@@ -1,9 +1,9 @@
 import type { Command } from 'commander'
 import { InvalidParametersError } from '../../common/index.ts'
+import { duration } from '../../common/options/index.ts'
 import type { Context } from '../context.ts'
 import type { ControlClient } from '../control/client.ts'
 import { flag, nodeCommand } from '../options.ts'
-import { duration } from '../parse.ts'
 
 interface RmFlags {
   node?: string

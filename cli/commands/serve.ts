@@ -1,15 +1,15 @@
 import { once } from 'node:events'
 import type { Command } from 'commander'
 import { endingOf } from '../../actors/inference/serving/served-model.ts'
-import { DEFAULT_PRIORITY, MAX_PRIORITY, type NodeService } from '../../actors/training/service-types.ts'
+import { jobOptions, type NodeService } from '../../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
+import { integer, pick } from '../../common/options/index.ts'
 import { plain } from '../../common/text/index.ts'
 import type { ModelServer, ReplicaOptions } from '../../web/serving/index.ts'
 import type { Context } from '../context.ts'
 import { otherNode } from '../control/discover.ts'
 import { withModelPaths, withNode } from '../inference-run.ts'
-import { atNode, flag, list, nodeCommand, text } from '../options.ts'
-import { integer, where } from '../parse.ts'
+import { addFlags, atNode, flag, list, nodeCommand, text } from '../options.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 
 interface ServeFlags extends ReplicaOptions {
@@ -23,7 +23,7 @@ interface ServeFlags extends ReplicaOptions {
 }
 
 export function serveCommand(context: Context): Command {
-  return nodeCommand('serve', 'run replicas of a trained model on the mesh, and answer HTTP requests for it (docs/serving.md)')
+  const command = nodeCommand('serve', 'run replicas of a trained model on the mesh, and answer HTTP requests for it (docs/serving.md)')
     .argument(
       '<model>',
       "a run folder, a job's id, an ONNX file, or a Caffe net with --weights; or the name of a model that is being served"
@@ -35,14 +35,10 @@ export function serveCommand(context: Context): Command {
     .addOption(flag('--port <n>', 'the TCP port; 0 selects a free one (default: 8000, or a free one if that is taken)', integer(0, 65_535)))
     .addOption(flag('--host <address>', 'the address to listen on (default: 127.0.0.1)', text))
     .addOption(list('--allow-host <name>', 'a further host name that requests may use, such as that of a proxy; may be repeated', text))
-    .addOption(
-      flag('--priority <n>', `scheduling priority from 0 to ${MAX_PRIORITY} (default: ${DEFAULT_PRIORITY})`, integer(0, MAX_PRIORITY))
-    )
-    .addOption(flag('--where <labels>', 'use only nodes with these labels, such as gpu=h200; device=cpu selects CPUs', where))
-    .option('--wait', 'wait for devices or labels that the mesh does not have yet, instead of failing')
     .option('--detach', 'start the replicas and exit, without an entry point (requires a running node)')
     .option('--embedded', "use this machine's devices directly even if a node runs on it")
     .action((model: string, flags: ServeFlags) => serve(context, model, flags))
+  return addFlags(command, pick(jobOptions, 'priority', 'where', 'wait'))
 }
 
 async function serve(context: Context, given: string, flags: ServeFlags): Promise<void> {

@@ -2,12 +2,12 @@ import { writeFileSync } from 'node:fs'
 import { extname, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
+import { integer, number, settings } from '../../common/options/index.ts'
 import type { PlannedStrategy } from '../../experiments/simulate/communication-profile.ts'
 import type { SimulateOptions, SimulationSettings } from '../../experiments/simulate/simulate.ts'
 import type { Context } from '../context.ts'
 import { interruptible } from '../interrupt.ts'
 import { flag, nodeCommand, text } from '../options.ts'
-import { integer, number, option } from '../parse.ts'
 
 interface SimulateFlags extends Omit<SimulationSettings, 'networks' | 'strategies'> {
   network: string[]
@@ -142,7 +142,7 @@ function parseStrategy(label: string) {
   const [name, ...rest] = label.split(':')
   let options: PlannedStrategy['options'] = {}
   // A value may itself contain colons, as in codec=top-k:0.001.
-  for (const one of rest.length > 0 ? rest.join(':').split('+') : []) options = option('--strategy', one, options)
+  for (const one of rest.length > 0 ? rest.join(':').split('+') : []) options = settings('--strategy', one, options)
   return { strategy: name!, options, label }
 }
 

@@ -2,10 +2,10 @@ import { readFile } from 'node:fs/promises'
 import { resolve } from 'node:path'
 import { Command } from 'commander'
 import { decodeText, InvalidParametersError } from '../../common/index.ts'
+import { integer } from '../../common/options/index.ts'
 import { stateFromJson, stateToJson } from '../../web/actor-state-json.ts'
 import type { Context } from '../context.ts'
 import { flag, nodeCommand } from '../options.ts'
-import { integer } from '../parse.ts'
 
 export function stateCommand(context: Context): Command {
   return new Command('state')

@@ -2,6 +2,7 @@ import { basename, join, resolve } from 'node:path'
 import type { Command, Option } from 'commander'
 import { type JobSpec, pluginsOf } from '../../actors/training/service-types.ts'
 import { InvalidParametersError, MAX_SLOTS } from '../../common/index.ts'
+import { integer, oneOf } from '../../common/options/index.ts'
 import { percent, plain, significant, table } from '../../common/text/index.ts'
 import { isRemote } from '../../datasets/storage/location.ts'
 import { prepareRun } from '../../library/prepare-run.ts'
@@ -9,9 +10,9 @@ import { planRounds, type Round } from '../../library/sweep/halving.ts'
 import type { Metric, TrialRow } from '../../library/sweep/results.ts'
 import { gridPoints, MAX_TRIALS, type Point, parseDimension, randomPoints } from '../../library/sweep/space.ts'
 import type { SweepOptions, SweepResult, Trial } from '../../library/sweep/sweep.ts'
+import { applyConfigurationFile } from '../configuration.ts'
 import type { Context } from '../context.ts'
 import { flag, list, nodeCommand, text } from '../options.ts'
-import { integer, oneOf } from '../parse.ts'
 import { printingJobs, resumable } from '../resumable.ts'
 import { sharedOptions, withPoint } from '../sweep-flags.ts'
 import { chooseTarget, closeTarget, type TrainFlags, trainCommand } from './train.ts'
@@ -58,7 +59,10 @@ export function sweepCommand(context: Context): Command {
     .option('--out <dir>', 'folder for the results; an interrupted sweep resumes from it (default: runs/sweep-NAME)')
   const options = sharedOptions(trainCommand(context).options)
   for (const option of options) command.addOption(option.hideHelp())
-  return command.action((flags: SweepFlags) => sweepAction(context, options, flags))
+  return command.action(async () => {
+    await applyConfigurationFile(command, context.cwd)
+    await sweepAction(context, options, command.opts<SweepFlags>())
+  })
 }
 
 async function sweepAction(context: Context, options: Option[], flags: SweepFlags): Promise<void> {

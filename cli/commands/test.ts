@@ -1,9 +1,9 @@
 import type { Command } from 'commander'
 import type { TestReport } from '../../actors/inference/types.ts'
+import { integer } from '../../common/options/index.ts'
 import type { Context } from '../context.ts'
 import { type InferenceFlags, inferenceCommand, runInference } from '../inference-run.ts'
 import { flag } from '../options.ts'
-import { integer } from '../parse.ts'
 import { reportLines } from '../terminal/test-report.ts'
 
 export function testCommand(context: Context): Command {

@@ -1,8 +1,8 @@
 import type { Command } from 'commander'
 import { InvalidParametersError } from '../../common/index.ts'
+import { duration, integer, number } from '../../common/options/index.ts'
 import type { Context } from '../context.ts'
 import { flag, list, subcommand, text } from '../options.ts'
-import { duration, integer, number } from '../parse.ts'
 
 const DAY_MS = 86_400_000
 

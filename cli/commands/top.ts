@@ -1,10 +1,10 @@
 import { setTimeout } from 'node:timers/promises'
 import type { Command } from 'commander'
 import type { ProcessStatus } from '../../actors/runtime/index.ts'
+import { integer } from '../../common/options/index.ts'
 import type { Context } from '../context.ts'
 import { untilInterrupted } from '../interrupt.ts'
 import { flag, nodeCommand } from '../options.ts'
-import { integer } from '../parse.ts'
 import { HostLookup } from '../terminal/hosts.ts'
 import { processTable } from './ps.ts'
 

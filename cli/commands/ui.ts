@@ -1,6 +1,7 @@
 import { dirname, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { InvalidParametersError, MAX_SLOTS, NotFoundError } from '../../common/index.ts'
+import { integer } from '../../common/options/index.ts'
 import type { HttpServer } from '../../web/index.ts'
 import { DEFAULT_HTTP_PORT } from '../../web/protocol.ts'
 import type { Context } from '../context.ts'
@@ -10,7 +11,6 @@ import { withFailover } from '../control/failover.ts'
 import { allowHostOption, announceHttp, httpOptions } from '../http-options.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { flag, nodeCommand, text } from '../options.ts'
-import { integer } from '../parse.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 
 interface UiFlags {

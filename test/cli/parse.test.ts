@@ -1,7 +1,10 @@
 import t from 'tap'
-import { after, duration, fabrics, integer, label, multiaddr, number, oneOf, option, portRange, trainers, where } from '../../cli/parse.ts'
+import { queueOptions } from '../../actors/jobs/options.ts'
+import { fabrics, multiaddr, portRange } from '../../cli/parse.ts'
 import { peerAddress } from '../../cli/peer-address.ts'
+import { duration, integer, label, number, oneOf, settings as option } from '../../common/options/index.ts'
 
+const [after, trainers, where] = [queueOptions.after.type, queueOptions.trainers.type, queueOptions.where.type]
 const wrong = { name: 'InvalidParametersError', exitCode: 2 }
 
 t.test('integer options accept only integers', async t => {

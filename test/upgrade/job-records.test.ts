@@ -9,7 +9,8 @@ import { defaults } from '../processes/embedded.ts'
 
 const spec = { ...defaults, batch: 8 }
 const fingerprint = { count: 640, testCount: 100, shape: [1, 28, 28], classes: 10, digest: 'd' }
-const record = { job: 'abc', spec, submitted: 1, submitter: 'a', voters: ['a'], fingerprint }
+const resolved = { ...spec, accumulate: 1, priority: 5, slice: 60_000 }
+const record = { job: 'abc', spec: resolved, submitted: 1, submitter: 'a', voters: ['a'], fingerprint }
 
 t.test('a job needs only the features that release 0.1.0 does not have', async t => {
   t.same(requiredFeatures(spec), [])
@@ -23,6 +24,10 @@ t.test('a job needs only the features that release 0.1.0 does not have', async t
 
 t.test('the features of this release fit into its capabilities', async t => {
   t.ok(supportedFeatures().length <= 256 && supportedFeatures().every(feature => feature.length <= 64))
+})
+
+t.test('a stored specification gets the defaults that it does not state', async t => {
+  t.same(jobRecord.decode(dagCbor.encode({ ...record, spec })).spec, resolved)
 })
 
 t.test('a record without a format version is read, and one with a newer version is refused', async t => {

@@ -13,8 +13,8 @@ import type { CommandName, CommandRequest } from '../api-types.ts'
 import { type Env, jsonBody, sendLines, started } from '../http.ts'
 
 const COMMANDS: CommandName[] = ['train', 'test', 'predict', 'features', 'fetch', 'export']
-/** Flags that choose the node or the output format, which the server does itself. */
-const RESERVED_FLAGS = ['node', 'embedded', 'engine-module', 'python', 'json', 'help', 'version']
+/** Flags that choose the node or the output format, which the server does itself. A configuration file could set them too. */
+const RESERVED_FLAGS = ['node', 'embedded', 'engine-module', 'python', 'config', 'json', 'help', 'version']
 const MAX_RUNNING = 64
 
 interface CommandRecord {

@@ -1,12 +1,14 @@
 // The specification and the record of a training job. The parts that all kinds of jobs share are in actors/jobs/records.ts.
 import { z } from 'zod'
 import { InvalidParametersError } from '../../../common/index.ts'
+import { specShape, withoutImplied } from '../../../common/options/index.ts'
 import { withOptions } from '../../../datasets/uri.ts'
-import { blockSchema, commonSpecFields, jobRecordCodec, jobRecordFields, parseSpec } from '../../jobs/records.ts'
+import { blockSchema, jobRecordCodec, jobRecordFields, parseSpec } from '../../jobs/records.ts'
 import { parseOptimizer, parseSchedule } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
+import { jobOptions } from './options/index.ts'
 
-const name = z.string().min(1).max(256)
+const declared = specShape(z, jobOptions)
 const positive = z.int().positive()
 const count = z.int().nonnegative()
 
@@ -24,63 +26,20 @@ function parsed<T>(parse: (value: unknown) => T) {
 
 /** Validates a job specification. Limits that depend on the model or the dataset are checked when those are opened. */
 export const jobSpecSchema = z.strictObject({
-  model: z.string().min(1).max(4096),
-  engine: z
-    .string()
-    .min(1)
-    .max(64 - 'engine:'.length)
-    .optional(),
-  loss: name.optional(),
-  weights: z.string().max(4096).optional(),
-  freeze: z.array(z.string().min(1).max(1024)).max(64).optional(),
-  replaceHead: z.literal(true).optional(),
-  lora: positive.max(4096).optional(),
-  loraAlpha: z.number().positive().optional(),
-  loraTargets: z.array(z.string().min(1).max(1024)).min(1).max(64).optional(),
-  ignoreLabel: z.int32().optional(),
-  labelSmoothing: z.number().min(0).max(1).optional(),
-  precision: z.enum(['fp16', 'bf16']).optional(),
-  deterministic: z.literal(true).optional(),
-  syncBatchNorm: z.literal(true).optional(),
-  threads: positive.max(1024).optional(),
-  data: z.string().min(1).max(4096),
-  strategy: name,
-  /** The options that are passed to the strategy's `create`. */
-  strategyOptions: z
-    .record(z.string().regex(/^[a-z][\w-]{0,63}$/), z.union([z.string().max(256), z.number(), z.boolean()]))
-    .refine(options => Object.keys(options).length <= 32, 'at most 32 options')
-    .optional(),
-  ...commonSpecFields,
-  epochs: positive.max(1_000_000),
-  steps: positive.optional(),
-  batch: positive.max(1_000_000).optional(),
-  globalBatch: positive.max(100_000_000).optional(),
-  balance: z.literal(true).optional(),
-  maxBatch: positive.max(1_000_000).optional(),
-  lr: z.number().positive(),
-  accumulate: positive.max(65_536).optional(),
+  ...declared,
+  model: declared.model.unwrap(),
+  data: declared.data.unwrap(),
   optimizer: parsed(parseOptimizer),
   schedule: parsed(parseSchedule),
-  seed: z.number().int().min(0).max(Number.MAX_SAFE_INTEGER),
-  onSplit: z.enum(['wait', 'continue']),
-  wait: z.boolean(),
-  logEvery: positive,
-  scaleLr: z.boolean(),
-  stepTimeout: z.int().min(1000, 'it is in milliseconds and must be at least 1000').optional(),
-  checkpointEvery: positive.optional(),
-  evaluateEvery: positive.optional(),
+  maxBatch: declared.batch,
   evaluateFirst: z.boolean().optional(),
   evaluateSamples: positive.optional(),
-  keepBest: z.enum(['loss', 'accuracy']).optional(),
-  earlyStop: positive.optional(),
-  shareData: z.boolean().optional(),
-  restartEpoch: z.boolean().optional(),
   resume: z.string().max(4096).optional()
 })
 
-/** Validates a job specification. @throws InvalidParametersError that names the first invalid field */
+/** Validates a job specification and fills in its defaults. @throws InvalidParametersError that names the first invalid field */
 export function checkSpec(input: unknown): JobSpec {
-  const spec = parseSpec(jobSpecSchema, input)
+  const spec = withoutImplied(jobOptions, parseSpec(jobSpecSchema, input))
   if ((spec.batch === undefined) === (spec.globalBatch === undefined)) {
     throw new InvalidParametersError('give exactly one of batch (per trainer) and globalBatch (all trainers together)')
   }
@@ -123,7 +82,7 @@ const MAX_MODEL_FILES = 16
 
 const jobRecordSchema = z.object({
   ...jobRecordFields,
-  spec: jobSpecSchema,
+  spec: jobSpecSchema as z.ZodType<JobSpec>,
   fingerprint: fingerprintSchema,
   /** Whether the run was resumed with a test split that may contain its earlier training samples. */
   isResplit: z.boolean().optional(),

@@ -1,0 +1,163 @@
+import { MAX_TRAINERS } from '../../../../common/index.ts'
+import { boolean, duration, group, integer, oneOf, settings, string, valueType } from '../../../../common/options/index.ts'
+
+export const MAX_EPOCHS = 1_000_000
+/** The batch size of each trainer in a job that gives neither `batch` nor `globalBatch`. */
+export const DEFAULT_BATCH = 32
+
+const timeLimit = duration(1000, 7 * 86_400_000)
+const timeout = valueType(
+  (flag, text) => (text === 'off' ? 0 : timeLimit(flag, text)),
+  z => z.int().refine(ms => ms === 0 || ms >= 1000, 'it is in milliseconds and must be at least 1000')
+)
+
+export const lengthOptions = group('Length and batches', {
+  epochs: { type: integer(1, MAX_EPOCHS), value: '<n>', default: 3, to: 'spec', common: true, help: 'number of passes over the data' },
+  steps: {
+    type: integer(1),
+    value: '<n>',
+    to: 'spec',
+    help: 'number of steps to train; with --epochs, the first limit reached ends the job'
+  },
+  batch: {
+    type: integer(1, 1_000_000),
+    value: '<n>',
+    defaultHelp: `${DEFAULT_BATCH}`,
+    to: 'spec',
+    common: true,
+    help: 'batch size per trainer; with --balance, the most samples that a trainer computes at once'
+  },
+  globalBatch: {
+    type: integer(1, 100_000_000),
+    value: '<n>',
+    to: 'spec',
+    help: 'total batch size, which stays constant as trainers join and leave'
+  },
+  accumulate: {
+    type: integer(1, 65_536),
+    value: '<k>',
+    default: 1,
+    to: 'spec',
+    help: "accumulate gradients over k batches per step; with --global-batch, split each trainer's part into k batches"
+  },
+  balance: {
+    type: boolean,
+    implied: false,
+    to: 'spec',
+    help: 'split --global-batch in proportion to the measured speed of the trainers (docs/balance.md)'
+  }
+})
+
+export const computeOptions = group('Computation', {
+  precision: {
+    type: oneOf('fp32', 'fp16', 'bf16'),
+    value: '<type>',
+    implied: 'fp32',
+    to: 'spec',
+    help: 'compute in fp32, or in mixed precision with fp16 or bf16'
+  },
+  seed: { type: integer(0), value: '<n>', default: 1, to: 'spec', help: 'random seed' },
+  deterministic: { type: boolean, implied: false, to: 'spec', help: 'use only algorithms that give the same result in every run' },
+  syncBatchNorm: {
+    type: boolean,
+    implied: false,
+    to: 'spec',
+    help: 'compute batch normalization statistics over the batches of all trainers'
+  },
+  threads: {
+    type: integer(1, 1024),
+    value: '<n>',
+    defaultHelp: 'as set by mesh join, or 1 without a running node',
+    to: 'spec',
+    help: 'CPU threads per trainer'
+  },
+  stepTimeout: {
+    type: timeout,
+    value: '<time>',
+    implied: 0,
+    defaultHelp: 'off',
+    to: 'spec',
+    help: 'restart a trainer that takes longer than this to read or compute a batch, such as 90s or 10m'
+  }
+})
+
+export const strategyOptions = group('Exchange between trainers', {
+  strategy: {
+    type: string(1, 256),
+    value: '<name|file>',
+    default: 'allreduce',
+    to: 'spec',
+    common: true,
+    help: 'how trainers synchronize: a name such as gossip, auto to choose by measuring, or a plug-in (docs/strategies.md)'
+  },
+  strategyOption: {
+    type: settings,
+    value: '<key=value>',
+    to: 'spec',
+    storedAs: 'strategyOptions',
+    help: 'set an option of the strategy (docs/strategies.md); may be repeated'
+  },
+  codec: {
+    type: string(),
+    value: '<name|file>',
+    to: 'strategy',
+    help: 'compress updates before sending them: fp16, bf16, int8, top-k:0.01, threshold:0.001, adaptive-threshold, sign, qsgd, powersgd:2 or a plug-in'
+  },
+  aggregate: {
+    type: string(),
+    value: '<name>',
+    to: 'strategy',
+    help: 'combine updates with a robust rule instead of the mean: median, trimmed-mean, centered-clipping or krum'
+  },
+  backupWorkers: {
+    type: integer(0, MAX_TRAINERS - 1),
+    value: '<b>',
+    defaultHelp: '0',
+    to: 'strategy',
+    help: 'finish each allreduce step without the slowest b trainers'
+  },
+  stages: {
+    type: integer(1, 16),
+    value: '<k>',
+    defaultHelp: '1',
+    to: 'strategy',
+    help: 'split the gradients into k buckets, to overlap communication with the backward pass'
+  }
+})
+
+export const progressOptions = group('Evaluation, checkpoints and metrics', {
+  evaluateEvery: {
+    type: integer(1),
+    value: '<steps>',
+    defaultHelp: 'after each epoch',
+    to: 'spec',
+    help: 'evaluate on the test set at this interval'
+  },
+  keepBest: {
+    type: oneOf('loss', 'accuracy'),
+    value: '<metric>',
+    to: 'spec',
+    help: 'export the model with the best test loss or accuracy, not the last one'
+  },
+  earlyStop: {
+    type: integer(1),
+    value: '<evaluations>',
+    to: 'spec',
+    help: 'end after this many evaluations without improvement, and export the best model, by default by its loss'
+  },
+  checkpointEvery: {
+    type: integer(1),
+    value: '<steps>',
+    defaultHelp: 'after each epoch',
+    to: 'spec',
+    help: 'checkpoint interval, in steps of the trainer that writes them'
+  },
+  restartEpoch: {
+    type: boolean,
+    implied: false,
+    to: 'spec',
+    onResume: 'reset',
+    help: 'with --resume, begin the unfinished epoch again, so that the data or the seed may change'
+  },
+  logEvery: { type: integer(1), value: '<steps>', default: 10, to: 'spec', help: 'report metrics at this interval' }
+})
