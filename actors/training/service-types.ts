@@ -145,8 +145,6 @@ export interface JobSpec extends Omit<DeclaredFields, RequiredField | 'shareData
   shareData?: boolean
   /** The folder of an earlier run, or of one of its checkpoints, to resume from. */
   resume?: string
-  /** Begins the unfinished epoch of that checkpoint again, so that the data and the seed may change. */
-  restartEpoch?: boolean
 }
 
 /** Describes a job of a kind that was passed to the node in `kinds`. */
