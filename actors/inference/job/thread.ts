@@ -1,13 +1,14 @@
 /** The compute thread of an inference worker. A batch blocks its thread, which would otherwise delay the worker's heartbeats. */
 import { once } from 'node:events'
 import { createWriteStream, readFileSync } from 'node:fs'
-import { mkdir, rename } from 'node:fs/promises'
+import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { finished } from 'node:stream/promises'
 import { parentPort, workerData } from 'node:worker_threads'
 import { GradmeshError, MalformedError, NotFoundError } from '../../../common/index.ts'
 import { type DataBatch, type Dataset, openInBackground, type Split } from '../../../datasets/index.ts'
+import { createAtomically } from '../../../disk/index.ts'
 import { partName } from '../../jobs/coordinator/parts.ts'
 import { startOf } from '../../runtime/index.ts'
 import { isOwnData } from '../../training/engines/pytorch/names.ts'
@@ -138,18 +139,19 @@ async function openPytorch(settings: PytorchSettings): Promise<Opened> {
 async function work(opened: Opened): Promise<void> {
   await mkdir(join(folder, 'parts'), { recursive: true })
   const queue = Readable.from(batchesOf(opened.dataset[spec.split!]), { highWaterMark: BATCHES_AHEAD })
-  const temporary = join(folder, 'parts', `${process.pid}.part`)
-  let file: ReturnType<typeof createWriteStream> | undefined
-  for await (const { part, size, isLast, loaded } of queue as AsyncIterable<Loading>) {
-    const frame = encodeFrame(await compute(opened, await loaded))
-    file ??= createWriteStream(temporary, { highWaterMark: 2 ** 22 }).on('error', error => fail(error, 'restart'))
-    if (!file.write(Buffer.concat(frame))) await once(file, 'drain')
-    post({ type: 'computed', samples: size })
-    if (!isLast) continue
-    await finished(file.end())
-    file = undefined
-    await rename(temporary, join(folder, partName(part)))
-    post({ type: 'written', part })
+  // The queue never ends. Each turn of the outer loop takes the batches of one part from it.
+  const batches: AsyncIterableIterator<Loading> = queue[Symbol.asyncIterator]()
+  for await (const first of batches) {
+    await createAtomically(join(folder, partName(first.part)), async temporary => {
+      const file = createWriteStream(temporary, { highWaterMark: 2 ** 22 }).on('error', error => fail(error, 'restart'))
+      for (let batch = first; ; batch = (await batches.next()).value) {
+        const frame = encodeFrame(await compute(opened, await batch.loaded))
+        if (!file.write(Buffer.concat(frame))) await once(file, 'drain')
+        post({ type: 'computed', samples: batch.size })
+        if (batch.isLast) return await finished(file.end())
+      }
+    })
+    post({ type: 'written', part: first.part })
   }
 }
 
