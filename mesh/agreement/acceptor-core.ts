@@ -1,16 +1,8 @@
+import { equals } from 'uint8arrays/equals'
 import { compareBallots } from './ballot.ts'
 import { MAX_REPORTING, MAX_WAITING } from './limits.ts'
 import { parseNumbered, supersedingDecision, updateHead } from './series-core.ts'
-import {
-  type AgreementEffect,
-  type AgreementMessage,
-  type AgreementState,
-  type Decision,
-  finish,
-  heldBy,
-  type Register,
-  sameBytes
-} from './state.ts'
+import { type AgreementEffect, type AgreementMessage, type AgreementState, type Decision, finish, heldBy, type Register } from './state.ts'
 
 type Message<K> = Extract<AgreementMessage, { kind: K }>
 
@@ -65,7 +57,7 @@ export function onDecided(s: AgreementState, key: string, decision: Decision, ou
   const known = s.registers.get(key)
   const past = supersedingDecision(s, key) !== undefined
   if (known?.decision !== undefined) {
-    if (!sameBytes(known.decision.value, decision.value)) {
+    if (!equals(known.decision.value, decision.value)) {
       out.push({ type: 'conflict', key, ours: known.decision.value, theirs: decision.value })
     }
     return
@@ -83,7 +75,7 @@ export function onDecided(s: AgreementState, key: string, decision: Decision, ou
   out.push({ type: 'decided', key, decision })
   for (const proposal of s.proposals.values()) {
     if (proposal.key !== key) continue
-    const mine = proposal.chosen !== undefined && sameBytes(proposal.chosen, decision.value)
+    const mine = proposal.chosen !== undefined && equals(proposal.chosen, decision.value)
     finish(s, proposal.id, out)
     out.push({ type: 'done', id: proposal.id, decision, reports: proposal.reports, mine })
   }

@@ -170,10 +170,6 @@ export function groupOf(voters: string[]): string {
   return `${voters.length}-${hash32(text, 1).toString(16)}${hash32(text, 2).toString(16)}`
 }
 
-export function sameBytes(a: Uint8Array, b: Uint8Array): boolean {
-  return a.length === b.length && a.every((x, i) => x === b[i])
-}
-
 /** Removes a proposal or query and cancels its timers. */
 export function finish(s: AgreementState, id: string, out: AgreementEffect[]): void {
   const proposal = s.proposals.delete(id)
