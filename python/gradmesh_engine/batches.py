@@ -4,9 +4,9 @@ import hashlib
 import inspect
 import multiprocessing
 import pickle
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import BrokenExecutor, Future, ProcessPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -15,7 +15,8 @@ from torch.utils.data import IterableDataset, default_collate
 
 from .channel import Message, shared_tensor
 from .errors import UsageError
-from .program import Program, seed_generators
+from .program import Program, generator_states, seed_generators
+from .sampler import FileSampler
 
 # The label that PyTorch's losses ignore by default.
 IGNORED = -100
@@ -32,6 +33,21 @@ class Batch:
     # Whether the target comes from a dictionary, as in the datasets of Hugging Face models that compute their own loss.
     named_target: bool = False
 
+    def part(self, start: int, end: int) -> "Batch":
+        """Copies a range of the samples. Tensors and lists that do not have one entry per sample are kept whole."""
+
+        def cut(value: Any) -> Any:
+            if isinstance(value, torch.Tensor):
+                return (value[start:end] if value.shape[:1] == (self.count,) else value).clone()
+            if isinstance(value, Mapping):
+                return {key: cut(item) for key, item in value.items()}
+            if type(value) not in (list, tuple):
+                return value
+            has_rows = all(isinstance(item, torch.Tensor) and item.shape[:1] == (self.count,) for item in value)
+            return value[start:end] if len(value) == self.count and not has_rows else type(value)(map(cut, value))
+
+        return replace(self, count=end - start, args=[cut(value) for value in self.args], kwargs=cut(self.kwargs), target=cut(self.target))
+
 
 class Signature:
     """Decides how a module is called with named inputs."""
@@ -45,14 +61,15 @@ class Signature:
         named = [p for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
         self.names = {p.name for p in named if p.kind != p.POSITIONAL_ONLY}
         self._required = [p.name for p in named if p.default is p.empty]
-        self._takes_any = any(p.kind == p.VAR_KEYWORD for p in parameters)
+        self.takes_any = any(p.kind == p.VAR_KEYWORD for p in parameters)
+        self.takes_only_keywords = self.takes_any and all(p.kind in (p.KEYWORD_ONLY, p.VAR_KEYWORD) for p in parameters)
 
     def match(self, inputs: list[str]) -> tuple[list[str], list[str]]:
         """Returns the inputs to pass by position and those to pass by name. Any others are not used."""
         by_name = [name for name in inputs if name in self.names]
         others = [name for name in inputs if name not in self.names]
         wanted = sum(name not in by_name for name in self._required)
-        if wanted == 0 and self._takes_any and (by_name or len(inputs) > 1):
+        if wanted == 0 and self.takes_any and (by_name or len(inputs) > 1 or self.takes_only_keywords):
             return [], inputs
         return others[: max(wanted, 0 if by_name else 1)], by_name
 
@@ -73,6 +90,10 @@ def shared_batch(request: Message, signature: Signature, device: torch.device, t
         target = target.masked_fill(target < 0, IGNORED)
     inputs = request["inputs"]
     return signature.batch(request["count"], {name: tensor(entry, tokens and len(inputs) == 1) for name, entry in inputs.items()}, target)
+
+
+def is_index(value: Any) -> bool:
+    return isinstance(value, torch.Tensor) and not value.is_floating_point()
 
 
 def tensors_in(value: Any) -> Iterator[torch.Tensor]:
@@ -100,13 +121,19 @@ class OwnData:
     # The instance that forked workers inherit.
     _forked: "OwnData"
 
-    def __init__(self, program: Program, ignore_label: int | None) -> None:
+    def __init__(self, program: Program, ignore_label: int | None, use_sampler: bool) -> None:
         self._seed = program.seed
         self._ignore_label = ignore_label
-        self._collate = program.function("collate", "def collate(samples), which returns a batch") or default_collate
+        collate = program.function("collate", "def collate(samples), which returns a batch") or default_collate
+        test_collate = program.function("test_collate", "def test_collate(samples), which returns a batch")
+        self._collate: dict[str, Callable[..., Any]] = {"train": collate, "test": test_collate or collate}
+        self._has_test_collate = test_collate is not None
         self._splits = {split: self._open(program, f"{split}_dataset") for split in ("train", "test")}
         if len(self._splits["train"]) == 0:
             raise UsageError(f"--data is missing, and {program.file} has no train_dataset() with samples; give one of the two")
+        self._sampler = FileSampler(program, self._splits["train"]) if use_sampler and program.defines("sampler") else None
+        # The number of samples in an epoch.
+        self.count = len(self._splits["train"]) if self._sampler is None else self._sampler.count
         self._workers = program.value("num_workers") or 0
         if not isinstance(self._workers, int) or self._workers < 0:
             raise UsageError(f"num_workers in {program.file} must be a whole number of at least 0, not {self._workers!r}")
@@ -139,9 +166,20 @@ class OwnData:
         for split, dataset in self._splits.items():
             digest.update(f"{split} {len(dataset)}".encode())
             for index in range(0, len(dataset), len(dataset) // _DIGEST_SAMPLES + 1):
-                for tensor in tensors_in(self._read((split, None, (index,)))):
+                for tensor in tensors_in(self._collate[split]([self._sample(split, None, index, index)])):
                     digest.update(repr(tensor.tolist() if tensor.dtype in (torch.int32, torch.int64) else tensor.dtype).encode())
-        return {"count": len(self._splits["train"]), "testCount": len(self._splits["test"]), "digest": digest.hexdigest()}
+        sizes = {"count": self.count, "testCount": len(self._splits["test"])}
+        return sizes | {"digest": digest.hexdigest(), "hasSampler": self._sampler is not None}
+
+    def collates_randomly(self, split: str) -> bool:
+        """Whether collate() draws random numbers for a split. A function that was written for the test split does not count."""
+        ids = range(min(4, len(self._splits[split])))
+        if not ids or (split == "test" and self._has_test_collate):
+            return False
+        samples = [self._sample(split, None, index, index) for index in ids]
+        before = generator_states()
+        self._collate[split](samples)
+        return generator_states() != before
 
     def batch(self, request: Message, signature: Signature, device: torch.device) -> Batch:
         key, *upcoming = [(part["split"], part.get("epoch"), tuple(part["ids"])) for part in (request, *request.get("upcoming", []))]
@@ -176,12 +214,14 @@ class OwnData:
 
     def _read(self, key: _Key) -> Any:
         split, epoch, ids = key
-        samples = []
-        for index in ids:
-            # A sample gets the same random transforms on any trainer.
-            seed_generators(self._seed, split, epoch, index)
-            samples.append(self._splits[split][index])
-        return self._collate(samples)
+        indices = self._sampler.order(epoch or 0)[list(ids)].tolist() if self._sampler is not None and split == "train" else ids
+        return self._collate[split]([self._sample(split, epoch, id, index) for id, index in zip(ids, indices, strict=True)])
+
+    def _sample(self, split: str, epoch: int | None, id: int, index: int) -> Any:
+        """With a sampler, the trainer's `id` is a position in the sampler's order. Otherwise it is the `index` in the dataset."""
+        # A sample gets the same random transforms on any trainer.
+        seed_generators(self._seed, split, epoch, id)
+        return self._splits[split][index]
 
     @staticmethod
     def _read_in_worker(key: _Key) -> bytes:
@@ -196,6 +236,6 @@ def _split(count: int, values: Any, signature: Signature) -> Batch:
         return signature.batch(count, {name: x for name, x in values.items() if name != key}, values.get(key), named_target=True)
     parts = list(values) if isinstance(values, list | tuple) else [values]
     target = parts.pop() if len(parts) > 1 else None
-    if len(parts) == 1 and isinstance(parts[0], Mapping) and signature.names & parts[0].keys():
+    if len(parts) == 1 and isinstance(parts[0], Mapping) and (signature.takes_only_keywords or signature.names & parts[0].keys()):
         return signature.batch(count, parts[0], target)
     return Batch(count, parts, {}, target)

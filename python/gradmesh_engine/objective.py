@@ -9,9 +9,12 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from .batches import IGNORED, Batch, Signature, tensors_in
+from .batches import IGNORED, Batch, Signature, is_index, tensors_in
 from .errors import UsageError
+from .findings import Findings, shifted
+from .labels import find_shift, has_next_tokens, input_with_labels
 
+_DENOMINATOR_USAGE = "def loss_denominator(output, target), which returns what the mean loss divides by, or as 1 for a summed loss"
 _ELEMENT_LOSSES: dict[str, Callable[..., torch.Tensor]] = {
     "bce": functional.binary_cross_entropy_with_logits,
     "mse": functional.mse_loss,
@@ -34,6 +37,8 @@ class Result:
     is_custom: bool = False
     # The sum of the labels' weights, if the loss divides by that instead of their number.
     weight: float | None = None
+    # Whether the custom loss has one value per sample.
+    is_per_sample: bool = False
 
     @property
     def denominator(self) -> float:
@@ -51,82 +56,164 @@ def classes_last(scores: torch.Tensor, positions: int | None) -> torch.Tensor:
     return scores.transpose(1, 2) if scores.ndim == 3 and scores.shape[1] != positions and scores.shape[2] == positions else scores
 
 
+@dataclass
+class LossSettings:
+    # The job's --loss, which takes precedence over the file's loss.
+    name: str | None = None
+    smoothing: float = 0
+    # The file's `loss` and `loss_denominator`.
+    own: Callable[..., Any] | None = None
+    denominator: Any = None
+
+
 class Objective:
-    def __init__(self, model: nn.Module, signature: Signature, name: str | None, own: Callable[..., Any] | None, smoothing: float) -> None:
-        """`name` is the job's --loss, which takes precedence over the file's loss `own`."""
+    def __init__(self, model: nn.Module, signature: Signature, settings: LossSettings, findings: Findings) -> None:
+        name, stated = settings.name, settings.denominator
+        self.findings = findings
         self._model = model
+        self._signature = signature
         self._name = name
-        self._own = own if name is None else None
+        self._own = settings.own if name is None else None
         self._output = name.removeprefix("output:") if name is not None and name.startswith("output:") else None
-        self._takes_labels = "labels" in signature.names
-        self._smoothing = smoothing
+        self._smoothing = settings.smoothing
+        self.is_default = name is None and self._own is None
         # How far the module shifts the labels for its own cross-entropy, or -1 if it computes another loss.
-        self._shift: int | None = None
+        self._measured_shift: int | None = None
         if isinstance(self._own, nn.Module) and any(parameter.requires_grad for parameter in self._own.parameters()):
             raise UsageError("the loss has parameters of its own, which would not be trained; move them into the module")
-        if isinstance(self._own, nn.Module) and getattr(self._own, "reduction", None) == "sum":
-            raise UsageError('the loss has reduction="sum", but the trainers combine means; use reduction="mean"')
+        if not (stated is None or callable(stated) or (isinstance(stated, int | float) and stated == 1)):
+            raise UsageError(f"loss_denominator is {stated!r:.100}; define it as {_DENOMINATOR_USAGE}")
+        self._denominator = stated if callable(stated) else None
+        self._is_stated_sum = stated is not None and not callable(stated)
+        self._is_stated_sum |= stated is None and isinstance(self._own, nn.Module) and getattr(self._own, "reduction", None) == "sum"
+        # Whether the file leaves no doubt about what its loss divides by.
+        self.knows_denominator = stated is not None or self._is_stated_sum or _is_plain_cross_entropy(self._own)
+
+    @property
+    def shift(self) -> int | None:
+        """How far a custom loss shifts the labels, if that is known."""
+        rule = self.findings.denominator
+        if rule is not None and rule.by_labels:
+            return rule.shift
+        return 0 if _is_plain_cross_entropy(self._own) else None if self._measured_shift == -1 else self._measured_shift
+
+    def may_take_labels(self, batch: Batch) -> bool:
+        """Whether the job would use the module's own loss, but `forward` could take the labels only through **kwargs."""
+        is_hidden = self._signature.takes_any and "labels" not in self._signature.names
+        return is_hidden and self._smoothing == 0 and self._wants_module_loss(batch)
+
+    def returns_loss(self, batch: Batch) -> bool:
+        """Whether the module accepts the labels, and then returns a loss."""
+        try:
+            return self._loss_in(self._model(*batch.args, **batch.kwargs, labels=batch.target)) is not None
+        except Exception:
+            return False  # Any error that the labels have not caused comes up again without them.
+
+    def uses_cross_entropy(self, batch: Batch) -> bool:
+        """Whether the job computes the built-in cross-entropy for class labels."""
+        return self._name in ("softmax-ce", "soft-ce") or (self.is_default and not self._gets_labels(batch))
+
+    def scores(self, batch: Batch) -> torch.Tensor | None:
+        return self._forward(batch)[1]
+
+    def _wants_module_loss(self, batch: Batch) -> bool:
+        return batch.target is not None and (self._output is not None or (self.is_default and batch.named_target))
+
+    def _gets_labels(self, batch: Batch) -> bool:
+        return ("labels" in self._signature.names or self.findings.passes_labels) and self._wants_module_loss(batch)
+
+    def _forward(self, batch: Batch) -> tuple[Any, torch.Tensor | None]:
+        target = batch.target
+        output = self._model(*batch.args, **batch.kwargs, **({"labels": target} if self._gets_labels(batch) else {}))
+        scores = scores_of(output)
+        if scores is not None and is_index(target) and target.ndim == 2:
+            scores = classes_last(scores, target.shape[1])
+        return output, scores
 
     def __call__(self, batch: Batch, training: bool) -> Result:
         target = batch.target
-        is_default = self._name is None and self._own is None
-        gets_labels = self._takes_labels and target is not None and (self._output is not None or (is_default and batch.named_target))
-        output = self._model(*batch.args, **batch.kwargs, **({"labels": target} if gets_labels else {}))
-        scores = scores_of(output)
-        if scores is not None and _is_index(target) and target.ndim == 2:
-            scores = classes_last(scores, target.shape[1])
+        output, scores = self._forward(batch)
         if self._own is not None:
-            return self._custom(self._own(output, target), batch, scores, target)
-        if gets_labels or self._output is not None or target is None:
+            aligned = shifted(target, 1) if self.shift == 1 else target
+            return self._custom(self._own(output, target), output, batch, scores, aligned)
+        if self._gets_labels(batch) or self._output is not None or target is None:
             return self._from_module(output, batch, scores)
         if scores is None or not isinstance(target, torch.Tensor):
             raise UsageError("the built-in losses need one tensor of scores and one of labels; define loss(output, target) in the file")
-        name = self._name or ("softmax-ce" if _is_index(target) else "mse")
+        name = self._name or ("softmax-ce" if is_index(target) else "mse")
         if name not in ("softmax-ce", "soft-ce"):
             self._refuse_smoothing(f"the loss {name}")
             return _elementwise(name, scores.float(), target)
+        if self.findings.shifts_labels and is_index(target) and target.ndim == 2 and not has_next_tokens(batch):
+            target = shifted(target, 1)
         return _cross_entropy(name, scores.float(), target, self._smoothing if training else 0)
 
     def _refuse_smoothing(self, loss: str) -> None:
         if self._smoothing > 0:
             raise UsageError(f"--label-smoothing applies to the built-in cross-entropy, but the job uses {loss}; remove the flag")
 
+    def _loss_in(self, output: Any) -> torch.Tensor | None:
+        is_loss = isinstance(output, torch.Tensor) and (output.ndim == 0 or self._output is not None)
+        return output if is_loss else _field(output, self._output or "loss")
+
     def _from_module(self, output: Any, batch: Batch, scores: torch.Tensor | None) -> Result:
-        name, target = self._output or "loss", batch.target
-        loss = output if isinstance(output, torch.Tensor) and (output.ndim == 0 or self._output is not None) else _field(output, name)
+        name, target, loss = self._output or "loss", batch.target, self._loss_in(output)
         if loss is None:
             reason = "the samples have no labels, and " if target is None else ""
             raise UsageError(f"{reason}the module's output has no tensor '{name}'; return it, or define loss(output, target) in the file")
         if scores is not None and scores.ndim == 3 and _are_classes(scores, target):
-            if self._shift is None and loss.ndim == 0 and loss.isfinite():
-                self._shift = _find_shift(loss.item(), scores.detach().float(), target)
-            if self._shift == 1 and not batch.named_target:
+            if self.shift is None and self._measured_shift is None and loss.ndim == 0 and loss.isfinite():
+                self._measured_shift = find_shift(loss.item(), scores.detach().float(), target)
+            if self.shift == 1 and not batch.named_target and input_with_labels(batch) is None and (target >= 0).any():
                 raise UsageError("the module shifts the labels by one token, but the data has done that already; omit --loss")
-            target = _shifted(target, self._shift) if self._shift in (0, 1) else None
-        return self._custom(loss, batch, None if scores is loss else scores, target)
+            rule = self.findings.denominator
+            target = None if self.shift is None else rule.labels(target) if rule and rule.by_labels else shifted(target, self.shift)
+        return self._custom(loss, output, batch, None if scores is loss else scores, target)
 
-    def _custom(self, loss: Any, batch: Batch, scores: torch.Tensor | None, target: Any) -> Result:
-        """Multiplies a mean loss by its denominator, so that batches of any size combine to the right mean."""
+    def _custom(self, loss: Any, output: Any, batch: Batch, scores: torch.Tensor | None, target: Any) -> Result:
+        """Multiplies a mean loss by its denominator, so that batches of any size combine to the right mean.
+
+        `target` is aligned with the scores, whereas the batch has the labels as the loss got them.
+        """
         self._refuse_smoothing("a loss of its own")
         if not isinstance(loss, torch.Tensor) or loss.numel() not in (1, batch.count):
             found = f"the shape {list(loss.shape)}" if isinstance(loss, torch.Tensor) else f"the type {type(loss).__name__}"
             raise UsageError(f"the loss has {found}; return a tensor with the mean over the batch, or with one value per sample")
-        count, correct, weight = batch.count, None, None
-        if scores is not None and _are_classes(scores, target):
-            count, correct = _count_correct(scores, target)
-            weight = _total_weight(self._own, target)
-            if count == 0 or weight == 0:
-                # The mean over no labels is NaN.
-                return Result(scores.float().sum() * 0, count, correct, scores, target, True, 0)
-        is_per_sample = loss.numel() > 1 and isinstance(target, torch.Tensor) and target.numel() == loss.numel()
-        loss_sum = loss.float().sum() if is_per_sample else loss.float().mean() * (weight or count)
-        return Result(loss_sum, count, correct, scores, target, True, weight)
+        self.findings.is_sum |= self._is_stated_sum
+        has_classes = scores is not None and _are_classes(scores, target)
+        count, correct = _count_correct(scores, target) if has_classes else (batch.count, None)
+        weight = self._weight(output, batch, has_classes)
+        result = Result(loss, count, correct, scores, target, True, weight, loss.numel() > 1)
+        has_label_per_value = result.is_per_sample and isinstance(target, torch.Tensor) and target.numel() == loss.numel()
+        if result.denominator == 0:
+            # The mean over no labels is NaN.
+            has_graph = scores is not None and scores.requires_grad
+            result.loss_sum = scores.float().sum() * 0 if scores is not None and has_graph else torch.zeros((), requires_grad=True)
+        elif self.findings.is_sum or has_label_per_value or (result.is_per_sample and self._denominator is not None):
+            result.loss_sum = loss.float().sum()
+        else:
+            result.loss_sum = loss.float().mean() * result.denominator
+        return result
+
+    def _weight(self, output: Any, batch: Batch, has_classes: bool) -> float | None:
+        """Returns what a custom loss divides by, or None if that is the number of its labels or samples."""
+        if self._denominator is not None:
+            value = self._denominator(output, batch.target)
+            is_number = isinstance(value, int | float) or (hasattr(value, "shape") and math.prod(value.shape) == 1)
+            if not is_number or not 0 <= float(value) < math.inf:
+                raise UsageError(f"loss_denominator() returned {value!r:.100}; return one number of at least 0")
+            return float(value)
+        if self.findings.denominator is not None:
+            return self.findings.denominator.of(batch.count, batch.target)
+        return _total_weight(self._own, batch.target) if has_classes and _is_plain_cross_entropy(self._own) else None
 
 
-def _total_weight(loss: Any, target: torch.Tensor) -> float | None:
-    """Returns what PyTorch's CrossEntropyLoss or NLLLoss divides by, or None for any other loss, even a modified subclass."""
-    if getattr(type(loss), "forward", None) not in (nn.CrossEntropyLoss.forward, nn.NLLLoss.forward) or loss.reduction != "mean":
-        return None
+def _is_plain_cross_entropy(loss: Any) -> bool:
+    """Whether the loss is PyTorch's mean CrossEntropyLoss or NLLLoss, and not a modified subclass."""
+    return getattr(type(loss), "forward", None) in (nn.CrossEntropyLoss.forward, nn.NLLLoss.forward) and loss.reduction == "mean"
+
+
+def _total_weight(loss: Any, target: torch.Tensor) -> float:
     labels = target[target != loss.ignore_index].long()
     return len(labels) if loss.weight is None else float(loss.weight[labels].float().sum())
 
@@ -136,17 +223,13 @@ def _field(output: Any, name: str) -> torch.Tensor | None:
     return value if isinstance(value, torch.Tensor) else None
 
 
-def _is_index(target: Any) -> bool:
-    return isinstance(target, torch.Tensor) and not target.is_floating_point()
-
-
 def _class_axis(scores: torch.Tensor) -> int:
     return 2 if scores.ndim == 3 else 1
 
 
 def _are_classes(scores: torch.Tensor, target: Any) -> bool:
     """Whether the target has one class index for each row of scores."""
-    if scores.ndim < 2 or not _is_index(target):
+    if scores.ndim < 2 or not is_index(target):
         return False
     classes = scores.shape[_class_axis(scores)]
     return bool(classes > 1 and target.numel() * classes == scores.numel())
@@ -156,17 +239,6 @@ def _count_correct(scores: torch.Tensor, target: torch.Tensor) -> tuple[int, int
     """Returns the number of labels that are not ignored, and the number of correct predictions."""
     labels = target.long().flatten()
     return int((labels != IGNORED).sum()), int((scores.detach().argmax(_class_axis(scores)).flatten() == labels).sum())
-
-
-def _shifted(target: torch.Tensor, shift: int) -> torch.Tensor:
-    return functional.pad(target[:, shift:], (0, shift), value=IGNORED)
-
-
-def _find_shift(loss: float, scores: torch.Tensor, target: torch.Tensor) -> int:
-    """Causal language models of Hugging Face compare each position with the next label. Only their loss shows whether they do."""
-    errors = [abs(functional.cross_entropy(scores.flatten(0, 1), _shifted(target, shift).flatten()).item() - loss) for shift in (0, 1)]
-    fitting = [shift for shift in (0, 1) if errors[shift] <= 1e-4 * abs(loss)]
-    return min(fitting, key=errors.__getitem__, default=-1)
 
 
 def _mismatch(name: str, scores: torch.Tensor, target: torch.Tensor) -> UsageError:
@@ -187,6 +259,8 @@ def _cross_entropy(name: str, scores: torch.Tensor, target: torch.Tensor, smooth
         return Result(loss, *_count_correct(scores, target), scores, target)
     if name != "soft-ce" or scores.ndim < 2 or target.numel() != scores.numel():
         raise _mismatch(name, scores, target)
+    if rows.shape[1] == 1:
+        raise UsageError("loss soft-ce needs one output per class, but the module has only one, whose softmax is always 1; use --loss bce")
     shares = target.float().reshape(rows.shape)
     loss = functional.cross_entropy(rows, shares, reduction="sum", label_smoothing=smoothing)
     return Result(loss, *_count_correct(scores, shares.argmax(1)), scores, target)
@@ -197,7 +271,7 @@ def _elementwise(name: str, scores: torch.Tensor, target: torch.Tensor) -> Resul
     if target.numel() != scores.numel() and not (scores.ndim == 2 and _are_classes(scores, target)):
         raise _mismatch(name, scores, target)
     rows, wanted = scores.reshape(len(scores), -1), target.reshape(len(scores), -1)
-    if _is_index(target):
+    if is_index(target):
         counted = (wanted.long() != IGNORED).all(1)
         rows, wanted = rows[counted], wanted[counted]
     if wanted.shape != rows.shape:

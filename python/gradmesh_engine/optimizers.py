@@ -2,8 +2,8 @@
 
 import copy
 import inspect
+import threading
 from collections import defaultdict
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,9 +12,26 @@ from torch import nn
 
 from .channel import Message
 from .errors import UsageError
+from .findings import Findings
+from .program import Program
+from .scheduler import FileScheduler, find_scheduler
 from .tensors import Parameters, Slot
 
 USAGE = "def optimizer(model, lr), which returns a torch.optim.Optimizer and gets --lr as lr"
+
+
+@dataclass
+class Update:
+    """The arguments of an optimizer step, besides the arrays."""
+
+    rate: float
+    # The factor that turns the summed gradients into those of the batch's loss.
+    scale: float
+    # The steps and the whole epochs before this step.
+    step: int = 0
+    epoch: int = 0
+    # For each parameter, whether it is `unused` in this step, and how many earlier steps it has `missed`. None means neither for all.
+    usage: list[Message] | None = None
 
 
 def mean_gradients(gradients: torch.Tensor, scale: float, clip_norm: float | None, out: torch.Tensor | None = None) -> torch.Tensor:
@@ -27,12 +44,26 @@ def mean_gradients(gradients: torch.Tensor, scale: float, clip_norm: float | Non
 class JobOptimizer:
     """The job's SGD, Adam or AdamW for a device. The formulas and the state are those of the host, so CPUs and GPUs can share a job."""
 
-    def __init__(self, spec: Message) -> None:
-        self._spec = spec
+    def __init__(self, spec: Message, slots: list[Slot]) -> None:
+        self._spec, self._slots = spec, slots
 
-    def apply(self, weights: torch.Tensor, gradients: torch.Tensor, state: torch.Tensor, rate: float, scale: float) -> None:
+    def apply(self, weights: torch.Tensor, gradients: torch.Tensor, state: torch.Tensor, update: Update) -> None:
+        gradients = mean_gradients(gradients, update.scale, self._spec.get("clipNorm"))
+        step = 0
+        if self._spec["name"] != "sgd":
+            step = min(round(state[-1].item()) + 1, 2**24)
+            state[-1] = step
+            state = state[:-1]
+        moments = state.view(len(state) // len(weights), len(weights))
+        parts = [(slice(None), 0)]
+        if update.usage is not None:
+            pairs = zip(self._slots, update.usage, strict=True)
+            parts = [(slice(slot.offset, slot.end), usage["missed"]) for slot, usage in pairs if not usage["unused"]]
+        for part, missed in parts:
+            self._apply(weights[part], gradients[part], moments[:, part], update.rate, max(1, step - missed))
+
+    def _apply(self, weights: torch.Tensor, gradients: torch.Tensor, moments: torch.Tensor, rate: float, step: int) -> None:
         spec = self._spec
-        gradients = mean_gradients(gradients, scale, spec.get("clipNorm"))
         decay = spec.get("weightDecay", 0)
         if decay and spec["name"] != "adamw":
             gradients.add_(weights, alpha=decay)
@@ -40,21 +71,22 @@ class JobOptimizer:
             gradients.add_(weights.sign(), alpha=spec["l1"])
         if decay and spec["name"] == "adamw":
             weights.mul_(1 - rate * decay)
-        (self._sgd if spec["name"] == "sgd" else self._adam)(weights, gradients, state, rate)
+        if spec["name"] == "sgd":
+            self._sgd(weights, gradients, moments, rate)
+        else:
+            self._adam(weights, gradients, moments, rate, step)
 
-    def _sgd(self, weights: torch.Tensor, gradients: torch.Tensor, velocity: torch.Tensor, rate: float) -> None:
+    def _sgd(self, weights: torch.Tensor, gradients: torch.Tensor, moments: torch.Tensor, rate: float) -> None:
         if momentum := self._spec.get("momentum", 0):
             if self._spec.get("form") == "caffe":
                 gradients, rate = gradients.mul_(rate), 1
-            velocity.mul_(momentum).add_(gradients)
+            velocity = moments[0].mul_(momentum).add_(gradients)
             gradients = gradients.add_(velocity, alpha=momentum) if self._spec.get("nesterov") else velocity
         weights.sub_(gradients, alpha=rate)
 
-    def _adam(self, weights: torch.Tensor, gradients: torch.Tensor, state: torch.Tensor, rate: float) -> None:
+    def _adam(self, weights: torch.Tensor, gradients: torch.Tensor, moments: torch.Tensor, rate: float, step: int) -> None:
         beta1, beta2, epsilon = self._spec.get("beta1", 0.9), self._spec.get("beta2", 0.999), self._spec.get("epsilon", 1e-8)
-        mean, square, count = state.split([len(weights), len(weights), 1])
-        step = min(round(count.item()) + 1, 2**24)
-        count.fill_(step)
+        mean, square = moments
         mean.lerp_(gradients, 1 - beta1)
         square.mul_(beta2).addcmul_(gradients, gradients, value=1 - beta2)
         root = (1 - beta2**step) ** 0.5
@@ -82,18 +114,22 @@ class FileOptimizer:
     follow, and then the other tensors.
     """
 
-    def __init__(
-        self, make: Callable[..., Any], model: nn.Module, parameters: Parameters, lr: float, clip_norm: float | None, device: torch.device
-    ) -> None:
+    def __init__(self, program: Program, model: nn.Module, parameters: Parameters, settings: Message, device: torch.device) -> None:
+        make, lr = program.value("optimizer"), settings["lr"]
         try:
             inspect.signature(make).bind(model, lr)
         except TypeError:
             raise UsageError(f"optimizer() must take two arguments; define it as {USAGE}") from None
-        self._optimizer = optimizer = make(model, lr)
+        optimizer, self._returned_scheduler = _as_pair(make(model, lr))
+        self._optimizer = optimizer
         if not isinstance(optimizer, torch.optim.Optimizer):
             raise UsageError(f"optimizer() returned a value of type {type(optimizer).__name__}; define it as {USAGE}")
         self.name = type(optimizer).__name__
-        self._lr, self._clip_norm = lr, clip_norm
+        self._program, self._slots = program, parameters.slots
+        self._clip_norm = settings["optimizer"].get("clipNorm")
+        self.scheduler: FileScheduler | None = None
+        # The trainer asks for the rate in another thread than the one that updates on a device.
+        self._lock = threading.Lock()
         self._rates = [group["lr"] for group in optimizer.param_groups]
         self._gradients = torch.zeros(parameters.total, device=device)
         self._stand_ins: list[tuple[nn.Parameter, Slot, torch.Tensor]] = []
@@ -109,43 +145,80 @@ class FileOptimizer:
                 group["params"].append(stand_in)
                 self._stand_ins.append((stand_in, slot, slot.view(self._gradients)))
                 self._initial.append(optimizer.state.get(parameter, {}))
+        self._trained = {stand_in for stand_in, _, _ in self._stand_ins}
         self.unused = [slot.name for slot in slots.values() if all(slot is not other for _, other, _ in self._stand_ins)]
         self._weights: torch.Tensor | None = None
         self._views: tuple[int, torch.Tensor, list[torch.Tensor]] | None = None
         # Optimizers create their state in the first step.
-        self._reset()
-        self._step()
+        optimizer.state = defaultdict(dict)
+        self._reset(self._trained)
+        self._step(self._trained)
         self._entries = self._find_entries()
         self._scalars = 1 + sum(len(entry.slot.shape) == 0 for entry in self._entries)
         self.size = self._entries[-1].slot.end if self._entries else 1
         optimizer.state.clear()
 
-    def fixed_rates(self, make: Callable[..., Any], model: nn.Module) -> str | None:
+    def use_scheduler(self, findings: Findings) -> None:
+        self.scheduler = find_scheduler(self._program, self._optimizer, self._returned_scheduler, findings)
+
+    def fixed_rates(self, model: nn.Module, lr: float) -> str | None:
         """Lists the learning rates if they are neither the job's nor derived from it. A second optimizer with another `lr` shows that."""
-        if self._lr in self._rates or [group["lr"] for group in make(model, self._lr / 2).param_groups] != self._rates:
+        if lr in self._rates:
+            return None
+        other, _ = _as_pair(self._program.value("optimizer")(model, lr / 2))
+        if [group["lr"] for group in other.param_groups] != self._rates:
             return None
         return ", ".join(dict.fromkeys("a rate of its own" if rate is None else f"{float(rate):g}" for rate in self._rates))
 
-    def apply(self, weights: torch.Tensor, gradients: torch.Tensor, state: torch.Tensor, rate: float, scale: float) -> None:
+    def rate(self, step: int, epoch: int) -> float | None:
+        """Returns the highest rate of any group before the job's schedule scales it, or None if the optimizer chooses its own."""
+        with self._lock:
+            return self._seek(step, epoch)
+
+    def _seek(self, step: int, epoch: int) -> float | None:
+        groups = self._optimizer.param_groups
+        if self.scheduler is not None:
+            self.scheduler.seek(step, epoch)
+        else:
+            for group, rate in zip(groups, self._rates, strict=True):
+                group["lr"] = rate
+        return max((float(group["lr"]) for group in groups if group["lr"] is not None), default=None)
+
+    def apply(self, weights: torch.Tensor, gradients: torch.Tensor, state: torch.Tensor, update: Update) -> None:
+        """The group with the highest rate gets that of `update`, and the others keep their proportion to it."""
+        with self._lock:
+            highest = self._seek(update.step, update.epoch)
+            for group in self._optimizer.param_groups:
+                if highest and group["lr"] is not None:
+                    group["lr"] = group["lr"] * (update.rate / highest)
+            self._apply(weights, gradients, state, update)
+
+    def _apply(self, weights: torch.Tensor, gradients: torch.Tensor, state: torch.Tensor, update: Update) -> None:
         if self._weights is None or self._weights.data_ptr() != weights.data_ptr():
             self._weights = weights
             for stand_in, slot, _ in self._stand_ins:
                 stand_in.data = slot.view(weights)
-        mean_gradients(gradients, scale, self._clip_norm, out=self._gradients)
+        mean_gradients(gradients, update.scale, self._clip_norm, out=self._gradients)
         scalars, views = self._views_of(state)
         # PyTorch keeps step counts on the host, and one copy for all of them is much faster than one for each.
         scalars.copy_(state[: self._scalars])
-        if scalars[0] > 0:
-            for entry, view in zip(self._entries, views, strict=True):
+        used, fresh = self._trained, set()
+        if update.usage is not None:
+            usage = {slot.name: value for slot, value in zip(self._slots, update.usage, strict=True)}
+            used = {stand_in for stand_in, slot, _ in self._stand_ins if not usage[slot.name]["unused"]}
+            fresh = {stand_in for stand_in, slot, _ in self._stand_ins if stand_in in used and usage[slot.name]["missed"] > 0}
+        entries = [(entry, view) for entry, view in zip(self._entries, views, strict=True) if entry.parameter in used]
+        # A parameter that has missed every step so far has only zeros, and must start as in the first step.
+        fresh -= {entry.parameter for entry, view in entries if entry.parameter in fresh and view.any()}
+        fresh = fresh if scalars[0] > 0 else used
+        self._reset(fresh)
+        for entry, view in entries:
+            if entry.parameter not in fresh:
                 self._optimizer.state[entry.parameter][entry.slot.name] = _restored(entry, view)
-        else:
-            self._reset()
-        for group, base in zip(self._optimizer.param_groups, self._rates, strict=True):
-            group["lr"] = None if base is None else base * (rate / self._lr)
-        self._step()
-        if sum(value is not None for values in self._optimizer.state.values() for value in values.values()) != len(self._entries):
+        self._step(used)
+        if sum(value is not None for stand_in in used for value in self._optimizer.state[stand_in].values()) != len(entries):
             raise UsageError("the optimizer added to its state after the first step, so the state cannot be saved; use another optimizer")
-        for entry, view in zip(self._entries, views, strict=True):
+        for entry, view in entries:
             value = self._optimizer.state[entry.parameter][entry.slot.name]
             if value is not view:
                 view.copy_(value if entry.number is None else torch.tensor(value))
@@ -159,19 +232,21 @@ class FileOptimizer:
             self._views = (state.data_ptr(), scalars, views)
         return self._views[1:]
 
-    def _reset(self) -> None:
-        self._optimizer.state = defaultdict(dict)
+    def _reset(self, stand_ins: set[nn.Parameter]) -> None:
         for (stand_in, _, _), initial in zip(self._stand_ins, self._initial, strict=True):
+            if stand_in not in stand_ins:
+                continue
+            self._optimizer.state[stand_in] = {}
             for key, value in copy.deepcopy(initial).items():
                 is_array = isinstance(value, torch.Tensor) and value.ndim > 0
                 self._optimizer.state[stand_in][key] = value.to(stand_in.device) if is_array else value
 
-    def _step(self) -> None:
+    def _step(self, used: set[nn.Parameter]) -> None:
         def numbers() -> list[dict[str, float]]:
             return [{key: x for key, x in group.items() if isinstance(x, int | float)} for group in self._optimizer.param_groups]
 
         for stand_in, _, gradient in self._stand_ins:
-            stand_in.grad = gradient
+            stand_in.grad = gradient if stand_in in used else None
         before = numbers()
         self._optimizer.step()
         if numbers() != before:
@@ -194,6 +269,11 @@ class FileOptimizer:
             entry.slot.offset = offset
             offset = entry.slot.end
         return entries
+
+
+def _as_pair(made: Any) -> tuple[Any, Any]:
+    """optimizer() may return a scheduler along with the optimizer."""
+    return (made[0], made[1]) if isinstance(made, tuple | list) and len(made) == 2 else (made, None)
 
 
 def _restored(entry: _Entry, view: torch.Tensor) -> Any:

@@ -3,6 +3,7 @@
 import hashlib
 import importlib.machinery
 import importlib.util
+import inspect
 import os
 import random
 import re
@@ -15,6 +16,15 @@ import torch
 from torch import nn
 
 from .errors import UsageError, examples
+
+# Names that training scripts commonly define, each with the name that the engine reads instead.
+_UNREAD_NAMES = {
+    **dict.fromkeys(("batch_sampler", "train_sampler"), "sampler"),
+    **dict.fromkeys(("collate_fn", "data_collator"), "collate"),
+    **dict.fromkeys(("criterion", "loss_fn", "compute_loss"), "loss"),
+    **dict.fromkeys(("eval_dataset", "val_dataset"), "test_dataset"),
+}
+_DATASET_NAMES = ("sampler", "collate", "test_collate", "test_dataset")
 
 
 def seed_generators(*key: object, cuda: bool = False) -> None:
@@ -29,10 +39,17 @@ def seed_generators(*key: object, cuda: bool = False) -> None:
         numpy.random.seed(seed % 2**32)
 
 
+def generator_states() -> list[object]:
+    """Returns a value that changes whenever one of the global generators is used."""
+    numpy = sys.modules.get("numpy")
+    return [torch.get_rng_state().tolist(), random.getstate(), numpy and repr(numpy.random.get_state())]
+
+
 class Program:
     """The model's file. It is imported as a module, so code under `if __name__ == "__main__"` does not run."""
 
     def __init__(self, folder: str, file: str, seed: int | str) -> None:
+        self.folder = folder
         self.file = file
         self.seed = seed
         path = Path(folder, file)
@@ -53,6 +70,27 @@ class Program:
 
     def value(self, name: str) -> Any:
         return getattr(self._module, name, None)
+
+    def defines(self, name: str) -> bool:
+        """An imported module, such as torch.utils.data.sampler, is no definition."""
+        return self.value(name) is not None and not inspect.ismodule(self.value(name))
+
+    def patterns(self, name: str) -> list[str]:
+        patterns = self.value(name) or []
+        if not isinstance(patterns, list | tuple) or not all(isinstance(pattern, str) for pattern in patterns):
+            raise UsageError(f'{name} in {self.file} must be a list of patterns, such as ["ema.*"], not {patterns!r:.100}')
+        return list(patterns)
+
+    def unread_names(self, own_data: bool) -> list[str]:
+        """Returns warnings about definitions that look as if they took part in training, but do not."""
+        notes = [
+            f"the job does not read '{name}' in {self.file}; it reads only '{read}'"
+            for name, read in _UNREAD_NAMES.items()
+            if self.defines(name) and not self.defines(read) and (own_data or read not in _DATASET_NAMES)
+        ]
+        if not own_data and self.defines("sampler"):
+            notes.append(f"'sampler' in {self.file} is not used, because it applies to train_dataset and the job has --data")
+        return notes
 
     def function(self, name: str, usage: str) -> Callable[..., Any] | None:
         """Returns an optional function of the file. `usage` shows how to define it."""
@@ -79,13 +117,14 @@ class Program:
         return model
 
 
-def freeze(model: nn.Module, patterns: list[str]) -> None:
-    """Freezes the parameters whose names match. In a pattern, `*` matches any characters and `?` matches one."""
+def matching_parameters(model: nn.Module, patterns: list[str], purpose: str) -> list[nn.Parameter]:
+    """Returns the parameters whose names match. In a pattern, `*` matches any characters and `?` matches one."""
     named = dict(model.named_parameters(remove_duplicate=False))
+    found = []
     for pattern in patterns:
         expression = re.escape(pattern).replace(r"\*", ".*").replace(r"\?", ".")
         matches = [parameter for name, parameter in named.items() if re.fullmatch(expression, name)]
         if not matches:
-            raise UsageError(f"'{pattern}' matches no parameter to freeze; the parameters are {examples(list(named))}")
-        for parameter in matches:
-            parameter.requires_grad_(False)
+            raise UsageError(f"'{pattern}' matches no parameter {purpose}; the parameters are {examples(list(named))}")
+        found += matches
+    return found

@@ -11,9 +11,10 @@ from torch import nn
 from .batches import Batch, OwnData, Signature, shared_batch, tensors_in
 from .channel import Message, bytes_of
 from .errors import UnfitError, UsageError, examples
-from .objective import Objective, Result, classes_last, scores_of
-from .program import Program, freeze, seed_generators
-from .state_dict import check_storable, load_weights
+from .findings import Findings, decode_findings, findings_in
+from .objective import LossSettings, Objective, Result, classes_last, scores_of
+from .program import Program, matching_parameters, seed_generators
+from .state_dict import check_storable, load_weights, read_metadata
 
 _PRECISIONS = {"fp16": torch.float16, "bf16": torch.bfloat16}
 
@@ -29,7 +30,10 @@ class Runner:
         if settings.get("deterministic"):
             torch.use_deterministic_algorithms(True)
         self.program = program = Program(settings["source"], settings["file"], settings["seed"])
-        self.data = OwnData(program, settings.get("ignoreLabel")) if settings["ownData"] else None
+        findings = Findings() if settings["mode"] == "check" else decode_findings(settings.get("findings"))
+        # A job that release 0.2.0 submitted may also have trainers of that release, so all must train as those do.
+        self.has_findings = findings is not None
+        self.data = OwnData(program, settings.get("ignoreLabel"), use_sampler=self.has_findings) if settings["ownData"] else None
         if self.data is not None and settings["mode"] != "check":
             self.data.start_workers()
         self.device = torch.device(settings.get("device", "cpu"))
@@ -39,7 +43,12 @@ class Runner:
         check_storable(model)
         weights = settings.get("weights")
         self.notes = [] if weights is None else load_weights(model, weights["path"], weights["label"], weights["strict"])
-        freeze(model, settings.get("freeze", []))
+        # Sentences on how the module is trained, which are no warnings.
+        self.summary: list[str] = []
+        if settings["mode"] == "infer":
+            findings = findings_in(read_metadata(settings["weights"]["path"]))
+        for parameter in matching_parameters(model, settings.get("freeze", []), "to freeze"):
+            parameter.requires_grad_(False)
         self._signature = Signature(model)
         by_position, by_name = self._signature.match(settings["inputs"])
         if unused := [name for name in settings["inputs"] if name not in by_position + by_name]:
@@ -47,7 +56,8 @@ class Runner:
         loss = program.function("loss", "def loss(output, target), which returns the mean loss of a batch")
         if isinstance(loss, nn.Module):
             loss.to(self.device)
-        self._objective = Objective(model, self._signature, settings.get("loss"), loss, settings.get("labelSmoothing", 0))
+        loss_settings = LossSettings(settings.get("loss"), settings.get("labelSmoothing", 0), loss, program.value("loss_denominator"))
+        self.objective = Objective(model, self._signature, loss_settings, findings or Findings())
         self._tokens = settings["mayBeTokens"] and any(isinstance(module, nn.Embedding) for module in model.modules())
         self._precision = _PRECISIONS.get(settings.get("precision", ""))
 
@@ -60,7 +70,7 @@ class Runner:
         # Dropout depends only on the seed and the batch, so a resumed run repeats it.
         seed_generators(self.program.seed, request.get("epoch"), request["ids"], cuda=self.device.type == "cuda")
         with torch.autocast(self.device.type, self._precision) if self._precision else contextlib.nullcontext():
-            return self._objective(batch, training)
+            return self.objective(batch, training)
 
     @contextlib.contextmanager
     def evaluating(self) -> Iterator[None]:
@@ -74,7 +84,7 @@ class Runner:
             for module, mode in modes:
                 module.training = mode
 
-    def describe_data(self, backward: bool) -> Message:
+    def describe_data(self, training: bool) -> Message:
         """Tries the first samples of the file's datasets, and returns what the trainer needs to know about them."""
         assert self.data is not None
         summary = self.data.summary()
@@ -84,10 +94,8 @@ class Runner:
                 self.compute(self.batch(request), request, training=False)
         request = {"split": "train", "ids": list(range(min(4, summary["count"])))}
         batch = self.batch(request)
-        with contextlib.nullcontext() if backward else self.evaluating():
-            result = self.compute(batch, request, training=backward)
-        if result.loss_sum.requires_grad:
-            result.loss_sum.backward()
+        with contextlib.nullcontext() if training else self.evaluating():
+            result = self.compute(batch, request, training)
         inputs = {f"input{i}": x for i, x in enumerate(tensors_in(batch.args))} | batch.kwargs
         labels = result.target if isinstance(result.target, torch.Tensor) else None
         scores = torch.empty(1, 1) if result.scores is None else result.scores
@@ -98,7 +106,7 @@ class Runner:
         }
 
     def predict(self, request: Message) -> tuple[Message, bytes]:
-        """Returns the scores or the outputs of `layers`. The labels of the file's dataset follow as a tensor without a name."""
+        """Returns the scores or the outputs of `layers`. Labels that the caller does not have follow as a tensor without a name."""
         batch = self.batch(request)
         outputs: dict[str, Any] = {}
         reply: Message = {}
@@ -119,7 +127,7 @@ class Runner:
             if outputs.get(name) is None:
                 raise UsageError(f"the module computed no tensor with a row per sample for '{name}'")
         tensors = [(name, outputs[name].float()) for name in request.get("layers", ["scores"])]
-        if self.data is not None and isinstance(target, torch.Tensor):
+        if (self.data is not None or target is not batch.target) and isinstance(target, torch.Tensor):
             tensors.append(("", target.float() if target.is_floating_point() else target.int()))
         reply["tensors"] = [_describe_tensor(name, tensor) | {"shape": list(tensor.shape)} for name, tensor in tensors]
         return reply, b"".join(bytes_of(tensor) for _, tensor in tensors)

@@ -27,7 +27,7 @@ class Session:
         self._runner = runner = Runner(settings)
         if settings["mode"] == "infer":
             runner.model.to(runner.device)
-            return {"notes": runner.notes, **({} if runner.data is None else {"data": runner.describe_data(backward=False)})}
+            return {"notes": runner.notes, **({} if runner.data is None else {"data": runner.describe_data(training=False)})}
         self._training = Training(runner, settings, self._channel)
         description = self._training.describe(trial=settings["mode"] == "check")
         # The garbage collector would otherwise keep visiting the million objects of the imported libraries.

@@ -4,6 +4,7 @@ import json
 import mmap
 import os
 import struct
+from typing import Any
 
 import torch
 from torch import nn
@@ -23,6 +24,11 @@ _TYPES = {
     "U8": torch.uint8,
     "BOOL": torch.bool,
     "C64": torch.complex64,
+    "U64": torch.uint64,
+    "U32": torch.uint32,
+    "U16": torch.uint16,
+    "F8_E4M3": torch.float8_e4m3fn,
+    "F8_E5M2": torch.float8_e5m2,
 }
 _TYPE_NAMES = {dtype: name for name, dtype in _TYPES.items()}
 
@@ -30,7 +36,22 @@ _TYPE_NAMES = {dtype: name for name, dtype in _TYPES.items()}
 def check_storable(model: nn.Module) -> None:
     for name, value in model.state_dict().items():
         if not isinstance(value, torch.Tensor) or value.dtype not in _TYPE_NAMES or value.layout != torch.strided:
-            raise UsageError(f"'{name}' of the module's state_dict cannot be stored as safetensors; keep its state in dense tensors")
+            advice = "let get_extra_state() return a tensor" if name.endswith("_extra_state") else "keep its state in dense tensors"
+            raise UsageError(f"'{name}' of the module's state_dict cannot be stored as safetensors; {advice}")
+
+
+def extra_state(model: nn.Module) -> dict[str, torch.Tensor]:
+    """Returns copies of what the layers' get_extra_state() methods return."""
+    return {name: value.clone() for name, value in model.state_dict().items() if name.endswith("_extra_state")}
+
+
+def loading_problem(model: nn.Module) -> str | None:
+    """Returns why a strict load of the saved model would fail. A plain dictionary lacks the layers' versions, as the file does."""
+    try:
+        model.load_state_dict(dict(model.state_dict()))
+    except Exception as error:
+        return " ".join(str(error).split())[:300]
+    return None
 
 
 def save_weights(model: nn.Module, path: str, metadata: dict[str, str]) -> None:
@@ -57,10 +78,12 @@ def save_weights(model: nn.Module, path: str, metadata: dict[str, str]) -> None:
 
 def load_weights(model: nn.Module, path: str, label: str, strict: bool) -> list[str]:
     """Loads tensors by name, and returns notes on those that have no counterpart. `label` names the file in messages."""
-    given = _read(path, label)
     own = model.state_dict(keep_vars=True)
+    # torch.compile adds a part to the names, which should not keep weights from loading with or without it.
+    own_names = {_uncompiled(name): name for name in own}
+    given = {own_names.get(_uncompiled(name), name): tensor for name, tensor in _read(path, label).items()}
     for name in given.keys() & own.keys():
-        if given[name].shape != own[name].shape:
+        if given[name].shape != own[name].shape and not name.endswith("_extra_state"):
             raise UsageError(
                 f"{label}: '{name}' has the shape {list(given[name].shape)}, but the module's is {list(own[name].shape)}; "
                 "change the module, or remove the tensor from the file"
@@ -76,6 +99,17 @@ def load_weights(model: nn.Module, path: str, label: str, strict: bool) -> list[
     model.load_state_dict(given, strict=False)
     notes = [f"{len(missing)} of the module's tensors are not in {label} and keep their initial values: {examples(missing)}"]
     return notes * bool(missing) + [f"{len(unused)} of the tensors in {label} are not used: {examples(unused)}"] * bool(unused)
+
+
+def read_metadata(path: str) -> dict[str, str]:
+    """Returns the metadata of a file that `load_weights` has accepted."""
+    with open(path, "rb") as file:
+        header: dict[str, Any] = json.loads(file.read(struct.unpack("<Q", file.read(8))[0]))
+    return header.get("__metadata__") or {}
+
+
+def _uncompiled(name: str) -> str:
+    return name.replace("_orig_mod.", "")
 
 
 def _read(path: str, label: str) -> dict[str, torch.Tensor]:

@@ -115,6 +115,7 @@ class Gradients:
         self._final_from = self._delivered_from = len(self._slots)
         self._factor = 1.0
         self._on_ready: Callable[[int], None] | None = None
+        self._is_early = False
 
     def bind(self, flat: torch.Tensor) -> None:
         self._views = [slot.view(flat) for slot in self._slots]
@@ -134,6 +135,8 @@ class Gradients:
         self._factor, self._on_ready = 1 / scale, on_ready
         if not loss.requires_grad:
             raise UsageError("the loss does not depend on any trained parameter; check for detach(), no_grad() and --freeze")
+        # The first bucket says which parameters were used, so it can be sent early only if all of them are.
+        self._is_early = on_ready is not None and len(self._firsts) > 1 and self._reaches_all(loss)
         (loss if scale == 1 else loss * scale).backward()
         if on_ready is None:
             return
@@ -142,6 +145,22 @@ class Gradients:
                 view.zero_()
         self._final_from = 0
         self._deliver()
+
+    def used(self) -> list[bool]:
+        """Returns which parameters have a gradient in this step. It is valid once the first bucket is ready."""
+        return [self._is_early or index in self._written for index in range(len(self._slots))]
+
+    def _reaches_all(self, loss: torch.Tensor) -> bool:
+        """Whether the backward pass will reach every parameter that has no gradient yet."""
+        missing = {id(slot.tensor) for index, slot in enumerate(self._slots) if index not in self._written}
+        nodes, seen = [loss.grad_fn], {None}
+        while nodes and missing:
+            node = nodes.pop()
+            if node not in seen:
+                seen.add(node)
+                missing.discard(id(getattr(node, "variable", None)))
+                nodes += [following for following, _ in node.next_functions]
+        return not missing
 
     def _collect(self, index: int, parameter: torch.Tensor) -> None:
         gradient, parameter.grad = parameter.grad, None
@@ -157,7 +176,7 @@ class Gradients:
         else:
             view.copy_(gradient)
         self._written.add(index)
-        if self._on_ready is not None and len(self._firsts) > 1:
+        if self._is_early:
             self._arrived.add(index)
             # The first bucket is delivered only after the backward pass.
             while self._final_from > 1 and self._final_from - 1 in self._arrived:
@@ -173,7 +192,7 @@ class Gradients:
 
 @dataclass
 class _Owner:
-    """A module's attribute that holds a buffer."""
+    """A module's attribute that holds a buffer or a frozen parameter."""
 
     name: str
     module: nn.Module
@@ -182,12 +201,20 @@ class _Owner:
 
     @property
     def tensor(self) -> torch.Tensor | None:
-        return self.module._buffers.get(self.key)
+        return (self.module._parameters if self.key in self.module._parameters else self.module._buffers).get(self.key)
+
+    def bind(self, view: torch.Tensor) -> None:
+        # Unlike a view, `data` has a version counter of its own, so a change of one tensor does not invalidate the others.
+        if self.key in self.module._parameters:
+            self.module._parameters[self.key].data = view
+        else:
+            self.module._buffers[self.key] = view.data
 
 
 class Buffers:
     """The buffers that all trainers share. They are the trainer's running statistics, so the changes of each step are averaged.
 
+    Frozen parameters that the module changes itself, such as a moving average of the weights, are shared in the same way.
     The buffers of each type are views of one flat tensor, so that a step needs only a few copies however many there are.
     """
 
@@ -210,19 +237,34 @@ class Buffers:
                 shared.append((tensor, group))
             elif persistent:
                 self._constants.append((group[0], tensor, tensor._version))
-        shared.sort(key=lambda entry: str(entry[0].dtype))
-        self.slots = lay_out([(group[0].name, tensor) for tensor, group in shared])
-        self.total = total_of(self.slots)
+        self.slots: list[Slot] = []
         self._runs: list[tuple[slice, torch.Tensor]] = []
-        views: list[torch.Tensor] = []
-        for dtype in dict.fromkeys(slot.tensor.dtype for slot in self.slots):
-            slots = [slot for slot in self.slots if slot.tensor.dtype == dtype]
-            flat = torch.cat([slot.tensor.detach().flatten() for slot in slots])
-            self._runs.append((slice(slots[0].offset, slots[-1].end), flat))
-            for slot, part in zip(slots, flat.split([slot.shape.numel() for slot in slots]), strict=True):
-                views.append(part.view(slot.shape))
-                slot.tensor.data = views[-1]
-        self._bound = [(owner, view) for (_, group), view in zip(shared, views, strict=True) for owner in group]
+        self._bound: list[tuple[_Owner, torch.Tensor]] = []
+        self._share(shared)
+
+    @property
+    def total(self) -> int:
+        return total_of(self.slots)
+
+    def add_parameters(self, model: nn.Module, names: list[str], device: torch.device) -> None:
+        shared = []
+        for name in names:
+            parameter, (prefix, _, key) = model.get_parameter(name), name.rpartition(".")
+            if not _fits_float32(parameter):
+                raise UsageError(f"the module changes its frozen parameter '{name}', which the trainers can share only if it is float32")
+            parameter.data = parameter.data.to(device)
+            shared.append((parameter, [_Owner(name, model.get_submodule(prefix), key, True)]))
+        self._share(shared)
+
+    def _share(self, shared: list[tuple[torch.Tensor, list[_Owner]]]) -> None:
+        for dtype in sorted({tensor.dtype for tensor, _ in shared}, key=str):
+            run = [(tensor, group) for tensor, group in shared if tensor.dtype == dtype]
+            flat = torch.cat([tensor.detach().flatten() for tensor, _ in run])
+            self._runs.append((slice(self.total, self.total + len(flat)), flat))
+            for (tensor, group), part in zip(run, flat.split([tensor.numel() for tensor, _ in run]), strict=True):
+                self.slots.append(Slot(group[0].name, tensor, self.total, tensor.shape))
+                tensor.data = view = part.view(tensor.shape)
+                self._bound += [(owner, view) for owner in group]
 
     def load(self, values: torch.Tensor) -> None:
         for part, flat in self._runs:
@@ -240,8 +282,7 @@ class Buffers:
             tensor = owner.tensor
             if tensor is not None and tensor.shape == view.shape and (tensor.dtype == view.dtype or view.is_floating_point()):
                 view.copy_(tensor.detach())
-                # Unlike a view, `data` has a version counter of its own, so a change of one buffer does not invalidate the others.
-                owner.module._buffers[owner.key] = view.data
+                owner.bind(view)
             elif owner.persistent:
                 raise UsageError(f"the buffer '{owner.name}' changed its shape or type; if it is a cache, give it persistent=False")
             else:

@@ -6,6 +6,7 @@ copy. If the state is `resident`, that copy is the newer one and the optimizer r
 """
 
 import contextlib
+import math
 import os
 import tempfile
 import time
@@ -16,18 +17,21 @@ import torch
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from . import optimizers
+from . import metrics, optimizers
 from .batches import tensors_in
 from .channel import Channel, Message, bytes_of, forget_arenas, shared_tensor
 from .errors import UsageError, examples
+from .frozen import FrozenState
+from .inspection import MAX_BACKWARD_PARAMETERS, Inspection
 from .objective import Result
 from .runner import Runner, encode_number
+from .scheduler import defines_scheduler
 from .state_dict import save_weights
 from .sync_batch_norm import SyncBatchNorm
-from .tensors import Buffers, Gradients, Parameters, describe_layout, write_values
+from .tensors import Buffers, Gradients, Parameters, Slot, describe_layout, write_values
 
-# The backward pass of a larger module is not tried on the node that submits the job, which may have little memory.
-_MAX_TRIAL_PARAMETERS = 2**27
+# The name of the statistic that `Engine.usage` describes in actors/training/engines/engine.ts.
+_USAGE_NAME = "@missed"
 
 
 class Training:
@@ -39,56 +43,88 @@ class Training:
         self._volatile = settings["volatile"]
         self._parameters = parameters = Parameters(model)
         self._gradients = Gradients(parameters, settings["buckets"])
-        make = runner.program.function("optimizer", optimizers.USAGE)
-        self.resident = self._on_device and not self._volatile and (make is not None or settings["deviceRule"])
-        self._optimizer: optimizers.JobOptimizer | optimizers.FileOptimizer = optimizers.JobOptimizer(settings["optimizer"])
-        if make is not None:
-            place = device if self.resident else torch.device("cpu")
-            self._optimizer = optimizers.FileOptimizer(
-                make, model, parameters, settings["lr"], settings["optimizer"].get("clipNorm"), place
-            )
-            if unused := self._optimizer.unused:
-                runner.notes.append(f"the optimizer leaves out {len(unused)} parameters, which are not trained: {examples(unused)}")
-            if settings["mode"] == "check" and (rates := self._optimizer.fixed_rates(make, model)):
-                runner.notes.append(
-                    f"optimizer() ignores its argument lr and uses {rates}, so --lr has no effect and the metrics report "
-                    f"a learning rate ({settings['lr']}) that is not used; pass lr to the optimizer"
-                )
+        self._findings = findings = runner.objective.findings
         # Module.to() would give each owner of a shared buffer its own copy.
         self._buffers = Buffers(model, device)
+        is_check = settings["mode"] == "check"
+        if is_check:
+            runner.notes += runner.program.unread_names(own_data=runner.data is not None)
+            Inspection(runner, self._buffers, settings["plan"]).run()
+        self._buffers.add_parameters(model, findings.updated, device)
+        has_own = runner.program.function("optimizer", optimizers.USAGE) is not None
+        self.resident = self._on_device and not self._volatile and (has_own or settings["deviceRule"])
+        self._file_optimizer = self._open_file_optimizer(settings) if has_own else None
+        self._optimizer = self._file_optimizer or optimizers.JobOptimizer(settings["optimizer"], parameters.slots)
+        if is_check and not has_own and defines_scheduler(runner.program):
+            raise UsageError(f"the scheduler in {runner.program.file} needs optimizer(model, lr) too; define that, or use --schedule")
         model.to(device)
+        self._frozen = FrozenState(model, findings.updated) if runner.has_findings else None
+        compute_metrics = runner.program.function("compute_metrics", metrics.USAGE) if runner.has_findings else None
+        self._metrics = None if compute_metrics is None else metrics.FileMetrics(compute_metrics)
+        missed = torch.zeros(len(parameters.slots))
+        self._usage_slots = [Slot(_USAGE_NAME, missed, self._buffers.total, missed.shape)] * runner.has_findings
         self._sync_batch_norm = SyncBatchNorm(model) if settings.get("syncBatchNorm") else None
         if self._sync_batch_norm is None and any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
             runner.notes.append("the module's SyncBatchNorm layers use each trainer's own batch, unless you pass --sync-batch-norm")
         # The trainer may ask for the initial values at any time, and a file without a name holds them without taking memory.
         self._initial = tempfile.TemporaryFile(dir=os.path.dirname(settings["source"]))  # noqa: SIM115
-        write_values(parameters.slots + self._buffers.slots, self._initial)
+        write_values(parameters.slots + self._buffers.slots + self._usage_slots, self._initial)
         self._initial.flush()
         self._evaluated: torch.Tensor | None = None
         self._sums = [0.0] * 4
         self._single_samples = 0
         self._copied = {"toDevice": 0, "fromDevice": 0}
 
+    def _open_file_optimizer(self, settings: Message) -> optimizers.FileOptimizer:
+        runner = self._runner
+        place = runner.device if self.resident else torch.device("cpu")
+        frozen = FrozenState(runner.model) if settings["mode"] == "check" else None
+        optimizer = optimizers.FileOptimizer(runner.program, runner.model, self._parameters, settings, place)
+        if runner.has_findings:
+            optimizer.use_scheduler(self._findings)
+        if unused := optimizer.unused:
+            runner.notes.append(f"the optimizer leaves out {len(unused)} parameters, which are not trained: {examples(unused)}")
+        if frozen is None:
+            return optimizer
+        # The optimizer has taken a step by now, and so has run its hooks.
+        if names := frozen.changed():
+            raise UsageError(f"the optimizer changes the frozen parameters {examples(names)}, which cannot be shared; do that in forward()")
+        if optimizer.scheduler is not None:
+            runner.notes += optimizer.scheduler.warnings(self._findings)
+        if rates := optimizer.fixed_rates(runner.model, settings["lr"]):
+            runner.notes.append(f"optimizer() ignores its argument lr and uses {rates}, so --lr has no effect; pass lr to the optimizer")
+        return optimizer
+
     def describe(self, trial: bool) -> Message:
         runner = self._runner
         named = runner.model.named_parameters()
-        frozen = {name: parameter for name, parameter in named if not parameter.requires_grad}
-        own = self._optimizer if isinstance(self._optimizer, optimizers.FileOptimizer) else None
+        frozen = {name: parameter for name, parameter in named if not parameter.requires_grad and name not in self._findings.updated}
+        own = self._file_optimizer
+        scheduler = None if own is None else own.scheduler
         description = {
             "parameters": describe_layout(self._parameters.slots),
-            "statistics": describe_layout(self._buffers.slots),
+            "statistics": describe_layout(self._buffers.slots + self._usage_slots),
+            "tracksUsage": runner.has_findings,
+            "findings": self._findings.encode(),
+            "updated": self._findings.updated,
+            "sumsLoss": self._findings.is_sum,
+            "hasMetrics": self._metrics is not None,
+            "scheduler": None if scheduler is None else {"name": scheduler.name, "interval": scheduler.interval},
+            "summary": runner.summary,
             "buckets": self._gradients.buckets,
             "frozen": list(frozen),
             "frozenSum": encode_number(sum(parameter.float().abs().sum().item() for parameter in frozen.values())),
             "optimizerSize": own and own.size,
             "optimizerName": own and own.name,
+            "optimizerRate": own and own.rate(0, 0),
             "resident": self.resident,
             "initial": self._initial.fileno(),
             "notes": runner.notes,
         }
         if runner.data is not None:
-            backward = self._parameters.total <= _MAX_TRIAL_PARAMETERS
-            description["data"] = runner.describe_data(backward) if trial else runner.data.summary()
+            description["data"] = (
+                runner.describe_data(self._parameters.total <= MAX_BACKWARD_PARAMETERS) if trial else runner.data.summary()
+            )
         return description
 
     def start(self, request: Message) -> Message:
@@ -97,6 +133,7 @@ class Training:
         copies = {"parameters": self._on_device or self._volatile, "gradients": self._on_device, "optimizer": self.resident}
         self._own = {name: torch.zeros_like(host, device=device) if copies[name] else host for name, host in self._host.items()}
         self._statistics = slice(self._parameters.total, self._parameters.total + self._buffers.total)
+        self._usage = slice(self._statistics.stop, len(self._host["parameters"]))
         self._statistics_before = torch.zeros(self._buffers.total, device=device)
         self._parameters.bind(self._own["parameters"])
         self._gradients.bind(self._own["gradients"])
@@ -120,10 +157,12 @@ class Training:
         with self._allowing_one_sample() if batch.count == 1 and not request["allreduce"] else contextlib.nullcontext():
             result = runner.compute(batch, request["batch"], training=True)
         self._buffers.check_bound()
+        if self._frozen is not None:
+            self._frozen.check_quickly()
         loss_sum = result.loss_sum.item()
         self._sums = [a + b for a, b in zip(self._sums, (loss_sum, result.denominator, result.correct or 0, batch.count), strict=True)]
         keep = self.resident and request["keepGradients"]
-        end = self._statistics.stop
+        end = self._usage.stop
         if last:
             if self._buffers.total > 0:
                 self._buffers.read(gradients[self._statistics]).sub_(self._statistics_before).mul_(self._sums[1])
@@ -131,6 +170,8 @@ class Training:
 
         def deliver(start: int) -> None:
             nonlocal end
+            if self._usage_slots and end == self._usage.stop:
+                gradients[self._usage].copy_(torch.tensor(self._gradients.used()) * self._sums[1])
             if self._on_device and not keep:
                 self._copy(self._host["gradients"][start:end], gradients[start:end], "fromDevice")
             end = start
@@ -148,11 +189,20 @@ class Training:
         started = time.perf_counter()
         self._count_batch(batch.args, batch.kwargs, batch.target)
         with self._holding(request), self._runner.evaluating():
-            return self._outcome(self._runner.compute(batch, request["batch"], training=False), started)
+            result = self._runner.compute(batch, request["batch"], training=False)
+        if self._metrics is not None and "collect" in request:
+            if request["collect"] == "first":
+                self._metrics.clear()
+            self._metrics.add(result.scores, batch.target)
+        return self._outcome(result, started)
+
+    def metrics(self, _request: Message) -> Message:
+        assert self._metrics is not None
+        return self._metrics.finish()
 
     def export(self, request: Message) -> Message:
         with self._holding(request):
-            save_weights(self._runner.model, request["path"], request["metadata"])
+            save_weights(self._runner.model, request["path"], request["metadata"] | self._findings.as_metadata())
         return {}
 
     def release(self, _request: Message) -> Message:
@@ -166,8 +216,14 @@ class Training:
         """Takes an optimizer step on the device."""
         self._upload(request["stale"] + ["gradients"] * (request["gradients"] == "host"))
         weights, gradients, total = self._own["parameters"], self._own["gradients"], self._parameters.total
-        if request["rate"] != 0:
-            self._optimizer.apply(weights[:total], gradients[:total], self._own["optimizer"], request["rate"], 1 / request["denominator"])
+        unused, missed = gradients[self._usage] <= 0, weights[self._usage]
+        usage = None
+        if unused.any() or missed.any():
+            usage = [{"unused": a, "missed": round(b)} for a, b in zip(unused.tolist(), missed.tolist(), strict=True)]
+        scale = 1 if self._findings.is_sum else 1 / request["denominator"]
+        update = optimizers.Update(request["rate"], scale, **request.get("progress", {}), usage=usage)
+        self._optimizer.apply(weights[:total], gradients[:total], self._own["optimizer"], update)
+        missed += unused
         weights[self._statistics] += gradients[self._statistics] / request["denominator"]
         return {"copied": self._copied}
 
@@ -179,13 +235,24 @@ class Training:
     def apply(self, request: Message) -> Message:
         """Takes a step of the file's optimizer on the host. It runs in another thread, and may overlap a step of a volatile job."""
         weights, gradients, state = (shared_tensor(request[name]) for name in ("parameters", "gradients", "state"))
-        self._optimizer.apply(weights, gradients, state, request["rate"], request["scale"])
+        update = optimizers.Update(request["rate"], request["scale"], **request.get("progress", {}), usage=request.get("usage"))
+        self._optimizer.apply(weights, gradients, state, update)
         return {}
+
+    def rate(self, request: Message) -> Message:
+        """Returns the learning rate of the file's optimizer. It runs in the same thread as `apply`."""
+        assert self._file_optimizer is not None
+        rate = self._file_optimizer.rate(**request["progress"])
+        if rate is not None and not 0 <= rate < math.inf:
+            raise UsageError(f"the learning rate after {request['progress']['step']} steps is {rate}; check the scheduler")
+        return {"rate": rate}
 
     @contextlib.contextmanager
     def _holding(self, request: Message) -> Iterator[None]:
         """Gives the module other parameters and buffers. The next step binds its own parameters again."""
         if "parameters" in request:
+            if self._frozen is not None:
+                self._frozen.check()
             self._evaluated = None
             self._parameters.bind(self._own["parameters"])
             self._evaluated = shared_tensor(request["parameters"])

@@ -11,15 +11,20 @@ import { test, train } from '../../library/index.ts'
 import { findPython, runPython } from './programs.ts'
 
 const { path: python, skip } = findPython('torch', 'safetensors')
+const hugging = findPython('torch', 'transformers', 'peft')
 const fixture = (name: string) => new URL(`pytorch-engine/${name}`, import.meta.url)
 
-/** Takes three steps with one of the trainer's own optimizers. */
+/** Takes three steps with one of the trainer's own optimizers. The second of the two parameters is not used in the second step. */
 function updatesOf(spec: OptimizerSpec) {
   const initial = [0.5, -1, 2]
-  const steps = [0.1, 0.05, 0.2].map((rate, i) => [rate, [1 + i, -8, 0.25 - i]] as const)
-  const optimizer = createOptimizer(spec, { total: 3, parameters: [{ offset: 0, size: 3, lrMult: 1, decayMult: 1 }] })
+  const usageAt = (i: number) => (i === 0 ? null : [0, 1].map(p => ({ unused: p === 1 && i === 1, missed: p * (i - 1) })))
+  const steps = [0.1, 0.05, 0.2].map((rate, i) => [rate, [1 + i, -8, i === 1 ? 0 : 0.25 - i], usageAt(i)] as const)
+  const layout = { total: 3, parameters: [0, 2].map(offset => ({ offset, size: offset === 0 ? 2 : 1, lrMult: 1, decayMult: 1 })) }
+  const optimizer = createOptimizer(spec, layout)
   const [parameters, state] = [Float32Array.from(initial), new Float32Array(optimizer.stateFloats)]
-  for (const [rate, gradients] of steps) optimizer.apply({ parameters, gradients: Float32Array.from(gradients), state, rate, scale: 0.25 })
+  for (const [rate, gradients, usage] of steps) {
+    optimizer.apply({ parameters, gradients: Float32Array.from(gradients), state, rate, scale: 0.25, usage: usage ?? undefined })
+  }
   return { spec, initial, steps, parameters: [...parameters], state: [...state] }
 }
 
@@ -35,6 +40,32 @@ t.test('modules, losses, optimizers and datasets behave as in PyTorch', { skip }
   await writeFile(updates, JSON.stringify(specs.map(updatesOf)))
   const report = await runPython(python, fixture('cases.py'), [updates]).catch(error => `${error.stdout}${error.stderr}`)
   t.match(report, /^Ran [1-9]\d* tests[\s\S]*^OK$/m)
+})
+
+t.test('wrapped models, own losses, frozen state, schedulers and samplers train as in a plain loop', { skip: hugging.skip }, async t => {
+  const report = await runPython(hugging.path, fixture('submission.py'), []).catch(error => `${error.stdout}${error.stderr}`)
+  t.match(report, /^Ran [1-9]\d* tests[\s\S]*^OK$/m)
+})
+
+t.test("a job follows the file's scheduler, sampler and summed loss, and a resumed run keeps what forward changes", { skip }, async t => {
+  const folder = t.testdir()
+  const node = await startEmbedded({ trainers: 2, device: 'cpu', python })
+  t.teardown(() => node.close())
+  const rates: number[] = []
+  let metrics: Record<string, number> | undefined
+  const onProgress = (event: JobEvent): void => {
+    if (event.type === 'metrics') rates[event.step - 1] = event.lr!
+    if (event.type === 'evaluation') metrics = event.metrics
+  }
+  const model = fileURLToPath(fixture('teacher.py'))
+  const settings = { trainers: 2, batch: 4, lr: 0.05, epochs: 2, logEvery: 1 }
+  const run = await train({ node, model, ...settings, steps: 4, out: join(folder, 'run'), onProgress })
+  const resumed = await train({ node, resume: run.out, epochs: 2, steps: 6, onProgress })
+
+  const expected = JSON.parse(await runPython(python, fixture('teacher.py'), [resumed.model]))
+  t.same(rates, expected.rates)
+  t.ok(expected.difference < 1e-5, `the weights differ by ${expected.difference}`)
+  t.same(metrics, { errors: expected.errors })
 })
 
 t.test('two trainers match DistributedDataParallel, also after resuming, until an exception fails the job', { skip }, async t => {

@@ -59,6 +59,9 @@ export const NEW_ONNX_FEATURE = 'onnx:2'
 /** The feature of a job whose ONNX model runs in micro-batches of the size for which it was exported. */
 export const FIXED_BATCH_FEATURE = 'onnx:fixed-batch'
 
+/** The feature of a PyTorch job whose trainers follow what was found out about its module at submission, which release 0.2.0 ignores. */
+export const PYTORCH_FINDINGS_FEATURE = 'pytorch:2'
+
 /** The feature of a job with initial weights in a safetensors file, which release 0.1.0 would ignore. */
 const SAFETENSORS_FEATURE = 'weights:safetensors'
 
@@ -68,6 +71,7 @@ export function supportedFeatures(): string[] {
     NEW_DATA_FEATURE,
     NEW_TABLES_FEATURE,
     NEW_ONNX_FEATURE,
+    PYTORCH_FINDINGS_FEATURE,
     FIXED_BATCH_FEATURE,
     SAFETENSORS_FEATURE,
     ...Object.keys(jobSpecSchema.shape).map(field => `field:${field}`),

@@ -23,7 +23,7 @@ import type { JobSpec } from '../service-types.ts'
 import { checkBackupWorkers, type StrategyTraits, strategyNamed, traitsOf } from '../strategies/index.ts'
 import type { TrainerInit } from '../trainer/definition.ts'
 import { checkBalance } from './balance.ts'
-import { FIXED_BATCH_FEATURE, NEW_DATA_FEATURE, NEW_ONNX_FEATURE, NEW_TABLES_FEATURE } from './features.ts'
+import { FIXED_BATCH_FEATURE, NEW_DATA_FEATURE, NEW_ONNX_FEATURE, NEW_TABLES_FEATURE, PYTORCH_FINDINGS_FEATURE } from './features.ts'
 import { type JobRecord, samplesPerStep } from './records.ts'
 import { atEpochStart, checkResumePoint, epochsOf, manifestAtEpochStart, type ResumePoint } from './resume-point.ts'
 import { checkSyncBatchNorm } from './sync-batch-norm.ts'
@@ -167,19 +167,22 @@ async function prepareInputs(
       onParameters(count) {
         submission.details['parameters'] = count
       },
-      checkpoint: checkpoint === undefined ? undefined : { folder: checkpoint, optimizer: submitted.optimizer },
+      checkpoint:
+        checkpoint === undefined
+          ? undefined
+          : { folder: checkpoint, optimizer: submitted.optimizer, hasWeights: submitted.weights !== undefined },
       ...options
     })
+  const samples = submitted.globalBatch ?? samplesPerStep(submitted)! * workers
   let names: string[] | undefined
   if (usesOwnData(submitted)) {
     // The datasets of a PyTorch model are known only once its code has run.
     checkOwnDataOptions(submitted.data)
-    names = await prepare({ spec: submitted, data: UNKNOWN_DATA })
+    names = await prepare({ spec: submitted, data: UNKNOWN_DATA, plan: { stepSamples: samples } })
   }
   const { spec: given, fingerprint, change, isResplit, data, trial } = await inspectData(submitted, strategy, submission, node.data, from)
   const { count } = fingerprint
   checkBatch(given, workers, count, strategy)
-  const samples = given.globalBatch ?? samplesPerStep(given)! * workers
   const warning = zeroLrWarning(given, samples, count, from)
   if (warning !== undefined) submission.warnings.push(warning)
   const spec = withEpochs(given, samples, count, from, strategy)
@@ -192,10 +195,13 @@ async function prepareInputs(
       ? { path: spec.resume, folder: converted, optimizer, seed, samples, count }
       : undefined
   const located: JobSpec = { ...spec, resume: checkpoint ?? spec.resume }
-  names ??= await prepare({ spec: located, data }, { trial, snapshot })
+  names ??= await prepare({ spec: located, data, plan: { stepSamples: samples, count, batch: trial.train.batch } }, { trial, snapshot })
   if (names.includes(READER_MARKER.name)) submission.requires.push(NEW_ONNX_FEATURE)
   if (names.includes(FIXED_BATCH_MARKER.name)) submission.requires.push(FIXED_BATCH_FEATURE)
-  if (spec.engine === PYTORCH_ENGINE) names.push(SIGNATURE_FILE)
+  if (spec.engine === PYTORCH_ENGINE) {
+    names.push(SIGNATURE_FILE)
+    submission.requires.push(PYTORCH_FINDINGS_FEATURE)
+  }
   const model = await submission.addInputs(names.map(name => `model/${name}`))
   const source = snapshot?.folder ?? checkpoint
   let resume: Block[] | undefined

@@ -7,28 +7,22 @@ import copy
 import json
 import os
 import sys
-import tempfile
-import textwrap
 import unittest
-import uuid
 from pathlib import Path
 
 import torch
-from safetensors.torch import load_file, save_file
+from harness import FOLDER, LINEAR, Trainer, close, entry, flat_gradients, samples, submit
+from safetensors.torch import save_file
 from torch import nn
 from torch.nn import functional as F
 
-sys.path.insert(0, str(Path(__file__).parents[3] / "python"))
-from gradmesh_engine.channel import shared_tensor
+# harness has put the engine on the path.
 from gradmesh_engine.errors import UsageError, describe_error
-from gradmesh_engine.optimizers import JobOptimizer
-from gradmesh_engine.session import Session
+from gradmesh_engine.optimizers import JobOptimizer, Update
 from gradmesh_engine.sync_batch_norm import SyncBatchNorm
+from gradmesh_engine.tensors import lay_out
 
 UPDATES = json.loads(Path(sys.argv.pop()).read_text())
-FOLDER = tempfile.TemporaryDirectory()
-HEADER = "import torch\nfrom torch import nn\nfrom torch.nn import functional as F\n"
-LINEAR = "def build(): return nn.Linear(4, 3)\n"
 
 # Has tied, frozen, unused and sparse parameters, and buffers of every kind.
 MIXED = """
@@ -57,91 +51,6 @@ class Net(nn.Module):
 
 def build(): return Net()
 """
-
-
-def arena(length):
-    descriptor = tempfile.mkstemp(dir=FOLDER.name)[0]
-    os.ftruncate(descriptor, 4 * length + 4)
-    return {"id": uuid.uuid4().hex, "pid": os.getpid(), "descriptor": descriptor, "bytes": 4 * length + 4, "byteOffset": 0, "length": length}
-
-
-def entry(tensor):
-    place, name = arena(tensor.numel()), "float32" if tensor.is_floating_point() else "int32"
-    shared_tensor(place, getattr(torch, name)).copy_(tensor.flatten())
-    return {"type": name, "shape": list(tensor.shape), "place": place}
-
-
-def samples(seed, count=6):
-    generator = torch.Generator().manual_seed(seed)
-    return torch.randn(count, 4, generator=generator), torch.randint(3, (count,), generator=generator)
-
-
-class Trainer:
-    """Plays the trainer's part for a model's code."""
-
-    def __init__(self, code, **settings):
-        self.source = tempfile.mkdtemp(dir=FOLDER.name)
-        name = f"net_{uuid.uuid4().hex}"
-        Path(self.source, f"{name}.py").write_text(HEADER + textwrap.dedent(code))
-        self.notices = []
-        self.session = Session(self)
-        defaults = dict(source=self.source, file=f"{name}.py", builder="build", mode="train", seed=1, threads=1, lr=0.1, buckets=1)
-        defaults |= dict(optimizer={"name": "sgd"}, deviceRule=True, ownData=False, volatile=False, inputs=["data"], mayBeTokens=False)
-        self.description = self.call("open", **defaults | settings)
-        self.file = sys.modules[name]
-        self.total, shared = (sum(tensor["size"] for tensor in self.description[part]) for part in ("parameters", "statistics"))
-        sizes = {"parameters": self.total + shared, "gradients": self.total + shared + 4, "optimizer": self.description["optimizerSize"] or 0}
-        self.places = {name: arena(size) for name, size in sizes.items()}
-        self.parameters, self.gradients, self.state = map(shared_tensor, self.places.values())
-        initial = os.pread(self.description["initial"], 4 * len(self.parameters), 0)
-        self.parameters.copy_(torch.frombuffer(bytearray(initial), dtype=torch.float32))
-        self.stale = ["parameters", "optimizer"]
-        self.call("start", **self.places)
-
-    def send(self, message):
-        self.notices.append((message["ready"], self.gradients.clone()))
-
-    def call(self, type, **fields):
-        return self.session.handle({"type": type, **fields})[0]
-
-    def reference(self):
-        torch.manual_seed(1)
-        return self.file.build()
-
-    def batch(self, x, y, epoch=0):
-        inputs = x if isinstance(x, dict) else {"data": x}
-        return {"count": len(y), "ids": list(range(len(y))), "epoch": epoch, "labels": entry(y), "inputs": {k: entry(v) for k, v in inputs.items()}}
-
-    def step(self, batch, **options):
-        stale, self.stale = self.stale, []
-        return self.call("step", **dict(batch=batch, index=0, pieces=1, keepGradients=False, allreduce=False, stale=stale) | options)
-
-    def update(self, rate=0.1, gradients="host"):
-        denominator, total = self.gradients[-3].item(), self.total
-        if self.description["resident"]:
-            self.call("update", rate=rate, denominator=denominator, gradients=gradients, stale=[])
-            for name in ("parameters", "optimizer"):
-                self.call("download", arena=name, stale=[])
-            return
-        if self.description["optimizerSize"] is None:
-            self.parameters[:total] -= rate * self.gradients[:total] / denominator
-        else:
-            arrays = {name: self.places[name] | {"length": total} for name in ("parameters", "gradients")}
-            self.call("apply", **arrays, state=self.places["optimizer"], rate=rate, scale=1 / denominator)
-        self.parameters[total:] += self.gradients[total:-4] / denominator
-
-    def exported(self):
-        path = os.path.join(self.source, "model.safetensors")
-        self.call("export", path=path, metadata={}, parameters=self.places["parameters"])
-        return load_file(path)
-
-
-def close(actual, expected):
-    torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-5)
-
-
-def flat_gradients(model):
-    return torch.cat([p.grad.flatten() for p in model.parameters() if p.requires_grad])
 
 
 class Engine(unittest.TestCase):
@@ -217,9 +126,7 @@ class Engine(unittest.TestCase):
                 schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
                 for step in range(5):
                     trainer, previous = trainers[step % 3], trainers[max(step - 1, 0) % 3]
-                    trainer.parameters.copy_(previous.parameters)
-                    trainer.state.copy_(previous.state)
-                    trainer.stale = ["parameters", "optimizer"]
+                    trainer.continue_from(previous)
                     x, y = samples(step)
                     trainer.step(trainer.batch(x, y))
                     trainer.update(0.1 * 0.5**step)
@@ -234,8 +141,9 @@ class Engine(unittest.TestCase):
         for case in UPDATES:
             with self.subTest(case["spec"]):
                 weights, state = torch.tensor(case["initial"]), torch.zeros(len(case["state"]))
-                for rate, gradients in case["steps"]:
-                    JobOptimizer(case["spec"]).apply(weights, torch.tensor(gradients, dtype=torch.float32), state, rate, 0.25)
+                optimizer = JobOptimizer(case["spec"], lay_out([("a", weights[:2]), ("b", weights[2:])]))
+                for rate, gradients, usage in case["steps"]:
+                    optimizer.apply(weights, torch.tensor(gradients, dtype=torch.float32), state, Update(rate, 0.25, usage=usage))
                 close((weights, state), (torch.tensor(case["parameters"]), torch.tensor(case["state"], dtype=torch.float32)))
 
     def test_losses(self):
@@ -289,8 +197,8 @@ class Engine(unittest.TestCase):
 
     def test_an_optimizer_that_ignores_its_learning_rate_is_reported(self):
         for rate, expected in (("0.03", r"^optimizer\(\) ignores its argument lr and uses 0.03,"), ("lr / 10", "^$"), ("lr", "^$")):
-            trainer = Trainer(f"{LINEAR}def optimizer(model, lr): return torch.optim.AdamW(model.parameters(), {rate})", mode="check")
-            self.assertRegex("".join(trainer.description["notes"]), expected)
+            trainer = submit(f"{LINEAR}def optimizer(model, lr): return torch.optim.AdamW(model.parameters(), {rate})", samples(0))
+            self.assertRegex(trainer.warnings, expected)
             self.assertEqual(trainer.description["optimizerName"], "AdamW")
 
     def test_dropout_depends_on_the_batch_and_autocast_on_the_precision(self):
@@ -319,7 +227,7 @@ class Engine(unittest.TestCase):
         self.assertEqual(trainer.description["notes"], ["the module has no argument for token_type_ids of the data, which is not used"])
         tokens = torch.arange(8).view(2, 4) % 5
         with self.assertRaisesRegex(UsageError, "shifts the labels"):
-            trainer.step(trainer.batch({"input_ids": tokens, "attention_mask": tokens >= 0}, tokens))
+            trainer.step(trainer.batch({"input_ids": tokens, "attention_mask": tokens >= 0}, tokens.roll(-1, 1)))
 
     def test_workers_give_a_sample_the_same_random_transforms(self):
         code = f"""
@@ -389,12 +297,12 @@ class Engine(unittest.TestCase):
             ("def build(): return nn.LazyLinear(3)", {}, "lazy module"),
             ("def build(): return nn.Linear(4, 3).half()", {}, "must be float32"),
             ("def build(): return nn.Linear(4, 2)", {}, "has the class 2, but the module predicts 2 classes"),
+            ("def build(): return nn.Linear(4, 1)", {"loss": "soft-ce"}, "one output per class.*use --loss bce"),
             (LINEAR, {"freeze": ["*"]}, "no parameter to train"),
             (LINEAR, {"freeze": ["head.*"]}, "matches no parameter"),
             (LINEAR, {"ownData": True}, "--data is missing"),
             (LINEAR, {"loss": "mse", "labelSmoothing": 0.1}, "--label-smoothing applies to"),
             (f"{LINEAR}train_dataset = iter([])", {"ownData": True}, "__len__ and __getitem__"),
-            (f"{LINEAR}loss = nn.CrossEntropyLoss(reduction='sum')", {}, "the trainers combine means"),
             (f"{LINEAR}loss = 0.5", {}, "'loss' in .* is of type float"),
             (f"{LINEAR}def loss(output, target): return output", {}, r"the loss has the shape \[6, 3\]"),
             (f"{LINEAR}def optimizer(model): pass", {}, "must take two arguments"),

@@ -10,7 +10,8 @@ import type { EngineContext, EngineDefinition } from '../engine.ts'
 import { type ModuleDescription, PytorchEngine } from './engine.ts'
 import { deviceOf, launch } from './launch.ts'
 import { codeFileName, isOwnData, PYTORCH_ENGINE, WEIGHTS_FILE } from './names.ts'
-import { checkSignature, writeSignature } from './signature.ts'
+import { Staging } from './shared-memory.ts'
+import { checkSignature, readSignature, writeSignature } from './signature.ts'
 import { packSource, read } from './source.ts'
 
 /** @param python - the interpreter that the node was started with */
@@ -33,6 +34,8 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   const { seed, lr, optimizer, loss, freeze, ignoreLabel, labelSmoothing, syncBatchNorm, deterministic, weights } = spec
   const ownData = isOwnData(spec.data)
   const code = join(folder, codeFileName(spec.model))
+  const submitted = mode === 'check' ? undefined : await readSignature(folder)
+  const staging = new Staging()
   const { python, description, file } = await launch<ModuleDescription>(
     { python: interpreter, code, provider, threads, deterministic, log, signal },
     {
@@ -40,26 +43,28 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
       // Some operators have no 16-bit kernel for the CPU of the node that checks the job.
       precision: mode === 'check' ? undefined : spec.precision,
       weights: weights === undefined ? undefined : { path: join(folder, WEIGHTS_FILE), label: basename(weights), strict: false },
+      findings: submitted?.findings,
+      plan: context.plan && planOf(spec, context.plan, staging),
       deviceRule: hasDeviceRule(optimizer),
       inputs: ownData ? [] : data.inputs.map(input => input.name),
       // The built-in text datasets store their tokens as floats.
       mayBeTokens: data.shape.length === 1 && data.positions === data.shape[0] && !data.targets
     }
-  )
+  ).finally(() => staging.close())
   try {
-    const { parameters, statistics, optimizerSize, frozenSum, resident } = description
+    const { parameters, statistics, optimizerSize, frozenSum, resident, findings } = description
     const layout = createHash('sha256').update(JSON.stringify([parameters, statistics, optimizerSize]))
-    const signature = { layout: layout.digest('hex'), frozenSum: Number(frozenSum), data: description.data }
-    await (mode === 'check' ? writeSignature(folder, signature) : checkSignature(folder, file, signature))
-    if (optimizerSize !== null) description.notes.push(...checkOwnOptimizer(spec, file))
+    const signature = { layout: layout.digest('hex'), frozenSum: Number(frozenSum), data: description.data, findings }
+    if (submitted === undefined) await writeSignature(folder, signature)
+    else checkSignature(file, submitted, signature)
+    if (optimizerSize !== null) checkOwnOptimizer(spec, file)
+    description.notes.push(...updateWarnings(description, spec, file))
     if (deviceOf(provider) !== undefined && !volatile && !resident) {
       log?.('warn', [
         'only sgd, adam and adamw without groups run on the device, so each step copies all parameters; define optimizer() to avoid that'
       ])
     }
-    const summary = [summaryOf(description, file)]
-    if (description.optimizerName !== null && !strategyNamed(spec.strategy).ownRules)
-      summary.push(`optimizer: ${description.optimizerName}, from optimizer() of ${file}`)
+    const summary = summaryOf(description, spec, file)
     return new PytorchEngine(python, description, { ...context, spec }, summary)
   } catch (error) {
     await python.close()
@@ -67,13 +72,18 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   }
 }
 
+/** Returns the `plan` that python/gradmesh_engine/inspection.py reads. */
+function planOf({ epochs, steps }: JobSpec, { batch, ...sizes }: NonNullable<EngineContext['plan']>, staging: Staging): object {
+  return { epochs, steps, ...sizes, batch: batch && staging.batch(batch) }
+}
+
 /** Whether python/gradmesh_engine/optimizers.py implements the job's optimizer. */
 function hasDeviceRule({ name, groups }: OptimizerSpec): boolean {
   return ['sgd', 'adam', 'adamw'].includes(name) && groups === undefined
 }
 
-/** Returns notes on the file's optimizer. @throws InvalidParametersError if the job configures another one */
-function checkOwnOptimizer({ optimizer, strategy }: JobSpec, file: string): string[] {
+/** @throws InvalidParametersError if the job configures another optimizer than the file's */
+function checkOwnOptimizer({ optimizer }: JobSpec, file: string): void {
   const { name, clipNorm: _, ...settings } = optimizer
   const isDefault = name === 'sgd' && Object.entries(settings).every(([key, value]) => !value || (key === 'momentum' && value === 0.9))
   if (!isDefault) {
@@ -81,14 +91,39 @@ function checkOwnOptimizer({ optimizer, strategy }: JobSpec, file: string): stri
       `${file} defines optimizer(), so --optimizer and its settings, except --lr and --clip-norm, do not apply; remove them or the function`
     )
   }
-  return strategyNamed(strategy).ownRules ? [`${strategy} has an update rule of its own, so optimizer() of ${file} is not used`] : []
 }
 
-function summaryOf({ parameters, statistics, frozen }: ModuleDescription, file: string): string {
+/** Returns warnings about settings of the job that change how the file says to update the parameters. */
+function updateWarnings(
+  { optimizerName, scheduler, sumsLoss }: ModuleDescription,
+  { strategy, schedule }: JobSpec,
+  file: string
+): string[] {
+  const warnings: string[] = []
+  if (strategyNamed(strategy).ownRules) {
+    const unused = scheduler === null ? `optimizer() of ${file} is` : `optimizer() and the scheduler of ${file} are`
+    if (optimizerName !== null) warnings.push(`${strategy} has an update rule of its own, so ${unused} not used`)
+    if (sumsLoss) warnings.push(`the loss is a sum over the batch, but ${strategy} updates with its mean; --lr may have to be higher`)
+  } else if (scheduler !== null && schedule.policy !== 'fixed') {
+    warnings.push(`--schedule ${schedule.policy} multiplies the rate of the scheduler in ${file}; remove one of them to use only the other`)
+  }
+  return warnings
+}
+
+function summaryOf(description: ModuleDescription, { strategy }: JobSpec, file: string): string[] {
+  const { parameters, statistics, frozen, updated, tracksUsage, optimizerName, scheduler } = description
   const values = parameters.reduce((sum, { size }) => sum + size, 0)
-  const rest = [
-    ...(frozen.length > 0 ? [`${frozen.length} frozen`] : []),
-    ...(statistics.length > 0 ? [`${statistics.length} shared buffers`] : [])
-  ]
-  return `model: ${file} trains ${values.toLocaleString('en-US')} parameters in ${parameters.length} tensors${rest.length > 0 ? ` (${rest.join(', ')})` : ''}`
+  const others = {
+    frozen: frozen.length,
+    'updated by the module': updated.length,
+    'shared buffers': statistics.length - updated.length - Number(tracksUsage)
+  }
+  const rest = Object.entries(others).flatMap(([kind, count]) => (count > 0 ? [`${count} ${kind}`] : []))
+  const details = rest.length > 0 ? ` (${rest.join(', ')})` : ''
+  const lines = [`model: ${file} trains ${values.toLocaleString('en-US')} parameters in ${parameters.length} tensors${details}`]
+  if (optimizerName !== null && !strategyNamed(strategy).ownRules) {
+    lines.push(`optimizer: ${optimizerName}, from optimizer() of ${file}`)
+    if (scheduler !== null) lines.push(`scheduler: ${scheduler.name}, stepped after each ${scheduler.interval}`)
+  }
+  return [...lines, ...description.summary]
 }

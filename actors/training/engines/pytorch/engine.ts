@@ -2,12 +2,15 @@ import { closeSync, openSync } from 'node:fs'
 import { join } from 'node:path'
 import pLimit from 'p-limit'
 import { invariant } from '../../../../common/index.ts'
-import { createOptimizer, type Optimizer } from '../../optimizers/index.ts'
+import { createOptimizer, type Optimizer, type SchedulePosition } from '../../optimizers/index.ts'
+import type { JobSpec } from '../../service-types.ts'
+import { strategyNamed } from '../../strategies/index.ts'
 import type {
   Batch,
   Engine,
   EngineArenas,
   EngineContext,
+  ForwardOptions,
   Outcome,
   ResidentArena,
   ResidentState,
@@ -38,6 +41,17 @@ export interface ModuleDescription {
   optimizerSize: number | null
   /** The class of that optimizer. */
   optimizerName: string | null
+  /** The highest learning rate of that optimizer at the start, unless it chooses its own rates. */
+  optimizerRate: number | null
+  scheduler: { name: string; interval: 'step' | 'epoch' } | null
+  /** What the submitting node has found out about the module. Only python/gradmesh_engine/findings.py reads the text. */
+  findings: string
+  /** The frozen parameters that the module changes itself, which are among the `statistics`. */
+  updated: string[]
+  tracksUsage: boolean
+  sumsLoss: boolean
+  hasMetrics: boolean
+  summary: string[]
   resident: boolean
   notes: string[]
   data?: OwnDataInfo
@@ -60,6 +74,10 @@ export class PytorchEngine implements Engine {
   readonly summary: string[]
   readonly skipTrial: boolean
   readonly accumulates = true
+  readonly tracksUsage: boolean
+  readonly sumsLoss: boolean
+  readonly baseRate?: Engine['baseRate']
+  readonly metrics?: Engine['metrics']
   readonly optimizer?: Optimizer
   readonly resident?: ResidentState
   copied?: Copied
@@ -76,10 +94,18 @@ export class PytorchEngine implements Engine {
   #evaluated: { parameters: Float32Array; at: number } | undefined
   #closed = false
 
-  constructor(python: PythonProcess, description: ModuleDescription, { spec, data, provider }: EngineContext, summary: string[]) {
+  constructor(python: PythonProcess, description: ModuleDescription, context: EngineContext & { spec: JobSpec }, summary: string[]) {
+    const { spec, data, provider } = context
     this.#python = python
     this.layout = layoutOf(description.parameters)
     this.statistics = layoutOf(description.statistics)
+    this.tracksUsage = description.tracksUsage
+    this.sumsLoss = description.sumsLoss
+    // Checkpoints of release 0.2.0 have neither the usage nor the frozen parameters that change.
+    for (const tensor of this.statistics.parameters) {
+      const isUsage = this.tracksUsage && tensor === this.statistics.parameters.at(-1)
+      if (isUsage || description.updated.includes(tensor.name)) tensor.optional = true
+    }
     this.buckets = description.buckets
     this.frozen = new Set(description.frozen)
     this.notes = description.notes
@@ -90,6 +116,10 @@ export class PytorchEngine implements Engine {
     this.skipTrial = description.data !== undefined
     if (deviceOf(provider) !== undefined) this.copied = { toDevice: 0, fromDevice: 0 }
     if (description.optimizerSize !== null) this.optimizer = this.#fileOptimizer(description.optimizerSize)
+    if (description.optimizerRate !== null && !strategyNamed(spec.strategy).ownRules) this.baseRate = this.#fileRate(description)
+    if (description.hasMetrics) {
+      this.metrics = async () => (await this.#inTurn(() => python.call<Record<string, number>>({ type: 'metrics' }))).result
+    }
     if (description.resident) {
       this.optimizer ??= createOptimizer(spec.optimizer, this.layout)
       this.resident = {
@@ -139,8 +169,10 @@ export class PytorchEngine implements Engine {
     })
   }
 
-  forward(batch: Batch, parameters: Float32Array, { unchanged = false } = {}): Promise<Outcome> {
-    return this.#inTurn(() => this.#compute({ type: 'evaluate', batch: this.#describe(batch), ...this.#hold(parameters, unchanged) }))
+  forward(batch: Batch, parameters: Float32Array, { unchanged = false, collect }: ForwardOptions = {}): Promise<Outcome> {
+    return this.#inTurn(() =>
+      this.#compute({ type: 'evaluate', batch: this.#describe(batch), collect, ...this.#hold(parameters, unchanged) })
+    )
   }
 
   async export(folder: string, parameters: Float32Array, metadata: Record<string, string>): Promise<string[]> {
@@ -167,11 +199,21 @@ export class PytorchEngine implements Engine {
       name: "the file's optimizer()",
       stateFloats,
       stateParts: [{ name: 'torch.optim', offset: 0, size: stateFloats }],
-      apply: ({ parameters, gradients, state, rate, scale }) => {
+      apply: ({ parameters, gradients, state, ...update }) => {
         const arrays = { parameters: placeOf(parameters.subarray(0, total)), state: placeOf(state.subarray(0, stateFloats)) }
         const summed = this.#staging.gradients.share(gradients.subarray(0, total))
-        this.#python.callBlocking({ type: 'apply', ...arrays, gradients: summed, rate, scale })
+        this.#python.callBlocking({ type: 'apply', ...arrays, gradients: summed, ...update })
       }
+    }
+  }
+
+  /** A trainer asks for the rate several times in each step, so the scheduler's last answer is kept. */
+  #fileRate({ optimizerRate, scheduler }: ModuleDescription): (position: SchedulePosition) => number {
+    let last = { at: 0, rate: optimizerRate! }
+    return progress => {
+      const at = scheduler === null ? 0 : progress[scheduler.interval]
+      if (at !== last.at) last = { at, ...this.#python.callBlocking<{ rate: number }>({ type: 'rate', progress }) }
+      return last.rate
     }
   }
 

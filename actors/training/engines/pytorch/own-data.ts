@@ -27,6 +27,8 @@ export interface OwnDataInfo {
   count: number
   testCount: number
   digest: string
+  /** Whether the file's sampler chooses the order. A training sample's id is then its position in the epoch. */
+  hasSampler?: boolean
   inputs: TensorSpec[]
   labels: TensorSpec | null
   classes: number
@@ -98,12 +100,12 @@ export function samplesOf({ ids, inputs, epoch }: DataBatch & { epoch?: number }
 export class OwnDataLoader implements Loader {
   readonly dataset: Dataset & { upcoming(): SampleRequest[] }
   readonly depth = PREFETCH_BATCHES
-  readonly #orders: EpochOrders
+  readonly #orders: EpochOrders | undefined
   #announced: BatchRange[] = []
 
   /** @param job.accumulate - the number of micro-batches, which are read one by one */
   constructor(info: OwnDataInfo, job: { seed: number; epochs: number; accumulate?: number | undefined }) {
-    this.#orders = new EpochOrders({ count: info.count, seed: job.seed, epochs: job.epochs })
+    this.#orders = info.hasSampler ? undefined : new EpochOrders({ count: info.count, seed: job.seed, epochs: job.epochs })
     const requestsOf = (range: BatchRange & { pieces?: number }): SampleRequest[] => {
       const ids = Array.from(this.#idsOf(range))
       const pieces = Math.min(range.pieces ?? job.accumulate ?? 1, ids.length)
@@ -124,6 +126,6 @@ export class OwnDataLoader implements Loader {
   async close(): Promise<void> {}
 
   #idsOf({ epoch, start, end }: BatchRange): Uint32Array {
-    return this.#orders.get(epoch).subarray(start, end)
+    return this.#orders?.get(epoch).subarray(start, end) ?? Uint32Array.from({ length: end - start }, (_, i) => start + i)
   }
 }

@@ -113,7 +113,7 @@ export class PythonProcess {
   }
 
   /** Blocks this thread until another thread of the process has answered, so it may be called while a {@link call} is pending. */
-  callBlocking(request: Request): void {
+  callBlocking<T>(request: Request): T {
     if (this.#failure !== undefined) throw this.#failure
     const [requests, replies] = this.#pipes as [number, number]
     const read = (length: number): Buffer => {
@@ -126,8 +126,9 @@ export class PythonProcess {
     } catch (cause) {
       throw new CrashedError('the Python process ended before an optimizer step', { cause })
     }
-    const { error }: Frame['message'] = JSON.parse(String(read(read(HEAD_BYTES).readUInt32LE())))
+    const { result, error }: Frame<T>['message'] = JSON.parse(String(read(read(HEAD_BYTES).readUInt32LE())))
     if (error !== undefined) throw this.#errorOf(error)
+    return result as T
   }
 
   async close(): Promise<void> {

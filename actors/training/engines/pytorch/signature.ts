@@ -15,13 +15,15 @@ export interface Signature {
   /** The sum of the magnitudes of the frozen parameters, which each trainer builds for itself. */
   frozenSum: number
   data?: OwnDataInfo | undefined
+  /** The submitting node's findings, which every trainer follows. A job of release 0.2.0 has none. */
+  findings?: string | undefined
 }
 
 export function writeSignature(folder: string, signature: Signature): Promise<void> {
   return writeFile(join(folder, SIGNATURE_FILE), JSON.stringify({ version: SIGNATURE_VERSION, ...signature }), { flush: true })
 }
 
-async function readSignature(folder: string): Promise<Signature> {
+export async function readSignature(folder: string): Promise<Signature> {
   const path = join(folder, SIGNATURE_FILE)
   const signature = JSON.parse(await readFile(path, 'utf8'))
   checkFormatVersion(path, signature.version, SIGNATURE_VERSION)
@@ -36,8 +38,7 @@ export async function readOwnDataInfo(folder: string): Promise<OwnDataInfo> {
 }
 
 /** @throws MalformedError if this node's model or data differs from that of the submitting node */
-export async function checkSignature(folder: string, file: string, found: Signature): Promise<void> {
-  const wanted = await readSignature(folder)
+export function checkSignature(file: string, wanted: Signature, found: Signature): void {
   const differences = {
     'parameters, buffers or optimizer state': found.layout !== wanted.layout,
     'values for its frozen parameters': Math.abs(found.frozenSum - wanted.frozenSum) > FROZEN_TOLERANCE * wanted.frozenSum,

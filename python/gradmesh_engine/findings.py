@@ -1,0 +1,89 @@
+"""What the submitting node has found out about a job's module. Every trainer gets the same findings, and the model is saved with them."""
+
+import json
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+import torch
+from torch.nn import functional
+
+from .batches import IGNORED, is_index
+from .errors import UsageError
+
+_VERSION = 1
+_METADATA_KEY = "gradmesh.findings"
+
+
+def shifted(labels: torch.Tensor, shift: int) -> torch.Tensor:
+    """Moves the labels of sequences towards the start, so that each position has the label of a later one."""
+    return functional.pad(labels[:, shift:], (0, shift), value=IGNORED) if shift > 0 else labels
+
+
+@dataclass
+class Denominator:
+    """What a mean loss divides by: the number of samples, or the total weight of the labels that count."""
+
+    by_labels: bool
+    shift: int = 0
+    # Labels with this value do not count. Negative ones never do.
+    ignored: int = IGNORED
+    # The weight of each class.
+    weights: list[float] | None = None
+
+    def labels(self, target: torch.Tensor) -> torch.Tensor:
+        """Returns the labels as the loss compares them with the scores, with -100 for those that do not count."""
+        labels = shifted(target.long(), self.shift)
+        return labels.masked_fill((labels == self.ignored) | (labels < 0), IGNORED)
+
+    def of(self, count: int, target: Any) -> float:
+        # Mixup may turn the labels of some batches into probabilities.
+        if not self.by_labels or not is_index(target):
+            return count
+        labels = self.labels(target)
+        counted = labels[labels != IGNORED]
+        return len(counted) if self.weights is None else float(torch.tensor(self.weights)[counted.cpu()].sum())
+
+    def __str__(self) -> str:
+        if not self.by_labels:
+            return "the samples"
+        parts = ["the labels" if self.weights is None else "the class weights of the labels"]
+        parts += ["after each first one"] * self.shift + [f"that are not {self.ignored}"] * (self.ignored != IGNORED)
+        return " ".join(parts)
+
+
+@dataclass
+class Findings:
+    # Whether `forward` takes the labels through **kwargs, and then returns its loss.
+    passes_labels: bool = False
+    # Whether the built-in cross-entropy compares each position with the next label.
+    shifts_labels: bool = False
+    # It is None if the loss is a built-in one, or if `Objective` needs no help to weight it.
+    denominator: Denominator | None = None
+    # Whether the loss is a sum over the batch, so that its gradient must not be divided.
+    is_sum: bool = False
+    # The frozen parameters that the module changes itself.
+    updated: list[str] = field(default_factory=list)
+    # How many steps the job is expected to take, and in how many epochs.
+    steps: int = 1
+    epochs: int = 1
+
+    def encode(self) -> str:
+        return json.dumps({"version": _VERSION, **asdict(self)})
+
+    def as_metadata(self) -> dict[str, str]:
+        return {_METADATA_KEY: self.encode()}
+
+
+def decode_findings(text: str | None) -> Findings | None:
+    """Jobs and models of release 0.2.0 have no findings."""
+    if text is None:
+        return None
+    fields = json.loads(text)
+    if fields.pop("version") != _VERSION:
+        raise UsageError("the model was prepared by a newer release of gradmesh; upgrade this one")
+    denominator = fields.pop("denominator")
+    return Findings(**fields, denominator=denominator and Denominator(**denominator))
+
+
+def findings_in(metadata: dict[str, str]) -> Findings | None:
+    return decode_findings(metadata.get(_METADATA_KEY))
