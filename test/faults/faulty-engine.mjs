@@ -1,0 +1,18 @@
+// Tests preload this file into a node and its trainers. When a test writes the file GRADMESH_TEST_FAULT_FILE, the ONNX engine's next step
+// hangs forever or gets NaN as its input, as the file says. The file is deleted, so the fault occurs once.
+import { existsSync, readFileSync, rmSync } from 'node:fs'
+import { parentPort } from 'node:worker_threads'
+
+const file = process.env.GRADMESH_TEST_FAULT_FILE
+
+if (parentPort !== null && /engine[^/]*$/.test(process.argv[1] ?? '')) {
+  parentPort.on('message', request => {
+    if (request.type !== 'step' || !existsSync(file)) return
+    const fault = readFileSync(file, 'utf8')
+    // The test has created the file, but not written it yet.
+    if (fault === '') return
+    rmSync(file)
+    if (fault === 'hang') Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0)
+    for (const { data } of Object.values(request.batch.feeds)) if (data instanceof Float32Array) data.fill(Number.NaN)
+  })
+}
