@@ -4,7 +4,7 @@ import type { ActorType } from '../runtime/index.ts'
 import type { Claim, ClaimReply } from './coordinator/parts.ts'
 import type { Usage } from './queue/account-core.ts'
 import type { Account } from './queue/types.ts'
-import type { Complaint, Heartbeat, JobResult, Progress } from './records.ts'
+import type { Heartbeat, JobResult, PeerFailureReport, Progress } from './records.ts'
 import type { JobState } from './types.ts'
 import type { CheckpointRequest, LastCheckpoint, WorkerNotice } from './worker.ts'
 
@@ -75,14 +75,16 @@ export interface CoordinatorUsage {
   counted: number
   /** Whether the job has started training. */
   begun: boolean
-  unfit: string[]
-  /** The slots that were refused recently, including those in `unfit`. */
+  ineligible: string[]
+  /** The slots that were refused recently, including those in `ineligible`. */
   refused: string[]
 }
 
 /**
  * The methods of a job's coordinator. It is a soft actor that runs next to the job actor and receives the trainers' heartbeats. If its node
  * dies, another node rebuilds it from heartbeats and the generation register. It also runs in a partition that has no quorum.
+ *
+ * `enrol`, `unfit` and `complain` are the wire names of `heartbeat`, `reportIneligible` and `reportPeerFailure`.
  */
 export type CoordinatorCalls = {
   /** A trainer's heartbeat. */
@@ -91,7 +93,8 @@ export type CoordinatorCalls = {
   gone(request: { trainer: string; reason?: string; leaves?: boolean }): void
   /** A node reports that the data or device of this slot cannot run the job. */
   unfit(request: { slot: string; reason: string }): void
-  complain(complaint: Complaint): void
+  /** A trainer reports a broken channel, or peers that it cannot reach. */
+  complain(report: PeerFailureReport): void
   /** Returns the next part for a worker of a job that is divided into parts. */
   claim(claim: Claim): ClaimReply
   status(argument: null): CoordinatorStatus

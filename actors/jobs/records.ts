@@ -109,7 +109,7 @@ const groupRecordSchema = z.object({
   /** The nodes that vote on the next generation. */
   voters: z.array(name).min(1).max(MAX_TRAINERS),
   algorithm: name,
-  /** The initial world size. */
+  /** The initial world size. `founders` is the stored name. */
   founders: positive,
   resume: progressSchema.extend({
     hash: z.string().max(64),
@@ -266,7 +266,7 @@ export type Heartbeat = z.infer<typeof heartbeatSchema>
 export const MAX_REASON = 512
 
 /** A report that a channel of this generation broke, or that `trainer` cannot connect to the workers in `unreachable`. */
-export const complaintSchema = z.object({
+export const peerFailureSchema = z.object({
   generation: count,
   trainer: name,
   unreachable: z.array(name).max(MAX_TRAINERS),
@@ -276,7 +276,7 @@ export const complaintSchema = z.object({
   reason: z.string().max(MAX_REASON)
 })
 
-export type Complaint = z.infer<typeof complaintSchema>
+export type PeerFailureReport = z.infer<typeof peerFailureSchema>
 
 /** Reads the fields that the records of all kinds share, and drops the others. */
 export const anyJobRecord = jobRecordCodec(jobRecordSchema)

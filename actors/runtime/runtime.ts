@@ -103,7 +103,7 @@ export class Runtime {
     this.#mesh = mesh
     this.#logger = logger
     this.#deployed = init.deployed
-    const life = randomBytes(6).toString('base64url')
+    const bootId = randomBytes(6).toString('base64url')
     this.leases = new LeaseTable({
       devices: () => usable(mesh.capabilities(mesh.peer)?.devices ?? []),
       ...(init.memory === undefined ? {} : { memory: init.memory }),
@@ -121,8 +121,8 @@ export class Runtime {
     this.#router = new Router({
       mesh,
       clock: systemClock,
-      random: createRng(`${mesh.peer}/${life}`),
-      life,
+      random: createRng(`${mesh.peer}/${bootId}`),
+      bootId,
       place: (target, choice) => this.#places.where(target, this.#kind(target.actor), choice),
       callLocal: (target, call, choice, pinned) => this.#callLocal(target, call, choice, pinned),
       isLocal: name => this.#activations.get(name)?.active === true,
@@ -149,7 +149,7 @@ export class Runtime {
     })
     this.#fenced = new Fenced({
       ...init,
-      life,
+      bootId,
       clock: systemClock,
       wake: name => this.wake(name),
       passivate: name => this.#activations.end(name),
@@ -165,7 +165,7 @@ export class Runtime {
     })
     this.#activations = new Activations({
       self: mesh.peer,
-      life,
+      bootId,
       clock: systemClock,
       logger,
       leases: this.leases,

@@ -162,11 +162,11 @@ function answerOf(rows: PlanRow[], nodes: number): ScalingAnswer | undefined {
   if (now === undefined || more === undefined) return undefined
   const speedup = more.samplesPerSecond / now.samplesPerSecond
   const gain = (speedup - 1) / (more.trainers / nodes - 1)
-  const loses = alone !== undefined && alone.samplesPerSecond > more.samplesPerSecond
-  const helps = gain >= WORTHWHILE_GAIN && !loses
-  const verdict = helps ? 'yes' : speedup > 1.05 && !loses ? 'a little' : 'no'
+  const slowerThanOneNode = alone !== undefined && alone.samplesPerSecond > more.samplesPerSecond
+  const helps = gain >= WORTHWHILE_GAIN && !slowerThanOneNode
+  const verdict = helps ? 'yes' : speedup > 1.05 && !slowerThanOneNode ? 'a little' : 'no'
   const message =
     `With ${now.strategy}, ${verdict}: ${more.trainers} nodes would train ${speedup.toFixed(2)} times as fast as the present ${nodes}, ` +
-    `and compute for ${percent(more.efficiency, 0)} of the time.${loses ? ' One node alone would be faster.' : ''}`
+    `and compute for ${percent(more.efficiency, 0)} of the time.${slowerThanOneNode ? ' One node alone would be faster.' : ''}`
   return { strategy: now.strategy, helps, nodes, moreNodes: more.trainers, speedup, message }
 }

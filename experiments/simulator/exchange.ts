@@ -12,7 +12,7 @@ import type { Timeline } from './timeline.ts'
 import type { SimulatedTrainer, Transfer } from './trainer.ts'
 
 /** The codes of the event kinds in the timeline's hash. */
-export const traced = { event: 1, landed: 2, message: 3, apply: 4, compute: 5, churn: 6, group: 7 } as const
+export const traced = { event: 1, received: 2, message: 3, apply: 4, compute: 5, churn: 6, group: 7 } as const
 const eventKinds = ['group', 'gradients', 'landed', 'sent', 'failed', 'message', 'peers', 'freeze', 'leave', 'drain', 'timer', 'idle']
 
 /** The parts of the simulation that the exchange uses. */
@@ -242,7 +242,7 @@ export class SimulatedExchange {
         const { into } = to.receives.get(id)!
         to.receives.delete(id)
         if (to.work.arenas !== undefined) view(to.work.arenas, into).set(view(from.work.arenas!, range))
-        timeline.trace(traced.landed, to.slot, range.length)
+        timeline.trace(traced.received, to.slot, range.length)
         // The acknowledgement travels back to the sender.
         timeline.at(timeline.now + network.latency(to.slot, from.slot), () => {
           if (from.era !== eras[0] || from.sends.get(id) !== transfer) return

@@ -42,7 +42,7 @@ export class Population {
   churned = 0
   generation = 0
   readonly #ports: PopulationPorts
-  readonly #slots = new Map<number, { lives: number; random: Rng }>()
+  readonly #slots = new Map<number, { starts: number; random: Rng }>()
   #initialMembers: string[] = []
   /** The number of join events in the churn trace that are still ahead. */
   #pendingJoins = 0
@@ -82,11 +82,11 @@ export class Population {
   /** Starts a trainer in a slot. Every trainer gets a new name, even if it reuses a slot. */
   #open(slot: number): SimulatedTrainer {
     const { init, random, timeline } = this.#ports
-    const known = this.#slots.get(slot) ?? { lives: 0, random: random.fork(`churn/${slot}`) }
-    known.lives++
+    const known = this.#slots.get(slot) ?? { starts: 0, random: random.fork(`churn/${slot}`) }
+    known.starts++
     this.#slots.set(slot, known)
     const width = String(Math.max(init.trainers - 1, slot)).length
-    const name = `t${String(slot).padStart(width, '0')}${known.lives === 1 ? '' : `.${known.lives}`}`
+    const name = `t${String(slot).padStart(width, '0')}${known.starts === 1 ? '' : `.${known.starts}`}`
     const trainer = new SimulatedTrainer({
       name,
       slot,

@@ -187,13 +187,13 @@ export function setSuspicionDue(s: MembershipState, suspicion: Suspicion): void 
 export function declareDead(
   s: MembershipState,
   m: MemberEntry,
-  life: { epoch: number; incarnation: number },
+  version: { epoch: number; incarnation: number },
   env: Env,
   out: MembershipEffect[]
 ): void {
   updateRecord(s, m, () => {
-    m.epoch = life.epoch
-    m.incarnation = life.incarnation
+    m.epoch = version.epoch
+    m.incarnation = version.incarnation
   })
   setState(s, m, 'dead', env)
   s.broadcasts.add(recordOf(m, false))

@@ -19,7 +19,7 @@ export class Disk {
   readonly #schedule: (delay: number, run: () => void) => void
   /** While this is true, every write fails. */
   full = false
-  #life = 0
+  #generation = 0
   #last = 0
   #failures = 0
 
@@ -42,12 +42,12 @@ export class Disk {
    * @param failed - called instead of `done` if the disk is full, or if an earlier write fails while this one is pending
    */
   write(now: number, key: string, value: unknown, done: () => void, failed: () => void): void {
-    const life = this.#life
+    const generation = this.#generation
     const failures = this.#failures
     const at = Math.max(this.#last, now + this.#settings.minDelay - this.#settings.meanDelay * Math.log(1 - this.#random.float()))
     this.#last = at
     this.#schedule(at - now, () => {
-      if (life !== this.#life) return
+      if (generation !== this.#generation) return
       if (this.full || failures !== this.#failures) {
         // Later writes may depend on the one that failed, so all pending writes fail too.
         if (failures === this.#failures) this.#failures++
@@ -61,6 +61,6 @@ export class Disk {
 
   /** Discards the writes that are not durable yet. */
   crash(): void {
-    this.#life++
+    this.#generation++
   }
 }

@@ -5,7 +5,7 @@ import type { Disk } from './disk.ts'
 export interface Host {
   readonly name: string
   /** The number of this run of the node. It starts at 1 and increases with each restart. */
-  readonly life: number
+  readonly bootCount: number
   readonly random: Rng
   /** Returns this node's clock in ms. It may run faster or slower than the simulated time. */
   now(): number
@@ -40,7 +40,7 @@ export class SimulatedNode {
   readonly name: string
   readonly disk: Disk
   readonly boot: Boot
-  life = 0
+  bootCount = 0
   program: Program | undefined
   /** The timers of this run by id. The number identifies the latest timer, so that a replaced one does not fire. */
   readonly timers = new Map<string, number>()

@@ -93,8 +93,8 @@ export class World {
   start(name: string): void {
     const node = this.node(name)
     if (node.up) return
-    node.life++
-    this.observe('', 'start', { node: name, life: node.life })
+    node.bootCount++
+    this.observe('', 'start', { node: name, bootCount: node.bootCount })
     node.program = node.boot(this.#host(node))
   }
 
@@ -135,10 +135,10 @@ export class World {
   stall(name: string, duration: number): void {
     const node = this.node(name)
     if (!node.up || node.frozen > 0) return
-    const { life } = node
+    const { bootCount } = node
     this.freeze(name)
     this.after(duration, () => {
-      if (node.life === life && node.up) this.thaw(name)
+      if (node.bootCount === bootCount && node.up) this.thaw(name)
     })
   }
 
@@ -155,9 +155,9 @@ export class World {
   /** Delivers an input to a node. A frozen node gets it when it thaws, and a node that is down never gets it. */
   #input(name: string, handle: (program: NonNullable<SimulatedNode['program']>) => void): void {
     const node = this.node(name)
-    const { life } = node
+    const { bootCount } = node
     const run = () => {
-      if (node.life === life && node.program !== undefined) handle(node.program)
+      if (node.bootCount === bootCount && node.program !== undefined) handle(node.program)
     }
     if (node.frozen > 0) node.backlogInputs.push(run)
     else run()
@@ -175,9 +175,9 @@ export class World {
   }
 
   #host(node: SimulatedNode): Host {
-    const { life, name } = node
+    const { bootCount, name } = node
     const world = this
-    const alive = () => node.life === life && node.program !== undefined
+    const alive = () => node.bootCount === bootCount && node.program !== undefined
     const later = (delay: number, queue: 'backlogTimers' | 'backlogInputs', run: () => void) => {
       world.after(delay, () => {
         if (!alive()) return
@@ -187,8 +187,8 @@ export class World {
     }
     return {
       name,
-      life,
-      random: this.random.fork(`node/${name}/${life}`),
+      bootCount,
+      random: this.random.fork(`node/${name}/${bootCount}`),
       now: () => node.clock(world.now),
       send: (to, message) => world.#send(node, to, message),
       setTimer(id, delay) {

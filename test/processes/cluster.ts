@@ -9,7 +9,7 @@ import { defaults } from './defaults.ts'
 
 const launcher = new URL('../../cli/launcher.mjs', import.meta.url).pathname
 /** The timeout of every wait, in milliseconds. It is far more than a busy machine needs, so that only a hang reaches it. */
-const PATIENCE = 90_000
+const TIMEOUT_MS = 90_000
 /** The value of NODE_OPTIONS with which every batch takes at least 20 ms. slow-device.mjs explains why tests want that. */
 export const SLOW_DEVICE = `--import=${new URL('./slow-device.mjs', import.meta.url)}`
 const BATCH_TIME_MS = 20
@@ -225,14 +225,14 @@ export function trainersOf(status: NodeStatus, job: string): string[] {
 }
 
 /** Waits for a condition, with a timeout that only a hang reaches. */
-export async function until<T>(what: string, condition: () => T | undefined | Promise<T | undefined>, patience = PATIENCE): Promise<T> {
+export async function until<T>(what: string, condition: () => T | undefined | Promise<T | undefined>, timeoutMs = TIMEOUT_MS): Promise<T> {
   const started = performance.now()
   for (;;) {
     const result = condition()
     const value = await result
     if (value !== undefined && value !== false) return value as T
     const waited = performance.now() - started
-    if (waited > patience) throw new Error(`waited ${patience / 1000} s in vain for ${what}`)
+    if (waited > timeoutMs) throw new Error(`waited ${timeoutMs / 1000} s in vain for ${what}`)
     // An asynchronous condition usually asks a node, which costs both processes milliseconds, so a long wait asks less often.
     const interval = result instanceof Promise ? Math.min(MAX_POLL_INTERVAL_MS, waited / 4) : 0
     await new Promise(resolve => setTimeout(resolve, Math.max(MIN_POLL_INTERVAL_MS, interval)))

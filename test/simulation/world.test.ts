@@ -98,7 +98,7 @@ t.test('a cut affects one direction, and a clogged link delivers its backlog whe
 t.test('a crash loses unsynced writes and notifies the peers, and a restart finds the durable ones', async t => {
   const store: Boot = (host: Host) => {
     host.observe('found', Object.fromEntries(host.entries()))
-    if (host.life === 1) {
+    if (host.bootCount === 1) {
       host.write('first', 1, () => host.observe('durable', { key: 'first' }))
       host.write('second', 2, () => host.observe('durable', { key: 'second' }))
     }
@@ -106,7 +106,7 @@ t.test('a crash loses unsynced writes and notifies the peers, and a restart find
   }
   const { world, seen } = worldOf(['a', 'b'], store, { disk: { minDelay: 10, meanDelay: 0 } })
   world.add('c', host => {
-    if (host.life === 1) {
+    if (host.bootCount === 1) {
       host.write('kept', 1, () => {})
       host.later(15, () => host.write('lost', 2, () => {}))
     } else host.observe('found', Object.fromEntries(host.entries()))

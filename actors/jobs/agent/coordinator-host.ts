@@ -4,7 +4,7 @@ import { type ActorType, actor, type Handlers } from '../../runtime/index.ts'
 import { Coordinator, type CoordinatorCalls } from '../actors.ts'
 import { type CoordinatorComponents, JobCoordinator } from '../coordinator/coordinator.ts'
 import { claimSchema } from '../coordinator/parts.ts'
-import { check, complaintSchema, heartbeatSchema } from '../records.ts'
+import { check, heartbeatSchema, peerFailureSchema } from '../records.ts'
 
 /** How often the node checks which jobs it should coordinate. */
 const WATCH_INTERVAL_MS = 200
@@ -58,7 +58,7 @@ export function coordinatorActor(node: CoordinatorComponents): ActorType<Coordin
       enrol: ({ state, from }, request) => {
         const heartbeat = check('heartbeat', heartbeatSchema, request)
         if (heartbeat.member.node !== from || !heartbeat.member.slot.startsWith(`${from}/`)) throw notYours(from)
-        return state.enrol(heartbeat)
+        return state.heartbeat(heartbeat)
       },
       gone: ({ state, from }, { trainer, reason, leaves }) => {
         if ((state.nodeOf(trainer) ?? from) !== from) throw notYours(from)
@@ -66,12 +66,12 @@ export function coordinatorActor(node: CoordinatorComponents): ActorType<Coordin
       },
       unfit: ({ state, from }, { slot, reason }) => {
         if (!String(slot).startsWith(`${from}/`)) throw notYours(from)
-        state.unfit(slot, String(reason).slice(0, 2000))
+        state.reportIneligible(slot, String(reason).slice(0, 2000))
       },
       complain: ({ state, from }, request) => {
-        const complaint = check('peer failure report', complaintSchema, request)
-        if (state.nodeOf(complaint.trainer) !== from) throw notYours(from)
-        state.complain(complaint)
+        const report = check('peer failure report', peerFailureSchema, request)
+        if (state.nodeOf(report.trainer) !== from) throw notYours(from)
+        state.reportPeerFailure(report)
       },
       claim: ({ state, from }, request) => {
         const claim = check('claim', claimSchema, request)

@@ -8,13 +8,13 @@ import { nodesSupporting } from '../compatibility.ts'
 import type { Files } from '../files/file-exchange.ts'
 import type { JobQueue } from '../queue/job-queue.ts'
 import {
-  type Complaint,
   FRESH_START,
   type GroupMember,
   type GroupRecord,
   generationKey,
   groupRecord,
   type Heartbeat,
+  type PeerFailureReport,
   type Progress,
   type Start,
   samplesOf,
@@ -70,7 +70,7 @@ export class JobCoordinator implements LocalCoordinator {
   #readAgain = false
   /** The live nodes when the register was last read. */
   #readAmong = ''
-  #founders: { of: string[]; start?: Start } | undefined
+  #initialStart: { of: string[]; start?: Start } | undefined
   /** Why the last attempt to start the job failed. */
   #waits = ''
   #encoded: { of: GroupRecord; group: Uint8Array } | undefined
@@ -111,9 +111,9 @@ export class JobCoordinator implements LocalCoordinator {
     this.#cancelTick?.()
   }
 
-  enrol(request: Heartbeat): HeartbeatReply {
+  heartbeat(request: Heartbeat): HeartbeatReply {
     this.#leaving.delete(request.member.node)
-    this.#step({ type: 'enrolled', ...request })
+    this.#step({ type: 'heartbeat', ...request })
     const s = this.#state
     this.#metrics.record(request, s.trainers)
     const probe = probeTargets(s, request.member.slot)
@@ -127,24 +127,24 @@ export class JobCoordinator implements LocalCoordinator {
     }
     // A trainer that is not ready gets no list. It might act on the reply later, when the initial trainers are long gone.
     if (s.initial === undefined || !request.ready) return {}
-    if (this.#founders?.of !== s.initial) {
+    if (this.#initialStart?.of !== s.initial) {
       this.#begin(s.initial)
       return {}
     }
-    if (this.#founders.start === undefined) return {}
+    if (this.#initialStart.start === undefined) return {}
     const live = [...s.trainers.values()]
     // A trainer that is still opening its data cannot receive messages, and the samples assigned to it would wait.
     const members = live.filter(e => e.ready).map(e => e.member)
     return {
-      ...this.#roster.tell(s.initial, this.#founders.start, members, request.version),
+      ...this.#roster.tell(s.initial, this.#initialStart.start, members, request.version),
       step: Math.max(0, ...live.map(e => e.progress.step))
     }
   }
 
   /** Determines where the initial trainers start, before they are told to. */
-  #begin(founders: string[]): void {
-    const begun: { of: string[]; start?: Start } = { of: founders }
-    this.#founders = begun
+  #begin(initialMembers: string[]): void {
+    const begun: { of: string[]; start?: Start } = { of: initialMembers }
+    this.#initialStart = begun
     this.#node.voters.resumePoint(this.#job).then(
       start => {
         begun.start = start
@@ -152,7 +152,7 @@ export class JobCoordinator implements LocalCoordinator {
       ({ message }: Error) => {
         if (message !== this.#waits) this.#warn(`the job cannot start yet: ${message}`)
         this.#waits = message
-        if (this.#founders === begun) this.#founders = undefined
+        if (this.#initialStart === begun) this.#initialStart = undefined
       }
     )
   }
@@ -168,8 +168,8 @@ export class JobCoordinator implements LocalCoordinator {
     this.#step({ type: 'gone', trainer, reason })
   }
 
-  complain(complaint: Complaint): void {
-    this.#step({ type: 'complained', ...complaint })
+  reportPeerFailure(report: PeerFailureReport): void {
+    this.#step({ type: 'peerFailure', ...report })
   }
 
   claim(claim: Claim): ClaimReply {
@@ -196,13 +196,13 @@ export class JobCoordinator implements LocalCoordinator {
   }
 
   get usage(): CoordinatorUsage {
-    const { trainers, starting, group, initial, unfit, refused } = this.#state
+    const { trainers, starting, group, initial, ineligible, refused } = this.#state
     const slots = [...new Set([...[...trainers.values()].map(e => e.member.slot), ...starting.keys()])]
     return {
       slots,
       counted: Math.round(this.#counted),
       begun: group !== undefined || initial !== undefined || training(this.#state).length > 0,
-      unfit: [...unfit],
+      ineligible: [...ineligible],
       refused: [...refused.keys()]
     }
   }
@@ -293,7 +293,7 @@ export class JobCoordinator implements LocalCoordinator {
             () => this.#step({ type: 'started', slot: effect.slot }),
             error => {
               this.#logger.debug(`cannot start a worker in ${effect.slot}: ${error.message}`)
-              this.#step({ type: 'refused', slot: effect.slot, reason: error.message, unfit: false })
+              this.#step({ type: 'refused', slot: effect.slot, reason: error.message, ineligible: false })
             }
           )
         break
@@ -351,8 +351,8 @@ export class JobCoordinator implements LocalCoordinator {
   }
 
   /** Records that a slot cannot run the job. */
-  unfit(slot: string, reason: string): void {
-    this.#step({ type: 'refused', slot, reason, unfit: true })
+  reportIneligible(slot: string, reason: string): void {
+    this.#step({ type: 'refused', slot, reason, ineligible: true })
   }
 
   async #propose(effect: Extract<CoordinatorEffect, { type: 'propose' }>): Promise<void> {

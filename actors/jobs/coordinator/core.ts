@@ -34,7 +34,7 @@ export function createCoordinator(record: AnyJobRecord, synchronous: boolean, fr
     trainers: new Map(),
     starting: new Map(),
     refused: new Map(),
-    unfit: new Set(),
+    ineligible: new Set(),
     refusals: new Map(),
     evictions: new Map(),
     failures: createFailures(),
@@ -46,7 +46,7 @@ export function createCoordinator(record: AnyJobRecord, synchronous: boolean, fr
     gone: [],
     proposing: false,
     notBefore: 0,
-    complaint: undefined,
+    peerFailure: undefined,
     disturbedAt: env.now,
     pace: { step: 0, since: env.now }
   }
@@ -58,7 +58,7 @@ export function createCoordinator(record: AnyJobRecord, synchronous: boolean, fr
  */
 export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, env: Env): CoordinatorEffect[] {
   switch (event.type) {
-    case 'enrolled': {
+    case 'heartbeat': {
       if (s.ended.has(event.member.trainer)) return []
       const known = s.trainers.get(event.member.trainer)
       s.starting.delete(event.member.slot)
@@ -86,8 +86,8 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
         probes: event.probed !== undefined,
         leaves: known?.leaves ?? false
       })
-      if (event.broken && event.generation === s.group?.generation && s.complaint?.generation !== event.generation)
-        s.complaint = { generation: event.generation, at: env.now }
+      if (event.broken && event.generation === s.group?.generation && s.peerFailure?.generation !== event.generation)
+        s.peerFailure = { generation: event.generation, at: env.now }
       return ready && known?.ready !== true ? reconcile(s, env) : []
     }
     case 'gone': {
@@ -96,13 +96,13 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
       if (member === undefined) return []
       s.trainers.delete(event.trainer)
       if (event.reason === undefined || !recordExit(s.failures, member.slot)) return reconcile(s, env)
-      const refused = coordinatorStep(s, { type: 'refused', slot: member.slot, reason: event.reason, unfit: true }, env)
+      const refused = coordinatorStep(s, { type: 'refused', slot: member.slot, reason: event.reason, ineligible: true }, env)
       return [{ type: 'dismiss', node: member.node, slot: member.slot, trainer: event.trainer }, ...refused]
     }
     case 'stayed':
       stays(s, event.trainer)
       return []
-    case 'complained': {
+    case 'peerFailure': {
       const { trainer, unreachable = [], reachable, reason = '' } = event
       s.disturbedAt = env.now
       const current = event.generation === (s.synchronous ? s.group?.generation : 1)
@@ -111,7 +111,7 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
         return [...evict(s, evictionCandidates(s, trainer), { trainer, unreachable, reachable }, reason, env), ...reconcile(s, env)]
       }
       if (!current) return reconcile(s, env)
-      if (s.complaint?.generation !== event.generation) s.complaint = { generation: event.generation, at: env.now }
+      if (s.peerFailure?.generation !== event.generation) s.peerFailure = { generation: event.generation, at: env.now }
       return reconcile(s, env)
     }
     case 'view':
@@ -126,21 +126,23 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
       for (const [trainer, e] of s.trainers) if (e.member.slot === event.slot) s.trainers.delete(trainer)
       // A device that keeps failing backs off, because each attempt preempts another job and costs it work.
       const times = s.refusals.get(event.slot) ?? 0
-      const loses = s.share.begun || s.group !== undefined || s.initial !== undefined
-      if (event.unfit ? loses : times < 5) s.refusals.set(event.slot, times + 1)
-      if (!event.unfit) {
+      const hasStarted = s.share.begun || s.group !== undefined || s.initial !== undefined
+      if (event.ineligible ? hasStarted : times < 5) s.refusals.set(event.slot, times + 1)
+      if (!event.ineligible) {
         s.refused.set(event.slot, env.now + REFUSED_RETRY_MS * 2 ** Math.min(times, 5))
         return []
       }
       s.refused.set(event.slot, env.now + INELIGIBLE_RETRY_MS * 2 ** Math.min(Math.max(0, times - 2), 10))
-      s.unfit.add(event.slot)
+      s.ineligible.add(event.slot)
       if (s.share.fit.includes(event.slot)) recordGivenUp(s.failures, event.slot)
       // The node that made the job's progress may be away, and this coordinator may never have heard from it.
-      const away = s.group?.members.some(m => !s.alive.includes(m.node)) ?? false
+      const memberIsDown = s.group?.members.some(m => !s.alive.includes(m.node)) ?? false
       const begun = s.share.begun || s.group !== undefined || s.initial !== undefined || s.trainers.size + s.starting.size > 0
       const elsewhere = s.share.begun === true && s.group === undefined && s.initial === undefined
-      const never = !begun && s.share.fit.every(slot => s.unfit.has(slot))
-      return !away && (never || allDevicesFailed(s.failures, s.share.fit, elsewhere)) ? [{ type: 'fail', message: event.reason }] : []
+      const never = !begun && s.share.fit.every(slot => s.ineligible.has(slot))
+      return !memberIsDown && (never || allDevicesFailed(s.failures, s.share.fit, elsewhere))
+        ? [{ type: 'fail', message: event.reason }]
+        : []
     }
     case 'decided':
       s.disturbedAt = env.now
@@ -184,21 +186,21 @@ function enter(s: CoordinatorState, phase: CoordinatorState['phase'], message: s
   return [{ type: 'phase', phase, message, missing }]
 }
 
-function lives(s: CoordinatorState, e: TrainerRecord, now: number): boolean {
+function isAlive(s: CoordinatorState, e: TrainerRecord, now: number): boolean {
   return s.alive.includes(e.member.node) && now - e.seen < HEARTBEAT_TIMEOUT_MS
 }
 
 function reconcile(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   if (s.phase !== 'running') s.pace.since = env.now
-  for (const [trainer, e] of s.trainers) if (!lives(s, e, env.now)) s.trainers.delete(trainer)
+  for (const [trainer, e] of s.trainers) if (!isAlive(s, e, env.now)) s.trainers.delete(trainer)
   for (const [slot, { since, started }] of s.starting) {
-    const lives = s.alive.some(node => slot.startsWith(`${node}/`))
-    if (!lives || (started && env.now - since > START_TIMEOUT_MS)) s.starting.delete(slot)
+    const nodeIsAlive = s.alive.some(node => slot.startsWith(`${node}/`))
+    if (!nodeIsAlive || (started && env.now - since > START_TIMEOUT_MS)) s.starting.delete(slot)
   }
   for (const [slot, until] of s.refused) {
     if (env.now <= until && s.alive.some(node => slot.startsWith(`${node}/`))) continue
     s.refused.delete(slot)
-    s.unfit.delete(slot)
+    s.ineligible.delete(slot)
   }
   for (const [slot, { node }] of s.evictions) if (!s.alive.includes(node)) s.evictions.delete(slot)
   // A new coordinator first waits for the heartbeats of running trainers. Only after that can it tell which are missing.
@@ -276,7 +278,7 @@ function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   const frozen = group.members.some(m => (s.trainers.get(m.trainer)?.fence ?? 0) > group.generation)
   const votersLeft = renewsVoters(group.voters, s.alive, s.left)
   const broken =
-    frozen || votersLeft || (s.complaint?.generation === group.generation && env.now - s.complaint.at >= BROKEN_CHANNEL_DELAY_MS)
+    frozen || votersLeft || (s.peerFailure?.generation === group.generation && env.now - s.peerFailure.at >= BROKEN_CHANNEL_DELAY_MS)
   if (!changed && !broken) return keepRunning(s, group.members, env)
   if (members.length === 0) {
     // A job that was preempted restarts in the same way as it first started.

@@ -55,7 +55,7 @@ export function evict(s: CoordinatorState, group: EvictionCandidates, report: Re
     end(s, trainer)
     s.evictions.set(slot, { node, at: env.now, repeats, partners, probation: true })
     s.refused.set(slot, env.now + Math.min(delay * BACKOFF_FACTOR ** repeats, MAX_RESTART_DELAY_MS))
-    s.unfit.add(slot)
+    s.ineligible.add(slot)
   }
   const identified = partners.length > 1 || (report.reachable ?? []).length > 0
   const others = identified ? 'the other hosts' : `${partners.join(', ')}, and either host may be at fault`

@@ -3,7 +3,7 @@ const EXITS_PER_FAILURE = 6
 /** How often each device may fail a job that makes no progress. A minute passes between failures, in which a full disk may be cleared. */
 const MAX_FAILURES = 3
 /** The limit for a job that has trained under an earlier coordinator, because the nodes that can run it may only be away. */
-const MAX_FAILURES_AWAY = 30
+const MAX_FAILURES_AFTER_FAILOVER = 30
 
 /** The failures of a job's devices since the job last made progress. */
 export interface Failures {
@@ -43,10 +43,10 @@ export function recordGivenUp(f: Failures, slot: string): void {
  * still without a failure. Such a slot may only be away.
  *
  * @param fit - the slots of the mesh that could run the job
- * @param away - whether the job has trained under an earlier coordinator
+ * @param afterFailover - whether the job has trained under an earlier coordinator
  */
-export function allDevicesFailed(f: Failures, fit: readonly string[], away: boolean): boolean {
-  const most = EXITS_PER_FAILURE * (away && f.furthest === 0 ? MAX_FAILURES_AWAY : MAX_FAILURES)
+export function allDevicesFailed(f: Failures, fit: readonly string[], afterFailover: boolean): boolean {
+  const most = EXITS_PER_FAILURE * (afterFailover && f.furthest === 0 ? MAX_FAILURES_AFTER_FAILOVER : MAX_FAILURES)
   const carried = [...f.ends.values()].includes(0)
   return fit.length > 0 && !carried && fit.every(slot => (f.ends.get(slot) ?? 0) >= most)
 }

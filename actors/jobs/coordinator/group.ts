@@ -139,14 +139,14 @@ export function composeGroup(init: {
   if (best === undefined && start instanceof Error) throw start
   const from = usable.filter(s => s.progress.step === best?.progress.step && s.hash === best.hash).map(s => s.trainer)
   const beginning: Start = start instanceof Error ? best!.progress : start
-  const { founders = members.length, ...begin } = beginning
+  const { founders: initialWorldSize = members.length, ...begin } = beginning
   return {
     job: init.job.job,
     generation: init.generation,
     members,
     voters: votersOf(init.job.job, members, init.alive),
     algorithm: init.algorithm ?? 'none',
-    founders: before?.founders ?? founders,
+    founders: before?.founders ?? initialWorldSize,
     resume: best === undefined ? { ...begin, hash: '', from: [] } : { ...best.progress, hash: best.hash, from: from.sort() },
     forced: init.forced,
     reason: init.reason

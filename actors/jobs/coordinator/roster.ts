@@ -4,21 +4,21 @@ import type { GroupMember, Start } from '../records.ts'
 
 /** The list of an asynchronous job's trainers. It is versioned, because it can be too large for every heartbeat reply. */
 export class Roster {
-  #founders: readonly string[] = []
+  #initialMembers: readonly string[] = []
   #members: readonly GroupMember[] = []
   #told: HeartbeatReply & { version: string } = { version: '' }
 
   /** @param version - the version that the trainer has; if it is current, only the version is returned */
-  tell(founders: string[], { checkpoint }: Start, members: GroupMember[], version: string | undefined): HeartbeatReply {
-    if (this.#founders !== founders || !sameMembers(this.#members, members)) {
+  tell(initialMembers: string[], { checkpoint }: Start, members: GroupMember[], version: string | undefined): HeartbeatReply {
+    if (this.#initialMembers !== initialMembers || !sameMembers(this.#members, members)) {
       const peers = members
         .map(({ trainer, node, endpoints }) => ({ trainer, node, endpoints }))
         .sort((a, b) => (a.trainer < b.trainer ? -1 : a.trainer > b.trainer ? 1 : 0))
-      const said = { founders, ...(checkpoint === undefined ? {} : { checkpoint }), peers }
+      const said = { founders: initialMembers, ...(checkpoint === undefined ? {} : { checkpoint }), peers }
       // The version is a hash of the content, so it stays the same when another coordinator takes over.
       this.#told = { ...said, version: createHash('sha256').update(JSON.stringify(said)).digest('base64') }
     }
-    this.#founders = founders
+    this.#initialMembers = initialMembers
     this.#members = members
     return version === this.#told.version ? { version } : this.#told
   }

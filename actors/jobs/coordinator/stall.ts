@@ -18,16 +18,16 @@ export function stallMessage(
   trainers: ReadonlyMap<string, TrainerRecord>,
   now: number
 ): string {
-  const enrolled = members.flatMap(member => trainers.get(member.trainer) ?? [])
-  const step = Math.max(0, ...enrolled.map(e => e.progress.step))
+  const records = members.flatMap(member => trainers.get(member.trainer) ?? [])
+  const step = Math.max(0, ...records.map(e => e.progress.step))
   if (step !== pace.step) Object.assign(pace, { step, since: now })
   // Heartbeats that have stopped are a matter for the failure detector, so only what the trainers last reported counts here.
-  const busy = enrolled.filter(e => e.seen - e.activeAt < STALLED_AFTER_MS)
+  const busy = records.filter(e => e.seen - e.activeAt < STALLED_AFTER_MS)
   const stalled = busy.length === 0 && step > 0 && now - pace.since >= STALLED_AFTER_MS
   if (stalled) return `stalled after step ${step}: the trainers are waiting for each other and no data is arriving`
-  const lastStepAt = Math.max(pace.since, ...enrolled.map(e => e.steppedAt))
+  const lastStepAt = Math.max(pace.since, ...records.map(e => e.steppedAt))
   if (now - lastStepAt < SLOW_AFTER_MS) return ''
-  const nodes = [...new Set((busy.length > 0 ? busy : enrolled).map(e => e.member.node))].join(', ')
+  const nodes = [...new Set((busy.length > 0 ? busy : records).map(e => e.member.node))].join(', ')
   return `no step after step ${step} for 5 minutes: a trainer has hung, its steps are slow, or its connections keep breaking; check the trainers on ${nodes}`
 }
 

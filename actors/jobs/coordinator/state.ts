@@ -100,7 +100,7 @@ export interface CoordinatorState {
   /** The slots that were refused, each with the time at which it may be tried again. */
   refused: Map<string, number>
   /** The refused slots that cannot run the job. */
-  unfit: Set<string>
+  ineligible: Set<string>
   /** How often each slot was refused since its trainer last made progress. */
   refusals: Map<string, number>
   /** The slots that were evicted because data did not get through. */
@@ -120,22 +120,22 @@ export interface CoordinatorState {
   /** The earliest time for the next proposal. */
   notBefore: number
   /** The first report of a broken channel in a generation. */
-  complaint: { generation: number; at: number } | undefined
+  peerFailure: { generation: number; at: number } | undefined
   pace: Pace
 }
 
 export type CoordinatorEvent =
   /** A trainer has sent a heartbeat. */
-  | ({ type: 'enrolled' } & Pick<Heartbeat, 'member' | 'generation' | 'fence' | 'broken' | 'progress' | 'ready' | 'busy' | 'probed'>)
+  | ({ type: 'heartbeat' } & Pick<Heartbeat, 'member' | 'generation' | 'fence' | 'broken' | 'progress' | 'ready' | 'busy' | 'probed'>)
   /** A trainer has exited. `reason` is set if it exited by itself and is being restarted. */
   | { type: 'gone'; trainer: string; reason?: string | undefined }
   /** The request to stop a trainer did not reach its node. */
   | { type: 'stayed'; trainer: string }
   /** A trainer reports a broken channel, or that it cannot connect to the trainers in `unreachable`. */
-  | ({ type: 'complained'; generation: number; reason?: string } & Partial<Report>)
+  | ({ type: 'peerFailure'; generation: number; reason?: string } & Partial<Report>)
   | { type: 'view'; alive: string[]; left?: string[]; gone?: string[]; share: Share }
-  /** A node did not start a trainer. `unfit` means that its data or device cannot run the job. */
-  | { type: 'refused'; slot: string; reason: string; unfit: boolean }
+  /** A node did not start a trainer. `ineligible` means that its data or device cannot run the job. */
+  | { type: 'refused'; slot: string; reason: string; ineligible: boolean }
   | { type: 'decided'; group: GroupRecord }
   /** This node has learned of a generation that was decided without it. */
   | { type: 'learned'; group: GroupRecord }

@@ -206,11 +206,11 @@ export class JobQueue {
     const entry = jobs.get(id)
     const allocation = plan.jobs.get(id)
     if (entry === undefined || allocation === undefined) return
-    const { slots, counted, begun, ...refused } = coordinator.usage
-    const unfit = refused.unfit.slice(0, MAX_INELIGIBLE)
+    const { slots, counted, begun, ineligible: allIneligible } = coordinator.usage
+    const ineligible = allIneligible.slice(0, MAX_INELIGIBLE)
     const phase = slots.length > 0 ? 'running' : allocation.runnable ? 'waiting' : 'blocked'
     const known = job.usage?.account
-    const changed = known === undefined || known.phase !== phase || (begun && !known.begun) || known.unfit.join() !== unfit.join()
+    const changed = known === undefined || known.phase !== phase || (begun && !known.begun) || known.unfit.join() !== ineligible.join()
     if (!changed && (phase !== 'running' || now - reporting.at < Math.min(REPORT_INTERVAL_MS, entry.slice / 4))) return
     reporting.running = true
     reporting.at = now
@@ -221,7 +221,7 @@ export class JobQueue {
       granted: priorityOf(entry, Date.now()),
       floor: plan.floor,
       begun,
-      unfit
+      unfit: ineligible
     }
     this.#init.runtime
       .at(Job, id)

@@ -25,7 +25,7 @@ export const accountSchema = z.object({
   preempted: time,
   /** Whether the job has ever trained. If so, it may continue with fewer trainers when the mesh has lost devices. */
   begun: z.boolean(),
-  /** The slots that are ineligible for the job, because their data or device is unsuitable. */
+  /** The slots that are ineligible for the job, because their data or device is unsuitable. `unfit` is the stored name. */
   unfit: z.array(z.string().max(256)).max(MAX_TRAINERS)
 })
 

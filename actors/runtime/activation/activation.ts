@@ -94,9 +94,9 @@ export class Activation {
   }
 
   /** Settles when all changes are durable, or is undefined if they already are. Rejects after a kill, so a leftover handler cannot call. */
-  get unsafe(): Promise<void> | undefined {
+  get pendingCommit(): Promise<void> | undefined {
     if (this.#killed) return Promise.reject(new FencedError(`this activation of ${this.#name} was killed and cannot call other actors`))
-    return this.#outbox.unsafe
+    return this.#outbox.pendingCommit
   }
 
   /** Resolves when the actor can take turns, and rejects if it cannot be activated. */

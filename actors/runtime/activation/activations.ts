@@ -69,7 +69,7 @@ function isDurable(kind: Kind): boolean {
 
 export interface ActivationsInit {
   self: string
-  life: string
+  bootId: string
   clock: Clock
   logger: Logger
   leases: LeaseTable
@@ -232,14 +232,14 @@ export class Activations {
     // The new activation inherits the lease of the one that is ending.
     const lease = before === undefined || before.followed ? this.#admit(kind, name) : (before.lease ?? this.#admit(kind, name))
     const previousState = this.#takeState(target, !kind.fenced && !pinned, this.#refused.delete(name) || choice > 0)
-    const gate = kind.everywhere === true && !kind.fenced ? callable : gated(callable, () => activation.unsafe)
+    const gate = kind.everywhere === true && !kind.fenced ? callable : gated(callable, () => activation.pendingCommit)
     const activation: Activation = outsideTurns(
       () =>
         new Activation({
           address: target,
           traits: { ...kind.traits, idle: kind.traits.idle ?? DEFAULT_IDLE_MS },
           logger,
-          id: `${this.#init.life}.${++this.#sequence}`,
+          id: `${this.#init.bootId}.${++this.#sequence}`,
           self,
           behaviour: ({ address, epoch, effect }) =>
             kind.behaviour({ address, epoch, effect, logger, callable: gate, devices: lease?.devices ?? [] }),

@@ -27,7 +27,7 @@ export class Outbox {
   /** The most recent flush. */
   #latest: Promise<void> | undefined
   /** Settles when all changes are durable, or is undefined if they already are. */
-  unsafe: Promise<void> | undefined
+  pendingCommit: Promise<void> | undefined
 
   constructor(init: OutboxInit) {
     this.#init = init
@@ -76,10 +76,10 @@ export class Outbox {
     }
     if (!always && patch === undefined && emitted.length === 0) return undefined
     const committed = this.durable.commit(patch)
-    if (patch !== undefined) this.unsafe = committed
+    if (patch !== undefined) this.pendingCommit = committed
     this.#latest = committed.then(
       () => {
-        if (this.unsafe === committed) this.unsafe = undefined
+        if (this.pendingCommit === committed) this.pendingCommit = undefined
         publish()
       },
       error => {

@@ -20,8 +20,8 @@ export function sessionName(target: string, scope: TurnScope | undefined): strin
 }
 
 /** The name under which the receiver tracks the sequence numbers of a session. */
-export function callerName(life: string, generation: number, scope: TurnScope | undefined): string {
-  return scope === undefined ? `${life}.${generation}` : `${life}.${generation}.${scope.epoch}`
+export function callerName(bootId: string, generation: number, scope: TurnScope | undefined): string {
+  return scope === undefined ? `${bootId}.${generation}` : `${bootId}.${generation}.${scope.epoch}`
 }
 
 /** Returns the turns that led to a call. @throws TooLargeError if the chain has reached its maximum length */

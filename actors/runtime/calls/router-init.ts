@@ -10,7 +10,7 @@ export interface RouterInit {
   clock: Clock
   random: Rng
   /** A random id that distinguishes this run of the node from its earlier runs. */
-  life: string
+  bootId: string
   /** Returns the node at index `choice` in an actor's placement order. @throws OverloadedError if no member can host the actor */
   place(target: Address, choice: number): string
   /** Executes a call on this node. @throws Elsewhere, Refused, Moved */

@@ -233,7 +233,7 @@ export class Router implements Callable {
       node ??= this.#init.place(to, choice)
       placed = node !== mesh.peer || !again || this.#init.isLocal(formatAddress(to))
       const deadline = Math.max(1, Math.ceil(call.deadlineAt - performance.now()))
-      const caller = callerName(this.#init.life, generation, scope)
+      const caller = callerName(this.#init.bootId, generation, scope)
       if (node === mesh.peer) {
         // A remote node would make the same check when it receives the call.
         const stale = this.#init.stale(scope)

@@ -157,7 +157,7 @@ export class Streams {
   offer(to: Address, items: AsyncIterable<unknown> | undefined): string {
     if (items === undefined) return ''
     if (this.#inputs.size >= MAX_INPUTS) throw new OverloadedError(`this node has reached its limit of ${MAX_INPUTS} input streams`)
-    const id = `${this.#init.life}.${++this.#sequence}.${Math.floor(this.#init.random.float() * 2 ** 32).toString(36)}`
+    const id = `${this.#init.bootId}.${++this.#sequence}.${Math.floor(this.#init.random.float() * 2 ** 32).toString(36)}`
     this.#inputs.set(id, { to: formatAddress(to), items })
     return id
   }

@@ -11,6 +11,7 @@ const hashes = z.array(z.number()).max(MAX_RECORDS)
 const recordSchema = z.object({
   epoch: z.number().int().positive(),
   owner: z.string().max(128),
+  /** The stored name of `bootId`. */
   life: z.string().max(64),
   voters: peers,
   sources: peers,
@@ -24,8 +25,8 @@ const recordSchema = z.object({
 /** Release 0.1.0 refuses a report with the third element, and so cannot claim an actor that belongs to a partition. */
 const reportSchema = z.tuple([z.int(), z.int(), z.union([z.literal('partitioned'), hashes]).optional()])
 
-export function encodeRecord(record: EpochRecord): Uint8Array {
-  return encodeValue({ ...record, version: FORMAT_VERSION }, 'epoch record')
+export function encodeRecord({ bootId, ...record }: EpochRecord): Uint8Array {
+  return encodeValue({ ...record, life: bootId, version: FORMAT_VERSION }, 'epoch record')
 }
 
 /** @throws MalformedError */
@@ -35,7 +36,8 @@ export function decodeRecord(bytes: Uint8Array): EpochRecord {
   const parsed = recordSchema.safeParse(value)
   if (!parsed.success)
     throw new MalformedError(`invalid epoch record, ${parsed.error.issues[0]?.path.join('.')}: ${parsed.error.issues[0]?.message}`)
-  return parsed.data
+  const { life: bootId, ...record } = parsed.data
+  return { ...record, bootId }
 }
 
 /** @param more - `partitioned` for an actor whose partition has begun, or the inherited actors for the first epoch of a partition */

@@ -46,8 +46,8 @@ export function isSettled({ sources, voters, forced }: EpochRecord): boolean {
 }
 
 /** Whether an epoch belongs to this run of a node's process. */
-export function isOwner(record: EpochRecord, peer: string, life: string): boolean {
-  return record.owner === peer && record.life === life
+export function isOwner(record: EpochRecord, peer: string, bootId: string): boolean {
+  return record.owner === peer && record.bootId === bootId
 }
 
 /** The candidates for storing an actor's state, as one node sees them. */

@@ -43,7 +43,7 @@ export const MAX_FENCED = 0.8 * MAX_RECORDS
 export interface EpochsInit {
   mesh: RuntimeMesh
   logger: Logger
-  life: string
+  bootId: string
   /** Fences all epochs before `epoch` on this node's replica, and returns its position. */
   promise(name: string, epoch: number): Promise<Position>
   /** Returns the addresses of the actors for which `promise` has been called. */
@@ -144,7 +144,7 @@ export class Epochs {
    * @throws OverloadedError if the mesh has reached its limit on fenced actors
    */
   async claim(name: string, replicas: number, runs: boolean, options: ClaimOptions = {}): Promise<EpochRecord> {
-    const { mesh, life } = this.#init
+    const { mesh, bootId } = this.#init
     checkName(name)
     for (let attempt = 0; ; attempt++) {
       const before = this.#records.get(name)
@@ -169,7 +169,7 @@ export class Epochs {
           // The voters are chosen only now. A node that was cut off when it proposed would have made itself the only one.
           const answered = reports.map(report => report.peer).filter(peer => old.includes(peer))
           const voters = this.voters(name, old, replicas, answered)
-          const term = { epoch, owner: mesh.peer, life, runs }
+          const term = { epoch, owner: mesh.peer, bootId, runs }
           if (!isPartition(name))
             return encodeRecord({ ...term, voters, sources: before?.erased === true ? [] : sourcesOf(before, reports) })
           const next = nextPartition(before, reports, before === undefined || options.changeVoters === true ? voters : old)
@@ -183,7 +183,7 @@ export class Epochs {
       })
       const record = decodeRecord(value)
       this.#learn(name, record)
-      if (isOwner(record, mesh.peer, life)) {
+      if (isOwner(record, mesh.peer, bootId)) {
         this.#announce(name, record)
         return record
       }
@@ -248,7 +248,7 @@ export class Epochs {
    * @throws InvalidParametersError if recovery is not needed or not forced, NotFoundError if there is no state to continue from
    */
   async recover(name: string, replicas: number, options: RecoverOptions): Promise<Recovery> {
-    const { mesh, life } = this.#init
+    const { mesh, bootId } = this.#init
     const known = this.#records.get(name)
     if (options.rebuild === true && (known === undefined || !options.force || this.lost(known).length === 0)) {
       // An actor that does not exist yet has no voters of its own, but the electorate may be unable to create it.
@@ -275,12 +275,12 @@ export class Epochs {
           choose: reports => {
             held = reports.map(decodeReport).map(({ peer, held }) => ({ peer, held }))
             if (isPartition(name))
-              return encodeRecord({ epoch, owner: '', life, runs: false, ...recoveredPartition(before!, epoch, mesh.alive(), next) })
+              return encodeRecord({ epoch, owner: '', bootId, runs: false, ...recoveredPartition(before!, epoch, mesh.alive(), next) })
             const newest = newestOf(epoch, held)
             if ('behind' in newest) throw Object.assign(behind, { epoch: newest.behind })
             from = newest.from?.held
             const sources = newest.from === undefined ? [] : [newest.from.peer]
-            return encodeRecord({ epoch, owner: '', life, voters: next, sources, runs: before!.runs })
+            return encodeRecord({ epoch, owner: '', bootId, voters: next, sources, runs: before!.runs })
           }
         })
         const record = decodeRecord(value)
@@ -430,7 +430,7 @@ export class Epochs {
   }
 
   #isMine(record: EpochRecord): boolean {
-    return isOwner(record, this.#init.mesh.peer, this.#init.life)
+    return isOwner(record, this.#init.mesh.peer, this.#init.bootId)
   }
 
   #learn(name: string, record: EpochRecord): void {

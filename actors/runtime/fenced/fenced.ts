@@ -22,7 +22,7 @@ const RELEASE_TIMEOUT_MS = 10_000
 
 export interface FencedInit extends FencedHost {
   store: KeyValue
-  life: string
+  bootId: string
 }
 
 /**
@@ -47,12 +47,12 @@ export class Fenced {
 
   constructor(init: FencedInit) {
     this.#init = init
-    const { mesh, store, logger, life } = init
+    const { mesh, store, logger, bootId } = init
     const replicas = new Replicas({ store, logger, reply: (to, reply) => this.#send(to, { reply }) })
     this.#epochs = new Epochs({
       mesh,
       logger,
-      life,
+      bootId,
       promise: async (name, epoch) => this.#forRecord(name).promise(name, epoch),
       promised: () => replicas.names(),
       isPartitioned: name => this.#partitions.policy.hasBegun(name),

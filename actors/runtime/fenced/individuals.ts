@@ -134,7 +134,7 @@ export class Individuals implements Ownership {
   }
 
   learned(name: string, record: EpochRecord): void {
-    if (record.owner !== this.#context.mesh.peer || record.life !== this.#context.life) {
+    if (record.owner !== this.#context.mesh.peer || record.bootId !== this.#context.bootId) {
       this.#resting.delete(name)
       this.#failed.delete(name)
     }
@@ -227,12 +227,17 @@ export class Individuals implements Ownership {
   }
 
   async #claim(name: string, replicas: number, runs: boolean, migrating: boolean): Promise<{ record: EpochRecord; round?: number }> {
-    const { mesh, life } = this.#context
+    const { mesh, bootId } = this.#context
     const record = this.#epochs.get(name)
     const round = this.#resting.get(name)
     this.#resting.delete(name)
     this.#failed.delete(name)
-    if (round !== undefined && record?.owner === mesh.peer && record.life === life && this.#hasWantedVoters(name, record, replicas, true)) {
+    if (
+      round !== undefined &&
+      record?.owner === mesh.peer &&
+      record.bootId === bootId &&
+      this.#hasWantedVoters(name, record, replicas, true)
+    ) {
       return { record: { ...record, sources: record.voters }, round }
     }
     const claim = async () => {

@@ -74,7 +74,7 @@ export interface FencedHost {
 
 /** What every kind of ownership is given. */
 export interface OwnershipContext extends FencedHost {
-  life: string
+  bootId: string
   epochs: Epochs
   /** Sends a message to any node, including this one. */
   send(to: string, message: ReplicationMessage): void

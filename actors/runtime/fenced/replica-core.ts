@@ -4,7 +4,7 @@ export interface EpochRecord {
   /** Peer id of the owner, or '' if the owner has given the actor up. */
   owner: string
   /** Identifies one run of the owner's process. A restarted node does not own its earlier epochs. */
-  life: string
+  bootId: string
   /** The nodes that store the state in this epoch and decide the next epoch. */
   voters: string[]
   /** A majority of these has everything committed before this epoch. Empty for a new actor; equal to `voters` once those have it. */

@@ -38,7 +38,7 @@ interface Segment {
   at: number
   /** The receive buffer of each `reduce` action, by action index. A buffer is free again once its contents have been added. */
   landing: Map<number, Range>
-  landed: Set<number>
+  arrived: Set<number>
 }
 
 /**
@@ -84,7 +84,7 @@ class ChannelCollective implements Collective {
     if (segment === undefined) return false
     this.#expected.delete(id)
     this.#sending.delete(id)
-    if (received?.round === this.#round) segment.landed.add(received.action)
+    if (received?.round === this.#round) segment.arrived.add(received.action)
     else if (received !== undefined) this.#early.push(received)
     this.#advance(segment)
     this.#reportProgress()
@@ -105,7 +105,7 @@ class ChannelCollective implements Collective {
         this.#init.execute({ type: 'send', id, to: trainers[action.peer], range: segment.range })
         // The peer cannot have the complete sum before it has received this send, so a receive into the same range is safe already.
         if (actions[segment.at + 1]?.kind === 'place') this.#receive(segment, segment.at + 1, this.#round)
-      } else if (!segment.landed.has(segment.at)) return
+      } else if (!segment.arrived.has(segment.at)) return
       else if (action.kind === 'reduce') {
         // When two ranks swap partial sums, the range must not change until the peer has received it.
         const before = actions[segment.at - 1]
@@ -145,9 +145,9 @@ class ChannelCollective implements Collective {
     this.#summed = false
     for (const segment of this.#segments) {
       segment.at = 0
-      segment.landed.clear()
+      segment.arrived.clear()
     }
-    for (const { segment, action } of this.#early.splice(0)) segment.landed.add(action)
+    for (const { segment, action } of this.#early.splice(0)) segment.arrived.add(action)
   }
 }
 
@@ -180,7 +180,7 @@ function segmentsOf(init: CollectiveInit): Segment[] {
         actions,
         at: 0,
         landing: new Map(),
-        landed: new Set()
+        arrived: new Set()
       }
       actions.forEach((action, at) => {
         if (action.kind !== 'reduce') return

@@ -50,7 +50,7 @@ export function allGatherReducer(reduction: ReductionOptions, init: ReducerInit,
   let round = first
   let ready = false
   let done = false
-  let landed = new Set([rank])
+  let received = new Set([rank])
   const sending = new Set<string>()
 
   const idOf = (from: number, to: number, of = round) => `${key}.${of}.${from}-${to}`
@@ -60,7 +60,7 @@ export function allGatherReducer(reduction: ReductionOptions, init: ReducerInit,
 
   /** Posts the receives of round `next`. The previous contents of the buffers must have been consumed. */
   function postReceives(next: number, out: StrategyEffect[]): void {
-    landed = new Set([rank])
+    received = new Set([rank])
     for (const [from, trainer] of trainers.entries()) {
       if (from === rank) continue
       const length = payloadSize(coding, size, next) + tail
@@ -69,7 +69,7 @@ export function allGatherReducer(reduction: ReductionOptions, init: ReducerInit,
   }
 
   function finish(out: StrategyEffect[]): void {
-    if (!ready || done || landed.size < world) return
+    if (!ready || done || received.size < world) return
     const count = payloadLength()
     out.push({ type: 'fill', into: { arena, offset: 0, length: size + tail }, value: 0 })
     for (let from = 0; from < world; from++) {
@@ -137,7 +137,7 @@ export function allGatherReducer(reduction: ReductionOptions, init: ReducerInit,
       const of = done ? round + 1 : round
       const from = trainers.findIndex((_, r) => idOf(r, rank, of) === id)
       if (from < 0) return false
-      landed.add(from)
+      received.add(from)
       finish(out)
       return true
     },

@@ -40,7 +40,7 @@ export function scatterReducer(coding: Coding, init: ReducerInit, first: number,
   let round = first
   let phase: 'none' | 'parts' | 'sums' | 'done' = 'none'
   /** How many of the posted receives have completed. */
-  let landed = { part: 0, sum: 0 }
+  let received = { part: 0, sum: 0 }
   const expected = new Map<string, { kind: 'part' | 'sum'; from: number }>()
   const sending = new Set<string>()
 
@@ -61,7 +61,7 @@ export function scatterReducer(coding: Coding, init: ReducerInit, first: number,
 
   /** Posts the receives of round `next`. The previous contents of the buffers must have been consumed. */
   function postReceives(next: number, out: StrategyEffect[]): void {
-    landed = { part: 0, sum: 0 }
+    received = { part: 0, sum: 0 }
     for (const kind of ['part', 'sum'] as const) {
       for (const from of others) {
         const id = idOf(kind, from, rank, next)
@@ -99,7 +99,7 @@ export function scatterReducer(coding: Coding, init: ReducerInit, first: number,
   }
 
   function advance(out: StrategyEffect[]): void {
-    if (phase === 'parts' && landed.part === world - 1) {
+    if (phase === 'parts' && received.part === world - 1) {
       phase = 'sums'
       for (let from = 0; from < world; from++) add(rank, from === rank ? outgoing(rank) : landing('part', from), out)
       // The buffer can be reused: this rank's own part has been added and was never sent.
@@ -108,7 +108,7 @@ export function scatterReducer(coding: Coding, init: ReducerInit, first: number,
       for (const into of [floats(rank), tails(rank)]) out.push({ type: 'fill', into, value: 0 })
       add(rank, outgoing(rank), out)
     }
-    if (phase === 'sums' && landed.sum === world - 1) {
+    if (phase === 'sums' && received.sum === world - 1) {
       phase = 'done'
       postReceives(round + 1, out)
     }
@@ -135,7 +135,7 @@ export function scatterReducer(coding: Coding, init: ReducerInit, first: number,
       if (place === undefined) return false
       expected.delete(id)
       const { kind, from } = place
-      landed[kind]++
+      received[kind]++
       // No peer can have its slice of the sum before this rank has encoded and sent its part, so the array is free.
       if (kind === 'sum') add(from, landing(kind, from), out)
       advance(out)

@@ -62,12 +62,12 @@ export class NodeClient {
   }
 
   /** Reports that the trainer could not start training. Only the first failure counts. */
-  fail(error: unknown, mends: Remedy): void {
+  fail(error: unknown, remedy: Remedy): void {
     if (this.failed.aborted) return
     this.#failed.abort()
     const message = error instanceof Error ? error.message : String(error)
     this.#logger.error(message)
     // If the node cannot be notified, exiting is the only way to show it that this trainer has stopped working.
-    this.notify({ type: 'failed', message, mends }).catch(() => process.exit(1))
+    this.notify({ type: 'failed', message, mends: remedy }).catch(() => process.exit(1))
   }
 }

@@ -191,17 +191,17 @@ export class Trainer implements CoordinatedTrainer {
 
   heartbeatAnswered(reply: HeartbeatReply): void {
     if (reply.group !== undefined) this.group(reply.group)
-    const { founders } = reply
-    if (this.#strategy.synchronous || founders === undefined || this.#loaded === undefined || this.#phase === 'stopped') return
+    const initialMembers = reply.founders
+    if (this.#strategy.synchronous || initialMembers === undefined || this.#loaded === undefined || this.#phase === 'stopped') return
     const session = this.#asynchronous
     // If all trainers with a state died before this one received it, the coordinator makes it an initial member, and it starts over.
-    const startsOver = session !== undefined && !session.holdsState && !session.founder && founders.includes(this.#peers.self)
+    const startsOver = session !== undefined && !session.holdsState && !session.isInitialMember && initialMembers.includes(this.#peers.self)
     if (session !== undefined && !startsOver) session.peers(reply.peers ?? [], reply.step ?? 0)
     else if (this.#phase === 'ready' || startsOver) {
       session?.end()
       this.#asynchronous = undefined
       this.#phase = 'training'
-      this.#beginAsynchronous(this.#loaded, reply, founders).catch(error => this.#node.fail(error, 'restart'))
+      this.#beginAsynchronous(this.#loaded, reply, initialMembers).catch(error => this.#node.fail(error, 'restart'))
     }
   }
 
@@ -244,12 +244,12 @@ export class Trainer implements CoordinatedTrainer {
     this.#synchronous?.begin().catch(error => generation?.signal.aborted || this.#coordinator.reportFault(error))
   }
 
-  async #beginAsynchronous(loaded: Loaded, reply: HeartbeatReply, founders: string[]): Promise<void> {
+  async #beginAsynchronous(loaded: Loaded, reply: HeartbeatReply, initialMembers: string[]): Promise<void> {
     const { run, reporter, initialState } = loaded
     // Only initial members load the checkpoint. A trainer that joins later receives its parameters from a neighbour.
-    if (reply.checkpoint !== undefined && founders.includes(this.#peers.self)) await initialState.use(reply.checkpoint)
+    if (reply.checkpoint !== undefined && initialMembers.includes(this.#peers.self)) await initialState.use(reply.checkpoint)
     try {
-      this.#asynchronous = new AsynchronousSession(loaded, founders, initialState.saved)
+      this.#asynchronous = new AsynchronousSession(loaded, initialMembers, initialState.saved)
     } catch (error) {
       return initialState.failJobIfInvalid(error)
     }

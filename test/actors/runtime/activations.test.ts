@@ -10,7 +10,7 @@ import { until } from './meshes.ts'
 function activationsOf(t: Test, init: Partial<ActivationsInit>): Activations {
   const activations = new Activations({
     self: 'a',
-    life: 'x',
+    bootId: 'x',
     clock: systemClock,
     heard: (_, logger) => logger,
     logger: silentLogger,

@@ -155,8 +155,10 @@ t.test('every new actor finds a majority while two of five nodes are dead', asyn
 })
 
 t.test('an epoch record without a version is read, and one of a newer version is refused', async t => {
-  const record = { epoch: 1, owner: 'a', life: 'x', voters: ['a'], sources: [], runs: false }
+  const common = { epoch: 1, owner: 'a', voters: ['a'], sources: [], runs: false }
+  const record = { ...common, bootId: 'x' }
+  const stored = { ...common, life: 'x' }
   t.same(decodeRecord(encodeRecord(record)), record)
-  t.same(decodeRecord(encodeValue(record, 'record')), record)
-  t.throws(() => decodeRecord(encodeValue({ ...record, version: 2 }, 'record')), /format version 2/)
+  t.same(decodeRecord(encodeValue(stored, 'record')), record)
+  t.throws(() => decodeRecord(encodeValue({ ...stored, version: 2 }, 'record')), /format version 2/)
 })

@@ -48,7 +48,7 @@ t.test('the first live voter renews the records of fenced actors before they exp
       }
     },
     logger: silentLogger,
-    life: 'y',
+    bootId: 'y',
     promise: async () => ({ epoch: 0, seq: 0 }),
     staying: () => ['a', 'b'],
     learned: () => {}
@@ -82,7 +82,7 @@ t.test('a loop whose code is gone has no owner, and is woken as soon as a node h
     mesh: { ...mesh, agreement: Object.assign(Object.create(mesh.agreement), silent) },
     logger: silentLogger,
     store,
-    life: 'x',
+    bootId: 'x',
     clock: {
       now: () => now,
       setTimer(delay, callback) {
@@ -101,7 +101,11 @@ t.test('a loop whose code is gone has no owner, and is woken as soon as a node h
   })
   t.teardown(() => fenced.close())
   for (const name of ['loop/x', 'counter/x'])
-    mesh.records.put(KIND, name, encodeRecord({ epoch: 1, owner: 'a', life: 'x', voters: ['a'], sources: ['a'], runs: name === 'loop/x' }))
+    mesh.records.put(
+      KIND,
+      name,
+      encodeRecord({ epoch: 1, owner: 'a', bootId: 'x', voters: ['a'], sources: ['a'], runs: name === 'loop/x' })
+    )
   for (const name of ['loop/x', 'counter/x']) await fenced.carry(name)
   t.equal(fenced.ownerOf('loop/x'), undefined)
   t.equal(fenced.ownerOf('counter/x'), 'a', 'a call finds this one')
@@ -123,7 +127,7 @@ t.test('a voter does not promise an epoch that is far ahead of those it knows', 
   const epochs = new Epochs({
     mesh: { ...mesh, agreement: Object.assign(Object.create(mesh.agreement), { ...silent, registerReporter }) },
     logger: silentLogger,
-    life: 'y',
+    bootId: 'y',
     promise: async (_, epoch) => {
       promised.push(epoch)
       return { epoch: 0, seq: 0 }
@@ -153,7 +157,7 @@ t.test('no epoch starts while there is no room to record the owner of the previo
   const epochs = new Epochs({
     mesh: { ...mesh, agreement: Object.assign(Object.create(mesh.agreement), { ...silent, propose }), records: { ...mesh.records, put } },
     logger: silentLogger,
-    life: 'y',
+    bootId: 'y',
     promise: async () => ({ epoch: 0, seq: 0 }),
     staying: () => ['b'],
     learned: () => {}

@@ -11,17 +11,17 @@ t.comment('seed', seed)
 
 const name = fc.string({ unit: 'grapheme-ascii', minLength: 1, maxLength: 100 })
 const uint32 = fc.integer({ min: 0, max: 2 ** 32 - 1 })
-const life = { epoch: fc.integer({ min: 0, max: MAX_EPOCH }), incarnation: fc.integer({ min: 0, max: 2 ** 32 - 2 }) }
+const version = { epoch: fc.integer({ min: 0, max: MAX_EPOCH }), incarnation: fc.integer({ min: 0, max: 2 ** 32 - 2 }) }
 const record: fc.Arbitrary<MemberRecord> = fc.record({
   peer: name,
-  ...life,
+  ...version,
   state: fc.constantFrom('alive', 'suspect', 'dead', 'left'),
   addresses: fc.array(name, { maxLength: 8 }),
   version: fc.uint8Array({ maxLength: 256 }),
   by: fc.oneof(fc.constant(''), name),
   proof: fc.uint8Array({ maxLength: 512 })
 })
-const head = { ...life, records: fc.array(record, { maxLength: 64 }) }
+const head = { ...version, records: fc.array(record, { maxLength: 64 }) }
 const message: fc.Arbitrary<MembershipMessage> = fc.oneof(
   fc.record({ kind: fc.constant('ping' as const), probe: uint32, ...head }),
   fc.record({ kind: fc.constant('ack' as const), probe: uint32, target: fc.oneof(fc.constant(''), name), ...head }),

@@ -11,10 +11,10 @@ t.comment('seed', seed)
 
 const peer = fc.constantFrom('self', 'a', 'b', 'c', 'd', 'e')
 const number = (max: number) => fc.oneof(fc.integer({ min: 0, max: 4 }), fc.constantFrom(max - 1, max))
-const life = { epoch: number(MAX_EPOCH), incarnation: number(MAX_INCARNATION) }
+const version = { epoch: number(MAX_EPOCH), incarnation: number(MAX_INCARNATION) }
 const record: fc.Arbitrary<MemberRecord> = fc.record({
   peer,
-  ...life,
+  ...version,
   state: fc.constantFrom('alive', 'suspect', 'dead', 'left'),
   addresses: fc.constantFrom([], ['/memory/x']),
   version: fc.constant(new Uint8Array(0)),
@@ -22,7 +22,7 @@ const record: fc.Arbitrary<MemberRecord> = fc.record({
   proof: fc.constant(new Uint8Array(0))
 })
 const probe = fc.integer({ min: 0, max: 6 })
-const head = { ...life, records: fc.array(record, { maxLength: 4 }) }
+const head = { ...version, records: fc.array(record, { maxLength: 4 }) }
 const message = fc.oneof(
   fc.record({ kind: fc.constantFrom('ping' as const), probe, ...head }),
   fc.record({ kind: fc.constantFrom('ack' as const, 'ask' as const, 'nack' as const), probe, target: peer, ...head }),
@@ -34,7 +34,7 @@ const event = fc.oneof(
   { weight: 6, arbitrary: fc.record({ type: fc.constant('message' as const), from: peer, message }) as fc.Arbitrary<MembershipEvent> },
   { weight: 4, arbitrary: fc.record({ type: fc.constant('pass' as const), time: fc.constantFrom(10, 100, 700, 3000, 60_000) }) },
   { weight: 1, arbitrary: fc.record({ type: fc.constant('hint' as const), peer }) },
-  { weight: 1, arbitrary: fc.record({ type: fc.constant('refused' as const), peer, ...life }) },
+  { weight: 1, arbitrary: fc.record({ type: fc.constant('refused' as const), peer, ...version }) },
   { weight: 1, arbitrary: fc.record({ type: fc.constant('join' as const), peers: fc.array(peer, { maxLength: 3 }) }) },
   { weight: 1, arbitrary: fc.constant({ type: 'addresses' as const, addresses: ['/memory/self'] }) }
 )

@@ -13,7 +13,7 @@ export class NoFalseDeath implements Checker {
     if (kind !== 'member' || details['change'] !== 'dead' || this.#frozen.has(node)) return
     const { peer, epoch } = details as { peer: string; epoch: number }
     const target = world.node(peer)
-    if (target.up && target.life === epoch && !this.#frozen.has(peer)) {
+    if (target.up && target.bootCount === epoch && !this.#frozen.has(peer)) {
       throw new Violation(this, `${node} declares ${peer} dead, which runs${target.frozen > 0 ? ' (it only stalls)' : ''}`)
     }
   }

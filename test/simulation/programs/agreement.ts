@@ -50,14 +50,14 @@ export function agreementProgram({ step = agreementStep, quorum = majority, lie 
           case 'report':
             // The application takes a while to choose, and sometimes a long while.
             host.later(host.random.float() < 0.1 ? 2000 * host.random.float() : host.random.float() * 20, () =>
-              run({ type: 'reported', id: effect.id, report: new TextEncoder().encode(`${host.name} in life ${host.life}`) })
+              run({ type: 'reported', id: effect.id, report: new TextEncoder().encode(`${host.name} in life ${host.bootCount}`) })
             )
             break
           case 'view':
             // This program has no membership view, so the grace period decides.
             break
           case 'choose': {
-            const value = `${host.name}/${host.life}/${calls++}`
+            const value = `${host.name}/${host.bootCount}/${calls++}`
             host.observe('choose', { key: keys.get(effect.id), value, reports: effect.reports.length })
             host.later(host.random.float() * 10, () =>
               run({ type: 'chosen', id: effect.id, ballot: effect.ballot, value: new TextEncoder().encode(value) })

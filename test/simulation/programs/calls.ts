@@ -27,7 +27,7 @@ type Message =
  */
 export function callsProgram(names: string[], { callers = callerStep, mailbox = mailboxStep }: CallsProgramOptions = {}): Boot {
   return host => {
-    const activation = `${host.name}/${host.life}`
+    const activation = `${host.name}/${host.bootCount}`
     const box = createMailbox(activation, 64)
     const boxed = new Map<number, { from: string; id: number; request: string; caller: string; sequence: number }>()
     const replies = new Map<number, string>()
@@ -63,7 +63,7 @@ export function callsProgram(names: string[], { callers = callerStep, mailbox = 
     }
     const ended = (id: number, how: string) => {
       if (!sessions.delete(id)) return
-      host.observe('ended', { node: host.name, life: host.life, id, how })
+      host.observe('ended', { node: host.name, bootCount: host.bootCount, id, how })
     }
     const step = (event: CallerEvent) => {
       for (const effect of callers(state, event, { now: host.now(), random: host.random })) {
@@ -71,7 +71,7 @@ export function callsProgram(names: string[], { callers = callerStep, mailbox = 
         else if (effect.type === 'fail') ended(effect.id, effect.reason)
         else if (effect.type === 'send') {
           const { id, choice } = effect
-          const caller = `${host.name}/${host.life}.${effect.generation}`
+          const caller = `${host.name}/${host.bootCount}.${effect.generation}`
           const to = effect.node ?? names[(names.indexOf(sessions.get(id)!) + choice) % names.length]!
           if (effect.node === undefined) host.observe('asked', { caller, choice })
           const attempt = ++attempts
@@ -127,7 +127,7 @@ export function callsProgram(names: string[], { callers = callerStep, mailbox = 
         const id = ++calls
         sessions.set(id, to)
         if (idempotent) idempotents.add(id)
-        host.observe('called', { node: host.name, life: host.life, id })
+        host.observe('called', { node: host.name, bootCount: host.bootCount, id })
         if (sessions.size === 1) host.setTimer('tick', TICK)
         step({ type: 'call', id, session: to, idempotent, deadline: DEADLINE })
       }

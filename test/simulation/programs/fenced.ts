@@ -116,7 +116,7 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
 
     const learn = (known: EpochRecord) => {
       if (record === undefined || known.epoch > record.epoch) record = known
-      if (owner !== undefined && termOf(owner) < known.epoch && !owns(known, host.name, String(host.life))) owner = undefined
+      if (owner !== undefined && termOf(owner) < known.epoch && !owns(known, host.name, String(host.bootCount))) owner = undefined
     }
     const termOf = ({ record }: OwnerState) => partitionEpochOf(record.epoch) || record.epoch
     /** Drops the replica if the current record does not need it. */
@@ -190,7 +190,8 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
       for (const effect of stepOwner(current, event, { now: host.now() })) {
         if (effect.type === 'send') host.send(effect.to, { kind: 'request', request: effect.request } as Message)
         else if (effect.type === 'setTimer') host.setTimer('owner', effect.delay)
-        else if (effect.type === 'safe') host.observe('acked', { epoch, value: values.get(effect.id), owner: `${host.name}/${host.life}` })
+        else if (effect.type === 'safe')
+          host.observe('acked', { epoch, value: values.get(effect.id), owner: `${host.name}/${host.bootCount}` })
         else if (effect.type === 'lost') owner = undefined
         else if (effect.type === 'recovered') {
           host.observe('recovered', { epoch, values: valuesOf(effect.base, effect.log) })
@@ -267,7 +268,7 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
             const chosen = {
               epoch,
               owner: forced === undefined ? host.name : '',
-              life: String(host.life),
+              bootId: String(host.bootCount),
               voters: forced ?? votersAfter(before?.voters ?? first),
               sources,
               runs: false
@@ -286,7 +287,7 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
             // A node that is now gone had started this epoch.
             if (proposal?.forced !== undefined && !effect.mine) recover(proposal.forced)
             const decided = decode(effect.decision.value) as EpochRecord
-            if (!owns(decided, host.name, String(host.life)) || decided.epoch < (record?.epoch ?? 0)) break
+            if (!owns(decided, host.name, String(host.bootCount)) || decided.epoch < (record?.epoch ?? 0)) break
             activate(decided)
             break
           }
@@ -335,9 +336,9 @@ export function fencedProgram(names: string[], options: FencedProgramOptions = {
         }
         if (owner === undefined) return
         if (ending) return
-        const value = `${host.name}/${host.life}/${++writes}`
+        const value = `${host.name}/${host.bootCount}/${++writes}`
         values.set(writes, value)
-        host.observe('wrote', { epoch: owner.record.epoch, value, owner: `${host.name}/${host.life}` })
+        host.observe('wrote', { epoch: owner.record.epoch, value, owner: `${host.name}/${host.bootCount}` })
         runOwner({ type: 'commit', id: writes, entry: encode(value) })
         host.setTimer('write', WRITE)
       },

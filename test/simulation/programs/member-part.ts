@@ -25,7 +25,7 @@ export class MemberPart {
     this.#host = host
     this.#init = init
     this.alive = new Set([host.name])
-    this.#state = createMembershipState({ self: host.name, epoch: host.life, settings: resolveSettings(init.settings) })
+    this.#state = createMembershipState({ self: host.name, epoch: host.bootCount, settings: resolveSettings(init.settings) })
   }
 
   start(): void {

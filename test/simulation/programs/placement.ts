@@ -70,7 +70,7 @@ export function placementProgram(seeds: string[], { order = placementOrder, stub
     const ended = (id: number, how: string, by = '') => {
       const call = calls.get(id)
       if (!calls.delete(id)) return
-      host.observe('ended', { node: host.name, life: host.life, id, how, key: call!.key, by })
+      host.observe('ended', { node: host.name, bootCount: host.bootCount, id, how, key: call!.key, by })
     }
     const step = (event: CallerEvent) => {
       for (const effect of callerStep(callers, event, { now: host.now(), random: host.random })) {
@@ -81,7 +81,7 @@ export function placementProgram(seeds: string[], { order = placementOrder, stub
           const candidates = owner(call.key)
           call.to = effect.node ?? candidates[effect.choice % candidates.length]!
           const { id, sequence, again, activation } = effect
-          const caller = `${host.name}/${host.life}.${effect.generation}`
+          const caller = `${host.name}/${host.bootCount}.${effect.generation}`
           const message: Call = { kind: 'actor-call', id, key: call.key, caller, sequence, again, activation }
           if (call.to === host.name) host.later(0, () => arrived(host.name, message))
           // There is no connection to a member that is gone.
@@ -102,7 +102,7 @@ export function placementProgram(seeds: string[], { order = placementOrder, stub
       const [mine] = owner(call.key)
       if (mine !== host.name && !stubborn) return reply(from, call.id, 'elsewhere', mine)
       const known = boxes.get(call.key)
-      const activation = known?.activation ?? `${call.key}@${host.name}/${host.life}/${++sequence}`
+      const activation = known?.activation ?? `${call.key}@${host.name}/${host.bootCount}/${++sequence}`
       const { box, messages } = known ?? { box: createMailbox(activation, 64), messages: new Map() }
       boxes.set(call.key, { box, activation, messages })
       const id = ++sequence
@@ -164,7 +164,7 @@ export function placementProgram(seeds: string[], { order = placementOrder, stub
       command(_, { key }: { key: string }) {
         const id = ++sequence
         calls.set(id, { key, to: '' })
-        host.observe('called', { node: host.name, life: host.life, id })
+        host.observe('called', { node: host.name, bootCount: host.bootCount, id })
         if (calls.size === 1) host.setTimer('tick', TICK)
         step({ type: 'call', id, session: key, idempotent: false, deadline: DEADLINE })
       }

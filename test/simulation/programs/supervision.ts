@@ -32,12 +32,12 @@ export function supervisionProgram({ step = supervisionStep }: SupervisionProgra
     const exit = () => {
       if (!up) return
       up = false
-      host.observe('exited', { clock: host.now(), life: host.life })
+      host.observe('exited', { clock: host.now(), bootCount: host.bootCount })
       run({ type: 'exited', reason: 'it crashed' })
     }
     const begin = () => {
       up = true
-      host.observe('started', { clock: host.now(), life: host.life })
+      host.observe('started', { clock: host.now(), bootCount: host.bootCount })
       if (host.random.float() < 0.2) host.later(host.random.float() * 300, exit)
     }
     begin()

@@ -18,7 +18,7 @@ export type TrainerMessage = { from: string; generation: number } & (
 export interface TrainerPorts {
   /** Sends a message to another member of the group. */
   tell(to: string, message: TrainerMessage): void
-  complain(generation: number): void
+  reportPeerFailure(generation: number): void
 }
 
 /** The simulated network loses messages, so they are repeated at this interval, as TCP would do. */
@@ -118,7 +118,7 @@ export class SimulatedTrainer implements ReplicaState {
     if (session.fetch !== undefined) this.#send(session, session.fetch.donor, { kind: 'state request' })
     for (const to of session.receivers) if (!session.heard.has(to)) this.#sendState(session, to)
     if (session.generation.started) this.#sendGradient(session)
-    if (this.#host.now() - session.progressAt > STALL_TIMEOUT_MS) this.#ports.complain(session.generation.record.generation)
+    if (this.#host.now() - session.progressAt > STALL_TIMEOUT_MS) this.#ports.reportPeerFailure(session.generation.record.generation)
   }
 
   #hash(): string {

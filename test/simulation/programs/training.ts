@@ -22,15 +22,15 @@ export interface TrainingProgramOptions extends TrainerOptions {
 
 /** The intervals between the coordinator's checks and between a trainer's heartbeats, in milliseconds. */
 const TICK = 100
-const ENROL = 200
+const HEARTBEAT_MS = 200
 /** The timeout of a request, in milliseconds. */
 const ANSWER = 2000
 const JOB = 'job'
 const encode = (value: unknown) => new TextEncoder().encode(JSON.stringify(value))
 const decode = (bytes: Uint8Array) => JSON.parse(new TextDecoder().decode(bytes))
 
-interface Enrol {
-  kind: 'enrol'
+interface HeartbeatMessage {
+  kind: 'heartbeat'
   member: GroupMember
   generation: number
   step: number
@@ -47,10 +47,10 @@ type Message =
   | { kind: 'begin' }
   | { kind: 'begun'; slot: string }
   | { kind: 'gone'; trainer: string }
-  | { kind: 'complain'; generation: number }
+  | { kind: 'peerFailure'; generation: number }
   | { kind: 'group'; group: GroupRecord }
   | { kind: 'trainer'; to: string; message: TrainerMessage }
-  | Enrol
+  | HeartbeatMessage
 
 /**
  * A node with one device in a mesh that trains one synchronous job. Membership, consensus, the coordinator's core and the trainers'
@@ -72,7 +72,7 @@ class TrainingNode {
   readonly #proposals = new Map<string, Proposal | 'learn'>()
   /** The group that each of this node's handovers follows, by the id of its proposal. */
   readonly #handovers = new Map<string, GroupRecord>()
-  #crew: CoordinatorState | undefined
+  #coordinator: CoordinatorState | undefined
   #view = ''
   /** The node that hosts the coordinator, according to this node's view. */
   #watcher: string
@@ -102,7 +102,7 @@ class TrainingNode {
     })
     this.#members.start()
     host.setTimer('tick', TICK)
-    host.setTimer('enrol', ENROL)
+    host.setTimer('heartbeat', HEARTBEAT_MS)
   }
 
   receive(from: string, received: { kind: string }): void {
@@ -117,13 +117,13 @@ class TrainingNode {
         return void this.#step({ type: 'started', slot: message.slot })
       case 'gone':
         return void this.#step({ type: 'gone', trainer: message.trainer })
-      case 'complain':
-        return void this.#step({ type: 'complained', generation: message.generation })
+      case 'peerFailure':
+        return void this.#step({ type: 'peerFailure', generation: message.generation })
       case 'group':
         this.#learn(message.group)
         return void this.#trainer?.adopt(message.group)
-      case 'enrol':
-        return void this.#enrolled(from, message)
+      case 'heartbeat':
+        return void this.#onHeartbeat(from, message)
       case 'trainer':
         if (this.#trainer?.name === message.to) this.#trainer.receive(message.message)
         return
@@ -136,7 +136,7 @@ class TrainingNode {
     if (id.startsWith('a:')) return void this.#agree({ type: 'timer', id: id.slice(2) })
     if (id.startsWith('trainer:')) return void this.#trainer?.timer(id)
     if (id === 'tick') return void this.#tick()
-    if (id === 'enrol') return void this.#enrol()
+    if (id === 'heartbeat') return void this.#sendHeartbeat()
     this.#members.run({ type: 'timer', id })
   }
 
@@ -189,16 +189,16 @@ class TrainingNode {
   #tick(): void {
     this.#host.setTimer('tick', TICK)
     if (this.#watcher !== this.#host.name) {
-      if (this.#crew !== undefined) this.#endCoordinator()
+      if (this.#coordinator !== undefined) this.#endCoordinator()
       return
     }
-    if (this.#crew === undefined) {
-      this.#crew = createCoordinator(this.#record, true, false, { now: this.#host.now(), random: this.#host.random })
-      this.#crew.group = this.#group
+    if (this.#coordinator === undefined) {
+      this.#coordinator = createCoordinator(this.#record, true, false, { now: this.#host.now(), random: this.#host.random })
+      this.#coordinator.group = this.#group
       this.#view = ''
       this.#read()
     }
-    this.#plan(this.#crew)
+    this.#plan(this.#coordinator)
   }
 
   /** Allocates the device of every live node to the job. Like the queue, it leaves out those on which a trainer could not be started. */
@@ -214,7 +214,7 @@ class TrainingNode {
 
   /** A coordinator that moves to another node abandons its proposals and requests. */
   #endCoordinator(): void {
-    this.#crew = undefined
+    this.#coordinator = undefined
     this.#asked.clear()
     const ids = [...this.#proposals.keys()]
     this.#proposals.clear()
@@ -222,10 +222,10 @@ class TrainingNode {
   }
 
   #step(event: CoordinatorEvent): void {
-    const crew = this.#crew
-    if (crew === undefined) return
+    const coordinator = this.#coordinator
+    if (coordinator === undefined) return
     const { step = coordinatorStep } = this.#options
-    for (const effect of step(crew, event, { now: this.#host.now(), random: this.#host.random })) {
+    for (const effect of step(coordinator, event, { now: this.#host.now(), random: this.#host.random })) {
       if (effect.type === 'start') {
         const { slot } = effect
         this.#asked.set(slot, ++this.#sequence)
@@ -233,13 +233,13 @@ class TrainingNode {
         this.#host.later(ANSWER, () => {
           if (this.#asked.get(slot) !== number) return
           this.#asked.delete(slot)
-          this.#step({ type: 'refused', slot, reason: 'no answer', unfit: false })
+          this.#step({ type: 'refused', slot, reason: 'no answer', ineligible: false })
         })
         this.#tell(effect.node, { kind: 'begin' })
       } else if (effect.type === 'propose') {
         const id = `p${++this.#sequence}`
-        const lost = crew.group?.members.filter(m => !crew.trainers.has(m.trainer)) ?? []
-        this.#proposals.set(id, { ...effect, before: crew.group, lost })
+        const lost = coordinator.group?.members.filter(m => !coordinator.trainers.has(m.trainer)) ?? []
+        this.#proposals.set(id, { ...effect, before: coordinator.group, lost })
         const { voters, generation } = effect
         const key = `${JOB}/${generation}`
         const quorum = majority(voters.length)
@@ -255,36 +255,37 @@ class TrainingNode {
   }
 
   #start(): void {
-    const name = `${this.#host.name}.${this.#host.life}.${++this.#sequence}`
+    const name = `${this.#host.name}.${this.#host.bootCount}.${++this.#sequence}`
     const trainer = new SimulatedTrainer(name, this.#host, this.#options, {
       tell: (to, message) => {
         const node = this.#trainer?.generations.latest?.members.find(m => m.trainer === to)?.node
         if (node !== undefined) this.#tell(node, { kind: 'trainer', to, message })
       },
-      complain: generation => this.#tell(this.#watcher, { kind: 'complain', generation })
+      reportPeerFailure: generation => this.#tell(this.#watcher, { kind: 'peerFailure', generation })
     })
     this.#host.later(50 + 250 * this.#host.random.float(), () => trainer.begin())
     this.#trainer = trainer
   }
 
-  #enrol(): void {
-    this.#host.setTimer('enrol', ENROL)
+  #sendHeartbeat(): void {
+    this.#host.setTimer('heartbeat', HEARTBEAT_MS)
     const trainer = this.#trainer
     if (trainer === undefined) return
     const node = this.#host.name
     const member = { trainer: trainer.name, node, slot: slotName({ node, device: 'cpu0' }), endpoints: [] }
     const { latest, frozen, fence } = trainer.generations
     const state = { generation: latest?.generation ?? 0, step: trainer.progress.step, ready: trainer.ready }
-    this.#tell(this.#watcher, { kind: 'enrol', member, ...state, ...(frozen && { fence }) })
+    this.#tell(this.#watcher, { kind: 'heartbeat', member, ...state, ...(frozen && { fence }) })
   }
 
-  #enrolled(from: string, { member, generation, step, ready, fence }: Enrol): void {
-    const crew = this.#crew
-    if (crew === undefined) return
-    this.#step({ type: 'enrolled', member, generation, progress: { step, epoch: 0, position: 0 }, ready, ...(fence && { fence }) })
-    if (!isAllocated(crew, member.slot)) this.#plan(crew)
-    if (generation > (crew.group?.generation ?? 0)) this.#read()
-    else if (crew.group !== undefined && crew.group.generation > generation) this.#tell(from, { kind: 'group', group: crew.group })
+  #onHeartbeat(from: string, { member, generation, step, ready, fence }: HeartbeatMessage): void {
+    const coordinator = this.#coordinator
+    if (coordinator === undefined) return
+    this.#step({ type: 'heartbeat', member, generation, progress: { step, epoch: 0, position: 0 }, ready, ...(fence && { fence }) })
+    if (!isAllocated(coordinator, member.slot)) this.#plan(coordinator)
+    if (generation > (coordinator.group?.generation ?? 0)) this.#read()
+    else if (coordinator.group !== undefined && coordinator.group.generation > generation)
+      this.#tell(from, { kind: 'group', group: coordinator.group })
   }
 
   /** Asks whether there is a generation after the one known here. */

@@ -27,9 +27,9 @@ export const adPsgd: ExchangeStrategy<AdPsgdState> = {
   create(options) {
     checkOptionNames('ad-psgd', options, ['topology', 'patience'])
     const graph = choiceOption('ad-psgd', options, 'topology', graphNames)
-    const patience = integerOption('ad-psgd', options, 'patience', 2000, 1, 3_600_000)
+    const timeoutMs = integerOption('ad-psgd', options, 'patience', 2000, 1, 3_600_000)
     const fresh = { self: '', job: '', size: 0, generation: -1, step: 0, asked: 0 }
-    return { graph, patience, ...fresh, phase: 'new', neighbours: [] }
+    return { graph, timeoutMs, ...fresh, phase: 'new', neighbours: [] }
   },
 
   arenas: (_, { size }) => ({ outgoing: size, landing: size, state: 0 }),
@@ -93,7 +93,7 @@ function peers(state: AdPsgdState, alive: string[], env: Env, effects: StrategyE
 
 export interface AdPsgdState {
   graph: GraphName
-  patience: number
+  timeoutMs: number
   self: string
   job: string
   size: number
@@ -130,7 +130,7 @@ function askNext(state: AdPsgdState, env: Env, effects: StrategyEffect[]): void 
   state.asked = (state.asked + 1) >>> 0
   state.lock = { peer, id: state.asked, active: true, granted: false, broken: false }
   sendLockMessage(peer, { type: joining ? 'join' : 'ask', id: state.asked }, effects)
-  effects.push({ type: 'setTimer', id: 'ask', delay: state.patience })
+  effects.push({ type: 'setTimer', id: 'ask', delay: state.timeoutMs })
 }
 
 function handleMessage(state: AdPsgdState, from: string, { type, id }: LockMessage, env: Env, effects: StrategyEffect[]): void {
@@ -179,7 +179,7 @@ function exchange(state: AdPsgdState, receives: boolean, sends: boolean, asker: 
     lock.receiving = idOf(lock.peer)
     effects.push({ type: 'receive', id: lock.receiving, from: lock.peer, into: landing(state) })
   }
-  effects.push({ type: 'setTimer', id: 'ask', delay: TRANSFER_TIMEOUT_FACTOR * state.patience })
+  effects.push({ type: 'setTimer', id: 'ask', delay: TRANSFER_TIMEOUT_FACTOR * state.timeoutMs })
 }
 
 /** Releases the lock once no transfer is pending, and continues with whatever was waiting for it. */

@@ -32,8 +32,8 @@ export interface AveragingVariant<O> {
 export interface ExchangeMember {
   name: string
   weight: number
-  /** `named`: a receive is posted in `slot`. `landed`: its copy is there. `done`: its copy has been added or will not arrive. */
-  at: 'waiting' | 'named' | 'landed' | 'done'
+  /** `named`: a receive is posted in `slot`. `received`: its copy is there. `done`: its copy has been added or will not arrive. */
+  at: 'waiting' | 'named' | 'received' | 'done'
   slot: number
 }
 
@@ -58,7 +58,7 @@ export interface Exchange {
 export interface AveragingState<O = unknown> {
   options: O
   variant: AveragingVariant<O>
-  patience: number
+  timeoutMs: number
   slots: number
   self: string
   job: string
@@ -110,7 +110,7 @@ export function neighbourAveraging<O>(variant: AveragingVariant<O>): ExchangeStr
       return {
         options: variant.options(options),
         variant,
-        patience: integerOption(name, options, 'patience', 5000, 1, 3_600_000),
+        timeoutMs: integerOption(name, options, 'patience', 5000, 1, 3_600_000),
         slots: integerOption(name, options, 'slots', 2, 1, 64),
         self: '',
         job: '',
@@ -219,7 +219,7 @@ function finishExchange(state: AveragingState, effects: StrategyEffect[]): void 
   state.exchange = undefined
   // A trainer that was behind skips to the round that the others are in.
   state.round = Math.max(state.round + 1, exchange.ahead)
-  effects.push({ type: 'cancelTimer', id: 'patience' }, { type: 'cancelTimer', id: 'nudge' })
+  effects.push({ type: 'cancelTimer', id: 'timeout' }, { type: 'cancelTimer', id: 'nudge' })
   const mean: Range = { arena: 'outgoing', offset: size, length: size }
   const own: Range = { arena: 'outgoing', offset: 0, length: size }
   // The weight of the missing peers goes to this trainer's own copy.
@@ -280,7 +280,7 @@ function timer(state: AveragingState, id: string, env: Env, effects: StrategyEff
   if (id === 'idle' && state.ready === undefined) state.ready = 'idle'
   if (id === 'nudge') remindPeers(state, effects)
   if (id === 'greet') announceHello(state, effects)
-  if (id === 'patience') onTimeout(state, effects)
+  if (id === 'timeout') onTimeout(state, effects)
 }
 
 function peers(state: AveragingState, alive: string[], env: Env, effects: StrategyEffect[]): void {
@@ -337,7 +337,7 @@ function startExchange(state: AveragingState, effects: StrategyEffect[]): void {
   let own = 1
   for (const weight of weights.values()) own -= weight
   for (const name of [...weights.keys(), self].sort()) {
-    exchange.members.push({ name, weight: weights.get(name) ?? own, at: name === self ? 'landed' : 'waiting', slot: -1 })
+    exchange.members.push({ name, weight: weights.get(name) ?? own, at: name === self ? 'received' : 'waiting', slot: -1 })
   }
   state.exchange = exchange
   effects.push({ type: 'copy', into: copyOf(size), from: { arena: 'parameters', offset: 0, length: size } })
@@ -345,8 +345,8 @@ function startExchange(state: AveragingState, effects: StrategyEffect[]): void {
   for (const to of exchange.sending) effects.push({ type: 'send', id: idOf(round, self, to), to, range: copyOf(size) })
   if (exchange.sending.size > 0) {
     effects.push(
-      { type: 'setTimer', id: 'patience', delay: state.patience },
-      { type: 'setTimer', id: 'nudge', delay: Math.min(FIRST_REMINDER_MS, state.patience / 3) }
+      { type: 'setTimer', id: 'timeout', delay: state.timeoutMs },
+      { type: 'setTimer', id: 'nudge', delay: Math.min(FIRST_REMINDER_MS, state.timeoutMs / 3) }
     )
   }
   advanceExchange(state, effects)
@@ -365,7 +365,7 @@ function advanceExchange(state: AveragingState, effects: StrategyEffect[]): bool
   }
   for (const member of members) {
     if (member.at === 'done') continue
-    if (member.at !== 'landed') break
+    if (member.at !== 'received') break
     const from = member.name === self ? copyOf(size) : slotOf(size, member.slot)
     effects.push({ type: 'combine', into: meanOf(size), from, alpha: 1, beta: member.weight })
     member.at = 'done'
@@ -379,7 +379,7 @@ function onCopyReceived(state: AveragingState, id: string): boolean {
   const { exchange, self } = state
   const member = exchange?.members.find(g => g.at === 'named' && idOf(exchange.round, g.name, self) === id)
   if (member === undefined) return false
-  member.at = 'landed'
+  member.at = 'received'
   return true
 }
 
@@ -421,12 +421,12 @@ function dropPeers(state: AveragingState, effects: StrategyEffect[], absent: (na
 
 /** Drops the peers that have not answered since the previous timeout. */
 function onTimeout(state: AveragingState, effects: StrategyEffect[]): void {
-  const { exchange, patience } = state
+  const { exchange, timeoutMs } = state
   if (exchange === undefined) return
   const { here } = exchange
   exchange.here = new Set()
   dropPeers(state, effects, name => !here.has(name))
-  effects.push({ type: 'setTimer', id: 'patience', delay: patience })
+  effects.push({ type: 'setTimer', id: 'timeout', delay: timeoutMs })
 }
 
 /** Whether `name` is a member of the current exchange. */
@@ -440,7 +440,7 @@ function remindPeers(state: AveragingState, effects: StrategyEffect[]): void {
   if (exchange === undefined) return
   for (const { name, at } of exchange.members)
     if (at === 'waiting' || at === 'named') sendAveragingMessage(name, { type: 'at', round }, effects)
-  exchange.reminderDelayMs = Math.min(2 * exchange.reminderDelayMs, MAX_REMINDER_MS, state.patience / 3)
+  exchange.reminderDelayMs = Math.min(2 * exchange.reminderDelayMs, MAX_REMINDER_MS, state.timeoutMs / 3)
   effects.push({ type: 'setTimer', id: 'nudge', delay: exchange.reminderDelayMs })
 }
 
@@ -449,7 +449,7 @@ function abortExchange(state: AveragingState, effects: StrategyEffect[]): void {
   if (state.exchange === undefined) return
   dropPeers(state, effects)
   state.exchange = undefined
-  effects.push({ type: 'cancelTimer', id: 'patience' }, { type: 'cancelTimer', id: 'nudge' })
+  effects.push({ type: 'cancelTimer', id: 'timeout' }, { type: 'cancelTimer', id: 'nudge' })
 }
 
 // --- Joining ---

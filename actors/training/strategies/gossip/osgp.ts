@@ -21,7 +21,7 @@ export const osgp = pushSum({
       schedule: choiceOption('osgp', options, 'topology', scheduleNames),
       every: integerOption('osgp', options, 'tau', 1, 1, 1000),
       overlap: true,
-      patience: integerOption('osgp', options, 'patience', 2000, 1, 3_600_000)
+      timeoutMs: integerOption('osgp', options, 'patience', 2000, 1, 3_600_000)
     }
   })
 })

@@ -14,7 +14,7 @@ export interface GossipRule {
   /** The graph from which the receiver is drawn. `bandwidth` draws from all peers, in proportion to the speed of earlier transfers. */
   graph: GraphName | 'bandwidth'
   /** Present if shares are sent in rounds, to one peer per round and in lockstep with the other trainers. */
-  push?: { schedule: ScheduleName; every: number; overlap: boolean; patience: number }
+  push?: { schedule: ScheduleName; every: number; overlap: boolean; timeoutMs: number }
 }
 
 /** A share that has been sent but not acknowledged. */
@@ -258,7 +258,7 @@ function handleEvent(state: GossipState, event: StrategyEvent, env: Env, effects
       if (rule.push !== undefined) idle(state, effects)
       break
     case 'landed':
-      if (!landed(state, event.id, effects)) break
+      if (!onReceived(state, event.id, effects)) break
       if (state.phase === 'joining') train(state, effects)
       if (state.phase === 'leaving') proceed(state, env, effects)
       break
@@ -534,7 +534,7 @@ function onOffer(state: GossipState, from: string, message: GossipMessage & { ty
 }
 
 /** Handles a completed transfer. @returns whether it was a share, which is now merged */
-function landed(state: GossipState, id: string, effects: StrategyEffect[]): boolean {
+function onReceived(state: GossipState, id: string, effects: StrategyEffect[]): boolean {
   const found = incomingBy(state, id)
   if (found === undefined) return false
   const [from, incoming] = found
@@ -689,13 +689,13 @@ function idle(state: GossipState, effects: StrategyEffect[]): void {
 
 function due(state: GossipState, effects: StrategyEffect[]): void {
   state.rounds.waiting = 'send'
-  effects.push({ type: 'setTimer', id: 'patience', delay: state.rule.push!.patience })
+  effects.push({ type: 'setTimer', id: 'timeout', delay: state.rule.push!.timeoutMs })
 }
 
 function onRoundTimer(state: GossipState, timer: string, env: Env, effects: StrategyEffect[]): void {
   const { rounds } = state
   if (timer === 'idle' && state.phase === 'training' && rounds.waiting === undefined && !rounds.over) due(state, effects)
-  if (timer !== 'patience' || rounds.waiting === undefined) return
+  if (timer !== 'timeout' || rounds.waiting === undefined) return
   if (rounds.waiting === 'send' && state.pending === undefined) sendRoundShare(state, env, effects)
   resumeTraining(state, env, effects)
 }
@@ -731,7 +731,7 @@ function complete({ rounds, rule, neighbours, self, pending, unconfirmed }: Goss
 function resumeTraining(state: GossipState, env: Env, effects: StrategyEffect[]): void {
   const { rounds } = state
   rounds.waiting = undefined
-  effects.push({ type: 'cancelTimer', id: 'patience' })
+  effects.push({ type: 'cancelTimer', id: 'timeout' })
   const { ready } = rounds
   rounds.ready = undefined
   if (ready !== undefined) onGradients(state, ready.rate, env, effects)

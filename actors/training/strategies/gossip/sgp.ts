@@ -25,7 +25,7 @@ export const sgp = pushSum({
       schedule: choiceOption('sgp', options, 'topology', scheduleNames),
       every: 1,
       overlap: false,
-      patience: integerOption('sgp', options, 'patience', 2000, 1, 3_600_000)
+      timeoutMs: integerOption('sgp', options, 'patience', 2000, 1, 3_600_000)
     }
   })
 })

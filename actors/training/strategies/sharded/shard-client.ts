@@ -22,7 +22,7 @@ export function requestAllShards(state: ShardsState, kind: Request['kind'], effe
     }
     const fresh = {
       sending: new Set<string>(),
-      landed: false,
+      received: false,
       clock: undefined,
       done: false,
       broken: false,
@@ -73,7 +73,7 @@ export function retryRequests(state: ShardsState, effects: StrategyEffect[]): vo
     if (owner === undefined) continue
     // An owner that briefly lost the shard may have lost the gradient too.
     if (r.done && r.clock === undefined && ++r.retries % RESEND_AFTER_RETRIES === 0) r.broken = r.lost = true
-    if (owner !== r.owner || r.broken || (r.landed && r.clock === undefined)) restartRequest(state, r, owner, effects)
+    if (owner !== r.owner || r.broken || (r.received && r.clock === undefined)) restartRequest(state, r, owner, effects)
     else repeatMessage(state, r, effects)
   }
   effects.push({ type: 'setTimer', id: 'again', delay: RETRY_INTERVAL_MS })
@@ -96,7 +96,7 @@ function restartRequest(state: ShardsState, r: Request, owner: string, effects: 
   }
   // Do not send the gradient again to an owner that already has it.
   const done = r.done && !r.lost && owner === r.owner
-  Object.assign(r, { owner, attempt: (r.attempt + 1) & 0xffff, landed: false, clock: undefined, broken: false, lost: false, done })
+  Object.assign(r, { owner, attempt: (r.attempt + 1) & 0xffff, received: false, clock: undefined, broken: false, lost: false, done })
   begin(state, r, effects)
 }
 
@@ -107,7 +107,7 @@ function cancelRequest(state: ShardsState, r: Request, effects: StrategyEffect[]
     for (const owned of state.owned.values()) owned.held = owned.held.filter(i => !own(i))
     return
   }
-  if (r.kind !== 'push' && !r.landed) effects.push({ type: 'cancel', id: r.reply })
+  if (r.kind !== 'push' && !r.received) effects.push({ type: 'cancel', id: r.reply })
   for (const id of r.sending) effects.push({ type: 'cancel', id })
   r.sending.clear()
 }
@@ -127,8 +127,8 @@ export function onReply(state: ShardsState, from: string, { shard, seq, attempt,
 }
 
 export function onReplyReceived(state: ShardsState, id: string): boolean {
-  const r = state.requests.find(x => !x.landed && x.reply === id)
-  if (r !== undefined) r.landed = true
+  const r = state.requests.find(x => !x.received && x.reply === id)
+  if (r !== undefined) r.received = true
   return r !== undefined
 }
 
@@ -142,14 +142,14 @@ export function onRequestFailed(state: ShardsState, id: string): void {
   for (const r of state.requests) {
     const { pieces, reply } = r
     const lost = pieces.includes(id)
-    if ((reply === id && !r.landed) || lost) r.broken = true
+    if ((reply === id && !r.received) || lost) r.broken = true
     if (lost) r.lost = true
   }
 }
 
 function isDone(state: ShardsState, r: Request): boolean {
   // A reply implies that the owner no longer needs the gradient.
-  if (r.kind !== 'push') return r.landed && r.clock !== undefined
+  if (r.kind !== 'push') return r.received && r.clock !== undefined
   return r.owner === state.self ? !state.incoming.some(i => i.from === state.self && i.shard === r.shard) : r.done
 }
 

@@ -35,7 +35,7 @@ export function request(state: ShardsState, from: string, message: ShardMessage,
   // The client no longer expects replies to earlier requests or attempts, which would otherwise hold their slots forever.
   stopReplies(state, (to, old) => to === from && (old.seq < seq || old.shard === shard), effects)
   for (const old of state.incoming.filter(i => i.from === from && i.shard === shard)) {
-    if (old.seq === seq && old.landed && old.slot !== undefined) {
+    if (old.seq === seq && old.received && old.slot !== undefined) {
       // The gradient has already arrived, so only the reply uses the new attempt number.
       Object.assign(old, { attempt })
       return
@@ -44,7 +44,7 @@ export function request(state: ShardsState, from: string, message: ShardMessage,
   }
   owned.held = owned.held.filter(i => i.from !== from)
   if (state.incoming.length >= MAX_INCOMING) return
-  state.incoming.push({ ...message, from, slot: undefined, missing: new Set(), landed: false })
+  state.incoming.push({ ...message, from, slot: undefined, missing: new Set(), received: false })
 }
 
 /** Whether a request needs no transfer: it is a fetch, it is local, or this or the previous owner has already applied its gradient. */
@@ -63,7 +63,7 @@ export function drop(state: ShardsState, incoming: Incoming, effects: StrategyEf
 
 export function onPushReceived(state: ShardsState, id: string): boolean {
   const found = state.incoming.find(i => i.missing.delete(id))
-  if (found !== undefined && found.missing.size === 0) found.landed = true
+  if (found !== undefined && found.missing.size === 0) found.received = true
   return found !== undefined
 }
 
@@ -123,7 +123,7 @@ export function serveRequests(state: ShardsState, effects: StrategyEffect[]): vo
     if (owned === undefined) drop(state, incoming, effects)
     else if (
       owned.rebuilding === undefined &&
-      (incoming.landed || (incoming.slot === undefined && needsNoTransfer(state, owned, incoming)))
+      (incoming.received || (incoming.slot === undefined && needsNoTransfer(state, owned, incoming)))
     ) {
       // A reply is a snapshot of the shard at this moment, so it needs a free slot.
       const free = freeReply(state)
@@ -210,7 +210,7 @@ function answer(state: ShardsState, owned: Owned, to: Incoming[], free: number, 
     if (from === state.self) {
       effects.push({ type: 'copy', into: { ...master, arena: 'landing' }, from: master })
       const request = state.requests.find(r => r.shard === shard && r.attempt === attempt)
-      if (request !== undefined) Object.assign(request, { landed: true, clock: owned.clock })
+      if (request !== undefined) Object.assign(request, { received: true, clock: owned.clock })
       continue
     }
     const id = transferId('r', 0, shard, seq, attempt, from)

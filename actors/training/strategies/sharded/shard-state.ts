@@ -85,7 +85,7 @@ export interface Request {
   attempt: number
   /** The pieces of the gradient that are in flight. */
   sending: Set<string>
-  landed: boolean
+  received: boolean
   clock: number | undefined
   /** Whether the owner has the gradient. */
   done: boolean
@@ -105,7 +105,7 @@ export interface Incoming extends ShardMessage {
   slot: number | undefined
   /** The transfers of its gradient that have not arrived yet, and whether all have. */
   missing: Set<string>
-  landed: boolean
+  received: boolean
 }
 
 /**

@@ -382,7 +382,7 @@ function peers(state: ShardsState, alive: string[], effects: StrategyEffect[]): 
   cancelHandovers(state, i => gone(i.to), effects)
   stopReplies(state, gone, effects)
   // A gradient that has already arrived is still applied.
-  for (const i of [...state.incoming]) if (!i.landed && gone(i.from)) drop(state, i, effects)
+  for (const i of [...state.incoming]) if (!i.received && gone(i.from)) drop(state, i, effects)
   for (const name of state.unheard) if (!state.neighbours.includes(name)) state.unheard.delete(name)
   if (state.phase === 'new' || state.phase === 'frozen' || state.phase === 'left') return
   // Greet peers that are new or were presumed dead. Each side announces whether it participates.

@@ -59,7 +59,7 @@ export function backupRounds(backups: number, group: Group, applied: number, eff
   /** The selection for the next round, if it arrived while this round still waits for slices. */
   let early: number[] | undefined
   let last: number[] = []
-  const landed = new Set<string>()
+  const received = new Set<string>()
   const expected = new Set<string>()
   /** Parts are read from arena `gradients`, sums from `landing`. */
   const sending = { part: new Set<string>(), sum: new Set<string>() }
@@ -145,8 +145,8 @@ export function backupRounds(backups: number, group: Group, applied: number, eff
     }
     const ranks = selected
     const parts = ranks.filter(from => from !== rank).map(from => idOf('part', from, rank))
-    if (!summed && parts.every(id => landed.has(id))) addUp(ranks, out)
-    if (!summed || !others.every(from => landed.has(idOf('sum', from, rank)))) return
+    if (!summed && parts.every(id => received.has(id))) addUp(ranks, out)
+    if (!summed || !others.every(from => received.has(idOf('sum', from, rank)))) return
     out.push({ type: 'apply', step: round, from: { arena: 'landing', offset: sum, length }, ranks })
     last = ranks
     round++
@@ -154,7 +154,7 @@ export function backupRounds(backups: number, group: Group, applied: number, eff
     early = undefined
     begun = summed = answered = false
     ready = 0
-    landed.clear()
+    received.clear()
     decide(out)
     advance(out)
   }
@@ -197,7 +197,7 @@ export function backupRounds(backups: number, group: Group, applied: number, eff
           return
         case 'landed':
           if (!expected.delete(event.id)) return
-          landed.add(event.id)
+          received.add(event.id)
           advance(out)
           return
         case 'sent':

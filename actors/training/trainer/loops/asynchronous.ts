@@ -78,29 +78,29 @@ export class AsynchronousSession implements TrainingLoop {
   /** For each round in which this trainer collects replicas, the callbacks that receive their weights. */
   readonly #collections = new Map<number, Map<string, (weight: number) => void>>()
 
-  constructor(init: SessionInit, founders: string[], saved?: SavedRun) {
+  constructor(init: SessionInit, initialMembers: string[], saved?: SavedRun) {
     this.#init = init
     const { run } = init
     const { job, spec } = run.job
     const { self } = init.peers
-    const members = founders.map(trainer => ({ trainer }))
-    this.#group = { job, generation: GENERATION, self, members, rank: founders.indexOf(self), ...run.sizes }
+    const members = initialMembers.map(trainer => ({ trainer }))
+    this.#group = { job, generation: GENERATION, self, members, rank: initialMembers.indexOf(self), ...run.sizes }
     this.#barrier = new StopBarrier(init)
     this.#ledger = ledgerOf(run, saved)
     this.#epochReports = new EpochReports(this.#ledger, (...counts) => init.reporter.epoch(...counts))
-    this.#stepsTaken = stepsTaken(spec, founders.length, () => samplesOf(this.progress(), run.dataset.train.count), saved)
+    this.#stepsTaken = stepsTaken(spec, initialMembers.length, () => samplesOf(this.progress(), run.dataset.train.count), saved)
     this.#ledgerExecutor = new LedgerExecutor(init, this.#ledger, effect => this.#onLedgerDecision(effect))
     const strategy = strategyNamed(spec.strategy)
     const options = spec.strategyOptions ?? {}
     // The strategy's saved state belongs to the checkpoint's parameters, which a joining trainer does not load.
-    const restored = this.founder && saved?.strategy.name === spec.strategy
+    const restored = this.isInitialMember && saved?.strategy.name === spec.strategy
     const state = restored ? strategy.restore(options, saved.strategy) : strategy.create(options)
     resizeArenas(run.arenas, strategy.arenas(state, this.#group))
     this.#executor = new StrategyExecutor(strategy, state, { ...init, arenas: run.arenas, loop: this })
   }
 
   /** Whether this trainer is one of the initial members, which all start from the same parameters. */
-  get founder(): boolean {
+  get isInitialMember(): boolean {
     return this.#group.rank >= 0
   }
 

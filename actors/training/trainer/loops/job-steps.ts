@@ -35,11 +35,11 @@ export class JobSteps {
  */
 export function stepsTaken(
   spec: Pick<JobSpec, 'batch' | 'globalBatch' | 'accumulate'>,
-  founders: number,
+  initialWorldSize: number,
   samples: () => number,
   saved?: Pick<SavedRun, 'progress' | 'ledger' | 'taken'>
 ): () => number {
-  const total = spec.globalBatch ?? samplesPerStep(spec)! * founders
+  const total = spec.globalBatch ?? samplesPerStep(spec)! * initialWorldSize
   const before = samples()
   // A checkpoint without a ledger comes from a synchronous job, in which all trainers took every step together.
   const steps = saved?.taken ?? (saved !== undefined && saved.ledger === undefined ? saved.progress.step : before / total)

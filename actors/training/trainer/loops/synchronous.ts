@@ -392,7 +392,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   }
 
   #lrScale(): number {
-    const { members, founders } = this.generation.record
-    return this.#init.run.job.spec.scaleLr ? members.length / founders : 1
+    const { members, founders: initialWorldSize } = this.generation.record
+    return this.#init.run.job.spec.scaleLr ? members.length / initialWorldSize : 1
   }
 }

@@ -21,7 +21,7 @@ t.test('a new coordinator does not wait for a trainer whose node is dead, but do
     const world = new World(['a', 'b'])
     world.step({ type: 'learned', group: group! })
     world.step({ type: 'view', alive: world.nodes, gone, share: world.state.share })
-    for (const node of world.nodes) world.enrol(node, { generation: 1 })
+    for (const node of world.nodes) world.heartbeat(node, { generation: 1 })
     world.pass(500)
     t.equal(proposals(world.effects).length, gone.length)
   }
@@ -30,9 +30,9 @@ t.test('a new coordinator does not wait for a trainer whose node is dead, but do
 t.test('the first generation waits for all trainers and includes all of them', async t => {
   const world = new World(['a', 'b'])
   world.pass(2000)
-  world.enrol('a')
+  world.heartbeat('a')
   t.same(proposals(world.pass(1000)), [])
-  world.enrol('b')
+  world.heartbeat('b')
   const [proposal] = proposals(world.pass(1000))
   t.match(proposal, { generation: 1, voters: ['a', 'b', 'c'], reason: 'start' })
   t.same(proposal?.type === 'propose' && proposal.members.map(m => m.trainer), ['t-a', 't-b'])
@@ -44,7 +44,7 @@ t.test('a job of two trainers on three nodes requests two slots, and takes anoth
   t.equal(started.length, 2)
   const first = started[0]!
   const asked = new Set(started.map(e => e.type === 'start' && e.slot))
-  world.step({ type: 'refused', slot: first.type === 'start' ? first.slot : '', reason: 'taken', unfit: false })
+  world.step({ type: 'refused', slot: first.type === 'start' ? first.slot : '', reason: 'taken', ineligible: false })
   const next = [...world.view(), ...world.pass(200)].filter(e => e.type === 'start')
   t.equal(next.length, 1)
   t.notOk(asked.has(next[0]?.type === 'start' && next[0].slot))
@@ -71,9 +71,9 @@ t.test('trainers that join at about the same time are admitted in one generation
   world.nodes = ['a', 'b', 'c', 'd']
   world.view(node => node === 'c' || node === 'd')
   t.equal(world.effects.filter(e => e.type === 'start' && (e.node === 'c' || e.node === 'd')).length, 2)
-  world.enrol('c')
+  world.heartbeat('c')
   world.now += 100
-  world.enrol('d')
+  world.heartbeat('d')
   const [proposal] = proposals(world.pass(1000))
   t.match(proposal, { generation: 2, reason: 'joined 2' })
   t.equal(proposal?.type === 'propose' && proposal.members.length, 4)
@@ -83,10 +83,10 @@ t.test('a restarted process replaces its predecessor in the group', async t => {
   const world = running(['a', 'b'])
   world.step({ type: 'gone', trainer: 't-b' })
   world.decide(proposals(world.effects).at(-1))
-  world.enrol('b', { suffix: '-2' })
+  world.heartbeat('b', { suffix: '-2' })
   world.now += 400
-  world.enrol('b', { suffix: '-2' })
-  world.enrol('a')
+  world.heartbeat('b', { suffix: '-2' })
+  world.heartbeat('a')
   const [proposal] = proposals(world.pass(300, ['a']))
   t.same(proposal?.type === 'propose' && proposal.members.map(m => m.trainer).sort(), ['t-a', 't-b-2'])
 })
@@ -105,17 +105,17 @@ t.test('without a majority the job pauses with a message, retries, and continues
 
 t.test('a broken channel starts a generation with the same members, but an outdated failure report does not', async t => {
   const world = running(['a', 'b'])
-  t.same(proposals(world.step({ type: 'complained', generation: 7 })), [])
-  t.same(proposals(world.step({ type: 'complained', generation: 1 })), [], 'the other end may have died: that would be known soon')
+  t.same(proposals(world.step({ type: 'peerFailure', generation: 7 })), [])
+  t.same(proposals(world.step({ type: 'peerFailure', generation: 1 })), [], 'the other end may have died: that would be known soon')
   t.match(proposals(world.pass(2500)), [{ generation: 2, reason: 'a channel broke' }])
   const died = running(['a', 'b'])
-  died.step({ type: 'complained', generation: 1 })
+  died.step({ type: 'peerFailure', generation: 1 })
   t.match(proposals(died.step({ type: 'gone', trainer: 't-b' })), [{ generation: 2, reason: 'lost 1' }], 'one generation, not two')
 })
 
 t.test('a trainer of 0.1.0 that others cannot reach is left out for a minute, or until its node restarts', async t => {
   const world = running(['a', 'b', 'c'])
-  const missed = { type: 'complained', generation: 1, trainer: 't-c', unreachable: ['t-a', 't-b'], reason: 'set the clocks' } as const
+  const missed = { type: 'peerFailure', generation: 1, trainer: 't-c', unreachable: ['t-a', 't-b'], reason: 'set the clocks' } as const
   const effects = world.step(missed)
   t.match(effects[0], { type: 'warn', message: /^evicted c: .* the other hosts \(set the clocks\).*--bulk-ports/ })
   t.match(effects[1], { type: 'dismiss', trainer: 't-c' })
@@ -141,7 +141,7 @@ t.test('a coordinator that has moved proposes nothing while all members are aliv
   const old = running(['a', 'b', 'c'])
   const world = new World(['a', 'b', 'c'])
   world.step({ type: 'learned', group: old.state.group! })
-  for (const node of ['a', 'b', 'c']) world.enrol(node, { generation: 1 })
+  for (const node of ['a', 'b', 'c']) world.heartbeat(node, { generation: 1 })
   t.same(proposals(world.pass(3000)), [])
   t.equal(world.state.group?.generation, 1)
   t.same(
@@ -154,7 +154,7 @@ t.test('a job whose data is on no node fails with the reason instead of waiting 
   const world = new World(['a'])
   world.pass(2000)
   world.view(() => false)
-  t.match(world.step({ type: 'refused', slot: 'a/cpu:0', reason: 'no such folder', unfit: true }), [
+  t.match(world.step({ type: 'refused', slot: 'a/cpu:0', reason: 'no such folder', ineligible: true }), [
     { type: 'fail', message: 'no such folder' }
   ])
 })
@@ -162,17 +162,17 @@ t.test('a job whose data is on no node fails with the reason instead of waiting 
 t.test('an asynchronous job starts once its initial trainers are ready, and later trainers join it', async t => {
   const world = new World(['a', 'b'], { strategy: 'gossip' }, false)
   world.pass(2000)
-  world.enrol('a')
-  world.enrol('b')
+  world.heartbeat('a')
+  world.heartbeat('b')
   world.pass(1000)
   t.same(world.state.initial, ['t-a', 't-b'])
   t.same(proposals(world.effects), [], 'no agreement is needed')
   world.step({ type: 'gone', trainer: 't-b' })
   world.nodes = ['a', 'c']
   world.view()
-  world.enrol('c')
+  world.heartbeat('c')
   world.pass(100)
-  world.enrol('c', { generation: 1 })
+  world.heartbeat('c', { generation: 1 })
   world.pass(100)
   t.same(
     world.effects.filter(e => e.type === 'members'),
@@ -184,15 +184,15 @@ t.test('an asynchronous job starts once its initial trainers are ready, and late
     'the trainers are reported once'
   )
   const elsewhere = new World(['a', 'b', 'c'], { strategy: 'gossip' }, false)
-  elsewhere.enrol('a', { generation: 1 })
-  elsewhere.enrol('c')
+  elsewhere.heartbeat('a', { generation: 1 })
+  elsewhere.heartbeat('c')
   elsewhere.pass(2000)
   t.same(elsewhere.state.initial, [], 'a job that an earlier activation started has no initial members')
   elsewhere.step({ type: 'gone', trainer: 't-a' })
   elsewhere.step({ type: 'gone', trainer: 't-c' })
   elsewhere.nodes = ['b']
   elsewhere.view()
-  elsewhere.enrol('b')
+  elsewhere.heartbeat('b')
   elsewhere.pass(3000)
   t.same(elsewhere.state.initial, ['t-b'], 'if all holders of the state are gone, the survivors start over')
 })
@@ -213,11 +213,11 @@ t.test('a job that gets fewer slots shrinks in one generation, and then stops th
     world.pass(300).filter(e => e.type === 'dismiss'),
     [{ node: 'c', slot: 'c/cpu:0', trainer: 't-c' }]
   )
-  world.enrol('c', { generation: 1 })
+  world.heartbeat('c', { generation: 1 })
   t.notOk(world.state.trainers.has('t-c'), 'what it still says counts no more')
   world.step({ type: 'stayed', trainer: 't-c' })
   t.same(
-    [...world.enrol('c', { generation: 1 }), ...world.pass(200)].filter(e => e.type === 'dismiss'),
+    [...world.heartbeat('c', { generation: 1 }), ...world.pass(200)].filter(e => e.type === 'dismiss'),
     [],
     'the plan may not have seen it yet'
   )
@@ -227,7 +227,7 @@ t.test('a job that gets fewer slots shrinks in one generation, and then stops th
 
 t.test('a trainer that hands over its state stays known to the others until it has exited', async t => {
   const world = new World(['a', 'b'], { strategy: 'gossip' }, false)
-  for (const node of world.nodes) world.enrol(node, { generation: 1 })
+  for (const node of world.nodes) world.heartbeat(node, { generation: 1 })
   world.pass(2000)
   world.most = 1
   const dismissed = () => world.effects.splice(0).filter(e => e.type === 'dismiss')
@@ -240,7 +240,7 @@ t.test('a trainer that hands over its state stays known to the others until it h
   world.pass(200)
   t.equal(dismissed().length, 1, 'its node could not be asked: it is asked again')
   world.step({ type: 'gone', trainer: 't-b' })
-  world.enrol('b', { generation: 1 })
+  world.heartbeat('b', { generation: 1 })
   t.same([...world.state.trainers.keys()], ['t-a'], 'what it still says counts no more')
 })
 
@@ -254,7 +254,7 @@ t.test('a preempted job stops its trainers at once, and starts its next generati
   world.most = 2
   t.same([...world.view(() => false), ...world.pass(500)], [], 'it is ended first')
   world.step({ type: 'requeued', slots: ['a/cpu:0', 'b/cpu:0'] })
-  world.enrol('a', { generation: 1 })
+  world.heartbeat('a', { generation: 1 })
   t.equal(world.state.trainers.size, 0)
   t.same(
     world.view(node => node === 'a').filter(e => e.type === 'start'),
@@ -262,27 +262,28 @@ t.test('a preempted job stops its trainers at once, and starts its next generati
     'one of two is free: it waits for both'
   )
   t.equal(world.view().filter(e => e.type === 'start').length, 2)
-  world.enrol('a', { suffix: '-2' })
+  world.heartbeat('a', { suffix: '-2' })
   t.same(proposals(world.pass(1000, [])), [])
-  const [proposal] = proposals([...world.enrol('b', { suffix: '-2' }), ...world.pass(200, [])])
+  const [proposal] = proposals([...world.heartbeat('b', { suffix: '-2' }), ...world.pass(200, [])])
   t.match(proposal, { generation: 2, reason: 'lost 2, joined 2' })
 })
 
 t.test('a job that has started fails only when every device has failed it three times without progress', async t => {
   const world = running(['a', 'b'])
-  const refuse = (node: string) => world.step({ type: 'refused', slot: `${node}/cpu:0`, reason: `${node}: out of memory`, unfit: true })
+  const refuse = (node: string) =>
+    world.step({ type: 'refused', slot: `${node}/cpu:0`, reason: `${node}: out of memory`, ineligible: true })
   for (const node of ['a', 'b', 'a', 'b', 'a']) t.same(refuse(node), [])
-  world.enrol('b', { generation: 1, step: 7 })
+  world.heartbeat('b', { generation: 1, step: 7 })
   for (const node of ['b', 'a', 'b', 'a', 'b']) t.same(refuse(node), [], 'it has made a step since')
-  world.enrol('b', { suffix: '-2', generation: 1, step: 7 })
+  world.heartbeat('b', { suffix: '-2', generation: 1, step: 7 })
   t.match(refuse('a'), [{ type: 'fail', message: 'a: out of memory' }], 'what is trained again is no progress')
 
-  const away = running(['a', 'b'])
-  away.enrol('b', { generation: 1, step: 7 })
-  away.nodes = ['a']
-  away.view()
+  const partitioned = running(['a', 'b'])
+  partitioned.heartbeat('b', { generation: 1, step: 7 })
+  partitioned.nodes = ['a']
+  partitioned.view()
   for (let i = 0; i < 9; i++) {
-    const effects = away.step({ type: 'refused', slot: 'a/cpu:0', reason: 'out of memory', unfit: true })
+    const effects = partitioned.step({ type: 'refused', slot: 'a/cpu:0', reason: 'out of memory', ineligible: true })
     t.same(effects, [], 'the node that brought it so far may come back')
   }
 })
@@ -292,7 +293,7 @@ t.test('restarts that are too rare for a node to give up a device still count as
   const effects: CoordinatorEffect[] = []
   for (let i = 0; i < 18; i++) {
     t.same(effects, [])
-    world.enrol('a', { suffix: `-${i}` })
+    world.heartbeat('a', { suffix: `-${i}` })
     const told = world.step({ type: 'gone', trainer: `t-a-${i}`, reason: 'no space left on device' })
     effects.push(...told.filter(e => e.type === 'dismiss' || e.type === 'fail'))
   }
@@ -306,13 +307,13 @@ t.test('a new coordinator does not fail a job while the nodes that trained it ar
   const world = running(['a'])
   world.nodes = ['b']
   world.view()
-  for (let i = 0; i < 9; i++) t.same(world.step({ type: 'refused', slot: 'b/cpu:0', reason: 'no such folder', unfit: true }), [])
+  for (let i = 0; i < 9; i++) t.same(world.step({ type: 'refused', slot: 'b/cpu:0', reason: 'no such folder', ineligible: true }), [])
 })
 
 t.test('a channel that broke before the coordinator moved is reported again', async t => {
   const world = new World(['a', 'b'])
   world.step({ type: 'learned', group: running(['a', 'b']).state.group! })
-  for (const node of ['a', 'b']) world.enrol(node, { generation: 1, broken: node === 'a' })
+  for (const node of ['a', 'b']) world.heartbeat(node, { generation: 1, broken: node === 'a' })
   t.same(proposals(world.pass(1000)), [])
   t.match(proposals(world.pass(2500)), [{ generation: 2, reason: 'a channel broke' }])
 })
@@ -334,15 +335,15 @@ t.test('a job that the queue has seen start is not treated as new', async t => {
   const world = running(['a'])
   world.begun = true
   world.view()
-  for (let i = 0; i < 2; i++) t.same(world.step({ type: 'refused', slot: 'a/cpu:0', reason: 'out of memory', unfit: true }), [])
-  t.match(world.step({ type: 'refused', slot: 'a/cpu:0', reason: 'out of memory', unfit: true }), [{ type: 'fail' }])
+  for (let i = 0; i < 2; i++) t.same(world.step({ type: 'refused', slot: 'a/cpu:0', reason: 'out of memory', ineligible: true }), [])
+  t.match(world.step({ type: 'refused', slot: 'a/cpu:0', reason: 'out of memory', ineligible: true }), [{ type: 'fail' }])
 })
 
 t.test('an asynchronous job that trained under another coordinator does not fail for half an hour', async t => {
   const world = new World(['b'], { strategy: 'gossip', trainers: 1 }, false)
   world.begun = true
   world.view()
-  const refuse = () => world.step({ type: 'refused', slot: 'b/cpu:0', reason: 'no such folder', unfit: true })
+  const refuse = () => world.step({ type: 'refused', slot: 'b/cpu:0', reason: 'no such folder', ineligible: true })
   for (let i = 0; i < 29; i++) t.same(refuse(), [])
   t.match(refuse(), [{ type: 'fail', message: 'no such folder' }])
 })
@@ -351,7 +352,7 @@ t.test('a job does not wait for slow nodes if it already has its minimum number 
   const first = (spec: Partial<JobSpec>) => {
     const world = new World(['a', 'b', 'c'], spec)
     world.pass(2000)
-    for (const node of ['a', 'b']) world.enrol(node)
+    for (const node of ['a', 'b']) world.heartbeat(node)
     return proposals(world.pass(8000, ['a', 'b'])).length
   }
   t.equal(first({ trainers: 'all' }), 1)
@@ -363,11 +364,11 @@ t.test('a job does not wait for slow nodes if it already has its minimum number 
 t.test('a device that keeps failing a job is retried less and less often, once the job has progress to lose', async t => {
   const pauses = (world: World) =>
     Array.from({ length: 6 }, () => {
-      world.step({ type: 'refused', slot: 'b/cpu:0', reason: 'out of memory', unfit: true })
+      world.step({ type: 'refused', slot: 'b/cpu:0', reason: 'out of memory', ineligible: true })
       return (world.state.refused.get('b/cpu:0')! - world.now) / 60_000
     })
   t.same(pauses(running(['a'])), [1, 1, 1, 2, 4, 8])
   const begins = new World(['a', 'b'], { trainers: 2 })
-  begins.enrol('a')
+  begins.heartbeat('a')
   t.same(pauses(begins), [1, 1, 1, 1, 1, 1])
 })

@@ -9,7 +9,7 @@ t.test('a trainer that the plan does not know yet is not stopped', async t => {
     world.most = 0
     world.view(() => false)
     world.pass(2000, [])
-    t.equal(requeues([...world.enrol('a', { generation: 1 }), ...world.pass(200)]), 0)
+    t.equal(requeues([...world.heartbeat('a', { generation: 1 }), ...world.pass(200)]), 0)
     world.most = 1
     t.equal(requeues([...world.view(() => false), ...world.pass(1000)]), 0)
     world.most = 0
@@ -21,14 +21,14 @@ t.test('trainers that appear while others are being preempted keep running', asy
   const world = new World(['a', 'b'], { trainers: 2 }, false)
   world.view(() => false)
   world.pass(2000, [])
-  world.enrol('a', { generation: 1 })
+  world.heartbeat('a', { generation: 1 })
   world.most = 0
   t.equal(requeues([...world.view(() => false), ...world.pass(500)]), 1)
-  world.enrol('b', { generation: 1 })
+  world.heartbeat('b', { generation: 1 })
   world.most = 2
   world.view(() => false)
   world.step({ type: 'requeued', slots: ['a/cpu:0'] })
-  world.enrol('a', { generation: 1 })
+  world.heartbeat('a', { generation: 1 })
   t.same([...world.state.trainers.keys()], ['t-b'])
 })
 
@@ -38,7 +38,7 @@ t.test('a job that has trained does not fail because the nodes that can run it a
     world.begun = begun
     world.view()
     world.pass(2000, [])
-    const effects = world.step({ type: 'refused', slot: 'b/cpu:0', reason: 'b has no such data', unfit: true })
+    const effects = world.step({ type: 'refused', slot: 'b/cpu:0', reason: 'b has no such data', ineligible: true })
     t.same(
       effects.map(e => e.type),
       begun ? [] : ['fail']
@@ -59,34 +59,34 @@ t.test('a node may take its time to fetch a large model before it starts a train
 t.test('trainers that were frozen for a generation that was never decided do not stay frozen', async t => {
   const world = running(['a', 'b'])
   t.same(proposals(world.pass(3000)), [])
-  world.enrol('a', { generation: 1, fence: 2 })
+  world.heartbeat('a', { generation: 1, fence: 2 })
   t.match(proposals(world.step({ type: 'tick' })), [{ generation: 2, reason: 'an earlier vote was not completed' }])
 })
 
 t.test('a trainer whose device goes to another job hands over its state first', async t => {
   const world = running(['a'], { trainers: 1 })
-  world.enrol('a', { generation: 1, step: 70 })
+  world.heartbeat('a', { generation: 1, step: 70 })
   world.nodes = ['b', 'a']
   world.view(node => node === 'b')
-  world.enrol('b')
+  world.heartbeat('b')
   const [both] = proposals(world.pass(1000))
   t.match(both, { members: [{ node: 'a' }, { node: 'b' }], reason: 'joined 1' })
   world.decide(both)
   world.state.group!.resume = { step: 70, epoch: 0, position: 0, hash: 'h', from: ['t-a'] }
   t.same(proposals(world.pass(1000)), [], 'b is yet to take it over')
-  world.enrol('b', { generation: 2, step: 70 })
+  world.heartbeat('b', { generation: 2, step: 70 })
   t.match(proposals(world.step({ type: 'tick' })), [{ members: [{ node: 'b' }], reason: 'released 1' }])
 
   const alone = new World(['a'], { trainers: 1 }, false)
   alone.view(() => false)
   alone.pass(2000, [])
-  alone.enrol('a', { generation: 1 })
+  alone.heartbeat('a', { generation: 1 })
   alone.nodes = ['b', 'a']
   alone.view(node => node === 'b')
-  alone.enrol('b')
+  alone.heartbeat('b')
   const ends = (ms: number) => alone.pass(ms).filter(e => e.type === 'dismiss')
   t.same(ends(2000), [])
-  alone.enrol('b', { generation: 1 })
+  alone.heartbeat('b', { generation: 1 })
   t.match(ends(1000), [{ node: 'a' }])
 })
 
@@ -94,11 +94,11 @@ t.test('an asynchronous job continues without a trainer that can reach no other'
   const world = new World(['a', 'b', 'c'], { trainers: 'all' }, false)
   world.view(() => false)
   world.pass(2000, [])
-  for (const node of ['a', 'b']) world.enrol(node, { generation: 1 })
-  world.enrol('c')
+  for (const node of ['a', 'b']) world.heartbeat(node, { generation: 1 })
+  world.heartbeat('c')
   world.pass(500)
-  const complaint = { type: 'complained', generation: 1, trainer: 't-c', unreachable: ['t-a', 't-b'], reason: 'timed out' } as const
-  const effects = world.step(complaint)
+  const report = { type: 'peerFailure', generation: 1, trainer: 't-c', unreachable: ['t-a', 't-b'], reason: 'timed out' } as const
+  const effects = world.step(report)
   t.match(effects, [
     { type: 'warn', message: /^evicted c: .*\(timed out\)/ },
     { type: 'dismiss', node: 'c' }

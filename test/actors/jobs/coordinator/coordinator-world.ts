@@ -41,7 +41,7 @@ export class World {
     return this.step({ type: 'view', alive: this.nodes, share: { slots: slots.slice(0, this.most), fit, begun: this.begun } })
   }
 
-  enrol(
+  heartbeat(
     node: string,
     options: {
       suffix?: string
@@ -55,7 +55,7 @@ export class World {
     } = {}
   ): CoordinatorEffect[] {
     return this.step({
-      type: 'enrolled',
+      type: 'heartbeat',
       member: memberOn(node, options.suffix),
       generation: options.generation ?? 0,
       fence: options.fence,
@@ -73,7 +73,7 @@ export class World {
     for (const end = this.now + ms; this.now < end; this.now += 100) {
       for (const node of nodes) {
         const known = this.state.trainers.get(`t-${node}`)
-        if (known !== undefined) effects.push(...this.enrol(node, { generation: known.generation }))
+        if (known !== undefined) effects.push(...this.heartbeat(node, { generation: known.generation }))
       }
       effects.push(...this.step({ type: 'tick' }))
     }
@@ -104,7 +104,7 @@ export const proposals = (effects: CoordinatorEffect[]) => effects.filter(e => e
 export function running(nodes: string[], spec: Partial<JobSpec> = {}): World {
   const world = new World(nodes, spec)
   world.pass(2000)
-  for (const node of nodes) world.enrol(node)
+  for (const node of nodes) world.heartbeat(node)
   world.view(() => false)
   world.pass(1000)
   world.decide(proposals(world.effects)[0])

@@ -83,37 +83,37 @@ function world(trainers: number, own: Environment = {}) {
       }
       await new Promise(resolve => setImmediate(resolve))
     },
-    enrol: (
+    heartbeat: (
       node: string,
       suffix: string,
       { step = 0, ...state }: Pick<Heartbeat, 'ready' | 'generation' | 'version' | 'work' | 'score'> & { step?: number }
-    ) => actor.enrol({ member: memberOn(node, suffix), progress: { step, epoch: 0, position: 0 }, ...state })
+    ) => actor.heartbeat({ member: memberOn(node, suffix), progress: { step, epoch: 0, position: 0 }, ...state })
   }
 }
 
 t.test('a trainer that is not ready gets no list of initial trainers, because it could name dead ones', async t => {
-  const { actor, pass, enrol } = world(1)
+  const { actor, pass, heartbeat } = world(1)
   await actor.begin()
   await pass(2000)
-  enrol('a', '', { ready: true, generation: 0 })
+  heartbeat('a', '', { ready: true, generation: 0 })
   await pass(100)
-  t.match(enrol('a', '', { ready: true, generation: 0 }), { founders: ['t-a'], checkpoint: '00000010' })
-  t.match(enrol('a', '', { ready: true, generation: 1 }), { founders: ['t-a'] })
+  t.match(heartbeat('a', '', { ready: true, generation: 0 }), { founders: ['t-a'], checkpoint: '00000010' })
+  t.match(heartbeat('a', '', { ready: true, generation: 1 }), { founders: ['t-a'] })
   actor.gone('t-a')
-  t.same(enrol('a', '2', { ready: false, generation: 0 }), {})
-  enrol('a', '2', { ready: true, generation: 0 })
+  t.same(heartbeat('a', '2', { ready: false, generation: 0 }), {})
+  heartbeat('a', '2', { ready: true, generation: 0 })
   await pass(100)
-  t.match(enrol('a', '2', { ready: true, generation: 0 }), { founders: ['t-a2'], checkpoint: '00000010' })
+  t.match(heartbeat('a', '2', { ready: true, generation: 0 }), { founders: ['t-a2'], checkpoint: '00000010' })
   actor.end()
 })
 
 t.test('the metrics of a job combine all trainers, and its accuracy outlives the trainer that reported it', async t => {
-  const { actor, pass, enrol } = world(2)
+  const { actor, pass, heartbeat } = world(2)
   await actor.begin()
   await pass(2000)
   const state = { ready: true, generation: 1 }
-  enrol('a', '', { ...state, work: { samples: 640, loss: 1, samplesPerSecond: 100 } })
-  enrol('b', '', { ...state, work: { samples: 656, loss: 2, samplesPerSecond: 50 }, score: { step: 10, accuracy: 0.75 } })
+  heartbeat('a', '', { ...state, work: { samples: 640, loss: 1, samplesPerSecond: 100 } })
+  heartbeat('b', '', { ...state, work: { samples: 656, loss: 2, samplesPerSecond: 50 }, score: { step: 10, accuracy: 0.75 } })
   t.match(actor.status(), { samples: 656, loss: 1.5, samplesPerSecond: 150, accuracy: 0.75 })
   actor.gone('t-b')
   t.match(actor.status(), { samples: 640, loss: 1, samplesPerSecond: 100, accuracy: 0.75 })
@@ -121,77 +121,77 @@ t.test('the metrics of a job combine all trainers, and its accuracy outlives the
 })
 
 t.test('a stopping trainer stays listed until its node confirms that it has exited', async t => {
-  const { actor, pass, enrol, dismissed, shrink } = world(2)
+  const { actor, pass, heartbeat, dismissed, shrink } = world(2)
   await actor.begin()
   await pass(2000)
   const state = { ready: true, generation: 1 }
-  for (const node of ['a', 'b']) enrol(node, '', state)
+  for (const node of ['a', 'b']) heartbeat(node, '', state)
   await pass(1000)
   shrink(1)
-  for (const node of ['a', 'b']) enrol(node, '', state)
+  for (const node of ['a', 'b']) heartbeat(node, '', state)
   await pass(100)
   t.match(dismissed, [{ slot: 'b/cpu:0', leaves: true }])
-  t.equal(enrol('a', '', state).peers?.length, 2)
+  t.equal(heartbeat('a', '', state).peers?.length, 2)
   dismissed[0]!.resolve()
   await pass(100)
-  t.equal(enrol('a', '', state).peers?.length, 1)
+  t.equal(heartbeat('a', '', state).peers?.length, 1)
   actor.end()
 })
 
 t.test('the list of trainers is sent when it has changed, and not with every heartbeat reply', async t => {
-  const { actor, pass, enrol } = world(2)
+  const { actor, pass, heartbeat } = world(2)
   await actor.begin()
   await pass(2000)
   const state = { ready: true, generation: 1 }
-  for (const node of ['a', 'b']) enrol(node, '', state)
+  for (const node of ['a', 'b']) heartbeat(node, '', state)
   await pass(1000)
-  enrol('a', '', state)
+  heartbeat('a', '', state)
   await pass(100)
-  const told = enrol('a', '', state)
+  const told = heartbeat('a', '', state)
   t.match(told, { version: String, peers: [{ trainer: 't-a' }, { trainer: 't-b' }] })
   const knows = { ...state, version: told.version! }
-  t.same(enrol('a', '', { ...knows, step: 7 }), { version: told.version, step: 7 })
-  t.same(enrol('b', '', knows), { version: told.version, step: 7 })
+  t.same(heartbeat('a', '', { ...knows, step: 7 }), { version: told.version, step: 7 })
+  t.same(heartbeat('b', '', knows), { version: told.version, step: 7 })
   actor.gone('t-b')
-  const news = enrol('a', '', knows)
+  const news = heartbeat('a', '', knows)
   t.match(news, { founders: [], peers: [{ trainer: 't-a' }] })
   t.not(news.version, told.version)
   const successor = world(2)
   await successor.actor.begin()
-  for (const node of ['b', 'a']) successor.enrol(node, '', state)
+  for (const node of ['b', 'a']) successor.heartbeat(node, '', state)
   await successor.pass(2000)
-  successor.enrol('a', '', state)
+  successor.heartbeat('a', '', state)
   await successor.pass(100)
-  t.same(successor.enrol('b', '', knows), { version: told.version, step: 0 }, 'nor when another node has taken the job over')
+  t.same(successor.heartbeat('b', '', knows), { version: told.version, step: 0 }, 'nor when another node has taken the job over')
   actor.end()
   successor.actor.end()
 })
 
 t.test('joining trainers restart from the last checkpoint if all trainers with the state have died', async t => {
-  const { actor, pass, enrol } = world(2)
+  const { actor, pass, heartbeat } = world(2)
   await actor.begin()
   await pass(2000)
-  for (const node of ['a', 'b']) enrol(node, '', { ready: true, generation: 0 })
+  for (const node of ['a', 'b']) heartbeat(node, '', { ready: true, generation: 0 })
   await pass(100)
-  for (const node of ['a', 'b']) enrol(node, '', { ready: true, generation: 1, step: 40 })
+  for (const node of ['a', 'b']) heartbeat(node, '', { ready: true, generation: 1, step: 40 })
   actor.gone('t-b')
-  t.match(enrol('b', '2', { ready: true, generation: 0 }), { founders: ['t-a', 't-b'], step: 40 }, 'it joins where a is')
+  t.match(heartbeat('b', '2', { ready: true, generation: 0 }), { founders: ['t-a', 't-b'], step: 40 }, 'it joins where a is')
   actor.gone('t-a')
-  t.match(enrol('b', '2', { ready: true, generation: 0 }), { founders: ['t-a', 't-b'] }, 'there are fewer than the job begins with')
-  enrol('a', '2', { ready: true, generation: 0 })
+  t.match(heartbeat('b', '2', { ready: true, generation: 0 }), { founders: ['t-a', 't-b'] }, 'there are fewer than the job begins with')
+  heartbeat('a', '2', { ready: true, generation: 0 })
   await pass(100)
-  t.match(enrol('b', '2', { ready: true, generation: 0 }), { founders: ['t-a2', 't-b2'], checkpoint: '00000010' })
+  t.match(heartbeat('b', '2', { ready: true, generation: 0 }), { founders: ['t-a2', 't-b2'], checkpoint: '00000010' })
   actor.end()
 })
 
 t.test('a new coordinator lists its trainers only after those with the state have had time to send a heartbeat', async t => {
-  const { actor, pass, enrol } = world(2)
+  const { actor, pass, heartbeat } = world(2)
   await actor.begin()
   t.equal(actor.trainers, undefined)
-  enrol('a', '', { ready: true, generation: 0 })
+  heartbeat('a', '', { ready: true, generation: 0 })
   await pass(2000)
   t.equal(actor.trainers, undefined, 'only one that has just been started is known')
-  enrol('b', '', { ready: true, generation: 1, step: 40 })
+  heartbeat('b', '', { ready: true, generation: 1, step: 40 })
   t.same(actor.trainers, [memberOn('a'), memberOn('b')])
   actor.end()
   const left = world(2)
@@ -204,7 +204,7 @@ t.test('a new coordinator lists its trainers only after those with the state hav
 t.test('a job reports no events after it has failed', async t => {
   const { actor, pass, told } = world(1)
   await actor.begin()
-  actor.unfit('a/cpu:0', 'out of memory')
+  actor.reportIneligible('a/cpu:0', 'out of memory')
   await pass(2000)
   t.same(told, ['failed'])
 })
@@ -225,13 +225,13 @@ const grouped = (more: Partial<GroupRecord> = {}): GroupRecord => ({
 t.test('a trainer that has yet to copy the state is not listed as a member', async t => {
   const group = grouped()
   const agreement = { propose: unused, learn: async () => undefined, decided: unused }
-  const { actor, pass, enrol } = world(2, { group, agreement })
+  const { actor, pass, heartbeat } = world(2, { group, agreement })
   await actor.begin()
-  enrol('a', '', { ready: true, generation: 1, step: 38 })
-  enrol('b', '', { ready: true, generation: 1 })
+  heartbeat('a', '', { ready: true, generation: 1, step: 38 })
+  heartbeat('b', '', { ready: true, generation: 1 })
   await pass(100)
   t.same(actor.status().members, [{ trainer: 't-a', peer: 'a' }])
-  enrol('b', '', { ready: true, generation: 1, step: 40 })
+  heartbeat('b', '', { ready: true, generation: 1, step: 40 })
   t.equal(actor.status().members.length, 2)
   actor.end()
 })
@@ -243,7 +243,7 @@ t.test('a vote that a departed node had started does not block the next generati
   const ballot = { round: 1, peer: 'a', nonce: 1 }
   agreement.receive('a', encodeAgreement({ kind: 'accept', key: 'job/j1/2', ballot, group: groupOf(['a', 'b']), value }))
   const group = grouped()
-  const { job, actor, pass, enrol } = world(2, {
+  const { job, actor, pass, heartbeat } = world(2, {
     self: 'b',
     alive: ['b'],
     left: ['a'],
@@ -251,7 +251,7 @@ t.test('a vote that a departed node had started does not block the next generati
     agreement: { propose: (key, options) => agreement.propose(key, options), learn: async () => undefined, decided: unused }
   })
   await actor.begin()
-  enrol('b', '', { ready: true, generation: 1, step: 40 })
+  heartbeat('b', '', { ready: true, generation: 1, step: 40 })
   await pass(2000)
   await pass(0)
   t.match(job.group, { generation: 2, members: [{ trainer: 't-b' }] })
@@ -267,9 +267,9 @@ t.test('a node that is about to stop does not become a voter', async t => {
     asked.push(groupRecord.decode(await choose([{ peer: 'a', report: voterReport.encode({ trainers: [state] }) }])))
     throw new Error('enough is known')
   }
-  const { actor, pass, enrol } = world(2, { group, agreement: { propose, learn: async () => undefined, decided: unused } })
+  const { actor, pass, heartbeat } = world(2, { group, agreement: { propose, learn: async () => undefined, decided: unused } })
   await actor.begin()
-  for (const node of ['a', 'b']) enrol(node, '', { ready: true, generation: 1, step: 40 })
+  for (const node of ['a', 'b']) heartbeat(node, '', { ready: true, generation: 1, step: 40 })
   await pass(2000)
   actor.gone('t-b', undefined, true)
   await pass(0)
@@ -284,7 +284,7 @@ t.test('live nodes replace the voters if all of them have left', async t => {
     asked.push([...options.voters])
     throw new Error('enough is known')
   }
-  const { actor, pass, enrol } = world(1, {
+  const { actor, pass, heartbeat } = world(1, {
     self: 'b',
     alive: ['b'],
     left: ['a'],
@@ -293,9 +293,9 @@ t.test('live nodes replace the voters if all of them have left', async t => {
     agreement: { propose, learn: async () => undefined, decided: unused }
   })
   await actor.begin()
-  enrol('b', '', { ready: true, generation: 0 })
+  heartbeat('b', '', { ready: true, generation: 0 })
   await pass(2000)
-  enrol('b', '', { ready: true, generation: 0 })
+  heartbeat('b', '', { ready: true, generation: 0 })
   await pass(1000)
   t.same(asked[0], ['b'])
   actor.end()
@@ -307,11 +307,11 @@ t.test('trainers wait while the starting point is unknown, and that is logged on
     if (++tries < 4) throw new Error('waits for node b')
     return { step: 20, epoch: 1, position: 0, checkpoint: '00000020' }
   }
-  const { actor, pass, enrol, logged } = world(1, { resumePoint })
+  const { actor, pass, heartbeat, logged } = world(1, { resumePoint })
   await actor.begin()
   await pass(2000)
-  for (; tries < 4; await pass(100)) t.same(enrol('a', '', { ready: true, generation: 0 }), {})
-  t.match(enrol('a', '', { ready: true, generation: 0 }), { founders: ['t-a'], checkpoint: '00000020' })
+  for (; tries < 4; await pass(100)) t.same(heartbeat('a', '', { ready: true, generation: 0 }), {})
+  t.match(heartbeat('a', '', { ready: true, generation: 0 }), { founders: ['t-a'], checkpoint: '00000020' })
   t.same(logged, ['the job cannot start yet: waits for node b'])
   actor.end()
 })

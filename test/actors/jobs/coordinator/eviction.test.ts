@@ -56,7 +56,7 @@ t.test('a reporter that reaches a third node stays, whatever its name', async t 
 function pass(world: World, ms: number, probed: Record<string, boolean>) {
   const from = world.effects.length
   for (const end = world.now + ms; world.now < end; world.now += 500) {
-    for (const [name, passed] of Object.entries(probed)) world.enrol(name[0]!, { suffix: name.slice(1), probed: passed })
+    for (const [name, passed] of Object.entries(probed)) world.heartbeat(name[0]!, { suffix: name.slice(1), probed: passed })
     world.view()
   }
   return world.effects.slice(from)
@@ -68,7 +68,7 @@ t.test('an evicted host is tried again within seconds, and joins only when its p
   const evict = (trainer: string) => {
     const report = { trainer: 't-c', unreachable: [trainer], reachable: ['t-b'], reason: 'stalled' }
     // The generation has usually changed by the time the probes are over.
-    const effects = world.step({ type: 'complained', generation: 0, ...report })
+    const effects = world.step({ type: 'peerFailure', generation: 0, ...report })
     t.match(effects[0], { type: 'warn', message: /^evicted a: it cannot exchange gradients with the other hosts \(stalled\)/ })
     world.decide(proposals(effects)[0])
   }
@@ -89,6 +89,6 @@ t.test('an evicted host is tried again within seconds, and joins only when its p
 })
 
 t.test('between two hosts, the message says that either may be at fault', async t => {
-  const effects = running(['a', 'b']).step({ type: 'complained', generation: 1, trainer: 't-a', unreachable: ['t-b'], reachable: [] })
+  const effects = running(['a', 'b']).step({ type: 'peerFailure', generation: 1, trainer: 't-a', unreachable: ['t-b'], reachable: [] })
   t.match(effects[0], { message: /^evicted b: it cannot exchange gradients with a, and either host may be at fault/ })
 })

@@ -5,7 +5,7 @@ import { proposals, running, World } from './coordinator-world.ts'
 function wait(world: World, ms: number, step: number, busy: string[] = []): string[] {
   const from = world.effects.length
   for (const end = world.now + ms; world.now < end; world.now += 500) {
-    for (const node of world.nodes) world.enrol(node, { generation: 1, step, busy: busy.includes(node) })
+    for (const node of world.nodes) world.heartbeat(node, { generation: 1, step, busy: busy.includes(node) })
     world.step({ type: 'tick' })
   }
   return world.effects.slice(from).flatMap(e => (e.type === 'phase' ? [e.message] : []))
@@ -32,7 +32,7 @@ t.test('a job whose group keeps forming again without a step is reported once, a
   const world = running(['a', 'b'])
   const said = () => world.effects.filter(e => e.type === 'phase' && e.message.startsWith('no step after step 0 for 5 minutes')).length
   for (let generation = 1; generation < 20; generation++) {
-    world.step({ type: 'complained', generation })
+    world.step({ type: 'peerFailure', generation })
     world.decide(proposals(world.pass(20_000)).at(-1))
   }
   t.equal(said(), 1)

@@ -9,7 +9,10 @@ import { jobOf, localJob, tableOf } from '../../training/job/jobs.ts'
 
 t.test('a job whose actor knows that it has ended is not trained again, and its result is published again', async t => {
   const job = localJob(jobOf(), t.testdir())
-  job.coordinator = { trainers: [], usage: { slots: [], counted: 0, begun: false, unfit: [], refused: [] } } as unknown as JobCoordinator
+  job.coordinator = {
+    trainers: [],
+    usage: { slots: [], counted: 0, begun: false, ineligible: [], refused: [] }
+  } as unknown as JobCoordinator
   const result = ended('done', '')
   const told = Promise.withResolvers<unknown[]>()
   const queue = new JobQueue({
@@ -27,7 +30,7 @@ t.test('a job keeps the devices whose trainers its coordinator does not know yet
   const job = localJob(jobOf({ trainers: 'all' }), t.testdir())
   const capabilities = { devices: [{ id: 'cpu:0', kind: 'cpu', providers: ['cpu'] }], held: { 'cpu:0': holderOf(job.record.job) } }
   const share = (trainers: unknown[] | undefined) => {
-    job.coordinator = { trainers, usage: { slots: [], counted: 0, begun: false, unfit: [], refused: [] } } as unknown as JobCoordinator
+    job.coordinator = { trainers, usage: { slots: [], counted: 0, begun: false, ineligible: [], refused: [] } } as unknown as JobCoordinator
     const queue = new JobQueue({
       mesh: { alive: () => ['a'], capabilities: () => capabilities, records: { on: () => () => {} } },
       jobs: tableOf(job)

@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { createRng } from '../../../../common/index.ts'
 import { CounterNode } from './counter-node.ts'
 
-const PATIENCE = 90_000
+const TIMEOUT_MS = 90_000
 /** The interval between faults, in milliseconds. It is shorter if enough increments have succeeded. */
 const FAULT = 1500
 const CALLERS = 16
@@ -53,9 +53,10 @@ export class CounterCluster {
 
   /** @throws Error with each node's last answers and its view, on a timeout */
   async until(what: string, condition: () => boolean | Promise<boolean>): Promise<void> {
-    const end = performance.now() + PATIENCE
+    const end = performance.now() + TIMEOUT_MS
     while (!(await condition())) {
-      if (performance.now() > end) throw new Error(`waited ${PATIENCE / 1000} s in vain for ${what}; the nodes see ${await this.#views()}`)
+      if (performance.now() > end)
+        throw new Error(`waited ${TIMEOUT_MS / 1000} s in vain for ${what}; the nodes see ${await this.#views()}`)
       await new Promise(resolve => setTimeout(resolve, 50))
     }
   }

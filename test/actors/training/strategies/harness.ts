@@ -93,8 +93,8 @@ export class World {
   }
 
   /** Sends the group to every trainer in `names`. Synchronous strategies get exactly these ranks. */
-  group(generation: number, names: string[], steps: (name: string) => number, founders: string[] = names): void {
-    const members = [...founders].sort().map(trainer => ({ trainer, ...(this.init.nodeOf && { node: this.init.nodeOf(trainer) }) }))
+  group(generation: number, names: string[], steps: (name: string) => number, initialMembers: string[] = names): void {
+    const members = [...initialMembers].sort().map(trainer => ({ trainer, ...(this.init.nodeOf && { node: this.init.nodeOf(trainer) }) }))
     for (const name of names) {
       const trainer = this.trainers.get(name)!
       this.#void(trainer)

@@ -15,7 +15,7 @@ import { jobOf } from '../job/jobs.ts'
 const progress = { step: 40, epoch: 0, position: 0 }
 
 /** A trainer that comes to a job whose only founder has parameters, and hears nothing of it; or one of two founders. */
-async function newcomer(t: Test, strategy: string, saved?: SavedRun, founders = ['founder'], onConnect = (_gradients: number) => {}) {
+async function newcomer(t: Test, strategy: string, saved?: SavedRun, initialMembers = ['founder'], onConnect = (_gradients: number) => {}) {
   let waited = 0
   const told: TrainerMessage[] = []
   const asked = { gradients: 0 }
@@ -39,7 +39,7 @@ async function newcomer(t: Test, strategy: string, saved?: SavedRun, founders = 
     connect: async () => onConnect(asked.gradients),
     channel: () => ({
       statistics: { bytesSent: 0 },
-      send: async () => founders.includes('new') || t.fail('it has nothing to give'),
+      send: async () => initialMembers.includes('new') || t.fail('it has nothing to give'),
       receive: () => new Promise(() => {})
     }),
     send: (_: string, message: TrainerMessage) => told.push(message)
@@ -56,7 +56,7 @@ async function newcomer(t: Test, strategy: string, saved?: SavedRun, founders = 
       // Whoever waits by it for long waits for a few turns.
       clock: { ...systemClock, now: () => (waited += 500) }
     } as unknown as SessionInit,
-    founders,
+    initialMembers,
     saved
   )
   t.teardown(() => session.end())

@@ -26,7 +26,7 @@ interface Way {
   /** The last stage ends only when bytes of the first one's gradients have left. */
   held?: boolean
   /** One trainer leaves the last sample of each of its shares out. */
-  loses?: boolean
+  skipsSample?: boolean
   model?: string
   strategy?: string
   /** The default is `{ stages }`. */
@@ -48,7 +48,7 @@ interface Trained {
 
 /** Trains the {@link STEPS} steps of an epoch in this process. */
 async function train(t: Test, way: Way): Promise<Trained> {
-  const { stages, sharesMemory, held = false, loses = false, strategy = 'allreduce', options = { stages }, counts = true } = way
+  const { stages, sharesMemory, held = false, skipsSample = false, strategy = 'allreduce', options = { stages }, counts = true } = way
   const { model = defaults.model } = way
   const pair = await Promise.all([createTrainer(), createTrainer()])
   const folder = await mkdtemp(join(tmpdir(), 'gradmesh-stages-'))
@@ -82,7 +82,7 @@ async function train(t: Test, way: Way): Promise<Trained> {
       const done = Promise.withResolvers<void>()
       const peers = new Peers(endpoint, self, silentLogger)
       peers.on('message', (from, message) => session.message(from, message))
-      if (loses && (self === group.members[1]!.trainer || 'backup-workers' in options)) {
+      if (skipsSample && (self === group.members[1]!.trainer || 'backup-workers' in options)) {
         const read = run.batches.read.bind(run.batches)
         run.batches.read = slice => read({ ...slice, end: slice.end - 1 })
       }
@@ -172,7 +172,7 @@ t.test('every synchronous strategy reports the samples behind its updates, not t
     ['diloco', {}]
   ]
   for (const [strategy, options, lost = STEPS] of cases) {
-    const { committed, totals, warnings } = await train(t, { ...small, loses: true, strategy, options })
+    const { committed, totals, warnings } = await train(t, { ...small, skipsSample: true, strategy, options })
     const applied = SAMPLES - lost
     const warning = `epoch 1 applied ${applied} samples, but the training set has ${SAMPLES}`
     t.same([committed, ...totals, ...warnings], [applied, applied, applied, warning], `${strategy} ${JSON.stringify(options)}`)
