@@ -12,8 +12,8 @@ import { BUILT_IN_NAMES, parseUri } from './uri.ts'
 /** The built-in datasets and the prefixed forms of `--data`. A bare path or URL is accepted too. */
 export const datasetNames: string[] = [...BUILT_IN_NAMES, 'text:FILE', 'idx:DIR', 'cifar:DIR', 'images:DIR', 'npy:DIR', 'lmdb:DIR']
 
-/** Matches the URIs that release 0.1.0 accepted. It threw InvalidParametersError for any other. */
-const FIRST_RELEASE_URI = /^((digits|shapes32|fables|fashion-mnist)(\?|$)|(text|idx|cifar|images|npy|lmdb):)/
+/** Matches the URIs for which release 0.1.0 reported all missing data as NotFoundError. For others it could throw InvalidParametersError. */
+const ALWAYS_NOT_FOUND_URI = /^(fashion-mnist|(text|idx|cifar|lmdb):[^?]*)$/
 
 /** Closes the datasets that a program has dropped without closing them. */
 const unclosed = new FinalizationRegistry<() => Promise<void>>(close => {
@@ -31,14 +31,14 @@ const unclosed = new FinalizationRegistry<() => Promise<void>>(close => {
  * await table.close()
  *
  * @throws InvalidParametersError for an invalid URI or path, NotFoundError for a missing folder or file, MalformedError or TooLargeError
- * for an invalid file, and AbortedError if the signal is aborted. If the URI is an unknown name or a bare path, a NotFoundError or
- * MalformedError is also an instance of InvalidParametersError.
+ * for an invalid file, and AbortedError if the signal is aborted. A MalformedError is also an instance of InvalidParametersError, and a
+ * NotFoundError can be one, so test for these two classes first.
  */
 export async function openDataset(uri: string, options: OpenOptions = {}): Promise<Dataset> {
   const parts = parseUri(uri)
   throwIfAborted(options.signal, 'opening the dataset')
   const dataset = await openParts(parts, options).catch(error => {
-    if ((error instanceof NotFoundError || error instanceof MalformedError) && !FIRST_RELEASE_URI.test(uri)) markAlsoInvalid(error)
+    if (error instanceof MalformedError || (error instanceof NotFoundError && !ALWAYS_NOT_FOUND_URI.test(uri))) markAlsoInvalid(error)
     throw error
   })
   return dataset instanceof RecordDataset ? withBlockingRead(dataset, options) : dataset
