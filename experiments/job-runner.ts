@@ -12,6 +12,7 @@ import { isFinal, type JobSpec, type JobStatus, type NodeService, type OtherJobS
 import { checkFormatVersion, GradmeshError, InUseError, InvalidParametersError, NotFoundError, orTimeout } from '../common/index.ts'
 import { type KeyValue, openState, type State } from '../mesh/state/index.ts'
 import { deviceCount } from './mesh-devices.ts'
+import { releaseJob } from './release-job.ts'
 
 const FORMAT_VERSION = 1
 /** The subfolder that holds the list of unfinished jobs. */
@@ -32,7 +33,7 @@ export interface JobTask {
   check?(submitted: Awaited<ReturnType<NodeService['submit']>>): void
   /** @param adopted - whether an earlier process submitted the job */
   onStart?(job: string, adopted: boolean): void
-  /** Follows the job and stores its outcome. If the job is still running when this returns, it is stopped. */
+  /** Follows the job and stores its outcome. When this returns, the job is stopped if it still runs, and the mesh may delete it. */
   collect(job: string, signal: AbortSignal): Promise<void>
   /** Called if the job was refused, or if the mesh has lost its results. It may throw to end the whole run. */
   onError(error: GradmeshError, job?: string): void
@@ -97,8 +98,7 @@ export class JobRunner {
   }
 
   /**
-   * Runs the tasks in order. It submits only as many jobs as the mesh has devices for, because more would preempt each other, and because
-   * nodes forget old jobs.
+   * Runs the tasks in order. It submits only as many jobs as the mesh has devices for, because more would preempt each other.
    */
   async run(tasks: readonly JobTask[], signal: AbortSignal): Promise<void> {
     const failure = new AbortController()
@@ -225,14 +225,18 @@ export class JobRunner {
   }
 
   async #finish(task: JobTask, job: string, signal: AbortSignal): Promise<void> {
+    const { service } = this.#options
+    let isCollected = false
     try {
       await task.collect(job, signal)
+      isCollected = true
     } catch (error) {
       if (!(error instanceof NotFoundError)) throw error
       task.onError(error, job)
     }
     const status = await this.#lookUp(this.#pending.get(task.key)!, signal)
-    if (status !== undefined && !isFinal(status.state)) await this.#options.service.stop(job, { signal })
+    if (status !== undefined && !isFinal(status.state)) await service.stop(job, { signal })
+    if (isCollected) await releaseJob(service, job, { signal, warn: message => this.#warn(message) })
     this.#forget(task.key)
   }
 

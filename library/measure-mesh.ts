@@ -3,6 +3,7 @@ import { causeOf, type JobSpec, type LinkReport, type MemberStatus, type NodeSer
 import { GradmeshError, InvalidParametersError, invariant } from '../common/index.ts'
 import { bitRate, count, milliseconds } from '../common/text/index.ts'
 import { deviceCount } from '../experiments/mesh-devices.ts'
+import { releaseJob } from '../experiments/release-job.ts'
 import type { MeasuredJob, MeasuredNetwork } from '../experiments/simulate/measured.ts'
 
 /** Each node is tested against at most this many others, so that the time does not grow with the mesh. */
@@ -101,7 +102,7 @@ function timingJob({ balance, maxBatch, ...spec }: JobSpec, trainers: number): J
  *
  * @throws InvalidParametersError if the job is invalid, or GradmeshError if it does not finish
  */
-export async function timeSteps(service: NodeService, spec: JobSpec, { signal, onStatus }: MeasureOptions): Promise<Timing> {
+export async function timeSteps(service: NodeService, spec: JobSpec, { signal, warn, onStatus }: MeasureOptions): Promise<Timing> {
   const { trainersOf } = await import('../actors/jobs/records.ts')
   const devices = deviceCount((await service.status({ signal })).members, spec.where)
   const { job, data, parameters } = await service.submit(timingJob(spec, Math.min(devices, trainersOf(spec).max)), { signal })
@@ -116,10 +117,14 @@ export async function timeSteps(service: NodeService, spec: JobSpec, { signal, o
     signal?.throwIfAborted()
   } catch (error) {
     // The first error says more. A job that cannot be stopped ends by itself after its few steps.
-    await service.stop(job).catch(() => {})
+    await service.stop(job).then(
+      () => releaseJob(service, job, { warn }),
+      () => {}
+    )
     throw error
   }
   const { state, message = 'no reason was given', members } = await service.job(job, { signal })
+  await releaseJob(service, job, { signal, warn })
   if (state !== 'done' || times.size === 0) {
     throw new GradmeshError(`job ${job}, which times the model, ${state === 'failed' ? `failed: ${causeOf(message)}` : `was ${state}`}`)
   }

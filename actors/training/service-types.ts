@@ -193,6 +193,12 @@ export interface NodeService {
   /** Lets the retention rules apply to a pinned job again. */
   unpin(id: string, options?: CallOptions): Promise<{ job: string; warnings: string[] }>
   /**
+   * Lets the retention rules apply to an ended job whose files will not be downloaded, as when only its metrics are needed.
+   *
+   * @throws InvalidParametersError if the job has not ended
+   */
+  markFetched(id: string, options?: CallOptions): Promise<{ job: string }>
+  /**
    * Deletes an ended job and its files on every node. A node that is down deletes its copy when it returns.
    *
    * @throws InvalidParametersError if the job has not ended, or InUseError if another job waits for it, or if it is pinned or its model is

@@ -89,6 +89,10 @@ export class ControlClient implements NodeService {
     return this.#retain({ method: 'POST', path: `/jobs/${encodeURIComponent(id)}/unpin`, ...options })
   }
 
+  markFetched(id: string, options?: CallOptions): Promise<{ job: string }> {
+    return this.#retain({ method: 'POST', path: `/jobs/${encodeURIComponent(id)}/fetched`, ...options })
+  }
+
   removeJob(id: string, { force, signal }: CallOptions & { force?: boolean } = {}): Promise<{ job: string; warnings: string[] }> {
     return this.#retain({ method: 'POST', path: `/jobs/${encodeURIComponent(id)}/remove`, body: { force }, signal })
   }

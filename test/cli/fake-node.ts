@@ -208,6 +208,7 @@ export class FakeNode implements LocalNode {
   }
 
   unpin = this.pin
+  markFetched = this.pin
   removeJob = this.pin
 
   async retention() {

@@ -45,6 +45,7 @@ export function nodeRoutes(): Hono<Env> {
   )
   app.post(`${JOB}/pin`, c => sendResult(c, c.var.node.pin(c.req.param('job'), { signal: c.var.signal })))
   app.post(`${JOB}/unpin`, c => sendResult(c, c.var.node.unpin(c.req.param('job'), { signal: c.var.signal })))
+  app.post(`${JOB}/fetched`, c => sendResult(c, c.var.node.markFetched(c.req.param('job'), { signal: c.var.signal })))
   app.post(`${JOB}/remove`, async c =>
     sendResult(c, c.var.node.removeJob(c.req.param('job'), { force: (await jsonBody(c)).force === true, signal: c.var.signal }))
   )

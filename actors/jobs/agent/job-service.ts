@@ -104,6 +104,12 @@ export class JobService<Status extends AnyJobStatus> {
     return { job: job.record.job, warnings: this.#node.retention.pin(job, false) }
   }
 
+  async markFetched(id: string): Promise<{ job: string }> {
+    const job = await this.#find(id)
+    this.#node.retention.markFetched(job)
+    return { job: job.record.job }
+  }
+
   async removeJob(id: string, options: { force?: boolean } = {}): Promise<{ job: string; warnings: string[] }> {
     const job = await this.#find(id)
     return { job: job.record.job, warnings: await this.#node.retention.remove(job, options.force === true) }

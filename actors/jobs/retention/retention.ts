@@ -87,6 +87,12 @@ export class Retention {
     this.#checkFetched(job)
   }
 
+  /** Notes that a client has read all that it needs of a job. @throws InvalidParametersError if the job has not ended */
+  markFetched({ record, result }: LocalJob): void {
+    if (result === undefined) throw new InvalidParametersError(`job ${record.job} has not ended, so it cannot be marked as fetched`)
+    if (this.marks.get(record.job, 'fetched') === undefined) this.marks.set(record.job, 'fetched', { at: Date.now() })
+  }
+
   /** Notes that an actor has loaded the job's model. Nothing tells when it will call the model again, so the mark does not expire. */
   loaded({ record }: LocalJob): void {
     if (this.marks.get(record.job, 'loaded') === undefined) this.marks.set(record.job, 'loaded', {})

@@ -1,0 +1,20 @@
+import type { NodeService } from '../actors/training/service-types.ts'
+import { NotFoundError, VersionError } from '../common/index.ts'
+
+/**
+ * Lets the mesh delete an ended job that gradmesh submitted for its own purposes, once its outcome has been read. The mesh would otherwise
+ * keep the job until someone downloads its model. A failure only causes a warning, because the outcome is not affected.
+ */
+export async function releaseJob(
+  service: Pick<NodeService, 'markFetched'>,
+  job: string,
+  { signal, warn }: { signal?: AbortSignal; warn(message: string): void }
+): Promise<void> {
+  try {
+    await service.markFetched(job, { signal })
+  } catch (error) {
+    // The job is gone already, or the node runs a release that does not keep unfetched jobs.
+    if (error instanceof NotFoundError || error instanceof VersionError) return
+    warn(`the mesh may keep job ${job} until you run mesh rm ${job}: ${(error as Error).message}`)
+  }
+}
