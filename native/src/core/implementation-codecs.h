@@ -81,7 +81,7 @@ INLINE void toHalves(const float* from, uint8_t* into, size_t n) {
   U16* halves = reinterpret_cast<U16*>(into);
   size_t i = 0;
 #if defined(__F16C__)
-  for (; i + 8 <= n; i += 8) {
+  for (; i < n - n % 8; i += 8) {
     const __m128i packed = _mm256_cvtps_ph(_mm256_loadu_ps(from + i), _MM_FROUND_TO_NEAREST_INT | _MM_FROUND_NO_EXC);
     _mm_storeu_si128(reinterpret_cast<__m128i*>(halves + i), packed);
   }
@@ -93,7 +93,7 @@ INLINE void fromHalves(const uint8_t* from, float* into, size_t n) {
   const U16* halves = reinterpret_cast<const U16*>(from);
   size_t i = 0;
 #if defined(__F16C__)
-  for (; i + 8 <= n; i += 8)
+  for (; i < n - n % 8; i += 8)
     _mm256_storeu_ps(into + i, _mm256_cvtph_ps(_mm_loadu_si128(reinterpret_cast<const __m128i*>(halves + i))));
 #endif
   for (; i < n; i++) into[i] = fromHalf(halves[i]);
@@ -116,7 +116,7 @@ INLINE void toBfloats(const float* from, uint8_t* into, size_t n) {
   size_t i = 0;
 #if defined(__AVX2__) && !defined(__AVX512F__)
   // The code that GCC generates for the loop below is half as fast as this.
-  for (; i + 16 <= n; i += 16) {
+  for (; i < n - n % 16; i += 16) {
     const __m256i packed = _mm256_packus_epi32(bfloatsOf(from + i), bfloatsOf(from + i + 8));
     _mm256_storeu_si256(reinterpret_cast<__m256i*>(halves + i), _mm256_permute4x64_epi64(packed, 0xd8));
   }

@@ -142,7 +142,7 @@ template <bool NAN_COUNTS>
 inline uint32_t maxBits(const float* x, size_t n) {
   Words most[2] = {};
   size_t i = 0;
-  for (; i + 2 * WORDS <= n; i += 2 * WORDS) {
+  for (; i < n - n % (2 * WORDS); i += 2 * WORDS) {
     UNROLL for (size_t k = 0; k < 2; k++) {
       Words bits;
       memcpy(&bits, x + i + k * WORDS, sizeof bits);
