@@ -32,7 +32,9 @@ class Net(nn.Module):
 def prepare(folder):
     example = (torch.zeros(2, 1, 28, 28),)
     older = {"dynamo": False, "input_names": ["data"], "dynamic_axes": {"data": {0: "batch"}}}
-    torch.onnx.export(Net(True), example, f"{folder}/older.onnx", training=torch.onnx.TrainingMode.TRAINING, do_constant_folding=False, **older)
+    torch.onnx.export(
+        Net(True), example, f"{folder}/older.onnx", training=torch.onnx.TrainingMode.TRAINING, do_constant_folding=False, **older
+    )
     torch.onnx.export(Net(False), example, f"{folder}/folded.onnx", **older)
     newer = {"dynamo": True, "optimize": False, "verbose": False, "dynamic_shapes": ({0: "batch"},)}
     torch.onnx.export(Net(False).eval(), example, f"{folder}/newer.onnx", **newer)

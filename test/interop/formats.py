@@ -58,7 +58,9 @@ with zipfile.ZipFile(path("splits.zip"), "w", zipfile.ZIP_DEFLATED) as archive:
     archive.writestr("data/README.md", "A table")
 
 # LZ4 divides a buffer into blocks of 64 KiB, which refer to one another or are stored as they are.
-pd.DataFrame({"id": np.arange(200_000), "noise": random.random(200_000), "step": np.arange(200_000) % 1000}).to_feather(path("large.feather"))
+pd.DataFrame({"id": np.arange(200_000), "noise": random.random(200_000), "step": np.arange(200_000) % 1000}).to_feather(
+    path("large.feather")
+)
 
 book = openpyxl.Workbook()
 book.epoch = CALENDAR_MAC_1904
@@ -86,5 +88,7 @@ splits = datasets.DatasetDict(train=pictures.select(range(24)), test=pictures.se
 splits.save_to_disk(path("pictures"), num_shards={"train": 2, "test": 1})
 datasets.load_from_disk(str(path("pictures")))["train"].map(lambda row: {"label": 0})
 
-columns = {name: [None if pd.isna(value) else value for value in values] for name, values in frame.astype({"sold": int}).to_dict("list").items()}
+columns = {
+    name: [None if pd.isna(value) else value for value in values] for name, values in frame.astype({"sold": int}).to_dict("list").items()
+}
 json.dump({"frame": columns, "shades": shades}, sys.stdout)

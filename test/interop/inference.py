@@ -1,4 +1,5 @@
 """`write FOLDER` creates models and data, and prints scikit-learn's metrics. `read FOLDER` checks the files that gradmesh wrote."""
+
 import json
 import os
 import sys
@@ -13,7 +14,7 @@ from sklearn import metrics
 mode, folder = sys.argv[1:]
 random = np.random.default_rng(1)
 ROWS = 300
-NAMES = np.array(["+1,5", "=cmd()", "@x", "a\"b", "cat", "never seen", "ü"])
+NAMES = np.array(["+1,5", "=cmd()", "@x", 'a"b', "cat", "never seen", "ü"])
 
 
 def save(name, nodes, weights, x, batch="N"):
@@ -38,16 +39,31 @@ def linear(name, outputs, activation, batch="N"):
 
 def averages(y, predicted):
     def average(kind):
-        return dict(zip(["precision", "recall", "f1"], metrics.precision_recall_fscore_support(y, predicted, average=kind, zero_division=0)))
+        return dict(
+            zip(
+                ["precision", "recall", "f1"],
+                metrics.precision_recall_fscore_support(y, predicted, average=kind, zero_division=0),
+                strict=True,
+            )
+        )
 
     columns = metrics.precision_recall_fscore_support(y, predicted, zero_division=0)
-    classes = [dict(zip(["precision", "recall", "f1", "support"], map(float, row))) for row in zip(*columns)]
-    return {"accuracy": metrics.accuracy_score(y, predicted), "classes": classes, "macro": average("macro"), "weighted": average("weighted")}
+    classes = [dict(zip(["precision", "recall", "f1", "support"], map(float, row), strict=True)) for row in zip(*columns, strict=True)]
+    return {
+        "accuracy": metrics.accuracy_score(y, predicted),
+        "classes": classes,
+        "macro": average("macro"),
+        "weighted": average("weighted"),
+    }
 
 
 def classification(y, probabilities):
     predicted = probabilities.argmax(1)
-    report = {"loss": metrics.log_loss(y, probabilities), "confusion": metrics.confusion_matrix(y, predicted).tolist(), **averages(y, predicted)}
+    report = {
+        "loss": metrics.log_loss(y, probabilities),
+        "confusion": metrics.confusion_matrix(y, predicted).tolist(),
+        **averages(y, predicted),
+    }
     if probabilities.shape[1] == 2:
         return {**report, "auc": metrics.roc_auc_score(y, probabilities[:, 1])}
     return {**report, "topK": {"k": 5, "accuracy": metrics.top_k_accuracy_score(y, probabilities, k=5)}}

@@ -71,11 +71,20 @@ for codec in ["none", "snappy", "gzip", "brotli", "zstd", "lz4"]:
 small = {"data_page_size": 100, "write_batch_size": 10, "row_group_size": 170}
 write("types/version-2.parquet", types, data_page_version="2.0", write_page_checksum=True, **small)
 write("types/plain.parquet", types, use_dictionary=False, store_decimal_as_integer=True, use_deprecated_int96_timestamps=True, **small)
-encodings = {"int64": "DELTA_BINARY_PACKED", "float32": "BYTE_STREAM_SPLIT", "string": "DELTA_BYTE_ARRAY", "binary": "DELTA_LENGTH_BYTE_ARRAY"}
+encodings = {
+    "int64": "DELTA_BINARY_PACKED",
+    "float32": "BYTE_STREAM_SPLIT",
+    "string": "DELTA_BYTE_ARRAY",
+    "binary": "DELTA_LENGTH_BYTE_ARRAY",
+}
 write("types/delta.parquet", types, use_dictionary=False, column_encoding=encodings, use_compliant_nested_type=False)
 
 (folder / "arrow").mkdir()
-for name, new, codec in [("file.arrow", pa.ipc.new_file, None), ("lz4.feather", pa.ipc.new_file, "lz4"), ("zstd.arrows", pa.ipc.new_stream, "zstd")]:
+for name, new, codec in [
+    ("file.arrow", pa.ipc.new_file, None),
+    ("lz4.feather", pa.ipc.new_file, "lz4"),
+    ("zstd.arrows", pa.ipc.new_stream, "zstd"),
+]:
     with new(folder / "arrow" / name, types.schema, options=pa.ipc.IpcWriteOptions(compression=codec)) as writer:
         writer.write_table(types, max_chunksize=70)
 
@@ -109,7 +118,12 @@ write("conflict/a.parquet", pa.table({"x": [1]}))
 write("conflict/b.parquet", pa.table({"x": ["one"]}))
 
 frame = pd.DataFrame(
-    {"size": [1.5, np.nan, -1234.25, 1e-7], "city": ["Köln", 'a "b", c;\nd', None, "Köln"], "sold": [True, False, True, True], "n": [1, 2, 3, 4]},
+    {
+        "size": [1.5, np.nan, -1234.25, 1e-7],
+        "city": ["Köln", 'a "b", c;\nd', None, "Köln"],
+        "sold": [True, False, True, True],
+        "n": [1, 2, 3, 4],
+    },
     index=[7, 3, 9, 1],
 )
 expected["frame"] = values_of(pa.Table.from_pandas(frame, preserve_index=False))

@@ -183,7 +183,7 @@ class Engine(unittest.TestCase):
         for code in losses:
             with self.subTest(code):
                 trainer = Trainer(f"{LINEAR}loss = {code}")
-                parts = [trainer.batch(*part) for part in zip(x.split(2), y.split(2))]
+                parts = [trainer.batch(*part) for part in zip(x.split(2), y.split(2), strict=True)]
                 model = trainer.reference()
                 loss = trainer.file.loss(model(x), y)
                 loss.backward()
@@ -290,7 +290,10 @@ class Engine(unittest.TestCase):
         close(rank.state_dict(), whole.state_dict())
 
     def test_mistakes_are_explained(self):
-        changing = "class Net(nn.Linear):\n def forward(self, x):\n  {}\n  return super().forward(x)\ndef build():\n net = Net(4, 3)\n {}\n return net"
+        changing = (
+            "class Net(nn.Linear):\n def forward(self, x):\n  {}\n  return super().forward(x)\n"
+            "def build():\n net = Net(4, 3)\n {}\n return net"
+        )
         cases = [
             ("", {}, "has no function 'build'"),
             ("def build(): return 3", {}, "returned a value of type int"),

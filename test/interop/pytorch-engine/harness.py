@@ -22,7 +22,14 @@ LINEAR = "def build(): return nn.Linear(4, 3)\n"
 def arena(length):
     descriptor = tempfile.mkstemp(dir=FOLDER.name)[0]
     os.ftruncate(descriptor, 4 * length + 4)
-    return {"id": uuid.uuid4().hex, "pid": os.getpid(), "descriptor": descriptor, "bytes": 4 * length + 4, "byteOffset": 0, "length": length}
+    return {
+        "id": uuid.uuid4().hex,
+        "pid": os.getpid(),
+        "descriptor": descriptor,
+        "bytes": 4 * length + 4,
+        "byteOffset": 0,
+        "length": length,
+    }
 
 
 def entry(tensor):
@@ -51,7 +58,11 @@ class Trainer:
         self.description = self.call("open", **defaults | settings)
         self.file = sys.modules[name]
         self.total, shared = (sum(tensor["size"] for tensor in self.description[part]) for part in ("parameters", "statistics"))
-        sizes = {"parameters": self.total + shared, "gradients": self.total + shared + 4, "optimizer": self.description["optimizerSize"] or 0}
+        sizes = {
+            "parameters": self.total + shared,
+            "gradients": self.total + shared + 4,
+            "optimizer": self.description["optimizerSize"] or 0,
+        }
         self.places = {name: arena(size) for name, size in sizes.items()}
         self.parameters, self.gradients, self.state = map(shared_tensor, self.places.values())
         initial = os.pread(self.description["initial"], 4 * len(self.parameters), 0)
@@ -72,7 +83,13 @@ class Trainer:
     @staticmethod
     def batch(x, y, epoch=0):
         inputs = x if isinstance(x, dict) else {"data": x}
-        return {"count": len(y), "ids": list(range(len(y))), "epoch": epoch, "labels": entry(y), "inputs": {k: entry(v) for k, v in inputs.items()}}
+        return {
+            "count": len(y),
+            "ids": list(range(len(y))),
+            "epoch": epoch,
+            "labels": entry(y),
+            "inputs": {k: entry(v) for k, v in inputs.items()},
+        }
 
     def step(self, batch, **options):
         stale, self.stale = self.stale, []
@@ -99,7 +116,7 @@ class Trainer:
             self.parameters[:total] -= rate * self.gradient()
         else:
             arrays = {name: self.places[name] | {"length": total} for name in ("parameters", "gradients")}
-            usage = [{"unused": a, "missed": b} for a, b in zip(unused.tolist(), missed.tolist())] or None
+            usage = [{"unused": a, "missed": b} for a, b in zip(unused.tolist(), missed.tolist(), strict=True)] or None
             self.call("apply", **arrays, state=self.places["optimizer"], rate=rate, scale=1 / denominator, usage=usage, progress=progress)
         missed += unused
         self.parameters[total:end] += self.gradients[total:end] / denominator

@@ -271,7 +271,9 @@ class State(unittest.TestCase):
         self.assertEqual(Trainer(code, weights=weights).description["notes"], [], "a compiled module's weights fit the plain one")
 
     def test_state_that_could_not_be_restored_is_reported(self):
-        net = "class Net(nn.Linear):\n seen = 0\n def forward(self, x):\n  {}\n  return super().forward(x)\n{}\ndef build(): return Net(4, 3)"
+        net = (
+            "class Net(nn.Linear):\n seen = 0\n def forward(self, x):\n  {}\n  return super().forward(x)\n{}\ndef build(): return Net(4, 3)"
+        )
         extra = " def get_extra_state(self): return {}\n def set_extra_state(self, state): pass"
         self.assertRegex(submit(net.format("self.seen += 1", extra.format("torch.tensor(self.seen)")), samples(0)).warnings, "extra state")
         hook = """

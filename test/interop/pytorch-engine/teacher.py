@@ -20,7 +20,7 @@ class Net(nn.Module):
         if not self.training:
             return self.teacher(x)
         with torch.no_grad():
-            for average, value in zip(self.teacher.parameters(), self.student.parameters()):
+            for average, value in zip(self.teacher.parameters(), self.student.parameters(), strict=True):
                 average.lerp_(value, 0.3)
         is_rare = x[:, :1] > 5
         return self.student(x) + (self.rare(x) * is_rare if is_rare.any() else 0)
@@ -63,5 +63,5 @@ if __name__ == "__main__":
         adam.step()
         cycle.step()
     trained.load_state_dict(load_file(sys.argv[1]))
-    difference = max((a - b).abs().max().item() for a, b in zip(model.parameters(), trained.parameters()))
+    difference = max((a - b).abs().max().item() for a, b in zip(model.parameters(), trained.parameters(), strict=True))
     print(json.dumps({"rates": rates, "difference": difference, "errors": (model.eval()(x).argmax(1) != y).sum().item()}))
