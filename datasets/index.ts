@@ -16,6 +16,8 @@
  */
 
 export { DEFAULT_INPUT, fromBasic } from './basic-dataset.ts'
+export { type DataChange, findDataChange, resplitWarning, withResplit } from './changed-data.ts'
+export { parseContents } from './contents.ts'
 export { DESCRIPTION_FILE, DESCRIPTION_KEY, describeDataset, parseDescription, preprocessingDigests } from './description.ts'
 export type { ImageSettings } from './encodings/image-settings.ts'
 export type { TableSettings } from './encodings/table.ts'

@@ -1,7 +1,6 @@
 import { readFile } from 'node:fs/promises'
 import { checkFormatVersion, InvalidParametersError, MalformedError } from '../../../common/index.ts'
-import { parseContents } from '../../../datasets/contents.ts'
-import type { DataContents } from '../../../datasets/index.ts'
+import { type DataContents, parseContents } from '../../../datasets/index.ts'
 import { type GroupRecord, type Progress, parseProgress, type Start } from '../../jobs/records.ts'
 import type { OptimizerSpec } from '../optimizers/index.ts'
 import { STRATEGY_STATE_VERSION } from '../strategies/index.ts'

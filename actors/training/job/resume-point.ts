@@ -1,6 +1,6 @@
 // Decides whether a job can continue from where its checkpoint stopped.
 import { InvalidParametersError } from '../../../common/index.ts'
-import type { DataChange } from '../../../datasets/changed-data.ts'
+import type { DataChange } from '../../../datasets/index.ts'
 import { decodeLedger } from '../../jobs/ledger/index.ts'
 import type { SavedRun } from '../checkpoint/saved-run.ts'
 import type { JobSpec } from '../service-types.ts'

@@ -1,8 +1,17 @@
 import { copyFile, mkdir, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
-import { type DataChange, findDataChange, resplitWarning } from '../../../datasets/changed-data.ts'
-import { type DataFolders, type Dataset, openInBackground, parseUri, preprocessingDigests, summarize } from '../../../datasets/index.ts'
+import {
+  type DataChange,
+  type DataFolders,
+  type Dataset,
+  findDataChange,
+  openInBackground,
+  parseUri,
+  preprocessingDigests,
+  resplitWarning,
+  summarize
+} from '../../../datasets/index.ts'
 import { BUILT_IN_NAMES } from '../../../datasets/uri.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { type Block, samplesOf, trainersOf } from '../../jobs/records.ts'
