@@ -6,7 +6,7 @@ import t from 'tap'
 import { PytorchModel } from '../../../../actors/inference/pytorch-model.ts'
 import { codeFileName, withPytorchDefaults } from '../../../../actors/training/engines/pytorch/names.ts'
 import { PythonOutput } from '../../../../actors/training/engines/pytorch/output.ts'
-import { checkSignature, writeSignature } from '../../../../actors/training/engines/pytorch/signature.ts'
+import { checkSignature, readSignature, writeSignature } from '../../../../actors/training/engines/pytorch/signature.ts'
 import { packSource, unpackSource } from '../../../../actors/training/engines/pytorch/source.ts'
 import { engineNamed } from '../../../../actors/training/engines/registry.ts'
 import { trainingKind } from '../../../../actors/training/job/kind.ts'
@@ -66,9 +66,10 @@ t.test('a node or a command without --python refuses a PyTorch model', async t =
 t.test('a trainer whose code builds another model than the submitting node does not train', async t => {
   const folder = t.testdir()
   await writeSignature(folder, { layout: 'a', frozenSum: 100 })
-  await checkSignature(folder, 'net.py', { layout: 'a', frozenSum: 100.0001 })
-  await t.rejects(checkSignature(folder, 'net.py', { layout: 'b', frozenSum: 100 }), /other parameters/)
-  await t.rejects(checkSignature(folder, 'net.py', { layout: 'a', frozenSum: 101 }), /other values for its frozen parameters/)
+  const wanted = await readSignature(folder)
+  t.doesNotThrow(() => checkSignature('net.py', wanted, { layout: 'a', frozenSum: 100.0001 }))
+  t.throws(() => checkSignature('net.py', wanted, { layout: 'b', frozenSum: 100 }), /other parameters/)
+  t.throws(() => checkSignature('net.py', wanted, { layout: 'a', frozenSum: 101 }), /other values for its frozen parameters/)
 })
 
 t.test('a flood of output is cut and counted, and a traceback still gets through', async t => {
