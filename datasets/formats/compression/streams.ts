@@ -1,5 +1,6 @@
 // Decompresses whole files as streams. A file may consist of several compressed parts, as `cat` and parallel compressors write it.
 import { pipeline, Readable, type Transform } from 'node:stream'
+import { ReadableStream as WebStream } from 'node:stream/web'
 import zlib from 'node:zlib'
 import { type ByteSource, readChecked, sourceChunks } from '../byte-source.ts'
 import { check, damageError } from '../damage.ts'
@@ -125,7 +126,7 @@ async function zstdFrameEnd(source: ByteSource, start: number, head: Buffer): Pr
 async function* unxz(source: ByteSource): Chunks {
   const { XzReadableStream } = (await import('xz-decompress')).default
   for (const [start, end] of await xzStreams(source)) {
-    yield* new XzReadableStream(ReadableStream.from(sourceChunks(source, start, end)))
+    yield* new XzReadableStream(WebStream.from(sourceChunks(source, start, end)) as ReadableStream<Uint8Array>)
   }
 }
 
