@@ -42,7 +42,7 @@ def averages(y, predicted):
         return dict(
             zip(
                 ["precision", "recall", "f1"],
-                metrics.precision_recall_fscore_support(y, predicted, average=kind, zero_division=0),
+                metrics.precision_recall_fscore_support(y, predicted, average=kind, zero_division=0)[:3],
                 strict=True,
             )
         )
