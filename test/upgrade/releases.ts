@@ -43,6 +43,7 @@ function replace(path: string, pattern: RegExp, replacement: string): void {
 }
 
 function link(folder: string): string {
+  // A release uses today's packages, so one that only a release needs, such as protons-runtime, stays a development dependency.
   symlinkSync(join(root, 'node_modules'), join(folder, 'node_modules'))
   return join(folder, 'cli/launcher.mjs')
 }
