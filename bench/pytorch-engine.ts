@@ -4,7 +4,7 @@
  *   npm run bench -- pytorch-engine [--models mlp,lenet,resnet20] [--trainers 2] [--repeats 1] [--json]
  *
  * Each trainer has one thread and a batch size of 64, and uses SGD with momentum. gradmesh reads its batches from a dataset, while DDP
- * reuses one batch. Both have their default settings, which for gradmesh include keeping freed memory (docs/pytorch.md).
+ * reuses one batch. Both have their default settings, which for gradmesh include keeping freed memory (docs/train/pytorch.md).
  */
 import { cpus } from 'node:os'
 import { fileURLToPath } from 'node:url'

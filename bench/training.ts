@@ -18,7 +18,7 @@ const { values } = parseArgs({
   options: {
     models: { type: 'string', default: 'mlp,lenet,cifar10-quick' },
     trainers: { type: 'string', default: '1,2' },
-    /** The number of gradient buckets in the backward pass (docs/strategies.md). */
+    /** The number of gradient buckets in the backward pass (docs/research/strategies.md). */
     stages: { type: 'string', default: '1' },
     /** The transport to use instead of the fastest one. */
     fabric: { type: 'string' },

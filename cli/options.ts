@@ -41,7 +41,7 @@ export function addNegations(command: Command, options: Declarations): Command {
 
 /** Creates a subcommand with the `--json` flag. */
 export function subcommand(name: string, description: string): Command {
-  return new Command(name).description(description).option('--json', 'print one JSON object per line (docs/json.md)')
+  return new Command(name).description(description).option('--json', 'print one JSON object per line (docs/reference/json.md)')
 }
 
 /** Returns the `--node` flag to append to a suggested command, if the user gave one. */

@@ -1,5 +1,5 @@
 #cloud-config
-# Turns a new Debian or Ubuntu machine on x86-64 into a node; see docs/containers.md. Change the three lines that are marked.
+# Turns a new Debian or Ubuntu machine on x86-64 into a node; see docs/deploy/containers.md. Change the three lines that are marked.
 
 package_update: true
 packages: [ca-certificates, curl, g++, libatomic1]

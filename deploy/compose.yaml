@@ -1,4 +1,4 @@
-# A mesh on one machine; see docs/containers.md.
+# A mesh on one machine; see docs/deploy/containers.md.
 #
 #   docker compose -f deploy/compose.yaml up --detach --scale worker=3
 name: gradmesh

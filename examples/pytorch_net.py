@@ -1,4 +1,4 @@
-"""A PyTorch module that gradmesh trains as it is. See docs/pytorch.md.
+"""A PyTorch module that gradmesh trains as it is. See docs/train/pytorch.md.
 
 mesh train --model examples/pytorch_net.py:build --data digits --lr 0.003 --python python3
 """

@@ -8,7 +8,7 @@ export type NumericArray = NodeJS.TypedArray | readonly number[]
 /** The values of all samples, one sample after another. `shape` starts with the number of samples. */
 export type Samples = NumericArray | { data: NumericArray; shape: readonly number[] }
 
-/** A dataset in memory. It is read as the same NumPy arrays would be (docs/arrays.md). */
+/** A dataset in memory. It is read as the same NumPy arrays would be (docs/data/arrays.md). */
 export interface ArrayData {
   /** The inputs. Without a shape, each sample has the shape of the model's input. */
   x: Samples

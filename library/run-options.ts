@@ -17,11 +17,11 @@ export const resultOptions = group('Results and resuming', {
     help: 'resume a run from its newest checkpoint, or start a new run from DIR/checkpoints/STEP; other flags override its settings, and the prefix no- turns a switch off, as in --no-balance'
   },
   snapshot: { type: string(), value: '<file>', help: 'resume from a Caffe .solverstate file and the weights that it refers to' },
-  allowPlugins: { type: boolean, help: 'run the plug-ins that a resumed run or a model file names (docs/plugins.md)' },
+  allowPlugins: { type: boolean, help: 'run the plug-ins that a resumed run or a model file names (docs/research/plugins.md)' },
   mlflow: {
     type: string(),
     value: '<url>',
-    help: 'log the parameters, metrics and model to this MLflow tracking server (docs/tracking.md)'
+    help: 'log the parameters, metrics and model to this MLflow tracking server (docs/train/tracking.md)'
   },
   minAccuracy: { type: number({ from: 0, to: 1 }), value: '<a>', help: 'fail if the final test accuracy is below this value, from 0 to 1' },
   detach: { type: boolean, help: 'submit the job and exit; mesh fetch gets its results (requires a running node)' }
@@ -33,7 +33,7 @@ export const localOptions = group('Without a running node', {
     type: string(),
     value: '<path>',
     common: true,
-    help: 'without a node, the Python interpreter that runs a PyTorch model (docs/pytorch.md)'
+    help: 'without a node, the Python interpreter that runs a PyTorch model (docs/train/pytorch.md)'
   },
   dataRoot: { type: listOf(string()), value: '<dir>', help: 'allow --data to read only from this folder or URL prefix; may be repeated' },
   engineModule: { type: listOf(string()), value: '<file>', help: 'load an engine from this module; may be repeated' }

@@ -58,10 +58,13 @@ export async function apiReference(): Promise<Map<string, string>> {
     const module = modules.find(module => module.sources?.[0]?.fullFileName === source)
     if (module === undefined) throw new Error(`TypeDoc found no module in ${source}, which package.json exports as ${name}`)
     const file = `${name.replaceAll('/', '-')}.md`
-    pages.set(`docs/api/${file}`, page([`# ${name}`, ...describe(module.comment), ...sections(module)]))
+    pages.set(`docs/reference/api/${file}`, page([`# ${name}`, ...describe(module.comment), ...sections(module)]))
     index.push(bullet(`[\`${name}\`](${file})`, /^.*?\.(?=\s|$)/s.exec(text(module.comment?.summary))?.[0]))
   }
-  return pages.set('docs/api/README.md', page(['# API reference', 'Each page describes a module that you can import.', index.join('\n')]))
+  return pages.set(
+    'docs/reference/api/README.md',
+    page(['# API reference', 'Each page describes a module that you can import.', index.join('\n')])
+  )
 }
 
 function page(blocks: string[]): string {

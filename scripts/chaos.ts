@@ -1,4 +1,4 @@
-// `npm run test:chaos` runs real nodes in network namespaces under faults. docs/chaos.md explains the method.
+// `npm run test:chaos` runs real nodes in network namespaces under faults. docs/internals/chaos.md explains the method.
 import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join, resolve } from 'node:path'
@@ -22,7 +22,7 @@ function integer(min: number, max: number): (text: string) => number {
 }
 
 const program = new Command('npm run test:chaos --')
-  .description('run real nodes in network namespaces under faults (docs/chaos.md)')
+  .description('run real nodes in network namespaces under faults (docs/internals/chaos.md)')
   .addArgument(new Argument('[run]', 'what to run').choices(Object.keys(RUNS)).default('faults'))
   .option('--seed <text>', 'the seed of the schedule', '1')
   .option('--minutes <n>', 'faults: the length of the run; 3 covers every kind of fault', integer(1, 1440), 3)

@@ -1,6 +1,6 @@
 // `npm run test:install [-- tarball|git]`: installs the working tree into two empty projects outside the checkout, once from the tarball
 // and once from a git URL. In each project it type-checks a program that uses the package, and trains a model with that program and with
-// the command. In the first project it also follows docs/plugins.md.
+// the command. In the first project it also follows docs/research/plugins.md.
 import assert from 'node:assert/strict'
 import { execFile } from 'node:child_process'
 import { mkdirSync, mkdtempSync, readFileSync, rmSync, statSync, symlinkSync, writeFileSync } from 'node:fs'
@@ -142,7 +142,7 @@ async function train(project: string, report: (text: string) => void): Promise<v
 
 /** Saves the files of the guide and runs its commands as they are written. */
 async function followPluginGuide(project: string, report: (text: string) => void): Promise<void> {
-  const page = readFileSync(join(project, 'node_modules', 'gradmesh', 'docs', 'plugins.md'), 'utf8')
+  const page = readFileSync(join(project, 'node_modules', 'gradmesh', 'docs', 'research', 'plugins.md'), 'utf8')
   for (const [, untested, language, file, code] of page.matchAll(/^(<!-- not tested: .*\n)?```(\w+)(?: title="(.+)")?\n([\s\S]*?)^```/gm)) {
     if (file !== undefined) {
       writeFileSync(join(project, file), code)

@@ -1,4 +1,4 @@
-// Generates docs/cli.md from the command tree, so that the page always agrees with `mesh --help`.
+// Generates docs/reference/cli.md from the command tree, so that the page always agrees with `mesh --help`.
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import type { Command, Option } from 'commander'
@@ -6,14 +6,14 @@ import type { Context } from '../cli/context.ts'
 import { allCommands, program } from '../cli/program.ts'
 import { wrap } from '../common/text/index.ts'
 
-export const REFERENCE_PATH = join(import.meta.dirname, '..', 'docs', 'cli.md')
+export const REFERENCE_PATH = join(import.meta.dirname, '..', 'docs', 'reference', 'cli.md')
 export const REGENERATE = 'node scripts/run.mjs scripts/cli-reference.ts'
 
 const COLUMNS = 140
 /** These options are described once, at the top of the page. */
 const COMMON_OPTIONS = ['--json', '--node']
 
-/** Returns the text of docs/cli.md. */
+/** Returns the text of docs/reference/cli.md. */
 export function cliReference(): string {
   // The context is used only when a command runs.
   const commands = [...allCommands(program({} as Context))].filter(command => command.commands.length === 0)
@@ -71,7 +71,7 @@ function bullet(term: string, description: string): string[] {
 
 /** Formats help text as Markdown: flags and wildcards become code, and the names of pages become links. */
 function markdown(text: string): string {
-  return text.replace(/--[a-z][a-z\d-]*|\*/g, '`$&`').replace(/docs\/([\w-]+\.md)/g, '[$1]($1)')
+  return text.replace(/--[a-z][a-z\d-]*|\*/g, '`$&`').replace(/docs\/(\w+\/([\w-]+\.md))/g, '[$2](../$1)')
 }
 
 if (process.argv[1] === import.meta.filename) {

@@ -1,4 +1,5 @@
-// `npm run docs` regenerates docs/cli.md from the command tree, docs/operators.md from the gradient rules and docs/api/ from the types.
+// `npm run docs` regenerates three parts of docs/reference: cli.md from the command tree, operators.md from the gradient rules, and api/
+// from the types.
 // `npm run docs -- --check` changes nothing, and fails if a page is out of date.
 import { existsSync, globSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { dirname, join, relative } from 'node:path'
@@ -11,11 +12,11 @@ import { root } from './steps.ts'
 const { values } = parseArgs({ options: { check: { type: 'boolean', default: false } } })
 const pages = new Map([
   [relative(root, REFERENCE_PATH), cliReference()],
-  ['docs/operators.md', operatorReference()],
+  ['docs/reference/operators.md', operatorReference()],
   ...(await apiReference())
 ])
 const current = (page: string) => (existsSync(join(root, page)) ? readFileSync(join(root, page), 'utf8') : undefined)
-const outdated = [...new Set([...pages.keys(), ...globSync('docs/api/*.md', { cwd: root })])].filter(
+const outdated = [...new Set([...pages.keys(), ...globSync('docs/reference/api/*.md', { cwd: root })])].filter(
   page => current(page) !== pages.get(page)
 )
 

@@ -1,4 +1,4 @@
-// Generates docs/operators.md, which says for every standard ONNX operator whether a gradient can pass through it.
+// Generates docs/reference/operators.md, which says for every standard ONNX operator whether a gradient can pass through it.
 import { wrap } from '../common/text/index.ts'
 import { differentiable } from '../models/gradients/index.ts'
 import { expanded } from '../models/onnx/new-opsets.ts'
@@ -40,7 +40,7 @@ const limits: [operators: string, limit: string][] = [
   ['Clip', 'The bounds cannot be trained. Use `Max` and `Min` for that.'],
   ['Det', 'A matrix with more than 8 rows must not be singular.'],
   ['GRU LSTM RNN', 'The sequence length must be fixed. Peepholes, `clip`, `layout` 1 and unusual activations are refused.'],
-  ['If Loop Scan', 'See [Models](models.md#operators-and-control-flow).'],
+  ['If Loop Scan', 'See [Models](../train/models.md#operators-and-control-flow).'],
   ['MaxPool', '`storage_order` 1 is refused.'],
   ['MaxRoiPool RoiAlign', 'The regions get no gradient, as in torchvision.'],
   ['Resize', 'Cropping, extrapolation and a `keep_aspect_ratio_policy` are refused.'],
@@ -65,14 +65,14 @@ const table = (heading: string, rows: [string, string][]): string =>
     '\n'
   )
 
-/** Returns the text of docs/operators.md. */
+/** Returns the text of docs/reference/operators.md. */
 export function operatorReference(): string {
   const sections = [
     '<!-- This page is generated. To update it, run: npm run docs -->',
     '# ONNX operators',
     paragraph(
       'This page lists the standard operators up to operator set 26. It matters only for operators between a trained parameter and the ' +
-        'loss; [Models](models.md#operators-and-control-flow) describes what is allowed elsewhere in a graph.'
+        'loss; [Models](../train/models.md#operators-and-control-flow) describes what is allowed elsewhere in a graph.'
     ),
     '## With a gradient',
     paragraph(listed(operatorClasses.differentiable)),

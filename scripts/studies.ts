@@ -1,4 +1,4 @@
-// `npm run studies -- [NAME …] [--redraw]` regenerates the reports in docs/experiments. Its README describes them.
+// `npm run studies -- [NAME …] [--redraw]` regenerates the reports in docs/research/experiments. Its README describes them.
 import { copyFileSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { gzipSync } from 'node:zlib'
@@ -14,7 +14,7 @@ import { folderOf, ROOT, STUDY_FILE, storedStudy, studiesWith } from './studies/
 const PUBLISHED = ['report.html', 'figure.svg', 'reading.txt', 'results.csv', 'results.parquet']
 
 const program = new Command('npm run studies --')
-  .description('run or resume the studies in docs/experiments, and update their reports')
+  .description('run or resume the studies in docs/research/experiments, and update their reports')
   .addArgument(new Argument('[names...]', 'the studies (default: those that have a report)').choices(studiesWith('experiment.yaml')))
   .option('--redraw', 'write the reports from the stored results, and run nothing')
   .option('--jobs <n>', 'the number of simulations to run in parallel (default: the number of cores)', Number)
@@ -42,7 +42,7 @@ async function run(name: string, experiment: Experiment, out: string): Promise<S
   const { study } = await compare(experiment, {
     out: real ? join(out, 'simulated') : out,
     jobs,
-    commands: [real ? `npm run studies -- ${name}` : `mesh compare docs/experiments/${name}/experiment.yaml`],
+    commands: [real ? `npm run studies -- ${name}` : `mesh compare docs/research/experiments/${name}/experiment.yaml`],
     onRun: ({ spec, result }) => console.log(`${name}: ${spec.id} ${result === undefined ? 'failed' : `took ${result.wall.toFixed(1)} s`}`)
   })
   return real ? await rewrite(await churnStudy(study, out), out) : study

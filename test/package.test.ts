@@ -27,7 +27,7 @@ t.test('every link in a shipped page leads to a shipped file and heading', async
   })
   // npm 12 prints an object by package name, and older versions print an array.
   const files: string[] = Object.values(JSON.parse(listing))[0].files.map(file => file.path)
-  t.ok(files.includes('docs/installation.md'), 'the package has its docs')
+  t.ok(files.includes('docs/start/installation.md'), 'the package has its docs')
   const dead: string[] = []
   for (const page of files.filter(file => file.endsWith('.md'))) {
     const prose = withoutCodeBlocks(read(page)).replace(/`[^`\n]*`/g, '')

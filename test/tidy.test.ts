@@ -1,4 +1,4 @@
-// Holds the structure of docs/architecture.md: what a module may import and what a protocol core may touch.
+// Holds the structure of docs/internals/architecture.md: what a module may import and what a protocol core may touch.
 import { existsSync, globSync, readFileSync } from 'node:fs'
 import { builtinModules } from 'node:module'
 import { dirname, join, posix } from 'node:path'

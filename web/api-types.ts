@@ -1,4 +1,5 @@
-// The types of the HTTP API's requests and responses. docs/http-api.md lists the routes. This file has only types, so a browser can use it.
+// The types of the HTTP API's requests and responses. docs/reference/http-api.md lists the routes.
+// This file has only types, so a browser can use it.
 // JSON has no NaN, so every metric that is not finite arrives as null, including the `loss` of a JobStatus.
 import type { JobState } from '../actors/training/service-types.ts'
 

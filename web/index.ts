@@ -1,7 +1,7 @@
 /**
  * @packageDocumentation
  *
- * The HTTP API and the dashboard. docs/http-api.md lists the routes.
+ * The HTTP API and the dashboard. docs/reference/http-api.md lists the routes.
  *
  * @example
  * const server = await serveHttp(node)

@@ -41,7 +41,7 @@ export type NodeConnector = () => Promise<{ service: NodeService & { isDraining?
 type Routes = (app: Hono<Env>) => () => Promise<void>
 
 /**
- * Serves the dashboard and the HTTP API of a node over TCP. docs/http-api.md lists the routes.
+ * Serves the dashboard and the HTTP API of a node over TCP. docs/reference/http-api.md lists the routes.
  *
  * @throws InUseError if the port is taken, or InvalidParametersError if the address or the token is invalid
  */
@@ -144,7 +144,7 @@ async function serve(
   const release = addRoutes(app)
   app.all('*', c => {
     const server = mode === 'runs' ? 'a server of run folders' : 'this server'
-    throw new NotFoundError(`${server} has no ${c.req.method} ${c.req.path.slice(0, 200)}; docs/http-api.md lists the routes`)
+    throw new NotFoundError(`${server} has no ${c.req.method} ${c.req.path.slice(0, 200)}; docs/reference/http-api.md lists the routes`)
   })
   // An upload may take any time.
   const server = createHttpServer(app, { requestTimeout: 0, headersTimeout: 60_000 })

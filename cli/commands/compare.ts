@@ -32,10 +32,10 @@ interface CompareFlags extends Partial<ExperimentSettings> {
 
 export function compareCommand(context: Context): Command {
   return subcommand('compare', 'compare strategies across seeds and delay models, and write a report')
-    .argument('[experiment]', 'a YAML file that describes the comparison (docs/compare.md)')
+    .argument('[experiment]', 'a YAML file that describes the comparison (docs/research/compare.md)')
     .addOption(flag('--preset <name>', 'run a built-in comparison (see --list)', text))
     .option('--list', 'list the presets')
-    .addOption(list('--strategy <name|file>', 'a strategy to compare, or a plug-in (docs/plugins.md); may be repeated', text))
+    .addOption(list('--strategy <name|file>', 'a strategy to compare, or a plug-in (docs/research/plugins.md); may be repeated', text))
     .addOption(list('--delay <model>', 'a delay model, such as constant or straggler:5; may be repeated', text))
     .addOption(flag('--seeds <n>', 'number of seeds per strategy and delay model (default: 5)', integer(1, 1000)))
     .addOption(flag('--model <name>', 'a built-in model, as in mesh train', text))
@@ -54,7 +54,7 @@ export function compareCommand(context: Context): Command {
     .option('--real', 'train with real processes instead of simulating')
     .option('--beside-real', 'also run a small subset with real processes to check the simulation (the default for preset straggler)')
     .option('--no-beside-real', 'only simulate')
-    .option('--on-mesh', "run each simulated or real run as a job on the mesh of this machine's node (docs/sweep.md)")
+    .option('--on-mesh', "run each simulated or real run as a job on the mesh of this machine's node (docs/train/sweep.md)")
     .option('--node <name|folder>', 'with --on-mesh, the local node to use, by name or state folder (default: the first running node)')
     .addOption(flag('--where <labels>', 'with --on-mesh, use only nodes with these labels, as in mesh train', jobOptions.where.type))
     .addOption(flag('--priority <n>', 'with --on-mesh, the priority of the jobs, as in mesh train', integer(0, MAX_PRIORITY)))

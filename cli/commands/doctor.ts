@@ -13,7 +13,7 @@ const marks = { ok: ['green', '✓'], lacks: ['yellow', '–'], broken: ['red', 
 export function doctorCommand(context: Context): Command {
   return nodeCommand('doctor', 'check this machine and suggest a fix for each problem; exits with 1 if it cannot train at all')
     .option('--gpu', 'instead, train two small models on each GPU and compare with the CPU; exits with 1 if there is no GPU or one fails')
-    .option('--mesh', 'instead, test the link between every two members of the mesh; exits with 1 if one is broken (docs/links.md)')
+    .option('--mesh', 'instead, test the link between every two members of the mesh; exits with 1 if one is broken (docs/deploy/links.md)')
     .action(async ({ gpu, mesh, node }: { gpu?: boolean; mesh?: boolean; node?: string }) => {
       if (gpu && mesh) throw new InvalidParametersError('--gpu and --mesh are separate tests; run one after the other')
       if (mesh) return await checkMesh(context, node)

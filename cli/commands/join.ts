@@ -62,7 +62,11 @@ export function joinCommand(context: Context): Command {
     'start a node and join a mesh, using an invite, the saved membership, a shared key or another node on this machine; with none of these, create a new mesh'
   )
     .addOption(
-      flag('--config <file>', 'read flags from this YAML file; --foo-bar can also be set as GRADMESH_FOO_BAR (docs/deployment.md)', text)
+      flag(
+        '--config <file>',
+        'read flags from this YAML file; --foo-bar can also be set as GRADMESH_FOO_BAR (docs/deploy/deployment.md)',
+        text
+      )
     )
     .addOption(flag('--gpus <n>', 'train on n GPUs (default: all)', integer(0, 1024)))
     .addOption(
@@ -91,17 +95,19 @@ export function joinCommand(context: Context): Command {
     .addOption(
       list('--data-root <dir>', 'allow jobs to read data only from this folder or URL prefix; may be repeated (default: anywhere)', text)
     )
-    .addOption(list('--engine-module <file>', 'load an engine that jobs can select with --engine (docs/engines.md); may be repeated', text))
+    .addOption(
+      list('--engine-module <file>', 'load an engine that jobs can select with --engine (docs/internals/engines.md); may be repeated', text)
+    )
     .addOption(
       flag(
         '--python <path>',
-        "take part in PyTorch jobs with this interpreter; their code runs with the node's privileges (docs/pytorch.md)",
+        "take part in PyTorch jobs with this interpreter; their code runs with the node's privileges (docs/train/pytorch.md)",
         text
       )
     )
     .option(
       '--allow-plugins',
-      "take part in jobs that bring their own strategy, codec or optimizer; that code runs with the node's privileges (docs/plugins.md)"
+      "take part in jobs that bring their own strategy, codec or optimizer; that code runs with the node's privileges (docs/research/plugins.md)"
     )
     .option('--state-dir <dir>', "the node's state folder (default: the first free one under $XDG_STATE_HOME/gradmesh)")
     .addOption(flag('--bulk-ports <first-last>', 'TCP port range for gradient traffic; each trainer needs two ports', portRange))
@@ -113,12 +119,18 @@ export function joinCommand(context: Context): Command {
       )
     )
     .addOption(
-      flag('--http <port>', 'serve the dashboard and the HTTP API (docs/http-api.md) on this port, or 0 for any', integer(0, 65_535))
+      flag(
+        '--http <port>',
+        'serve the dashboard and the HTTP API (docs/reference/http-api.md) on this port, or 0 for any',
+        integer(0, 65_535)
+      )
     )
     .addOption(flag('--http-host <address>', 'the address for --http; the connection is not encrypted (default: 127.0.0.1)', text))
     .addOption(allowHostOption())
     .option('--no-mdns', 'do not look for peers on the local network')
-    .addOption(flag('--slurm-job <id>', 'join the nodes of this running Slurm job, which use the same --key (docs/slurm.md)', slurmJobId))
+    .addOption(
+      flag('--slurm-job <id>', 'join the nodes of this running Slurm job, which use the same --key (docs/deploy/slurm.md)', slurmJobId)
+    )
     .option('--no-slurm', 'do not take peers, devices and a state folder from the Slurm job in which this command runs')
     .addOption(
       flag('--log-level <level>', 'lowest level to log: debug, info, warn or error', oneOf('debug', 'info', 'warn', 'error'), 'info')

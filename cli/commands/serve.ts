@@ -23,7 +23,10 @@ interface ServeFlags extends ReplicaOptions {
 }
 
 export function serveCommand(context: Context): Command {
-  const command = nodeCommand('serve', 'run replicas of a trained model on the mesh, and answer HTTP requests for it (docs/serving.md)')
+  const command = nodeCommand(
+    'serve',
+    'run replicas of a trained model on the mesh, and answer HTTP requests for it (docs/train/serving.md)'
+  )
     .argument(
       '<model>',
       "a run folder, a job's id, an ONNX file, or a Caffe net with --weights; or the name of a model that is being served"

@@ -30,7 +30,7 @@ interface SweepFlags extends TrainFlags {
 export function sweepCommand(context: Context): Command {
   const command = nodeCommand(
     'sweep',
-    'search for the best training flags, with one job per trial; it also takes the flags of mesh train, with --trainers 1 as the default (docs/sweep.md)'
+    'search for the best training flags, with one job per trial; it also takes the flags of mesh train, with --trainers 1 as the default (docs/train/sweep.md)'
   )
     .addOption(
       list(

@@ -25,7 +25,10 @@ interface UiFlags {
 }
 
 export function uiCommand(context: Context): Command {
-  return nodeCommand('ui', 'serve the dashboard and the HTTP API (docs/http-api.md) for the mesh of a running node, or for run folders')
+  return nodeCommand(
+    'ui',
+    'serve the dashboard and the HTTP API (docs/reference/http-api.md) for the mesh of a running node, or for run folders'
+  )
     .argument('[run...]', 'run folders to show instead of a mesh, or folders that contain them')
     .addOption(
       flag('--port <n>', `the TCP port, or 0 for any (default: ${DEFAULT_HTTP_PORT}, or any if that is taken)`, integer(0, 65_535))

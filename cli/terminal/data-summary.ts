@@ -3,7 +3,7 @@ import type { DataSummary, TensorSpec } from '../../datasets/index.ts'
 
 const LISTED_CLASSES = 10
 const MAX_NAME_COLUMNS = 24
-const STANDARDIZED = 'inputs: columns of numbers are standardized; other programs must do the same to use the model (docs/export.md)'
+const STANDARDIZED = 'inputs: columns of numbers are standardized; other programs must do the same to use the model (docs/train/export.md)'
 
 /** Formats a tensor's shape, as in `3×32×32`, with `any` for a size that varies. */
 export function shapeText({ shape }: TensorSpec): string {

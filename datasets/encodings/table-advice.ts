@@ -52,5 +52,5 @@ export function droppedColumnAdvice(name: string, values: Value[], isOnlyInput: 
   if (most(isNumber)) return `the file stores the numbers in ${quote(name)} as text; convert the column if they are quantities`
   const words = isOnlyInput ? 2 : SENTENCE_WORDS
   if (!most(text => text.split(/\s+/, words).length === words)) return undefined
-  return `to train on the text in ${quote(name)}, pass --tokenizer with a tokenizer.json file (docs/text.md)`
+  return `to train on the text in ${quote(name)}, pass --tokenizer with a tokenizer.json file (docs/data/text.md)`
 }

@@ -27,7 +27,7 @@ interface Call {
   reject(error: unknown): void
 }
 
-/** Decides one value per key by running the Paxos state machine and executing its effects. docs/consensus.md explains the protocol. */
+/** Decides one value per key by running the Paxos state machine and executing its effects. See docs/internals/consensus.md. */
 export class Agreement {
   readonly self: string
   readonly #ports: AgreementPorts

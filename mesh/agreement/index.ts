@@ -5,7 +5,7 @@
  * register. There is no leader and no global set of acceptors: the caller names the acceptors of a key, which are called its voters, and
  * usually reads them from the previous decision. Registers decide the trainers of a job's next generation and the owner of a fenced actor.
  *
- * docs/consensus.md explains the protocol and its invariants.
+ * docs/internals/consensus.md explains the protocol and its invariants.
  *
  * @example
  * import { createRng, systemClock } from '../../common/index.ts'

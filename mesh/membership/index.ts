@@ -5,7 +5,7 @@
  * Lifeguard (Dadgar, Phillips and Currey 2018). Every node runs the same code and has its own view. Views are eventually consistent, so
  * anything that needs a single answer uses consensus (mesh/agreement) instead.
  *
- * docs/membership.md explains the protocol and its invariants.
+ * docs/internals/membership.md explains the protocol and its invariants.
  *
  * @example
  * import { createRng, systemClock } from '../../common/index.ts'

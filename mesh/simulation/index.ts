@@ -3,7 +3,7 @@
  *
  * A deterministic simulator for protocol state machines. It runs in virtual time, and a run is reproducible from its seed. Machines can
  * crash, freeze, stall and have skewed clocks. Links can delay, lose, duplicate, reorder or hold messages, and can be cut in one or both
- * directions. Disks lose unsynced writes in a crash. The scenarios and checkers are in test/simulation/; see docs/simulation.md.
+ * directions. Disks lose unsynced writes in a crash. The scenarios and checkers are in test/simulation/; see docs/internals/simulation.md.
  *
  * @example
  * import { World, applyFault } from './index.ts'

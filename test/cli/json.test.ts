@@ -6,9 +6,9 @@ import { jobSpec } from '../../library/job-spec.ts'
 import { goodFiles, goodRun } from './fake-node.ts'
 import { TestWorld } from './world.ts'
 
-/** The keys that docs/json.md documents, by record type. Optional keys end in `?`. */
+/** The keys that docs/reference/json.md documents, by record type. Optional keys end in `?`. */
 function promised(): Map<string, string[]> {
-  const text = readFileSync(join(import.meta.dirname, '../../docs/json.md'), 'utf8')
+  const text = readFileSync(join(import.meta.dirname, '../../docs/reference/json.md'), 'utf8')
   const rows = text.split('\n').flatMap(line => {
     const [, type, , keys] = line.split('|').map(cell => cell.trim())
     if (type?.startsWith('`') !== true) return []

@@ -1,4 +1,4 @@
-// Runs the commands of docs/kubernetes.md against the cluster that kubernetes.ts describes.
+// Runs the commands of docs/deploy/kubernetes.md against the cluster that kubernetes.ts describes.
 import { existsSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
@@ -12,7 +12,7 @@ import { Kubernetes, kubernetesUnavailable, type Pod } from './kubernetes.ts'
 
 t.setTimeout(600_000)
 
-const page = readFileSync(join(root, 'docs/kubernetes.md'), 'utf8')
+const page = readFileSync(join(root, 'docs/deploy/kubernetes.md'), 'utf8')
 const commands = [...page.matchAll(/(?<!-->\n\n)```sh\n(.*?)\n```/gs)].flatMap(([, block]) => block.replace(/\\\n\s*/g, '').split('\n'))
 const TEMPLATE = 'helm template other deploy/helm/gradmesh'
 

@@ -210,7 +210,7 @@ t.test('inferred shapes match ONNX Runtime, and gradients match finite differenc
   }
 })
 
-t.test('every standard operator is in one class of docs/operators.md', async t => {
+t.test('every standard operator is in one class of docs/reference/operators.md', async t => {
   const read = (path: string) => readFileSync(new URL(path, import.meta.url), 'utf8')
   // The file has the names of the schemas in the default domain that `onnx.defs.get_all_schemas()` returns in ONNX 1.21.
   t.same(Object.values(operatorClasses).flat().sort(), read('./standard-operators.txt').trim().split(/\s+/).sort())
@@ -220,5 +220,9 @@ t.test('every standard operator is in one class of docs/operators.md', async t =
     [],
     'without a shape rule, an operator would be refused'
   )
-  t.equal(read('../../docs/operators.md'), operatorReference(), 'the page must be up to date; to regenerate it, run: npm run docs')
+  t.equal(
+    read('../../docs/reference/operators.md'),
+    operatorReference(),
+    'the page must be up to date; to regenerate it, run: npm run docs'
+  )
 })

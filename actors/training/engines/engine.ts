@@ -1,4 +1,4 @@
-/** The interface between a trainer and the code that runs its model. See docs/engines.md. */
+/** The interface between a trainer and the code that runs its model. See docs/internals/engines.md. */
 import type { DataBatch, DatasetInfo } from '../../../datasets/index.ts'
 import type { ModelContext, ModelFile, OpenedModel } from '../model/source.ts'
 import type { Optimizer, SchedulePosition } from '../optimizers/index.ts'

@@ -1,4 +1,4 @@
-/** Checks `--precision` and `--deterministic` against a job's strategy and a trainer's device. See docs/precision.md. */
+/** Checks `--precision` and `--deterministic` against a job's strategy and a trainer's device. See docs/train/precision.md. */
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import { strategyNamed } from '../strategies/index.ts'

@@ -1,5 +1,5 @@
 /*
- * A trainer's part in a change of generation, without I/O. docs/generations.md explains the whole protocol.
+ * A trainer's part in a change of generation, without I/O. docs/internals/generations.md explains the whole protocol.
  *
  * 1. Before a node votes on generation g, it has its trainers `freeze` with g and then `report`.
  * 2. The proposer chooses the state to resume from among those reports (`composeGroup`).

@@ -3,7 +3,7 @@
 initialReplicas: 2
 
 image:
-  # Required. No image is published; docs/containers.md explains how to build one.
+  # Required. No image is published; docs/deploy/containers.md explains how to build one.
   repository: ""
   # The default is the chart's appVersion.
   tag: ""

@@ -1,5 +1,5 @@
 /**
- * The rules of partitions. docs/durable-actors.md explains the design.
+ * The rules of partitions. docs/internals/durable-actors.md explains the design.
  *
  * The actors of a numerous type share the ownership records of a fixed number of partitions. A partition has an owner, voters and epochs,
  * exactly as a single actor does. Each of its actors is still replicated by itself, with the same state machines, so a new owner has

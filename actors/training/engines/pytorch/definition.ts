@@ -1,4 +1,4 @@
-/** The engine that trains a `torch.nn.Module` in a Python process. See docs/pytorch.md. */
+/** The engine that trains a `torch.nn.Module` in a Python process. See docs/train/pytorch.md. */
 import { createHash } from 'node:crypto'
 import { basename, join } from 'node:path'
 import { InvalidParametersError } from '../../../../common/index.ts'

@@ -9,7 +9,7 @@ const location = valueType((_, text) => {
 
 export const DATA_HELP =
   'a file, folder, glob pattern or URL (s3://, https://, webhdfs://) with a table, images, arrays or text, ' +
-  `or one of the built-in datasets ${BUILT_IN_NAMES.join(', ')} (docs/data.md)`
+  `or one of the built-in datasets ${BUILT_IN_NAMES.join(', ')} (docs/data/data.md)`
 
 /** The options that say how to read a dataset. Each becomes an option of the dataset's URI, so the URI alone describes the data. */
 export const readingOptions = group('Data', {
@@ -51,7 +51,7 @@ export const readingOptions = group('Data', {
     type: string(),
     value: '<preset>',
     to: 'data',
-    help: 'random transforms for training images, such as cifar or imagenet (docs/images.md)'
+    help: 'random transforms for training images, such as cifar or imagenet (docs/data/images.md)'
   },
   tokenizer: { type: location, value: '<file>', to: 'data', help: 'a Hugging Face tokenizer.json that splits text into tokens' },
   // The loss needs this label too, so it is a field of the specification as well.
@@ -62,7 +62,7 @@ export const readingOptions = group('Data', {
     help: 'leave this label, such as 255 or -100, out of the loss and the accuracy'
   },
   skipBad: { type: boolean, to: 'data', help: 'skip files and samples that cannot be read, and report how many' },
-  dataOption: { type: listOf(location), value: '<name=value>', help: "an option of the data's format (docs/data.md); may be repeated" }
+  dataOption: { type: listOf(location), value: '<name=value>', help: "an option of the data's format (docs/data/data.md); may be repeated" }
 })
 
 export const dataOptions = group('Data', {
@@ -80,6 +80,6 @@ export const dataOptions = group('Data', {
     implied: false,
     to: 'spec',
     onResume: 'reset',
-    help: 'serve the files of --data from this node to the other nodes (docs/storage.md)'
+    help: 'serve the files of --data from this node to the other nodes (docs/data/storage.md)'
   }
 })

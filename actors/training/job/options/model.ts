@@ -8,18 +8,18 @@ export const modelOptions = group('Model', {
     value: '<name|file>',
     to: 'spec',
     common: true,
-    help: 'a built-in model such as lenet (docs/models.md), an ONNX, YAML, JSON or Caffe (.prototxt) file, or a PyTorch module as FILE.py:FUNCTION'
+    help: 'a built-in model such as lenet (docs/train/models.md), an ONNX, YAML, JSON or Caffe (.prototxt) file, or a PyTorch module as FILE.py:FUNCTION'
   },
   solver: {
     type: string(),
     value: '<file>',
-    help: 'a Caffe solver, which sets the net, learning rate, iterations, tests and snapshots (docs/caffe.md)'
+    help: 'a Caffe solver, which sets the net, learning rate, iterations, tests and snapshots (docs/train/caffe.md)'
   },
   engine: {
     type: string(1, 64 - 'engine:'.length),
     value: '<name>',
     to: 'spec',
-    help: 'run the model with an engine that the nodes loaded with --engine-module (docs/engines.md)'
+    help: 'run the model with an engine that the nodes loaded with --engine-module (docs/internals/engines.md)'
   },
   weights: {
     type: string(0, 4096),
@@ -48,7 +48,7 @@ export const fineTuningOptions = group('Fine-tuning', {
     type: boolean,
     implied: false,
     to: 'spec',
-    help: "replace the model's last layer with one for the classes of the data (docs/fine-tuning.md)"
+    help: "replace the model's last layer with one for the classes of the data (docs/train/fine-tuning.md)"
   },
   freeze: {
     type: listOf(pattern, { max: 64 }),

@@ -44,7 +44,7 @@ export const lengthOptions = group('Length and batches', {
     type: boolean,
     implied: false,
     to: 'spec',
-    help: 'split --global-batch in proportion to the measured speed of the trainers (docs/balance.md)'
+    help: 'split --global-batch in proportion to the measured speed of the trainers (docs/train/balance.md)'
   }
 })
 
@@ -88,14 +88,14 @@ export const strategyOptions = group('Exchange between trainers', {
     default: 'allreduce',
     to: 'spec',
     common: true,
-    help: 'how trainers synchronize: a name such as gossip, auto to choose by measuring, or a plug-in (docs/strategies.md)'
+    help: 'how trainers synchronize: a name such as gossip, auto to choose by measuring, or a plug-in (docs/research/strategies.md)'
   },
   strategyOption: {
     type: settings,
     value: '<key=value>',
     to: 'spec',
     storedAs: 'strategyOptions',
-    help: 'set an option of the strategy (docs/strategies.md); may be repeated'
+    help: 'set an option of the strategy (docs/research/strategies.md); may be repeated'
   },
   codec: {
     type: string(),

@@ -22,7 +22,7 @@ export const optimizerOptions = group('Optimizer', {
     value: '<name|file>',
     defaultHelp: 'sgd',
     common: true,
-    help: `the optimizer: ${optimizerNames.join(', ')} or a plug-in (docs/optimizers.md)`
+    help: `the optimizer: ${optimizerNames.join(', ')} or a plug-in (docs/train/optimizers.md)`
   },
   optimizerOption: { type: settings, value: '<key=value>', help: 'give an optimizer setting that has no flag of its own; may be repeated' },
   momentum: {

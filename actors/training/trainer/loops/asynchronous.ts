@@ -41,7 +41,7 @@ interface Range {
 
 /**
  * Runs an asynchronous job, such as gossip or a parameter server, on one trainer. `#train` is the training loop. The sample ledger decides
- * what to train on, and the strategy decides when to compute, exchange and apply. docs/asynchronous.md explains both.
+ * what to train on, and the strategy decides when to compute, exchange and apply. docs/internals/asynchronous.md explains both.
  */
 export class AsynchronousSession implements TrainingLoop {
   /** Called when another trainer stops this one permanently. The promise resolves when that trainer is gone. */

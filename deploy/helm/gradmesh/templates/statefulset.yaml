@@ -1,7 +1,7 @@
 {{- $name := include "gradmesh.name" . }}
 {{- $ipv6 := eq .Values.ipFamily "IPv6" }}
 {{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- $repository := required "set image.repository to your gradmesh image; docs/containers.md explains how to build it" .Values.image.repository }}
+{{- $repository := required "set image.repository to your gradmesh image; docs/deploy/containers.md explains how to build it" .Values.image.repository }}
 {{- if eq (int .Values.ports.mesh) (int .Values.ports.http) }}
 {{- fail (printf "ports.mesh and ports.http are both %d; give two different ports" (int .Values.ports.mesh)) }}
 {{- end }}

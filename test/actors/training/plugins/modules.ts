@@ -1,6 +1,6 @@
 import { readFileSync } from 'node:fs'
 
-const guide = readFileSync(new URL('../../../../docs/plugins.md', import.meta.url), 'utf8')
+const guide = readFileSync(new URL('../../../../docs/research/plugins.md', import.meta.url), 'utf8')
 
 /** The files of the guide, by name. */
 export const guideFiles: Record<string, string> = Object.fromEntries(
