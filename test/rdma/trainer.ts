@@ -102,8 +102,7 @@ async function serve(steps: number): Promise<void> {
       {
         ...{ run, peers, reporter, logger, clock: systemClock, random: createRng(self), sharesMemory: false },
         initialState: { load: async () => run.fromSeed(), refreshBest: async () => {}, wrote() {} },
-        coordinator: { reportFault: (error, peer) => say({ failed: `${peer}: ${error.message}` }), reportUnreachable() {} },
-        roundCounts: async () => true
+        coordinator: { reportFault: (error, peer) => say({ failed: `${peer}: ${error.message}` }), reportUnreachable() {} }
       },
       new Generation(group, self)
     )

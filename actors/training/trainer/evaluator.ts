@@ -112,7 +112,7 @@ export async function exportRun(run: TrainingRun, parameters: Float32Array, { ac
       `the engine exported [${names.join(', ')}]; its main file must be called model.EXT, such as model.json`
     )
   }
-  // Nodes of release 0.1.0 refuse offers with other file names, but they know no job with an engine. ONNX has the description inside.
+  // An ONNX file has the description in its metadata.
   if (job.spec.engine === undefined) return names
   await writeAtomically(join(folder, DESCRIPTION_FILE), description)
   return [DESCRIPTION_FILE, ...names]

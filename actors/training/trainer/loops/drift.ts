@@ -79,22 +79,16 @@ export class DriftCheck {
     init.updateKinds?.announce(this.#kind)
   }
 
-  /**
-   * Finds out whether this rank is a follower.
-   *
-   * @returns false if a trainer of release 0.1.0 takes part. It cannot serve as the reference, so this rank must update on the host as well.
-   */
-  async begin(): Promise<boolean> {
+  /** Finds out whether this rank is a follower. */
+  async begin(): Promise<void> {
     const { updateKinds, peers } = this.#init
     const { record, rank, signal } = this.#generation
-    if (this.#kind === HOST || updateKinds === undefined) return true
+    if (this.#kind === HOST || updateKinds === undefined) return
     const trainers = record.members.map(member => member.trainer)
     const kinds = (await updateKinds.ask(trainers.toSpliced(rank, 1), signal)).toSpliced(rank, 0, this.#kind)
-    if (kinds.includes(undefined)) return false
     const reference = Math.max(0, kinds.indexOf(HOST))
     if (trainers[reference] !== peers.self && (this.#kind === DEVICE || this.#kind !== kinds[reference]))
       this.#reference = trainers[reference]
-    return true
   }
 
   /** Whether {@link check} has to run before the next step is computed. */

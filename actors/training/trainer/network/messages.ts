@@ -26,8 +26,8 @@ export type TrainerMessage =
   | DriftMessage
 
 /**
- * Release 0.1.0 knows the first five kinds, and must not be sent the others. `stop` and `stopped` are sent as `state` with a body, because
- * an asynchronous trainer of an earlier release ignores that kind.
+ * The first byte of a message is an index into this list. `stop` and `stopped` are sent as `state` with a body, which an asynchronous
+ * trainer of 0.2.0 ignores. An unknown kind would make it close the channel.
  */
 const kinds = ['strategy', 'state', 'ledger', 'final', 'weight', 'statistics', 'drift'] as const
 

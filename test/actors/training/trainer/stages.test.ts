@@ -31,8 +31,6 @@ interface Way {
   strategy?: string
   /** The default is `{ stages }`. */
   options?: JobRecord['spec']['strategyOptions']
-  /** Whether the other trainer is taken for one that can send counts with a round. */
-  counts?: boolean
 }
 
 interface Trained {
@@ -48,7 +46,7 @@ interface Trained {
 
 /** Trains the {@link STEPS} steps of an epoch in this process. */
 async function train(t: Test, way: Way): Promise<Trained> {
-  const { stages, sharesMemory, held = false, skipsSample = false, strategy = 'allreduce', options = { stages }, counts = true } = way
+  const { stages, sharesMemory, held = false, skipsSample = false, strategy = 'allreduce', options = { stages } } = way
   const { model = defaults.model } = way
   const pair = await Promise.all([createTrainer(), createTrainer()])
   const folder = await mkdtemp(join(tmpdir(), 'gradmesh-stages-'))
@@ -112,8 +110,7 @@ async function train(t: Test, way: Way): Promise<Trained> {
       const init: SynchronousInit = {
         ...{ run, peers, reporter, sharesMemory, logger: silentLogger, clock: systemClock, random: createRng(self) },
         initialState: { load: async () => run.fromSeed(), refreshBest: async () => {}, wrote() {} },
-        coordinator: { reportFault: done.reject, reportUnreachable() {} },
-        roundCounts: async () => counts
+        coordinator: { reportFault: done.reject, reportUnreachable() {} }
       }
       const session: SynchronousSession = new SynchronousSession(init, new Generation(group, self))
       await session.begin()
@@ -177,10 +174,4 @@ t.test('every synchronous strategy reports the samples behind its updates, not t
     const warning = `epoch 1 applied ${applied} samples, but the training set has ${SAMPLES}`
     t.same([committed, ...totals, ...warnings], [applied, applied, applied, warning], `${strategy} ${JSON.stringify(options)}`)
   }
-})
-
-t.test('rounds with a trainer that cannot send counts say that their numbers are not counted', async t => {
-  const { committed, warnings } = await train(t, { ...small, strategy: 'local-sgd', options: {}, counts: false })
-  t.equal(committed, SAMPLES)
-  t.match(warnings, [/release 0.1.0 cannot count samples/])
 })
