@@ -41,9 +41,13 @@ export class LedgerExecutor {
     return this.#state.phase === 'joining'
   }
 
-  /** Whether another trainer was working on a range when it was last heard from. */
+  /**
+   * Whether another trainer was working on a range when it was last heard from. One that has not been heard from counts as working, because
+   * its first claim is dropped if it arrives before this trainer has started, and the next may take a second.
+   */
   isBusy(trainer: string): boolean {
-    return (this.#state.claims.get(trainer)?.at.length ?? 0) > 0
+    const claim = this.#state.claims.get(trainer)
+    return claim === undefined ? this.#state.phase === 'running' : claim.at.length > 0
   }
 
   event(event: LedgerEvent): void {
