@@ -1,26 +1,12 @@
 // starts processes
 // Checks what the package ships. `npm run test:install` installs it for real.
 import { execFileSync } from 'node:child_process'
-import { globSync, readFileSync } from 'node:fs'
-import { dirname, join, posix } from 'node:path'
+import { globSync } from 'node:fs'
 import t from 'tap'
+import { root } from '../scripts/steps.ts'
+import { linksOf, read } from './docs/markdown.ts'
 
-const root = dirname(import.meta.dirname)
-const read = (path: string) => readFileSync(join(root, path), 'utf8')
-const withoutCodeBlocks = (markdown: string) => markdown.replace(/^ *```[\s\S]*?^ *```/gm, '')
-
-/** Returns the anchors that GitHub and npm give to the headings of a page. */
-function anchorsOf(page: string): string[] {
-  const headings = withoutCodeBlocks(read(page)).matchAll(/^#+ (.*)$/gm)
-  return Array.from(headings, ([, heading]) =>
-    heading
-      .toLowerCase()
-      .replace(/[^\p{L}\p{N} _-]/gu, '')
-      .replaceAll(' ', '-')
-  )
-}
-
-t.test('every link in a shipped page leads to a shipped file and heading', async t => {
+t.test('every link in a shipped page leads to a shipped file', async t => {
   const listing = execFileSync('npm', ['pack', '--dry-run', '--ignore-scripts', '--json', '--loglevel=error'], {
     cwd: root,
     encoding: 'utf8'
@@ -30,12 +16,8 @@ t.test('every link in a shipped page leads to a shipped file and heading', async
   t.ok(files.includes('docs/start/installation.md'), 'the package has its docs')
   const dead: string[] = []
   for (const page of files.filter(file => file.endsWith('.md'))) {
-    const prose = withoutCodeBlocks(read(page)).replace(/`[^`\n]*`/g, '')
-    for (const [, link] of prose.matchAll(/\]\((?!\w+:)([^)\s]+)\)/g)) {
-      const [path, anchor] = link.split('#')
-      const target = path === '' ? page : posix.join(posix.dirname(page), path).replace(/\/$/, '')
-      if (!files.some(file => file === target || file.startsWith(`${target}/`))) dead.push(`${page}: ${link} is not in the package`)
-      else if (anchor !== undefined && !anchorsOf(target).includes(anchor)) dead.push(`${page}: ${link} names no heading`)
+    for (const { written, target } of linksOf(page)) {
+      if (!files.some(file => file === target || file.startsWith(`${target}/`))) dead.push(`${page}: ${written} is not in the package`)
     }
   }
   t.same(dead, [])

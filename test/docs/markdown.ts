@@ -1,0 +1,90 @@
+// Reads the links, headings and code blocks of the Markdown pages.
+//
+// HTML comments on the lines above a code block say how the tests treat it:
+//
+//   <!-- file: NAME -->           The block is a file. A first line such as `// counter.ts` or `# net.py` says the same.
+//   <!-- given: CODE -->          This TypeScript declares what a fragment uses.
+//   <!-- not checked: REASON -->  code.test.ts leaves the block out.
+//   <!-- not tested: REASON -->   test/faults/pages.ts does not run the block.
+import { globSync, readFileSync } from 'node:fs'
+import { join, posix } from 'node:path'
+import { root } from '../../scripts/steps.ts'
+
+export interface Block {
+  page: string
+  /** The number of the line that opens the block. */
+  line: number
+  language: string
+  code: string
+  file: string | undefined
+  given: string
+  checked: boolean
+  tested: boolean
+}
+
+export interface Link {
+  written: string
+  /** The path from the root of the repository. */
+  target: string
+  anchor: string | undefined
+}
+
+const BLOCK = /^((?: *<!-- .* -->\n+)*)( *)```(\w*)\n([\s\S]*?)^ *```/gm
+const NOT_SOURCES = ['**/node_modules', 'dist', 'build', 'runs', 'docs/research/experiments/*/runs']
+
+export const read = (path: string): string => readFileSync(join(root, path), 'utf8')
+
+/** Returns the files of the repository that match a pattern, as paths from its root. */
+export const findFiles = (pattern: string): string[] => globSync(pattern, { cwd: root, exclude: NOT_SOURCES }).sort()
+
+export function blocksOf(page: string): Block[] {
+  const text = read(page)
+  return Array.from(text.matchAll(BLOCK), ({ 1: comments, 2: indent, 3: language, 4: indented, index }) => {
+    const comment = (name: string) => comments.match(new RegExp(`<!-- ${name}: (.*) -->`))?.[1]
+    const code = indented.replace(new RegExp(`^${indent}`, 'gm'), '')
+    return {
+      page,
+      line: text.slice(0, index + comments.length).split('\n').length,
+      language,
+      code,
+      file: comment('file') ?? code.match(/^(?:\/\/|#) ([\w-]+\.\w+)\n/)?.[1],
+      given: comment('given') ?? '',
+      checked: comment('not checked') === undefined,
+      tested: comment('not tested') === undefined
+    }
+  })
+}
+
+/** Returns the commands of a shell block, each on one line and without its comment. */
+export function commandsOf(block: Block): string[] {
+  const lines = block.code.replace(/\s*\\\n\s*/g, ' ').split('\n')
+  return lines.map(line => line.replace(/(^|\s+)# .*/, '')).filter(Boolean)
+}
+
+/** Returns the relative links and images of a page. */
+export function linksOf(page: string): Link[] {
+  const prose = read(page)
+    .replace(BLOCK, '')
+    .replace(/`[^`\n]*`/g, '')
+  return Array.from(prose.matchAll(/\]\((?!\w+:)([^)\s]+)\)/g), ([, written]) => {
+    const [path, anchor] = written.split('#')
+    return { written, anchor, target: path === '' ? page : posix.join(posix.dirname(page), path).replace(/\/$/, '') }
+  })
+}
+
+/** Returns the anchors that GitHub and npm give to the headings of a page. A repeated heading gets a number. */
+export function anchorsOf(page: string): Set<string> {
+  const anchors = new Set<string>()
+  for (const [, heading] of read(page)
+    .replace(BLOCK, '')
+    .matchAll(/^#+ (.*)$/gm)) {
+    const base = heading
+      .toLowerCase()
+      .replace(/[^\p{L}\p{N} _-]/gu, '')
+      .replaceAll(' ', '-')
+    let anchor = base
+    for (let repeats = 1; anchors.has(anchor); repeats++) anchor = `${base}-${repeats}`
+    anchors.add(anchor)
+  }
+  return anchors
+}
