@@ -8,8 +8,8 @@ import { homedir } from 'node:os'
 import { dirname, resolve } from 'node:path'
 import type { Command, Option } from 'commander'
 import { decodeText, InvalidParametersError, nearest } from '../common/index.ts'
-import { isRemote } from '../datasets/storage/location.ts'
-import { dataUri } from '../library/data-uri.ts'
+import { isRemote } from '../datasets/locations.ts'
+import { dataUri } from '../library/commands.ts'
 import type { World } from './context.ts'
 
 const MAX_FILE_BYTES = 1024 * 1024

@@ -1,5 +1,5 @@
 import { isFinal, type JobEvent, type JobStatus } from '../actors/training/service-types.ts'
-import { type FollowInit, followJob } from '../library/follow.ts'
+import { type FollowInit, followJob } from '../library/commands.ts'
 import { createView, type JobView, observe, progressLine } from './terminal/job-view.ts'
 import type { Output } from './terminal/output.ts'
 

@@ -9,9 +9,16 @@ import type { NodeService } from '../actors/training/service-types.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import { pick } from '../common/options/index.ts'
 import { count, percent, plain } from '../common/text/index.ts'
-import { isRemote } from '../datasets/storage/location.ts'
-import { DATA_FLAGS, type DataFlags, dataRoots, dataUri } from '../library/data-uri.ts'
-import { inferenceOptions, localOptions, resultOptions as runOptions } from '../library/run-options.ts'
+import { isRemote } from '../datasets/locations.ts'
+import {
+  DATA_FLAGS,
+  type DataFlags,
+  dataRoots,
+  dataUri,
+  inferenceOptions,
+  localOptions,
+  resultOptions as runOptions
+} from '../library/commands.ts'
 import type { Context } from './context.ts'
 import { findNode, otherNode } from './control/discover.ts'
 import { serveEmbedded } from './control/embedded.ts'

@@ -2,7 +2,7 @@
 import type { Option } from 'commander'
 import { InvalidParametersError, nearest } from '../common/index.ts'
 import { quote } from '../common/text/index.ts'
-import type { Point } from '../library/sweep/space.ts'
+import type { Point } from '../library/commands.ts'
 
 /** The flags of `mesh train` that concern a single run. `mesh sweep` lacks them or defines its own. */
 const SINGLE_RUN = ['json', 'node', 'name', 'out', 'resume', 'snapshot', 'detach', 'after', 'mlflow', 'min-accuracy']

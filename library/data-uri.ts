@@ -2,8 +2,7 @@ import { existsSync } from 'node:fs'
 import { dirname, resolve } from 'node:path'
 import { readingOptions } from '../actors/training/service-types.ts'
 import { type OptionValues, valuesFor } from '../common/options/index.ts'
-import { isRemote, toPath } from '../datasets/storage/location.ts'
-import { BUILT_IN_NAMES, joinUri, parseUri, type UriParts, withOptions } from '../datasets/uri.ts'
+import { BUILT_IN_NAMES, isRemote, joinUri, parseUri, toPath, type UriParts, withOptions } from '../datasets/locations.ts'
 
 export type DataFlags = OptionValues<typeof readingOptions>
 export const DATA_FLAGS = Object.keys(readingOptions) as (keyof DataFlags)[]

@@ -5,148 +5,12 @@ import { dirname, join, posix } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import t from 'tap'
 import ts from 'typescript'
+import { exemptions, modules } from './boundaries.ts'
 
 const root = dirname(dirname(fileURLToPath(import.meta.url)))
 
-/** What each module of the product may import besides itself; modules by the longest prefix of a path. */
-const modules: Record<string, string[]> = {
-  common: [],
-  'common/text': [],
-  'common/options': ['common'],
-  'common/protobuf': [],
-  disk: [],
-  native: ['common'],
-  models: ['common'],
-  datasets: ['common', 'common/text', 'native'],
-  mesh: ['common', 'common/protobuf', 'native'],
-  'mesh/simulation': ['common', 'native', 'mesh'],
-  'actors/runtime': ['common', 'common/protobuf', 'native', 'mesh'],
-  'actors/jobs': ['common/options', 'common', 'common/text', 'native', 'mesh', 'actors/runtime'],
-  'actors/training': ['common/options', 'common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'models', 'datasets'],
-  'actors/inference': ['common', 'common/text', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'models', 'datasets'],
-  'actors/node': ['common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'actors/inference'],
-  experiments: [
-    'actors/node',
-    'common',
-    'common/text',
-    'native',
-    'mesh',
-    'mesh/simulation',
-    'actors/runtime',
-    'actors/jobs',
-    'actors/training',
-    'models',
-    'datasets'
-  ],
-  library: [
-    'common/options',
-    'experiments',
-    'actors/node',
-    'common',
-    'common/text',
-    'native',
-    'mesh',
-    'actors/jobs',
-    'actors/training',
-    'actors/inference',
-    'models',
-    'datasets'
-  ],
-  web: ['library', 'actors/inference', 'common', 'common/text', 'actors/runtime', 'actors/jobs', 'actors/training'],
-  cli: [
-    'common/options',
-    'actors/node',
-    'library',
-    'actors/inference',
-    'web',
-    'common',
-    'common/text',
-    'experiments',
-    'native',
-    'mesh',
-    'actors/runtime',
-    'actors/jobs',
-    'actors/training',
-    'models',
-    'datasets'
-  ],
-  '.': [
-    'actors/node',
-    'library',
-    'actors/inference',
-    'web',
-    'common',
-    'experiments',
-    'native',
-    'mesh',
-    'actors/runtime',
-    'actors/jobs',
-    'actors/training',
-    'models',
-    'datasets'
-  ]
-}
-
 /** Folders that are not part of the product and may import anything; nothing of the product imports them. */
 const around = ['test', 'bench', 'examples', 'scripts']
-
-/** Imports past another module's index.ts, each with its reason. `from` and `to` are prefixes. */
-const deepImports: { from: string; to: string; reason: string }[] = [
-  {
-    from: 'cli/',
-    to: 'actors/training/service-types.ts',
-    reason: 'imports nothing itself: commands that only talk to a running node start without loading libp2p and ONNX Runtime'
-  },
-  { from: 'cli/', to: 'actors/jobs/version.ts', reason: 'the same; it reads one file' },
-  { from: 'cli/', to: 'library/', reason: 'the same' },
-  { from: 'library/', to: 'actors/', reason: 'the same' },
-  { from: 'library/', to: 'experiments/', reason: 'the same' },
-  { from: 'library/', to: 'datasets/', reason: 'the same' },
-  { from: 'library/', to: 'mesh/state/index.ts', reason: 'the same' },
-  { from: 'library/tracking/', to: 'native/kernels/checksum.ts', reason: 'the same' },
-  { from: 'web/', to: 'actors/inference/', reason: 'the same' },
-  { from: 'web/', to: 'actors/training/service-types.ts', reason: 'the same' },
-  { from: 'web/', to: 'actors/jobs/version.ts', reason: 'the same' },
-  { from: 'web/', to: 'actors/runtime/', reason: 'the same; it needs only addresses, handles and the encoding of values' },
-  { from: 'cli/control/', to: 'actors/runtime/calls/handle.ts', reason: 'the same' },
-  { from: 'cli/', to: 'web/', reason: 'the same; they need only the client of the control socket' },
-  { from: 'actors/inference/', to: 'actors/', reason: 'workers start without loading the code of a node' },
-  { from: 'actors/inference/', to: 'models/onnx/', reason: 'inference reads any ONNX file, not only a trainable one' },
-  { from: 'actors/inference/', to: 'datasets/', reason: 'it reads URIs and opens data' },
-  { from: 'actors/node/', to: 'actors/', reason: 'it assembles parts that are not in the public API of their modules' },
-  { from: 'cli/', to: 'actors/inference/', reason: 'commands start without loading ONNX Runtime' },
-  { from: 'actors/training/', to: 'actors/jobs/', reason: 'trainers and simulated runs start without loading the code of a node' },
-  { from: 'experiments/', to: 'actors/jobs/', reason: 'the same' },
-  { from: 'cli/', to: 'datasets/uri.ts', reason: 'commands start without loading the file formats' },
-  { from: 'cli/', to: 'datasets/storage/', reason: 'the same; they also transfer run folders' },
-  {
-    from: 'actors/training/shared-data/',
-    to: 'datasets/storage/',
-    reason: 'a node serves shared data, which is not part of the public API'
-  },
-  {
-    from: 'actors/training/job/options/',
-    to: 'datasets/storage/credentials.ts',
-    reason: 'commands start without loading the file formats'
-  },
-  { from: 'actors/training/', to: 'datasets/uri.ts', reason: 'it lists the built-in datasets' },
-  { from: 'cli/', to: 'experiments/', reason: 'each command loads only the part that it needs' },
-  { from: 'experiments/', to: 'actors/training/', reason: 'simulated runs start without loading libp2p' },
-  { from: 'experiments/', to: 'mesh/state/index.ts', reason: 'the same; it creates folders' },
-  { from: 'cli/', to: 'actors/runtime/deploy/bundle.ts', reason: 'the same; it bundles a module' },
-  { from: 'cli/', to: 'mesh/state/index.ts', reason: 'the same; it tells where state folders are' },
-  { from: 'cli/', to: 'mesh/admission/index.ts', reason: 'the same; it writes key files' },
-  {
-    from: 'actors/training/',
-    to: 'mesh/bulk/index.ts',
-    reason: "a trainer's process moves bulk bytes and nothing else of the mesh: it starts without loading libp2p"
-  },
-  { from: 'index.ts', to: 'web/serving/index.ts', reason: 'the HTTP API starts without loading the code that serves models' },
-  { from: 'index.ts', to: 'actors/training/plugins/api.ts', reason: 'the package exports exactly what a plug-in can import' },
-  { from: 'index.ts', to: 'common/errors.ts', reason: 'the package exports the errors but not the rest of common' },
-  { from: 'actors/training/plugins/load.ts', to: 'common/errors.ts', reason: 'the same, of the package as a plug-in sees it' },
-  { from: 'actors/runtime/sandbox/face.ts', to: 'common/errors.ts', reason: 'the same, of the package as deployed code sees it' }
-]
 
 /** What no protocol core may touch: its time, timers and randomness come from `env` and effects. */
 const forbiddenNames = new Set([
@@ -164,8 +28,9 @@ const forbiddenMembers = new Set(['Date.now', 'performance.now', 'Math.random', 
 const sources = list('**/*.{ts,tsx,mts,mjs,js}').filter(path => !path.endsWith('.d.mts'))
 const product = sources.filter(path => moduleOf(path) !== undefined)
 
-t.test('imports go downwards only, and to another module only through its index.ts', async t => {
+t.test('imports go downwards only, and to another module only through its entry points', async t => {
   const wrong: string[] = []
+  const bypasses = new Set<string>()
   for (const path of product) {
     const from = moduleOf(path) as string
     for (const specifier of importsOf(path)) {
@@ -178,12 +43,35 @@ t.test('imports go downwards only, and to another module only through its index.
       }
       if (to === from) continue
       // Every module may write files, except common, which does no I/O.
-      const allowed = to === 'disk' ? !from.startsWith('common') : modules[from]?.includes(to)
+      const allowed = to === 'disk' ? !from.startsWith('common') : modules[from]?.imports.includes(to)
       if (!allowed) wrong.push(`${path} imports ${target}: ${from} may not import ${to}`)
-      else if (target !== `${to}/index.ts` && !excused(path, target)) wrong.push(`${path} imports ${target} past ${to}/index.ts`)
+      else if (!entryPointsOf(to).includes(target)) bypasses.add(`${path} imports ${target}`)
     }
   }
   t.same(wrong, [])
+  const exempt = new Set(exemptions.map(([from, to]) => `${from} imports ${to}`))
+  const unlisted = [...bypasses].filter(pair => !exempt.has(pair))
+  const obsolete = [...exempt].filter(pair => !bypasses.has(pair))
+  t.same(unlisted, [], 'import one of the entry points that test/boundaries.ts declares')
+  t.same(obsolete, [], 'remove the exemptions that are no longer needed from test/boundaries.ts')
+})
+
+t.test('every entry point besides index.ts is imported by another module', async t => {
+  const imported = new Set<string>()
+  for (const path of product) {
+    const targets = importsOf(path).map(specifier => posix.join(posix.dirname(path), specifier))
+    for (const target of targets) if (moduleOf(target) !== moduleOf(path)) imported.add(target)
+  }
+  const declared = Object.keys(modules).flatMap(name => entryPointsOf(name).slice(1))
+  const unused = declared.filter(path => !imported.has(path))
+  t.same(unused, [])
+})
+
+t.test('light entry points load neither libp2p nor ONNX Runtime', async t => {
+  const light = Object.entries(modules).flatMap(([name, { light = [] }]) => light.map(file => `${name}/${file}`))
+  const loadsHeavyCode = (trail: string) => trail.endsWith(' → libp2p') || trail.endsWith(' → actors/training/onnx-runtime.ts')
+  t.same(trailsFrom(light).filter(loadsHeavyCode), [])
+  t.equal(trailsFrom(['mesh/index.ts', 'actors/inference/predictor.ts']).filter(loadsHeavyCode).length, 2, 'the check finds both')
 })
 
 t.test('there are no import cycles, not even between types', async t => {
@@ -316,8 +204,7 @@ function usedBy(path: string): Set<string> {
     if (!(ts.isImportDeclaration(node) || ts.isExportDeclaration(node)) || node.moduleSpecifier === undefined) continue
     const target = resolved(path, node.moduleSpecifier)
     const names = ts.isImportDeclaration(node) ? node.importClause?.namedBindings : node.exportClause
-    const typeOnly = ts.isImportDeclaration(node) ? node.importClause?.phaseModifier === ts.SyntaxKind.TypeKeyword : node.isTypeOnly
-    if (target === undefined || typeOnly) continue
+    if (target === undefined || isTypeOnly(node)) continue
     if (names === undefined || !(ts.isNamedImports(names) || ts.isNamedExports(names))) files.add(target)
     else for (const one of names.elements) if (!one.isTypeOnly) files.add(definedIn(target, (one.propertyName ?? one.name).text) ?? target)
   }
@@ -351,8 +238,29 @@ function resolved(path: string, specifier: ts.Expression): string | undefined {
   return text.startsWith('.') ? posix.normalize(posix.join(posix.dirname(path), text)) : undefined
 }
 
-function excused(path: string, target: string): boolean {
-  return deepImports.some(({ from, to }) => path.startsWith(from) && target.startsWith(to))
+/** Returns, for each file or package that loading `paths` loads, one chain of imports that leads to it. */
+function trailsFrom(paths: string[]): string[] {
+  const trails = new Map(paths.map(path => [path, path]))
+  // A map is walked with what is added to it on the way.
+  for (const [path, trail] of trails) {
+    if (moduleOf(path) === undefined) continue
+    for (const node of parse(path).statements) {
+      if (!(ts.isImportDeclaration(node) || ts.isExportDeclaration(node)) || node.moduleSpecifier === undefined) continue
+      const target = resolved(path, node.moduleSpecifier) ?? (node.moduleSpecifier as ts.StringLiteral).text
+      if (!isTypeOnly(node) && !trails.has(target)) trails.set(target, `${trail} → ${target}`)
+    }
+  }
+  return [...trails.values()]
+}
+
+function isTypeOnly(node: ts.ImportDeclaration | ts.ExportDeclaration): boolean {
+  return ts.isImportDeclaration(node) ? node.importClause?.phaseModifier === ts.SyntaxKind.TypeKeyword : node.isTypeOnly
+}
+
+/** Returns the paths of a module's entry points, with `index.ts` first. */
+function entryPointsOf(name: string): string[] {
+  const { entries = [], light = [] } = modules[name] ?? {}
+  return ['index.ts', ...entries, ...light].map(file => posix.join(name, file))
 }
 
 /** Returns the module that contains a path, or undefined for tests and tools. */

@@ -1,7 +1,7 @@
 // Converts the values of actors to and from JSON without loss, so that the output of `mesh state get` can be given to `mesh state set`.
 // A value that JSON lacks becomes an object with a single key, such as `{"$bytes":"AQI="}` or `{"$Set":[1,2]}`. An object that looks like
 // one of those is wrapped in `{"$object":…}`.
-import { TYPED_ARRAYS } from '../actors/runtime/value-tags.ts'
+import { TYPED_ARRAYS } from '../actors/runtime/client.ts'
 import { InvalidParametersError } from '../common/index.ts'
 
 interface Tag {

@@ -1,6 +1,6 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import type { DataBatch, DatasetInfo, Scaling, Tensor } from '../../datasets/index.ts'
-import { sampleSize } from '../../datasets/splits.ts'
+import { sampleSize } from '../../datasets/index.ts'
 import { fitted } from '../training/engines/feeds.ts'
 import { isJoinedRow, matchInputs } from '../training/model/inputs.ts'
 import type { OnnxModel } from './onnx-model.ts'

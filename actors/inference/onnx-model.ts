@@ -1,16 +1,16 @@
 import { create, toBinary } from '@bufbuild/protobuf'
 import { InvalidParametersError, MalformedError } from '../../common/index.ts'
-import { typeNames } from '../../models/onnx/constants.ts'
-import { packOnnx } from '../../models/onnx/file.ts'
-import { parse } from '../../models/onnx/load.ts'
 import {
   type GraphProto,
   type ModelProto,
   ModelProtoSchema,
   type NodeProto,
+  packOnnx,
+  parse,
+  typeNames,
   type ValueInfoProto,
   ValueInfoProtoSchema
-} from '../../models/onnx/pb/onnx_pb.ts'
+} from '../../models/onnx/format.ts'
 import type { TensorInfo } from './types.ts'
 
 /** Operators that at most rearrange their input. */

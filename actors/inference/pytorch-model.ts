@@ -12,12 +12,17 @@ import {
   type Tensor,
   type TensorSpec
 } from '../../datasets/index.ts'
-import { pythonIsMissing } from '../training/engines/pytorch/interpreter.ts'
-import { type LaunchInit, launch } from '../training/engines/pytorch/launch.ts'
+import type { PythonProcess } from '../training/engines/pytorch/index.ts'
+import {
+  type LaunchInit,
+  launch,
+  type OwnDataInfo,
+  ownDataset,
+  pythonIsMissing,
+  Staging,
+  samplesOf
+} from '../training/engines/pytorch/index.ts'
 import { codeFileName, isOwnData, PYTORCH_ENGINE, RESULT_FILE } from '../training/engines/pytorch/names.ts'
-import { type OwnDataInfo, ownDataset, samplesOf } from '../training/engines/pytorch/own-data.ts'
-import type { PythonProcess } from '../training/engines/pytorch/process.ts'
-import { Staging } from '../training/engines/pytorch/shared-memory.ts'
 import type { JobSpec } from '../training/service-types.ts'
 import type { InferenceSpec, OutputTensor } from './types.ts'
 

@@ -20,10 +20,8 @@ import {
   usable
 } from '../../mesh/index.ts'
 import { nativeReport } from '../../native/index.ts'
-import { inferenceKind } from '../inference/job/kind.ts'
-import { modelActor } from '../inference/model-actor.ts'
+import { inferenceKind, modelActor, servingKind } from '../inference/hosting.ts'
 import { Model } from '../inference/model-actor-type.ts'
-import { servingKind } from '../inference/serving/kind.ts'
 import { featuresOf, type JobKind, NodeAgent, RETENTION_FEATURE, version } from '../jobs/index.ts'
 import {
   Actors,
@@ -37,14 +35,9 @@ import {
   Runtime,
   type SpawnOptions
 } from '../runtime/index.ts'
-import { workingProviders } from '../training/engines/probe.ts'
-import { checkEngineModules } from '../training/engines/registry.ts'
-import { trainingKind } from '../training/job/kind.ts'
-import { RecentDelay } from '../training/recent-delay.ts'
+import { checkEngineModules, dividePorts, portWarnings, SharedData, trainingKind, workingProviders } from '../training/hosting.ts'
 import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../training/service-types.ts'
-import { SharedData } from '../training/shared-data/shared-data.ts'
-import { holdDeviceNow } from '../training/trainer/device-hold.ts'
-import { dividePorts, portWarnings } from '../training/trainer/network/bulk-ports.ts'
+import { holdDeviceNow, RecentDelay } from '../training/worker.ts'
 import { embeddedDevices } from './embedded-devices.ts'
 import { Service } from './service.ts'
 

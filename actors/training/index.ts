@@ -10,7 +10,8 @@
  */
 
 export { version } from '../jobs/version.ts'
-export { readSafetensors, writeSafetensors } from './checkpoint/safetensors.ts'
+export { encodeSafetensors, readSafetensors, type TypedTensor, writeSafetensors } from './checkpoint/safetensors.ts'
+export type { Codec } from './compression/codecs.ts'
 export type * from './engines/engine.ts'
 export { type ProbeReply, pinnedTo, type Trial, type TrialResult, tryProvider, tryTraining } from './engines/probe.ts'
 export { checkSpec } from './job/records.ts'

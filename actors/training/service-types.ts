@@ -6,7 +6,7 @@ import type { Logger } from '../../common/index.ts'
 import type { SpecFields } from '../../common/options/index.ts'
 import type { DataSummary } from '../../datasets/index.ts'
 import type { LinkReport, MeasureLinksOptions } from '../../mesh/index.ts'
-import type { JobKind } from '../jobs/kind.ts'
+import type { JobKind } from '../jobs/index.ts'
 import type {
   AnyJobStatus,
   CallOptions,
@@ -44,6 +44,7 @@ export { DEFAULT_PRIORITY, DEFAULT_SLICE, MAX_PRIORITY } from '../jobs/queue/lim
 export * from '../jobs/types.ts'
 export { causeOf, isDivergence, resumeFlags, withResumeAdvice } from './failure-message.ts'
 export * from './job/options/index.ts'
+export { modelFileName, weightsFileName } from './model/file-name.ts'
 export { parseSchedule, type Schedule, schedulePolicies, scheduleSettings } from './optimizers/schedules.ts'
 export { defaultOptimizer, type OptimizerSpec, optimizerNames, parseOptimizer, settingsOf } from './optimizers/settings.ts'
 export { isPlugin, pluginsOf } from './plugins/references.ts'

@@ -4,10 +4,8 @@ import { jobOptions, MAX_PRIORITY } from '../../actors/training/service-types.ts
 import { InvalidParametersError } from '../../common/index.ts'
 import { integer, number } from '../../common/options/index.ts'
 import { plain, quote, table, time } from '../../common/text/index.ts'
-import type { MeshOptions } from '../../experiments/compare/mesh/mesh-runs.ts'
-import type { Progress } from '../../experiments/compare/runner.ts'
-import type { Experiment, ExperimentSettings, RunSpec } from '../../experiments/compare/types.ts'
-import { dataUri } from '../../library/data-uri.ts'
+import type { CompareProgress, Experiment, ExperimentSettings, MeshOptions, RunSpec } from '../../experiments/index.ts'
+import { dataUri } from '../../library/commands.ts'
 import type { Context } from '../context.ts'
 import { flag, list, subcommand, text } from '../options.ts'
 import { printingJobs, resumable } from '../resumable.ts'
@@ -164,7 +162,7 @@ function nameOf({ label, delay, seed, lr, purpose }: RunSpec): string {
   return `${purpose === 'tune' ? 'tuning ' : ''}${label}, ${delay}, seed ${seed}, rate ${lr}`
 }
 
-function progressText({ phase, done, failed, running, total, left }: Progress): string {
+function progressText({ phase, done, failed, running, total, left }: CompareProgress): string {
   if (phase === 'reporting') return 'drawing the report'
   const what = phase === 'tuning' ? 'tuning' : 'runs'
   const parts = [`${what}: ${done} of ${total} done`, `${running} running`]

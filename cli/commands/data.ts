@@ -5,7 +5,7 @@ import { DATA_HELP, readingOptions } from '../../actors/training/service-types.t
 import { InvalidParametersError } from '../../common/index.ts'
 import { count, percent, plain, significant, table } from '../../common/text/index.ts'
 import type { DataSummary, SplitStatistics } from '../../datasets/index.ts'
-import { type DataFlags, dataUri } from '../../library/data-uri.ts'
+import { type DataFlags, dataUri } from '../../library/commands.ts'
 import type { Context } from '../context.ts'
 import { addFlags, flag, subcommand, text } from '../options.ts'
 import { className, dataLines, shapeText } from '../terminal/data-summary.ts'

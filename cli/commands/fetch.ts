@@ -4,7 +4,7 @@ import { type InferenceSpec, isInferenceJob } from '../../actors/inference/types
 import { causeOf } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
-import { RunFolder } from '../../library/run-folder.ts'
+import { RunFolder } from '../../library/commands.ts'
 import type { Context } from '../context.ts'
 import type { ControlClient } from '../control/client.ts'
 import { outputPath, resultOptions, showWritten } from '../inference-run.ts'

@@ -5,7 +5,7 @@ import type { FabricChoice, NodeStatus, StartNodeOptions } from '../../actors/tr
 import { InvalidParametersError } from '../../common/index.ts'
 import { integer, label, number, oneOf } from '../../common/options/index.ts'
 import { plain } from '../../common/text/index.ts'
-import { dataRoots } from '../../library/data-uri.ts'
+import { dataRoots } from '../../library/commands.ts'
 import type { HttpServer } from '../../web/index.ts'
 import { applyConfiguration } from '../configuration.ts'
 import type { Context, LocalNode } from '../context.ts'

@@ -1,6 +1,6 @@
 import { once } from 'node:events'
 import type { Command } from 'commander'
-import { endingOf } from '../../actors/inference/serving/served-model.ts'
+import { endingOf } from '../../actors/inference/serving/index.ts'
 import { jobOptions, type NodeService } from '../../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import { integer, pick } from '../../common/options/index.ts'

@@ -3,7 +3,7 @@ import { resolve } from 'node:path'
 import { Command } from 'commander'
 import { decodeText, InvalidParametersError } from '../../common/index.ts'
 import { integer } from '../../common/options/index.ts'
-import { stateFromJson, stateToJson } from '../../web/actor-state-json.ts'
+import { stateFromJson, stateToJson } from '../../web/client/index.ts'
 import type { Context } from '../context.ts'
 import { flag, nodeCommand } from '../options.ts'
 

@@ -4,11 +4,18 @@ import { type JobSpec, pluginsOf } from '../../actors/training/service-types.ts'
 import { InvalidParametersError, MAX_SLOTS } from '../../common/index.ts'
 import { integer, oneOf } from '../../common/options/index.ts'
 import { percent, plain, significant, table } from '../../common/text/index.ts'
-import { isRemote } from '../../datasets/storage/location.ts'
-import { prepareRun } from '../../library/prepare-run.ts'
-import { planRounds, type Round } from '../../library/sweep/halving.ts'
-import type { Metric, TrialRow } from '../../library/sweep/results.ts'
-import { gridPoints, MAX_TRIALS, type Point, parseDimension, randomPoints } from '../../library/sweep/space.ts'
+import { isRemote } from '../../datasets/locations.ts'
+import type { Metric, TrialRow } from '../../library/commands.ts'
+import {
+  gridPoints,
+  MAX_TRIALS,
+  type Point,
+  parseDimension,
+  planRounds,
+  prepareRun,
+  type Round,
+  randomPoints
+} from '../../library/commands.ts'
 import type { SweepOptions, SweepResult, Trial } from '../../library/sweep/sweep.ts'
 import { applyConfigurationFile } from '../configuration.ts'
 import type { Context } from '../context.ts'

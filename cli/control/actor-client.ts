@@ -1,4 +1,4 @@
-import { createHandle } from '../../actors/runtime/calls/handle.ts'
+import { createHandle } from '../../actors/runtime/client.ts'
 import type {
   ActorCallOptions,
   ActorService,
@@ -15,9 +15,8 @@ import type {
   StoredState,
   Told
 } from '../../actors/runtime/index.ts'
-import { stateFromJson, stateToJson } from '../../web/actor-state-json.ts'
-import { HttpCalls } from '../../web/client/actor-calls.ts'
-import type { Transport } from '../../web/client/transport.ts'
+import type { Transport } from '../../web/client/index.ts'
+import { HttpCalls, stateFromJson, stateToJson } from '../../web/client/index.ts'
 
 /** Implements the actor service by calling a node's control socket. */
 export class ActorClient implements ActorService {

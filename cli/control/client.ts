@@ -16,7 +16,7 @@ import {
   restoreNaN
 } from '../../actors/training/service-types.ts'
 import { NotFoundError, VersionError } from '../../common/index.ts'
-import { Transport } from '../../web/client/transport.ts'
+import { Transport } from '../../web/client/index.ts'
 import { ActorClient } from './actor-client.ts'
 
 /** Implements the node service by calling the control socket of a node in another process. */

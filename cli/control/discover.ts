@@ -1,7 +1,7 @@
 import { existsSync, readdirSync } from 'node:fs'
 import { isAbsolute, join, resolve } from 'node:path'
 import { InvalidParametersError, NotFoundError, UnreachableError } from '../../common/index.ts'
-import { EMBEDDED, SOCKET, socketPath } from '../../web/protocol.ts'
+import { EMBEDDED, SOCKET, socketPath } from '../../web/client/index.ts'
 import type { Output } from '../terminal/output.ts'
 import { ControlClient } from './client.ts'
 

@@ -1,5 +1,5 @@
 import { UnreachableError } from '../../common/index.ts'
-import { EMBEDDED } from '../../web/protocol.ts'
+import { EMBEDDED } from '../../web/client/index.ts'
 import type { NodeConnector } from '../../web/server.ts'
 import type { Context } from '../context.ts'
 import { type FoundNode, runningNodes } from './discover.ts'

@@ -1,7 +1,7 @@
 import { accessSync, constants } from 'node:fs'
 import { join } from 'node:path'
 import { makeFolder } from '../../mesh/state/index.ts'
-import { socketPath } from '../../web/protocol.ts'
+import { socketPath } from '../../web/client/index.ts'
 import type { Finding, Machine } from './finding.ts'
 
 /** Checks the folder that holds the state of this user's nodes. */

@@ -1,7 +1,7 @@
 import { readFileSync } from 'node:fs'
 import { resolve } from 'node:path'
 import { parse } from 'yaml'
-import { loadPlugins } from '../../actors/training/plugins/load.ts'
+import { loadPlugins } from '../../actors/training/plugins/index.ts'
 import { isPlugin, pluginName } from '../../actors/training/plugins/references.ts'
 import { type OptimizerSpec, parseOptimizer } from '../../actors/training/service-types.ts'
 import { decodeText, InvalidParametersError, MAX_TRAINERS, nearest } from '../../common/index.ts'

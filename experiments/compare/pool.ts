@@ -1,7 +1,7 @@
 import { extname } from 'node:path'
 import { Worker } from 'node:worker_threads'
 import { startOf } from '../../actors/runtime/index.ts'
-import { bundlesOf } from '../../actors/training/plugins/load.ts'
+import { bundlesOf } from '../../actors/training/plugins/index.ts'
 import { AbortedError } from '../../common/index.ts'
 import type { MetricLine } from './metrics-file.ts'
 import type { RunResult, RunSpec } from './types.ts'

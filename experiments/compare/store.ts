@@ -1,7 +1,7 @@
 import { createHash } from 'node:crypto'
 import { existsSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { bundlesOf } from '../../actors/training/plugins/load.ts'
+import { bundlesOf } from '../../actors/training/plugins/index.ts'
 import { checkFormatVersion, InvalidParametersError } from '../../common/index.ts'
 import { writeAtomicallySync } from '../../disk/index.ts'
 import { makeFolder } from '../../mesh/state/index.ts'

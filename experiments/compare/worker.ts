@@ -1,6 +1,6 @@
 import { parentPort } from 'node:worker_threads'
-import type { PluginBundle } from '../../actors/training/plugins/bundle.ts'
-import { loadBundle } from '../../actors/training/plugins/load.ts'
+import type { PluginBundle } from '../../actors/training/plugins/index.ts'
+import { loadBundle } from '../../actors/training/plugins/index.ts'
 import { MetricsFile } from './metrics-file.ts'
 import { simulatedRun } from './simulated-run.ts'
 import type { RunResult, RunSpec } from './types.ts'

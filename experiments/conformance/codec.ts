@@ -1,6 +1,5 @@
-import type { Codec } from '../../actors/training/compression/codecs.ts'
-import { Guard } from '../../actors/training/plugins/guard.ts'
-import { guardedCodec } from '../../actors/training/plugins/guarded.ts'
+import type { Codec } from '../../actors/training/index.ts'
+import { Guard, guardedCodec } from '../../actors/training/plugins/index.ts'
 import { normalFloats } from './quadratic.ts'
 
 const LENGTHS = [1, 7, 1000]

@@ -1,4 +1,4 @@
-import type { Guard } from '../../actors/training/plugins/guard.ts'
+import type { Guard } from '../../actors/training/plugins/index.ts'
 import {
   type Arena,
   type ExchangeStrategy,

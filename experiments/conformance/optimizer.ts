@@ -1,7 +1,11 @@
-import type { Optimizer } from '../../actors/training/optimizers/index.ts'
-import { createFromPlugin, type OptimizerPlugin, type OptimizerSettings } from '../../actors/training/optimizers/plugin.ts'
-import { Guard } from '../../actors/training/plugins/guard.ts'
-import { guardedOptimizer } from '../../actors/training/plugins/guarded.ts'
+import type { Optimizer } from '../../actors/training/index.ts'
+import {
+  createFromPlugin,
+  Guard,
+  guardedOptimizer,
+  type OptimizerPlugin,
+  type OptimizerSettings
+} from '../../actors/training/plugins/index.ts'
 import { lossAt, MINIMUM, SIZE, TENSORS } from './quadratic.ts'
 
 export interface CheckOptimizerOptions {

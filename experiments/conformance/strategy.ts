@@ -1,5 +1,4 @@
-import { Guard } from '../../actors/training/plugins/guard.ts'
-import { guardedStrategy } from '../../actors/training/plugins/guarded.ts'
+import { Guard, guardedStrategy } from '../../actors/training/plugins/index.ts'
 import { type ExchangeStrategy, overChannels, type StrategyOptions } from '../../actors/training/strategies/index.ts'
 import { AbortedError, InvalidParametersError } from '../../common/index.ts'
 import { type ChurnEvent, parseDelay, parseNetwork, type SimulationResult, simulate } from '../simulator/index.ts'

@@ -1,6 +1,6 @@
 import { resolve } from 'node:path'
 import { z } from 'zod'
-import { loadPlugins } from '../../actors/training/plugins/load.ts'
+import { loadPlugins } from '../../actors/training/plugins/index.ts'
 import { InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import {
   checkBackupWorkers,

@@ -1,6 +1,6 @@
 import type { Progress } from '../../actors/jobs/records.ts'
+import type { BatchSlices } from '../../actors/training/simulation.ts'
 import type { Range, StrategyEvent } from '../../actors/training/strategies/index.ts'
-import type { BatchSlices } from '../../actors/training/trainer/loops/batch-slices.ts'
 import type { Rng } from '../../common/index.ts'
 import type { Accounts } from './accounts.ts'
 import type { Delays } from './delays.ts'

@@ -1,6 +1,6 @@
-import type { Callable, CallTarget } from '../../actors/runtime/calls/handle.ts'
+import type { Callable, CallTarget } from '../../actors/runtime/client.ts'
+import { decodeValue, encodeValue } from '../../actors/runtime/client.ts'
 import type { CallOptions, Emitted, StreamOptions } from '../../actors/runtime/index.ts'
-import { decodeValue, encodeValue } from '../../actors/runtime/values.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { stateFromJson } from '../actor-state-json.ts'
 import { CBOR, JSON_LINES, MAX_RESPONSE_BYTES } from '../protocol.ts'

@@ -1,4 +1,4 @@
-import { createHandle } from '../../actors/runtime/calls/handle.ts'
+import { createHandle } from '../../actors/runtime/client.ts'
 import type { ActorService } from '../../actors/runtime/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { HttpCalls } from './actor-calls.ts'

@@ -3,8 +3,8 @@
  * with its binary tensor extension.
  */
 import { z } from 'zod'
-import { type ElementType, fromRaw, type RawTensor, type Tensors, toRaw } from '../../actors/inference/serving/tensors.ts'
-import type { Signature } from '../../actors/inference/serving/types.ts'
+import type { Signature } from '../../actors/inference/serving/index.ts'
+import { type ElementType, fromRaw, type RawTensor, type Tensors, toRaw } from '../../actors/inference/serving/index.ts'
 import type { TensorInfo } from '../../actors/inference/types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 

@@ -1,6 +1,6 @@
 import type { Hono } from 'hono'
 import pLimit from 'p-limit'
-import type { ServedModel } from '../../actors/inference/serving/served-model.ts'
+import type { ServedModel } from '../../actors/inference/serving/index.ts'
 import { version } from '../../actors/jobs/version.ts'
 import { InvalidParametersError, NotFoundError, OverloadedError } from '../../common/index.ts'
 import { type Env, type RequestContext, rawBody } from '../http.ts'

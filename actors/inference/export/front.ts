@@ -1,5 +1,5 @@
 import { createGraph, type DataType, type Dim, type GraphNode, type Tensor } from '../../../models/index.ts'
-import { typeNumbers } from '../../../models/onnx/constants.ts'
+import { typeNumbers } from '../../../models/onnx/format.ts'
 
 /** Begins the name of each value that the preprocessing adds to a model. */
 export const PREFIX = 'preprocessing/'

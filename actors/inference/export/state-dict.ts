@@ -1,14 +1,9 @@
 // Recovers the `state_dict` of the PyTorch module that a trained model was exported from.
 import { InvalidParametersError, MalformedError } from '../../../common/index.ts'
 import type { DataType, Tensor } from '../../../models/index.ts'
-import { typeNumbers } from '../../../models/onnx/constants.ts'
-import { decodeTensor } from '../../../models/onnx/decode.ts'
-import { parse } from '../../../models/onnx/load.ts'
-import type { GraphProto, ModelProto, TensorProto } from '../../../models/onnx/pb/onnx_pb.ts'
-import { moduleOf } from '../../../models/onnx/recover/older-exporter.ts'
-import { recordOf } from '../../../models/onnx/recover/record.ts'
-import { moduleTensors, signatureOf } from '../../../models/onnx/torch.ts'
-import type { TypedTensor } from '../../training/checkpoint/safetensors.ts'
+import type { GraphProto, ModelProto, TensorProto } from '../../../models/onnx/format.ts'
+import { decodeTensor, moduleOf, moduleTensors, parse, recordOf, signatureOf, typeNumbers } from '../../../models/onnx/format.ts'
+import type { TypedTensor } from '../../training/index.ts'
 
 const DTYPES: Partial<Record<DataType, string>> = {
   ...{ float16: 'F16', bfloat16: 'BF16', float32: 'F32', float64: 'F64', bool: 'BOOL' },

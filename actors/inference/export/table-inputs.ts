@@ -1,8 +1,7 @@
 // Expresses the table encoding and its cleaning as ONNX nodes.
-import { type CellRules, cellRules, cleanText, NO_ELEMENT, spellingsOf } from '../../../datasets/encodings/cleaning.ts'
-import { type DateColumn, SECONDS_PER_DAY } from '../../../datasets/encodings/dates.ts'
-import type { CategoryColumn, TableColumn, TableSettings } from '../../../datasets/encodings/table.ts'
-import type { Cleaning } from '../../../datasets/index.ts'
+
+import type { CategoryColumn, Cleaning, TableColumn, TableSettings } from '../../../datasets/index.ts'
+import { type CellRules, cellRules, cleanText, type DateColumn, NO_ELEMENT, SECONDS_PER_DAY, spellingsOf } from '../../../datasets/index.ts'
 import type { DataType } from '../../../models/index.ts'
 import type { Front } from './front.ts'
 

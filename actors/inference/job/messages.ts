@@ -1,5 +1,5 @@
 import type { DataFolders } from '../../../datasets/index.ts'
-import type { Remedy, WorkerInit } from '../../jobs/worker.ts'
+import type { Remedy, WorkerInit } from '../../jobs/index.ts'
 
 /** The arguments of an inference worker and of its compute thread. */
 export interface InferenceInit extends WorkerInit {

@@ -1,15 +1,21 @@
 import { copyFile, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
-import { checkTestedData } from '../../../datasets/changed-data.ts'
-import { type DataBatch, type DataFolders, type Dataset, type ModelDescription, openInBackground } from '../../../datasets/index.ts'
-import { sampleSize } from '../../../datasets/splits.ts'
+import {
+  checkTestedData,
+  type DataBatch,
+  type DataFolders,
+  type Dataset,
+  type ModelDescription,
+  openInBackground,
+  sampleSize
+} from '../../../datasets/index.ts'
 import { MAX_PARTS } from '../../jobs/coordinator/parts.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { startOf } from '../../runtime/index.ts'
+import { checkOwnDataOptions } from '../../training/engines/pytorch/index.ts'
 import { isOwnData, PYTORCH_ENGINE } from '../../training/engines/pytorch/names.ts'
-import { checkOwnDataOptions } from '../../training/engines/pytorch/own-data.ts'
-import { NEW_TABLES_FEATURE } from '../../training/job/features.ts'
+import { NEW_TABLES_FEATURE } from '../../training/hosting.ts'
 import { feedsOf } from '../feeds.ts'
 import { findPytorchRun, PytorchModel, type PytorchRun, type PytorchSettings } from '../pytorch-model.ts'
 import { interpret, keptColumns, type ScoresInfo } from '../scores.ts'

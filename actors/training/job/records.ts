@@ -2,7 +2,7 @@
 import { z } from 'zod'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { specShape, withoutImplied } from '../../../common/options/index.ts'
-import { withOptions } from '../../../datasets/uri.ts'
+import { withOptions } from '../../../datasets/locations.ts'
 import { blockSchema, jobRecordCodec, jobRecordFields, parseSpec } from '../../jobs/records.ts'
 import { parseOptimizer, parseSchedule } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'

@@ -12,7 +12,7 @@ import {
   resplitWarning,
   summarize
 } from '../../../datasets/index.ts'
-import { BUILT_IN_NAMES } from '../../../datasets/uri.ts'
+import { BUILT_IN_NAMES } from '../../../datasets/locations.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { type Block, samplesOf, trainersOf } from '../../jobs/records.ts'
 import { startOf } from '../../runtime/index.ts'

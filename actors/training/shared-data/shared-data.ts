@@ -3,14 +3,22 @@ import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { invariant, MalformedError, NotFoundError } from '../../../common/index.ts'
-import { BLOCK_BYTES, BlockCache, cacheKey, cacheSizeOf } from '../../../datasets/storage/block-cache.ts'
-import { LocalStorage } from '../../../datasets/storage/local.ts'
-import { servedFileAt, sharedKey } from '../../../datasets/storage/shared/manifest.ts'
-import { type SharedDataProvider, type SharedJob, serveTrainers } from '../../../datasets/storage/shared/socket.ts'
-import type { FileEntry, StorageOptions } from '../../../datasets/storage/types.ts'
+import type { FileEntry, StorageOptions } from '../../../datasets/index.ts'
+import {
+  BLOCK_BYTES,
+  BlockCache,
+  cacheKey,
+  cacheSizeOf,
+  LocalStorage,
+  type SharedDataProvider,
+  type SharedJob,
+  servedFileAt,
+  serveTrainers,
+  sharedKey
+} from '../../../datasets/storage/shared/index.ts'
 import { writeAtomically } from '../../../disk/index.ts'
-import type { AgentContext, LocalJob } from '../../jobs/agent/local-job.ts'
-import { nodesSupporting } from '../../jobs/compatibility.ts'
+import type { AgentContext, LocalJob } from '../../jobs/index.ts'
+import { nodesSupporting } from '../../jobs/index.ts'
 import { decodeOrUndefined } from '../../jobs/records.ts'
 import { BLOCK_PROTOCOL, BlockFetcher, type BlockRequest, dataOf, HAVE_PROTOCOL, requestSchema, signBlock } from './block-fetcher.ts'
 

@@ -1,5 +1,5 @@
 import type { DataFolders } from '../../../datasets/index.ts'
-import type { GenerationCalls, WorkerCalls, WorkerInit } from '../../jobs/worker.ts'
+import type { GenerationCalls, WorkerCalls, WorkerInit } from '../../jobs/index.ts'
 import { moduleUrl, processActor } from '../../runtime/index.ts'
 import type { FabricChoice } from '../service-types.ts'
 import type { BulkPorts } from './network/bulk-ports.ts'

@@ -1,6 +1,6 @@
 import type { Logger } from '../../../common/index.ts'
 import { Node, type NodeCalls } from '../../jobs/actors.ts'
-import type { Remedy, WorkerNotice } from '../../jobs/worker.ts'
+import type { Remedy, WorkerNotice } from '../../jobs/index.ts'
 import type { Handle, ProcessContext } from '../../runtime/index.ts'
 import type { TrainerInit } from './definition.ts'
 

@@ -1,6 +1,5 @@
 import { boolean, group, integer, listOf, number, string, valueType } from '../../../../common/options/index.ts'
-import { refuseCredentials } from '../../../../datasets/storage/credentials.ts'
-import { BUILT_IN_NAMES } from '../../../../datasets/uri.ts'
+import { BUILT_IN_NAMES, refuseCredentials } from '../../../../datasets/locations.ts'
 
 const location = valueType((_, text) => {
   refuseCredentials(text)

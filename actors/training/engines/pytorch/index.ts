@@ -1,0 +1,7 @@
+/** Starts the PyTorch engine and exchanges tensors with it. */
+
+export { checkPython, pythonIsMissing } from './interpreter.ts'
+export { type LaunchInit, launch } from './launch.ts'
+export { checkOwnDataOptions, type OwnDataInfo, ownDataset, samplesOf } from './own-data.ts'
+export type { PythonProcess } from './process.ts'
+export { Staging } from './shared-memory.ts'

@@ -1,0 +1,13 @@
+/** What the commands share with the library. This entry point loads neither libp2p nor ONNX Runtime. */
+export { chooseStrategy, withChoice } from './auto-strategy.ts'
+export { DATA_FLAGS, type DataFlags, dataRoots, dataUri } from './data-uri.ts'
+export { type FollowInit, followJob, type JobSource } from './follow.ts'
+export { type MeasureOptions, networkOf, sampleLinks, timeSteps } from './measure-mesh.ts'
+export { checkAccuracy, prepareRun, type RunFlags } from './prepare-run.ts'
+export { RunFolder } from './run-folder.ts'
+export { inferenceOptions, localOptions, resultOptions, trainOptions } from './run-options.ts'
+export { RunRecorder } from './run-recorder.ts'
+export { planRounds, type Round } from './sweep/halving.ts'
+export type { Metric, TrialRow } from './sweep/results.ts'
+export { gridPoints, MAX_TRIALS, type Point, parseDimension, randomPoints } from './sweep/space.ts'
+export { TENSORBOARD } from './tracking/tensorboard.ts'
