@@ -1,8 +1,8 @@
 import t from 'tap'
 import { type Codec, codecNamed } from '../../actors/training/compression/codecs.ts'
 import { type OptimizerPlugin, segmentOptimizer } from '../../actors/training/optimizers/plugin.ts'
-import type { SegmentUpdate } from '../../actors/training/optimizers/segments.ts'
 import { type ExchangeStrategy, type StrategyEffect, type StrategyEvent, strategyNamed } from '../../actors/training/strategies/index.ts'
+import type { SegmentUpdate } from '../../actors/training/toolkit/segments.ts'
 import { checkCodec, checkOptimizer, checkStrategy } from '../../experiments/conformance/index.ts'
 
 const steps = 60

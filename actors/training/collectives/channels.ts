@@ -1,4 +1,4 @@
-import type { Range } from '../strategies/strategy.ts'
+import type { Range } from '../exchange/strategy.ts'
 import type { Collective, CollectiveBackend, CollectiveInit, CollectiveListener } from './collective.ts'
 import { type Action, type Algorithm, sliceBounds } from './schedules.ts'
 

@@ -1,4 +1,4 @@
-import type { AllreduceSpec, ExecutorEffect } from '../strategies/strategy.ts'
+import type { AllreduceSpec, ExecutorEffect } from '../exchange/strategy.ts'
 import type { Algorithm } from './schedules.ts'
 
 /**

@@ -1,5 +1,5 @@
 import { type Coding, decode, encode, encoderStateRange, encoderStateSize, maxPayloadSize, payloadSize } from '../compression/coding.ts'
-import type { ArenaSizes, Range, StrategyEffect } from '../strategies/strategy.ts'
+import type { ArenaSizes, Range, StrategyEffect } from '../exchange/strategy.ts'
 import type { Reducer, ReducerInit, ReductionOptions } from './reducer.ts'
 
 const plain: Coding = { codec: 'none', feedback: false, correction: 0, warmUp: 0 }

@@ -1,5 +1,5 @@
 import type { Coding } from '../compression/coding.ts'
-import type { Arena, Group, StrategyEffect } from '../strategies/strategy.ts'
+import type { Arena, Group, StrategyEffect } from '../exchange/strategy.ts'
 
 /**
  * Combines one array per rank into a result that is bitwise identical on all ranks, once per round. All synchronous strategies use it,

@@ -1,5 +1,5 @@
 import { type Env, invariant } from '../../../common/index.ts'
-import type { ArenaSizes, ExchangeStrategy, ExecutorEffect, Group, GroupLayout, StrategyEvent } from '../strategies/strategy.ts'
+import type { ArenaSizes, ExchangeStrategy, ExecutorEffect, Group, GroupLayout, StrategyEvent } from '../exchange/strategy.ts'
 import { channelBackend, receiveBufferSize } from './channels.ts'
 import type { Collective, CollectiveBackend } from './collective.ts'
 import { algorithmNamed, reductionShapeOf } from './schedules.ts'

@@ -1,6 +1,6 @@
 import { codecNamed } from '../compression/codecs.ts'
 import { type Coding, decode, encode, encoderStateRange } from '../compression/coding.ts'
-import type { ArenaSizes, Range, StrategyEffect } from '../strategies/strategy.ts'
+import type { ArenaSizes, Range, StrategyEffect } from '../exchange/strategy.ts'
 import type { Reducer, ReducerInit, ReductionOptions } from './reducer.ts'
 import { sliceBounds } from './schedules.ts'
 

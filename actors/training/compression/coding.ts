@@ -1,6 +1,6 @@
 import { InvalidParametersError } from '../../../common/index.ts'
-import { booleanOption, integerOption, numberOption } from '../strategies/options.ts'
-import type { Range, StrategyEffect, StrategyOptions } from '../strategies/strategy.ts'
+import { booleanOption, integerOption, numberOption } from '../exchange/options.ts'
+import type { Range, StrategyEffect, StrategyOptions } from '../exchange/strategy.ts'
 import { codecNamed } from './codecs.ts'
 
 /**

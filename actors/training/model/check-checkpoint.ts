@@ -8,7 +8,7 @@ import { RESULT_FILE } from '../engines/pytorch/names.ts'
 import { createOptimizer, type Optimizer, type OptimizerSpec } from '../optimizers/index.ts'
 import { isPlugin } from '../plugins/references.ts'
 import { type Layouts, tensorsOf, usageSize } from '../trainer/arenas.ts'
-import { firstNonFinite } from '../trainer/divergence.ts'
+import { firstNonFinite } from '../trainer/run/divergence.ts'
 
 /** A checkpoint that a job will resume from. */
 export interface CheckpointRequest {

@@ -2,10 +2,10 @@ import { InvalidParametersError } from '../../../common/index.ts'
 import type { Dataset, Split } from '../../../datasets/index.ts'
 import { pickSamples } from '../engines/accumulate.ts'
 import type { Batch, Engine } from '../engines/engine.ts'
+import { balancedBatchSizes, evaluationBatchSizes, trainingBatchSizes } from '../job/batch-sizes.ts'
 import type { JobSpec } from '../service-types.ts'
 import type { StrategyTraits } from '../strategies/index.ts'
 import { createArenas, initializeParameters } from '../trainer/arenas.ts'
-import { balancedBatchSizes, evaluationBatchSizes, trainingBatchSizes } from '../trainer/batches.ts'
 
 /** A trial reads at most this many samples, and this many numbers, from each split. Larger batches repeat the samples. */
 const MAX_SAMPLES = 64

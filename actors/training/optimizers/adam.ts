@@ -1,6 +1,6 @@
-import type { Floats, UpdateKernels } from './kernels.ts'
-import type { Optimizer, OptimizerLayout } from './optimizer.ts'
-import { optimizerOf, power } from './segments.ts'
+import type { Floats, UpdateKernels } from '../toolkit/kernels.ts'
+import type { Optimizer, OptimizerLayout } from '../toolkit/optimizer.ts'
+import { optimizerOf, power } from '../toolkit/segments.ts'
 import type { AdamSpec } from './settings.ts'
 
 /**

@@ -1,6 +1,6 @@
-import type { Floats, UpdateKernels } from './kernels.ts'
-import type { Optimizer, OptimizerLayout } from './optimizer.ts'
-import { optimizerOf } from './segments.ts'
+import type { Floats, UpdateKernels } from '../toolkit/kernels.ts'
+import type { Optimizer, OptimizerLayout } from '../toolkit/optimizer.ts'
+import { optimizerOf } from '../toolkit/segments.ts'
 import type { AdadeltaSpec, AdagradSpec, RmspropSpec } from './settings.ts'
 
 /**

@@ -1,5 +1,5 @@
-import type { Floats, UpdateKernels } from './kernels.ts'
-import type { Optimizer, OptimizerLayout } from './optimizer.ts'
+import type { Floats, UpdateKernels } from '../toolkit/kernels.ts'
+import type { Optimizer, OptimizerLayout } from '../toolkit/optimizer.ts'
 
 /**
  * Adds gradient clipping to an optimizer. If the global L2 norm of the mean gradient exceeds `limit`, the gradient is scaled down to that

@@ -1,7 +1,7 @@
 import { combine } from '../../../native/index.ts'
-import { hostKernels } from './kernels.ts'
-import type { Optimizer, OptimizerLayout } from './optimizer.ts'
-import { optimizerOf } from './segments.ts'
+import { hostKernels } from '../toolkit/kernels.ts'
+import type { Optimizer, OptimizerLayout } from '../toolkit/optimizer.ts'
+import { optimizerOf } from '../toolkit/segments.ts'
 import type { OptimizerSpec } from './settings.ts'
 
 /**

@@ -1,7 +1,7 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import { nameMatcher } from '../../../models/index.ts'
-import type { Floats } from './kernels.ts'
-import type { Optimizer, OptimizerLayout, StatePart } from './optimizer.ts'
+import type { Floats } from '../toolkit/kernels.ts'
+import type { Optimizer, OptimizerLayout, StatePart } from '../toolkit/optimizer.ts'
 import type { OptimizerGroup, OptimizerSpec } from './settings.ts'
 
 /** Adjacent parameters of one group, with their own optimizer and state. */

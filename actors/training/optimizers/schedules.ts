@@ -1,5 +1,5 @@
 import { InvalidParametersError } from '../../../common/index.ts'
-import { power } from './segments.ts'
+import { power } from '../toolkit/segments.ts'
 
 /** Linear warm-up, for any policy. While i < steps, the learning rate is multiplied by from + (1 − from)·i/steps. */
 export interface WarmUp {

@@ -1,7 +1,7 @@
 import { SGD_FORMS } from '../../../native/index.ts'
-import type { Floats, UpdateKernels } from './kernels.ts'
-import type { Optimizer, OptimizerLayout } from './optimizer.ts'
-import { optimizerOf } from './segments.ts'
+import type { Floats, UpdateKernels } from '../toolkit/kernels.ts'
+import type { Optimizer, OptimizerLayout } from '../toolkit/optimizer.ts'
+import { optimizerOf } from '../toolkit/segments.ts'
 import type { SgdSpec } from './settings.ts'
 
 /**

@@ -8,12 +8,9 @@ export { topK } from '../../../native/index.ts'
 export { interruptedRound, type Reducer, type ReducerInit, type ReducerLayout, type ReductionOptions } from '../collectives/reducer.ts'
 export { createReducer, parseReductionOptions, reducerAllreduces, reducerSizes, reductionOptionNames } from '../collectives/reduction.ts'
 export { type Codec, codecNamed, type Encoding } from '../compression/codecs.ts'
-export { type Matrix, matricesOf, type ProductShape } from '../compression/matrices.ts'
-export type { OptimizerLayout, StatePart, Update } from '../optimizers/optimizer.ts'
-export { type OptimizerPlugin, type OptimizerSettings, segmentOptimizer } from '../optimizers/plugin.ts'
-export { power as integerPower, type Segment, type SegmentUpdate } from '../optimizers/segments.ts'
-export { otherTrainers, rankedTrainers } from '../strategies/members.ts'
-export { booleanOption, checkOptionNames, choiceOption, type Interval, integerOption, numberOption } from '../strategies/options.ts'
+export { type Matrix, matricesOf, type ProductShape } from '../exchange/matrices.ts'
+export { otherTrainers, rankedTrainers } from '../exchange/members.ts'
+export { booleanOption, checkOptionNames, choiceOption, type Interval, integerOption, numberOption } from '../exchange/options.ts'
 export type {
   AllreduceSpec,
   Arena,
@@ -26,6 +23,9 @@ export type {
   StrategyEffect,
   StrategyEvent,
   StrategyOptions
-} from '../strategies/strategy.ts'
-export { type Outer, type Round, rounds } from '../strategies/sync/rounds.ts'
+} from '../exchange/strategy.ts'
+export { type OptimizerPlugin, type OptimizerSettings, segmentOptimizer } from '../optimizers/plugin.ts'
+export type { OptimizerLayout, StatePart, Update } from '../toolkit/optimizer.ts'
+export { type Outer, type Round, rounds } from '../toolkit/rounds.ts'
+export { power as integerPower, type Segment, type SegmentUpdate } from '../toolkit/segments.ts'
 export { matmul } from './matmul.ts'

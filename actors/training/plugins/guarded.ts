@@ -1,10 +1,10 @@
 /** Checks what a plug-in exports, and wraps it so that its code runs under a {@link Guard} and its results are checked too. */
 import { GradmeshError } from '../../../common/index.ts'
 import type { Codec } from '../compression/codecs.ts'
-import type { Optimizer } from '../optimizers/optimizer.ts'
+import type { ExchangeStrategy, StrategyEffect } from '../exchange/strategy.ts'
 import type { OptimizerPlugin } from '../optimizers/plugin.ts'
 import { type ArithmeticEffect, isArithmetic } from '../strategies/arithmetic.ts'
-import type { ExchangeStrategy, StrategyEffect } from '../strategies/strategy.ts'
+import type { Optimizer } from '../toolkit/optimizer.ts'
 import { firstLine, type Guard } from './guard.ts'
 
 /** The type of each member that an object must have. `count` is an integer of at least 0. */

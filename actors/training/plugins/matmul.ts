@@ -9,7 +9,7 @@
  */
 import { formulaModel } from '../../../models/index.ts'
 import { createSession, type NativeSession, nativeReport } from '../../../native/index.ts'
-import { multiply, type ProductShape } from '../compression/matrices.ts'
+import { multiply, type ProductShape } from '../exchange/matrices.ts'
 import { loadOnnxRuntime } from '../load-onnx-runtime.ts'
 
 const FLOAT64_BITS = 53

@@ -1,8 +1,8 @@
 import { add, blend, combine } from '../../../native/index.ts'
 import { codecNamed } from '../compression/codecs.ts'
-import { fillEmpty, multiply, orthonormalise } from '../compression/matrices.ts'
-import { aggregate, aggregationNamed } from './aggregation.ts'
-import type { Arena, Range, StrategyEffect } from './strategy.ts'
+import { aggregate, aggregationNamed } from '../exchange/aggregation.ts'
+import { fillEmpty, multiply, orthonormalise } from '../exchange/matrices.ts'
+import type { Arena, Range, StrategyEffect } from '../exchange/strategy.ts'
 
 const arithmeticTypes = [
   'reduce',

@@ -5,12 +5,12 @@ import { type DataBatch, type Dataset, DESCRIPTION_FILE, DESCRIPTION_KEY, descri
 import { writeAtomically } from '../../../disk/index.ts'
 import { actor, type Handlers } from '../../runtime/index.ts'
 import type { Engine } from '../engines/engine.ts'
+import { evaluationBatchSize } from '../job/batch-sizes.ts'
 import { sharedCopy } from './arenas.ts'
-import { evaluationBatchSize } from './batches.ts'
 import type { Evaluation } from './definition.ts'
+import { checkFinite, readsInPlace, whileUnchanged } from './run/state-readers.ts'
+import type { Watchdog } from './run/watchdog.ts'
 import type { TrainingRun } from './run.ts'
-import { checkFinite, readsInPlace, whileUnchanged } from './state-readers.ts'
-import type { Watchdog } from './watchdog.ts'
 
 /** The number of test batches that are loaded while one is evaluated. */
 const BATCHES_AHEAD = 2

@@ -1,7 +1,7 @@
 import { type Clock, invariant, UnreachableError } from '../../../../common/index.ts'
 import { STALL_TIMEOUT_MS, StalledError } from '../../../../mesh/bulk/index.ts'
 import type { TcpAllreduce, TcpSlice } from '../../../../native/index.ts'
-import type { AllreduceSpec } from '../../strategies/strategy.ts'
+import type { AllreduceSpec } from '../../exchange/strategy.ts'
 import { channelBackend } from '../channels.ts'
 import { bucketCollective, type Collective, type CollectiveBackend, type CollectiveInit, type CollectiveListener } from '../collective.ts'
 import { nativeBuckets, partnersOf, rankOfPeer, stripeSlices } from '../native-tcp-core.ts'

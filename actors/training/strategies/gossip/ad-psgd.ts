@@ -1,7 +1,7 @@
 import { type Env, invariant } from '../../../../common/index.ts'
-import { otherTrainers } from '../members.ts'
-import { checkOptionNames, choiceOption, integerOption } from '../options.ts'
-import type { ExchangeStrategy, Range, StrategyEffect, StrategyEvent } from '../strategy.ts'
+import { otherTrainers } from '../../exchange/members.ts'
+import { checkOptionNames, choiceOption, integerOption } from '../../exchange/options.ts'
+import type { ExchangeStrategy, Range, StrategyEffect, StrategyEvent } from '../../exchange/strategy.ts'
 import { type GraphName, graphNames, neighboursOf } from './topology.ts'
 
 /**

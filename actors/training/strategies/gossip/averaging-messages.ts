@@ -1,4 +1,4 @@
-import type { StrategyEffect } from '../strategy.ts'
+import type { StrategyEffect } from '../../exchange/strategy.ts'
 
 /** The control messages of the neighbour-averaging strategies. */
 export interface AveragingMessage {

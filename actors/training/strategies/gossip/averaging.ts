@@ -1,7 +1,7 @@
 import { type Env, invariant, MAX_TRAINERS } from '../../../../common/index.ts'
-import { otherTrainers } from '../members.ts'
-import { checkOptionNames, integerOption } from '../options.ts'
-import type { ExchangeStrategy, Group, Range, StrategyEffect, StrategyOptions } from '../strategy.ts'
+import { otherTrainers } from '../../exchange/members.ts'
+import { checkOptionNames, integerOption } from '../../exchange/options.ts'
+import type { ExchangeStrategy, Group, Range, StrategyEffect, StrategyOptions } from '../../exchange/strategy.ts'
 import { type AveragingMessage, decodeAveragingMessage, sendAveragingMessage } from './averaging-messages.ts'
 
 /** Defines a neighbour-averaging strategy: its options, its partners in each round, and what it does with the mean. */

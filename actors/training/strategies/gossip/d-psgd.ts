@@ -1,4 +1,4 @@
-import { choiceOption } from '../options.ts'
+import { choiceOption } from '../../exchange/options.ts'
 import { neighbourAveraging } from './averaging.ts'
 import { type GraphName, graphNames, neighboursOf } from './topology.ts'
 

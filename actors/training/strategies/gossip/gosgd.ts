@@ -1,4 +1,4 @@
-import { choiceOption, numberOption } from '../options.ts'
+import { choiceOption, numberOption } from '../../exchange/options.ts'
 import { pushSum } from './push-sum.ts'
 import { graphNames } from './topology.ts'
 

@@ -1,4 +1,4 @@
-import { choiceOption } from '../options.ts'
+import { choiceOption } from '../../exchange/options.ts'
 import { pushSum } from './push-sum.ts'
 import { graphNames } from './topology.ts'
 

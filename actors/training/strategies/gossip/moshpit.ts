@@ -1,4 +1,4 @@
-import { integerOption } from '../options.ts'
+import { integerOption } from '../../exchange/options.ts'
 import { neighbourAveraging } from './averaging.ts'
 import { gridGroup } from './topology.ts'
 

@@ -1,5 +1,5 @@
-import { integerOption, numberOption } from '../options.ts'
-import type { Range } from '../strategy.ts'
+import { integerOption, numberOption } from '../../exchange/options.ts'
+import type { Range } from '../../exchange/strategy.ts'
 import { neighbourAveraging } from './averaging.ts'
 import { partnerOf } from './topology.ts'
 

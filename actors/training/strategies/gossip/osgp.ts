@@ -1,4 +1,4 @@
-import { choiceOption, integerOption } from '../options.ts'
+import { choiceOption, integerOption } from '../../exchange/options.ts'
 import { pushSum } from './push-sum.ts'
 import { scheduleNames } from './topology.ts'
 

@@ -1,7 +1,7 @@
 import { type Env, invariant, MAX_TRAINERS, MalformedError } from '../../../../common/index.ts'
-import { otherTrainers } from '../members.ts'
-import { checkOptionNames, integerOption } from '../options.ts'
-import type { ExchangeStrategy, Group, Range, StrategyEffect, StrategyEvent, StrategyOptions } from '../strategy.ts'
+import { otherTrainers } from '../../exchange/members.ts'
+import { checkOptionNames, integerOption } from '../../exchange/options.ts'
+import type { ExchangeStrategy, Group, Range, StrategyEffect, StrategyEvent, StrategyOptions } from '../../exchange/strategy.ts'
 import { decodeGossip, encodeGossip, type GossipMessage } from './push-sum-messages.ts'
 import { type GraphName, neighboursOf, onePeer, roundsOf, type ScheduleName } from './topology.ts'
 

@@ -1,4 +1,4 @@
-import { numberOption } from '../options.ts'
+import { numberOption } from '../../exchange/options.ts'
 import { shards } from './shards.ts'
 
 /**

@@ -1,5 +1,5 @@
-import { integerOption, numberOption } from '../options.ts'
-import type { StrategyEffect } from '../strategy.ts'
+import { integerOption, numberOption } from '../../exchange/options.ts'
+import type { StrategyEffect } from '../../exchange/strategy.ts'
 import { shards } from './shards.ts'
 
 /**

@@ -1,4 +1,4 @@
-import { integerOption, numberOption } from '../options.ts'
+import { integerOption, numberOption } from '../../exchange/options.ts'
 import type { ShardVariant } from './shard-state.ts'
 import { shards } from './shards.ts'
 

@@ -1,4 +1,4 @@
-import type { StrategyEffect } from '../strategy.ts'
+import type { StrategyEffect } from '../../exchange/strategy.ts'
 import { sendRangesOf } from './shard-coding.ts'
 import { type ShardMessage, sendShardMessage } from './shard-messages.ts'
 import { request } from './shard-owner.ts'

@@ -1,6 +1,6 @@
 import { hash32 } from '../../../../common/index.ts'
 import { decode, encode, encoderStateRange, encoderStateSize, maxPayloadSize, payloadSize } from '../../compression/coding.ts'
-import type { Range, StrategyEffect } from '../strategy.ts'
+import type { Range, StrategyEffect } from '../../exchange/strategy.ts'
 import { maxShardSize, part, piecesOf, type ShardsState, slotOf, transferId } from './shard-state.ts'
 
 /** The number of floats for one decoded shard, for one shard's payload, and for one shard's encoder state. */

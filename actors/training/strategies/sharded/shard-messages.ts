@@ -1,6 +1,6 @@
 import { MAX_TRAINERS } from '../../../../common/index.ts'
 import { Reader, Writer } from '../../../jobs/bytes.ts'
-import type { StrategyEffect } from '../strategy.ts'
+import type { StrategyEffect } from '../../exchange/strategy.ts'
 
 const kinds = ['push', 'exchange', 'fetch', 'reply', 'moved', 'hello', 'rest', 'query', 'have', 'give', 'ended', 'leave'] as const
 

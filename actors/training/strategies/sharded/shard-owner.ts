@@ -1,4 +1,4 @@
-import type { Range, StrategyEffect } from '../strategy.ts'
+import type { Range, StrategyEffect } from '../../exchange/strategy.ts'
 import { piecesOfPush, receiveBuffersOf } from './shard-coding.ts'
 import { type ShardCounters, type ShardMessage, sendShardMessage } from './shard-messages.ts'
 import { auxOf, copyOf, type Incoming, masterOf, type Owned, ownerOf, replyOf, type ShardsState, transferId } from './shard-state.ts'

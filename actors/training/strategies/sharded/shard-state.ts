@@ -1,7 +1,7 @@
 import { rendezvousOwner } from '../../../../common/index.ts'
 import { sliceBounds } from '../../collectives/schedules.ts'
 import { type Coding, maxPayloadSize } from '../../compression/coding.ts'
-import type { Range, StrategyEffect, StrategyOptions } from '../strategy.ts'
+import type { Range, StrategyEffect, StrategyOptions } from '../../exchange/strategy.ts'
 import type { ShardCounters, ShardMessage } from './shard-messages.ts'
 
 /** The inputs of an owner's update rule for one received gradient. */

@@ -1,7 +1,7 @@
 import { codingBy, codingOptions } from '../../compression/coding.ts'
-import { otherTrainers } from '../members.ts'
-import { checkOptionNames, integerOption } from '../options.ts'
-import type { ExchangeStrategy, Group, StrategyEffect, StrategyEvent } from '../strategy.ts'
+import { otherTrainers } from '../../exchange/members.ts'
+import { checkOptionNames, integerOption } from '../../exchange/options.ts'
+import type { ExchangeStrategy, Group, StrategyEffect, StrategyEvent } from '../../exchange/strategy.ts'
 import {
   applyFetched,
   complete,

@@ -1,5 +1,5 @@
-import { choiceOption, integerOption, numberOption } from '../options.ts'
-import type { StrategyEffect } from '../strategy.ts'
+import { choiceOption, integerOption, numberOption } from '../../exchange/options.ts'
+import type { StrategyEffect } from '../../exchange/strategy.ts'
 import type { Arrival } from './shard-state.ts'
 import { shards } from './shards.ts'
 

@@ -1,4 +1,4 @@
-import { integerOption } from '../options.ts'
+import { integerOption } from '../../exchange/options.ts'
 import { shards } from './shards.ts'
 
 /**

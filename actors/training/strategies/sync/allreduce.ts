@@ -8,9 +8,9 @@ import {
   reductionOptionNames,
   sendsToAll
 } from '../../collectives/reduction.ts'
-import { rankedTrainers } from '../members.ts'
-import { checkOptionNames, integerOption } from '../options.ts'
-import type { ExchangeStrategy, Group, GroupLayout, StrategyEffect } from '../strategy.ts'
+import { rankedTrainers } from '../../exchange/members.ts'
+import { checkOptionNames, integerOption } from '../../exchange/options.ts'
+import type { ExchangeStrategy, Group, GroupLayout, StrategyEffect } from '../../exchange/strategy.ts'
 import { type BackupRounds, backupRounds, backupSizes } from './backup-workers.ts'
 
 export interface AllreduceState {

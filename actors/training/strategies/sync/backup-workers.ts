@@ -1,7 +1,7 @@
 import { InvalidParametersError } from '../../../../common/index.ts'
 import { sliceBounds } from '../../collectives/schedules.ts'
-import { rankedTrainers } from '../members.ts'
-import type { ArenaSizes, Group, Range, StrategyEffect, StrategyEvent } from '../strategy.ts'
+import { rankedTrainers } from '../../exchange/members.ts'
+import type { ArenaSizes, Group, Range, StrategyEffect, StrategyEvent } from '../../exchange/strategy.ts'
 import { decodeBackup, sendBackupMessage } from './backup-messages.ts'
 
 /** How often a rank asks whose gradients count until it knows. A message is lost if its receiver has not started the generation yet. */

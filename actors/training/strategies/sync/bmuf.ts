@@ -1,6 +1,6 @@
-import { choiceOption, numberOption } from '../options.ts'
-import type { StrategyEffect } from '../strategy.ts'
-import { rounds } from './rounds.ts'
+import { choiceOption, numberOption } from '../../exchange/options.ts'
+import type { StrategyEffect } from '../../exchange/strategy.ts'
+import { rounds } from '../../toolkit/rounds.ts'
 
 interface BmufOptions {
   /** The block momentum η. The default is 1 − 1/N. */

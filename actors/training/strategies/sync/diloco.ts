@@ -1,5 +1,5 @@
-import { numberOption } from '../options.ts'
-import { rounds } from './rounds.ts'
+import { numberOption } from '../../exchange/options.ts'
+import { rounds } from '../../toolkit/rounds.ts'
 
 /**
  * DiLoCo: `h` inner steps with the job's own optimizer, whose moments are not shared; then one outer step of Nesterov SGD along the

@@ -1,5 +1,5 @@
-import { booleanOption } from '../options.ts'
-import { rounds } from './rounds.ts'
+import { booleanOption } from '../../exchange/options.ts'
+import { rounds } from '../../toolkit/rounds.ts'
 
 /**
  * Local SGD, or parameter averaging: the ranks take `h` local steps and then average, W ← W + G. With h = 1 and plain SGD it equals

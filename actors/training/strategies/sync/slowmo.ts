@@ -1,5 +1,5 @@
-import { numberOption } from '../options.ts'
-import { rounds } from './rounds.ts'
+import { numberOption } from '../../exchange/options.ts'
+import { rounds } from '../../toolkit/rounds.ts'
 
 /**
  * SlowMo: a slow momentum on top of local SGD. With x̄ the mean after `h` local steps from x₀, γ the learning rate:

@@ -1,7 +1,7 @@
 import { invariant } from '../../../../common/index.ts'
 import type { Generation } from '../generations-core.ts'
 import { transferName } from '../network/messages.ts'
-import type { SessionInit } from './session.ts'
+import type { SessionInit } from '../session/session.ts'
 import { apportion, MIN_SHARE, SplitPlanner, type Timing, timingOf } from './split-planner.ts'
 import { withChannel } from './with-channel.ts'
 

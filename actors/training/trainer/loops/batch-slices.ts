@@ -1,8 +1,8 @@
 import { stepSlice } from '../../../../datasets/index.ts'
 import type { Progress } from '../../../jobs/records.ts'
+import { microBatchLimit } from '../../job/batch-sizes.ts'
 import { samplesPerStep } from '../../job/records.ts'
 import type { JobSpec } from '../../service-types.ts'
-import { microBatchLimit } from '../batches.ts'
 import { apportion } from './split-planner.ts'
 
 type Positions = [start: number, end: number]

@@ -6,7 +6,7 @@ import type { Generation } from '../generations-core.ts'
 import { type AskPeers, offerAnswer } from '../network/ask-peers.ts'
 import { type DriftMessage, encodeMessage, transferName } from '../network/messages.ts'
 import type { TrainingRun } from '../run.ts'
-import type { SessionInit } from './session.ts'
+import type { SessionInit } from '../session/session.ts'
 import { withChannel } from './with-channel.ts'
 
 /** A check costs about as much as three steps' copies and traffic. Rounding errors are not amplified, so they stay small for this long. */

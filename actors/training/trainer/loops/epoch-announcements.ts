@@ -1,5 +1,5 @@
+import type { SessionInit } from '../session/session.ts'
 import type { EpochCount } from './sample-counter.ts'
-import type { SessionInit } from './session.ts'
 
 /** With short epochs, the reports of several can be lost together with the node that had to store them. */
 const REMEMBERED_EPOCHS = 32

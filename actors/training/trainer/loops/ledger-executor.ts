@@ -11,7 +11,7 @@ import {
 import type { SavedRun } from '../../checkpoint/saved-run.ts'
 import { rangeSizeOf } from '../../job/records.ts'
 import type { TrainingRun } from '../run.ts'
-import type { SessionInit } from './session.ts'
+import type { SessionInit } from '../session/session.ts'
 
 /** A decision of the ledger that the session acts on: which range to train on next, or that an epoch or the run has ended. */
 export type LedgerDecision = Extract<LedgerEffect, { type: 'train' | 'complete' | 'finished' }>

@@ -4,8 +4,8 @@ import { strategyNamed } from '../../strategies/index.ts'
 import { bytesOf, type StateArenas } from '../arenas.ts'
 import type { Generation } from '../generations-core.ts'
 import { transferName } from '../network/messages.ts'
-import { claimArenas } from '../state-readers.ts'
-import type { SessionInit } from './session.ts'
+import { claimArenas } from '../run/state-readers.ts'
+import type { SessionInit } from '../session/session.ts'
 
 const REQUEST_INTERVAL_MS = 500
 

@@ -1,5 +1,5 @@
 import { pause } from '../../../../common/index.ts'
-import type { SessionInit } from './session.ts'
+import type { SessionInit } from '../session/session.ts'
 
 /** How long a trainer that stops or leaves may take to finish its range. */
 export const FINISH_RANGE_TIMEOUT_MS = 5000

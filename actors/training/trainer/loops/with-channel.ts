@@ -1,7 +1,7 @@
 import { aborted } from 'node:util'
 import { UnreachableError } from '../../../../common/index.ts'
 import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
-import type { SessionInit } from './session.ts'
+import type { SessionInit } from '../session/session.ts'
 
 /**
  * Runs transfers with a peer. If they fail, it reports that and rejects once the generation has ended.

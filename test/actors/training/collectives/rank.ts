@@ -3,7 +3,7 @@ import { NativeBackend, type NativeBackendInit } from '../../../../actors/traini
 import { arenaSizes } from '../../../../actors/training/collectives/runner.ts'
 import { type StrategyOptions, strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { resizeArenas, TAIL, type TrainerArenas } from '../../../../actors/training/trainer/arenas.ts'
-import { StrategyExecutor } from '../../../../actors/training/trainer/loops/strategy-executor.ts'
+import { StrategyExecutor } from '../../../../actors/training/trainer/session/strategy-executor.ts'
 import { createRng, silentLogger, systemClock } from '../../../../common/index.ts'
 
 export type RankInit = Pick<NativeBackendInit, 'generation' | 'members' | 'rank' | 'endpoint'> &

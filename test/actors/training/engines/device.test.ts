@@ -5,7 +5,7 @@ import type { ResidentState } from '../../../../actors/training/engines/engine.t
 import { openRunner } from '../../../../actors/training/engines/onnx-runner.ts'
 import { createOptimizer, type OptimizerSpec } from '../../../../actors/training/optimizers/index.ts'
 import { createArenas } from '../../../../actors/training/trainer/arenas.ts'
-import { DeviceSync } from '../../../../actors/training/trainer/device-sync.ts'
+import { DeviceSync } from '../../../../actors/training/trainer/run/device-sync.ts'
 import { add, sessionsAvailable } from '../../../../native/index.ts'
 import { jobOf } from '../job/jobs.ts'
 import { batchOf, initialValues, OPTIMIZERS, relativeError, smallNetwork } from './device-cases.ts'

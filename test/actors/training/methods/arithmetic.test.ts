@@ -1,5 +1,5 @@
 import t from 'tap'
-import { multiply } from '../../../../actors/training/compression/matrices.ts'
+import { multiply } from '../../../../actors/training/exchange/matrices.ts'
 import { packBits, quantize, unpackBits } from '../../../../actors/training/methods/quantization.ts'
 import { createOptimizer, needsHost, parseOptimizer } from '../../../../actors/training/optimizers/index.ts'
 import { createRng } from '../../../../common/index.ts'

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { multiply } from '../../../../actors/training/compression/matrices.ts'
+import { multiply } from '../../../../actors/training/exchange/matrices.ts'
 import { matmul, setMatmulThreads } from '../../../../actors/training/plugins/matmul.ts'
 import { createRng } from '../../../../common/index.ts'
 

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { aggregate, aggregationNamed } from '../../../../actors/training/strategies/aggregation.ts'
+import { aggregate, aggregationNamed } from '../../../../actors/training/exchange/aggregation.ts'
 import { descend, type Lie, SIZE, seed, train } from './descent.ts'
 
 t.comment('seed', seed)

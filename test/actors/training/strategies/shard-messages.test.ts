@@ -1,7 +1,7 @@
 import fc from 'fast-check'
 import t from 'tap'
+import type { StrategyEffect } from '../../../../actors/training/exchange/strategy.ts'
 import { decodeShard, type ShardMessage, sendShardMessage } from '../../../../actors/training/strategies/sharded/shard-messages.ts'
-import type { StrategyEffect } from '../../../../actors/training/strategies/strategy.ts'
 
 const seed = Number(process.env['SEED'] ?? Date.now() % 2 ** 31)
 t.comment(`SEED=${seed}`)

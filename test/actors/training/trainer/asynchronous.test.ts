@@ -5,10 +5,10 @@ import { decodeGossip, encodeGossip } from '../../../../actors/training/strategi
 import { createArenas } from '../../../../actors/training/trainer/arenas.ts'
 import { AsynchronousSession } from '../../../../actors/training/trainer/loops/asynchronous.ts'
 import { collectModel } from '../../../../actors/training/trainer/loops/final-model.ts'
-import type { SessionInit } from '../../../../actors/training/trainer/loops/session.ts'
 import type { TrainerMessage } from '../../../../actors/training/trainer/network/messages.ts'
 import type { Peers } from '../../../../actors/training/trainer/network/peers.ts'
 import type { TrainingRun } from '../../../../actors/training/trainer/run.ts'
+import type { SessionInit } from '../../../../actors/training/trainer/session/session.ts'
 import { createRng, silentLogger, systemClock } from '../../../../common/index.ts'
 import { jobOf } from '../job/jobs.ts'
 

@@ -1,6 +1,6 @@
 import t from 'tap'
+import { evaluationBatchSizes, trainingBatchSizes } from '../../../../actors/training/job/batch-sizes.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
-import { evaluationBatchSizes, trainingBatchSizes } from '../../../../actors/training/trainer/batches.ts'
 import { BatchSlices } from '../../../../actors/training/trainer/loops/batch-slices.ts'
 import { jobOf } from '../job/jobs.ts'
 

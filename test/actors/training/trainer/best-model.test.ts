@@ -2,7 +2,7 @@ import { join } from 'node:path'
 import t from 'tap'
 import { writeSafetensors } from '../../../../actors/training/checkpoint/safetensors.ts'
 import type { JobRecord } from '../../../../actors/training/job/records.ts'
-import { BestModel } from '../../../../actors/training/trainer/best-model.ts'
+import { BestModel } from '../../../../actors/training/trainer/run/best-model.ts'
 
 const create = (spec: Partial<JobRecord['spec']>, digest = 'a') => BestModel.of({ spec, fingerprint: { digest } } as JobRecord)!
 

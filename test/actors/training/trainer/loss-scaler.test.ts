@@ -5,8 +5,8 @@ import type { Batch, Outcome } from '../../../../actors/training/engines/engine.
 import { checkDeterministic, checkPrecision } from '../../../../actors/training/engines/numerics.ts'
 import { strategies, strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { TAIL } from '../../../../actors/training/trainer/arenas.ts'
-import { DivergenceDetector } from '../../../../actors/training/trainer/divergence.ts'
-import { LossScaler } from '../../../../actors/training/trainer/loss-scaler.ts'
+import { DivergenceDetector } from '../../../../actors/training/trainer/run/divergence.ts'
+import { LossScaler } from '../../../../actors/training/trainer/run/loss-scaler.ts'
 import { createRng } from '../../../../common/index.ts'
 import { World } from '../strategies/harness.ts'
 

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { BoundaryTasks, dueAt, evaluatedEpoch } from '../../../../actors/training/trainer/loops/step-boundaries.ts'
+import { BoundaryTasks, dueAt, evaluatedEpoch } from '../../../../actors/training/trainer/session/step-boundaries.ts'
 import { jobOf } from '../job/jobs.ts'
 
 t.test('checkpoints and evaluations are due at their step intervals, or at the end of an epoch', async t => {

@@ -1,6 +1,6 @@
 import t from 'tap'
-import { trainedState } from '../../../../actors/training/checkpoint/trained-state.ts'
 import { createOptimizer } from '../../../../actors/training/optimizers/index.ts'
+import { trainedState } from '../../../../actors/training/trainer/run/trained-state.ts'
 import type { ParameterInfo } from '../../../../models/index.ts'
 
 t.test('exported momentum includes the learning rate, however the optimizer stores it', async t => {

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { Watchdog } from '../../../../actors/training/trainer/watchdog.ts'
+import { Watchdog } from '../../../../actors/training/trainer/run/watchdog.ts'
 
 /** Returns a watchdog on a clock that moves only in `pass`, and what it has reported. */
 function watchdogWith(timeoutMs?: number) {

@@ -1,4 +1,4 @@
-import { type Clock, DeadlineError } from '../../../common/index.ts'
+import { type Clock, DeadlineError } from '../../../../common/index.ts'
 
 const TICK_MS = 250
 /** A task is overdue after this long, or after `OVERDUE_FACTOR` times the duration of the last task of its kind if that is longer. */

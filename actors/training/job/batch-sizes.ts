@@ -1,7 +1,7 @@
-import { rangeSizeOf, samplesPerStep } from '../job/records.ts'
 import type { JobSpec } from '../service-types.ts'
 import { type StrategyTraits, traitsOf } from '../strategies/index.ts'
-import { MIN_SHARE } from './loops/split-planner.ts'
+import { MIN_SHARE } from '../trainer/loops/split-planner.ts'
+import { rangeSizeOf, samplesPerStep } from './records.ts'
 
 /** The largest evaluation batch. A larger one would delay the training step that waits behind it. */
 const MAX_EVALUATION_BATCH = 256

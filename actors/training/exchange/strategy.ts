@@ -1,5 +1,5 @@
 import type { CancelTimer, Env, SetTimer } from '../../../common/index.ts'
-import type { Matrix } from '../compression/matrices.ts'
+import type { Matrix } from './matrices.ts'
 
 /**
  * The flat float32 buffers that a strategy works on. The executor owns the memory, and a strategy only refers to ranges of it.

@@ -1,9 +1,9 @@
-import { InvalidParametersError } from '../../../../common/index.ts'
-import { interruptedRound, type Reducer, type ReducerLayout, type ReductionOptions } from '../../collectives/reducer.ts'
-import { createReducer, parseReductionOptions, reducerAllreduces, reducerSizes, reductionOptionNames } from '../../collectives/reduction.ts'
-import { rankedTrainers } from '../members.ts'
-import { checkOptionNames, integerOption } from '../options.ts'
-import type { ExchangeStrategy, Group, GroupLayout, Range, StrategyEffect, StrategyOptions } from '../strategy.ts'
+import { InvalidParametersError } from '../../../common/index.ts'
+import { interruptedRound, type Reducer, type ReducerLayout, type ReductionOptions } from '../collectives/reducer.ts'
+import { createReducer, parseReductionOptions, reducerAllreduces, reducerSizes, reductionOptionNames } from '../collectives/reduction.ts'
+import { rankedTrainers } from '../exchange/members.ts'
+import { checkOptionNames, integerOption } from '../exchange/options.ts'
+import type { ExchangeStrategy, Group, GroupLayout, Range, StrategyEffect, StrategyOptions } from '../exchange/strategy.ts'
 
 /** The inputs and the output of an outer update, which runs after the averaging at the end of a round. */
 export interface Round {

@@ -1,5 +1,5 @@
-import type { BatchRange, Loader } from '../../../datasets/index.ts'
-import type { Batch } from '../engines/engine.ts'
+import type { BatchRange, Loader } from '../../../../datasets/index.ts'
+import type { Batch } from '../../engines/engine.ts'
 import type { Watchdog } from './watchdog.ts'
 
 /** A trainer names at most this many skipped samples, so that a damaged dataset does not flood the job's log. */

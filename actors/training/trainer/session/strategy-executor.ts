@@ -2,13 +2,13 @@ import { type Clock, FencedError, pause, type Rng, Timers } from '../../../../co
 import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
 import type { CollectiveBackend } from '../../collectives/collective.ts'
 import { StrategyRunner } from '../../collectives/runner.ts'
+import type { ExchangeStrategy, ExecutorEffect, Group, Range, StrategyEvent } from '../../exchange/strategy.ts'
 import { rethrowEffectError } from '../../plugins/guarded.ts'
 import { type Arenas, isArithmetic, runArithmetic, view } from '../../strategies/arithmetic.ts'
-import type { ExchangeStrategy, ExecutorEffect, Group, Range, StrategyEvent } from '../../strategies/strategy.ts'
 import { bytesOf } from '../arenas.ts'
-import type { DeviceSync } from '../device-sync.ts'
 import { transferName } from '../network/messages.ts'
 import type { Peers } from '../network/peers.ts'
+import type { DeviceSync } from '../run/device-sync.ts'
 
 /** The methods through which a strategy acts on its training loop. They are synchronous, because later effects depend on them. */
 export interface TrainingLoop {

@@ -1,7 +1,7 @@
-import type { LossScaleState } from '../checkpoint/loss-scale.ts'
-import type { Batch, Engine, Outcome, StepOptions } from '../engines/engine.ts'
-import type { JobSpec } from '../service-types.ts'
-import { TAIL } from './arenas.ts'
+import type { LossScaleState } from '../../checkpoint/loss-scale.ts'
+import type { Batch, Engine, Outcome, StepOptions } from '../../engines/engine.ts'
+import type { JobSpec } from '../../service-types.ts'
+import { TAIL } from '../arenas.ts'
 import { type DivergenceDetector, firstNonFinite } from './divergence.ts'
 
 /** The initial scale and the growth interval are the defaults of PyTorch's `GradScaler`. All scales are powers of two. */

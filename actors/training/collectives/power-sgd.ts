@@ -1,6 +1,6 @@
-import { type Reducer, type ReducerInit, type ReducerLayout, type ReductionOptions, sumReducer } from '../collectives/reducer.ts'
-import type { Range, StrategyEffect } from '../strategies/strategy.ts'
-import type { Matrix } from './matrices.ts'
+import type { Matrix } from '../exchange/matrices.ts'
+import type { Range, StrategyEffect } from '../exchange/strategy.ts'
+import { type Reducer, type ReducerInit, type ReducerLayout, type ReductionOptions, sumReducer } from './reducer.ts'
 
 interface Factor extends Matrix {
   /** The offsets of this matrix's P among all P factors, and of its Q among all Q factors. */

@@ -1,9 +1,9 @@
-import { invariant } from '../../../common/index.ts'
-import type { Engine, ResidentArena, ResidentState, StepOptions } from '../engines/engine.ts'
-import type { SchedulePosition } from '../optimizers/index.ts'
-import type { JobSpec } from '../service-types.ts'
-import { strategyNamed } from '../strategies/index.ts'
-import type { TrainerArenas } from './arenas.ts'
+import { invariant } from '../../../../common/index.ts'
+import type { Engine, ResidentArena, ResidentState, StepOptions } from '../../engines/engine.ts'
+import type { SchedulePosition } from '../../optimizers/index.ts'
+import type { JobSpec } from '../../service-types.ts'
+import { strategyNamed } from '../../strategies/index.ts'
+import type { TrainerArenas } from '../arenas.ts'
 import type { Watchdog } from './watchdog.ts'
 
 const RESIDENT_ARENAS = ['parameters', 'optimizer'] as const
