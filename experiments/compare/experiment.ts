@@ -39,7 +39,7 @@ const experimentDefaults = {
   evaluations: 30
 } as const
 
-/** The keys of an experiment file. {@link Experiment} and docs/research/compare.md describe them. */
+/** The keys of an experiment file. {@link Experiment} and docs/reference/comparisons.md describe them. */
 const experimentKeys = [...Object.keys(experimentDefaults), 'strategies', 'links', 'arithmetic', 'churn', 'testSamples']
 
 /**

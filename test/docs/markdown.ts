@@ -2,7 +2,7 @@
 //
 // HTML comments on the lines above a code block say how the tests treat it:
 //
-//   <!-- file: NAME -->           The block is a file. A first line such as `// counter.ts` or `# net.py` says the same.
+//   <!-- file: NAME -->           The block is a file. So is one with `title="NAME"`, or with a first line such as `# net.py`.
 //   <!-- given: CODE -->          This TypeScript declares what a fragment uses.
 //   <!-- not checked: REASON -->  code.test.ts leaves the block out.
 //   <!-- not tested: REASON -->   test/faults/pages.ts does not run the block.
@@ -29,7 +29,7 @@ export interface Link {
   anchor: string | undefined
 }
 
-const BLOCK = /^((?: *<!-- .* -->\n+)*)( *)```(\w*)\n([\s\S]*?)^ *```/gm
+const BLOCK = /^((?: *<!-- .* -->\n+)*)( *)```(\w*)(?: title="(.+)")?\n([\s\S]*?)^ *```/gm
 const NOT_SOURCES = ['**/node_modules', 'dist', 'build', 'runs', 'docs/research/experiments/*/runs']
 
 export const read = (path: string): string => readFileSync(join(root, path), 'utf8')
@@ -39,7 +39,7 @@ export const findFiles = (pattern: string): string[] => globSync(pattern, { cwd:
 
 export function blocksOf(page: string): Block[] {
   const text = read(page)
-  return Array.from(text.matchAll(BLOCK), ({ 1: comments, 2: indent, 3: language, 4: indented, index }) => {
+  return Array.from(text.matchAll(BLOCK), ({ 1: comments, 2: indent, 3: language, 4: title, 5: indented, index }) => {
     const comment = (name: string) => comments.match(new RegExp(`<!-- ${name}: (.*) -->`))?.[1]
     const code = indented.replace(new RegExp(`^${indent}`, 'gm'), '')
     return {
@@ -47,7 +47,7 @@ export function blocksOf(page: string): Block[] {
       line: text.slice(0, index + comments.length).split('\n').length,
       language,
       code,
-      file: comment('file') ?? code.match(/^(?:\/\/|#) ([\w-]+\.\w+)\n/)?.[1],
+      file: title ?? comment('file') ?? code.match(/^(?:\/\/|#) ([\w-]+\.\w+)\n/)?.[1],
       given: comment('given') ?? '',
       checked: comment('not checked') === undefined,
       tested: comment('not tested') === undefined

@@ -20,7 +20,7 @@ const EMULATED_WATCHDOG_MS = 8_000
 
 const NO_ADDRESS = 'its network interface has no IP address, which rdma_cm needs'
 
-/** Datagram transports (ud, dc) accept packets from any host on the fabric, and UCX executes those packets. See docs/deploy/rdma.md. */
+/** Datagram transports (ud, dc) accept packets from any host on the fabric, and UCX executes those packets. See docs/internals/rdma.md. */
 const CONNECTED_TRANSPORTS = 'rc_mlx5,rc_verbs'
 
 /**
