@@ -1,39 +1,43 @@
 // Runs the code blocks of a page of the manual, in order, in an empty project that can import this package.
 //
 // - Each line of an `sh` block is a command. A node keeps running until the end of the test, and listens on the loopback interface only.
-// - A `js` or `ts` block is a program.
-// - A `yaml` block is a file. It is saved under the first name ending in .yaml that the page mentions and that is still free.
+// - A block that names a file, as test/docs/markdown.ts describes, is saved under that name.
+// - Any other `js` or `ts` block is a program.
 // - `text` and `json` blocks show output, and are not run.
 // - A block that follows a comment `<!-- not tested: REASON -->` is not run.
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
-import { mkdirSync, readFileSync, writeFileSync } from 'node:fs'
+import { mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { pathToFileURL } from 'node:url'
 import type { Test } from 'tap'
 import { packageEntries } from '../../scripts/entries.ts'
 import { root } from '../../scripts/steps.ts'
+import { blocksOf, commandsOf } from '../docs/markdown.ts'
 import { Cluster, until } from '../processes/cluster.ts'
 
-const BLOCK = /^(<!-- not tested: .* -->\n+)?```(\w*)\n([\s\S]*?)^```/gm
+interface PageOptions {
+  /** Returns what to run in place of a command or program, or undefined to leave it out. */
+  rewrite?: (code: string) => string | undefined
+  /** Puts files into the project's folder before the first block runs. */
+  prepare?: (folder: string) => Promise<void>
+}
 
 /**
  * Asserts that every command and program of a page succeeds.
  *
- * @param rewrite - returns what to run in place of a command or program, or undefined to leave it out
  * @returns the project's folder, and the output of each command or program by its text on the page
  */
 export async function runPage(
   t: Test,
   path: string,
-  rewrite: (code: string) => string | undefined = code => code
+  { rewrite = code => code, prepare }: PageOptions = {}
 ): Promise<{ folder: string; printed: Map<string, string> }> {
-  const page = readFileSync(join(root, path), 'utf8')
   const cluster = await Cluster.create(t, { fullSpeed: true })
   const { folder } = cluster
   linkPackage(folder)
+  await prepare?.(folder)
   const printed = new Map<string, string>()
-  const yamlNames = [...new Set(page.match(/[\w-]+\.yaml\b/g))]
 
   async function run(written: string, command: string): Promise<void> {
     const child = spawn(
@@ -56,23 +60,23 @@ export async function runPage(
     if (command === undefined) return
     if (!command.startsWith('npx mesh join ')) return await run(written, command)
     for (const line of command.split('\n')) {
-      const node = cluster.command([...line.split(' ').slice(2), '--listen', '/ip4/127.0.0.1/tcp/0'])
+      const node = cluster.command([...line.split(' ').slice(2), '--listen', '/ip4/127.0.0.1/tcp/0'], {}, ['env', '-C', folder])
       await until('the node to start', () => /trains on/.test(node.output()))
     }
   }
 
-  for (const [, untested, language, code] of page.matchAll(BLOCK)) {
-    if (untested !== undefined || language === 'text' || language === 'json') continue
-    if (language === 'sh') {
-      const lines = code.replace(/\s*\\\n\s*/g, ' ').split('\n')
-      for (const command of lines.map(line => line.replace(/(^|\s+)# .*/, '')).filter(Boolean)) await runCommand(command)
+  for (const block of blocksOf(path)) {
+    const { language, code, file } = block
+    if (!block.tested || language === 'text' || language === 'json') continue
+    if (file !== undefined) {
+      writeFileSync(join(folder, file), code)
+    } else if (language === 'sh') {
+      for (const command of commandsOf(block)) await runCommand(command)
     } else if (language === 'js' || language === 'ts') {
       const program = rewrite(code)
       if (program === undefined) continue
       writeFileSync(join(folder, `program.m${language}`), program)
       await run(code, `"$0" program.m${language}`)
-    } else if (language === 'yaml' && yamlNames.length > 0) {
-      writeFileSync(join(folder, yamlNames.shift()), code)
     } else {
       t.fail(`${path} has a block of language '${language}' that cannot be run; see the top of pages.ts`, { code })
     }

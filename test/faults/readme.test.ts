@@ -20,7 +20,7 @@ function shrink(code: string): string | undefined {
 }
 
 t.test('the commands and programs of the README work in order', async t => {
-  const { folder, printed } = await runPage(t, 'README.md', shrink)
+  const { folder, printed } = await runPage(t, 'README.md', { rewrite: shrink })
   t.match(printed.get('npm run demo'), /test accuracy/)
   t.equal(globSync('runs/demo/{model.onnx,metrics.jsonl}', { cwd: folder }).length, 2, 'the demo leaves a model and its metrics')
   const training = [...printed].filter(([command]) => command.startsWith('npx mesh train')).map(([, output]) => output)
