@@ -6,7 +6,7 @@ import { checkpointOf, train } from '../processes/embedded.ts'
 import { checkCopies, checkLosses, closeTo, copiesOf, RESULT_BYTES, SMALL, startGpuNode, writeSmallModel } from './device-runs.ts'
 import { findSoftwareGpu } from './software-gpu.ts'
 
-/** The largest difference from the CPU's loss, as a fraction of it. docs/train/gpus.md states these. */
+/** The largest difference from the CPU's loss, as a fraction of it. docs/reference/devices.md states these. */
 const [TOLERANCE, HALF_TOLERANCE] = [1e-4, 1e-3]
 const [STEPS, BATCH] = [6, 4]
 const MODEL_BYTES = 4 * (SMALL.parameters + SMALL.statistics)

@@ -13,7 +13,7 @@ from PIL import Image
 for name, colour in [("cat", "orange"), ("dog", "brown")]:
     folder = pathlib.Path(sys.argv[1], name)
     folder.mkdir(parents=True)
-    for i in range(10):
+    for i in range(20):
         Image.new("RGB", (80 + i, 70), colour).save(folder / f"{i}.jpg")
 `
 
