@@ -22,15 +22,7 @@ const count = z.int().nonnegative()
 const declared = specShape(z, queueOptions)
 
 /** The schemas of the fields of {@link CommonSpec}. Each kind of job includes them in the schema of its specification. */
-export const commonSpecFields = {
-  ...declared,
-  // Programs derive the types of their own specifications from these schemas, so a default must not make a field required there.
-  trainers: declared.trainers.unwrap(),
-  priority: declared.priority.unwrap().optional(),
-  slice: declared.slice.unwrap().optional(),
-  onSplit: declared.onSplit.unwrap().optional(),
-  wait: declared.wait.unwrap().optional()
-}
+export const commonSpecFields = { ...declared, trainers: declared.trainers.unwrap() }
 
 /** Validates a job specification. @throws InvalidParametersError that names the first invalid field */
 export function parseSpec<Spec>(schema: z.ZodType<Spec>, input: unknown): Spec {

@@ -3,7 +3,7 @@ import { mkdtemp, readdir, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { openDataset } from '../../../datasets/index.ts'
-import type { JobSpec } from '../service-types.ts'
+import { resolveSpec } from '../job/spec.ts'
 import { createArenas, initializeParameters } from '../trainer/arenas.ts'
 import { TrainingRun } from '../trainer/run.ts'
 import { onnxEngine } from './onnx.ts'
@@ -21,11 +21,8 @@ const TIMING_MS = 500
 const OVERFLOWING_SCALE = 2 ** 20
 
 export async function runTrial({ provider, ...settings }: Trial): Promise<TrialResult> {
-  const spec: JobSpec = {
-    ...{ strategy: 'allreduce', trainers: 1, epochs: 1, batch: SMALL_BATCH, lr: 0.002, optimizer: { name: 'sgd', momentum: 0.9 } },
-    ...{ schedule: { policy: 'fixed' }, seed: 1, onSplit: 'wait', wait: false, logEvery: 1, scaleLr: false },
-    ...settings
-  }
+  const optimizer = { name: 'sgd', momentum: 0.9 } as const
+  const spec = resolveSpec({ trainers: 1, epochs: 1, batch: SMALL_BATCH, lr: 0.002, optimizer, schedule: { policy: 'fixed' }, ...settings })
   const { fingerprint } = await openDataset(spec.data)
   const job = { job: 'trial', spec, submitted: 0, submitter: 'doctor', voters: [], fingerprint }
   const folder = await mkdtemp(join(tmpdir(), 'gradmesh-trial-'))

@@ -28,21 +28,21 @@ import { preprocessingWarnings, pretrainedInputsOf } from '../model/pretrained-i
 import { rateAt } from '../optimizers/index.ts'
 import { inspectPlugins } from '../plugins/inspect.ts'
 import { bundleFileName, pluginsOf, withPluginPaths } from '../plugins/references.ts'
-import type { JobSpec } from '../service-types.ts'
 import { checkBackupWorkers, type StrategyTraits, strategyNamed, traitsOf } from '../strategies/index.ts'
 import type { TrainerInit } from '../trainer/definition.ts'
 import { checkBalance } from './balance.ts'
 import { FIXED_BATCH_FEATURE, NEW_DATA_FEATURE, NEW_ONNX_FEATURE, NEW_TABLES_FEATURE, PYTORCH_FINDINGS_FEATURE } from './features.ts'
-import { type JobRecord, samplesPerStep } from './records.ts'
+import { type JobRecord, SPEC_VERSION } from './records.ts'
 import { atEpochStart, checkResumePoint, epochsOf, manifestAtEpochStart, type ResumePoint } from './resume-point.ts'
+import { type JobSpec, type ResolvedSpec, samplesPerStep } from './spec.ts'
 import { checkSyncBatchNorm } from './sync-batch-norm.ts'
 
 const NO_TEST_SPLIT = 'the data has no test split, so the model is not evaluated; pass --test-data or --test-fraction to get one'
 const NO_TEST_DATASET = "the model's file has no test_dataset(), so the model is not evaluated"
 
-type Prepared = Pick<JobRecord, 'spec' | 'fingerprint' | 'model' | 'resume' | 'plugins' | 'isResplit'>
+type Prepared = Pick<JobRecord, 'specVersion' | 'spec' | 'fingerprint' | 'preprocessing' | 'model' | 'resume' | 'plugins' | 'isResplit'>
 
-function usesOwnData({ engine, data }: JobSpec): boolean {
+function usesOwnData({ engine, data }: ResolvedSpec): boolean {
   return engine === PYTORCH_ENGINE && isOwnData(data)
 }
 
@@ -57,7 +57,7 @@ function isNewTableOption([name, value]: [string, string]): boolean {
  * @returns the specification with the settings that follow from the data, so that all nodes use the same ones
  */
 async function inspectData(
-  given: JobSpec,
+  given: ResolvedSpec,
   strategy: StrategyTraits,
   submission: Submission,
   folders: DataFolders,
@@ -95,6 +95,7 @@ async function inspectData(
     return {
       spec,
       fingerprint,
+      preprocessing: ownData ? undefined : preprocessingDigests(dataset),
       change,
       isResplit,
       data: describeData(dataset),
@@ -135,8 +136,8 @@ export function checkPreprocessing(saved: SavedRun['preprocessing'], dataset: Da
 
 /** @throws InvalidParametersError if the job should keep its best model, but cannot measure which one that is */
 function checkBestModel({ keepBest, earlyStop, loss }: JobRecord['spec'], { test, targets }: Dataset): void {
-  if ((keepBest ?? earlyStop) !== undefined && test.count === 0) {
-    const flag = keepBest === undefined ? '--early-stop' : '--keep-best'
+  if (keepBest !== undefined && test.count === 0) {
+    const flag = earlyStop === undefined ? '--keep-best' : '--early-stop'
     throw new InvalidParametersError(`${flag} needs a test split; pass --test-data or --test-fraction`)
   }
   if (keepBest === 'accuracy' && targets && !['bce', 'soft-ce'].includes(loss ?? '')) {
@@ -145,7 +146,11 @@ function checkBestModel({ keepBest, earlyStop, loss }: JobRecord['spec'], { test
 }
 
 /** Checks a job's inputs, and copies those that travel with it into the job's folder. */
-export async function prepareJob(spec: JobSpec, submission: Submission, node: Pick<TrainerInit, 'data' | 'engines'>): Promise<Prepared> {
+export async function prepareJob(
+  spec: ResolvedSpec,
+  submission: Submission,
+  node: Pick<TrainerInit, 'data' | 'engines'>
+): Promise<Prepared> {
   if (pluginsOf(spec).length === 0) return await prepareInputs(spec, traitsOf(spec), submission, node)
   const { names, strategy } = await inspectPlugins({ spec, folder: join(submission.folder, 'model') }, submission.signal)
   // The submitter's paths mean nothing on other nodes, so the record names the bundles.
@@ -182,14 +187,22 @@ async function prepareInputs(
           : { folder: checkpoint, optimizer: submitted.optimizer, hasWeights: submitted.weights !== undefined },
       ...options
     })
-  const samples = submitted.globalBatch ?? samplesPerStep(submitted)! * workers
+  const samples = samplesPerStep(submitted, workers)
   let names: string[] | undefined
   if (usesOwnData(submitted)) {
     // The datasets of a PyTorch model are known only once its code has run.
     checkOwnDataOptions(submitted.data)
     names = await prepare({ spec: submitted, data: UNKNOWN_DATA, plan: { stepSamples: samples } })
   }
-  const { spec: given, fingerprint, change, isResplit, data, trial } = await inspectData(submitted, strategy, submission, node.data, from)
+  const {
+    spec: given,
+    fingerprint,
+    preprocessing,
+    change,
+    isResplit,
+    data,
+    trial
+  } = await inspectData(submitted, strategy, submission, node.data, from)
   const { count } = fingerprint
   checkBatch(given, workers, count, strategy)
   const warning = zeroLrWarning(given, samples, count, from)
@@ -203,7 +216,7 @@ async function prepareInputs(
     spec.resume !== undefined && isSnapshot(spec.resume)
       ? { path: spec.resume, folder: converted, optimizer, seed, samples, count }
       : undefined
-  const located: JobSpec = { ...spec, resume: checkpoint ?? spec.resume }
+  const located: ResolvedSpec = { ...spec, resume: checkpoint ?? spec.resume }
   names ??= await prepare({ spec: located, data, plan: { stepSamples: samples, count, batch: trial.train.batch } }, { trial, snapshot })
   if (names.includes(READER_MARKER.name)) submission.requires.push(NEW_ONNX_FEATURE)
   if (names.includes(FIXED_BATCH_MARKER.name)) submission.requires.push(FIXED_BATCH_FEATURE)
@@ -225,7 +238,7 @@ async function prepareInputs(
     resume = await submission.addInputs(parts.map(part => `resume/${part}`))
     await rm(converted, { recursive: true, force: true })
   }
-  const prepared = { spec, fingerprint, resume, ...(isResplit && { isResplit }) }
+  const prepared = { specVersion: SPEC_VERSION, spec, fingerprint, preprocessing, resume, ...(isResplit && { isResplit }) }
   if (model.length === 0) return prepared
   if (spec.engine === undefined && sourceOf(spec.model) === undefined) return { ...prepared, model }
   // The submitter's path means nothing on other nodes, so the record names the model's file as the job stores it.
@@ -261,9 +274,9 @@ export function checkStrategy(spec: JobSpec): void {
  *
  * @throws InvalidParametersError
  */
-export function checkBatch(spec: JobSpec, trainers: number, samples: number, { synchronous } = traitsOf(spec)): void {
+export function checkBatch(spec: ResolvedSpec, trainers: number, samples: number, { synchronous } = traitsOf(spec)): void {
   const together = spec.globalBatch !== undefined || synchronous
-  const batch = spec.globalBatch ?? samplesPerStep(spec)! * (together ? trainers : 1)
+  const batch = samplesPerStep(spec, together ? trainers : 1)
   if (batch <= samples) return
   throw new InvalidParametersError(
     `a batch of ${batch}${together ? ' over all trainers' : ''} is larger than the ${samples} samples of ${spec.data}`
@@ -288,7 +301,13 @@ async function latestCheckpoint(path: string): Promise<string> {
  * @param count - the samples per epoch
  * @param from - the checkpoint that the job resumes from, which may have had a different number of trainers
  */
-export function withEpochs(spec: JobSpec, total: number, count: number, from = FRESH_START, { synchronous } = traitsOf(spec)): JobSpec {
+export function withEpochs(
+  spec: ResolvedSpec,
+  total: number,
+  count: number,
+  from = FRESH_START,
+  { synchronous } = traitsOf(spec)
+): ResolvedSpec {
   const { steps, ...rest } = spec
   if (steps === undefined) return spec
   if (synchronous && (typeof spec.trainers !== 'number' || spec.resume !== undefined)) return spec
@@ -301,7 +320,7 @@ export function withEpochs(spec: JobSpec, total: number, count: number, from = F
 }
 
 /** Returns a warning if the learning rate reaches 0 before the job ends. The parameters are those of {@link withEpochs}. */
-export function zeroLrWarning(spec: JobSpec, total: number, count: number, { progress } = FRESH_START): string | undefined {
+export function zeroLrWarning(spec: ResolvedSpec, total: number, count: number, { progress } = FRESH_START): string | undefined {
   const { schedule, epochs, steps = Number.POSITIVE_INFINITY } = spec
   if (!('maxSteps' in schedule) || rateAt(schedule, 1, schedule.maxSteps) > 0) return undefined
   const last = Math.min(steps, progress.step + Math.floor((epochs * count - samplesOf(progress, count)) / total))

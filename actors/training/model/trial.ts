@@ -3,7 +3,7 @@ import type { Dataset, Split } from '../../../datasets/index.ts'
 import { pickSamples } from '../engines/accumulate.ts'
 import type { Batch, Engine } from '../engines/engine.ts'
 import { balancedBatchSizes, evaluationBatchSizes, trainingBatchSizes } from '../job/batch-sizes.ts'
-import type { JobSpec } from '../service-types.ts'
+import type { ResolvedSpec } from '../job/spec.ts'
 import type { StrategyTraits } from '../strategies/index.ts'
 import { createArenas, initializeParameters } from '../trainer/arenas.ts'
 
@@ -31,7 +31,7 @@ export interface Trial {
 }
 
 /** Plans one batch of each size that the job will use: the full batch, the short last batch and the evaluation batches. */
-export async function planTrial(spec: JobSpec, dataset: Dataset, trainers: number, strategy?: StrategyTraits): Promise<Trial> {
+export async function planTrial(spec: ResolvedSpec, dataset: Dataset, trainers: number, strategy?: StrategyTraits): Promise<Trial> {
   const size = dataset.shape.reduce((a, b) => a * b, 1)
   const take = async (split: Split, batchSizes: number[]): Promise<TrialSplit> => {
     const count = Math.min(split.count, MAX_SAMPLES, Math.ceil(MAX_NUMBERS / size), Math.max(MIN_SAMPLES, ...batchSizes))

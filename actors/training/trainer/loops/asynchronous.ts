@@ -3,7 +3,7 @@ import { evaluatorOf } from '../../../jobs/coordinator/group.ts'
 import { committedSamples, encodeLedger, type Ledger, sampleCounts } from '../../../jobs/ledger/index.ts'
 import { type Progress, samplesOf } from '../../../jobs/records.ts'
 import type { CheckpointExtra, SavedRun } from '../../checkpoint/saved-run.ts'
-import { samplesPerStep } from '../../job/records.ts'
+import { samplesPerTrainer } from '../../job/spec.ts'
 import { type Group, STRATEGY_STATE_VERSION, strategyNamed } from '../../strategies/index.ts'
 import { resizeArenas } from '../arenas.ts'
 import type { Evaluation } from '../definition.ts'
@@ -91,7 +91,7 @@ export class AsynchronousSession implements TrainingLoop {
     this.#stepsTaken = stepsTaken(spec, initialMembers.length, () => samplesOf(this.progress(), run.dataset.train.count), saved)
     this.#ledgerExecutor = new LedgerExecutor(init, this.#ledger, effect => this.#onLedgerDecision(effect))
     const strategy = strategyNamed(spec.strategy)
-    const options = spec.strategyOptions ?? {}
+    const options = spec.strategyOptions
     // The strategy's saved state belongs to the checkpoint's parameters, which a joining trainer does not load.
     const restored = this.isInitialMember && saved?.strategy.name === spec.strategy
     const state = restored ? strategy.restore(options, saved.strategy) : strategy.create(options)
@@ -430,8 +430,7 @@ export class AsynchronousSession implements TrainingLoop {
   /** Returns the next batch of a range and those to prefetch. */
   #batchesOf({ epoch, next, end }: Range) {
     const { job, batches } = this.#init.run
-    const { spec } = job
-    const size = samplesPerStep(spec) ?? Math.max(1, Math.ceil(spec.globalBatch! / this.#alive().length))
+    const size = samplesPerTrainer(job.spec, this.#alive().length)
     const starts = Array.from({ length: 1 + batches.depth }, (_, i) => next + i * size)
     return starts.filter(start => start === next || start < end).map(start => ({ epoch, start, end: Math.min(start + size, end) }))
   }

@@ -80,7 +80,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#init = init
     this.generation = generation
     this.#strategy = strategyNamed(algorithm)
-    this.strategyState = before?.strategyState ?? this.#strategy.create(spec.strategyOptions ?? {})
+    this.strategyState = before?.strategyState ?? this.#strategy.create(spec.strategyOptions)
     this.#rounds = this.#strategy.rounds ?? false
     this.#backups = this.#strategy.backups?.(this.strategyState) ?? 0
     this.#evaluator = evaluatorOf(job, this.#trainers())!

@@ -1,5 +1,6 @@
 // starts processes
 // Synchronized batch normalization, balancing and the drift check, with several trainers in this process that are connected over loopback.
+
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { setTimeout } from 'node:timers/promises'
@@ -8,6 +9,7 @@ import type { GroupRecord } from '../../../../actors/jobs/records.ts'
 import type { Batch } from '../../../../actors/training/engines/engine.ts'
 import { exchange } from '../../../../actors/training/engines/exchange.ts'
 import type { JobRecord } from '../../../../actors/training/job/records.ts'
+import { resolveSpec } from '../../../../actors/training/job/spec.ts'
 import { checkSyncBatchNorm } from '../../../../actors/training/job/sync-batch-norm.ts'
 import { Generation } from '../../../../actors/training/trainer/generations-core.ts'
 import { BatchStatistics } from '../../../../actors/training/trainer/loops/batch-statistics.ts'
@@ -40,7 +42,7 @@ async function until(condition: () => boolean): Promise<void> {
 
 /** A trainer whose generations the test decides. */
 async function openTrainer(t: Test, given: Spec, provider = 'cpu') {
-  const spec = { ...defaults, ...given }
+  const spec = resolveSpec({ ...defaults, ...given })
   const { fingerprint } = await openDataset(spec.data)
   const job: JobRecord = { job: '0123456789', spec, submitted: 0, submitter: 'n', voters: ['n'], fingerprint }
   const engines = [new URL('./rounding-engine.ts', import.meta.url).href]

@@ -1,11 +1,13 @@
 // starts processes
 // Two trainers whose backward pass runs in stages: what of it is exchanged early changes no bit of the model.
+
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import type { GroupRecord } from '../../../../actors/jobs/records.ts'
 import type { JobRecord } from '../../../../actors/training/job/records.ts'
+import { resolveSpec } from '../../../../actors/training/job/spec.ts'
 import { Generation } from '../../../../actors/training/trainer/generations-core.ts'
 import { type SynchronousInit, SynchronousSession } from '../../../../actors/training/trainer/loops/synchronous.ts'
 import { Peers } from '../../../../actors/training/trainer/network/peers.ts'
@@ -50,7 +52,7 @@ async function train(t: Test, way: Way): Promise<Trained> {
   const { model = defaults.model } = way
   const pair = await Promise.all([createTrainer(), createTrainer()])
   const folder = await mkdtemp(join(tmpdir(), 'gradmesh-stages-'))
-  const spec = {
+  const spec = resolveSpec({
     ...defaults,
     data: `digits?train=${SAMPLES}&test=20`,
     trainers: 2,
@@ -58,7 +60,7 @@ async function train(t: Test, way: Way): Promise<Trained> {
     model,
     strategy,
     strategyOptions: options
-  }
+  })
   const { fingerprint } = await openDataset(spec.data)
   const job: JobRecord = { job: '0123456789', spec, submitted: 0, submitter: 'n', voters: ['n'], fingerprint }
   const trainers = pair.toSorted((a, b) => (a.peer < b.peer ? -1 : 1))
