@@ -6,6 +6,7 @@ import { checkFormatVersion, InvalidParametersError, MAX_TRAINERS, MalformedErro
 import { specShape } from '../../common/options/index.ts'
 import { queueOptions } from './options.ts'
 import { progressSchema } from './progress.ts'
+import { DEFAULT_PRIORITY, DEFAULT_SLICE } from './queue/limits.ts'
 import type { CommonSpec } from './types.ts'
 
 export * from './progress.ts'
@@ -36,6 +37,15 @@ export function parseSpec<Spec>(schema: z.ZodType<Spec>, input: unknown): Spec {
 export function trainersOf({ trainers }: Pick<CommonSpec, 'trainers'>): { min: number; max: number } {
   if (trainers === 'all') return { min: 1, max: Number.POSITIVE_INFINITY }
   return typeof trainers === 'number' ? { min: trainers, max: trainers } : trainers
+}
+
+/** What the queue needs to know about a job of any kind. */
+export type Scheduling = Required<Pick<CommonSpec, 'priority' | 'slice' | 'where' | 'after'>> & { min: number; max: number }
+
+/** Applies the defaults of the queue's options, which the specification of a kind other than training may leave out. */
+export function schedulingOf(spec: CommonSpec): Scheduling {
+  const { priority = DEFAULT_PRIORITY, slice = DEFAULT_SLICE, where = {}, after = [] } = spec
+  return { ...trainersOf(spec), priority, slice, where, after }
 }
 
 export const blockSchema = z.object({ name, cid: name, bytes: count })
