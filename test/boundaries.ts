@@ -153,7 +153,6 @@ export const exemptions: [from: string, to: string][] = [
   ['cli/main.ts', 'experiments/compare/mesh/simulation-kind.ts'],
   ['experiments/simulator/index.ts', 'actors/jobs/coordinator/group.ts'],
   ['experiments/simulator/real-workload.ts', 'actors/training/model/inputs.ts'],
-  ['library/auto-strategy.ts', 'actors/training/job/submission.ts'],
   ['library/export.ts', 'datasets/pace.ts'],
   ['library/index.ts', 'actors/inference/model-actor-type.ts'],
   ['library/measure-mesh.ts', 'experiments/release-job.ts'],

@@ -54,6 +54,13 @@ export async function openTrainedModel(path: string, options: TrainedModelOption
   return { onnx, description, data: description.data, loss: description.loss }
 }
 
+/** Returns the shape of one sample of a trained model's first input, or undefined if it is not fixed. The model may be of any engine. */
+export async function inputShapeOf(path: string, options: TrainedModelOptions = {}): Promise<number[] | undefined> {
+  const { onnx, description }: Partial<TrainedModel> = (await findPytorchRun(path)) ?? (await openTrainedModel(path, options))
+  const shape = description?.inputs[0]?.shape ?? onnx?.inputs[0]?.shape.slice(1)
+  return shape?.includes(-1) ? undefined : shape
+}
+
 /** Returns a model's description. For a model of release 0.1.0 it is derived from the training data, if that can still be read. */
 export async function recoverDescription(
   { description, data, loss }: TrainedModel,

@@ -43,6 +43,7 @@ export { causeOf, isDivergence, resumeFlags, withResumeAdvice } from './failure-
 export * from './job/options/index.ts'
 export { EXPLICIT_FIELDS, type JobSpec, resolveSpec, samplesPerStep } from './job/spec.ts'
 export { modelFileName, weightsFileName } from './model/file-name.ts'
+export { parseModelReference } from './model/reference.ts'
 export { parseSchedule, type Schedule, schedulePolicies, scheduleSettings } from './optimizers/schedules.ts'
 export { defaultOptimizer, type OptimizerSpec, optimizerNames, parseOptimizer, settingsOf } from './optimizers/settings.ts'
 export { isPlugin, pluginsOf } from './plugins/references.ts'

@@ -1,11 +1,11 @@
 // The specification and the record of a training job. The parts that all kinds of jobs share are in actors/jobs/records.ts.
-
 import { isDeepStrictEqual } from 'node:util'
 import { z } from 'zod'
 import { checkFormatVersion, InvalidParametersError, MalformedError } from '../../../common/index.ts'
 import { specDefaults, specShape } from '../../../common/options/index.ts'
 import { withOptions } from '../../../datasets/locations.ts'
 import { blockSchema, type Codec, jobRecordCodec, jobRecordFields, parseSpec } from '../../jobs/records.ts'
+import { parseModelReference } from '../model/reference.ts'
 import { parseOptimizer, parseSchedule } from '../optimizers/index.ts'
 import { jobOptions } from './options/index.ts'
 import { EXPLICIT_FIELDS, type JobSpec, type ResolvedSpec, resolveSpec } from './spec.ts'
@@ -42,7 +42,8 @@ export const jobSpecSchema = z.strictObject({
 
 /** Validates a job specification and fills in its defaults. @throws InvalidParametersError that names the first invalid field */
 export function checkSpec(input: unknown): ResolvedSpec {
-  const spec = resolveSpec(parseSpec(jobSpecSchema, input))
+  const given = parseSpec(jobSpecSchema, input)
+  const spec = resolveSpec({ ...given, engine: given.engine ?? parseModelReference(given.model).implied?.engine })
   if (spec.lora === undefined && (spec.loraAlpha ?? spec.loraTargets) !== undefined) {
     throw new InvalidParametersError('--lora-alpha and --lora-target need --lora RANK')
   }

@@ -1,8 +1,9 @@
 // Tests that an impossible job is refused before it starts.
 import t from 'tap'
 import { commit, createLedger, encodeLedger } from '../../../../actors/jobs/ledger/index.ts'
+import { checkStrategy } from '../../../../actors/training/job/checks.ts'
+import { checkBatch, withEpochs, zeroLrWarning } from '../../../../actors/training/job/length.ts'
 import { atEpochStart, checkResumePoint, manifestAtEpochStart } from '../../../../actors/training/job/resume-point.ts'
-import { checkBatch, checkStrategy, withEpochs, zeroLrWarning } from '../../../../actors/training/job/submission.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { jobOf } from './jobs.ts'
 

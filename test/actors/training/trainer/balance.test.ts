@@ -2,7 +2,7 @@
 
 import t from 'tap'
 import type { Engine } from '../../../../actors/training/engines/engine.ts'
-import { checkBalance } from '../../../../actors/training/job/balance.ts'
+import { checkBalance } from '../../../../actors/training/job/checks.ts'
 import { requiredFeatures } from '../../../../actors/training/job/features.ts'
 import { resolveSpec } from '../../../../actors/training/job/spec.ts'
 import { planTrial, runTrial } from '../../../../actors/training/model/trial.ts'
