@@ -1,7 +1,7 @@
 // Declares the boundaries between the modules, which tidy.test.ts enforces.
 
 export interface Module {
-  /** The modules that it may import. Every module outside `common` may also import `disk`. */
+  /** The modules that it may import. Every module outside `common` may also import `disk` and `ipc`. */
   imports: string[]
   /** The files that other modules may import, besides `index.ts` and the light entry points. */
   entries?: string[]
@@ -16,6 +16,7 @@ export const modules: Record<string, Module> = {
   'common/options': { imports: ['common'] },
   'common/protobuf': { imports: [] },
   disk: { imports: [] },
+  ipc: { imports: ['common'] },
   native: { imports: ['common'] },
   models: { imports: ['common'], light: ['onnx/format.ts'] },
   datasets: {

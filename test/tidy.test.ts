@@ -42,8 +42,8 @@ t.test('imports go downwards only, and to another module only through its entry 
         continue
       }
       if (to === from) continue
-      // Every module may write files, except common, which does no I/O.
-      const allowed = to === 'disk' ? !from.startsWith('common') : modules[from]?.imports.includes(to)
+      // Every module may write files and start children, except common, which does no I/O.
+      const allowed = to === 'disk' || to === 'ipc' ? !from.startsWith('common') : modules[from]?.imports.includes(to)
       if (!allowed) wrong.push(`${path} imports ${target}: ${from} may not import ${to}`)
       else if (!entryPointsOf(to).includes(target)) bypasses.add(`${path} imports ${target}`)
     }

@@ -4,7 +4,7 @@ import { cpSync, existsSync, mkdirSync, readFileSync, symlinkSync, writeFileSync
 import { join } from 'node:path'
 
 const root = join(import.meta.dirname, '../..')
-const SOURCES = ['actors', 'cli', 'common', 'datasets', 'disk', 'mesh', 'models', 'native', 'index.ts', 'package.json']
+const SOURCES = ['actors', 'cli', 'common', 'datasets', 'disk', 'ipc', 'mesh', 'models', 'native', 'index.ts', 'package.json']
 /** The commit of release 0.1.0. */
 const FIRST_RELEASE = '6b5bbc0'
 

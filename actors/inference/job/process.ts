@@ -1,13 +1,13 @@
 /** The entry point of an inference worker. It sends heartbeats, claims parts for its compute thread, and offers the finished ones. */
 import { randomUUID } from 'node:crypto'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { Worker } from 'node:worker_threads'
+import { ChildThread, type Handlers, type Side } from '../../../ipc/index.ts'
 import { Coordinator, type CoordinatorCalls, Node } from '../../jobs/actors.ts'
 import { partName } from '../../jobs/coordinator/parts.ts'
 import type { Remedy, WorkerNotice, WorkerState } from '../../jobs/index.ts'
 import { type Handle, moduleUrl, type ProcessContext, serve, startOf } from '../../runtime/index.ts'
 import { holdDevice, RecentDelay } from '../../training/worker.ts'
-import type { InferenceInit, ThreadMessage } from './messages.ts'
+import type { InferenceInit, ThreadParent } from './messages.ts'
 import { type InferenceRecord, inferenceRecord } from './records.ts'
 
 const HEARTBEAT_INTERVAL_MS = 500
@@ -66,38 +66,34 @@ class InferenceWorker {
   async #startThread(): Promise<void> {
     const { argument } = this.#context
     if (argument.gpu !== undefined) await holdDevice(argument.gpu)
-    const thread = new Worker(startOf(moduleUrl(import.meta.url, './thread')), { workerData: argument })
-    thread.on('error', error => this.#fail((error as Error).message, 'restart'))
-    thread.on('message', (message: ThreadMessage) => this.#handle(message, thread).catch(error => this.#fail(error.message, 'restart')))
+    const module = startOf(moduleUrl(import.meta.url, './thread'))
+    const options = { name: 'the compute thread', handlers: this.#handlers(), workerData: argument }
+    const { message } = await new ChildThread<Side, ThreadParent>(module, options).ended
+    this.#fail(message, 'restart')
   }
 
-  async #handle(message: ThreadMessage, thread: Worker): Promise<void> {
-    switch (message.type) {
-      case 'next':
-        if (this.#phase === 'starting') this.#phase = 'running'
-        return await this.#claim(thread)
-      case 'computed':
-        this.#samples = Math.min(this.#record.samples, this.#samples + message.samples)
-        this.#rate.samples += message.samples
-        return
-      case 'written':
-        await this.#notify({ type: 'files', names: [partName(message.part)] })
-        this.#unfinished.delete(message.part)
-        return
-      case 'log': {
-        const { level, lines } = message
-        return await this.#notify({
-          type: 'events',
-          events: lines.map(message => ({ type: 'log', level, message, node: this.#context.self }))
-        })
+  #handlers(): Handlers<ThreadParent> {
+    const restart = (error: Error) => void this.#fail(error.message, 'restart')
+    return {
+      calls: { claim: () => this.#claim().catch(restart) },
+      notices: {
+        computed: samples => {
+          this.#samples = Math.min(this.#record.samples, this.#samples + samples)
+          this.#rate.samples += samples
+        },
+        written: part => this.#notify({ type: 'files', names: [partName(part)] }).then(() => this.#unfinished.delete(part), restart),
+        log: ({ level, lines }) => {
+          const events = lines.map(message => ({ type: 'log' as const, level, message, node: this.#context.self }))
+          this.#notify({ type: 'events', events }).catch(restart)
+        },
+        failed: ({ message, remedy }) => this.#fail(message, remedy)
       }
-      case 'failed':
-        return this.#fail(message.message, message.remedy)
     }
   }
 
   /** Asks for a part until there is one for the thread, or until the job is complete. */
-  async #claim(thread: Worker): Promise<void> {
+  async #claim(): Promise<number | undefined> {
+    if (this.#phase === 'starting') this.#phase = 'running'
     const { samples, partSize, spec } = this.#record
     for (; this.#phase === 'running'; await sleep(CLAIM_INTERVAL_MS)) {
       const claim = { trainer: this.#trainer, taken: this.#taken, busy: this.#unfinished.size > 0 }
@@ -105,12 +101,13 @@ class InferenceWorker {
       const reply = await this.#coordinator.call('claim', claim, { deadline: COORDINATOR_TIMEOUT_MS }).catch(() => undefined)
       if (reply === undefined) continue
       this.#samples = Math.min(samples, Math.max(this.#samples, reply.done * partSize))
-      if (reply.complete) return await this.#notify({ type: 'finished', samples, step: Math.ceil(samples / spec.batch!) })
+      if (reply.complete) return void (await this.#notify({ type: 'finished', samples, step: Math.ceil(samples / spec.batch!) }))
       if (reply.part === undefined) continue
       this.#taken.push(reply.part)
       this.#unfinished.add(reply.part)
-      return thread.postMessage(reply.part)
+      return reply.part
     }
+    return undefined
   }
 
   async #sendHeartbeats(): Promise<void> {

@@ -1,14 +1,13 @@
 /** The entry point of a replica, which is the worker of a serving job. It computes the batches that entry points send it. */
 import { randomUUID } from 'node:crypto'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { Worker } from 'node:worker_threads'
-import { GradmeshError, InvalidParametersError } from '../../../common/index.ts'
+import { ChildThread } from '../../../ipc/index.ts'
 import { Coordinator, Node } from '../../jobs/actors.ts'
 import type { WorkerInit, WorkerState } from '../../jobs/index.ts'
 import { moduleUrl, type ProcessContext, serve, startOf } from '../../runtime/index.ts'
 import { holdDevice, RecentDelay } from '../../training/worker.ts'
 import { servingRecord } from './records.ts'
-import type { ThreadReply } from './replica-thread.ts'
+import type { ReplicaThread } from './replica-thread.ts'
 import type { EncodedTensors } from './tensors.ts'
 import { replicaId } from './types.ts'
 
@@ -24,8 +23,7 @@ class Replica {
   readonly #job: string
   readonly #id: string
   readonly #delay = new RecentDelay()
-  readonly #pending = new Map<number, PromiseWithResolvers<EncodedTensors>>()
-  readonly #thread: Promise<Worker>
+  readonly #thread: Promise<ChildThread<ReplicaThread>>
   #ready = false
   /** It becomes 1 once the coordinator has started the job. */
   #generation = 0
@@ -43,16 +41,15 @@ class Replica {
 
   async infer(inputs: EncodedTensors): Promise<EncodedTensors> {
     const thread = await this.#thread
-    const id = ++this.#batches
-    thread.postMessage({ id, inputs })
-    const outputs = await this.#replyTo(id)
+    this.#batches++
+    const outputs = await thread.call('compute', inputs)
     this.#samples += Object.values(inputs)[0]?.shape[0] ?? 1
     return outputs
   }
 
   /** Finishes the batches that have arrived. Entry points send later ones to another replica. */
   async leave(): Promise<void> {
-    await Promise.allSettled([...this.#pending.values()].map(({ promise }) => promise))
+    if (this.#ready) await (await this.#thread).settled()
   }
 
   status(): WorkerState {
@@ -66,26 +63,15 @@ class Replica {
     }
   }
 
-  async #startThread(): Promise<Worker> {
+  async #startThread(): Promise<ChildThread<ReplicaThread>> {
     const { folder, provider, threads, gpu } = this.#context.argument
     if (gpu !== undefined) await holdDevice(gpu)
-    // An uncaught error in the thread ends this process, which its node then restarts.
-    const thread = new Worker(startOf(moduleUrl(import.meta.url, './replica-thread')), { workerData: { folder, provider, threads } })
-    thread.on('message', ({ id, outputs, error }: ThreadReply) => {
-      const pending = this.#pending.get(id)
-      this.#pending.delete(id)
-      if (error === undefined) pending?.resolve(outputs!)
-      else pending?.reject(new (error.isInvalid ? InvalidParametersError : GradmeshError)(error.message))
-    })
-    await this.#replyTo(0)
+    const thread = new ChildThread<ReplicaThread>(startOf(moduleUrl(import.meta.url, './replica-thread')), { name: 'the compute thread' })
+    await thread.call('load', { folder, provider, threads })
+    // The end of the thread ends this process, which its node then restarts.
+    void thread.ended.then(error => Promise.reject(error))
     this.#ready = true
     return thread
-  }
-
-  #replyTo(id: number): Promise<EncodedTensors> {
-    const reply = Promise.withResolvers<EncodedTensors>()
-    this.#pending.set(id, reply)
-    return reply.promise
   }
 
   async #sendHeartbeats(): Promise<void> {

@@ -1,15 +1,17 @@
-// Runs one small session on the execution provider named in the first argument, or the training trial that the second argument describes.
-// It sends its parent the result, or a one-line reason for the failure.
+/** The process that tries an execution provider. See `tryProvider` and `tryTraining`. */
+import { connectToParent, type Side } from '../../../ipc/index.ts'
 import { withoutInternals } from './engine-error.ts'
-import { type ProbeReply, runSession } from './probe.ts'
+import { type ProbeProcess, type ProbeReply, runSession, type Trial } from './probe.ts'
 
-const [provider = 'cpu', trial] = process.argv.slice(2)
-let reply: ProbeReply = {}
-try {
-  if (trial === undefined) await runSession(provider)
-  else reply = { result: await (await import('./device-trial.ts')).runTrial({ ...JSON.parse(trial), provider }) }
-} catch (error) {
-  const message = error instanceof Error ? error.message : String(error)
-  reply = { problem: withoutInternals(trial === undefined ? message.split('\n')[0] : message) }
+async function probe(request: Trial | string): Promise<ProbeReply> {
+  try {
+    if (typeof request !== 'string') return { result: await (await import('./device-trial.ts')).runTrial(request) }
+    await runSession(request)
+    return {}
+  } catch (error) {
+    const message = error instanceof Error ? error.message : String(error)
+    return { problem: withoutInternals(typeof request === 'string' ? message.split('\n')[0] : message) }
+  }
 }
-process.send?.(reply, () => process.exit(0))
+
+connectToParent<Side, ProbeProcess>({ calls: { probe } })

@@ -2,6 +2,7 @@
 import { mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fromWireError, GradmeshError, InvalidParametersError, toWireError } from '../../../common/index.ts'
+import { connectToParent, ignoreGroupSignals, type Side } from '../../../ipc/index.ts'
 import type { Engine } from '../engines/engine.ts'
 import { engineNamed } from '../engines/registry.ts'
 import { createOptimizer } from '../optimizers/index.ts'
@@ -9,14 +10,17 @@ import { loadPlugins } from '../plugins/load.ts'
 import { isPlugin } from '../plugins/references.ts'
 import { checkCheckpoint } from './check-checkpoint.ts'
 import { modelFileName } from './file-name.ts'
-import type { PrepareData, PrepareReply } from './prepare.ts'
+import type { PrepareData, PreparedModel, PrepareProcess } from './prepare.ts'
 import { writeRestored } from './restore.ts'
 import { runTrial } from './trial.ts'
 
 /** A larger model is not tried, because the trial holds several copies of its parameters on a node that may only submit jobs. */
 const MAX_TRIAL_PARAMETERS = 2 ** 27
 
-async function prepare({ context, folder, snapshot, checkpoint, engines }: PrepareData): Promise<Engine> {
+let prepared: { request: PrepareData; engine: Engine }
+
+async function prepare(request: PrepareData): Promise<PreparedModel> {
+  const { context, folder, snapshot, checkpoint, engines } = request
   const { model, optimizer } = context.spec
   loadPlugins(context.spec, folder)
   const name = modelFileName(model)
@@ -36,8 +40,8 @@ async function prepare({ context, folder, snapshot, checkpoint, engines }: Prepa
     if (isPlugin(optimizer?.name)) createOptimizer(optimizer, opened.layout)
     if (snapshot !== undefined) await writeRestored(snapshot, opened)
     const notes = [...(opened.notes ?? []), ...(checkpoint === undefined ? [] : await checkCheckpoint(checkpoint, opened))]
-    await send({ names: files.map(file => file.name), notes, summary: opened.summary, parameters: opened.layout.total })
-    return opened
+    prepared = { request, engine: opened }
+    return { names: files.map(file => file.name), notes, summary: opened.summary, parameters: opened.layout.total }
   } catch (error) {
     // The user knows the file by the path that was given.
     if (error instanceof GradmeshError)
@@ -57,19 +61,5 @@ async function tryModel({ context, trial }: PrepareData, engine: Engine): Promis
   }
 }
 
-function send(reply: PrepareReply): Promise<void> {
-  return new Promise(resolve => process.send!(reply, () => resolve()))
-}
-
-// SIGKILL is used because process.exit() waits for the engine's thread.
-process.on('disconnect', () => process.kill(process.pid, 'SIGKILL'))
-// A terminal sends these signals to the whole process group. The parent decides what they mean.
-for (const signal of ['SIGINT', 'SIGHUP', 'SIGTERM'] as const) process.on(signal, () => {})
-process.once('message', async (request: PrepareData) => {
-  try {
-    await tryModel(request, await prepare(request))
-    await send({ done: true })
-  } catch (error) {
-    await send({ error: toWireError(error) })
-  }
-})
+ignoreGroupSignals()
+connectToParent<Side, PrepareProcess>({ calls: { prepare, tryModel: () => tryModel(prepared.request, prepared.engine) } })

@@ -1,6 +1,6 @@
-import { fork } from 'node:child_process'
-import { AbortedError, CrashedError, fromWireError, InvalidParametersError, type WireError } from '../../../common/index.ts'
-import { childArgs, moduleUrl, startOf } from '../../runtime/index.ts'
+import { InvalidParametersError } from '../../../common/index.ts'
+import { ForkedProcess } from '../../../ipc/index.ts'
+import { moduleUrl, startOf } from '../../runtime/index.ts'
 import type { EngineContext } from '../engines/engine.ts'
 import type { CheckpointRequest } from './check-checkpoint.ts'
 import type { SnapshotRequest } from './restore.ts'
@@ -35,11 +35,22 @@ export interface PrepareData extends Omit<PrepareOptions, 'signal' | 'onNote' | 
   folder: string
 }
 
-/** The process sends the names of the files when they are written, and then either `done` or an error. */
-export type PrepareReply =
-  | { names: string[]; notes: string[]; summary?: string[]; parameters: number }
-  | { done: true }
-  | { error: WireError }
+export interface PreparedModel {
+  /** The names of the job's model files, which have been written. */
+  names: string[]
+  notes: string[]
+  summary?: string[]
+  parameters: number
+}
+
+/** What the process that reads a model offers. */
+export interface PrepareProcess {
+  calls: {
+    prepare(request: PrepareData): PreparedModel
+    /** Runs the trial batches of the prepared model. */
+    tryModel(): void
+  }
+}
 
 /**
  * Reads, checks and tries the model of a job that is about to be submitted. This happens in a child process, because a large model takes
@@ -52,44 +63,27 @@ export type PrepareReply =
 export async function prepareModel(context: PrepareData['context'], folder: string, options: PrepareOptions = {}): Promise<string[]> {
   const { signal, snapshot, checkpoint, trial, engines } = options
   signal?.throwIfAborted()
-  const execArgv = childArgs()
   // The output is ignored because ONNX Runtime prints every error that it also throws, with C++ source locations.
-  const child = fork(startOf(moduleUrl(import.meta.url, './prepare-worker')), [], {
-    ...(execArgv && { execArgv }),
-    serialization: 'advanced',
-    stdio: ['ignore', 'ignore', 'ignore', 'ipc']
+  const child = new ForkedProcess<PrepareProcess>(startOf(moduleUrl(import.meta.url, './prepare-worker')), {
+    name: 'the process that reads the model'
   })
-  const done = Promise.withResolvers<string[]>()
-  const closed = Promise.withResolvers<void>()
-  let names: string[] | undefined
-  child.on('message', (reply: PrepareReply) => {
-    if ('error' in reply) done.reject(fromWireError(reply.error))
-    else if ('names' in reply) {
-      names = reply.names
-      options.onParameters?.(reply.parameters)
-      for (const note of reply.notes) options.onNote?.(note)
-      if (reply.summary?.length) options.onSummary?.(reply.summary)
-    } else done.resolve(names!)
-  })
-  child.on('error', error => done.reject(new CrashedError(`the process that reads the model failed: ${error.message}`)))
-  child.on('close', (code, killedBy) => {
-    closed.resolve()
-    if (names === undefined) done.reject(new CrashedError(`the process that reads the model ended (${killedBy ?? `exit code ${code}`})`))
-    else if (killedBy !== null && CRASH_SIGNALS.includes(killedBy)) {
-      const problem = `ONNX Runtime crashed (${killedBy}) on a trial batch; check the model for an integer division by zero or an invalid index`
-      done.reject(new InvalidParametersError(`${context.spec.model}: ${problem}`))
-    }
-    // The trial was too large for this machine. The trainers may run on larger ones, and they report any error themselves.
-    else done.resolve(names)
-  })
-  const abort = () => done.reject(new AbortedError('reading the model was aborted'))
-  signal?.addEventListener('abort', abort, { once: true })
+  const settings = { signal, subject: 'reading the model' }
   try {
-    child.send({ context, folder, snapshot, checkpoint, trial, engines } satisfies PrepareData)
-    return await done.promise
+    const request = { context, folder, snapshot, checkpoint, trial, engines }
+    const { names, notes, summary, parameters } = await child.call('prepare', request, settings)
+    options.onParameters?.(parameters)
+    for (const note of notes) options.onNote?.(note)
+    if (summary?.length) options.onSummary?.(summary)
+    await child.call('tryModel', undefined, settings).catch(error => {
+      if (child.exit === undefined) throw error
+      // The trial was too large for this machine. The trainers may run on larger ones, and they report any error themselves.
+      if (!CRASH_SIGNALS.includes(child.exit.text)) return
+      const advice = 'check the model for an integer division by zero or an invalid index'
+      throw new InvalidParametersError(`${context.spec.model}: ONNX Runtime crashed (${child.exit.text}) on a trial batch; ${advice}`)
+    })
+    return names
   } finally {
-    signal?.removeEventListener('abort', abort)
     // The caller may remove the folder next, so the process must have stopped writing.
-    if (child.kill('SIGKILL')) await closed.promise
+    await child.stop()
   }
 }

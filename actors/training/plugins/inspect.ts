@@ -1,6 +1,6 @@
-import { fork } from 'node:child_process'
-import { AbortedError, CrashedError, fromWireError, InvalidParametersError, type WireError } from '../../../common/index.ts'
-import { childArgs, moduleUrl, startOf } from '../../runtime/index.ts'
+import { DeadlineError, InvalidParametersError } from '../../../common/index.ts'
+import { ForkedProcess } from '../../../ipc/index.ts'
+import { moduleUrl, startOf } from '../../runtime/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import type { StrategyTraits } from '../strategies/index.ts'
 import { pluginsOf } from './references.ts'
@@ -21,7 +21,9 @@ export interface Inspection {
   strategy: StrategyTraits
 }
 
-export type InspectionReply = Inspection | { error: WireError }
+export interface InspectionProcess {
+  calls: { inspect(request: InspectionRequest): Inspection }
+}
 
 /**
  * Bundles the plug-ins of a job that is about to be submitted, and checks the job's settings against them. This happens in a child process,
@@ -31,31 +33,19 @@ export type InspectionReply = Inspection | { error: WireError }
  */
 export async function inspectPlugins(request: InspectionRequest, signal?: AbortSignal): Promise<Inspection> {
   signal?.throwIfAborted()
-  const execArgv = childArgs()
-  const child = fork(startOf(moduleUrl(import.meta.url, './inspect-process')), [], {
-    ...(execArgv && { execArgv }),
-    stdio: ['ignore', 'ignore', 'ignore', 'ipc']
+  const child = new ForkedProcess<InspectionProcess>(startOf(moduleUrl(import.meta.url, './inspect-process')), {
+    name: 'the process that checks the plug-ins'
   })
-  const done = Promise.withResolvers<Inspection>()
-  const closed = Promise.withResolvers<void>()
-  const references = pluginsOf(request.spec).map(plugin => plugin.reference)
-  const fail = (problem: string) => done.reject(new InvalidParametersError(`loading ${references.join(' and ')} ${problem}`))
-  child.on('message', (reply: InspectionReply) => ('error' in reply ? done.reject(fromWireError(reply.error)) : done.resolve(reply)))
-  child.on('error', error => done.reject(new CrashedError(`the process that checks the plug-ins failed: ${error.message}`)))
-  child.on('close', (code, killedBy) => {
-    closed.resolve()
-    fail(`ended the process (${killedBy ?? `exit code ${code}`})`)
-  })
-  const timer = setTimeout(() => fail(`took more than ${INSPECTION_TIMEOUT_MS / 1000} s`), INSPECTION_TIMEOUT_MS)
-  const abort = () => done.reject(new AbortedError('checking the plug-ins was aborted'))
-  signal?.addEventListener('abort', abort, { once: true })
   try {
-    child.send(request)
-    return await done.promise
+    return await child.call('inspect', request, { signal, timeoutMs: INSPECTION_TIMEOUT_MS, subject: 'checking the plug-ins' })
+  } catch (error) {
+    const references = pluginsOf(request.spec).map(plugin => plugin.reference)
+    const loading = `loading ${references.join(' and ')}`
+    if (child.exit !== undefined) throw new InvalidParametersError(`${loading} ended the process (${child.exit.text})`)
+    if (error instanceof DeadlineError) throw new InvalidParametersError(`${loading} took more than ${INSPECTION_TIMEOUT_MS / 1000} s`)
+    throw error
   } finally {
-    clearTimeout(timer)
-    signal?.removeEventListener('abort', abort)
     // The caller may remove the folder next, so the process must have stopped writing.
-    if (child.kill('SIGKILL')) await closed.promise
+    await child.stop()
   }
 }

@@ -1,6 +1,6 @@
 import { spawnSync } from 'node:child_process'
 import t from 'tap'
-import { childArgs } from '../../../../actors/runtime/process/child-args.ts'
+import { childArgs } from '../../ipc/index.ts'
 
 t.test("child processes inherit all options except those that select this process's entry point", async t => {
   t.equal(childArgs(['--max-old-space-size=100', '--experimental-strip-types']), undefined)
@@ -11,7 +11,7 @@ t.test("child processes inherit all options except those that select this proces
 
 t.test('a program on the command line can train', async t => {
   const program = `
-    import { tryProvider } from ${JSON.stringify(new URL('../../../../actors/training/engines/probe.ts', import.meta.url).href)}
+    import { tryProvider } from ${JSON.stringify(new URL('../../actors/training/engines/probe.ts', import.meta.url).href)}
     console.log(await tryProvider('cpu'))`
   const { stdout, stderr } = spawnSync(process.execPath, ['--input-type=module', '--eval', program], { encoding: 'utf8' })
   t.equal(stdout, 'undefined\n', stderr)

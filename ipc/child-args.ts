@@ -3,7 +3,7 @@ const TAKES_VALUE = /^(-e|-p|-pe|--eval|--print|--input-type|--inspect-port)$/
 const PARENT_ONLY = /^(-e|-p|-pe)$|^--(eval|print|input-type|inspect)\b/
 
 /**
- * Returns the Node.js options for a child process or worker that starts from a file. It omits those that apply only to this process, such
+ * Returns the Node.js options for a child process that starts from a file. It omits those that apply only to this process, such
  * as an inline script or a debugger port.
  *
  * @returns undefined if the child can inherit all options, which is Node's default
