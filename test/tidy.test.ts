@@ -155,7 +155,7 @@ t.test('the built-in methods use only what the package exports to plug-ins', asy
     if (imports.length !== importsOf(path).length) wrong.push(`${path} has a dynamic import or a re-export`)
     for (const { moduleSpecifier, importClause } of imports) {
       const target = resolved(path, moduleSpecifier)
-      if (target?.startsWith(folder) || target === 'actors/training/plugins/api.ts') continue
+      if (target?.startsWith(folder) || target === 'actors/training/toolkit/api.ts') continue
       const names = importClause?.namedBindings
       const isError = (name: ts.ImportSpecifier) => definedIn('index.ts', (name.propertyName ?? name.name).text) === 'common/errors.ts'
       const onlyErrors = target === 'common/index.ts' && names !== undefined && ts.isNamedImports(names) && names.elements.every(isError)
@@ -163,7 +163,7 @@ t.test('the built-in methods use only what the package exports to plug-ins', asy
     }
   }
   t.ok(methods.length > 0, 'there are methods')
-  t.match(read('index.ts'), "export * from './actors/training/plugins/api.ts'")
+  t.match(read('index.ts'), "export * from './actors/training/toolkit/api.ts'")
   t.same(wrong, [])
 })
 

@@ -89,7 +89,11 @@ export async function tryTraining(trial: Trial, env: Record<string, string> = {}
 
 async function inProbeProcess(request: Trial | string, env: Record<string, string>, timeoutMs: number): Promise<ProbeReply> {
   const name = 'the probe process'
-  const child = new ForkedProcess<ProbeProcess>(startOf(moduleUrl(import.meta.url, './probe-process')), { name, env, stderr: 'pipe' })
+  const child = new ForkedProcess<ProbeProcess>(startOf(moduleUrl(import.meta.url, '../probe/probe-process')), {
+    name,
+    env,
+    stderr: 'pipe'
+  })
   const stderr = text(child.process.stderr!)
   try {
     const reply = await child.call('probe', request, { timeoutMs })

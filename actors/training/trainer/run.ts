@@ -15,12 +15,12 @@ import type { JobRecord } from '../job/records.ts'
 import { pretrainedInputsOf } from '../model/pretrained-inputs.ts'
 import { matricesOf, strategyNamed } from '../strategies/index.ts'
 import { createArenas, initializeParameters, stateHash, TAIL, type TrainerArenas, tensorsOf } from './arenas.ts'
-import { OptimizerStep } from './optimizer-step.ts'
 import { BatchReader } from './run/batch-reader.ts'
 import { BestModel } from './run/best-model.ts'
 import { DeviceSync } from './run/device-sync.ts'
 import { DivergenceDetector } from './run/divergence.ts'
 import { LossScaler } from './run/loss-scaler.ts'
+import { OptimizerStep } from './run/optimizer-step.ts'
 import { Watchdog } from './run/watchdog.ts'
 
 /** Before a checkpoint is written, its loss is checked on this many samples. */

@@ -1,16 +1,23 @@
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import { InvalidParametersError } from '../../../common/index.ts'
-import { type DataBatch, type Dataset, DESCRIPTION_FILE, DESCRIPTION_KEY, describeDataset, withResplit } from '../../../datasets/index.ts'
-import { writeAtomically } from '../../../disk/index.ts'
-import { actor, type Handlers } from '../../runtime/index.ts'
-import type { Engine } from '../engines/engine.ts'
-import { evaluationBatchSize } from '../job/batch-sizes.ts'
-import { sharedCopy } from './arenas.ts'
-import type { Evaluation } from './definition.ts'
-import { checkFinite, readsInPlace, whileUnchanged } from './run/state-readers.ts'
-import type { Watchdog } from './run/watchdog.ts'
-import type { TrainingRun } from './run.ts'
+import { InvalidParametersError } from '../../../../common/index.ts'
+import {
+  type DataBatch,
+  type Dataset,
+  DESCRIPTION_FILE,
+  DESCRIPTION_KEY,
+  describeDataset,
+  withResplit
+} from '../../../../datasets/index.ts'
+import { writeAtomically } from '../../../../disk/index.ts'
+import { actor, type Handlers } from '../../../runtime/index.ts'
+import type { Engine } from '../../engines/engine.ts'
+import { evaluationBatchSize } from '../../job/batch-sizes.ts'
+import { sharedCopy } from '../arenas.ts'
+import type { Evaluation } from '../definition.ts'
+import type { TrainingRun } from '../run.ts'
+import { checkFinite, readsInPlace, whileUnchanged } from './state-readers.ts'
+import type { Watchdog } from './watchdog.ts'
 
 /** The number of test batches that are loaded while one is evaluated. */
 const BATCHES_AHEAD = 2

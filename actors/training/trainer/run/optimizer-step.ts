@@ -1,4 +1,4 @@
-import type { Engine, EngineArenas } from '../engines/engine.ts'
+import type { Engine, EngineArenas } from '../../engines/engine.ts'
 import {
   createGradientRule,
   createOptimizer,
@@ -7,9 +7,9 @@ import {
   parseSchedule,
   rateAt,
   type Schedule
-} from '../optimizers/index.ts'
-import type { JobSpec } from '../service-types.ts'
-import { usageSize } from './arenas.ts'
+} from '../../optimizers/index.ts'
+import type { JobSpec } from '../../service-types.ts'
+import { usageSize } from '../arenas.ts'
 
 /** Turns gradients into updates of the parameters and the running statistics. Real and simulated trainers share it. */
 export class OptimizerStep {

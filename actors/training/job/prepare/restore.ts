@@ -1,12 +1,12 @@
 import { mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { InvalidParametersError } from '../../../common/index.ts'
-import { stepsPerEpoch } from '../../../datasets/index.ts'
-import { writeSafetensors } from '../checkpoint/safetensors.ts'
-import { CHECKPOINT_FORMAT } from '../checkpoint/saved-run.ts'
-import type { Engine } from '../engines/engine.ts'
-import { createOptimizer, type OptimizerSpec } from '../optimizers/index.ts'
-import { initializeParameters, tensorsOf } from '../trainer/arenas.ts'
+import { InvalidParametersError } from '../../../../common/index.ts'
+import { stepsPerEpoch } from '../../../../datasets/index.ts'
+import { writeSafetensors } from '../../checkpoint/safetensors.ts'
+import { CHECKPOINT_FORMAT } from '../../checkpoint/saved-run.ts'
+import type { Engine } from '../../engines/engine.ts'
+import { createOptimizer, type OptimizerSpec } from '../../optimizers/index.ts'
+import { initializeParameters, tensorsOf } from '../../trainer/arenas.ts'
 
 /** A request to convert a Caffe snapshot to a checkpoint. */
 export interface SnapshotRequest {

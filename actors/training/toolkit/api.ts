@@ -24,8 +24,8 @@ export type {
   StrategyEvent,
   StrategyOptions
 } from '../exchange/strategy.ts'
-export { type OptimizerPlugin, type OptimizerSettings, segmentOptimizer } from '../optimizers/plugin.ts'
-export type { OptimizerLayout, StatePart, Update } from '../toolkit/optimizer.ts'
-export { type Outer, type Round, rounds } from '../toolkit/rounds.ts'
-export { power as integerPower, type Segment, type SegmentUpdate } from '../toolkit/segments.ts'
-export { matmul } from './matmul.ts'
+export { matmul } from '../plugins/matmul.ts'
+export type { OptimizerLayout, StatePart, Update } from './optimizer.ts'
+export { type OptimizerPlugin, type OptimizerSettings, segmentOptimizer } from './optimizer-plugin.ts'
+export { type Outer, type Round, rounds } from './rounds.ts'
+export { power as integerPower, type Segment, type SegmentUpdate } from './segments.ts'

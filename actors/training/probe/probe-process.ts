@@ -1,7 +1,7 @@
 /** The process that tries an execution provider. See `tryProvider` and `tryTraining`. */
 import { connectToParent, type Side } from '../../../ipc/index.ts'
-import { withoutInternals } from './engine-error.ts'
-import { type ProbeProcess, type ProbeReply, runSession, type Trial } from './probe.ts'
+import { withoutInternals } from '../engines/engine-error.ts'
+import { type ProbeProcess, type ProbeReply, runSession, type Trial } from '../engines/probe.ts'
 
 async function probe(request: Trial | string): Promise<ProbeReply> {
   try {

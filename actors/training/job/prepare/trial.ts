@@ -1,11 +1,11 @@
-import { InvalidParametersError } from '../../../common/index.ts'
-import type { Dataset, Split } from '../../../datasets/index.ts'
-import { pickSamples } from '../engines/accumulate.ts'
-import type { Batch, Engine } from '../engines/engine.ts'
-import { balancedBatchSizes, evaluationBatchSizes, trainingBatchSizes } from '../job/batch-sizes.ts'
-import type { ResolvedSpec } from '../job/spec.ts'
-import type { StrategyTraits } from '../strategies/index.ts'
-import { createArenas, initializeParameters } from '../trainer/arenas.ts'
+import { InvalidParametersError } from '../../../../common/index.ts'
+import type { Dataset, Split } from '../../../../datasets/index.ts'
+import { pickSamples } from '../../engines/accumulate.ts'
+import type { Batch, Engine } from '../../engines/engine.ts'
+import type { StrategyTraits } from '../../strategies/index.ts'
+import { createArenas, initializeParameters } from '../../trainer/arenas.ts'
+import { balancedBatchSizes, evaluationBatchSizes, trainingBatchSizes } from '../batch-sizes.ts'
+import type { ResolvedSpec } from '../spec.ts'
 
 /** A trial reads at most this many samples, and this many numbers, from each split. Larger batches repeat the samples. */
 const MAX_SAMPLES = 64

@@ -1,12 +1,12 @@
 /** The process that bundles and checks the plug-ins of a job. See `inspectPlugins`. */
 import { mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { connectToParent, ignoreGroupSignals, type Side } from '../../../ipc/index.ts'
-import { checkStrategy } from '../job/submission.ts'
-import { traitsOf } from '../strategies/index.ts'
+import { connectToParent, ignoreGroupSignals, type Side } from '../../../../ipc/index.ts'
+import { bundlesOf, loadPlugins } from '../../plugins/load.ts'
+import { bundleFileName } from '../../plugins/references.ts'
+import { traitsOf } from '../../strategies/index.ts'
+import { checkStrategy } from '../submission.ts'
 import type { Inspection, InspectionProcess, InspectionRequest } from './inspect.ts'
-import { bundlesOf, loadPlugins } from './load.ts'
-import { bundleFileName } from './references.ts'
 
 function inspect({ spec, folder }: InspectionRequest): Inspection {
   loadPlugins(spec)

@@ -1,9 +1,9 @@
-import { DeadlineError, InvalidParametersError } from '../../../common/index.ts'
-import { ForkedProcess } from '../../../ipc/index.ts'
-import { moduleUrl, startOf } from '../../runtime/index.ts'
-import type { JobSpec } from '../service-types.ts'
-import type { StrategyTraits } from '../strategies/index.ts'
-import { pluginsOf } from './references.ts'
+import { DeadlineError, InvalidParametersError } from '../../../../common/index.ts'
+import { ForkedProcess } from '../../../../ipc/index.ts'
+import { moduleUrl, startOf } from '../../../runtime/index.ts'
+import { pluginsOf } from '../../plugins/references.ts'
+import type { JobSpec } from '../../service-types.ts'
+import type { StrategyTraits } from '../../strategies/index.ts'
 
 /** The process limits each call of a plug-in itself. This limit ends one that is blocked where it cannot be interrupted. */
 const INSPECTION_TIMEOUT_MS = 60_000

@@ -1,7 +1,7 @@
 import { InvalidParametersError } from '../../../common/index.ts'
-import { hostKernels } from '../toolkit/kernels.ts'
-import type { Optimizer, OptimizerLayout } from '../toolkit/optimizer.ts'
-import { type OptimizerDefinition, optimizerOf } from '../toolkit/segments.ts'
+import { hostKernels } from './kernels.ts'
+import type { Optimizer, OptimizerLayout } from './optimizer.ts'
+import { type OptimizerDefinition, optimizerOf } from './segments.ts'
 
 /** The settings of an optimizer plug-in, by name. */
 export type OptimizerSettings = Record<string, number | string | boolean>
