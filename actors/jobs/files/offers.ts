@@ -7,7 +7,7 @@ import { type Block, decodeOrUndefined } from '../records.ts'
 
 /** The largest file that is accepted from a peer. It fits the largest checkpoint. */
 const MAX_FILE_BYTES = 64 * 2 ** 30
-/** An offer of version 1 is a bare list of files, which release 0.1.0 reads too. A later version is an object with a `format` field. */
+/** An offer of version 1 is a bare list of files. A later version is an object with a `format` field. */
 const OFFER_FORMAT = 1
 const offerSchema = z
   .array(z.object({ name: z.string(), cid: z.string().max(128), bytes: z.int().nonnegative().max(MAX_FILE_BYTES) }))
