@@ -12,7 +12,7 @@ const fingerprint = { count: 640, testCount: 100, shape: [1, 28, 28], classes: 1
 const resolved = { ...spec, accumulate: 1, priority: 5, slice: 60_000, strategyOptions: {} }
 const record = { job: 'abc', spec: resolved, submitted: 1, submitter: 'a', voters: ['a'], fingerprint }
 
-t.test('a job needs only the features that release 0.1.0 does not have', async t => {
+t.test('a job needs only the features beyond the baseline', async t => {
   t.same(requiredFeatures(spec), [])
   const groups = [{ parameters: '*', optimizer: { name: 'adam', amsgrad: true } }]
   const schedule = { policy: 'cosine', maxSteps: 5, restarts: 2, warmUp: { steps: 1 } }
