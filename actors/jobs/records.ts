@@ -55,7 +55,7 @@ export type Block = z.infer<typeof blockSchema>
 
 const featuresSchema = z.array(z.string().max(64)).max(256)
 
-/** The kind of a job whose record names none. It is never written, so that nodes of release 0.1.0 can read the records of such jobs. */
+/** The kind of a job whose record names none. The record of a training job has no field for it. */
 export const DEFAULT_KIND = 'training'
 
 /** The schemas of the fields that every job record has. Each kind of job adds its `spec` and whatever else its workers need. */
@@ -181,8 +181,7 @@ function codec<T>(what: string, schema: z.ZodType<T>): Codec<T> {
 }
 
 /**
- * The outer form of a job record that needs features. Every release from 0.2.0 on can read `requires` here, whatever `body` holds. Release
- * 0.1.0 cannot read this form at all, so it ignores the job instead of running it without those features.
+ * The outer form of a job record that needs features. Every node can read `requires` here, whatever `body` holds.
  */
 const envelopeSchema = z.object({ requires: featuresSchema, body: z.instanceof(Uint8Array) })
 
@@ -249,11 +248,11 @@ export const heartbeatSchema = z.object({
   broken: z.boolean().optional(),
   progress: progressSchema,
   ready: z.boolean(),
-  /** Whether the trainer is computing, evaluating, writing a checkpoint or transferring data. Trainers of 0.1.0 omit it. */
+  /** Whether the trainer is computing, evaluating, writing a checkpoint or transferring data. */
   busy: z.boolean().optional(),
   /** Set while the trainer seems to hang. It is the rest of a sentence that begins with the trainer's name. */
   overdue: z.string().max(512).optional(),
-  /** Whether the trainer has reached all trainers that the coordinator asked it to probe. Trainers of 0.1.0 omit it. */
+  /** Whether the trainer has reached all trainers that the coordinator asked it to probe. */
   probed: z.boolean().optional(),
   /** In an asynchronous job, the version of the list of trainers that this trainer last received. */
   version: z.string().max(64).optional(),
@@ -272,7 +271,7 @@ export const peerFailureSchema = z.object({
   generation: count,
   trainer: name,
   unreachable: z.array(name).max(MAX_TRAINERS),
-  /** The workers on other nodes that answered a probe with large packets. Trainers of 0.1.0 omit it. */
+  /** The workers on other nodes that answered a probe with large packets. */
   reachable: z.array(name).max(MAX_TRAINERS).optional(),
   /** The error of the last attempt. */
   reason: z.string().max(MAX_REASON)

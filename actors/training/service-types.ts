@@ -80,7 +80,7 @@ export interface MemberStatus {
   node?: string
   /** The node's name in messages, such as `gpu1 (10.0.0.2)`. */
   host?: string
-  /** The name of the node's machine. Nodes of release 0.1.0 do not publish it. */
+  /** The name of the node's machine. */
   hostname?: string
   /** The version of gradmesh that the node runs. It is absent until the node has published its capabilities. */
   release?: string

@@ -56,7 +56,7 @@ export async function submitJob(node: AgentComponents, input: unknown, signal?: 
     mesh.records.put('job', job, bytes, { ttl: RECORD_TTL_MS, durable: true })
   } catch (error) {
     await files.abandon(job)
-    // Release 0.1.0 threw InvalidParametersError for a job with an unknown dataset.
+    // Programs may also catch a job with an unknown dataset as an InvalidParametersError.
     if (error instanceof NotFoundError) markAlsoInvalid(error)
     throw error
   }
