@@ -12,9 +12,11 @@ export interface UriParts {
   options: [name: string, value: string][]
 }
 
-/** The URI of a built-in dataset, which has integer parameters. */
+/** A URI with integer parameters, as the built-in datasets and the readers that decode in advance take it. */
 export interface DatasetUri {
   name: string
+  /** The path after `name:`, for datasets that are read from a file or folder. */
+  path?: string
   parameters: Map<string, number>
 }
 
@@ -64,9 +66,9 @@ export function withOptions(uri: string, options: UriParts['options']): string {
 }
 
 /** Formats a URI in canonical form, with the parameters in the insertion order of the map. */
-export function formatUri({ name, parameters }: DatasetUri): string {
+export function formatUri({ name, path, parameters }: DatasetUri): string {
   const options = Array.from(parameters, ([key, value]): [string, string] => [key, String(value)])
-  return joinUri({ location: name, options })
+  return joinUri(path === undefined ? { location: name, options } : { prefix: name, location: path, options })
 }
 
 /** A `%` that does not begin a valid escape is taken literally, as in the column name `growth %`. */

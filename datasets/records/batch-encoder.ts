@@ -30,11 +30,7 @@ export function fieldsOf({ inputs, label }: Preprocessing): string[] {
   return [...new Set([...inputs.flatMap(input => input.fields), ...label.fields])]
 }
 
-/** Returns the encoder of the labels. If the data has none, it gives ignored labels, or zeros for regression. */
-export function labelEncoderOf({ label }: Pick<Preprocessing, 'label'>): LabelEncoder {
-  const settings = label.settings as LabelSettings
-  if (label.fields.length > 0) return createLabelEncoder(label.fields, settings)
-  const { kind, shape } = settings
+function absentLabels({ kind, shape }: LabelSettings): LabelEncoder {
   return (_, count) => {
     const sizes = [count, ...shape.map(Math.abs)]
     const data = kind === 'target' ? new Float32Array(sampleSize(sizes)) : new Int32Array(sampleSize(sizes)).fill(IGNORED_LABEL)
@@ -70,7 +66,9 @@ export class LocalEncoder implements BatchEncoder {
         .tensors(settings, name)
         .tensors.map(tensor => tensor.name)
     }))
-    return new LocalEncoder(await Promise.all(encoders), labelEncoderOf({ label }))
+    const settings = label.settings as LabelSettings
+    const labels = label.fields.length > 0 ? createLabelEncoder(label.fields, settings) : absentLabels(settings)
+    return new LocalEncoder(await Promise.all(encoders), labels)
   }
 
   async encode(columns: Columns, ids: Uint32Array, training?: TrainingPass): Promise<EncodedBatch> {

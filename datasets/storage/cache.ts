@@ -7,6 +7,7 @@ import { setTimeout } from 'node:timers/promises'
 import { MalformedError, TooLargeError } from '../../common/index.ts'
 import { createAtomically, isTemporary } from '../../disk/index.ts'
 import { throwIfAborted } from '../pace.ts'
+import type { SourceFile } from './files.ts'
 import { acquireHostLock } from './host-lock.ts'
 
 /** How often to check whether another process has finished writing the file, or has died. */
@@ -18,6 +19,7 @@ const DAY_MS = 24 * 60 * 60 * 1000
 const MAX_AGE_MS = 30 * DAY_MS
 /** The age limit when disk space is short. File systems update access times only once a day, so a file in use can appear a day old. */
 const LOW_SPACE_MAX_AGE_MS = 2 * DAY_MS
+/** The suffix of a file that is still being written. */
 
 /** A cache file that any process can create, with identical contents. */
 export interface CacheEntry<T> {
@@ -25,17 +27,18 @@ export interface CacheEntry<T> {
   size: number
   content(): AsyncIterable<Uint8Array>
   /** Parses the file. If it throws any error, the file counts as damaged and is created again. */
-  read(file: FileHandle): Promise<T>
+  read(file: SourceFile): Promise<T>
 }
 
 /**
- * Reads a cache file that the processes of a host share. If the file is missing or damaged, one process creates it while the others wait.
+ * Opens a cache file that the processes of a host share. If the file is missing or damaged, one process creates it while the others wait.
  * If that process dies, a waiting process takes over.
  *
  * @param file - the path, whose name must identify all the inputs that the contents depend on
+ * @returns the parsed contents and a file handle, which the caller must close
  * @throws TooLargeError if there is not enough disk space, and any error that `content` throws
  */
-export async function openCached<T>(file: string, entry: CacheEntry<T>, signal?: AbortSignal): Promise<T> {
+export async function openCached<T>(file: string, entry: CacheEntry<T>, signal?: AbortSignal): Promise<{ found: T; handle: FileHandle }> {
   await mkdir(path.dirname(file), { recursive: true, mode: 0o700 })
   const name = `cache/${createHash('sha256').update(file).digest('hex')}`
   for (;;) {
@@ -61,18 +64,17 @@ export async function openCached<T>(file: string, entry: CacheEntry<T>, signal?:
 }
 
 /** Returns undefined if the file is missing or damaged. */
-async function reopen<T>(file: string, { read }: CacheEntry<T>): Promise<T | undefined> {
+async function reopen<T>(file: string, { read }: CacheEntry<T>): Promise<{ found: T; handle: FileHandle } | undefined> {
   const handle = await open(file).catch(() => undefined)
   if (handle === undefined) return undefined
   try {
-    const found = await read(handle)
+    const found = await read({ handle, size: (await handle.stat()).size, displayName: file })
     const now = new Date()
     await handle.utimes(now, now)
-    return found
+    return { found, handle }
   } catch {
-    return undefined
-  } finally {
     await handle.close()
+    return undefined
   }
 }
 
