@@ -28,6 +28,7 @@ export const modules: Record<string, Module> = {
   'actors/runtime': { imports: ['common', 'common/protobuf', 'native', 'mesh'], light: ['client.ts', 'deploy/bundle.ts'] },
   'actors/jobs': {
     imports: ['common/options', 'common', 'common/text', 'native', 'mesh', 'actors/runtime'],
+    entries: ['worker-process/index.ts'],
     light: ['types.ts', 'version.ts', 'records.ts', 'actors.ts', 'coordinator/parts.ts', 'ledger/index.ts']
   },
   'actors/training': {
@@ -35,7 +36,7 @@ export const modules: Record<string, Module> = {
     entries: ['hosting.ts', 'simulation.ts'],
     light: [
       'service-types.ts',
-      'worker.ts',
+      'trainer/device-hold.ts',
       'strategies/index.ts',
       'plugins/api.ts',
       'plugins/index.ts',

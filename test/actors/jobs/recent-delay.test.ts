@@ -1,5 +1,5 @@
 import t from 'tap'
-import { RecentDelay } from '../../../actors/training/recent-delay.ts'
+import { RecentDelay } from '../../../actors/jobs/worker-process/recent-delay.ts'
 
 t.test('an event-loop delay is reported for one minute', async t => {
   let turn = () => {}

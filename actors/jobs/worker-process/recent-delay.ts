@@ -1,6 +1,6 @@
 import { monitorEventLoopDelay } from 'node:perf_hooks'
-import { type Clock, systemClock } from '../../common/index.ts'
-import type { EventLoopDelay } from './service-types.ts'
+import { type Clock, systemClock } from '../../../common/index.ts'
+import type { EventLoopDelay } from '../types.ts'
 
 /** The longest period that a reading covers. */
 const WINDOW_MS = 120_000

@@ -1,0 +1,36 @@
+import type { Handle, ProcessContext } from '../../runtime/index.ts'
+import { Node, type NodeCalls } from '../actors.ts'
+import type { Remedy, WorkerInit, WorkerNotice } from '../worker.ts'
+
+/** The node hashes the files that a notice names, and waits for another node to copy results. */
+const NOTICE_TIMEOUT_MS = 300_000
+
+/** Sends a worker's notices to the node that supervises it. */
+export class Notices {
+  protected readonly node: Handle<NodeCalls>
+  protected readonly caller: { job: string; slot: string; trainer: string }
+  readonly #failed = new AbortController()
+
+  constructor(context: ProcessContext<WorkerInit>, job: string, worker: string) {
+    this.node = context.at(Node, context.self, { node: context.self })
+    this.caller = { job, slot: context.argument.slot, trainer: worker }
+  }
+
+  /** Aborted when {@link fail} is called. */
+  get failed(): AbortSignal {
+    return this.#failed.signal
+  }
+
+  async notify(notice: WorkerNotice): Promise<void> {
+    const waitsForFiles = notice.type === 'files' || notice.type === 'finished'
+    await this.node.call('notice', { ...this.caller, notice }, waitsForFiles ? { deadline: NOTICE_TIMEOUT_MS } : {})
+  }
+
+  /** Reports that the worker cannot continue. Only the first failure counts. */
+  fail(message: string, remedy: Remedy): void {
+    if (this.failed.aborted) return
+    this.#failed.abort()
+    // If the node cannot be notified, exiting is the only way to show it that this worker has stopped working.
+    this.notify({ type: 'failed', message, mends: remedy }).catch(() => process.exit(1))
+  }
+}
