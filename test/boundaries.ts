@@ -38,7 +38,7 @@ export const modules: Record<string, Module> = {
       'service-types.ts',
       'trainer/device-hold.ts',
       'strategies/index.ts',
-      'plugins/api.ts',
+      'toolkit/api.ts',
       'plugins/index.ts',
       'plugins/references.ts',
       'engines/pytorch/index.ts',
