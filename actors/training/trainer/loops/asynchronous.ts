@@ -13,7 +13,7 @@ import type { BestModel } from '../run/best-model.ts'
 import { evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
 import type { SessionInit } from '../session/session.ts'
 import { BoundaryTasks, type Due } from '../session/step-boundaries.ts'
-import { StrategyExecutor, type TrainingLoop } from '../session/strategy-executor.ts'
+import { type Apply, StrategyExecutor, type TrainingLoop } from '../session/strategy-executor.ts'
 import { EpochReports } from './epoch-reports.ts'
 import { collectModel, minAccuracy, sendReplica } from './final-model.ts'
 import { JobSteps, stepsTaken } from './job-steps.ts'
@@ -177,13 +177,16 @@ export class AsynchronousSession implements TrainingLoop {
       const { denominator, computeMs } = await computing
       this.#computed = { trained, computeMs }
 
-      // Exchange and apply, in the order that the strategy chooses. It calls `apply` below, which also commits a finished range to the
-      // ledger and starts the checkpoint and the evaluation in the background if they are due.
-      executor.event({ type: 'gradients', generation: GENERATION, step, samples: denominator, rate: run.rate() })
+      // Exchange and update, in the order that the strategy chooses. Transfers that it does not wait for continue during the next step.
+      const gradients = { type: 'gradients', generation: GENERATION, step, samples: denominator, rate: run.rate() } as const
+      for await (const updates of executor.exchange(gradients)) {
+        for (const update of updates) if (update.type === 'apply') this.apply(update)
+      }
     }
   }
 
-  apply(scale: number): void {
+  /** Takes the optimizer step, commits a finished range to the ledger, and starts a checkpoint or an evaluation that is due. */
+  apply({ scale }: Apply): void {
     const { run, clock, reporter, peers } = this.#init
     const { lossSum, denominator } = run.tail()
     run.apply(scale)

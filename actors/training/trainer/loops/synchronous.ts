@@ -11,7 +11,7 @@ import type { TrainerMessage } from '../network/messages.ts'
 import type { BestModel } from '../run/best-model.ts'
 import { evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
 import { type Due, dueAt, evaluatedEpoch } from '../session/step-boundaries.ts'
-import { StrategyExecutor, type TrainingLoop } from '../session/strategy-executor.ts'
+import { type Apply, StrategyExecutor, type TrainingLoop } from '../session/strategy-executor.ts'
 import { Balancer } from './balancer.ts'
 import { BatchSlices } from './batch-slices.ts'
 import { BatchStatistics } from './batch-statistics.ts'
@@ -183,13 +183,20 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       this.#balancer?.computed(step.step, count, this.#workingTime() - started)
       this.#computed = { trained: count, computeMs }
 
-      // Exchange, apply and commit. The strategy orders these itself, and calls `apply` and `commit` below. Allreduce sums the gradients
-      // and applies the sum. Periodic averaging applies the local gradients, and every few steps it averages the replicas and commits.
-      executor.event({ type: 'gradients', ...step, samples: denominator, count, rate: run.rate() * this.#lrScale(), last, sharers })
+      // Exchange and update. Allreduce sums the gradients over the ranks, and then applies the sum. Periodic averaging applies the local
+      // gradients, and every few steps it averages the replicas and commits.
+      const rate = run.rate() * this.#lrScale()
+      for await (const updates of executor.exchange({ type: 'gradients', ...step, samples: denominator, count, rate, last, sharers })) {
+        for (const update of updates) {
+          if (update.type === 'apply') this.apply(update)
+          else this.commit()
+        }
+      }
     }
   }
 
-  apply(scale: number, gradients?: Float32Array, ranks?: readonly number[]): void {
+  /** Takes the optimizer step, counts its samples and reports it. */
+  apply({ scale, gradients, ranks }: Apply): void {
     const { run, reporter, peers } = this.#init
     const { rank } = this.generation
     const before = run.progress
