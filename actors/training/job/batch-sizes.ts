@@ -1,7 +1,8 @@
 import { type StrategyTraits, traitsOf } from '../strategies/index.ts'
-import { MIN_SHARE } from '../trainer/loops/split-planner.ts'
 import { type BatchSize, type ResolvedSpec, rangeSizeOf, samplesPerStep, samplesPerTrainer } from './spec.ts'
 
+/** A trainer gets at least this many samples, so that its speed stays known and batch normalization has a variance to work with. */
+export const MIN_SHARE = 2
 /** The largest evaluation batch. A larger one would delay the training step that waits behind it. */
 const MAX_EVALUATION_BATCH = 256
 /** An evaluation batch holds at most this many training batches, so that a large model does not run out of memory. */

@@ -4,13 +4,10 @@
  *
  * @example
  * const folder = 'state/jobs/0a1b/model'
- * const fileNames = await prepareModel(context, folder)
  * const { graph, training } = await openModel(context, folder)
  */
 
-export { type PrepareOptions, prepareModel } from '../job/prepare/prepare.ts'
-export { isSnapshot, type SnapshotRequest } from '../job/prepare/restore.ts'
-export { planTrial, type Trial } from '../job/prepare/trial.ts'
+export { planTrial } from '../job/prepare/trial.ts'
 export { checkModel, modelData, modelNotes, modelSettings } from './check.ts'
 export { type CheckpointRequest, checkShapes } from './check-checkpoint.ts'
 export { modelFileName } from './file-name.ts'

@@ -1,10 +1,10 @@
 import { cpus } from 'node:os'
 import { invariant } from '../../../../common/index.ts'
-import type { Host } from '../../../../mesh/index.ts'
+import { transferName } from '../../collectives/collective.ts'
 import { bytesOf } from '../arenas.ts'
 import type { Generation } from '../generations-core.ts'
-import { type AskPeers, offerAnswer } from '../network/ask-peers.ts'
-import { type DriftMessage, encodeMessage, transferName } from '../network/messages.ts'
+import type { UpdateKinds } from '../network/ask-peers.ts'
+import { type DriftMessage, encodeMessage } from '../network/messages.ts'
 import type { TrainingRun } from '../run.ts'
 import type { SessionInit } from '../session/session.ts'
 import { withChannel } from './with-channel.ts'
@@ -22,17 +22,6 @@ const HASH_BYTES = 8
 const HOST = 'host'
 /** The update on a GPU, of which nothing is assumed. */
 const DEVICE = 'device'
-
-/** Tells other trainers, and asks them, what computes their optimizer step. */
-export interface UpdateKinds {
-  announce(kind: string): void
-  ask: AskPeers
-}
-
-export async function offerUpdateKinds(host: Pick<Host, 'libp2p'>): Promise<UpdateKinds> {
-  const { promise, resolve } = Promise.withResolvers<string>()
-  return { announce: resolve, ask: await offerAnswer(host, '/gradmesh/update-kind/1.0.0', promise) }
-}
 
 function updateKindOf({ engine }: TrainingRun): string {
   if (engine.resident === undefined && engine.optimizer === undefined) return HOST

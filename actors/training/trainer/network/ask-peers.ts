@@ -35,3 +35,14 @@ async function readAnswer(stream: Stream, signal: AbortSignal): Promise<string> 
   await stream.close({ signal })
   return Buffer.from(bytes.subarray()).toString()
 }
+
+/** Tells other trainers, and asks them, what computes their optimizer step. */
+export interface UpdateKinds {
+  announce(kind: string): void
+  ask: AskPeers
+}
+
+export async function offerUpdateKinds(host: Pick<Host, 'libp2p'>): Promise<UpdateKinds> {
+  const { promise, resolve } = Promise.withResolvers<string>()
+  return { announce: resolve, ask: await offerAnswer(host, '/gradmesh/update-kind/1.0.0', promise) }
+}

@@ -93,8 +93,3 @@ function decodeStop(body: Uint8Array): TrainerMessage {
   if (!Number.isSafeInteger(step) || step < 0) throw new MalformedError('malformed stopped message: it holds no step number')
   return { type: 'stopped', step }
 }
-
-/** Prefixes a transfer's id with its generation, so that a channel can cancel all transfers of a generation at once. */
-export function transferName(generation: number, id: string): string {
-  return `${generation}:${id}`
-}

@@ -1,12 +1,12 @@
 import { type Clock, FencedError, pause, type Rng, Timers } from '../../../../common/index.ts'
 import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
 import type { CollectiveBackend } from '../../collectives/collective.ts'
+import { transferName } from '../../collectives/collective.ts'
 import { StrategyRunner } from '../../collectives/runner.ts'
 import type { ExchangeStrategy, ExecutorEffect, Group, Range, StrategyEvent } from '../../exchange/strategy.ts'
 import { rethrowEffectError } from '../../plugins/guarded.ts'
 import { type Arenas, isArithmetic, runArithmetic, view } from '../../strategies/arithmetic.ts'
 import { bytesOf } from '../arenas.ts'
-import { transferName } from '../network/messages.ts'
 import type { Peers } from '../network/peers.ts'
 import type { DeviceSync } from '../run/device-sync.ts'
 
