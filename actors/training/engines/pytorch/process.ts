@@ -35,7 +35,7 @@ export interface Request {
 }
 
 interface Failure {
-  kind: 'usage' | 'unfit' | 'resource' | 'exception'
+  kind: 'usage' | 'ineligible' | 'resource' | 'exception'
   message: string
   traceback?: string
 }
@@ -193,7 +193,7 @@ export class PythonProcess {
 
   #errorOf({ kind, message, traceback }: Failure): GradmeshError {
     if (kind === 'usage') return new InvalidParametersError(message)
-    if (kind === 'unfit') return new NotFoundError(message)
+    if (kind === 'ineligible') return new NotFoundError(message)
     const explained = this.#output.explain(`Python raised ${message}`, traceback)
     return kind === 'resource' ? new CrashedError(explained) : new InvalidParametersError(explained)
   }
