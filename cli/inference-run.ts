@@ -19,7 +19,7 @@ import {
   localOptions,
   resultOptions as runOptions
 } from '../library/commands.ts'
-import type { Context } from './context.ts'
+import type { Context, LocalMesh } from './context.ts'
 import { findNode, otherNode } from './control/discover.ts'
 import { serveEmbedded } from './control/embedded.ts'
 import { abortable } from './interrupt.ts'
@@ -140,7 +140,12 @@ function dataOf(context: Context, flags: InferenceFlags): string | undefined {
 }
 
 /** Calls `use` with the node that runs on this machine, or else with an embedded node. */
-export async function withNode(context: Context, flags: InferenceFlags, signal: AbortSignal, use: (service: NodeService) => Promise<void>) {
+export async function withNode(
+  context: Context,
+  flags: InferenceFlags,
+  signal: AbortSignal,
+  use: (service: NodeService, embedded?: LocalMesh) => Promise<void>
+) {
   const { output, stateBase: base } = context
   const found = flags.embedded ? undefined : await findNode({ base, node: flags.node, embedded: flags.node !== undefined, signal })
   if (found !== undefined) {
@@ -159,7 +164,7 @@ export async function withNode(context: Context, flags: InferenceFlags, signal: 
   for (const warning of node.warnings) output.warn(warning)
   const control = await serveEmbedded(base, node).catch(error => output.warn(`mesh jobs and stop will not find this job: ${error.message}`))
   try {
-    await use(node)
+    await use(node, node)
   } finally {
     await control?.close()
     await node.close()

@@ -31,6 +31,7 @@ import { recoverCommand } from './commands/recover.ts'
 import { retentionCommand } from './commands/retention.ts'
 import { revokeCommand } from './commands/revoke.ts'
 import { rmCommand } from './commands/rm.ts'
+import { runCommand } from './commands/run.ts'
 import { serveCommand } from './commands/serve.ts'
 import { simulateCommand } from './commands/simulate.ts'
 import { stateCommand } from './commands/state.ts'
@@ -51,6 +52,7 @@ import { Output } from './terminal/output.ts'
 const commands = [
   joinCommand,
   trainCommand,
+  runCommand,
   testCommand,
   predictCommand,
   featuresCommand,

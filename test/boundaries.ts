@@ -50,7 +50,13 @@ export const modules: Record<string, Module> = {
     entries: ['hosting.ts', 'export/index.ts'],
     light: ['client.ts', 'types.ts', 'serving/index.ts']
   },
-  'actors/node': { imports: ['common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'actors/inference'] },
+  'actors/scripts': {
+    imports: ['common/options', 'common', 'common/text', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training'],
+    light: ['types.ts', 'results.ts']
+  },
+  'actors/node': {
+    imports: ['actors/scripts', 'common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training', 'actors/inference']
+  },
   experiments: {
     imports: [
       'actors/node',
@@ -92,6 +98,7 @@ export const modules: Record<string, Module> = {
   },
   cli: {
     imports: [
+      'actors/scripts',
       'common/options',
       'actors/node',
       'library',

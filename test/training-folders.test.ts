@@ -30,7 +30,6 @@ const ORDER = [
   // What a user can ask for.
   'job/options',
   'service-types.ts',
-  'recent-delay.ts',
 
   // Models, and the jobs that train them.
   'checkpoint',
@@ -50,7 +49,6 @@ const ORDER = [
   'probe',
   'hosting.ts',
   'simulation.ts',
-  'worker.ts',
   'index.ts'
 ]
 

@@ -98,7 +98,7 @@ async function onnxScorer({ onnx }: TrainedModel): Promise<Scorer> {
 }
 
 async function pytorchScorer(run: PytorchRun, options: PredictFilesOptions): Promise<Scorer> {
-  const python = options.python && (await checkPython(options.python))
+  const python = options.python && (await checkPython(options.python)).python
   // The run folder may be read-only.
   const scratch = await mkdtemp(join(tmpdir(), 'gradmesh-model-'))
   const clean = () => rm(scratch, { recursive: true, force: true })

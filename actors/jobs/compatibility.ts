@@ -15,7 +15,11 @@ import { version } from './version.ts'
 const MAX_NAMED_HOSTS = 3
 
 /** The features that a node's operator has to allow, each with the flag of `mesh join` that does so. */
-const OPT_IN_FLAGS: Record<string, string | undefined> = { 'engine:pytorch': '--python PATH', plugins: '--allow-plugins' }
+const OPT_IN_FLAGS: Record<string, string | undefined> = {
+  'engine:pytorch': '--python PATH',
+  python: '--python PATH',
+  plugins: '--allow-plugins'
+}
 
 /** Returns the flags that a node needs for the features that it is missing, or undefined if flags are not enough. */
 function flagsFor(missing: readonly string[]): string | undefined {

@@ -1,5 +1,6 @@
 import type { Device } from '../../mesh/index.ts'
 import type { ActorType } from '../runtime/index.ts'
+import type { NodeLayout } from './queue/types.ts'
 import type { AnyJobRecord, Block, Codec, jobRecordFields, Start } from './records.ts'
 import type { WorkerCalls } from './worker.ts'
 
@@ -18,6 +19,8 @@ export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
   readonly resultFiles: RegExp
   /** Matches the names of the job's other files, such as its inputs. A node accepts no further names from its peers. */
   readonly otherFiles?: RegExp
+  /** The names of inputs that only nodes may read. They are deleted when the job ends. */
+  readonly secretFiles?: readonly string[]
   /** The features of this kind that were added after its first release. Each node publishes them (see compatibility.ts). */
   readonly features?: readonly string[]
   /** Set it if workers write checkpoints. They are then asked for one when the job is stopped or preempted, or their node shuts down. */
@@ -26,6 +29,8 @@ export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
   parseSpec(input: unknown): R['spec']
   /** Returns those of {@link features} that a job needs. */
   requiredFeatures?(spec: R['spec']): string[]
+  /** Set it if a job needs whole nodes. Its `trainers` must allow for every number of devices that the layout does. */
+  nodeLayout?(spec: R['spec']): NodeLayout
   /** Checks the job's inputs on the submitting node, and returns the kind's own fields of the record. @throws InvalidParametersError */
   prepare(spec: R['spec'], submission: Submission): Promise<Omit<R, keyof typeof jobRecordFields>>
   /** Returns what the queue and the coordinator need to know about a job. The result must be the same on every node. */

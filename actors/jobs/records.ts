@@ -48,6 +48,9 @@ export function schedulingOf(spec: CommonSpec): Scheduling {
   return { ...trainersOf(spec), priority, slice, where, after }
 }
 
+/** The largest file that is accepted from a peer. It fits the largest checkpoint. */
+export const MAX_FILE_BYTES = 64 * 2 ** 30
+
 export const blockSchema = z.object({ name, cid: name, bytes: count })
 
 /** A file's name, content id and size. */

@@ -36,6 +36,7 @@ import {
   Runtime,
   type SpawnOptions
 } from '../runtime/index.ts'
+import { scriptKind } from '../scripts/index.ts'
 import { checkEngineModules, dividePorts, portWarnings, SharedData, trainingKind, workingProviders } from '../training/hosting.ts'
 import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../training/service-types.ts'
 import { holdDeviceNow } from '../training/trainer/device-hold.ts'
@@ -150,6 +151,7 @@ async function run({ state, taken, foreign }: FirstFree, devices: Device[], opti
     trainingKind({ data, shared, engines: engines.urls, bulkPorts, fabrics: options.fabrics }, engines.names, options.allowPlugins),
     inferenceKind(shared, engines.python),
     servingKind,
+    scriptKind(devices, engines.scriptPython),
     ...(options.kinds ?? [])
   ]
   const { listen, announce, peers, invite, keyFile, labels, mdns, signal } = options

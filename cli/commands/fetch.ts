@@ -1,6 +1,7 @@
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
 import { type InferenceSpec, isInferenceJob } from '../../actors/inference/types.ts'
+import { isScriptJob } from '../../actors/scripts/types.ts'
 import { causeOf } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
@@ -11,12 +12,13 @@ import { outputPath, resultOptions, showWritten } from '../inference-run.ts'
 import { abortable } from '../interrupt.ts'
 import { nodeCommand } from '../options.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
+import { showSaved } from './run.ts'
 import { showReport } from './test.ts'
 
 export function fetchCommand(context: Context): Command {
   return nodeCommand(
     'fetch',
-    "download a job's configuration, metrics, checkpoints and model into a folder, or the results of an inference job"
+    "download a job's configuration, metrics, checkpoints and model into a folder, or the results of an inference job or a script"
   )
     .argument('<job>', "the job's id, as listed by mesh jobs")
     .requiredOption(
@@ -27,6 +29,8 @@ export function fetchCommand(context: Context): Command {
       const { client } = await context.node(node, { job: name })
       const status = await client.job(name)
       if (isInferenceJob(status)) return await abortable(context, signal => fetchResults(context, client, status, out, signal))
+      if (isScriptJob(status))
+        return void (await abortable(context, signal => showSaved(context, client, status.job, resolve(context.cwd, out), signal)))
       if (status.kind !== undefined)
         throw new InvalidParametersError(`job ${status.job} is a ${status.kind} job, which has no run to fetch`)
       const fetch = (local: { out: string }, remote: RemoteRun) =>

@@ -1,21 +1,13 @@
-import { existsSync, readFileSync } from 'node:fs'
+import { existsSync } from 'node:fs'
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import t from 'tap'
 import { Cluster, spec, until, Watch } from '../processes/cluster.ts'
+import { isRunning } from '../processes/liveness.ts'
 import { findPython } from './programs.ts'
 
 const { path: python, skip } = findPython('torch', 'transformers')
-
-/** A process that has been killed stays a zombie until it is reaped, which the first process of a container may never do. */
-function isRunning(pid: number): boolean {
-  try {
-    return !/\) Z /.test(readFileSync(`/proc/${pid}/stat`, 'utf8'))
-  } catch {
-    return false
-  }
-}
 
 t.test('a Hugging Face GPT-2 trains on three nodes through a kill and a join', { skip }, async t => {
   const cluster = await Cluster.create(t, { fullSpeed: true })

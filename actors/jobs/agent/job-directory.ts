@@ -115,5 +115,6 @@ export class JobDirectory {
     await this.#init.runtime.deactivate(Coordinator, job.record.job)
     await Promise.all([...job.workers.keys()].map(slot => this.#init.workers.dismiss(job, slot)))
     await job.journal.close()
+    await this.#init.files.removeSecrets(job)
   }
 }

@@ -84,11 +84,14 @@ export class JobService<Status extends AnyJobStatus> {
   }
 
   async files(id: string): Promise<JobFile[]> {
-    return this.#node.files.list(await this.#find(id))
+    const job = await this.#find(id)
+    return this.#node.files.list(job).filter(({ name }) => !job.kind.secretFiles?.includes(name))
   }
 
   async *file(id: string, name: string, { purpose = 'keep', signal }: FileOptions = {}): AsyncIterable<Uint8Array> {
     const job = await this.#find(id)
+    if (job.kind.secretFiles?.includes(name))
+      throw new NotFoundError(`${name} of job ${job.record.job} is secret, so only nodes can read it`)
     if (purpose === 'actor') this.#node.retention.loaded(job)
     yield* this.#node.files.read(job, name, signal)
     if (purpose === 'keep') this.#node.retention.downloaded(job, name)

@@ -5,8 +5,8 @@ import { Job } from '../actors.ts'
 import { describeOutdated, kindFeatures, kindNamed, releaseOf } from '../compatibility.ts'
 import { oneLossPauses, votersOf } from '../coordinator/group.ts'
 import { type After, readinessOf } from '../queue/after-core.ts'
-import { serves } from '../queue/plan-core.ts'
-import type { QueueSlot } from '../queue/types.ts'
+import { describeLayout, nodesFor, serves } from '../queue/plan-core.ts'
+import type { QueuedJob, QueueSlot } from '../queue/types.ts'
 import { type AnyJobRecord, DEFAULT_KIND, RECORD_TTL_MS, type Scheduling, schedulingOf } from '../records.ts'
 import { version } from '../version.ts'
 import type { AgentComponents } from './agent.ts'
@@ -28,7 +28,7 @@ export async function submitJob(node: AgentComponents, input: unknown, signal?: 
   node.retention.checkRoom()
   if (spec.after !== undefined) spec.after = resolveAfter(spec.after, node.jobs)
   const requires = [...kindFeatures(kind), ...(kind.requiredFeatures?.(spec) ?? [])]
-  const scheduling = schedulingOf(spec)
+  const scheduling = { ...schedulingOf(spec), nodes: kind.nodeLayout?.(spec) }
   const workers = Math.max(scheduling.min, place(node, scheduling, requires, spec.wait).length)
 
   const job = randomBytes(5).toString('hex')
@@ -103,13 +103,24 @@ export function checkEnoughDevices(scheduling: Scheduling, slots: readonly Queue
  *
  * @throws InvalidParametersError if too few devices can run the job, unless it was submitted with `wait`
  */
-function place({ mesh, queue }: AgentComponents, scheduling: Scheduling, requires: string[], wait?: boolean): QueueSlot[] {
+function place(
+  { mesh, queue }: AgentComponents,
+  scheduling: Scheduling & Pick<QueuedJob, 'nodes'>,
+  requires: string[],
+  wait?: boolean
+): QueueSlot[] {
   const { slots, all } = queue.forecast(scheduling, requires)
   if (wait) return slots
-  checkEnoughDevices(scheduling, all, mesh.alive().length)
-  const { min } = scheduling
-  const usable = all.filter(slot => serves(slot, { where: scheduling.where, requires, account: { unfit: [] } })).length
+  const { min, where, nodes } = scheduling
+  const fit = all.filter(slot => serves(slot, { where, requires, account: { unfit: [] } }))
   const outdated = describeOutdated(mesh, requires)
+  if (nodes !== undefined && nodesFor(nodes, fit).length < nodes.min) {
+    const needs = `${describeLayout(nodes)}${Object.keys(where).length === 0 ? '' : ' that match --where'}`
+    const causes = [`the job needs ${needs}, but this mesh has ${nodesFor(nodes, fit).length}`, ...(outdated ? [outdated] : [])]
+    throw new InvalidParametersError(`${causes.join('; ')}; add nodes with mesh join, ask for less, or pass --wait`)
+  }
+  checkEnoughDevices(scheduling, all, mesh.alive().length)
+  const usable = fit.length
   if (usable >= min || outdated === undefined) return slots
   const sameRelease = mesh.alive().every(peer => releaseOf(mesh, peer) === version)
   const remedy = sameRelease ? 'restart those nodes with the same flags and modules as this one' : `upgrade those nodes to ${version}`

@@ -106,6 +106,15 @@ export class Files {
     if (offered) this.#announce(job)
   }
 
+  /** Deletes the secret inputs of a job that has ended. */
+  async removeSecrets(job: LocalJob): Promise<void> {
+    await this.#discovering.get(job)
+    for (const name of job.kind.secretFiles ?? []) {
+      await rm(pathOf(job.folder, name), { force: true })
+      if (job.files.delete(name)) this.#announce(job)
+    }
+  }
+
   /** Indexes and announces the local files of a newly known job: its submitted inputs, and the files from before this node restarted. */
   async discover(job: LocalJob): Promise<void> {
     for (const block of this.#adopted.get(job.record.job) ?? []) job.files.set(block.name, block)
@@ -313,7 +322,7 @@ export class Files {
     const { mesh, logger } = this.#init
     const job = this.#init.jobs.get(key.slice(0, key.indexOf('/')))
     if (job === undefined || author === mesh.peer) return
-    const blocks = readOffer(payload, job.kind)
+    const blocks = readOffer(payload, job.kind).filter(({ name }) => job.result === undefined || !job.kind.secretFiles?.includes(name))
     // A node that cannot run the job does not know it, and would never copy its files.
     const others = nodesSupporting(mesh, job.record.requires).filter(peer => peer !== author)
     const order = rendezvousOrder(`${job.record.job}/files`, others)
@@ -334,7 +343,8 @@ export class Files {
           logger.debug(`cannot copy ${block.name}: ${(error as Error).message}`)
         }
       }
-      // The job may have been deleted during the transfer.
+      // The job may have ended or been deleted during the transfer.
+      if (copied && job.result !== undefined) await this.removeSecrets(job)
       if (copied && !this.#init.jobs.has(job.record.job)) await this.forget(job)
       else if (copied) this.#announce(job)
     }

@@ -3,10 +3,8 @@ import { checkFormatVersion, MalformedError, UnreachableError } from '../../../c
 import type { Mesh } from '../../../mesh/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import type { JobKind } from '../kind.ts'
-import { type Block, decodeOrUndefined } from '../records.ts'
+import { type Block, decodeOrUndefined, MAX_FILE_BYTES } from '../records.ts'
 
-/** The largest file that is accepted from a peer. It fits the largest checkpoint. */
-const MAX_FILE_BYTES = 64 * 2 ** 30
 /** An offer of version 1 is a bare list of files. A later version is an object with a `format` field. */
 const OFFER_FORMAT = 1
 const offerSchema = z

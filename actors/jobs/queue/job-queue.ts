@@ -128,7 +128,7 @@ export class JobQueue {
   }
 
   /** Returns the slots that the plan would give to a job that has not been submitted yet, and all slots of the mesh. */
-  forecast(scheduling: Scheduling, requires: readonly string[] = []): { slots: QueueSlot[]; all: QueueSlot[] } {
+  forecast(scheduling: Scheduling & Pick<QueuedJob, 'nodes'>, requires: readonly string[] = []): { slots: QueueSlot[]; all: QueueSlot[] } {
     const { slots, jobs } = this.#currentView()
     const all = [...slots.values()]
     const submitted = Date.now()
@@ -262,6 +262,7 @@ function queued(job: LocalJob, readiness: Readiness): QueuedJob {
   const begun = account.begun || job.group !== undefined || usage?.begun === true
   return {
     ...job.scheduling,
+    nodes: job.kind.nodeLayout?.(job.record.spec),
     requires,
     job: id,
     submitted,

@@ -1,6 +1,6 @@
 import { rendezvousOrder } from '../../../common/index.ts'
 import { before, floorOf, ranked } from './rank-core.ts'
-import type { Plan, QueuedJob, QueueSlot } from './types.ts'
+import type { NodeLayout, Plan, QueuedJob, QueueSlot } from './types.ts'
 
 /** One job's allocation while the plan is being computed. */
 interface Claim {
@@ -13,6 +13,8 @@ interface Claim {
   /** The number of slots that the job holds now. */
   held: number
   got: string[]
+  /** For a job with a node layout: the slots of each node that it has not taken yet, in order of preference, and how many it has taken. */
+  nodes?: { open: string[][]; taken: number }
 }
 
 /** The assignment of all slots while the plan is being computed. */
@@ -52,8 +54,8 @@ export function plan(jobs: readonly QueuedJob[], slots: readonly QueueSlot[], no
     const eligible = slotsFor(job, slots)
     const open = eligible.filter(usable)
     // A job that has already trained continues below its minimum if the mesh has lost devices.
-    const need = job.account.begun ? Math.max(1, Math.min(job.min, open.length)) : job.min
-    const runnable = eligible.length >= need
+    const need = job.account.begun && job.nodes === undefined ? Math.max(1, Math.min(job.min, open.length)) : job.min
+    const runnable = job.nodes === undefined ? eligible.length >= need : nodesFor(job.nodes, eligible).length >= job.nodes.min
     const claim = open.length >= need ? claimOf(job, priority, open) : undefined
     if (claim !== undefined && fill(claim, need, board, claims)) {
       claims.push(claim)
@@ -61,7 +63,7 @@ export function plan(jobs: readonly QueuedJob[], slots: readonly QueueSlot[], no
     } else {
       // Without a reservation, smaller jobs could take every slot that becomes free and starve a job that needs many.
       if (runnable && now - job.account.since >= job.slice) for (const { name } of eligible) board.kept.add(name)
-      out.jobs.set(job.job, { slots: [], runnable, waits: runnable ? waitsFor(job, need, eligible) : tooFewDevices(job, eligible.length) })
+      out.jobs.set(job.job, { slots: [], runnable, waits: runnable ? waitsFor(job, need, eligible) : tooFewDevices(job, eligible) })
     }
   }
   spread(claims, board)
@@ -76,7 +78,13 @@ export function plan(jobs: readonly QueuedJob[], slots: readonly QueueSlot[], no
 function slotsFor(job: QueuedJob, slots: readonly QueueSlot[]): QueueSlot[] {
   const all = slots.filter(slot => serves(slot, job))
   const gpus = all.filter(slot => isGpu(slot) && slot.aside !== true)
-  return gpus.length >= job.min ? gpus : all
+  const enough = job.nodes === undefined ? gpus.length >= job.min : nodesFor(job.nodes, gpus).length >= job.nodes.min
+  return enough ? gpus : all
+}
+
+/** Groups slots by node, and leaves out the nodes that have too few for a layout. */
+export function nodesFor({ devices }: NodeLayout, slots: readonly QueueSlot[]): QueueSlot[][] {
+  return [...Map.groupBy(slots, slot => slot.node).values()].filter(own => devices === 'all' || own.length >= devices)
 }
 
 function isGpu({ device }: QueueSlot): boolean {
@@ -85,9 +93,15 @@ function isGpu({ device }: QueueSlot): boolean {
 
 /** Gives a claim its minimum number of slots, and at least `need`. If that is impossible, it takes them back and returns false. */
 function fill(claim: Claim, need: number, board: Board, claims: readonly Claim[]): boolean {
-  const goal = Math.min(claim.job.min, claim.order.length)
-  while (claim.got.length < goal && place(claim, board, new Set())) {}
-  if (claim.got.length >= need) return true
+  const { nodes, job } = claim
+  if (nodes === undefined) {
+    const goal = Math.min(job.min, claim.order.length)
+    while (claim.got.length < goal && place(claim, board, new Set())) {}
+    if (claim.got.length >= need) return true
+  } else {
+    while (nodes.taken < job.nodes!.min && take(claim, board, false)) {}
+    if (nodes.taken === job.nodes!.min) return true
+  }
   for (const slot of claim.got.splice(0)) {
     board.claims.delete(slot)
     board.free.add(slot)
@@ -101,7 +115,7 @@ function place(claim: Claim, board: Board, seen: Set<string>): boolean {
   if (take(claim, board, false)) return true
   for (const slot of claim.order) {
     const other = board.claims.get(slot)
-    if (other === undefined || other === claim || seen.has(slot)) continue
+    if (other === undefined || other === claim || other.nodes !== undefined || seen.has(slot)) continue
     seen.add(slot)
     if (!place(other, board, seen)) continue
     other.got.splice(other.got.indexOf(slot), 1)
@@ -114,6 +128,7 @@ function place(claim: Claim, board: Board, seen: Set<string>): boolean {
 /** Assigns the next free slot to a claim, if there is one. A job that is not running gets reserved slots only with `kept`. */
 function take(claim: Claim, board: Board, kept: boolean): boolean {
   const barred = !kept && claim.job.account.phase !== 'running' ? board.kept : undefined
+  if (claim.nodes !== undefined) return takeNode(claim, board, slot => board.free.has(slot) && !barred?.has(slot))
   for (; claim.next < claim.order.length; claim.next++) {
     const slot = claim.order[claim.next]!
     if (!board.free.has(slot) || barred?.has(slot)) continue
@@ -122,6 +137,21 @@ function take(claim: Claim, board: Board, kept: boolean): boolean {
     return true
   }
   return false
+}
+
+/** Assigns the slots of one more node to a claim with a node layout, if a node has enough that are available. */
+function takeNode(claim: Claim, board: Board, isAvailable: (slot: string) => boolean): boolean {
+  const [nodes, { devices, max }] = [claim.nodes!, claim.job.nodes!]
+  const needed = (own: string[]): number => (devices === 'all' ? own.length : devices)
+  const own = nodes.taken < max ? nodes.open.find(own => own.filter(isAvailable).length >= needed(own)) : undefined
+  if (own === undefined) return false
+  nodes.open = nodes.open.filter(other => other !== own)
+  nodes.taken++
+  for (const slot of own.filter(isAvailable).slice(0, needed(own))) {
+    board.free.delete(slot)
+    give(claim, slot, board)
+  }
+  return true
 }
 
 function give(claim: Claim, slot: string, board: Board): void {
@@ -146,7 +176,7 @@ function keepHeldSlots(claims: readonly Claim[], board: Board): void {
     const held = new Set(claim.order.slice(0, claim.held))
     for (const own of held) {
       const other = board.claims.get(own)
-      if (other === undefined || other === claim) continue
+      if (other === undefined || other === claim || (claim.nodes ?? other.nodes) !== undefined) continue
       const instead = claim.got.find(slot => !held.has(slot) && other.order.includes(slot))
       if (instead === undefined) continue
       claim.got[claim.got.indexOf(instead)] = own
@@ -173,7 +203,11 @@ function claimOf(job: QueuedJob, priority: number, open: readonly QueueSlot[]): 
     return holder === job.job ? 0 : holder === undefined ? 1 : holder === '' ? 2 : 3
   }
   const order = rendezvousOrder(`${job.job}/slots`, holders.keys()).sort((a, b) => grade(a) - grade(b))
-  return { job, priority, order, next: 0, held: open.filter(s => s.holder === job.job).length, got: [] }
+  const claim = { job, priority, order, next: 0, held: open.filter(s => s.holder === job.job).length, got: [] }
+  if (job.nodes === undefined) return claim
+  const byName = new Map(open.map(slot => [slot.name, slot]))
+  const preferred = order.map(name => byName.get(name)!)
+  return { ...claim, nodes: { open: nodesFor(job.nodes, preferred).map(own => own.map(slot => slot.name)), taken: 0 } }
 }
 
 /** Whether a slot could host a trainer of the job. */
@@ -183,8 +217,16 @@ export function serves(slot: QueueSlot, job: Pick<QueuedJob, 'where' | 'requires
   return Object.entries(where).every(([key, value]) => slot.labels[key] === value) && !account.unfit.includes(slot.name)
 }
 
-function tooFewDevices(job: QueuedJob, available: number): string {
-  return `waits for ${devices(job.min, job)}: this mesh has ${available} that could run it`
+function tooFewDevices(job: QueuedJob, eligible: readonly QueueSlot[]): string {
+  const { nodes } = job
+  const wanted = nodes === undefined ? devices(job.min, job) : describeLayout(nodes)
+  return `waits for ${wanted}: this mesh has ${(nodes === undefined ? eligible : nodesFor(nodes, eligible)).length} that could run it`
+}
+
+/** Describes the least that a layout needs, such as `2 nodes with 4 devices each`. */
+export function describeLayout({ min, devices }: NodeLayout): string {
+  const nodes = `${min} ${min === 1 ? 'node' : 'nodes'}`
+  return devices === 'all' || devices === 1 ? nodes : `${nodes} with ${devices} devices${min === 1 ? '' : ' each'}`
 }
 
 function waitsFor(job: QueuedJob, need: number, eligible: readonly QueueSlot[]): string {

@@ -31,6 +31,13 @@ export const accountSchema = z.object({
 
 export type Account = z.infer<typeof accountSchema>
 
+/** Asks for whole nodes: from `min` to `max` of them, each with this many devices, or with all that it has. */
+export interface NodeLayout {
+  min: number
+  max: number
+  devices: number | 'all'
+}
+
 /** The planner's view of a job. */
 export interface QueuedJob {
   job: string
@@ -38,6 +45,8 @@ export interface QueuedJob {
   /** The minimum and maximum number of trainers. */
   min: number
   max: number
+  /** Set if the job gets its slots node by node. It then never runs on fewer nodes than its minimum. */
+  nodes?: NodeLayout | undefined
   /** The labels that a node must have. */
   where: Record<string, string>
   /** The features that a node's release must support. */

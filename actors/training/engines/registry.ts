@@ -59,14 +59,15 @@ async function importEngine(url: string): Promise<EngineDefinition> {
 export async function checkEngineModules(
   modules: (string | URL)[],
   python?: string
-): Promise<{ urls: string[]; names: string[]; python?: string }> {
+): Promise<{ urls: string[]; names: string[]; python?: string; scriptPython?: string }> {
   const urls = modules.map(String).map(module => (module.startsWith('file:') ? module : pathToFileURL(module).href))
   const names = (await Promise.all(urls.map(importEngine))).map(engine => engine.name)
   const taken = names.findIndex((name, i) => [onnxEngine.name, PYTORCH_ENGINE].includes(name) || names.indexOf(name) < i)
   if (taken >= 0) throw new InvalidParametersError(`${urls[taken]}: there already is an engine called '${names[taken]}'; rename it`)
   if (python === undefined) return { urls, names }
-  const checked = await checkPython(python)
-  return { urls: [...urls, PYTHON_PREFIX + checked], names: [...names, PYTORCH_ENGINE], python: checked }
+  const { python: checked, hasTorch } = await checkPython(python, true)
+  if (!hasTorch) return { urls, names, scriptPython: checked }
+  return { urls: [...urls, PYTHON_PREFIX + checked], names: [...names, PYTORCH_ENGINE], python: checked, scriptPython: checked }
 }
 
 /**

@@ -4,17 +4,20 @@ import { promisify } from 'node:util'
 import { InvalidParametersError } from '../../../../common/index.ts'
 import { arenasAvailable, nativeReport } from '../../../../native/index.ts'
 
-/** Prints what the interpreter lacks. It only locates torch, because importing it takes seconds. */
+/** Prints what the interpreter lacks. It only locates the packages, because importing them takes seconds. */
 const CHECK = `import importlib.util, sys
-print("is older than Python 3.10" if sys.version_info < (3, 10) else "" if importlib.util.find_spec("torch") else "has no PyTorch")`
+has = importlib.util.find_spec
+if sys.version_info < (3, 10): print("is older than Python 3.10")
+elif not has("torch"): print("has no PyTorch" + (", only TensorFlow" if has("tensorflow") else ""))`
 const CHECK_TIMEOUT_MS = 60_000
 
 /**
  * Checks the value of `--python`, and returns the command with which any working directory finds it.
  *
+ * @param forScripts - also accepts a Python that has TensorFlow instead of PyTorch, which serves only `mesh run`
  * @throws InvalidParametersError if it is not a Python with PyTorch, or if this machine cannot share memory with it
  */
-export async function checkPython(given: string): Promise<string> {
+export async function checkPython(given: string, forScripts = false): Promise<{ python: string; hasTorch: boolean }> {
   if (process.platform !== 'linux' || !arenasAvailable) {
     const reason = process.platform === 'linux' ? nativeReport().problem : `this machine runs ${process.platform}`
     throw new InvalidParametersError(`--python needs Linux and the native addon, but ${reason}; export the model to ONNX instead`)
@@ -25,15 +28,15 @@ export async function checkPython(given: string): Promise<string> {
     ({ stdout }) => /^(is older|has no) .*/m.exec(stdout)?.[0],
     error => (typeof error.code === 'string' ? `cannot be started (${error.code})` : 'is not a working Python interpreter')
   )
-  if (problem === undefined) return python
+  if (problem === undefined || (forScripts && problem.endsWith('TensorFlow'))) return { python, hasTorch: problem === undefined }
   throw new InvalidParametersError(
     `--python ${given} ${problem}; give the interpreter of an environment with torch, such as .venv/bin/python`
   )
 }
 
 /** Returns the error for a PyTorch model that is given to a node or a command without `--python`. */
-export function pythonIsMissing(): InvalidParametersError {
+export function pythonIsMissing(what = 'a PyTorch model'): InvalidParametersError {
   return new InvalidParametersError(
-    'a PyTorch model runs its own code, which needs --python PATH; pass it to this command, or to mesh join if a node runs on this machine'
+    `${what} runs its own code, which needs --python PATH; pass it to this command, or to mesh join if a node runs on this machine`
   )
 }

@@ -30,6 +30,7 @@ export class PythonOutput {
         rest = lines.pop()!.slice(0, MAX_LINE_LENGTH)
         this.#add(lines.filter(line => line.trim() !== '').map(line => line.slice(0, MAX_LINE_LENGTH)))
       })
+      stream.on('end', () => this.#add(rest.trim() === '' ? [] : [rest]))
     }
   }
 

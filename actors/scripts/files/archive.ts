@@ -1,0 +1,123 @@
+/**
+ * Stores a folder as one file, so that it is replicated and fetched like any other file of a job. The archive is a safetensors file with
+ * one tensor of bytes for each file. Its metadata lists the files, folders and symbolic links in order.
+ */
+import { createReadStream } from 'node:fs'
+import { lutimes, mkdir, open, symlink } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
+import { checkFormatVersion, MalformedError } from '../../../common/index.ts'
+
+const ARCHIVE_VERSION = 1
+/** The limit that the safetensors format sets on the size of a header. */
+const MAX_HEADER_BYTES = 100_000_000
+
+/** A file, a folder or a symbolic link. Its path is relative to the archived folder. */
+export interface Entry {
+  path: string
+  type: 'file' | 'folder' | 'link'
+  /** It is 0 for a folder or a link. */
+  bytes: number
+  /** Milliseconds since 1970. Scripts often find their newest checkpoint by this time. */
+  modified: number
+  executable?: boolean
+  target?: string
+}
+
+/** Yields an archive. `read` must yield exactly the bytes of a file. */
+export async function* archiveOf(entries: readonly Entry[], read: (file: Entry) => AsyncIterable<Uint8Array>): AsyncGenerator<Uint8Array> {
+  const files = entries.filter(entry => entry.type === 'file')
+  const header: Record<string, unknown> = { __metadata__: { version: String(ARCHIVE_VERSION), entries: JSON.stringify(entries) } }
+  let offset = 0
+  for (const { path, bytes } of files) {
+    header[`./${path}`] = { dtype: 'U8', shape: [bytes], data_offsets: [offset, offset + bytes] }
+    offset += bytes
+  }
+  const text = Buffer.from(JSON.stringify(header))
+  const length = Buffer.alloc(8)
+  length.writeBigUInt64LE(BigInt(text.length))
+  yield Buffer.concat([length, text])
+  for (const file of files) {
+    let bytes = 0
+    for await (const chunk of read(file)) {
+      bytes += chunk.length
+      yield chunk
+    }
+    if (bytes !== file.bytes) throw new MalformedError(`${file.path} changed while it was copied; try again`)
+  }
+}
+
+/** Yields an archive of entries that are in a local folder. */
+export function archiveOfFolder(folder: string, entries: readonly Entry[]): AsyncGenerator<Uint8Array> {
+  return archiveOf(entries, ({ path }) => createReadStream(join(folder, path)))
+}
+
+/**
+ * Writes the content of an archive into a folder, which must be empty or absent.
+ *
+ * @throws MalformedError if the archive is damaged, or if an entry would be outside the folder
+ */
+export async function extractArchive(archive: AsyncIterable<Uint8Array>, folder: string): Promise<Entry[]> {
+  const source = archive[Symbol.asyncIterator]()
+  let rest: Uint8Array = new Uint8Array()
+  async function* take(bytes: number): AsyncGenerator<Uint8Array> {
+    for (let left = bytes; left > 0; ) {
+      const next = rest.length > 0 ? { value: rest, done: false } : await source.next()
+      if (next.done) throw new MalformedError('the archive of a folder is truncated')
+      const chunk: Uint8Array = next.value.subarray(0, left)
+      rest = next.value.subarray(chunk.length)
+      left -= chunk.length
+      yield chunk
+    }
+  }
+  const read = async (bytes: number): Promise<Buffer> => {
+    const chunks: Uint8Array[] = []
+    for await (const chunk of take(bytes)) chunks.push(chunk)
+    return Buffer.concat(chunks)
+  }
+  try {
+    const headerBytes = Number((await read(8)).readBigUInt64LE())
+    const entries = parseEntries(headerBytes > MAX_HEADER_BYTES ? '' : String(await read(headerBytes)))
+    await mkdir(folder, { recursive: true })
+    for (const { path, type, bytes, executable, target = '' } of entries) {
+      const absolute = join(folder, path)
+      await mkdir(type === 'folder' ? absolute : dirname(absolute), { recursive: true })
+      if (type === 'link') await symlink(target, absolute)
+      if (type !== 'file') continue
+      const file = await open(absolute, 'wx', executable ? 0o777 : 0o666)
+      try {
+        for await (const chunk of take(bytes)) await file.appendFile(chunk)
+      } finally {
+        await file.close()
+      }
+    }
+    // Adding an entry changes the time of its folder, so the times are set last.
+    for (const { path, modified } of entries) await lutimes(join(folder, path), modified / 1000, modified / 1000)
+    // A source that has ended knows that it was read whole.
+    if (rest.length > 0 || !(await source.next()).done) throw new MalformedError('the archive of a folder has bytes after its last file')
+    return entries
+  } finally {
+    await source.return?.()
+  }
+}
+
+function parseEntries(header: string): Entry[] {
+  let version: unknown
+  let entries: Entry[]
+  try {
+    const { __metadata__: metadata } = JSON.parse(header)
+    version = Number(metadata.version)
+    entries = [...JSON.parse(metadata.entries)]
+  } catch (cause) {
+    throw new MalformedError('the file is not the archive of a folder', { cause })
+  }
+  checkFormatVersion('the archive of a folder', version, ARCHIVE_VERSION)
+  const links = new Set(entries.filter(entry => entry?.type === 'link').map(entry => entry.path))
+  for (const entry of entries) {
+    const parts = typeof entry?.path === 'string' ? entry.path.split('/') : ['']
+    const leavesFolder = parts.some((part, i) => ['', '.', '..'].includes(part) || links.has(parts.slice(0, i).join('/')))
+    if (leavesFolder || !Number.isSafeInteger(entry.bytes) || !Number.isFinite(entry.modified)) {
+      throw new MalformedError(`the archive of a folder has an invalid entry: ${JSON.stringify(entry).slice(0, 200)}`)
+    }
+  }
+  return entries
+}

@@ -1,0 +1,74 @@
+/** Chooses the files of a user's project that travel with a job. */
+import { existsSync } from 'node:fs'
+import { readFile } from 'node:fs/promises'
+import { basename, dirname, join, relative } from 'node:path'
+import ignore, { type Ignore } from 'ignore'
+import { TooLargeError } from '../../../common/index.ts'
+import { bytes } from '../../../common/text/index.ts'
+import type { Entry } from './archive.ts'
+import { listFolder, totalBytes } from './listing.ts'
+
+export const MAX_PROJECT_BYTES = 100_000_000
+
+/** These files have Git's syntax. The second one is for rules that are not to apply to Git, and takes precedence. */
+const IGNORE_FILES = ['.gitignore', '.meshignore']
+/** What never travels: secrets, the repository itself, and caches. */
+const EXCLUDED = /^(\.env(\..*)?|.+\.env|\.envrc|\.git|__pycache__|node_modules)$/
+const ADVICE = 'list data and results in .gitignore or .meshignore, or name a smaller folder with --project'
+
+/** @throws TooLargeError that names the largest part of the folder */
+export async function listProject(folder: string): Promise<Entry[]> {
+  // The rules of each folder, from the repository's root downwards.
+  const rules = new Map<string, Ignore>()
+  const readRules = async (parent: string, ...defaults: string[]): Promise<void> => {
+    const paths = IGNORE_FILES.map(name => join(parent, name)).filter(existsSync)
+    const texts = [...defaults, ...(await Promise.all(paths.map(path => readFile(path, 'utf8'))))]
+    if (texts.length > 0) rules.set(parent, ignore({ ignorecase: false }).add(texts.flatMap(text => text.split(/\r?\n/))))
+  }
+  const isIgnored = (path: string, suffix: string): boolean => {
+    let ignored = false
+    for (const [parent, own] of rules) {
+      if (!path.startsWith(join(parent, '/'))) continue
+      const result = own.test(relative(parent, path) + suffix)
+      ignored = result.ignored || (ignored && !result.unignored)
+    }
+    return ignored
+  }
+  for (const parent of parentsInRepository(folder)) await readRules(parent)
+  // The repository's rules would leave out every file of a folder that it ignores as a whole.
+  if (isIgnored(folder, '/')) rules.clear()
+  // The results of earlier jobs go to `runs`.
+  await readRules(folder, '/runs/')
+
+  const entries = await listFolder(folder, async ({ path, type }) => {
+    const absolute = join(folder, path)
+    if (EXCLUDED.test(basename(path)) || isIgnored(absolute, type === 'folder' ? '/' : '')) return false
+    if (type !== 'folder') return true
+    await readRules(absolute)
+    return !isPythonEnvironment(absolute)
+  }).catch(error => {
+    throw error instanceof TooLargeError ? new TooLargeError(`${error.message}; ${ADVICE}`) : error
+  })
+  const size = totalBytes(entries)
+  if (size <= MAX_PROJECT_BYTES) return entries
+  const parts = [...Map.groupBy(entries, ({ path }) => path.split('/')[0]!)].map(([name, own]) => ({ name, size: totalBytes(own) }))
+  const largest = parts.reduce((a, b) => (b.size > a.size ? b : a))
+  throw new TooLargeError(
+    `${folder} has ${bytes(size)}, of which ${largest.name} has ${bytes(largest.size)}, ` +
+      `but at most ${bytes(MAX_PROJECT_BYTES)} travel with a job; ${ADVICE}`
+  )
+}
+
+/** Returns the folders from the root of the Git repository down to the parent of `folder`. There are none outside a repository. */
+function parentsInRepository(folder: string): string[] {
+  const parents: string[] = []
+  for (let at = folder; !existsSync(join(at, '.git')); parents.unshift(at)) {
+    if (dirname(at) === at) return []
+    at = dirname(at)
+  }
+  return parents
+}
+
+function isPythonEnvironment(folder: string): boolean {
+  return existsSync(join(folder, 'pyvenv.cfg')) || existsSync(join(folder, 'conda-meta'))
+}

@@ -1,0 +1,10 @@
+/**
+ * Runs unchanged Python scripts on the mesh, in place of torchrun. worker/leader.ts starts and restarts a script, and worker/snapshots.ts
+ * replicates what it saves. See docs/train/scripts.md.
+ *
+ * @packageDocumentation
+ * @example
+ * const { job } = await node.submit({ kind: 'script', project: '/srv/project', script: 'train.py', nnodes: { min: 1, max: 4 } })
+ */
+export { scriptKind } from './kind.ts'
+export * from './types.ts'

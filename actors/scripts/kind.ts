@@ -1,0 +1,54 @@
+import { MAX_TRAINERS } from '../../common/index.ts'
+import { specDefaults, withoutImplied } from '../../common/options/index.ts'
+import type { Device } from '../../mesh/index.ts'
+import { type JobKind, parseSpec } from '../jobs/index.ts'
+import { FRESH_START } from '../jobs/records.ts'
+import { pythonIsMissing } from '../training/engines/pytorch/index.ts'
+import { INPUTS, type ScriptRecord, scriptRecord, submittedSchema } from './records.ts'
+import { prepareJob } from './submission.ts'
+import { SCRIPT_KIND, scriptOptions } from './types.ts'
+import { type ScriptInit, ScriptWorker } from './worker/calls.ts'
+
+/** The feature of a node that was started with `--python`. */
+const PYTHON_FEATURE = 'python'
+
+/**
+ * Returns the kind of job that runs a Python script as torchrun does.
+ *
+ * @param python - the node's interpreter; a node without one takes no part in these jobs
+ */
+export function scriptKind(devices: readonly Device[], python: string | undefined): JobKind<ScriptRecord> {
+  const gpus = Object.fromEntries(devices.flatMap(({ id, kind, uuid }) => (kind === 'gpu' && uuid !== undefined ? [[id, uuid]] : [])))
+  const interpreter = (): string => {
+    if (python === undefined) throw pythonIsMissing('a script')
+    return python
+  }
+  return {
+    name: SCRIPT_KIND,
+    records: scriptRecord,
+    worker: ScriptWorker,
+    // A job's result is its last snapshot.
+    resultFiles: /^checkpoints\/\d{16}\/(state\.safetensors|manifest\.json)$/,
+    otherFiles: /^((project|resume)\.safetensors|environment\.json)$/,
+    secretFiles: [INPUTS.environment],
+    features: python === undefined ? [] : [PYTHON_FEATURE],
+    checkpoints: {
+      readStart: async () => FRESH_START,
+      failureMessage: ({ job }, cause) => `${cause}; to get what it has saved, run: mesh fetch ${job} --out DIR`
+    },
+    parseSpec(input) {
+      const given = parseSpec(submittedSchema, input)
+      const spec = { ...specDefaults(scriptOptions), ...withoutImplied(scriptOptions, given) }
+      interpreter()
+      const { nnodes, nprocPerNode } = spec
+      const [least, most] = nprocPerNode === 'auto' ? [1, MAX_TRAINERS] : [nprocPerNode, nprocPerNode]
+      const [min, max] = [nnodes.min * least, nnodes.max * most].map(count => Math.min(count, MAX_TRAINERS)) as [number, number]
+      return { ...spec, trainers: min === max ? min : min === 1 && max === MAX_TRAINERS ? 'all' : { min, max } }
+    },
+    requiredFeatures: () => [PYTHON_FEATURE],
+    nodeLayout: ({ nnodes, nprocPerNode }) => ({ ...nnodes, devices: nprocPerNode === 'auto' ? 'all' : nprocPerNode }),
+    prepare: prepareJob,
+    describe: ({ inputs }) => ({ epochSize: 0, inputs, idles: true, generations: { algorithm: SCRIPT_KIND, waitForSlowNodes: true } }),
+    launch: () => ({ argument: { python: interpreter(), gpus } satisfies Partial<ScriptInit> })
+  }
+}

@@ -1,0 +1,37 @@
+import { z } from 'zod'
+import { specShape } from '../../common/options/index.ts'
+import { blockSchema, commonSpecFields, jobRecordCodec, jobRecordFields } from '../jobs/records.ts'
+import { scriptOptions } from './types.ts'
+
+/** The names of a job's input files. */
+export const INPUTS = { project: 'project.safetensors', resume: 'resume.safetensors', environment: 'environment.json' } as const
+
+/** A job's record must stay below the size limit of replicated records. */
+const MAX_ARGUMENT_BYTES = 32 * 1024
+
+const path = z.string().min(1).max(4096)
+const text = z.string().refine(value => !value.includes('\0'), 'it must not contain a null character')
+const { trainers, ...queueFields } = commonSpecFields
+
+/** What a user submits. The number of trainers follows from the other fields. */
+export const submittedSchema = z.strictObject({
+  ...queueFields,
+  ...specShape(z, scriptOptions),
+  project: path,
+  script: path,
+  args: z
+    .array(text)
+    .refine(args => Buffer.byteLength(args.join(' ')) <= MAX_ARGUMENT_BYTES, `they may have at most ${MAX_ARGUMENT_BYTES} bytes`)
+    .default([]),
+  env: z.record(z.string().regex(/^[A-Za-z_]\w{0,127}$/), text).default({})
+})
+
+const recordSchema = z.object({
+  ...jobRecordFields,
+  spec: submittedSchema.required({ nnodes: true, nprocPerNode: true, maxRestarts: true }).extend({ trainers }),
+  inputs: z.array(blockSchema).max(3)
+})
+
+export type ScriptRecord = z.infer<typeof recordSchema>
+
+export const scriptRecord = jobRecordCodec(recordSchema)

@@ -1,0 +1,110 @@
+import { join } from 'node:path'
+import { FencedError, UnreachableError } from '../../../common/index.ts'
+import type { Log } from '../../training/engines/pytorch/index.ts'
+import type { Entry } from '../files/archive.ts'
+import { INPUTS, type ScriptRecord } from '../records.ts'
+import type { Counts, Exit, LeaderCalls, Prepared, ScriptInit, Start } from './calls.ts'
+import { CheckpointFolder } from './checkpoint-folder.ts'
+import { commandOf, type Project, staleFiles } from './launch.ts'
+import type { Rank } from './ranks-core.ts'
+import { probeHosts, ReservedPort } from './routes.ts'
+import { ScriptProcess } from './script-process.ts'
+
+export interface AttemptInit {
+  id: string
+  generation: number
+  ranks: Rank[]
+  self: Rank
+  record: ScriptRecord
+  worker: ScriptInit
+  project: Project
+  /** Returns the local path of a snapshot, which the node fetches if necessary. */
+  locate(snapshot: string): Promise<string>
+  log: Log
+}
+
+/** One rank's part in one start of the script. It carries out the calls of the leader. */
+export class Attempt {
+  readonly id: string
+  readonly generation: number
+  readonly leader: Rank
+  /** It is set once the script has been started. */
+  counts: Counts | undefined
+  readonly #init: AttemptInit
+  readonly #folder: CheckpointFolder
+  #port: ReservedPort | undefined
+  #process: ScriptProcess | undefined
+  #restoring: Promise<unknown> | undefined
+  #isOver = false
+
+  constructor(init: AttemptInit) {
+    this.#init = init
+    this.id = init.id
+    this.generation = init.generation
+    this.leader = init.ranks[0]!
+    this.#folder = new CheckpointFolder(init.worker.folder)
+  }
+
+  get isRunning(): boolean {
+    return this.#process !== undefined && this.#process.exit === undefined
+  }
+
+  async reservePort(): Promise<Pick<Prepared, 'hosts' | 'port'>> {
+    const { announce = [], listen } = this.#init.worker
+    this.#port = await ReservedPort.open([...announce, ...listen], this.id)
+    return { hosts: this.#port.hosts, port: this.#port.port }
+  }
+
+  probe(hosts: string[], port: number): Promise<Record<string, string>> {
+    return probeHosts(hosts, port, this.id)
+  }
+
+  async restore(snapshot: string | null): Promise<Entry[]> {
+    const { record, worker, locate } = this.#init
+    const initial = record.spec.resume === undefined ? undefined : join(worker.folder, INPUTS.resume)
+    const archive = snapshot === null ? initial : await locate(snapshot)
+    this.#checkNotOver()
+    const restoring = this.#folder.restore(archive)
+    this.#restoring = restoring
+    return await restoring
+  }
+
+  async start(start: Start): Promise<void> {
+    const { record, worker, project, ranks, self, log } = this.#init
+    const [stale, ...more] = self.localRank === 0 && start.counts.restarts === 0 ? await staleFiles(project) : []
+    if (stale !== undefined) {
+      const others = more.length === 0 ? '' : ` and ${more.length} more files`
+      log('warn', [`the script runs in ${project.cwd}, where this machine lacks the submitted version of ${stale}${others}`])
+    }
+    this.#checkNotOver()
+    this.#port?.release()
+    this.counts = start.counts
+    const command = commandOf(record, worker, project, { ranks, self, start, checkpointFolder: this.#folder.path })
+    const prefixed = (line: string): string => `[rank ${self.rank}] ${line.replace(/^\[rank\d+\]: /, '')}`
+    this.#process ??= new ScriptProcess({ ...command, log: (level, lines) => log(level, lines.map(prefixed)) })
+  }
+
+  async poll(withFolder: boolean): Promise<ReturnType<LeaderCalls['poll']>> {
+    if (this.#process === undefined) throw new UnreachableError('the script has not been started')
+    // The exit is read first, so that the listing has everything that a script wrote before it ended.
+    const { exit } = this.#process
+    return { ...(exit && { exit }), ...(withFolder && { folder: await this.#folder.scan() }) }
+  }
+
+  read(path: string, offset: number, length: number): Promise<Uint8Array> {
+    return this.#folder.read(path, offset, length)
+  }
+
+  /** Stops the script. Afterwards nothing changes the checkpoint folder, but it can still be read. */
+  async stop(): Promise<Exit | null> {
+    this.#isOver = true
+    this.#port?.release()
+    // The caller of a restore that fails gets its error.
+    await this.#restoring?.catch(() => {})
+    return (await this.#process?.stop()) ?? null
+  }
+
+  #checkNotOver(): void {
+    if (this.#isOver) throw new FencedError('this attempt has been stopped')
+  }
+}

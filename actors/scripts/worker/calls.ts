@@ -1,0 +1,82 @@
+/**
+ * The calls between the workers of a script job. Each device has a worker, which runs the script as one rank. The worker of rank 0 leads
+ * its generation (see leader.ts), and the first worker on each node looks after that node's checkpoint folder.
+ */
+import type { GenerationCalls, WorkerCalls, WorkerInit } from '../../jobs/index.ts'
+import { moduleUrl, processActor } from '../../runtime/index.ts'
+import type { Entry } from '../files/archive.ts'
+
+export interface ScriptInit extends WorkerInit {
+  python: string
+  /** The UUIDs of this node's GPUs, by device id. */
+  gpus: Record<string, string>
+}
+
+/** What every call from a leader carries. A worker refuses calls for its predecessor in the slot, and those of an earlier attempt. */
+export interface Addressed {
+  trainer: string
+  /** Names one start of the script on all ranks. */
+  attempt: string
+}
+
+/** How often the script has been restarted, and how often that was because it had failed. */
+export interface Counts {
+  restarts: number
+  failures: number
+}
+
+/** A worker that is ready to start the script. */
+export interface Prepared {
+  /** A port that is free on its machine, and the addresses at which others may reach it. */
+  port: number
+  hosts: string[]
+  /** The counts of its last attempt, if it has taken part in one. */
+  counts?: Counts
+  /** The snapshots that its node knows of. */
+  snapshots: string[]
+}
+
+/** How one rank has ended. */
+export interface Exit {
+  code: number | null
+  signal: string | null
+  /** When it failed or ended, in milliseconds since 1970. */
+  time: number
+  /** Its last exception, or else the last line of its standard error. */
+  lastError: string
+}
+
+export interface FolderState {
+  entries: Entry[]
+  /** The files that a process has open for writing. */
+  open: string[]
+}
+
+export interface Start {
+  counts: Counts
+  /** The address and port of each rank. */
+  cluster: { host: string; port: number }[]
+}
+
+export type LeaderCalls = {
+  /** Ends the worker's earlier attempt, once the leader of that one has taken its last snapshot. */
+  prepare(request: Addressed & { generation: number; members: string }): Prepared
+  /** Connects to the leader's port. For each of its hosts that answers, it returns this machine's address on that route. */
+  probe(request: Addressed & { hosts: string[]; port: number }): Record<string, string>
+  /** Replaces the content of the node's checkpoint folder with a snapshot, or with what the job began with. */
+  restore(request: Addressed & { snapshot: string | null }): Entry[]
+  start(request: Addressed & Start): void
+  /** Returns how the rank has ended, and with `folder` also the state of the checkpoint folder. */
+  poll(request: Addressed & { folder: boolean }): { exit?: Exit; folder?: FolderState }
+  read(request: Addressed & { path: string; offset: number; length: number }): Uint8Array
+  stop(request: Addressed): Exit | null
+  /** Asks a leader to stop the script and take a last snapshot. It returns false if that takes longer, and must then be repeated. */
+  suspend(request: Addressed): boolean
+}
+
+export type ScriptCalls = WorkerCalls & GenerationCalls & LeaderCalls
+
+export const ScriptWorker = processActor<ScriptCalls>('script-worker', {
+  process: moduleUrl(import.meta.url, './process'),
+  restart: { intensity: 5, window: 60_000, backoff: 100 }
+})

@@ -1,0 +1,57 @@
+/** Turns a generation's members into ranks, and a rank into the environment that torchrun would give it. */
+import type { GroupMember } from '../../jobs/records.ts'
+import type { ScriptRecord } from '../records.ts'
+import type { Start } from './calls.ts'
+
+export interface Rank extends GroupMember {
+  rank: number
+  localRank: number
+  nodeRank: number
+}
+
+/** Numbers the members node by node, and in the order of their devices. */
+export function ranksOf(members: readonly GroupMember[]): Rank[] {
+  const indexOf = ({ slot }: GroupMember): number => Number(slot.slice(slot.lastIndexOf(':') + 1))
+  const sorted = members.toSorted((a, b) => (a.node === b.node ? indexOf(a) - indexOf(b) : a.node < b.node ? -1 : 1))
+  const nodes = [...Map.groupBy(sorted, member => member.node).values()]
+  const placed = nodes.flatMap((own, nodeRank) => own.map((member, localRank) => ({ ...member, localRank, nodeRank })))
+  return placed.map((member, rank) => ({ ...member, rank }))
+}
+
+/** Returns a text that is the same for two generations exactly if they have the same members. */
+export function membersOf(ranks: readonly Rank[]): string {
+  return ranks.map(({ trainer }) => trainer).join()
+}
+
+/** Whether the ranks are what the job asked for. A generation may lack some, while a worker restarts or the queue looks for a node. */
+export function isComplete(ranks: readonly Rank[], { nnodes, nprocPerNode }: ScriptRecord['spec']): boolean {
+  const nodes = [...Map.groupBy(ranks, rank => rank.node).values()]
+  const hasAllDevices = nodes.every(own => nprocPerNode === 'auto' || own.length === nprocPerNode)
+  return nodes.length >= nnodes.min && nodes.length <= nnodes.max && hasAllDevices
+}
+
+/** Returns the variables by which a script finds its place among the others. */
+export function rankEnvironment({ job, spec }: ScriptRecord, ranks: readonly Rank[], self: Rank, start: Start): Record<string, string> {
+  const { cluster, counts } = start
+  const workers = cluster.map(({ host, port }) => (host.includes(':') ? `[${host}]:${port}` : `${host}:${port}`))
+  const variables = {
+    RANK: self.rank,
+    WORLD_SIZE: ranks.length,
+    LOCAL_RANK: self.localRank,
+    LOCAL_WORLD_SIZE: ranks.filter(({ node }) => node === self.node).length,
+    GROUP_RANK: self.nodeRank,
+    GROUP_WORLD_SIZE: ranks.at(-1)!.nodeRank + 1,
+    ROLE_NAME: 'default',
+    ROLE_RANK: self.rank,
+    ROLE_WORLD_SIZE: ranks.length,
+    MASTER_ADDR: cluster[0]!.host,
+    MASTER_PORT: cluster[0]!.port,
+    TORCHELASTIC_RUN_ID: job,
+    TORCHELASTIC_RESTART_COUNT: counts.restarts,
+    TORCHELASTIC_MAX_RESTARTS: spec.maxRestarts,
+    // Rank 0 hosts the store itself.
+    TORCHELASTIC_USE_AGENT_STORE: 'False',
+    TF_CONFIG: JSON.stringify({ cluster: { worker: workers }, task: { type: 'worker', index: self.rank } })
+  }
+  return Object.fromEntries(Object.entries(variables).map(([name, value]) => [name, String(value)]))
+}

@@ -1,0 +1,93 @@
+/** Copies the checkpoint folders of all nodes into snapshots, which the mesh replicates like the checkpoints of any job. */
+import { mkdir, rm } from 'node:fs/promises'
+import { join } from 'node:path'
+import { MAX_BULK_CHUNK, MalformedError, TooLargeError } from '../../../common/index.ts'
+import { bytes } from '../../../common/text/index.ts'
+import { writeAtomically } from '../../../disk/index.ts'
+import { MAX_FILE_BYTES } from '../../jobs/records.ts'
+import { archiveOf, type Entry } from '../files/archive.ts'
+import { totalBytes } from '../files/listing.ts'
+import { byPath, changedPaths, type Holders, isLog, isUnchanged, mergeChanges } from '../files/merge-core.ts'
+
+/** The number of chunks of a file that are requested at once. */
+const CHUNKS_IN_FLIGHT = 16
+/** This leaves room for the archive's header. */
+const MAX_SNAPSHOT_BYTES = MAX_FILE_BYTES - 2 ** 27
+
+export interface SnapshotsInit {
+  /** The job's folder on this node. */
+  folder: string
+  /** Returns a name that sorts after those of all earlier snapshots. */
+  nextName(): string
+  /** Lists the checkpoint folder of every node. */
+  list(): Promise<Entry[][]>
+  read(node: number, part: { path: string; offset: number; length: number }): Promise<Uint8Array>
+  /** Announces files of the job, and waits until another node has a copy. */
+  offer(names: string[]): Promise<void>
+}
+
+/** Takes the snapshots of one attempt. */
+export class Snapshots {
+  readonly #init: SnapshotsInit
+  /** Each node's listing at the last snapshot. */
+  #listings: Entry[][]
+  #holders: Holders
+
+  /** @param restored - each node's listing before the script started */
+  constructor(init: SnapshotsInit, restored: Entry[][]) {
+    this.#init = init
+    this.#listings = restored
+    this.#holders = new Map(restored[0]!.map(({ path }) => [path, 0]))
+  }
+
+  /** Returns the paths that have changed on any node since the last snapshot, without those of logs. */
+  pending(listings: readonly Entry[][]): string[] {
+    return listings.flatMap((entries, node) => changedPaths(this.#listings[node]!, entries))
+  }
+
+  /**
+   * Takes a snapshot of the folders as these listings describe them.
+   *
+   * @returns what the snapshot holds, or undefined if that is the same as in the last one
+   * @throws MalformedError if a file changes meanwhile, or TooLargeError
+   */
+  async take(listings: Entry[][]): Promise<Entry[] | undefined> {
+    if (JSON.stringify(listings) === JSON.stringify(this.#listings)) return undefined
+    const holders = mergeChanges(this.#holders, this.#listings, listings)
+    const found = listings.map(byPath)
+    const entries = [...holders.keys()].sort().map(path => found[holders.get(path)!]!.get(path)!)
+    const size = totalBytes(entries)
+    if (size > MAX_SNAPSHOT_BYTES) throw new TooLargeError(`it has ${bytes(size)}, and the limit is ${bytes(MAX_SNAPSHOT_BYTES)}`)
+
+    const name = `checkpoints/${this.#init.nextName()}`
+    const folder = join(this.#init.folder, name)
+    await mkdir(folder, { recursive: true })
+    try {
+      await writeAtomically(
+        join(folder, 'state.safetensors'),
+        archiveOf(entries, file => this.#read(holders.get(file.path)!, file))
+      )
+      const now = (await this.#init.list()).map(byPath)
+      const changed = entries.find(entry => !isLog(entry.path) && !isUnchanged(entry, now[holders.get(entry.path)!]!.get(entry.path)))
+      if (changed !== undefined) throw new MalformedError(`${changed.path} changed while it was copied`)
+      await writeAtomically(join(folder, 'manifest.json'), `${JSON.stringify({ version: 1, entries: entries.length, bytes: size })}\n`)
+    } catch (error) {
+      await rm(folder, { recursive: true, force: true })
+      throw error
+    }
+    await this.#init.offer([`${name}/state.safetensors`, `${name}/manifest.json`])
+    this.#listings = listings
+    this.#holders = holders
+    return entries
+  }
+
+  async *#read(node: number, { path, bytes }: Entry): AsyncGenerator<Uint8Array> {
+    for (let offset = 0; offset < bytes; ) {
+      const chunks: Promise<Uint8Array>[] = []
+      for (; offset < bytes && chunks.length < CHUNKS_IN_FLIGHT; offset += MAX_BULK_CHUNK) {
+        chunks.push(this.#init.read(node, { path, offset, length: Math.min(MAX_BULK_CHUNK, bytes - offset) }))
+      }
+      yield* await Promise.all(chunks)
+    }
+  }
+}

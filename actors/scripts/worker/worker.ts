@@ -1,0 +1,185 @@
+import { setTimeout as sleep } from 'node:timers/promises'
+import pLimit from 'p-limit'
+import { FencedError, GradmeshError, UnreachableError } from '../../../common/index.ts'
+import { createIdentity } from '../../../mesh/index.ts'
+import { Coordinator } from '../../jobs/actors.ts'
+import type { FrozenState, LastCheckpoint, WorkerState } from '../../jobs/index.ts'
+import { FRESH_START, groupRecord } from '../../jobs/records.ts'
+import { Heartbeats, Notices, RecentDelay } from '../../jobs/worker-process/index.ts'
+import type { ProcessContext } from '../../runtime/index.ts'
+import type { Log } from '../../training/engines/pytorch/index.ts'
+import { holdDevice } from '../../training/trainer/device-hold.ts'
+import { type ScriptRecord, scriptRecord } from '../records.ts'
+import { CHECKPOINT_VARIABLE } from '../types.ts'
+import { Attempt } from './attempt.ts'
+import { type Addressed, type Counts, type LeaderCalls, type Prepared, type ScriptInit, ScriptWorker } from './calls.ts'
+import { openProject, type Project } from './launch.ts'
+import { Leader, type LeaderInit } from './leader.ts'
+import { isComplete, membersOf, type Rank, ranksOf } from './ranks-core.ts'
+
+/** A call of `suspend` returns after this long, so that its caller notices if the leader has become unreachable. */
+const SUSPEND_POLL_MS = 1000
+const SUSPEND_TIMEOUT_MS = 5000
+/** A worker that has been asked to leave exits after this long, in case its node does not stop it. */
+const LEAVE_TIMEOUT_MS = 60_000
+const FETCH_TIMEOUT_MS = 3_600_000
+
+/** Holds one device for a script job. It follows the job's generations, leads those in which it has rank 0, and answers their leaders. */
+export class Worker extends Notices {
+  readonly #context: ProcessContext<ScriptInit>
+  readonly #record: ScriptRecord
+  readonly #delay = new RecentDelay()
+  /** Attempts replace one another in turn. */
+  readonly #inTurn = pLimit(1)
+  #project: Project | undefined
+  #generation = 0
+  #ranks: Rank[] = []
+  #leader: Leader | undefined
+  #attempt: Attempt | undefined
+  #counts: Counts | undefined
+  #snapshots = 0
+  #isLeaving = false
+
+  constructor(context: ProcessContext<ScriptInit>) {
+    const record = scriptRecord.decode(context.argument.job)
+    super(context, record.job, createIdentity().peer)
+    this.#context = context
+    this.#record = record
+    this.#open().catch(error => this.fail(error.message, 'elsewhere'))
+  }
+
+  /** Accepts a generation. The script keeps running if the members are the same, as they are after a change of voters. */
+  group(bytes: Uint8Array): void {
+    const { generation, members } = groupRecord.decode(bytes)
+    if (generation <= this.#generation) return
+    const ranks = ranksOf(members)
+    const isSame = membersOf(ranks) === membersOf(this.#ranks)
+    this.#generation = generation
+    this.#ranks = ranks
+    if (isSame && this.#leader?.isEnding === false) return
+    const previous = this.#leader?.end()
+    if (ranks[0]!.trainer !== this.caller.trainer || !isComplete(ranks, this.#record.spec) || this.#isLeaving) return
+    this.#leader = new Leader(this.#leaderInit(ranks), previous)
+    this.#leader.ended.catch(error => this.fail(error.message, 'restart'))
+  }
+
+  /** A script's state is in its snapshots, so all members of a generation are equal. */
+  frozen(): FrozenState {
+    return {
+      trainer: this.caller.trainer,
+      generation: this.#generation,
+      initialised: this.#generation > 0,
+      hash: '',
+      progress: FRESH_START
+    }
+  }
+
+  /** Stops the script on all ranks. @throws GradmeshError if it has never saved anything */
+  async checkpoint(): Promise<LastCheckpoint> {
+    await this.leave()
+    const [name] = await this.node.call('checkpoints', { job: this.#record.job })
+    if (name === undefined) throw new GradmeshError(`the script has saved nothing in ${CHECKPOINT_VARIABLE}`)
+    return { name, step: 0, samples: 0 }
+  }
+
+  async leave(): Promise<void> {
+    this.#isLeaving = true
+    await this.#leader?.end()
+    await this.#endAttempt()
+    setTimeout(() => process.exit(1), LEAVE_TIMEOUT_MS)
+  }
+
+  status(): WorkerState {
+    const phase = this.#attempt?.isRunning ? 'running' : 'ready'
+    const { trainer } = this.caller
+    return { trainer, phase, generation: this.#generation, progress: FRESH_START, channels: {}, eventLoopDelay: this.#delay.read() }
+  }
+
+  prepare(from: string, request: Parameters<LeaderCalls['prepare']>[0]): Promise<Prepared> {
+    return this.#inTurn(async () => {
+      const { attempt: id, generation, members, trainer } = request
+      const [ranks, project] = [this.#ranks, this.#project]
+      const self = ranks.find(rank => rank.trainer === this.caller.trainer)
+      if (self?.trainer !== trainer || members !== membersOf(ranks) || from !== ranks[0]!.node || project === undefined) {
+        throw new UnreachableError(`the worker in ${this.caller.slot} is not in generation ${generation}`)
+      }
+      if (generation < (this.#attempt?.generation ?? 0)) throw new FencedError(`generation ${generation} is over`)
+      // A service manager sends SIGTERM to the script too. That is not a failure of the script.
+      if (this.#isLeaving || !(await this.node.call('stays', null))) throw new UnreachableError(`${this.#context.self} is stopping`)
+      await this.#endAttempt(ranks[0])
+      const job = this.#record.job
+      const locate = async (checkpoint: string) =>
+        (await this.node.call('locate', { job, checkpoint }, { deadline: FETCH_TIMEOUT_MS })).state
+      const worker = this.#context.argument
+      const attempt = new Attempt({ id, generation, ranks, self, record: this.#record, worker, project, locate, log: this.#log })
+      this.#attempt = attempt
+      const snapshots = await this.node.call('checkpoints', { job })
+      return { ...(await attempt.reservePort()), snapshots, ...(this.#counts && { counts: this.#counts }) }
+    })
+  }
+
+  /** Returns the attempt that a call is about. @throws FencedError if another one has replaced it */
+  attempt(from: string, { trainer, attempt }: Addressed): Attempt {
+    if (trainer !== this.caller.trainer) throw new UnreachableError(`the worker in ${this.caller.slot} has been restarted`)
+    if (this.#attempt?.id !== attempt || this.#attempt.leader.node !== from) throw new FencedError('another attempt has begun')
+    return this.#attempt
+  }
+
+  async suspend({ attempt }: Addressed): Promise<boolean> {
+    if (this.#leader?.attempt !== attempt) return true
+    return await Promise.race([this.#leader.end().then(() => true), sleep(SUSPEND_POLL_MS, false)])
+  }
+
+  async #open(): Promise<void> {
+    const { self, argument } = this.#context
+    const { job, slot, trainer } = this.caller
+    // The node needs this worker's id to pass on generations, and to report its exit.
+    await this.node.call('certify', { job, slot, peer: trainer })
+    const member = { trainer, node: self, slot, endpoints: [] }
+    const heartbeats = new Heartbeats(this.#context.at(Coordinator, job), {
+      isWaiting: () => !this.#attempt?.isRunning,
+      heartbeat: () => ({ member, generation: this.#generation, progress: FRESH_START, ready: this.#project !== undefined, busy: true }),
+      onReply: ({ group }) => group && this.group(group)
+    })
+    void heartbeats.run(this.failed)
+    const gpu = argument.gpus[slot.slice(self.length + 1)]
+    if (gpu !== undefined) await holdDevice(gpu)
+    this.#project = await openProject(this.#record, argument.folder)
+  }
+
+  /** Stops this rank's script. Unless its leader is `next` too, that leader first gets the time to take a last snapshot. */
+  async #endAttempt(next?: Rank): Promise<void> {
+    const attempt = this.#attempt
+    if (attempt === undefined) return
+    const { leader, id } = attempt
+    const suspend = () => this.#call(leader, 'suspend', { trainer: leader.trainer, attempt: id }, { deadline: SUSPEND_TIMEOUT_MS })
+    // A leader that does not answer is gone, and its newest snapshot is the last one.
+    while (leader.trainer !== next?.trainer && !(await suspend().catch(() => true)));
+    await attempt.stop()
+    this.#counts = attempt.counts ?? this.#counts
+  }
+
+  #leaderInit(ranks: Rank[]): LeaderInit {
+    return {
+      record: this.#record,
+      ranks,
+      folder: this.#context.argument.folder,
+      generation: () => this.#generation,
+      // A leader that was cut off may continue for a while, but the snapshots of later generations sort after its own.
+      nextSnapshotName: () => String((this.#attempt?.generation ?? 0) * 1e8 + ++this.#snapshots).padStart(16, '0'),
+      call: this.#call,
+      notify: notice => this.notify(notice),
+      log: (level, message) => this.#log(level, [message])
+    }
+  }
+
+  readonly #call: LeaderInit['call'] = ({ node, slot }, method, request, options) => {
+    const worker = this.#context.at<LeaderCalls>(ScriptWorker, `${this.#record.job}/${slot}`, { node })
+    return worker.call(method, ...([request, options] as never))
+  }
+
+  readonly #log: Log = (level, lines) => {
+    const events = lines.map(message => ({ type: 'log' as const, level, message, node: this.#context.self }))
+    this.notify({ type: 'events', events }).catch(error => console.error(`${lines.length} log lines were lost: ${error.message}`))
+  }
+}

@@ -1,0 +1,149 @@
+import { basename, dirname, relative, resolve } from 'node:path'
+import { type Command, Option } from 'commander'
+import { checkOutputFolder, fetchSaved } from '../../actors/scripts/results.ts'
+import { CHECKPOINT_VARIABLE, NOT_REPLICABLE, SCRIPT_KIND, type ScriptSpec, scriptOptions } from '../../actors/scripts/types.ts'
+import { jobOptions, type NodeService } from '../../actors/training/service-types.ts'
+import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
+import { dashed, listOf, type OptionValues, pick, string, valuesFor } from '../../common/options/index.ts'
+import { bytes, quote } from '../../common/text/index.ts'
+import { localOptions, resultOptions } from '../../library/commands.ts'
+import type { Context, LocalMesh } from '../context.ts'
+import { otherNode } from '../control/discover.ts'
+import { showJob } from '../follow.ts'
+import { withNode } from '../inference-run.ts'
+import { INTERRUPTED, interruptible } from '../interrupt.ts'
+import { addFlags, atNode, nodeCommand } from '../options.ts'
+
+const { module: moduleOption, ...ownOptions } = scriptOptions
+const runOptions = {
+  ...ownOptions,
+  project: {
+    type: string(),
+    value: '<dir>',
+    defaultHelp: "the working directory if the script is in it, and otherwise the script's folder",
+    help: 'the folder that travels with the job'
+  },
+  env: {
+    type: listOf(string()),
+    value: '<name[=value]>',
+    help: "pass an environment variable to the script, without storing it in the job's record; may be repeated"
+  },
+  out: { type: string(), value: '<dir>', defaultHelp: 'runs/SCRIPT-JOB', help: `where to put the final content of ${CHECKPOINT_VARIABLE}` },
+  ...pick(resultOptions, 'detach'),
+  ...pick(jobOptions, 'priority', 'slice', 'where', 'after', 'wait', 'onSplit', 'name'),
+  ...pick(localOptions, 'embedded', 'python')
+}
+
+type Flags = OptionValues<typeof runOptions & typeof scriptOptions> & { node?: string }
+
+export function runCommand(context: Context): Command {
+  const command = nodeCommand(
+    'run',
+    'run a script that was written for torchrun, and restart it when nodes come and go (docs/train/scripts.md)'
+  )
+    .usage('[options] <script> [-- args...]')
+    .argument('<script>', 'a Python file, or with -m a module')
+    .argument('[args...]', "the script's own arguments, after --")
+    .option('-m, --module', moduleOption.help)
+  addFlags(command, runOptions)
+  // Command lines that were written for torchrun often have these spellings.
+  for (const name of ['nprocPerNode', 'maxRestarts'] as const) {
+    const alias = dashed(name).replaceAll('-', '_')
+    command.addOption(new Option(`--${alias} <n>`).hideHelp())
+    command.on(`option:${alias}`, text => command.setOptionValue(name, runOptions[name].type(`--${alias}`, text)))
+  }
+  return command.action((script: string, args: string[], flags: Flags) => run(context, specOf(context, script, args, flags), flags))
+}
+
+function specOf({ cwd, env }: Context, given: string, args: string[], flags: Flags): ScriptSpec {
+  const path = resolve(cwd, given)
+  const isBelowCwd = flags.module || !relative(cwd, path).startsWith('../')
+  const project = flags.project === undefined ? (isBelowCwd ? cwd : dirname(path)) : resolve(cwd, flags.project)
+  return {
+    kind: SCRIPT_KIND,
+    ...valuesFor({ ...runOptions, module: moduleOption }, 'spec', flags),
+    ...(flags.resume !== undefined && { resume: resolve(cwd, flags.resume) }),
+    project,
+    script: flags.module ? given : relative(project, path),
+    args,
+    env: Object.fromEntries((flags.env ?? []).map(text => variableOf(text, env)))
+  }
+}
+
+function variableOf(text: string, env: NodeJS.ProcessEnv): [string, string] {
+  const [, name, given] = /^([A-Za-z_]\w*)(?:=(.*))?$/s.exec(text) ?? []
+  if (name === undefined) throw new InvalidParametersError('--env takes NAME or NAME=VALUE, with letters, digits and underscores in NAME')
+  const value = given ?? env[name]
+  if (value === undefined)
+    throw new InvalidParametersError(`--env ${name}: that variable is not set; export it, or pass --env ${name}=VALUE`)
+  return [name, value]
+}
+
+async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<void> {
+  const { output, mesh, cwd } = context
+  if (flags.detach && flags.out !== undefined) {
+    throw new InvalidParametersError('--out cannot be combined with --detach; download the results later with mesh fetch JOB --out DIR')
+  }
+  if (flags.embedded && (flags.detach || flags.node !== undefined)) {
+    throw new InvalidParametersError('--embedded runs the job inside this command, so it cannot be combined with --detach or --node')
+  }
+  if (flags.out !== undefined) await checkOutputFolder(resolve(cwd, flags.out))
+  // Until the job has been submitted, Ctrl-C simply aborts.
+  let onFirst = (abort: () => void) => abort()
+  const trainers = typeof flags.nprocPerNode === 'number' ? flags.nprocPerNode : 'all'
+  const submitAndFollow = async (service: NodeService, embedded: LocalMesh | undefined, signal: AbortSignal): Promise<void> => {
+    const { job, warnings, model = [] } = await service.submit(spec as never, { signal })
+    for (const line of model) output.line(line)
+    for (const warning of warnings) output.warn(warning)
+    const out = resolve(cwd, flags.out ?? `runs/${basename(spec.script, '.py')}-${job}`)
+    const named = `${job}${atNode(flags.node)}`
+    output.record({ type: 'submitted', job, out: flags.detach ? null : out })
+    if (flags.detach) return output.line(`job ${job} has begun; follow it: ${mesh} logs ${named}`)
+    output.line(`job ${job}`)
+    onFirst = abort => {
+      output.endLive()
+      if (embedded !== undefined) {
+        context.exitCode = INTERRUPTED
+        output.line('stopping the script; Ctrl-C again stops at once')
+        return void service.stop(job).catch(abort)
+      }
+      output.line(`no longer following; the job continues. Follow it: ${mesh} logs ${named}; stop it: ${mesh} stop ${named}`)
+      abort()
+    }
+    const source = { service }
+    const next = async () => (embedded === undefined ? otherNode(context, job) : undefined)
+    const { state, message = 'no reason was given' } = await showJob({ source, job, output, next, signal, reportsFailure: true })
+    // An embedded node deletes its files when it closes.
+    const keepFiles = () => embedded && output.warn(`the script's own files are kept in ${embedded.keepFiles(job)}/saved`)
+    const hasSaved = await showSaved(context, source.service, job, out, signal).catch(error => {
+      keepFiles()
+      throw error
+    })
+    if (message.startsWith(NOT_REPLICABLE)) keepFiles()
+    if (state !== 'done' && hasSaved) output.line(`to continue from there, repeat the command with --resume ${quote(out)}`)
+    if (state === 'failed') throw new GradmeshError(`job ${job} failed: ${message.replace(/; to get what it has saved, run: .*$/, '')}`)
+    if (state !== 'done') context.exitCode ||= 1
+  }
+  await interruptible(
+    context,
+    abort => onFirst(abort),
+    signal => withNode(context, { ...flags, trainers }, signal, (service, embedded) => submitAndFollow(service, embedded, signal))
+  )
+}
+
+/** Downloads what a script has saved, and prints where it is. It returns false if the script has saved nothing. */
+export async function showSaved(
+  { output }: Context,
+  service: NodeService,
+  job: string,
+  out: string,
+  signal: AbortSignal
+): Promise<boolean> {
+  const saved = await fetchSaved(service, job, out, { signal })
+  const { state, finished } = await service.job(job, { signal })
+  if (finished !== undefined) await service.markFetched(job, { signal })
+  output.record({ type: 'saved', job, state, out: saved === undefined ? null : out, files: saved?.files ?? 0, bytes: saved?.bytes ?? 0 })
+  if (saved === undefined) output.line(`the script has saved nothing in ${CHECKPOINT_VARIABLE}`)
+  else output.line(`wrote ${saved.files} ${saved.files === 1 ? 'file' : 'files'} (${bytes(saved.bytes)}) to ${out}`)
+  return saved !== undefined
+}

@@ -1,0 +1,83 @@
+import { existsSync, readFileSync, readlinkSync, statSync, symlinkSync, truncateSync, utimesSync } from 'node:fs'
+import { join } from 'node:path'
+import t from 'tap'
+import { archiveOf, archiveOfFolder, type Entry, extractArchive } from '../../../actors/scripts/files/archive.ts'
+import { listFolder } from '../../../actors/scripts/files/listing.ts'
+import { changedPaths, mergeChanges } from '../../../actors/scripts/files/merge-core.ts'
+import { listProject, MAX_PROJECT_BYTES } from '../../../actors/scripts/files/project.ts'
+
+const file = (path: string, modified = 0): Entry => ({ path, type: 'file', bytes: 1, modified })
+const folder = (path: string): Entry => ({ path, type: 'folder', bytes: 0, modified: 0 })
+const filesOf = (entries: Entry[]) => entries.filter(entry => entry.type === 'file').map(entry => entry.path)
+
+async function* oneByte() {
+  yield Uint8Array.of(1)
+}
+
+t.test('an archive keeps contents, times, empty folders and links', async t => {
+  const root = t.testdir({ in: { 'é x': 'text', empty: {}, none: '', deep: { __metadata__: 'a'.repeat(100_000) } } })
+  const [source, copy] = [join(root, 'in'), join(root, 'out')]
+  utimesSync(join(source, 'é x'), 1000, 1000)
+  symlinkSync(join(source, 'deep'), join(source, 'latest'))
+  await extractArchive(archiveOfFolder(source, await listFolder(source)), copy)
+  t.equal(readFileSync(join(copy, 'é x'), 'utf8'), 'text')
+  t.equal(statSync(join(copy, 'é x')).mtimeMs, 1_000_000)
+  t.equal(readFileSync(join(copy, 'none'), 'utf8'), '')
+  t.equal(readlinkSync(join(copy, 'latest')), 'deep')
+  t.equal(readFileSync(join(copy, 'latest/__metadata__')).length, 100_000)
+  t.ok(existsSync(join(copy, 'empty')))
+})
+
+t.test('an archive cannot write outside its folder, and a truncated one is refused', async t => {
+  const root = t.testdir()
+  const link: Entry = { path: 'link', type: 'link', bytes: 0, modified: 0, target: '..' }
+  for (const entries of [[file('../x')], [file('/x')], [link, file('link/x')]]) {
+    await t.rejects(extractArchive(archiveOf(entries, oneByte), join(root, 'out')), /invalid entry/)
+  }
+  async function* onlyHeader() {
+    yield (await archiveOf([file('x')], oneByte).next()).value
+  }
+  await t.rejects(extractArchive(onlyHeader(), join(root, 'out')), /truncated/)
+  t.notOk(existsSync(join(root, 'x')))
+})
+
+t.test('a project leaves out ignored files, secrets and environments', async t => {
+  const root = t.testdir({
+    '.git': {},
+    '.gitignore': '\uFEFF*.ckpt\r\n/app/data/\r\n',
+    app: {
+      '.meshignore': '!small.ckpt\nnotes/\n',
+      '.env': '',
+      '.env.local': '',
+      'train.py': '',
+      'small.ckpt': '',
+      'large.ckpt': '',
+      data: { x: '' },
+      runs: { x: '' },
+      notes: { x: '' },
+      env: { 'pyvenv.cfg': '' },
+      lib: { '.gitignore': '/local.py', 'local.py': '', data: { 'load.py': '', 'local.py': '' } }
+    }
+  })
+  const expected = ['.meshignore', 'lib/.gitignore', 'lib/data/load.py', 'lib/data/local.py', 'small.ckpt', 'train.py']
+  t.same(filesOf(await listProject(join(root, 'app'))), expected)
+  t.same(filesOf(await listProject(join(root, 'app/data'))), ['x'], 'a project may be in an ignored folder')
+  truncateSync(join(root, 'app/lib/data/load.py'), MAX_PROJECT_BYTES + 1)
+  await t.rejects(listProject(join(root, 'app')), /of which lib has 100.*\.meshignore/)
+})
+
+t.test("a snapshot has what the nodes' folders would hold if they were one", async t => {
+  const first = [
+    [folder('a'), file('a/0'), file('same')],
+    [folder('a'), file('a/1'), file('same')]
+  ]
+  const holders = mergeChanges(new Map(), [[], []], first)
+  t.same(Object.fromEntries(holders), { a: 0, 'a/0': 0, 'a/1': 1, same: 0 })
+  const second = [[file('same')], [folder('a'), file('a/1'), file('same', 1)]]
+  t.same(Object.fromEntries(mergeChanges(holders, first, second)), { same: 1 }, 'deleting a folder deletes the shards of other nodes')
+})
+
+t.test('a growing log is no change', async t => {
+  const at = (time: number) => ['train.log', 'runs/events.out.tfevents.1', 'model.pt'].map(path => file(path, time))
+  t.same(changedPaths(at(0), at(1)), ['model.pt'])
+})
