@@ -91,6 +91,7 @@ t.test('records have the keys that the documentation promises', async t => {
     'trial',
     'sweep',
     'test',
+    'saved',
     'predictions',
     'features',
     'prediction',
