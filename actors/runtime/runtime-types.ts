@@ -19,6 +19,7 @@ export type RuntimeMesh = Pick<
   | 'records'
   | 'publishCapabilities'
   | 'onCapabilities'
+  | 'refuseFirstRelease'
 > & { readonly agreement: Agreement }
 
 /** An actor that is active on a node. */

@@ -3,8 +3,9 @@ import { InvalidParametersError } from '../../../common/index.ts'
 import type { DataChange } from '../../../datasets/index.ts'
 import { decodeLedger } from '../../jobs/ledger/index.ts'
 import type { SavedRun } from '../checkpoint/saved-run.ts'
+import type { JobSpec } from '../service-types.ts'
 import { traitsOf } from '../strategies/index.ts'
-import { type ResolvedSpec, rangeSizeOf } from './spec.ts'
+import { rangeSizeOf } from './records.ts'
 
 /** The point from which a job resumes. */
 export type ResumePoint = Pick<SavedRun, 'progress' | 'ledger' | 'taken'>
@@ -43,7 +44,7 @@ export function manifestAtEpochStart(text: string, saved: ResumePoint): string {
 export function checkResumePoint(
   path: string,
   saved: SavedRun,
-  spec: ResolvedSpec,
+  spec: JobSpec,
   change?: DataChange,
   { synchronous } = traitsOf(spec)
 ): void {

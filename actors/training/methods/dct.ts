@@ -1,4 +1,4 @@
-import { matmul } from '../toolkit/api.ts'
+import { matmul } from '../plugins/api.ts'
 
 const bases = new Map<number, Float32Array>()
 

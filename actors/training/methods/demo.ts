@@ -6,7 +6,7 @@ import {
   numberOption,
   type Range,
   type StrategyEffect
-} from '../toolkit/api.ts'
+} from '../plugins/api.ts'
 import { type ChunkSettings, UNQUANTIZED } from './chunk-codec.ts'
 import { checkSparseOptionNames, SparseGather } from './sparse-gather.ts'
 

@@ -9,7 +9,7 @@ import {
   type Range,
   type StrategyEffect,
   type StrategyOptions
-} from '../toolkit/api.ts'
+} from '../plugins/api.ts'
 import { type ChunkSettings, UNQUANTIZED } from './chunk-codec.ts'
 import { roundHalfEven } from './quantization.ts'
 import { checkSparseOptionNames, SparseGather } from './sparse-gather.ts'

@@ -17,7 +17,7 @@ import {
   reducerSizes,
   type StrategyEffect,
   type StrategyOptions
-} from '../toolkit/api.ts'
+} from '../plugins/api.ts'
 
 const NAME = 'streaming-diloco'
 

@@ -3,8 +3,10 @@ import { MAX_FENCED } from '../epochs.ts'
 import type { PartitionContext } from './context.ts'
 import { actorOf, isPartition, PARTITIONS, partitionOf } from './partition-core.ts'
 
-/** The default of `partitionFrom`. A smaller mesh gains little from partitions. */
+/** The default of `partitionFrom`. A smaller mesh gains little from partitions, and without them nodes of release 0.1.0 can still join. */
 const PARTITION_FROM = 1000
+const FIRST_RELEASE_REFUSAL =
+  'this mesh stores its fenced actors in partitions, which release 0.1.0 cannot use; upgrade gradmesh on that node'
 
 /**
  * Decides which actors belong to partitions. Once a partition has begun, all of its actors stay in it permanently. Whether to begin one is
@@ -24,6 +26,8 @@ export class Policy {
 
   /** Notes that some node has at least promised the first epoch of a partition. */
   begin(partition: string): void {
+    // Such a node would create an actor with its own record although the partition already has that actor.
+    if (this.#begun.size === 0) this.#context.mesh.refuseFirstRelease(FIRST_RELEASE_REFUSAL)
     this.#begun.add(partition)
     this.#types.add(actorOf(partition))
   }
@@ -40,7 +44,7 @@ export class Policy {
     const kind = this.#context.kind(actor)
     if (kind?.fenced === false) return undefined
     const partition = partitionOf(name)
-    return this.#begun.has(partition) || (kind !== undefined && canShareNode(kind) && this.#hasQuorum()) ? partition : undefined
+    return this.#begun.has(partition) || (kind !== undefined && canShareNode(kind) && this.#meshIsReady()) ? partition : undefined
   }
 
   /** Counts the records again. Call it periodically. */
@@ -57,8 +61,14 @@ export class Policy {
     return epochs.size >= partitionFrom && (this.#counts.get(actor) ?? 0) >= Math.min(partitionFrom, PARTITIONS)
   }
 
-  #hasQuorum(): boolean {
-    return this.#context.epochs.electorate.blockedBy().length === 0
+  /** Whether the electorate has a quorum and no member may be of release 0.1.0, the only one that publishes no list of features. */
+  #meshIsReady(): boolean {
+    const { mesh, epochs } = this.#context
+    const isUpgraded = (peer: string) => mesh.capabilities(peer)?.features !== undefined
+    // Once a partition has begun, such members are refused anyway.
+    const upgraded =
+      this.#begun.size > 0 || (mesh.missing().length === 0 && mesh.members().every(m => m.state === 'left' || isUpgraded(m.peer)))
+    return upgraded && epochs.electorate.blockedBy().length === 0
   }
 }
 

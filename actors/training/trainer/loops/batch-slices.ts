@@ -1,7 +1,8 @@
 import { stepSlice } from '../../../../datasets/index.ts'
 import type { Progress } from '../../../jobs/records.ts'
 import { microBatchLimit } from '../../job/batch-sizes.ts'
-import { type BatchSize, type ResolvedSpec, samplesPerTrainer } from '../../job/spec.ts'
+import { samplesPerStep } from '../../job/records.ts'
+import type { JobSpec } from '../../service-types.ts'
 import { apportion } from './split-planner.ts'
 
 type Positions = [start: number, end: number]
@@ -18,7 +19,7 @@ export interface BatchSlice {
 }
 
 export interface BatchSlicesInit {
-  spec: BatchSize & Pick<ResolvedSpec, 'maxBatch' | 'syncBatchNorm'>
+  spec: Pick<JobSpec, 'batch' | 'globalBatch' | 'accumulate' | 'maxBatch' | 'syncBatchNorm'>
   /** The number of samples in an epoch. */
   count: number
   world: number
@@ -108,13 +109,14 @@ export class BatchSlices {
 
   #slice(position: number) {
     const { spec, count, world, rank } = this.#init
-    return stepSlice({ count, position, world, rank, batch: samplesPerTrainer(spec, world), globalBatch: spec.globalBatch })
+    const batch = samplesPerStep(spec) ?? 1
+    return stepSlice({ count, position, world, rank, batch, ...(spec.globalBatch === undefined ? {} : { globalBatch: spec.globalBatch }) })
   }
 
   /** Assigns one batch per rank, returned batches first. `assigned[i]` belongs to rank `order[i]`. */
   #assign({ position, returned = [] }: Progress): { assigned: Positions[]; rest: Positions[]; next: number } {
     const { spec, count, world } = this.#init
-    const batch = samplesPerTrainer(spec, world)
+    const batch = samplesPerStep(spec) ?? Math.ceil(spec.globalBatch! / world)
     const assigned = returned.slice(0, world)
     let next = position
     while (assigned.length < world && next < count) {

@@ -139,7 +139,8 @@ t.test('the group of the largest job can be decided', async t => {
 
 t.test('malformed records from a peer are rejected as a whole', async t => {
   const good = jobRecord.encode(jobOf())
-  t.same(jobRecord.decode(good), jobOf())
+  const spec = { accumulate: 1, priority: 5, slice: 60_000, ...jobOf().spec }
+  t.same(jobRecord.decode(good), { ...jobOf(), spec }, 'decoding adds the defaults that an older record lacks')
   fc.assert(
     fc.property(fc.uint8Array({ maxLength: 200 }), bytes => {
       t.throws(() => jobRecord.decode(bytes), MalformedError)

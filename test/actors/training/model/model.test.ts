@@ -4,7 +4,6 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
 import t, { type Test } from 'tap'
-import { prepareModel } from '../../../../actors/training/job/prepare/prepare.ts'
 import {
   checkModel,
   labelsFor,
@@ -12,6 +11,7 @@ import {
   modelFileName,
   modelSettings,
   openModel,
+  prepareModel,
   sourceOf
 } from '../../../../actors/training/model/index.ts'
 import { Emitter } from '../../../../models/graph/emitter.ts'
