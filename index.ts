@@ -94,7 +94,7 @@ export {
   strategies,
   version
 } from './actors/training/index.ts'
-export * from './actors/training/plugins/api.ts'
+export * from './actors/training/toolkit/api.ts'
 export * from './common/errors.ts'
 export type { Logger } from './common/index.ts'
 export {

@@ -8,9 +8,10 @@ if (parentPort !== null && /engine-worker/.test(process.argv[1] ?? '')) {
   const neverChanges = new Int32Array(new SharedArrayBuffer(4))
   const post = parentPort.postMessage.bind(parentPort)
   parentPort.postMessage = (reply, ...rest) => {
-    if (reply.outcome !== undefined) {
-      Atomics.wait(neverChanges, 0, 0, (factor - 1) * reply.outcome.computeMs)
-      reply.outcome.computeMs *= factor
+    const outcome = reply.value?.result
+    if (outcome !== undefined) {
+      Atomics.wait(neverChanges, 0, 0, (factor - 1) * outcome.computeMs)
+      outcome.computeMs *= factor
     }
     post(reply, ...rest)
   }

@@ -1,7 +1,7 @@
 import { MalformedError } from './errors.ts'
 
 /**
- * Checks the version of a stored or received format. Data without a version was written by release 0.1.0 and is version 1.
+ * Checks the version of a stored or received format. Data without a version is version 1.
  *
  * @param what - names the data in the message, such as a path or `the policy`
  * @param supported - the newest version that this release reads

@@ -52,7 +52,7 @@ function withBlockingRead(records: RecordDataset, { signal, onProgress, manifest
     thread(): ThreadClient {
       if (resources.thread === undefined) {
         resources.thread = new ThreadClient(THREAD_MODULE)
-        resources.thread.callBlocking({ type: 'open', uri: info.uri, options, plan })
+        resources.thread.callBlocking('open', { uri: info.uri, options, plan })
       }
       return resources.thread
     }

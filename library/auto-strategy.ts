@@ -63,8 +63,7 @@ export async function candidatesFor(spec: JobSpec, steps?: number): Promise<[Can
     throw new InvalidParametersError('--strategy auto works only with the built-in codecs; name a strategy, such as allreduce')
   }
   const { candidates } = await import('../experiments/simulate/measured.ts')
-  const { checkStrategy } = await import('../actors/training/job/submission.ts')
-  const { strategyNamed } = await import('../actors/training/strategies/index.ts')
+  const { checkStrategy, strategyNamed } = await import('../actors/training/index.ts')
   const refusals: Error[] = []
   const [first, ...others] = candidates(spec.strategyOptions ?? {}, steps).filter(candidate => {
     try {

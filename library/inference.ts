@@ -2,11 +2,10 @@ import { existsSync } from 'node:fs'
 import { resolve } from 'node:path'
 import {
   cellOf,
-  findPytorchRun,
   type InferenceProgress,
   type InferenceSpec,
+  inputShapeOf,
   type InferenceOptions as JobOptions,
-  openTrainedModel,
   type ResultBatch,
   readResults,
   runFeatures,
@@ -14,7 +13,6 @@ import {
   runTest,
   submitInference,
   type TestReport,
-  type TrainedModel,
   type WrittenResults,
   withModelFile
 } from '../actors/inference/index.ts'
@@ -150,12 +148,7 @@ async function dataOf(session: Session, model: string, options: InferenceOptions
     throw new InvalidParametersError(`the option ${given} applies to data; pass data too`)
   }
   if (typeof data === 'string') return dataUri(data, options, process.cwd())
-  const inputShape = async (path: string): Promise<number[] | undefined> => {
-    const { onnx, description }: Partial<TrainedModel> = (await findPytorchRun(path)) ?? (await openTrainedModel(path, { weights, signal }))
-    const shape = description?.inputs[0]?.shape ?? onnx?.inputs[0]?.shape.slice(1)
-    return shape?.includes(-1) ? undefined : shape
-  }
-  const sampleShape = await withModelFile(node, model, inputShape, { signal })
+  const sampleShape = await withModelFile(node, model, path => inputShapeOf(path, { weights, signal }), { signal })
   return dataUri(await writeArrays(await session.folder(), data, sampleShape), options, process.cwd())
 }
 

@@ -1,5 +1,13 @@
 /** Measures what the cost model needs to know about a mesh: its slowest link, and how long a step of a job takes on its devices. */
-import { causeOf, type JobSpec, type LinkReport, type MemberStatus, type NodeService } from '../actors/training/service-types.ts'
+import {
+  causeOf,
+  type JobSpec,
+  type LinkReport,
+  type MemberStatus,
+  type NodeService,
+  resolveSpec,
+  samplesPerStep
+} from '../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError, invariant } from '../common/index.ts'
 import { bitRate, count, milliseconds } from '../common/text/index.ts'
 import { deviceCount } from '../experiments/mesh-devices.ts'
@@ -135,7 +143,7 @@ export async function timeSteps(service: NodeService, spec: JobSpec, { signal, w
   const [fastest, slowest] = [Math.min(...medians), Math.max(...medians)]
   // Every step waits for the slowest trainer, unless the batch is split by speed.
   const stepMs = spec.balance ? medians.length / medians.reduce((speed, ms) => speed + 1 / ms, 0) : slowest
-  const total = spec.globalBatch ?? (spec.batch as number) * (spec.accumulate ?? 1) * medians.length
+  const total = samplesPerStep(resolveSpec(spec), medians.length)
   const steps = Math.min(spec.steps ?? Number.POSITIVE_INFINITY, spec.epochs * Math.ceil(data.samples.train / total))
   const batch = Math.ceil(total / medians.length)
   const summary = `a step of ${count(batch)} samples takes ${milliseconds(fastest)} to ${milliseconds(slowest)} on the ${medians.length} trainers`

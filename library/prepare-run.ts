@@ -1,8 +1,7 @@
 import { existsSync } from 'node:fs'
 import { basename, join, parse, resolve } from 'node:path'
-import { codeFileName, PYTORCH_ENGINE, withPytorchDefaults } from '../actors/training/engines/pytorch/names.ts'
-import { bundleFileName, type PluginKind, pluginsOf, withPluginPaths } from '../actors/training/plugins/references.ts'
-import { type JobSpec, jobOptions, modelFileName, weightsFileName } from '../actors/training/service-types.ts'
+import { bundleFileName, pluginsOf, withPluginPaths } from '../actors/training/plugins/references.ts'
+import { type JobSpec, jobOptions, parseModelReference, resolveSpec, weightsFileName } from '../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError } from '../common/index.ts'
 import { dashed, type OptionValues, optionsFor } from '../common/options/index.ts'
 import { percent } from '../common/text/index.ts'
@@ -30,42 +29,76 @@ export interface PreparedRun {
   resumed?: string
 }
 
-/** Validates the job and claims its run folder, so that bad input is rejected before anything starts. */
+/** What a run starts from. Its settings apply wherever no flag is given. */
+interface Origin {
+  settings: Partial<JobSpec>
+  /** The checkpoint of an earlier run. */
+  checkpoint?: string
+  /** The folder of the earlier run, if the run continues in it. */
+  path?: string
+}
+
+/** Builds the job from the flags, validates it and claims its run folder, so that bad input is rejected before anything starts. */
 export async function prepareRun(context: RunContext, given: RunFlags): Promise<PreparedRun> {
-  const flags = withPytorchDefaults(given, context.cwd)
+  const flags = withModelDefaults(given, context.cwd)
   checkMlflow(flags)
-  if (flags.resume !== undefined) {
-    if (flags.snapshot !== undefined)
-      throw new InvalidParametersError('--resume takes a run and --snapshot takes a Caffe snapshot: give one of the two')
-    const named = resolve(context.cwd, flags.resume)
-    const path = runOf(named)
-    // A run from a chosen checkpoint gets a folder of its own, so that it does not mix with the later checkpoints of the earlier run.
-    const inPlace = path === named
-    if (inPlace) await checkInPlace(context, flags, path)
-    const { config, checkpoint } = earlierRun(named)
-    if (config.spec.shareData && !flags.shareData && flags.data === undefined) {
-      context.warn('this run used --share-data; pass it again, or only nodes that have the files themselves can train')
-    }
-    checkFixedOptions(flags, config.spec)
-    // Prefer the run's own copy of the model to the original file.
-    const model = flags.solver === undefined ? (flags.model ?? copyOf(config.spec, path)) : undefined
-    // A solver that is given on resume starts the next stage of training, so its settings override those of the run.
-    const stored = withPluginPaths(config.spec, (file, kind) => copyOfPlugin(path, file, kind) ?? file)
-    const earlier = { ...stored, ...(await settingsFromFile(context, flags.solver, flags.data ?? config.spec.data)) }
-    const weights = flags.weights ?? (earlier.weights === undefined ? undefined : copyOfWeights(path, earlier.weights))
-    const spec = await checked(context, flags, { ...jobSpec({ ...flags, model, weights }, context.cwd, earlier), resume: checkpoint })
-    return { spec, folder: inPlace ? RunFolder.resume(path) : newFolder(context, flags, spec), resumed: checkpoint }
-  }
+  const { settings, checkpoint, path } =
+    flags.resume === undefined ? await newRun(context, flags) : await resumedRun(context, flags, flags.resume)
+
+  const spec = jobSpec(flags, context.cwd, settings)
+  const resume = flags.snapshot === undefined ? checkpoint : snapshotFile(context, flags.snapshot)
+  if (resume !== undefined) spec.resume = resume
+  checkPluginsAreWanted(flags, spec)
+
+  const { checkModel, sourceOf } = await import('../actors/training/index.ts')
+  const modelPath = resolve(context.cwd, spec.model)
+  const isFile = spec.engine === undefined ? sourceOf(spec.model) !== undefined : existsSync(modelPath)
+  if (isFile) spec.model = modelPath
+  await checkModel(spec)
+
+  return { spec, folder: path === undefined ? newFolder(context, flags, spec) : RunFolder.resume(path), resumed: checkpoint }
+}
+
+/** Completes the flags if the kind of the model's file implies an engine and a dataset. A resumed run keeps its dataset. */
+export function withModelDefaults(flags: RunFlags, cwd: string): RunFlags {
+  if (flags.model === undefined) return flags
+  const { implied } = parseModelReference(flags.model, flags.engine)
+  if (implied === undefined) return flags
+  const data = flags.data ?? (flags.resume === undefined ? implied.data : undefined)
+  return { ...flags, engine: implied.engine, model: resolve(cwd, flags.model), data }
+}
+
+async function newRun(context: RunContext, flags: RunFlags): Promise<Origin> {
   if (flags.restartEpoch) throw new InvalidParametersError('--restart-epoch applies to a resumed run; pass --resume too')
   // Another engine has its own model formats.
   const file = flags.engine === undefined ? (flags.solver ?? flags.model) : undefined
-  const asked = jobSpec(flags, context.cwd, await settingsFromFile(context, file, flags.data))
-  const spec = await checked(
-    context,
-    flags,
-    flags.snapshot === undefined ? asked : { ...asked, resume: snapshotFile(context, flags.snapshot) }
-  )
-  return { spec, folder: newFolder(context, flags, spec) }
+  return { settings: await settingsFromFile(context, file, flags.data) }
+}
+
+/** @param resume - a run folder or one of its checkpoints */
+async function resumedRun(context: RunContext, flags: RunFlags, resume: string): Promise<Origin> {
+  if (flags.snapshot !== undefined) {
+    throw new InvalidParametersError('--resume takes a run and --snapshot takes a Caffe snapshot: give one of the two')
+  }
+  const named = resolve(context.cwd, resume)
+  const path = runOf(named)
+  // A run from a chosen checkpoint gets a folder of its own, so that it does not mix with the later checkpoints of the earlier run.
+  const inPlace = path === named
+  if (inPlace) await checkInPlace(context, flags, path)
+  const { config, checkpoint } = earlierRun(named)
+  if (config.spec.shareData && !flags.shareData && flags.data === undefined) {
+    context.warn('this run used --share-data; pass it again, or only nodes that have the files themselves can train')
+  }
+  checkFixedOptions(flags, config.spec)
+
+  // The run's own copies of its files are preferred to the originals.
+  const copyOr = (original: string, name: string): string => (existsSync(join(path, 'model', name)) ? join(path, 'model', name) : original)
+  const stored = withPluginPaths(config.spec, (file, kind) => copyOr(file, bundleFileName(file, kind)))
+  // A solver that is given on resume starts the next stage of training, so its settings override those of the run.
+  const settings = { ...stored, ...(await settingsFromFile(context, flags.solver, flags.data ?? stored.data)) }
+  settings.model = copyOr(stored.model, parseModelReference(stored.model, stored.engine).storedName)
+  if (settings.weights !== undefined) settings.weights = copyOr(settings.weights, weightsFileName(settings.weights))
+  return { settings, checkpoint, path: inPlace ? path : undefined }
 }
 
 /** @throws GradmeshError if a finished run has less accuracy than `--min-accuracy` asks for, or has none */
@@ -76,7 +109,7 @@ export function checkAccuracy(accuracy = 0, minAccuracy = 0): void {
 
 /** @throws InvalidParametersError if a flag differs from a setting that a resumed run cannot change */
 function checkFixedOptions(flags: RunFlags, spec: JobSpec): void {
-  const stored: Record<string, unknown> = { loraAlpha: spec.lora, ...spec }
+  const stored: Record<string, unknown> = { ...resolveSpec(spec) }
   for (const { name, key, onResume } of optionsFor(jobOptions, 'spec')) {
     const given = flags[name as keyof RunFlags]
     if (onResume !== 'fixed' || given === undefined || stored[key] === undefined || given === stored[key]) continue
@@ -124,17 +157,6 @@ async function settingsFromFile(context: RunContext, file: string | undefined, d
   return own === undefined ? settings : { ...settings, data: own }
 }
 
-/** Validates the job's model, and returns the job with an absolute path to its model file. */
-async function checked(context: RunContext, flags: RunFlags, spec: JobSpec): Promise<JobSpec> {
-  checkPluginsAreWanted(flags, spec)
-  const { checkModel, sourceOf } = await import('../actors/training/index.ts')
-  const path = resolve(context.cwd, spec.model)
-  const isFile = spec.engine === undefined ? sourceOf(spec.model) !== undefined : existsSync(path)
-  const model = isFile ? path : spec.model
-  await checkModel({ ...spec, model })
-  return { ...spec, model }
-}
-
 /** A run folder or a model file may come from somebody else, so naming one must not be enough to run code. @throws InvalidParametersError */
 function checkPluginsAreWanted({ allowPlugins, strategy, codec, strategyOption, optimizer }: RunFlags, spec: JobSpec): void {
   const given = { strategy, codec: codec ?? strategyOption?.['codec'], optimizer }
@@ -143,24 +165,6 @@ function checkPluginsAreWanted({ allowPlugins, strategy, codec, strategyOption, 
   throw new InvalidParametersError(
     `this job would run the ${inherited.kind} ${inherited.reference}, which is code; if you trust it, pass --allow-plugins`
   )
-}
-
-/** Returns the path of the run folder's copy of a plug-in, if it has one. */
-function copyOfPlugin(run: string, file: string, kind: PluginKind): string | undefined {
-  const copy = join(run, 'model', bundleFileName(file, kind))
-  return existsSync(copy) ? copy : undefined
-}
-
-/** Returns the path of the run folder's copy of the model file, if it has one. */
-function copyOf({ model, engine }: JobSpec, run: string): string | undefined {
-  const copy = join(run, 'model', engine === PYTORCH_ENGINE ? codeFileName(model) : modelFileName(model))
-  return existsSync(copy) ? copy : undefined
-}
-
-/** Returns the path of the run folder's copy of the initial weights, if it has one. */
-function copyOfWeights(run: string, weights: string): string | undefined {
-  const copy = join(run, 'model', weightsFileName(weights))
-  return existsSync(copy) ? copy : undefined
 }
 
 /** Returns a path such as `runs/lenet-digits-20260131-235959`. */

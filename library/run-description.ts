@@ -5,7 +5,7 @@ import { DESCRIPTION_FILE, DESCRIPTION_KEY, parseDescription } from '../datasets
 
 /**
  * Returns the description file of a model that was just downloaded into a run folder, and the fields that `config.json` repeats. It
- * returns undefined if a node of release 0.1.0 exported the model.
+ * returns undefined if the model has no description.
  *
  * @param files - the names of the job's files
  */

@@ -130,8 +130,6 @@ export interface Host {
   onRefused(callback: RefusalListener): () => void
   /** Calls back for each node discovered on the local network, including earlier discoveries. @returns a function that unsubscribes */
   onDiscovered(callback: (peer: string, addresses: string[]) => void): () => void
-  /** Disconnects all processes of release 0.1.0, and refuses them with `reason` until this host stops. */
-  refuseFirstRelease(reason: string): void
   /** Closes every connection to `peer`. */
   disconnect(peer: string): Promise<void>
   stop(): Promise<void>
@@ -321,7 +319,6 @@ export async function createHost(init: HostInit): Promise<Host> {
       for (const [peer, addresses] of found) callback(peer, addresses)
       return subscribe(discoveredCallbacks, callback)
     },
-    refuseFirstRelease: reason => gate.refuseFirstRelease(reason),
     async disconnect(peer) {
       await Promise.all(Array.from(peers.get(peer)?.connections ?? [], c => c.close().catch(() => c.abort(new Error('disconnected')))))
     },

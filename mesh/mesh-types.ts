@@ -120,8 +120,6 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
   sign(bytes: Uint8Array): MemberSignature
   /** @throws AdmissionError if the signature is invalid, or if the signer is not currently a node of this mesh */
   verify(bytes: Uint8Array, signed: MemberSignature): void
-  /** Disconnects this node from all nodes of release 0.1.0, and refuses them with `reason` until it stops. */
-  refuseFirstRelease(reason: string): void
   /** Revokes the membership of `peer` on every node. */
   revoke(peer: string): void
   /** Leaves permanently: sends a signed notice to the other members, deletes the saved membership and stops. */

@@ -1,10 +1,10 @@
 import { hostname } from 'node:os'
 import { decode, encode } from '@ipld/dag-cbor'
 import { AbortedError, AdmissionError, createRng, GradmeshError, silentLogger, systemClock, UnreachableError } from '../common/index.ts'
-import { type Authority, CLOCK_TOLERANCE_MS, ClockSkewError, formatDuration } from './admission/index.ts'
+import { type Authority, CLOCK_TOLERANCE_MS, formatDuration } from './admission/index.ts'
 import { AGREEMENT_PROTOCOL, createAgreement } from './agreement/index.ts'
 import { BlackHoles } from './black-holes.ts'
-import { CAPABILITIES, type Capabilities, checkFeatures, createCapabilityBoard, MAX_PUBLISHED_TRAINERS } from './capabilities/index.ts'
+import { type Capabilities, checkFeatures, createCapabilityBoard, MAX_PUBLISHED_TRAINERS } from './capabilities/index.ts'
 import { Connections } from './connections.ts'
 import { createControl } from './control/index.ts'
 import { detectCrashes } from './crash-detection.ts'
@@ -237,12 +237,6 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       clock,
       random: random.fork('records'),
       wallClock,
-      // Nodes of release 0.1.0 do not compare clocks when they connect. But a node's capabilities are never more than a minute old.
-      onRecordTime(author, kind, time) {
-        if (kind !== CAPABILITIES) return
-        if (Math.abs(time - wallClock()) <= CLOCK_TOLERANCE_MS) refusals.clearProblem(author)
-        else refusals.reportClockSkew(author, new ClockSkewError(author, time, wallClock()))
-      },
       kv: store('records'),
       logger
     })
@@ -392,7 +386,6 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       },
       sign: bytes => signAsMember(authority, bytes),
       verify: (bytes, signed) => verifyMember(authority, bytes, signed),
-      refuseFirstRelease: reason => host.refuseFirstRelease(reason),
       revoke: peer => revocations.revoke(peer),
       async leave(options = {}) {
         if (options.signal?.aborted) throw new AbortedError('leaving was aborted')

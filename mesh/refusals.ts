@@ -1,5 +1,5 @@
 import { AdmissionError, type Clock, type Logger } from '../common/index.ts'
-import { ClockSkewError, otherMesh } from './admission/index.ts'
+import { ClockSkewError, otherMesh, ReleaseError } from './admission/index.ts'
 import type { Host } from './host.ts'
 
 const REPEAT_MS = 60_000
@@ -28,11 +28,11 @@ export class Refusals {
   constructor(init: RefusalsInit) {
     this.#init = init
     init.host.onRefused((peer, error, direction) => {
-      if (error instanceof ClockSkewError) this.reportClockSkew(peer, error)
+      if (error instanceof ClockSkewError || error instanceof ReleaseError) this.#incompatible(peer, error)
       else if (direction === 'inbound') this.#refusedInbound(peer, error)
       else this.#refusedOutbound(peer, error)
     })
-    init.host.onPeer((peer, connected) => connected && this.clearProblem(peer))
+    init.host.onPeer((peer, connected) => connected && this.#problems.delete(peer))
   }
 
   /** Returns the current problems, one line each. */
@@ -43,15 +43,12 @@ export class Refusals {
       .map(({ message }) => message)
   }
 
-  clearProblem(peer: string): void {
-    this.#problems.delete(peer)
-  }
-
-  reportClockSkew(peer: string, error: ClockSkewError): void {
+  /** Reports a peer that cannot work with this node until an operator corrects a clock or upgrades a node. */
+  #incompatible(peer: string, error: Error): void {
     // A joiner with an invite fails with this error, which is printed then.
     if (this.#init.host.authority.chain() === undefined) return
     this.#addProblem(peer, error.message, false)
-    this.#log(`clock ${peer}`, error.message, PROBLEM_LIFETIME_MS)
+    this.#log(`incompatible ${peer}`, error.message, PROBLEM_LIFETIME_MS)
   }
 
   #refusedInbound(peer: string, error: Error): void {

@@ -11,7 +11,9 @@ import {
   TSConfigReader,
   type TypeParameterReflection
 } from 'typedoc'
+import { type Declarations, optionsFor } from '../common/options/index.ts'
 import { wrap } from '../common/text/index.ts'
+import { inferenceOptions, trainOptions } from '../library/run-options.ts'
 import { packageEntries } from './entries.ts'
 import { root } from './steps.ts'
 
@@ -27,6 +29,17 @@ const SECTIONS: [title: string, includes: (item: DeclarationReflection) => boole
   ['Types', item => item.kindOf([ReflectionKind.Interface, ReflectionKind.TypeAlias])],
   ['Errors', isError]
 ]
+
+/** The fields of a specification, which has some options under other names and folds others into its objects. */
+const specFields = Object.fromEntries(optionsFor(trainOptions, 'spec').map(option => [option.key, option]))
+
+/** The types that are derived from declarations of options. A member without a comment is described by its declaration. */
+const DECLARED: Record<string, Declarations | undefined> = {
+  CommonSpec: specFields,
+  JobSpec: specFields,
+  TrainOptions: trainOptions,
+  InferenceOptions: inferenceOptions
+}
 
 /** Returns the text of each page by its path from the root of the repository. */
 export async function apiReference(): Promise<Map<string, string>> {
@@ -123,9 +136,21 @@ function members(item: DeclarationReflection, indent = ''): string[] {
       if (member.signatures !== undefined)
         return member.signatures.map(call => bullet(code(signature(name, call)), inline(call.comment), indent))
       const { type: value, comment } = member.getSignature ?? member
-      return bullet(code(`${name}: ${type(value)}`), inline(comment), indent)
+      return bullet(code(`${name}: ${type(value)}`), inline(comment) || helpOf(DECLARED[item.name]?.[member.name]), indent)
     })
   )
+}
+
+/** Returns an option's help as a description of a field, which takes a list where the flag is repeated, and times in milliseconds. */
+function helpOf(option: Declarations[string] | undefined): string {
+  if (option === undefined) return ''
+  const isTime = option.value === '<time>'
+  const help = option.help.replace('; may be repeated', '').replace(/(?<![\w-])--[a-z][\w-]*|\bdocs\/[\w/.-]+\.md|\*/g, code)
+  const fallback = (isTime ? undefined : option.defaultHelp) ?? option.default ?? option.implied
+  const sentences = [`${help[0].toUpperCase()}${help.slice(1)}.`]
+  if (isTime) sentences.push('The field is in milliseconds.')
+  if (fallback !== undefined) sentences.push(`Default: ${fallback}`)
+  return sentences.join(' ')
 }
 
 function signature(name: string, call: SignatureReflection): string {

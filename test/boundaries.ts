@@ -1,7 +1,7 @@
 // Declares the boundaries between the modules, which tidy.test.ts enforces.
 
 export interface Module {
-  /** The modules that it may import. Every module outside `common` may also import `disk`. */
+  /** The modules that it may import. Every module outside `common` may also import `disk` and `ipc`. */
   imports: string[]
   /** The files that other modules may import, besides `index.ts` and the light entry points. */
   entries?: string[]
@@ -16,6 +16,7 @@ export const modules: Record<string, Module> = {
   'common/options': { imports: ['common'] },
   'common/protobuf': { imports: [] },
   disk: { imports: [] },
+  ipc: { imports: ['common'] },
   native: { imports: ['common'] },
   models: { imports: ['common'], light: ['onnx/format.ts'] },
   datasets: {
@@ -35,9 +36,9 @@ export const modules: Record<string, Module> = {
     entries: ['hosting.ts', 'simulation.ts'],
     light: [
       'service-types.ts',
-      'worker.ts',
+      'trainer/device-hold.ts',
       'strategies/index.ts',
-      'plugins/api.ts',
+      'toolkit/api.ts',
       'plugins/index.ts',
       'plugins/references.ts',
       'engines/pytorch/index.ts',
@@ -161,7 +162,6 @@ export const exemptions: [from: string, to: string][] = [
   ['cli/main.ts', 'experiments/compare/mesh/simulation-kind.ts'],
   ['experiments/simulator/index.ts', 'actors/jobs/coordinator/group.ts'],
   ['experiments/simulator/real-workload.ts', 'actors/training/model/inputs.ts'],
-  ['library/auto-strategy.ts', 'actors/training/job/submission.ts'],
   ['library/export.ts', 'datasets/pace.ts'],
   ['library/index.ts', 'actors/inference/model-actor-type.ts'],
   ['library/measure-mesh.ts', 'experiments/release-job.ts'],

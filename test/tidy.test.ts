@@ -42,8 +42,8 @@ t.test('imports go downwards only, and to another module only through its entry 
         continue
       }
       if (to === from) continue
-      // Every module may write files, except common, which does no I/O.
-      const allowed = to === 'disk' ? !from.startsWith('common') : modules[from]?.imports.includes(to)
+      // Every module may write files and start children, except common, which does no I/O.
+      const allowed = to === 'disk' || to === 'ipc' ? !from.startsWith('common') : modules[from]?.imports.includes(to)
       if (!allowed) wrong.push(`${path} imports ${target}: ${from} may not import ${to}`)
       else if (!entryPointsOf(to).includes(target)) bypasses.add(`${path} imports ${target}`)
     }
@@ -155,7 +155,7 @@ t.test('the built-in methods use only what the package exports to plug-ins', asy
     if (imports.length !== importsOf(path).length) wrong.push(`${path} has a dynamic import or a re-export`)
     for (const { moduleSpecifier, importClause } of imports) {
       const target = resolved(path, moduleSpecifier)
-      if (target?.startsWith(folder) || target === 'actors/training/plugins/api.ts') continue
+      if (target?.startsWith(folder) || target === 'actors/training/toolkit/api.ts') continue
       const names = importClause?.namedBindings
       const isError = (name: ts.ImportSpecifier) => definedIn('index.ts', (name.propertyName ?? name.name).text) === 'common/errors.ts'
       const onlyErrors = target === 'common/index.ts' && names !== undefined && ts.isNamedImports(names) && names.elements.every(isError)
@@ -163,7 +163,7 @@ t.test('the built-in methods use only what the package exports to plug-ins', asy
     }
   }
   t.ok(methods.length > 0, 'there are methods')
-  t.match(read('index.ts'), "export * from './actors/training/plugins/api.ts'")
+  t.match(read('index.ts'), "export * from './actors/training/toolkit/api.ts'")
   t.same(wrong, [])
 })
 

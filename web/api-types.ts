@@ -80,7 +80,7 @@ export interface SeriesResponse {
 /** A trainer that has taken part in a job. */
 export interface TrainerSummary {
   trainer: string
-  /** The peer id of its node, or '' for a trainer of an earlier release. `NodeStatus.members` has the node's host name. */
+  /** The peer id of its node, or '' if the job's stored events do not name it. `NodeStatus.members` has the node's host name. */
   peer: string
   rank: number
   step: number
@@ -93,7 +93,7 @@ export interface TrainerSummary {
   mean: Partial<Record<TrainerMetric, number>>
   /** The number of its channels that use each transport: `shm`, `rdma` or `stream`. */
   channels?: Record<string, number>
-  /** The transport of its channel to each other trainer. Trainers of earlier releases do not report it. */
+  /** The transport of its channel to each other trainer. Stored events may lack it. */
   links?: Record<string, string>
 }
 

@@ -1,35 +1,28 @@
-import { type ChildProcess, fork } from 'node:child_process'
-import { once } from 'node:events'
-import { CrashedError, fromWireError } from '../../common/index.ts'
-import { childArgs, moduleUrl, startOf } from '../runtime/index.ts'
+import { CrashedError } from '../../common/index.ts'
+import { ForkedProcess } from '../../ipc/index.ts'
+import { moduleUrl, startOf } from '../runtime/index.ts'
 import { type InferenceService, withJobModel } from './client.ts'
-import type { ModelReply } from './model-process.ts'
+import type { ModelProcess } from './model-process.ts'
 import type { InputTensor } from './types.ts'
 
 /** A job's model in a process of its own. It computes one batch at a time. */
 export class LoadedModel {
   /** The result of the actor's `describe` call. */
   signature: unknown
-  readonly #child: ChildProcess
-  /** Aborts when the process has ended. */
-  readonly #ended = new AbortController()
-
-  private constructor(folder: string) {
-    const entry = startOf(moduleUrl(import.meta.url, './model-process'))
-    this.#child = fork(entry, [folder], { execArgv: childArgs(), serialization: 'advanced', stdio: ['ignore', 'ignore', 'inherit', 'ipc'] })
-    const end = (reason: unknown) => this.#ended.abort(new CrashedError(`the model's process has ended (${reason}); call it again`))
-    this.#child.on('error', error => end(error.message)).on('exit', (code, signal) => end(signal ?? `exit code ${code}`))
-  }
+  readonly #child = new ForkedProcess<ModelProcess>(startOf(moduleUrl(import.meta.url, './model-process')), {
+    name: "the model's process",
+    stderr: 'inherit'
+  })
 
   /** @throws NotFoundError if there is no such job, InvalidParametersError if it has no ONNX model */
   static load(service: Pick<InferenceService, 'job' | 'file' | 'files'>, job: string): Promise<LoadedModel> {
     const start = async (folder: string) => {
-      const model = new LoadedModel(folder)
+      const model = new LoadedModel()
       try {
-        model.signature = await model.#reply()
+        model.signature = await model.#child.call('load', folder)
         return model
       } catch (error) {
-        model.close()
+        await model.close()
         throw error
       }
     }
@@ -37,23 +30,16 @@ export class LoadedModel {
   }
 
   get hasEnded(): boolean {
-    return this.#ended.signal.aborted
+    return this.#child.failure !== undefined
   }
 
-  async run(inputs: Record<string, InputTensor>): Promise<unknown> {
-    this.#ended.signal.throwIfAborted()
-    this.#child.send(inputs)
-    return await this.#reply()
+  run(inputs: Record<string, InputTensor>): Promise<unknown> {
+    return this.#child.call('run', inputs).catch(error => {
+      throw this.hasEnded ? new CrashedError(`${error.message}; call it again`) : error
+    })
   }
 
-  close(): void {
-    this.#child.kill('SIGKILL')
-  }
-
-  async #reply(): Promise<unknown> {
-    const { signal } = this.#ended
-    const [reply] = (await once(this.#child, 'message', { signal }).catch(() => signal.throwIfAborted())) as [ModelReply]
-    if ('error' in reply) throw fromWireError(reply.error)
-    return reply.value
+  close(): Promise<void> {
+    return this.#child.stop()
   }
 }

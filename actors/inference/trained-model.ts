@@ -8,7 +8,7 @@ import { findPytorchRun } from './pytorch-model.ts'
 
 export interface TrainedModel {
   onnx: OnnxModel
-  /** How the model's data is preprocessed and what its classes are called. It is absent if gradmesh 0.1.0 or another tool wrote the model. */
+  /** How the model's data is preprocessed and what its classes are called. It is absent if the model's file has no such metadata. */
   description?: ModelDescription
   /** The URI of the data that the model was trained on, if it is known. */
   data?: string
@@ -54,7 +54,14 @@ export async function openTrainedModel(path: string, options: TrainedModelOption
   return { onnx, description, data: description.data, loss: description.loss }
 }
 
-/** Returns a model's description. For a model of release 0.1.0 it is derived from the training data, if that can still be read. */
+/** Returns the shape of one sample of a trained model's first input, or undefined if it is not fixed. The model may be of any engine. */
+export async function inputShapeOf(path: string, options: TrainedModelOptions = {}): Promise<number[] | undefined> {
+  const { onnx, description }: Partial<TrainedModel> = (await findPytorchRun(path)) ?? (await openTrainedModel(path, options))
+  const shape = description?.inputs[0]?.shape ?? onnx?.inputs[0]?.shape.slice(1)
+  return shape?.includes(-1) ? undefined : shape
+}
+
+/** Returns a model's description. For a model that only names its data, it is derived from the training data, if that can still be read. */
 export async function recoverDescription(
   { description, data, loss }: TrainedModel,
   options: NonNullable<Parameters<typeof openInBackground>[1]>,
@@ -89,7 +96,7 @@ async function onnxFileOf(path: string): Promise<string> {
   throw new NotFoundError(`${path} has no model.onnx; give the folder of a run that is done, or finish this one with mesh train --resume`)
 }
 
-/** Returns the loss in the configuration of a run of release 0.1.0, whose model does not name it. */
+/** Returns the loss in the configuration of a run whose model has no description. */
 async function lossOfRun(folder: string, job: string | undefined): Promise<string | undefined> {
   try {
     const config = JSON.parse(await readFile(join(folder, 'config.json'), 'utf8'))

@@ -39,7 +39,7 @@ export interface HeartbeatReply {
   /** For an asynchronous job: the checkpoint that the initial trainers restart from, if any. */
   checkpoint?: string
   /** For an asynchronous job: every live trainer. */
-  peers?: { trainer: string; node?: string; endpoints: string[] }[]
+  peers?: { trainer: string; node: string; endpoints: string[] }[]
   /** The trainer's host was evicted. It may join again once it can exchange large packets with these trainers. */
   probe?: { trainer: string; endpoints: string[] }[]
   /** For an asynchronous job: the version of `founders`, `checkpoint` and `peers`. They are omitted if the trainer has this version. */

@@ -2,8 +2,8 @@
  * Keeps a job away from nodes that cannot run it, and explains that to the user.
  *
  * A feature is a string that names a kind of job (`kind:NAME`) or something that a kind has gained since its first release. Each node
- * publishes the features that it supports, and each job record lists those that it needs. Both lists leave out what release 0.1.0
- * supports, because nodes of that release publish nothing.
+ * publishes the features that it supports, and each job record lists those that it needs. Both lists leave out the features
+ * that a kind has had from the start.
  */
 import { InvalidParametersError, MalformedError } from '../../common/index.ts'
 import type { Mesh } from '../../mesh/index.ts'
@@ -45,8 +45,7 @@ export function kindNamed(kinds: readonly JobKind[], name: unknown = DEFAULT_KIN
 
 /** Returns the release that a node runs, or undefined until it has published its capabilities. */
 export function releaseOf(mesh: Pick<Mesh, 'capabilities'>, peer: string): string | undefined {
-  const capabilities = mesh.capabilities(peer)
-  return capabilities && (capabilities.release ?? '0.1.0')
+  return mesh.capabilities(peer)?.release
 }
 
 /** Whether a node supports all of these features. Only such a node may run, coordinate or vote for a job that needs them. */

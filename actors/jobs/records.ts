@@ -6,6 +6,7 @@ import { checkFormatVersion, InvalidParametersError, MAX_TRAINERS, MalformedErro
 import { specShape } from '../../common/options/index.ts'
 import { queueOptions } from './options.ts'
 import { progressSchema } from './progress.ts'
+import { DEFAULT_PRIORITY, DEFAULT_SLICE } from './queue/limits.ts'
 import type { CommonSpec } from './types.ts'
 
 export * from './progress.ts'
@@ -22,15 +23,7 @@ const count = z.int().nonnegative()
 const declared = specShape(z, queueOptions)
 
 /** The schemas of the fields of {@link CommonSpec}. Each kind of job includes them in the schema of its specification. */
-export const commonSpecFields = {
-  ...declared,
-  // Programs derive the types of their own specifications from these schemas, so a default must not make a field required there.
-  trainers: declared.trainers.unwrap(),
-  priority: declared.priority.unwrap().optional(),
-  slice: declared.slice.unwrap().optional(),
-  onSplit: declared.onSplit.unwrap().optional(),
-  wait: declared.wait.unwrap().optional()
-}
+export const commonSpecFields = { ...declared, trainers: declared.trainers.unwrap() }
 
 /** Validates a job specification. @throws InvalidParametersError that names the first invalid field */
 export function parseSpec<Spec>(schema: z.ZodType<Spec>, input: unknown): Spec {
@@ -46,6 +39,15 @@ export function trainersOf({ trainers }: Pick<CommonSpec, 'trainers'>): { min: n
   return typeof trainers === 'number' ? { min: trainers, max: trainers } : trainers
 }
 
+/** What the queue needs to know about a job of any kind. */
+export type Scheduling = Required<Pick<CommonSpec, 'priority' | 'slice' | 'where' | 'after'>> & { min: number; max: number }
+
+/** Applies the defaults of the queue's options, which the specification of a kind other than training may leave out. */
+export function schedulingOf(spec: CommonSpec): Scheduling {
+  const { priority = DEFAULT_PRIORITY, slice = DEFAULT_SLICE, where = {}, after = [] } = spec
+  return { ...trainersOf(spec), priority, slice, where, after }
+}
+
 /** The largest file that is accepted from a peer. It fits the largest checkpoint. */
 export const MAX_FILE_BYTES = 64 * 2 ** 30
 
@@ -56,7 +58,7 @@ export type Block = z.infer<typeof blockSchema>
 
 const featuresSchema = z.array(z.string().max(64)).max(256)
 
-/** The kind of a job whose record names none. It is never written, so that nodes of release 0.1.0 can read the records of such jobs. */
+/** The kind of a job whose record names none. The record of a training job has no field for it. */
 export const DEFAULT_KIND = 'training'
 
 /** The schemas of the fields that every job record has. Each kind of job adds its `spec` and whatever else its workers need. */
@@ -182,8 +184,7 @@ function codec<T>(what: string, schema: z.ZodType<T>): Codec<T> {
 }
 
 /**
- * The outer form of a job record that needs features. Every release from 0.2.0 on can read `requires` here, whatever `body` holds. Release
- * 0.1.0 cannot read this form at all, so it ignores the job instead of running it without those features.
+ * The outer form of a job record that needs features. Every node can read `requires` here, whatever `body` holds.
  */
 const envelopeSchema = z.object({ requires: featuresSchema, body: z.instanceof(Uint8Array) })
 
@@ -250,11 +251,11 @@ export const heartbeatSchema = z.object({
   broken: z.boolean().optional(),
   progress: progressSchema,
   ready: z.boolean(),
-  /** Whether the trainer is computing, evaluating, writing a checkpoint or transferring data. Trainers of 0.1.0 omit it. */
+  /** Whether the trainer is computing, evaluating, writing a checkpoint or transferring data. */
   busy: z.boolean().optional(),
   /** Set while the trainer seems to hang. It is the rest of a sentence that begins with the trainer's name. */
   overdue: z.string().max(512).optional(),
-  /** Whether the trainer has reached all trainers that the coordinator asked it to probe. Trainers of 0.1.0 omit it. */
+  /** Whether the trainer has reached all trainers that the coordinator asked it to probe. */
   probed: z.boolean().optional(),
   /** In an asynchronous job, the version of the list of trainers that this trainer last received. */
   version: z.string().max(64).optional(),
@@ -273,7 +274,7 @@ export const peerFailureSchema = z.object({
   generation: count,
   trainer: name,
   unreachable: z.array(name).max(MAX_TRAINERS),
-  /** The workers on other nodes that answered a probe with large packets. Trainers of 0.1.0 omit it. */
+  /** The workers on other nodes that answered a probe with large packets. */
   reachable: z.array(name).max(MAX_TRAINERS).optional(),
   /** The error of the last attempt. */
   reason: z.string().max(MAX_REASON)

@@ -52,7 +52,7 @@ export type JobEvent =
       type: 'metrics'
       job: string
       trainer: string
-      /** The peer id of the trainer's node. Nodes of release 0.1.0 do not report it. */
+      /** The peer id of the trainer's node. Stored events may lack it. */
       node?: string
       rank: number
       step: number
@@ -61,7 +61,7 @@ export type JobEvent =
       samples: number
       /** The mean loss over this trainer's samples in this step. */
       loss: number
-      /** The learning rate of the trainer's last update. Nodes of release 0.1.0 do not report it. */
+      /** The learning rate of the trainer's last update. Stored events may lack it. */
       lr?: number
       samplesPerSecond: number
       staleness?: number

@@ -1,9 +1,9 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import { type LinkReport, LinkTester, type LinkTesterInit, type MeasureLinksOptions } from '../../mesh/index.ts'
 import { JobService, type NodeAgent, releaseOf, version } from '../jobs/index.ts'
+import type { RecentDelay } from '../jobs/worker-process/index.ts'
 import { type ActorService, parseAddress, type RecoverOptions, type Recovery } from '../runtime/index.ts'
 import type { CallOptions, JobStatus, MemberStatus, NodeService, NodeStatus } from '../training/service-types.ts'
-import type { RecentDelay } from '../training/worker.ts'
 import { memberNamed } from './member-named.ts'
 
 export type ServiceInit = NodeAgent['components'] & LinkTesterInit & { actors: ActorService; node: string; delay: RecentDelay }

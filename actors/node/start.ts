@@ -23,6 +23,7 @@ import { nativeReport } from '../../native/index.ts'
 import { inferenceKind, modelActor, servingKind } from '../inference/hosting.ts'
 import { Model } from '../inference/model-actor-type.ts'
 import { featuresOf, type JobKind, NodeAgent, RETENTION_FEATURE, version } from '../jobs/index.ts'
+import { RecentDelay } from '../jobs/worker-process/index.ts'
 import {
   Actors,
   type ActorType,
@@ -38,7 +39,7 @@ import {
 import { scriptKind } from '../scripts/index.ts'
 import { checkEngineModules, dividePorts, portWarnings, SharedData, trainingKind, workingProviders } from '../training/hosting.ts'
 import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../training/service-types.ts'
-import { holdDeviceNow, RecentDelay } from '../training/worker.ts'
+import { holdDeviceNow } from '../training/trainer/device-hold.ts'
 import { embeddedDevices } from './embedded-devices.ts'
 import { Service } from './service.ts'
 

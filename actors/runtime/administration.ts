@@ -1,12 +1,4 @@
-import {
-  InvalidParametersError,
-  MAX_BULK_CHUNK,
-  MalformedError,
-  silentLogger,
-  TooLargeError,
-  UnreachableError,
-  VersionError
-} from '../../common/index.ts'
+import { InvalidParametersError, silentLogger, UnreachableError, VersionError } from '../../common/index.ts'
 import type { Activations, IncomingCall, Kind } from './activation/index.ts'
 import { type Address, formatAddress } from './address.ts'
 import { type Callable, Elsewhere, ERASE, GET_STATE, KILL, SET_STATE } from './calls/index.ts'
@@ -22,11 +14,12 @@ import {
   fieldsOf,
   isTimer,
   listTimers,
-  MAX_STATE,
+  MAX_ENCODED_STATE,
   type Patch,
   type PersistentState,
   splitTimers
 } from './state/index.ts'
+import { chunksOf, readAll } from './transfer.ts'
 import { encodeValue } from './values.ts'
 
 /** An operation may have to end an activation, take over ownership and transfer a large state. */
@@ -102,7 +95,7 @@ export class Administration {
     if (version !== undefined && !(Number.isSafeInteger(version) && version >= 1)) {
       throw new InvalidParametersError(`the state version must be a positive integer, not ${String(version).slice(0, 40)}`)
     }
-    const input = chunksOf({ version: 1, fields: fieldsOf(state) })
+    const input = stateChunks({ version: 1, fields: fieldsOf(state) })
     const options = { input, deadline: TIMEOUT_MS, ...(signal && { signal }) }
     return (await this.#init.router.call(target, SET_STATE, version ?? null, options).catch(explainOldNode)) as SetStateResult
   }
@@ -135,7 +128,7 @@ export class Administration {
       case ERASE:
         return this.#eraseHere(target, choice).then(reply)
       case GET_STATE:
-        return this.#read(target, choice).then(state => ({ stream: encoded(chunksOf(state)) }))
+        return this.#read(target, choice).then(state => ({ stream: encoded(stateChunks(state)) }))
       default:
         return this.#setHere(target, call, choice).then(reply)
     }
@@ -249,9 +242,8 @@ export class Administration {
   }
 }
 
-async function* chunksOf(state: PersistentState | undefined): AsyncGenerator<Uint8Array> {
-  const bytes = state === undefined ? new Uint8Array(0) : encodeState(state)
-  for (let at = 0; at < bytes.byteLength; at += MAX_BULK_CHUNK) yield bytes.subarray(at, at + MAX_BULK_CHUNK)
+function stateChunks(state: PersistentState | undefined): AsyncGenerator<Uint8Array> {
+  return chunksOf(state === undefined ? new Uint8Array(0) : encodeState(state))
 }
 
 async function* encoded(chunks: AsyncIterable<Uint8Array>): AsyncGenerator<Uint8Array> {
@@ -260,16 +252,8 @@ async function* encoded(chunks: AsyncIterable<Uint8Array>): AsyncGenerator<Uint8
 
 /** @throws MalformedError, TooLargeError */
 async function receiveState(chunks: AsyncIterable<unknown>): Promise<PersistentState | undefined> {
-  const parts: Uint8Array[] = []
-  let size = 0
-  for await (const chunk of chunks) {
-    if (!(chunk instanceof Uint8Array)) throw new MalformedError('a chunk of an actor state must be bytes')
-    size += chunk.byteLength
-    // Timers and the encoding add to the size of the fields.
-    if (size > 2 * MAX_STATE) throw new TooLargeError(`the state of an actor may hold at most ${MAX_STATE} bytes`)
-    parts.push(chunk)
-  }
-  return size === 0 ? undefined : decodeState(Buffer.concat(parts))
+  const bytes = await readAll(chunks, 'the encoded state of an actor', MAX_ENCODED_STATE)
+  return bytes.length === 0 ? undefined : decodeState(bytes)
 }
 
 /** Nodes of release 0.1.0 answer these commands as they answer an unknown method. */

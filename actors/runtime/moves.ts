@@ -1,10 +1,11 @@
-import { type Clock, invariant, type Logger, MAX_BULK_CHUNK, MalformedError, NotFoundError, UnreachableError } from '../../common/index.ts'
+import { type Clock, invariant, type Logger, MalformedError, NotFoundError, UnreachableError } from '../../common/index.ts'
 import { type Activations, type Kind, waitForShutdown } from './activation/index.ts'
 import { type Address, formatAddress, parseAddress } from './address.ts'
 import type { Watches } from './calls/index.ts'
 import { DRAINING, type Places } from './placement/index.ts'
 import type { RuntimeMesh } from './runtime-types.ts'
-import { decodeState, encodeState, MAX_STATE, type PersistentState } from './state/index.ts'
+import { decodeState, encodeState, MAX_ENCODED_STATE, type PersistentState } from './state/index.ts'
+import { chunksOf, download, readAll } from './transfer.ts'
 import { decodeValue, encodeValue } from './values.ts'
 
 /** Hands an actor over to another node. The request has its name, and its state unless that is large. */
@@ -316,20 +317,14 @@ export class Moves {
     return new Uint8Array(0)
   }
 
-  async #fetch(from: string, name: string, signal: AbortSignal): Promise<Uint8Array> {
-    const parts: Uint8Array[] = []
-    let size = 0
-    for await (const part of this.#init.mesh.stream(from, STATE_PROTOCOL, encodeValue(name, 'name of an actor'), { signal })) {
-      size += part.byteLength
-      if (size > 2 * MAX_STATE) throw new MalformedError(`the state of ${name} exceeds the size limit of ${MAX_STATE} bytes`)
-      parts.push(part)
-    }
-    return Buffer.concat(parts)
+  #fetch(from: string, name: string, signal: AbortSignal): Promise<Uint8Array> {
+    const chunks = download(this.#init.mesh, from, STATE_PROTOCOL, encodeValue(name, 'name of an actor'), { signal })
+    return readAll(chunks, `the encoded state of ${name}`, MAX_ENCODED_STATE)
   }
 
   async *#serveState(name: string): AsyncGenerator<Uint8Array> {
     const bytes = this.#largeStates.get(name)
     if (bytes === undefined) throw new NotFoundError(`this node is not handing over ${name}`)
-    for (let at = 0; at < bytes.byteLength; at += MAX_BULK_CHUNK) yield bytes.subarray(at, at + MAX_BULK_CHUNK)
+    yield* chunksOf(bytes)
   }
 }

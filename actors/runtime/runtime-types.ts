@@ -19,7 +19,6 @@ export type RuntimeMesh = Pick<
   | 'records'
   | 'publishCapabilities'
   | 'onCapabilities'
-  | 'refuseFirstRelease'
 > & { readonly agreement: Agreement }
 
 /** An actor that is active on a node. */

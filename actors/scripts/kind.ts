@@ -1,11 +1,12 @@
 import { MAX_TRAINERS } from '../../common/index.ts'
+import { specDefaults, withoutImplied } from '../../common/options/index.ts'
 import type { Device } from '../../mesh/index.ts'
 import { type JobKind, parseSpec } from '../jobs/index.ts'
 import { FRESH_START } from '../jobs/records.ts'
 import { pythonIsMissing } from '../training/engines/pytorch/index.ts'
 import { INPUTS, type ScriptRecord, scriptRecord, submittedSchema } from './records.ts'
 import { prepareJob } from './submission.ts'
-import { SCRIPT_KIND } from './types.ts'
+import { SCRIPT_KIND, scriptOptions } from './types.ts'
 import { type ScriptInit, ScriptWorker } from './worker/calls.ts'
 
 /** The feature of a node that was started with `--python`. */
@@ -36,7 +37,8 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
       failureMessage: ({ job }, cause) => `${cause}; to get what it has saved, run: mesh fetch ${job} --out DIR`
     },
     parseSpec(input) {
-      const spec = parseSpec(submittedSchema, input)
+      const given = parseSpec(submittedSchema, input)
+      const spec = { ...specDefaults(scriptOptions), ...withoutImplied(scriptOptions, given) }
       interpreter()
       const { nnodes, nprocPerNode } = spec
       const [least, most] = nprocPerNode === 'auto' ? [1, MAX_TRAINERS] : [nprocPerNode, nprocPerNode]

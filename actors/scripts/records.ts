@@ -26,7 +26,11 @@ export const submittedSchema = z.strictObject({
   env: z.record(z.string().regex(/^[A-Za-z_]\w{0,127}$/), text).default({})
 })
 
-const recordSchema = z.object({ ...jobRecordFields, spec: submittedSchema.extend({ trainers }), inputs: z.array(blockSchema).max(3) })
+const recordSchema = z.object({
+  ...jobRecordFields,
+  spec: submittedSchema.required({ nnodes: true, nprocPerNode: true, maxRestarts: true }).extend({ trainers }),
+  inputs: z.array(blockSchema).max(3)
+})
 
 export type ScriptRecord = z.infer<typeof recordSchema>
 

@@ -14,7 +14,7 @@ export { encodeSafetensors, readSafetensors, type TypedTensor, writeSafetensors 
 export type { Codec } from './compression/codecs.ts'
 export type * from './engines/engine.ts'
 export { type ProbeReply, pinnedTo, type Trial, type TrialResult, tryProvider, tryTraining } from './engines/probe.ts'
-export { checkSpec } from './job/records.ts'
+export { checkStrategy } from './job/checks.ts'
 export { checkModel, modelData, modelFileName, modelNotes, modelSettings, readNamedWeights, sourceOf } from './model/index.ts'
 export type { Optimizer } from './optimizers/index.ts'
 export * from './service-types.ts'

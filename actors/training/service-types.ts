@@ -3,7 +3,6 @@
  * started in its own process with `startNode` or `startEmbedded`.
  */
 import type { Logger } from '../../common/index.ts'
-import type { SpecFields } from '../../common/options/index.ts'
 import type { DataSummary } from '../../datasets/index.ts'
 import type { LinkReport, MeasureLinksOptions } from '../../mesh/index.ts'
 import type { JobKind } from '../jobs/index.ts'
@@ -35,16 +34,16 @@ import type {
   Recovery,
   SpawnOptions
 } from '../runtime/index.ts'
-import type { jobOptions } from './job/options/index.ts'
-import type { Schedule } from './optimizers/schedules.ts'
-import type { OptimizerSpec } from './optimizers/settings.ts'
+import type { JobSpec } from './job/spec.ts'
 
 export type { Link, LinkNode, LinkProblem, LinkReport, MeasureLinksOptions } from '../../mesh/index.ts'
 export { DEFAULT_PRIORITY, DEFAULT_SLICE, MAX_PRIORITY } from '../jobs/queue/limits.ts'
 export * from '../jobs/types.ts'
 export { causeOf, isDivergence, resumeFlags, withResumeAdvice } from './failure-message.ts'
 export * from './job/options/index.ts'
+export { EXPLICIT_FIELDS, type JobSpec, resolveSpec, samplesPerStep } from './job/spec.ts'
 export { modelFileName, weightsFileName } from './model/file-name.ts'
+export { parseModelReference } from './model/reference.ts'
 export { parseSchedule, type Schedule, schedulePolicies, scheduleSettings } from './optimizers/schedules.ts'
 export { defaultOptimizer, type OptimizerSpec, optimizerNames, parseOptimizer, settingsOf } from './optimizers/settings.ts'
 export { isPlugin, pluginsOf } from './plugins/references.ts'
@@ -81,7 +80,7 @@ export interface MemberStatus {
   node?: string
   /** The node's name in messages, such as `gpu1 (10.0.0.2)`. */
   host?: string
-  /** The name of the node's machine. Nodes of release 0.1.0 do not publish it. */
+  /** The name of the node's machine. */
   hostname?: string
   /** The version of gradmesh that the node runs. It is absent until the node has published its capabilities. */
   release?: string
@@ -122,31 +121,6 @@ export interface NodeStatus {
 
 /** A transport that `--fabric` accepts. `infiniband` and `roce` select `rdma` and override the link layer that the system reports. */
 export type FabricChoice = 'shm' | 'rdma' | 'infiniband' | 'roce' | 'stream'
-
-/** The fields that a {@link JobSpec} always has, although they have defaults. */
-export const EXPLICIT_FIELDS = ['strategy', 'trainers', 'epochs', 'lr', 'seed', 'onSplit', 'wait', 'logEvery', 'scaleLr'] as const
-
-type DeclaredFields = SpecFields<typeof jobOptions>
-type RequiredField = (typeof EXPLICIT_FIELDS)[number] | 'model' | 'data'
-
-/**
- * Describes a training job. Most fields are the flags of `mesh train` in camel case, with times in milliseconds. Exactly one of `batch` and
- * `globalBatch` must be set.
- */
-export interface JobSpec extends Omit<DeclaredFields, RequiredField | 'shareData'>, Required<Pick<DeclaredFields, RequiredField>> {
-  optimizer: OptimizerSpec
-  schedule: Schedule
-  /** With `balance`: the most samples that a trainer computes at once. @default as many as with an even split */
-  maxBatch?: number
-  /** Whether to evaluate before the first step too. It applies only with `evaluateEvery`. */
-  evaluateFirst?: boolean
-  /** Limits each evaluation to this many samples from the start of the test set. @default all */
-  evaluateSamples?: number
-  /** Whether the submitting node serves the local files of `data` to trainers on other nodes while the job runs. @default false */
-  shareData?: boolean
-  /** The folder of an earlier run, or of one of its checkpoints, to resume from. */
-  resume?: string
-}
 
 /** Describes a job of a kind that was passed to the node in `kinds`. */
 export type OtherJobSpec = CommonSpec & { kind: string; [field: string]: unknown }

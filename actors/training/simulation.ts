@@ -1,6 +1,6 @@
 /** The parts of a trainer that a simulated run uses as they are. */
 export { onnxEngine } from './engines/onnx.ts'
 export { initializeParameters, TAIL } from './trainer/arenas.ts'
-export { evaluateModel } from './trainer/evaluator.ts'
 export { type BatchSlice, BatchSlices } from './trainer/loops/batch-slices.ts'
-export { OptimizerStep } from './trainer/optimizer-step.ts'
+export { evaluateModel } from './trainer/run/evaluator.ts'
+export { OptimizerStep } from './trainer/run/optimizer-step.ts'

@@ -40,14 +40,8 @@ export class ControlClient implements NodeService {
     return { ...status, jobs: status.jobs.map(restoreNaN) }
   }
 
-  /** @throws VersionError if the node's release cannot measure links */
-  async measureLinks({ signal, ...body }: MeasureLinksOptions = {}): Promise<LinkReport> {
-    try {
-      return await this.#node.json({ method: 'POST', path: '/links', body, signal })
-    } catch (cause) {
-      if (!(cause instanceof NotFoundError)) throw cause
-      throw new VersionError('the node on this machine runs a release that cannot measure links; restart it with this release', { cause })
-    }
+  measureLinks({ signal, ...body }: MeasureLinksOptions = {}): Promise<LinkReport> {
+    return this.#node.json({ method: 'POST', path: '/links', body, signal })
   }
 
   submit(spec: JobSpec, options?: CallOptions): Promise<{ job: string; warnings: string[] }> {

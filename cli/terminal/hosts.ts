@@ -1,7 +1,7 @@
 import type { MemberStatus, NodeService } from '../../actors/training/service-types.ts'
 import { plain, shortPeerId } from '../../common/text/index.ts'
 
-/** Returns a member's name, such as `gpu1 (10.0.0.2)`. A running node of release 0.1.0 reports no names, so the id stands in. */
+/** Returns a member's name, such as `gpu1 (10.0.0.2)`. The id stands in if the status has no name for it. */
 export function hostOf({ host, peer, addresses }: MemberStatus): string {
   const address = addresses[0]?.split('/')[2]
   return plain(host ?? (address === undefined ? shortPeerId(peer) : `${shortPeerId(peer)} (${address})`))

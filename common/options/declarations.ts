@@ -7,11 +7,11 @@ export interface Declaration<T = any> {
   /** The placeholder of the flag's value, such as `<n>`. A switch has none. */
   value?: string
   help: string
-  /** The value that a job gets at submission if nothing gives another. */
+  /** The value that a job gets at submission if nothing gives another. For a new option it must be how the last release behaves. */
   default?: T
   /** Describes the default in the help, if it is not a plain value. */
   defaultHelp?: string
-  /** A value that the specification stores by leaving the field out, so that nodes without this option can still run the job. */
+  /** A value that means that the option is not used, such as `false`. The specification then has no field for the option. */
   implied?: T
   /**
    * Where the value goes: to a field of the job's specification, an option of its data's URI, or a setting of its strategy, optimizer or
@@ -41,11 +41,14 @@ type FieldValue<D extends Declaration> = D extends { implied: infer Implied } ? 
 /** The fields that the declared options add to a specification. */
 export type SpecFields<D extends Declarations> = { -readonly [K in keyof D as FieldName<K, D[K]>]?: FieldValue<D[K]> }
 
+/** Those of the {@link SpecFields} that have a default. */
+export type SpecDefaults<D extends Declarations> = {
+  -readonly [K in keyof D as D[K] extends { default: unknown } ? FieldName<K, D[K]> : never]: FieldValue<D[K]>
+}
+
 /** The schemas of {@link SpecFields}. */
 export type SpecShape<D extends Declarations> = {
-  -readonly [K in keyof D as FieldName<K, D[K]>]: D[K] extends { default: unknown }
-    ? z.ZodDefault<z.ZodType<FieldValue<D[K]>, FieldValue<D[K]>>>
-    : z.ZodOptional<z.ZodType<FieldValue<D[K]>, FieldValue<D[K]>>>
+  -readonly [K in keyof D as FieldName<K, D[K]>]: z.ZodOptional<z.ZodType<FieldValue<D[K]>, FieldValue<D[K]>>>
 }
 
 /** Puts options under one heading. */
@@ -83,16 +86,18 @@ export function defaultsOf<D extends Declarations>(options: D): OptionValues<D> 
   ) as OptionValues<D>
 }
 
-/** Returns the schemas of the fields that the options add to a specification. They fill in the defaults. */
-export function specShape<D extends Declarations>(z: Zod, options: D): SpecShape<D> {
-  const fields = optionsFor(options, 'spec').map(({ key, type, default: fallback }) => {
-    return [key, fallback === undefined ? type.schema(z).optional() : type.schema(z).default(fallback)]
-  })
-  return Object.fromEntries(fields)
+/** Returns the defaults of the fields that the options add to a specification. */
+export function specDefaults<D extends Declarations>(options: D): SpecDefaults<D> {
+  return valuesFor(options, 'spec', defaultsOf(options)) as SpecDefaults<D>
 }
 
-/** Returns a specification without the fields that have their implied value. */
+/** Returns the schemas of the fields that the options add to a specification. */
+export function specShape<D extends Declarations>(z: Zod, options: D): SpecShape<D> {
+  return Object.fromEntries(optionsFor(options, 'spec').map(({ key, type }) => [key, type.schema(z).optional()])) as SpecShape<D>
+}
+
+/** Returns a specification without the fields that are undefined or have their implied value. */
 export function withoutImplied<Spec extends object>(options: Declarations, spec: Spec): Spec {
   const implied = new Map(optionsFor(options, 'spec').map(({ key, implied }) => [key, implied]))
-  return Object.fromEntries(Object.entries(spec).filter(([key, value]) => value !== implied.get(key))) as Spec
+  return Object.fromEntries(Object.entries(spec).filter(([key, value]) => value !== undefined && value !== implied.get(key))) as Spec
 }

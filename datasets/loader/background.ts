@@ -1,8 +1,8 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import { orderOf } from '../block-order.ts'
 import { sampleSize } from '../splits.ts'
-import type { BasicSplit, DataBatch, Dataset, DatasetInfo, OpenOptions, Split } from '../types.ts'
-import type { OpenedDataset, SplitName } from './messages.ts'
+import type { BasicSplit, Dataset, DatasetInfo, OpenOptions, Split } from '../types.ts'
+import type { SplitName } from './messages.ts'
 import { THREAD_MODULE, ThreadClient } from './thread-client.ts'
 
 export interface BackgroundOptions extends OpenOptions {
@@ -15,22 +15,21 @@ export interface BackgroundOptions extends OpenOptions {
 /** Opens a dataset in a thread of its own, so that neither indexing nor decoding delays this thread's network traffic. */
 export async function openInThread(uri: string, settings: BackgroundOptions): Promise<{ dataset: Dataset; thread: ThreadClient }> {
   const { signal, onProgress, locate = module => module, workers = workersFromEnvironment(), ...options } = settings
-  const thread = new ThreadClient(locate(THREAD_MODULE))
-  thread.onProgress = onProgress
+  const thread = new ThreadClient(locate(THREAD_MODULE), onProgress)
   try {
-    const { info, blocks } = await thread.call<OpenedDataset>({ type: 'open', uri, options, workers }, { signal })
+    const { info, blocks } = await thread.call('open', { uri, options, workers }, { signal })
     const split = (name: SplitName, count: number): Split => ({
       count,
       read: blockingRead(info, name, () => thread),
-      load: (ids, { training, signal } = {}) => thread.call({ type: 'load', split: name, ids: Array.from(ids), training }, { signal }),
-      ids: indices => thread.call({ type: 'ids', split: name, indices: Array.from(indices) }),
+      load: (ids, { training, signal } = {}) => thread.call('load', { split: name, ids: Array.from(ids), training }, { signal }),
+      ids: indices => thread.call('ids', { split: name, indices: Array.from(indices) }),
       order: (seed, epoch) => orderOf({ count, blocks: blocks[name] }, seed, epoch)
     })
     const dataset: Dataset = {
       ...info,
       train: split('train', info.fingerprint.count),
       test: split('test', info.fingerprint.testCount),
-      matches: async digest => digest === info.fingerprint.digest || (await thread.call({ type: 'matches', digest })),
+      matches: async digest => digest === info.fingerprint.digest || (await thread.call('matches', digest)),
       close: () => thread.close()
     }
     return { dataset, thread }
@@ -51,7 +50,7 @@ export function blockingRead(info: DatasetInfo, split: SplitName, thread: () => 
     if (into.length < floats || labels.length < count) {
       throw new InvalidParametersError(`${ids.length} samples need space for ${floats} floats and ${count} labels`)
     }
-    const batch = thread().callBlocking<DataBatch>({ type: 'load', split, ids: Array.from(ids) })
+    const batch = thread().callBlocking('load', { split, ids: Array.from(ids) })
     into.set(batch.inputs[input!.name]!.data)
     labels.set(new Int32Array(batch.labels.data.buffer))
   }

@@ -60,7 +60,7 @@ export class DecodePool implements BatchEncoder {
       const parts = workers.map((worker, i) => {
         const transfer: ArrayBuffer[] = []
         const part = copyRecords(columns, edge(i), edge(i + 1), transfer)
-        return worker.call<EncodedBatch>({ type: 'encode', columns: part, ids: ids.slice(edge(i), edge(i + 1)), training }, { transfer })
+        return worker.call('encode', { columns: part, ids: ids.slice(edge(i), edge(i + 1)), training }, { transfer })
       })
       return joinBatches(await Promise.all(parts), edge)
     } finally {
@@ -75,7 +75,7 @@ export class DecodePool implements BatchEncoder {
   #addWorker(): void {
     const worker = new ThreadClient(this.#module)
     this.#started.push(worker)
-    worker.call({ type: 'prepare', preprocessing: this.#preprocessing }).then(
+    worker.call('prepare', this.#preprocessing).then(
       () => this.#ready.push(worker),
       error => {
         this.#failure ??= error

@@ -83,8 +83,7 @@ class PrefetchingLoader implements Loader {
     this.#prefetched.delete(keyOf(range))
     if (entry?.ready !== true && performance.now() - this.#starvedAt > STARVED_INTERVAL_MS) {
       this.#starvedAt = performance.now()
-      // If the thread has failed, the batch reports that.
-      this.#thread.call({ type: 'starved' }).catch(() => {})
+      this.#thread.starved()
     }
     return entry?.batch ?? this.#request(range)
   }
@@ -122,7 +121,7 @@ class PrefetchingLoader implements Loader {
   }
 
   #request({ epoch, start, end }: BatchRange): Promise<DataBatch> {
-    return this.#thread.call({ type: 'batch', range: { epoch, start, end }, ...this.#job })
+    return this.#thread.call('batch', { range: { epoch, start, end }, ...this.#job })
   }
 }
 

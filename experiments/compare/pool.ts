@@ -1,11 +1,11 @@
 import { extname } from 'node:path'
-import { Worker } from 'node:worker_threads'
 import { startOf } from '../../actors/runtime/index.ts'
 import { bundlesOf } from '../../actors/training/plugins/index.ts'
 import { AbortedError } from '../../common/index.ts'
+import { ChildThread } from '../../ipc/index.ts'
 import type { MetricLine } from './metrics-file.ts'
 import type { RunResult, RunSpec } from './types.ts'
-import type { WorkerReply, WorkerRequest } from './worker.ts'
+import type { RunThread, WorkerRequest } from './worker.ts'
 
 /** The outcome of one run. `metrics` is present if they have not been written to their file yet. */
 export type Outcome = { result: RunResult; metrics?: MetricLine[] } | { error: string }
@@ -33,23 +33,23 @@ export async function runOnThreads(init: Omit<RunBatch, 'keyOf'> & { threads: nu
   const { specs, threads, versions, signal } = init
   let next = 0
   const runQueue = async () => {
-    let worker: Worker | undefined
+    let thread: ChildThread<RunThread> | undefined
+    // Terminating a thread inside ONNX Runtime crashes the process, so ask the run to stop and wait for its reply.
+    const interrupt = () => thread?.notify('interrupt', undefined)
+    signal.addEventListener('abort', interrupt)
     try {
       while (next < specs.length && !signal.aborted) {
         const spec = specs[next++]!
-        worker ??= startWorker()
+        if (thread === undefined || thread.failure !== undefined) thread = startThread()
         init.onStart(spec)
-        const outcome = await runOnWorker(worker, { spec, plugins: bundlesOf(spec), versions, metrics: init.metricsOf(spec) }, signal)
-        if ('crashed' in outcome) {
-          await worker.terminate()
-          worker = undefined
-          init.onEnd(spec, { error: outcome.crashed })
-        } else {
-          init.onEnd(spec, outcome)
-        }
+        // `onStart` may have aborted the signal.
+        if (signal.aborted) return
+        const outcome = await outcomeOf(thread, { spec, plugins: bundlesOf(spec), versions, metrics: init.metricsOf(spec) })
+        if (!signal.aborted) init.onEnd(spec, outcome)
       }
     } finally {
-      await worker?.terminate()
+      signal.removeEventListener('abort', interrupt)
+      await thread?.stop()
     }
   }
   // Wait for every thread, because the process crashes if it exits while a thread is inside ONNX Runtime.
@@ -60,39 +60,19 @@ export async function runOnThreads(init: Omit<RunBatch, 'keyOf'> & { threads: nu
 
 /** Executes one simulated run on a thread of its own. */
 export async function runOnThread(request: WorkerRequest): Promise<Outcome> {
-  const worker = startWorker()
-  const outcome = await runOnWorker(worker, request, new AbortController().signal)
-  await worker.terminate()
-  return 'crashed' in outcome ? { error: outcome.crashed } : outcome
+  const thread = startThread()
+  const outcome = await outcomeOf(thread, request)
+  await thread.stop()
+  return outcome
 }
 
-function startWorker(): Worker {
-  return new Worker(startOf(new URL(`./worker${extname(import.meta.url)}`, import.meta.url)))
+function startThread(): ChildThread<RunThread> {
+  return new ChildThread(startOf(new URL(`./worker${extname(import.meta.url)}`, import.meta.url)), { name: "the run's worker thread" })
 }
 
-function runOnWorker(worker: Worker, request: WorkerRequest, signal: AbortSignal): Promise<Outcome | { crashed: string }> {
-  return new Promise((resolve, reject) => {
-    const settle = (act: () => void) => {
-      worker.off('message', onMessage)
-      worker.off('error', onError)
-      worker.off('exit', onExit)
-      signal.removeEventListener('abort', onAbort)
-      act()
-    }
-    const interrupted = () => settle(() => reject(new AbortedError('the comparison was interrupted')))
-    const onMessage = (reply: WorkerReply) => {
-      if (signal.aborted) interrupted()
-      else settle(() => resolve(reply.type === 'done' ? { result: reply.result } : { error: reply.error }))
-    }
-    const onError = (error: unknown) => settle(() => resolve({ crashed: error instanceof Error ? error.message : String(error) }))
-    const onExit = (code: number) => settle(() => resolve({ crashed: `the run's worker thread exited with code ${code}` }))
-    // Terminating a thread inside ONNX Runtime crashes the process, so ask the run to stop and wait for its reply.
-    const onAbort = () => worker.postMessage('abort')
-    worker.on('message', onMessage)
-    worker.on('error', onError)
-    worker.on('exit', onExit)
-    signal.addEventListener('abort', onAbort)
-    if (signal.aborted) interrupted()
-    else worker.postMessage(request)
-  })
+function outcomeOf(thread: ChildThread<RunThread>, request: WorkerRequest): Promise<Outcome> {
+  return thread.call('run', request).then(
+    result => ({ result }),
+    error => ({ error: error.message })
+  )
 }

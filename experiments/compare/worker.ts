@@ -1,11 +1,11 @@
-import { parentPort } from 'node:worker_threads'
 import type { PluginBundle } from '../../actors/training/plugins/index.ts'
 import { loadBundle } from '../../actors/training/plugins/index.ts'
+import { connectToParent, type IncomingCall, type Side } from '../../ipc/index.ts'
 import { MetricsFile } from './metrics-file.ts'
 import { simulatedRun } from './simulated-run.ts'
 import type { RunResult, RunSpec } from './types.ts'
 
-// This worker thread executes simulated runs one at a time. The message 'abort' stops the current run.
+// This worker thread executes simulated runs one at a time.
 
 export interface WorkerRequest {
   spec: RunSpec
@@ -18,28 +18,20 @@ export interface WorkerRequest {
   dataRoots?: string[]
 }
 
-export type WorkerReply = { type: 'done'; result: RunResult } | { type: 'failed'; error: string }
-
-const port = parentPort!
-let running = new AbortController()
-
-port.on('message', async (request: WorkerRequest | 'abort') => {
-  if (request === 'abort') {
-    running.abort()
-    return
+export interface RunThread {
+  calls: { run(request: WorkerRequest): RunResult }
+  notices: {
+    /** Stops the current run, whose call then fails. */
+    interrupt(): void
   }
-  const { spec, versions } = request
-  const metrics = new MetricsFile(request.metrics)
-  running = new AbortController()
-  const { signal } = running
-  let reply: WorkerReply
-  try {
-    for (const plugin of request.plugins) loadBundle(plugin)
-    const result = await simulatedRun(spec, { versions, dataRoots: request.dataRoots, onMetric: line => metrics.add(line), signal })
-    metrics.end()
-    reply = { type: 'done', result }
-  } catch (error) {
-    reply = { type: 'failed', error: error instanceof Error ? error.message : String(error) }
-  }
-  port.postMessage(reply)
-})
+}
+
+async function run({ spec, plugins, versions, dataRoots, metrics: path }: WorkerRequest, { signal }: IncomingCall): Promise<RunResult> {
+  const metrics = new MetricsFile(path)
+  for (const plugin of plugins) loadBundle(plugin)
+  const result = await simulatedRun(spec, { versions, dataRoots, onMetric: line => metrics.add(line), signal })
+  metrics.end()
+  return result
+}
+
+const parent = connectToParent<Side, RunThread>({ calls: { run }, notices: { interrupt: (): void => parent.abortIncoming() } })

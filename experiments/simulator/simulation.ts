@@ -238,7 +238,8 @@ class Simulation {
     if (trainer.shares?.generation !== generation || trainer.shares.epoch !== epoch) {
       const { ranks } = this.#population
       const count = Math.min(workload.samples, budget - epoch * workload.samples)
-      const init = { spec: { batch }, count, world: ranks.length, rank: ranks.indexOf(trainer.name), backups: this.#backups }
+      const spec = { batch, accumulate: 1 }
+      const init = { spec, count, world: ranks.length, rank: ranks.indexOf(trainer.name), backups: this.#backups }
       trainer.shares = { generation, epoch, of: new BatchSlices(init) }
     }
     return trainer.shares.of

@@ -1,10 +1,9 @@
 import { createHash } from 'node:crypto'
 import { createReadStream, statSync } from 'node:fs'
 import { isAbsolute } from 'node:path'
-import { parseModuleName } from '../../actors/training/engines/pytorch/names.ts'
 import { bundlePlugin } from '../../actors/training/plugins/bundle.ts'
 import { type PluginReference, pluginsOf } from '../../actors/training/plugins/references.ts'
-import type { JobSpec } from '../../actors/training/service-types.ts'
+import { type JobSpec, parseModelReference } from '../../actors/training/service-types.ts'
 
 /** Tracks the local files that travel with the jobs of a sweep, so that results from different versions of a file are never mixed. */
 export class InputFiles {
@@ -45,8 +44,8 @@ function digestOf(plugin: PluginReference): string {
   return createHash('sha256').update(bundlePlugin(plugin).code).digest('hex')
 }
 
-function filesOf({ model, weights }: JobSpec): string[] {
-  const names = [parseModuleName(model)?.file ?? model, weights]
+function filesOf({ model, engine, weights }: JobSpec): string[] {
+  const names = [parseModelReference(model, engine).file, weights]
   return names.filter(name => typeof name === 'string').filter(name => isAbsolute(name) && versionOf(name) !== '')
 }
 

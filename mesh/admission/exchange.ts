@@ -5,6 +5,7 @@ import type { Authority } from './authority.ts'
 import { type CertificateChain, CLOCK_TOLERANCE_MS, MAX_CHAIN_BYTES } from './certificate.ts'
 import { ClockSkewError } from './clock-skew.ts'
 import { Hello, Verdict } from './messages.ts'
+import { checkRelease, RELEASE, ReleaseError, releaseOfSender } from './releases.ts'
 
 /** The first protocol of every connection, and the only one until both sides have accepted each other. */
 export const ADMISSION_PROTOCOL = '/gradmesh/admission/1.0.0'
@@ -19,13 +20,8 @@ export interface Admitted {
   issued?: Uint8Array
 }
 
-/** The callbacks of one side of the handshake. They run after it has verified the other side's certificate. */
-export interface AdmissionHooks {
-  /** Called if the other side runs release 0.1.0, the only one that does not send its time. It throws an AdmissionError to refuse it. */
-  checkFirstRelease(): void
-  /** Called once the other side is accepted, before it is notified, so that its first streams are served. */
-  accept(chain: CertificateChain): void
-}
+/** Called once the other side is accepted, before it is notified, so that its first streams are served. */
+type OnAccepted = (chain: CertificateChain) => void
 
 /**
  * Runs the dialer's side of the admission handshake: presents this process's credentials and verifies the listener's.
@@ -36,20 +32,20 @@ export async function requestAdmission(
   stream: Stream,
   peer: string,
   authority: Authority,
-  { checkFirstRelease, accept }: AdmissionHooks,
+  accept: OnAccepted,
   signal: AbortSignal
 ): Promise<Admitted> {
   const lp = lpStream(stream, { maxDataLength: MAX_MESSAGE_BYTES, maxBufferSize: 2 * MAX_MESSAGE_BYTES })
   const { mesh, certificate, claim } = authority.credentials()
-  const hello = { mesh, certificate, grant: claim?.grant, proof: claim?.proof }
+  const hello = { mesh, certificate, grant: claim?.grant, proof: claim?.proof, release: RELEASE }
   await lp.write(Hello.encode({ ...hello, time: Math.round(authority.now()) }), { signal })
   const verdict = await readVerdict(lp, signal)
   if (!verdict.accepted && verdict.time !== undefined) throw new ClockSkewError(peer, verdict.time, authority.now())
   if (!verdict.accepted) throw refusal(peer, verdict)
   let chain: CertificateChain
   try {
+    checkRelease(peer, releaseOfSender(verdict))
     chain = authority.verify(verdict.certificate, peer)
-    if (verdict.time === undefined) checkFirstRelease()
     // Joining fails if the issued certificate is not valid here, for example because the clocks differ.
     if (authority.chain() === undefined) authority.verify(verdict.issued, authority.identity.peer)
   } catch (error) {
@@ -75,7 +71,7 @@ export async function answerAdmission(
   stream: Stream,
   peer: string,
   authority: Authority,
-  { checkFirstRelease, accept }: AdmissionHooks,
+  accept: OnAccepted,
   signal: AbortSignal
 ): Promise<Admitted> {
   const lp = lpStream(stream, { maxDataLength: MAX_MESSAGE_BYTES, maxBufferSize: 2 * MAX_MESSAGE_BYTES })
@@ -84,13 +80,12 @@ export async function answerAdmission(
   let issued: Uint8Array | undefined
   try {
     ;({ chain, issued } = verifyHello(hello, peer, authority))
-    if (hello.time === undefined) checkFirstRelease()
   } catch (error) {
     await refuse(lp, error, signal, error instanceof ClockSkewError ? Math.round(authority.now()) : undefined)
     throw error
   }
   const time = Math.round(authority.now())
-  await writeVerdict(lp, { accepted: true, certificate: authority.chain()?.bytes, issued, time }, signal)
+  await writeVerdict(lp, { accepted: true, certificate: authority.chain()?.bytes, issued, time, release: RELEASE }, signal)
   const answer = await readVerdict(lp, signal)
   if (!answer.accepted) throw refusal(peer, answer)
   accept(chain)
@@ -103,11 +98,12 @@ export async function answerAdmission(
 function verifyHello(hello: Hello, peer: string, authority: Authority): { chain: CertificateChain; issued?: Uint8Array } {
   if (authority.chain() === undefined) throw new UnreachableError('this node is itself still joining; try again in a moment')
   if (hello.mesh !== authority.mesh) {
-    // Other nodes, including those of earlier releases, parse this message with `otherMesh`.
+    // The dialer parses this message with `otherMesh`, so its wording is part of the protocol.
     throw new AdmissionError(
       `mesh ${sanitize(hello.mesh).slice(0, 64)} was asked for, this is mesh ${authority.mesh}; join with an invite from this mesh`
     )
   }
+  checkRelease(peer, releaseOfSender(hello))
   // This comes before the certificate, because a wrong clock makes valid certificates and invites look expired or not yet valid.
   if (hello.time !== undefined && Math.abs(hello.time - authority.now()) > CLOCK_TOLERANCE_MS)
     throw new ClockSkewError(peer, hello.time, authority.now())
@@ -122,7 +118,8 @@ function verifyHello(hello: Hello, peer: string, authority: Authority): { chain:
 }
 
 /** Converts the other side's refusal to an error. */
-function refusal(peer: string, { reason, later }: Verdict): GradmeshError {
+function refusal(peer: string, { reason, later, release }: Verdict): GradmeshError {
+  if (release !== undefined) return new ReleaseError(`${peer} refused this node`, sanitize(reason))
   const message = `${peer} refused this node: ${sanitize(reason)}`
   return later ? new UnreachableError(message) : new AdmissionError(message)
 }
@@ -134,8 +131,9 @@ export function otherMesh(error: Error): string | undefined {
 
 async function refuse(lp: LengthPrefixedStream<Stream>, error: unknown, signal: AbortSignal, time?: number): Promise<void> {
   const reason = error instanceof GradmeshError ? error.message : 'the certificate is malformed'
+  const why = error instanceof ReleaseError ? { reason: error.reason, release: RELEASE } : { reason, time }
   // If the other side is gone it needs no reason, and the caller throws the refusal anyway.
-  await writeVerdict(lp, { accepted: false, reason, later: error instanceof UnreachableError, time }, signal).catch(() => {})
+  await writeVerdict(lp, { accepted: false, later: error instanceof UnreachableError, ...why }, signal).catch(() => {})
 }
 
 async function writeVerdict(lp: LengthPrefixedStream<Stream>, verdict: Partial<Verdict>, signal: AbortSignal): Promise<void> {

@@ -3,7 +3,7 @@ import { AdmissionError, type Logger, orAborted, UnreachableError } from '../../
 import { scaledByLoad } from '../overload.ts'
 import type { Authority } from './authority.ts'
 import type { CertificateChain } from './certificate.ts'
-import { ADMISSION_PROTOCOL, type AdmissionHooks, type Admitted, answerAdmission, requestAdmission } from './exchange.ts'
+import { ADMISSION_PROTOCOL, type Admitted, answerAdmission, requestAdmission } from './exchange.ts'
 
 /** How many bytes a connection may send before it is admitted, including the overhead of Noise and the multiplexer. */
 const MAX_UNADMITTED_BYTES = 96 * 1024
@@ -50,10 +50,6 @@ export class AdmissionGate {
   readonly #state = new WeakMap<Connection, AdmissionState>()
   readonly #onAdmitted: (connection: Connection, admitted: Admitted) => void
   readonly #onRefused: RefusalListener
-  /** The connections to processes of release 0.1.0. */
-  readonly #firstRelease = new Set<Connection>()
-  /** Why release 0.1.0 is refused, if it is. */
-  #firstReleaseRefusal: string | undefined
 
   constructor(init: {
     authority: Authority
@@ -108,7 +104,7 @@ export class AdmissionGate {
       const peer = connection.remotePeer.toString()
       await this.#run(connection, state, async signal => {
         if (this.#hold !== undefined) await orAborted(this.#hold, 'waiting for this node to start', signal)
-        return await answerAdmission(stream, peer, this.#authority, this.#hooks(connection, state), signal)
+        return await answerAdmission(stream, peer, this.#authority, chain => accept(connection, state, chain), signal)
       })
     }
     await libp2p.handle(ADMISSION_PROTOCOL, handler, { maxInboundStreams: 1, maxOutboundStreams: 1 })
@@ -124,12 +120,6 @@ export class AdmissionGate {
     const state = this.#state.get(connection)
     if (state === undefined) throw new AdmissionError(`the connection to ${connection.remotePeer} is closed`)
     return await state.admitted.promise
-  }
-
-  /** Disconnects all processes of release 0.1.0, and refuses them with `reason` from now on. */
-  refuseFirstRelease(reason: string): void {
-    this.#firstReleaseRefusal = reason
-    for (const connection of this.#firstRelease) connection.abort(new AdmissionError(reason))
   }
 
   stop(): void {
@@ -194,23 +184,8 @@ export class AdmissionGate {
     const peer = connection.remotePeer.toString()
     void this.#run(connection, state, async signal => {
       const stream = await connection.newStream(ADMISSION_PROTOCOL, { signal })
-      return await requestAdmission(stream, peer, this.#authority, this.#hooks(connection, state), signal)
+      return await requestAdmission(stream, peer, this.#authority, chain => accept(connection, state, chain), signal)
     })
-  }
-
-  #hooks(connection: Connection, state: AdmissionState): AdmissionHooks {
-    return {
-      checkFirstRelease: () => {
-        if (this.#firstReleaseRefusal !== undefined) throw new AdmissionError(this.#firstReleaseRefusal)
-        if (connection.status !== 'open') return
-        this.#firstRelease.add(connection)
-        connection.addEventListener('close', () => this.#firstRelease.delete(connection))
-      },
-      accept: chain => {
-        state.chain = chain
-        if (connection.direction === 'inbound') state.complete = true
-      }
-    }
   }
 
   async #run(connection: Connection, state: AdmissionState, exchange: (signal: AbortSignal) => Promise<Admitted>): Promise<void> {
@@ -235,4 +210,9 @@ export class AdmissionGate {
       await connection.close().catch(() => connection.abort(refusal))
     }
   }
+}
+
+function accept(connection: Connection, state: AdmissionState, chain: CertificateChain): void {
+  state.chain = chain
+  if (connection.direction === 'inbound') state.complete = true
 }

@@ -9,8 +9,10 @@ export const Hello = message({
   /** An invite's signed public part, and a signature by the invite's key over the dialer's peer id. */
   grant: field(3, bytes),
   proof: field(4, bytes),
-  /** The dialer's wall clock, in milliseconds since 1970. Release 0.1.0 does not send it. */
-  time: optional(5, uint64)
+  /** The dialer's wall clock, in milliseconds since 1970. */
+  time: optional(5, uint64),
+  /** The dialer's release. See releases.ts. */
+  release: optional(6, string)
 })
 export type Hello = Decoded<typeof Hello>
 
@@ -22,7 +24,9 @@ export const Verdict = message({
   issued: field(4, bytes),
   /** The refusal is temporary. */
   later: field(5, bool),
-  /** The listener's wall clock. It is sent with an acceptance, and with a refusal only if the clocks differ. Release 0.1.0 never sends it. */
-  time: optional(6, uint64)
+  /** The listener's wall clock. It is sent with an acceptance, and with a refusal only if the clocks differ. */
+  time: optional(6, uint64),
+  /** The sender's release. It is sent with the listener's acceptance, and with a refusal only if the other release is too old. */
+  release: optional(7, string)
 })
 export type Verdict = Decoded<typeof Verdict>

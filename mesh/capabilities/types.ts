@@ -33,11 +33,11 @@ export interface Capabilities {
   peer: string
   /** The node's name on its machine. */
   node?: string
-  /** The name of the node's machine. Release 0.1.0 does not publish it. */
+  /** The name of the node's machine. */
   hostname?: string
-  /** The version of the package that the node runs. Release 0.1.0 does not publish it. */
+  /** The version of the package that the node runs. */
   release?: string
-  /** What the node's software can do, as strings that the mesh does not interpret. Release 0.1.0 publishes none. */
+  /** What the node's software can do, as strings that the mesh does not interpret. */
   features?: string[]
   /** The peer ids of the trainers that the node started most recently, so that other nodes can name a trainer's host. */
   trainers?: string[]

@@ -49,10 +49,6 @@ const cannotDialTrainers = (link?: Link): boolean => (link?.gradientPorts?.[0]?.
 
 function memberProblems({ host, state, error }: LinkNode): LinkProblem[] {
   if (state === 'ready') return []
-  if (state === 'outdated') {
-    const message = `${host} runs a release that cannot measure links, so only its node port was tested`
-    return [{ check: 'member', standing: 'lacks', message, mend: `upgrade gradmesh on ${host}` }]
-  }
   const mend = 'check its node, its --listen port and its MTU; if it is gone for good, remove it with mesh revoke'
   return [{ check: 'member', standing: 'broken', message: `${host} was not tested: ${error}`, mend }]
 }

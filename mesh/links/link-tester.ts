@@ -8,17 +8,7 @@ import type { Mesh } from '../mesh-types.ts'
 import { diagnose } from './diagnosis.ts'
 import { measureLink } from './measure.ts'
 import { interfaceMtu } from './mtu.ts'
-import {
-  ask,
-  decodeRequest,
-  encode,
-  isUnsupported,
-  LINKS_PROTOCOL,
-  type LinkReply,
-  type LinkRequest,
-  MEASURE_TIMEOUT_MS,
-  reasonOf
-} from './protocol.ts'
+import { ask, decodeRequest, encode, LINKS_PROTOCOL, type LinkReply, type LinkRequest, MEASURE_TIMEOUT_MS, reasonOf } from './protocol.ts'
 import { listenForProbes } from './tcp-probe.ts'
 import type { Link, LinkNode, LinkReport, MeasureLinksOptions } from './types.ts'
 
@@ -78,7 +68,6 @@ export class LinkTester {
     nodes.sort((a, b) => a.host.localeCompare(b.host, 'en', { numeric: true }))
     const links: Link[] = []
     const test = async (from: LinkNode, to: LinkNode) => {
-      if (from.state !== 'ready') return
       const request = { type: 'measure', peer: to.peer } as const
       const measurement = await ask(mesh, from.peer, request, { signal }).catch(error => ({ error: reasonOf(error) }))
       if (measurement.error !== undefined) measurement.error = mesh.withHostNames(measurement.error)
@@ -104,7 +93,6 @@ export class LinkTester {
       await ask(mesh, peer, { type: 'time' }, { signal })
       return { ...node, state: 'ready' }
     } catch (error) {
-      if (isUnsupported(error)) return { ...node, state: 'outdated' }
       return { ...node, state: 'unreachable', error: this.#blackHoles.get(peer) ?? mesh.withHostNames(reasonOf(error)) }
     }
   }

@@ -3,7 +3,7 @@ import { isIPv6 } from 'node:net'
 import type { Mesh } from '../mesh-types.ts'
 import { isLoopback } from '../own-addresses.ts'
 import { interfaceMtu, routeMtu } from './mtu.ts'
-import { ask, isUnsupported, reasonOf } from './protocol.ts'
+import { ask, reasonOf } from './protocol.ts'
 import { bandwidth, blackHoleMtu, dial, reach, roundTrip, SECRET_BYTES, stateOf, type Target } from './tcp-probe.ts'
 import type { Measurement, PortState } from './types.ts'
 
@@ -39,7 +39,7 @@ export async function measureLink(mesh: Mesh, peer: string, signal: AbortSignal)
       result.measuredOver = 'control'
     }
   } catch (error) {
-    if (!isUnsupported(error)) result.error = reasonOf(error)
+    result.error = reasonOf(error)
   }
   return result
 }

@@ -58,11 +58,6 @@ export async function ask<Request extends LinkRequest>(
   return decode<unknown>(replySchemas[request.type], reply) as LinkReply<Request['type']>
 }
 
-/** Whether an error of {@link ask} means that the peer's release does not have this protocol. */
-export function isUnsupported(error: unknown): boolean {
-  return ['NotFoundError', 'VersionError'].includes((error as Error).name)
-}
-
 export function reasonOf(error: unknown): string {
   return (error as Error).message.slice(0, 1000)
 }

@@ -45,7 +45,7 @@ export interface LinkNode {
   peer: string
   /** The node's name in messages. */
   host: string
-  /** `outdated` means that the node's release cannot measure links. */
+  /** This release never reports `outdated`, because every member can measure links. */
   state: 'ready' | 'outdated' | 'unreachable'
   /** Present if the node and its trainers can be reached through relays. */
   behindNat?: true

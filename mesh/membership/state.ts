@@ -150,7 +150,7 @@ export function createMembershipState(init: MembershipInit): MembershipState {
     order: [],
     cursor: 0,
     liveCount: 0,
-    digest: lifeHash(self),
+    digest: memberHash(self),
     probes: new Map(),
     probing: new Map(),
     asked: new Map(),
@@ -193,17 +193,17 @@ export function recordOf(m: MemberRecord, whole: boolean): MemberRecord {
   }
 }
 
-export function lifeHash(m: { peer: string; epoch: number; incarnation: number }): number {
+export function memberHash(m: { peer: string; epoch: number; incarnation: number }): number {
   return hash32(m.peer, hash32(`${m.epoch}/${m.incarnation}`))
 }
 
 /** Runs `change`, which modifies the record `m`, and updates the digest and the live count to match. */
 export function updateRecord(s: MembershipState, m: MemberRecord, change: () => void): void {
-  if (isLive(m.state)) s.digest = (s.digest - lifeHash(m)) >>> 0
+  if (isLive(m.state)) s.digest = (s.digest - memberHash(m)) >>> 0
   const before = isLive(m.state)
   change()
   const after = isLive(m.state)
-  if (after) s.digest = (s.digest + lifeHash(m)) >>> 0
+  if (after) s.digest = (s.digest + memberHash(m)) >>> 0
   if (m !== s.self) s.liveCount += Number(after) - Number(before)
 }
 

@@ -17,7 +17,7 @@ export const Record = message({
   signature: field(7, bytes),
   /** The author's certificate chain, for nodes that have never connected to it. */
   certificate: field(8, bytes),
-  /** The version of this format. Release 0.1.0 does not send it, which means 1. */
+  /** The version of this format. A record without it is version 1. */
   format: optional(9, uint32)
 })
 export type Record = Decoded<typeof Record>

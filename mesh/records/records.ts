@@ -49,8 +49,6 @@ export interface RecordsInit {
   wallClock?: () => number
   /** The maximum number of records. @default 10000 */
   most?: number
-  /** Called for each record that its author sends itself, before any check, with the time that the author has put on it. */
-  onRecordTime?: (author: string, kind: string, time: number) => void
   kv?: KeyValue
   logger?: Logger
 }
@@ -208,7 +206,6 @@ class ReplicatedRecords implements Records {
   #receive(from: string, message: RecordsMessage): void {
     const news: SignedRecord[] = []
     for (const wire of message.records) {
-      if (wire.author === from) this.#init.onRecordTime?.(from, wire.kind, wire.sequence)
       const record = this.#accept(from, wire)
       if (record !== undefined) news.push(record)
     }

@@ -7,7 +7,7 @@ const MAX_VALUE_BYTES = 16 * 1024 * 1024
 /** The most that SQLite caches. The default of 2 MB is too little for the inner pages of a table with many actors. */
 const CACHE_KIB = 16 * 1024
 
-/** The version of the state folder's format, stored as SQLite's `user_version`. Release 0.1.0 leaves that at 0, which means 1. */
+/** The version of the state folder's format, stored as SQLite's `user_version`. SQLite's default of 0 means version 1. */
 const FORMAT_VERSION = 1
 
 /** A durable map in one namespace. A change is on disk when the call returns. */

@@ -55,7 +55,7 @@ export function fineTune(original: Graph, { weights, head, lora, freeze = [] }: 
   const names = [...frozen].filter(name => !newHead.has(name) && graph.parameters.has(name))
   if (names.length === 0) return { graph, summary, notes }
   graph = freezeNamed(graph, names)
-  // With --freeze alone the statistics stay in the arena, where the checkpoints and the nodes of release 0.1.0 expect them.
+  // With --freeze alone the statistics stay in the arena, because the checkpoints of such runs contain them.
   if ((weights ?? head ?? lora) !== undefined) graph = freezeNamed(graph, fixedStatistics(graph))
   return { graph, summary, notes }
 }

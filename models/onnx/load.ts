@@ -33,7 +33,7 @@ export interface LoadOptions {
   inputs?: ReadonlyMap<string, number[]>
   /** Whether the last of several inputs receives the labels. */
   labelled?: boolean
-  /** Trains the float initializers as they are stored, without undoing an exporter's optimizations, as release 0.1.0 did. @default false */
+  /** Trains the float initializers as they are stored, without undoing an exporter's optimizations. @default false */
   verbatim?: boolean
   /** Keeps the batch size of the export, if that is fixed. @default false */
   keepBatch?: boolean
@@ -48,7 +48,7 @@ export interface ReadModel {
   buffers: string[]
   /** Parameters that look like buffers. */
   likelyBuffers: string[]
-  /** Whether release 0.1.0 rejects the file or trains it differently, apart from the operators that it has no gradients for. */
+  /** Whether version 1 of the reader, which `verbatim` selects, gives another graph or did not accept such a file. */
   differs: boolean
   /** The graph with the batch size of its export, if constants had to be changed to open that size. `graph` must compute the same. */
   fixed?: Graph

@@ -1,7 +1,7 @@
 """The connection to the node's process: requests and replies on file descriptors, and tensors in shared memory.
 
-A frame consists of the lengths of its two parts as little-endian 32-bit integers, a JSON object, and raw bytes. The descriptors are not
-the standard streams, so nothing that the model prints can get into a frame.
+A frame consists of the lengths of its two parts as little-endian 32-bit integers, a JSON object, and raw bytes. The objects are the
+messages of ipc/peer.ts. The descriptors are not the standard streams, so nothing that the model prints can get into a frame.
 """
 
 import ctypes
@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 import torch
 
-from .errors import describe_error
+from .errors import UsageError, describe_error
 
 Message = dict[str, Any]
 
@@ -38,28 +38,39 @@ class Channel:
         self._descriptors = {reading, writing}
         os.register_at_fork(after_in_child=self._close)
 
-    def send(self, message: Message, payload: bytes = b"") -> None:
+    def notify(self, method: str, argument: Any) -> None:
+        self._send({"type": "notice", "method": method, "argument": argument})
+
+    def call(self, method: str, payload: bytes) -> bytes:
+        """Calls the node while it waits for a reply, during which it sends no other request."""
+        self._send({"type": "call", "id": 0, "method": method}, payload)
+        reply, result = self._receive()
+        if reply["type"] == "failed":
+            raise UsageError(reply["error"]["message"])
+        return result
+
+    def serve(self, service: Service) -> None:
+        """Answers requests one after another, until the process ends."""
+        while True:
+            call, _ = self._receive()
+            try:
+                result, payload = service.handle({"type": call["method"], **call["argument"]})
+                self._send({"type": "reply", "id": call["id"], "value": result}, payload)
+            except BaseException as error:  # The model's code may also call sys.exit().
+                self._send({"type": "failed", "id": call["id"], "error": describe_error(error, service.source)})
+
+    def _send(self, message: Message, payload: bytes = b"") -> None:
         text = json.dumps(message, allow_nan=False).encode()
         self._writer.write(_LENGTHS.pack(len(text), len(payload)) + text)
         self._writer.write(payload)
         self._writer.flush()
 
-    def receive(self) -> tuple[Message, bytes]:
+    def _receive(self) -> tuple[Message, bytes]:
         head = self._reader.read(_LENGTHS.size)
         if len(head) < _LENGTHS.size:
             os._exit(0)  # The node's process has ended.
         text, payload = _LENGTHS.unpack(head)
         return json.loads(self._reader.read(text)), self._reader.read(payload)
-
-    def serve(self, service: Service) -> None:
-        """Answers requests one after another, until the process ends."""
-        while True:
-            request, _ = self.receive()
-            try:
-                result, payload = service.handle(request)
-                self.send({"result": result}, payload)
-            except BaseException as error:  # The model's code may also call sys.exit().
-                self.send({"error": describe_error(error, service.source)})
 
     def _close(self) -> None:
         """A forked process must not hold the descriptors, because the node notices that this process has died when they close."""

@@ -15,14 +15,14 @@ class UsageError(Exception):
     """The model's file or the job's settings are wrong. The message says how to fix them, so no traceback is shown."""
 
 
-class UnfitError(Exception):
+class IneligibleNodeError(Exception):
     """This node cannot run the job, but another one may."""
 
 
 def describe_error(error: BaseException, source: str | None) -> dict[str, Any]:
     """Returns the reply for an exception. Paths in the folder `source`, which holds the model's code, are shown relative to it."""
-    if isinstance(error, UsageError | UnfitError):
-        return {"kind": "usage" if isinstance(error, UsageError) else "unfit", "message": str(error)}
+    if isinstance(error, UsageError | IneligibleNodeError):
+        return {"kind": "usage" if isinstance(error, UsageError) else "ineligible", "message": str(error)}
     report = traceback.TracebackException.from_exception(error)
     # The engine's own frames lead to the model's code. They are of interest only if there is no other.
     prefix = f"{source}{os.sep}"

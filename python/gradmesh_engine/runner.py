@@ -10,7 +10,7 @@ from torch import nn
 
 from .batches import Batch, OwnData, Signature, shared_batch, tensors_in
 from .channel import Message, bytes_of
-from .errors import UnfitError, UsageError, examples
+from .errors import IneligibleNodeError, UsageError, examples
 from .findings import Findings, decode_findings, findings_in
 from .objective import LossSettings, Objective, Result, classes_last, scores_of
 from .program import Program, matching_parameters, seed_generators
@@ -38,7 +38,9 @@ class Runner:
             self.data.start_workers()
         self.device = torch.device(settings.get("device", "cpu"))
         if self.device.type == "cuda" and not torch.cuda.is_available():
-            raise UnfitError(f"PyTorch {torch.__version__} cannot use this node's GPU; install a build with CUDA, or join with --cpus")
+            raise IneligibleNodeError(
+                f"PyTorch {torch.__version__} cannot use this node's GPU; install a build with CUDA, or join with --cpus"
+            )
         self.model = model = program.build(settings["builder"])
         check_storable(model)
         weights = settings.get("weights")

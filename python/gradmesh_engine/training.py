@@ -176,7 +176,7 @@ class Training:
                 self._copy(self._host["gradients"][start:end], gradients[start:end], "fromDevice")
             end = start
             if start > 0:
-                self._channel.send({"ready": start})
+                self._channel.notify("ready", start)
 
         self._gradients.backward(result.loss_sum, request.get("lossScale", 1), first, deliver if last else None)
         self._parameters.check_bound()
@@ -305,10 +305,7 @@ class Training:
             self._copied["toDevice"] += sum(tensor.numel() * tensor.element_size() for tensor in tensors_in(parts))
 
     def _allreduce(self, values: torch.Tensor) -> torch.Tensor:
-        self._channel.send({"allreduce": True}, bytes_of(values))
-        reply, payload = self._channel.receive()
-        if "failed" in reply:
-            raise UsageError("the allreduce has failed")  # The trainer reports the cause instead of this.
+        payload = self._channel.call("allreduce", bytes_of(values))
         return torch.frombuffer(bytearray(payload), dtype=torch.float64).to(values.device)
 
     def _outcome(self, result: Result, started: float) -> Message:

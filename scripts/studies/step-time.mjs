@@ -4,7 +4,11 @@ import { parentPort } from 'node:worker_threads'
 
 if (parentPort !== null && /engine-worker/.test(process.argv[1] ?? '')) {
   const neverChanges = new Int32Array(new SharedArrayBuffer(4))
-  parentPort.on('message', ({ type }) => {
-    if (type === 'step') Atomics.wait(neverChanges, 0, 0, Number(process.env.GRADMESH_STUDY_STEP_MS))
-  })
+  // A listener of this file's own would start the port, and the first message would be gone before the engine listens.
+  const on = parentPort.on.bind(parentPort)
+  parentPort.on = (event, listener) =>
+    on(event, message => {
+      if (message?.method === 'step') Atomics.wait(neverChanges, 0, 0, Number(process.env.GRADMESH_STUDY_STEP_MS))
+      listener(message)
+    })
 }

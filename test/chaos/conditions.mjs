@@ -18,7 +18,7 @@ if (isMainThread) {
 
   const post = Worker.prototype.postMessage
   Worker.prototype.postMessage = function (message, transfer) {
-    if (message?.type !== 'step' || conditions.sampleMs === 0) post.call(this, message, transfer)
-    else setTimeout(() => post.call(this, message, transfer), message.batch.count * conditions.sampleMs)
+    if (message?.method !== 'step' || conditions.sampleMs === 0) post.call(this, message, transfer)
+    else setTimeout(() => post.call(this, message, transfer), message.argument.batch.count * conditions.sampleMs)
   }
 }

@@ -130,15 +130,15 @@ t.test('status shows members, devices, trainers and jobs', async t => {
   const { w, node } = await working(t)
   t.equal(await w.mesh('status'), 0)
   t.same(w.stdout.lines, [
-    'node node on alpha (10.0.0.1), release 0.1.0',
+    'node node on alpha (10.0.0.1), release 0.2.0',
     'mesh zMesh',
     'listening on /ip4/127.0.0.1/tcp/4001',
     'event loop delay (2 min): median 1.0 ms, p99 2.5 ms, max 11.0 ms',
     '',
     'HOST              STATE         RELEASE  DEVICES',
-    'alpha (10.0.0.1)  alive (self)  0.1.0    2 × cpu Processor 8.0 GB (cpu)',
+    'alpha (10.0.0.1)  alive (self)  0.2.0    2 × cpu Processor 8.0 GB (cpu)',
     '  fabrics: tcp eth0  labels: room=attic',
-    'beta (10.0.0.2)   alive         0.1.0    2 × cpu Processor 8.0 GB (cpu)',
+    'beta (10.0.0.2)   alive         0.2.0    2 × cpu Processor 8.0 GB (cpu)',
     '  fabrics: tcp eth0',
     '',
     'TRAINER OF  SLOT   PROCESS  STATE    STEP  CHANNELS  DELAY P99',
@@ -173,7 +173,7 @@ t.test('status fits 80 columns with long names, and points out a mix of releases
     []
   )
   const text = w.stdout.lines.join(' ')
-  t.match(text, /mix of releases \(0\.10\.0 on 1 node, 0\.1\.0 on 1 node\)/)
+  t.match(text, /mix of releases \(0\.10\.0 on 1 node, 0\.2\.0 on 1 node\)/)
   t.match(text, /warning: the clock of ip-172/)
   t.match(w.stdout.text, /^ip-172-31-22-101\.us-west-2\.compute\.internal .* alive +0\.10\.0$/m)
 })

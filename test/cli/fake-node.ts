@@ -79,7 +79,7 @@ export class FakeNode implements LocalNode {
     const member = (peer: string, self: boolean) => ({
       peer,
       host: self ? 'alpha (10.0.0.1)' : 'beta (10.0.0.2)',
-      release: '0.1.0',
+      release: '0.2.0',
       state: 'alive' as const,
       addresses: [`/ip4/127.0.0.1/tcp/4001/p2p/${peer}`],
       self,
@@ -91,7 +91,7 @@ export class FakeNode implements LocalNode {
       node: 'node',
       peer: '12D3KooWFakeFakeA',
       mesh: 'zMesh',
-      version: '0.1.0',
+      version: '0.2.0',
       addresses: ['/ip4/127.0.0.1/tcp/4001'],
       members: [member('12D3KooWFakeFakeA', true), member('12D3KooWFakeFakeB', false)],
       devices: [device],

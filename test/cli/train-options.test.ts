@@ -46,7 +46,7 @@ t.test('the library knows every option of the command', async t => {
 t.test('the node fills in the defaults of the command, and leaves out implied values', async t => {
   const { optimizer, schedule, batch } = jobSpec(base, '/')
   const spec = checkSpec({ ...base, optimizer, schedule, batch, precision: 'fp32', balance: false, stepTimeout: 0 })
-  t.same(spec, { ...jobSpec(base, '/'), accumulate: 1, priority: 5, slice: 60_000 })
+  t.same(spec, { ...jobSpec(base, '/'), accumulate: 1, priority: 5, slice: 60_000, strategyOptions: {} })
   t.same(requiredFeatures(spec), [])
   for (const { key } of optionsFor(jobOptions, 'spec')) {
     const [needed] = requiredFeatures({ ...spec, [key]: spec[key] ?? 'x' }).filter(feature => feature.startsWith('field:'))

@@ -5,7 +5,7 @@ import { checkStrategy } from '../../experiments/conformance/index.ts'
 import { World } from '../actors/training/strategies/harness.ts'
 
 // In a clone, `gradmesh` resolves only after a build.
-const api = new URL('../../actors/training/plugins/api.ts', import.meta.url)
+const api = new URL('../../actors/training/toolkit/api.ts', import.meta.url)
 const folder = t.testdir({ 'relay.mts': readFileSync('examples/relay.ts', 'utf8').replace("'gradmesh'", `'${api}'`) })
 const { default: relay } = await import(`${folder}/relay.mts`)
 

@@ -1,7 +1,7 @@
 import t from 'tap'
 import { type Codec, codecNamed } from '../../actors/training/compression/codecs.ts'
-import { type OptimizerPlugin, segmentOptimizer } from '../../actors/training/optimizers/plugin.ts'
 import { type ExchangeStrategy, type StrategyEffect, type StrategyEvent, strategyNamed } from '../../actors/training/strategies/index.ts'
+import { type OptimizerPlugin, segmentOptimizer } from '../../actors/training/toolkit/optimizer-plugin.ts'
 import type { SegmentUpdate } from '../../actors/training/toolkit/segments.ts'
 import { checkCodec, checkOptimizer, checkStrategy } from '../../experiments/conformance/index.ts'
 

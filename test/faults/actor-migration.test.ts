@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import pLimit from 'p-limit'
 import t from 'tap'
 import { Cluster, type ClusterNode, ended, until } from '../processes/cluster.ts'
-import { firstRelease, firstReleaseUnavailable } from '../upgrade/releases.ts'
+import { machineOfRelease, releasesUnavailable } from '../upgrade/released-nodes.ts'
 
 t.setTimeout(300_000)
 
@@ -24,12 +24,11 @@ const callAll = ({ client }: ClusterNode, method: string, argument: (i: number) 
 const migratedBy = (node: ClusterNode) =>
   [...node.output().matchAll(/migrated (\d+) of the fenced actors/g)].reduce((sum, [, count]) => sum + Number(count), 0)
 
-t.test('the actors of release 0.1.0 survive a kill in mid-migration', { skip: firstReleaseUnavailable() }, async t => {
+t.test('the actors of release 0.1.0 survive a kill in mid-migration', { skip: releasesUnavailable }, async t => {
   const cluster = await Cluster.create(t, { fullSpeed: true })
-  const launcher = firstRelease(join(cluster.folder, '0.1.0'))
-  // Release 0.1.0 does not turn off ONNX Runtime's telemetry by itself.
-  const env = { ORT_DISABLE_TELEMETRY: '1' }
-  const old = await cluster.join('node', [], { address: '127.0.0.1', enter: [], launcher, env })
+  const machine = machineOfRelease(cluster, '0.1.0')
+  const { env, launcher } = machine
+  const old = await cluster.join('node', [], machine)
   writeFileSync(join(cluster.folder, 'counter.ts'), COUNTER)
   const deploy = cluster.command(['deploy', join(cluster.folder, 'counter.ts'), '--node', join(cluster.folder, 'node')], env, [], launcher)
   await ended(deploy.child)
@@ -52,8 +51,4 @@ t.test('the actors of release 0.1.0 survive a kill in mid-migration', { skip: fi
     (await callAll(node, 'epoch', () => 0)).every(epoch => Number(epoch) > 2 ** 28),
     'all actors are in partitions'
   )
-
-  const flags = ['--state-dir', join(cluster.folder, 'late'), '--listen', '/ip4/127.0.0.1/tcp/0', '--cpus', '1']
-  const late = cluster.command(['join', ...flags, '--invite', await node.client.invite({ ttl: 600_000 })], env, [], launcher)
-  await until('a node of 0.1.0 to be refused', () => late.child.exitCode !== null && /0\.1\.0 cannot use; upgrade/.test(late.output()))
 })

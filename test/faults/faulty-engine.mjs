@@ -5,14 +5,21 @@ import { parentPort } from 'node:worker_threads'
 
 const file = process.env.GRADMESH_TEST_FAULT_FILE
 
+function injectFault({ batch }) {
+  const fault = existsSync(file) ? readFileSync(file, 'utf8') : ''
+  // The test may have created the file, but not written it yet.
+  if (fault === '') return
+  rmSync(file)
+  if (fault === 'hang') Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0)
+  for (const { data } of Object.values(batch.feeds)) if (data instanceof Float32Array) data.fill(Number.NaN)
+}
+
 if (parentPort !== null && /engine[^/]*$/.test(process.argv[1] ?? '')) {
-  parentPort.on('message', request => {
-    if (request.type !== 'step' || !existsSync(file)) return
-    const fault = readFileSync(file, 'utf8')
-    // The test has created the file, but not written it yet.
-    if (fault === '') return
-    rmSync(file)
-    if (fault === 'hang') Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0)
-    for (const { data } of Object.values(request.batch.feeds)) if (data instanceof Float32Array) data.fill(Number.NaN)
-  })
+  // A listener of this file's own would start the port, and the first message would be gone before the engine listens.
+  const on = parentPort.on.bind(parentPort)
+  parentPort.on = (event, listener) =>
+    on(event, message => {
+      if (message?.method === 'step') injectFault(message.argument)
+      listener(message)
+    })
 }

@@ -4,8 +4,7 @@ import { execFileSync } from 'node:child_process'
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { Cluster, ended, jsonLines, until } from '../processes/cluster.ts'
-import { firstRelease, firstReleaseUnavailable } from '../upgrade/releases.ts'
+import { Cluster, ended, jsonLines } from '../processes/cluster.ts'
 import { type Host, Network, networkUnavailable } from './network.ts'
 
 const MBPS = 20
@@ -80,19 +79,5 @@ t.test('a mesh with a slow link', { skip: networkUnavailable(), timeout: 300_000
       { check: 'gradient ports', standing: 'lacks', message: /^near .* port 5003 .* far /, mend: /TCP ports 5000-5003 .* on far/ },
       { check: 'mtu', standing: 'broken', mend: /mtu 1280 on far/ }
     ])
-  })
-
-  await t.test('a node of the first release is reported as unable to measure', { skip: firstReleaseUnavailable() }, async t => {
-    const launcher = firstRelease(join(cluster.folder, '0.1.0'))
-    const old = await cluster.join('old', [], { ...network.addHost('old'), launcher, env: { ORT_DISABLE_TELEMETRY: '1' } })
-    await until('the old node to be a member', async () => {
-      const { members } = await first.client.status()
-      return members.some(member => member.peer === old.peer && member.state === 'alive') || undefined
-    })
-    const { nodes, links, problems } = await first.client.measureLinks({ nodes: [first.peer, old.peer] })
-    t.equal(nodes.find(node => node.peer === old.peer)?.state, 'outdated')
-    t.has(links, [{ from: first.peer, to: old.peer, nodePort: { state: 'open' } }])
-    t.match(problems, [{ standing: 'lacks', message: /release that cannot measure links/ }])
-    await t.rejects(old.client.measureLinks(), { name: 'VersionError' })
   })
 })

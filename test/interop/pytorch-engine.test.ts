@@ -101,3 +101,21 @@ t.test('two trainers match DistributedDataParallel, also after resuming, until a
     t.equal(accuracy, expected.accuracy)
   }
 })
+
+t.test('two trainers with synchronized batch normalization compute what one does with both batches', { skip }, async t => {
+  const folder = t.testdir()
+  const node = await startEmbedded({ trainers: 2, device: 'cpu', python })
+  t.teardown(() => node.close())
+  const lossesOf = async (trainers: number): Promise<number[]> => {
+    const losses: number[] = []
+    const onProgress = (event: JobEvent): void => {
+      if (event.type === 'metrics') losses[event.step - 1] = event.loss
+    }
+    const settings = { trainers, batch: 8 / trainers, syncBatchNorm: true, lr: 0.1, steps: 3, logEvery: 1 }
+    await train({ node, model: fileURLToPath(fixture('normalized.py')), ...settings, out: join(folder, `run-${trainers}`), onProgress })
+    return losses
+  }
+  const [one, two] = [await lossesOf(1), await lossesOf(2)]
+  t.equal(two.length, 3)
+  for (const [i, loss] of two.entries()) t.ok(Math.abs(loss - one[i]) < 1e-5, `step ${i + 1}: ${loss} and ${one[i]}`)
+})

@@ -270,7 +270,7 @@ t.test("the parameters that PyTorch's older exporter merged or transposed are re
 
   const path = join(t.testdir({ 'net.onnx': Buffer.from(bytes) }), 'net.onnx')
   const hasMarker = async (pattern: string) => (await onnxSource.collect(path, 'net.onnx', { patterns: [pattern] })).length === 2
-  t.notOk(await hasMarker('onnx::MatMul_7'), 'a name of release 0.1.0 still selects its parameter')
+  t.notOk(await hasMarker('onnx::MatMul_7'), 'a name of reader version 1 still selects its parameter')
   t.ok(await hasMarker('first.weight'))
 })
 
@@ -293,7 +293,7 @@ t.test('running statistics are never trained, and a layer in evaluation mode kee
   t.match([...notes, ...trainingWarnings(graph, 'y', likelyBuffers)], [/keeps its running statistics/, /--freeze 'centre'/])
 })
 
-t.test('a job reads its file as release 0.1.0 did, unless it has the marker; a run from that release resumes without one', async t => {
+t.test('a job reads its file verbatim unless it has the marker, and a run that did so resumes without one', async t => {
   const folder = t.testdir({ 'net.onnx': Buffer.from(normalized()) })
   const path = join(folder, 'net.onnx')
   const open = () => onnxSource.open(path, { spec: { model: path }, data: { shape: [2, 2, 2], classes: 8 } }, {})

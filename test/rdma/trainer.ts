@@ -1,10 +1,12 @@
 /** One of the two trainers of trainers.ts, which tells it when to train with whom: a trainer's own run, sessions and channels, and no mesh. */
+
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { GroupRecord } from '../../actors/jobs/records.ts'
 import type { JobRecord } from '../../actors/training/job/records.ts'
-import type { JobSpec } from '../../actors/training/service-types.ts'
+import { resolveSpec } from '../../actors/training/job/spec.ts'
+
 import { Generation } from '../../actors/training/trainer/generations-core.ts'
 import { SynchronousSession } from '../../actors/training/trainer/loops/synchronous.ts'
 import { Peers } from '../../actors/training/trainer/network/peers.ts'
@@ -43,12 +45,12 @@ async function serve(steps: number): Promise<void> {
   process.on('disconnect', () => process.exit(0))
   const folder = await mkdtemp(join(tmpdir(), 'gradmesh-rdma-'))
   process.on('exit', () => void rm(folder, { recursive: true }))
-  const spec: JobSpec = {
+  const spec = resolveSpec({
     ...{ model: 'mlp?hidden=128', data: `digits?train=${steps * BATCH * 2}&test=1` },
     ...{ strategy: 'allreduce', trainers: 2, epochs: 1, batch: BATCH },
     ...{ lr: 0.01, optimizer: { name: 'sgd', momentum: 0.9 }, schedule: { policy: 'fixed' }, seed: 1 },
     ...{ onSplit: 'wait', wait: false, logEvery: 1, scaleLr: false }
-  }
+  })
   const { fingerprint } = await openDataset(spec.data)
   const job: JobRecord = { job: '0123456789', spec, submitted: 0, submitter: 'n', voters: ['n'], fingerprint }
   const run = await TrainingRun.open({ job, provider: 'cpu', threads: 1, folder })
@@ -102,8 +104,7 @@ async function serve(steps: number): Promise<void> {
       {
         ...{ run, peers, reporter, logger, clock: systemClock, random: createRng(self), sharesMemory: false },
         initialState: { load: async () => run.fromSeed(), refreshBest: async () => {}, wrote() {} },
-        coordinator: { reportFault: (error, peer) => say({ failed: `${peer}: ${error.message}` }), reportUnreachable() {} },
-        roundCounts: async () => true
+        coordinator: { reportFault: (error, peer) => say({ failed: `${peer}: ${error.message}` }), reportUnreachable() {} }
       },
       new Generation(group, self)
     )

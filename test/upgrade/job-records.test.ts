@@ -5,14 +5,14 @@ import { requirementsOf } from '../../actors/jobs/records.ts'
 import { requiredFeatures, supportedFeatures } from '../../actors/training/job/features.ts'
 import { trainingKind } from '../../actors/training/job/kind.ts'
 import { jobRecord } from '../../actors/training/job/records.ts'
-import { defaults } from '../processes/embedded.ts'
+import { defaults } from '../processes/defaults.ts'
 
 const spec = { ...defaults, batch: 8 }
 const fingerprint = { count: 640, testCount: 100, shape: [1, 28, 28], classes: 10, digest: 'd' }
-const resolved = { ...spec, accumulate: 1, priority: 5, slice: 60_000 }
+const resolved = { ...spec, accumulate: 1, priority: 5, slice: 60_000, strategyOptions: {} }
 const record = { job: 'abc', spec: resolved, submitted: 1, submitter: 'a', voters: ['a'], fingerprint }
 
-t.test('a job needs only the features that release 0.1.0 does not have', async t => {
+t.test('a job needs only the features beyond the baseline', async t => {
   t.same(requiredFeatures(spec), [])
   const groups = [{ parameters: '*', optimizer: { name: 'adam', amsgrad: true } }]
   const schedule = { policy: 'cosine', maxSteps: 5, restarts: 2, warmUp: { steps: 1 } }
@@ -28,12 +28,25 @@ t.test('the features of this release fit into its capabilities', async t => {
 
 t.test('a stored specification gets the defaults that it does not state', async t => {
   t.same(jobRecord.decode(dagCbor.encode({ ...record, spec })).spec, resolved)
+  const older = { ...spec, earlyStop: 2, lora: 4, shareData: false }
+  t.same(jobRecord.decode(dagCbor.encode({ ...record, spec: older })).spec, {
+    ...resolved,
+    earlyStop: 2,
+    keepBest: 'loss',
+    lora: 4,
+    loraAlpha: 4
+  })
+  t.throws(() => jobRecord.decode(dagCbor.encode({ ...record, spec: defaults })), {
+    name: 'MalformedError',
+    message: /exactly one of batch/
+  })
 })
 
 t.test('a record without a format version is read, and one with a newer version is refused', async t => {
   t.same(jobRecord.decode(dagCbor.encode(record)), record)
   t.match(dagCbor.decode(jobRecord.encode(record)), { format: 1 })
   t.throws(() => jobRecord.decode(dagCbor.encode({ ...record, format: 2 })), /job record has format version 2/)
+  t.throws(() => jobRecord.decode(dagCbor.encode({ ...record, specVersion: 2 })), /specification of job abc has format version 2/)
 })
 
 t.test('a node can say what a job needs even if it cannot read the job', async t => {

@@ -1,23 +1,10 @@
 // Builds other releases of gradmesh in a temporary folder, so that tests can mix them with this one.
-import { execFileSync, spawnSync } from 'node:child_process'
+import { execFileSync } from 'node:child_process'
 import { cpSync, existsSync, mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 
 const root = join(import.meta.dirname, '../..')
-const SOURCES = ['actors', 'cli', 'common', 'datasets', 'disk', 'mesh', 'models', 'native', 'index.ts', 'package.json']
-/** The commit of release 0.1.0. */
-const FIRST_RELEASE = '6b5bbc0'
-
-/** Returns why release 0.1.0 is not available, for tap's `skip` option, or undefined if it is. */
-export function firstReleaseUnavailable(): string | undefined {
-  const found = spawnSync('git', ['cat-file', '-e', `${FIRST_RELEASE}^{commit}`], { cwd: root }).status === 0
-  return found ? undefined : `this test needs a git clone that contains commit ${FIRST_RELEASE}`
-}
-
-/** Checks out release 0.1.0 and returns the path of its launcher. It has no native addon and uses the TypeScript kernels. */
-export function firstRelease(folder: string): string {
-  return checkOut(FIRST_RELEASE, folder)
-}
+const SOURCES = ['actors', 'cli', 'common', 'datasets', 'disk', 'ipc', 'mesh', 'models', 'native', 'index.ts', 'package.json']
 
 /** Writes the sources of a commit into a new folder, and returns the path of their launcher. */
 export function checkOut(commit: string, folder: string): string {

@@ -1,20 +1,13 @@
 // starts processes
-// Opens a state folder and run folders that release 0.1.0 wrote. write-fixture.sh describes their contents.
-import { execFileSync } from 'node:child_process'
-import { once } from 'node:events'
+// Opens the state folders and run folders that the releases wrote. test/interop/upgrade.test.ts opens the PyTorch run.
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
+import pLimit from 'p-limit'
 import t, { type Test } from 'tap'
-import { Cluster, until } from '../processes/cluster.ts'
+import { type Cluster, type ClusterNode, jsonLines, until } from '../processes/cluster.ts'
+import { assertResumes, mesh, unpack } from './fixtures.ts'
 
-const archive = join(import.meta.dirname, 'release-0.1.0.tar.gz')
 const DAY_MS = 86_400_000
-
-async function unpack(t: Test): Promise<Cluster> {
-  const cluster = await Cluster.create(t)
-  execFileSync('tar', ['--no-same-owner', '-xzf', archive, '-C', cluster.folder])
-  return cluster
-}
 
 /** Starts the stored node with its clock set to so long after the fixture was written, because job records expire. */
 async function startNode(cluster: Cluster, elapsedMs: number) {
@@ -23,17 +16,8 @@ async function startNode(cluster: Cluster, elapsedMs: number) {
   return await cluster.join('state/gradmesh/node', [], { address: '127.0.0.1', enter: [], env: { NODE_OPTIONS: clock } })
 }
 
-async function mesh(cluster: Cluster, ...args: string[]) {
-  const { child, output } = cluster.command([...args, '--json'])
-  const [code] = await once(child, 'close')
-  if (code !== 0) throw new Error(`mesh ${args.join(' ')} exited with ${code}: ${output()}`)
-  const lines = output().split('\n')
-  return lines.filter(line => line.startsWith('{')).map(line => JSON.parse(line))
-}
-
-t.test('a state folder keeps its actors, policy and jobs', async t => {
-  const cluster = await unpack(t)
-  const { client } = await startNode(cluster, DAY_MS)
+/** Checks the actor, the policy and the jobs that the state folder of every release has. */
+async function assertStateFolder(t: Test, cluster: Cluster, { client }: ClusterNode): Promise<void> {
   const node = ['--node', join(cluster.folder, 'state/gradmesh/node')]
   t.match(await mesh(cluster, 'call', 'counter/a', 'add', '1', ...node), [{ value: 42 }])
   t.match(await mesh(cluster, 'policy', ...node), [{ memory: 300 }])
@@ -49,24 +33,47 @@ t.test('a state folder keeps its actors, policy and jobs', async t => {
   const steps = []
   for await (const event of client.follow(job, { live: false })) if (event.type === 'metrics') steps.push(event.step)
   t.equal(steps.filter(step => step === 10).length, 1, 'it did not start over')
+}
+
+t.test('a state folder of 0.1.0 keeps its actors, policy and jobs', async t => {
+  const cluster = await unpack(t, '0.1.0')
+  await assertStateFolder(t, cluster, await startNode(cluster, DAY_MS))
 })
 
-for (const strategy of ['allreduce', 'gossip']) {
-  t.test(`a run folder of ${strategy} resumes`, async t => {
-    const cluster = await unpack(t)
-    const run = join(cluster.folder, 'runs', strategy)
-    const before = readFileSync(join(run, 'metrics.jsonl'), 'utf8')
-    const events = await mesh(cluster, 'train', '--resume', run, '--epochs', '2', ...(strategy === 'allreduce' ? ['--steps', '50'] : []))
-    t.match(events.at(-1), { type: 'result', state: 'done' })
-    t.match(
-      events.filter(event => event.type === 'epoch').at(-1),
-      { epoch: 1, committed: 400 },
-      'the second epoch counts every sample once'
-    )
-    t.ok(
-      events.every(event => event.type !== 'metrics' || event.epoch === 1),
-      'the first epoch is not trained again'
-    )
-    t.ok(readFileSync(join(run, 'metrics.jsonl'), 'utf8').startsWith(before), 'the earlier metrics are kept')
+t.test('a state folder of 0.2.0 also keeps its partitions and typed values', async t => {
+  const cluster = await unpack(t, '0.2.0')
+  const node = await startNode(cluster, DAY_MS)
+  await assertStateFolder(t, cluster, node)
+  const call = (address: string, method: string) => node.client.actors.call(address, method, null, { deadline: 60_000 })
+  const keys = Array.from({ length: 1000 }, (_, i) => i)
+  t.same(await pLimit(16).map(keys, i => call(`many/k${i}`, 'get')), keys)
+  t.ok(Number(await call('many/typed', 'epoch')) > 2 ** 28, 'the numerous actors are in partitions')
+  t.ok(Number(await call('single/typed', 'epoch')) < 2 ** 28, 'the single actor has its own record')
+  const typed = [5n, new Date('2026-01-31T12:00:00Z'), new Set([1, 2]), new Map([['key', 1]]), Float32Array.of(0.5, 1)]
+  for (const address of ['single/typed', 'many/typed']) t.strictSame((await node.client.actors.getState(address)).state, { value: typed })
+})
+
+for (const release of ['0.1.0', '0.2.0']) {
+  t.test(`run folders of ${release} resume with allreduce and with gossip`, async t => {
+    const cluster = await unpack(t, release)
+    await assertResumes(t, cluster, 'allreduce', ['--steps', '50'])
+    await assertResumes(t, cluster, 'gossip')
   })
 }
+
+t.test('a run of 0.2.0 with an ONNX file resumes from the copy in its folder', async t => {
+  await assertResumes(t, await unpack(t, '0.2.0'), 'onnx')
+})
+
+t.test('a run of 0.2.0 on a table predicts from its description as that release did, and resumes', async t => {
+  const cluster = await unpack(t, '0.2.0')
+  const path = (name: string) => join(cluster.folder, name)
+  const data = ['--data', path('inputs/table.csv')]
+  await mesh(cluster, 'predict', path('runs/table'), ...data, '--trainers', '1', '--out', path('found.jsonl'))
+  const [found, released] = ['found.jsonl', 'inputs/predictions.jsonl'].map(name => jsonLines(readFileSync(path(name), 'utf8')))
+  const classes = (rows: typeof found) => rows.map(({ id, prediction }) => [id, prediction])
+  t.same([released.length, classes(found)], [400, classes(released)])
+  // The scores of another processor may differ by rounding.
+  t.ok(found.every(({ scores }, i) => Math.abs(scores[0] - released[i].scores[0]) < 1e-5))
+  await assertResumes(t, cluster, 'table', data)
+})

@@ -1,17 +1,75 @@
 #!/usr/bin/env bash
-# Writes the archive that stored-data.test.ts opens: a state folder and two run folders, made by a released version of gradmesh.
+# Writes an archive that stored-data.test.ts opens: a state folder and run folders, made by a released version of gradmesh.
 # Usage: write-fixture.sh CHECKOUT_OF_THE_RELEASE ARCHIVE.tar.gz
+# From 0.2.0 on, the checkout needs its native addon, and GRADMESH_PYTHON must name a Python with PyTorch and onnx.
 # The keys in the state folder belong to a throwaway mesh of one node.
 set -euo pipefail
 release=$(realpath "$1")
 archive=$(realpath "$2")
-cd "$(mktemp -d)"
+folder=$(mktemp -d)
+cd "$folder"
 export XDG_STATE_HOME=$PWD/state ORT_DISABLE_TELEMETRY=1
 mesh() { node "$release/cli/launcher.mjs" "$@"; }
-model=(--model 'mlp?hidden=4' --data 'digits?train=400&test=100' --batch 8 --lr 0.02)
+version=$(node -p "require('$release/package.json').version")
+digits=(--data 'digits?train=400&test=100' --batch 8 --lr 0.02)
+model=(--model 'mlp?hidden=4' "${digits[@]}")
+contents=(written-at runs state/gradmesh/node)
+
+# Adds runs of an exported ONNX file, a PyTorch module and a table, and the predictions that the release makes with the last one.
+write_runs_of_own_models() {
+  mkdir inputs
+  contents+=(inputs)
+  cat >inputs/net.py <<'PY'
+from torch import nn
+
+
+def build():
+    return nn.Sequential(nn.AvgPool2d(7), nn.Linear(4, 4), nn.BatchNorm2d(1), nn.ReLU(), nn.Flatten(), nn.Linear(16, 10))
+PY
+  # The exporter transposes and renames the weight of the first linear layer, which the reader has to undo.
+  PYTHONPATH=inputs "$GRADMESH_PYTHON" -B -W ignore -c "import net, torch
+torch.onnx.export(net.build(), torch.zeros(2, 1, 28, 28), 'inputs/net.onnx', dynamo=False, input_names=['x'], dynamic_axes={'x': [0]})"
+  node -e "console.log('size,colour,label')
+for (let i = 0; i < 400; i++) console.log([i % 11 ? i % 37 : '', ['red', 'green', 'blue'][i % 3], i % 37 > 18 ? 'large' : 'small'].join())" >inputs/table.csv
+  mesh train --model inputs/net.onnx "${digits[@]}" --trainers 1 --epochs 1 --optimizer adam --out runs/onnx
+  mesh train --model inputs/net.py:build "${digits[@]}" --trainers 1 --epochs 1 --python "$GRADMESH_PYTHON" --out runs/pytorch
+  mesh train --model 'mlp?hidden=4' --data inputs/table.csv --batch 8 --lr 0.02 --trainers 1 --epochs 1 --out runs/table
+  mesh predict runs/table --data inputs/table.csv --trainers 1 --out inputs/predictions.jsonl
+  rm -rf inputs/__pycache__
+}
+
+# Adds a state with the values that JSON lacks, and so many actors of one type that they move into partitions.
+write_typed_and_partitioned_actors() {
+  cat >boxes.ts <<'TS'
+import { actor } from 'gradmesh'
+
+const state = { '~standard': { version: 1, vendor: 'fixture', validate: (state = {}) => ({ value: state }) } }
+const typed = [5n, new Date('2026-01-31T12:00:00Z'), new Set([1, 2]), new Map([['key', 1]]), Float32Array.of(0.5, 1)]
+const calls = {
+  put: ({ state }, value) => void (state.value = value),
+  putTyped: ({ state }) => void (state.value = typed),
+  get: ({ state }) => state.value,
+  epoch: ({ epoch }) => epoch
+}
+export const Single = actor('single', { state, calls })
+export const Many = actor('many', { state, calls })
+TS
+  mesh deploy boxes.ts
+  mesh call single/typed putTyped
+  node --input-type=module <<JS
+import { ControlClient } from '$release/cli/control/client.ts'
+
+const { actors } = new ControlClient('state/gradmesh/node/control.sock')
+const call = (i, method, argument) => actors.call('many/k' + i, method, argument, { deadline: 60_000 })
+for (let i = 0; i < 1000; i += 20) await Promise.all(Array.from({ length: 20 }, (_, j) => call(i + j, 'put', i + j)))
+for (let i = 0; i < 1000; i++) while ((await call(i, 'epoch', 0)) < 2 ** 28) await new Promise(resolve => setTimeout(resolve, 100))
+JS
+  mesh call many/typed putTyped
+}
 
 mesh train "${model[@]}" --trainers 2 --steps 30 --out runs/allreduce
 mesh train "${model[@]}" --trainers 2 --epochs 1 --strategy gossip --out runs/gossip
+[ "$version" = 0.1.0 ] || write_runs_of_own_models
 
 node "$release/cli/launcher.mjs" join --cpus 1 --no-mdns --listen /ip4/127.0.0.1/tcp/0 &
 node=$!
@@ -28,6 +86,7 @@ export const Counter = actor('counter', {
 TS
 mesh deploy counter.ts
 mesh call counter/a add 41
+[ "$version" = 0.1.0 ] || write_typed_and_partitioned_actors
 mesh policy --memory 300
 mesh train "${model[@]}" --epochs 1 --name finished --out finished
 mesh train "${model[@]}" --epochs 100000 --checkpoint-every 10000000 --name interrupted --detach
@@ -36,4 +95,6 @@ kill -TERM $node
 wait $node
 
 date +%s000 >written-at
-tar --owner=0 --group=0 -czf "$archive" written-at runs state/gradmesh/node
+tar --owner=0 --group=0 -czf "$archive" "${contents[@]}"
+# The runs name files in this folder, which a test must not find.
+rm -rf "$folder"

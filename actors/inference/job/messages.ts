@@ -12,10 +12,16 @@ export interface InferenceInit extends WorkerInit {
   python?: string | undefined
 }
 
-/** A message from the compute thread. The answer to `next` is the number of a part. */
-export type ThreadMessage =
-  | { type: 'next' }
-  | { type: 'computed'; samples: number }
-  | { type: 'written'; part: number }
-  | { type: 'log'; level: 'info' | 'warn' | 'error'; lines: string[] }
-  | { type: 'failed'; message: string; remedy: Remedy }
+/** What an inference worker offers to its compute thread. */
+export interface ThreadParent {
+  calls: {
+    /** Returns the number of the next part, or undefined if this worker takes no more. */
+    claim(): number | undefined
+  }
+  notices: {
+    computed(samples: number): void
+    written(part: number): void
+    log(entry: { level: 'info' | 'warn' | 'error'; lines: string[] }): void
+    failed(failure: { message: string; remedy: Remedy }): void
+  }
+}

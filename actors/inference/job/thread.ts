@@ -5,10 +5,11 @@ import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { finished } from 'node:stream/promises'
-import { parentPort, workerData } from 'node:worker_threads'
+import { workerData } from 'node:worker_threads'
 import { GradmeshError, MalformedError, NotFoundError } from '../../../common/index.ts'
 import { type DataBatch, type Dataset, openInBackground, type Split } from '../../../datasets/index.ts'
 import { createAtomically } from '../../../disk/index.ts'
+import { connectToParent, type Side } from '../../../ipc/index.ts'
 import { partName } from '../../jobs/coordinator/parts.ts'
 import { startOf } from '../../runtime/index.ts'
 import { isOwnData } from '../../training/engines/pytorch/names.ts'
@@ -20,7 +21,7 @@ import { type Computed, PytorchModel, type PytorchModelInit, type PytorchSetting
 import { classColumn, floatsOf, keptColumns, predictionsOf, targetScale, widthOf, withId } from '../scores.ts'
 import type { ResultBatch, ResultColumn } from '../types.ts'
 import { encodeFrame } from './frames.ts'
-import type { InferenceInit, ThreadMessage } from './messages.ts'
+import type { InferenceInit, ThreadParent } from './messages.ts'
 import { CODE_FILE, dataOptions, INVALID_INPUT, MODEL_FILE, PLAN_FILE, type Plan, WEIGHTS_FILE } from './plan.ts'
 import { inferenceRecord } from './records.ts'
 
@@ -30,10 +31,7 @@ const BATCHES_AHEAD = 2
 const { job, folder, provider, threads, data, python } = workerData as InferenceInit
 const { spec, samples, partSize, digest } = inferenceRecord.decode(job)
 const { description, interpretation, pytorch }: Plan = JSON.parse(readFileSync(join(folder, PLAN_FILE), 'utf8'))
-
-function post(message: ThreadMessage): void {
-  parentPort!.postMessage(message)
-}
+const parent = connectToParent<ThreadParent, Side>()
 
 interface Loading {
   part: number
@@ -52,8 +50,8 @@ interface Loaded {
 /** Requests one part after another, and starts to load each of their batches. */
 async function* batchesOf(split: Split): AsyncGenerator<Loading> {
   for (;;) {
-    post({ type: 'next' })
-    const [part] = (await once(parentPort!, 'message')) as [number]
+    const part = await parent.call('claim', undefined)
+    if (part === undefined) return
     const end = Math.min(samples, (part + 1) * partSize)
     for (let start = part * partSize; start < end; start += spec.batch!) {
       const indices = Array.from({ length: Math.min(spec.batch!, end - start) }, (_, i) => start + i)
@@ -131,7 +129,7 @@ async function openOnnx(): Promise<Opened | undefined> {
 
 async function openPytorch(settings: PytorchSettings): Promise<Opened> {
   const run = { code: join(folder, CODE_FILE), weights: join(folder, WEIGHTS_FILE), settings, description }
-  const log: PytorchModelInit['log'] = (level, lines) => post({ type: 'log', level, lines })
+  const log: PytorchModelInit['log'] = (level, lines) => parent.notify('log', { level, lines })
   const model = await PytorchModel.open({ python, run, spec, ownData: isOwnData(spec.data!), provider, threads, log })
   return { dataset: await openData(model.dataset), run: batch => model.run(batch) }
 }
@@ -139,7 +137,7 @@ async function openPytorch(settings: PytorchSettings): Promise<Opened> {
 async function work(opened: Opened): Promise<void> {
   await mkdir(join(folder, 'parts'), { recursive: true })
   const queue = Readable.from(batchesOf(opened.dataset[spec.split!]), { highWaterMark: BATCHES_AHEAD })
-  // The queue never ends. Each turn of the outer loop takes the batches of one part from it.
+  // The queue ends only after a whole part. Each turn of the outer loop takes the batches of one part from it.
   const batches: AsyncIterableIterator<Loading> = queue[Symbol.asyncIterator]()
   for await (const first of batches) {
     await createAtomically(join(folder, partName(first.part)), async temporary => {
@@ -147,17 +145,17 @@ async function work(opened: Opened): Promise<void> {
       for (let batch = first; ; batch = (await batches.next()).value) {
         const frame = encodeFrame(await compute(opened, await batch.loaded))
         if (!file.write(Buffer.concat(frame))) await once(file, 'drain')
-        post({ type: 'computed', samples: batch.size })
+        parent.notify('computed', batch.size)
         if (batch.isLast) return await finished(file.end())
       }
     })
-    post({ type: 'written', part: first.part })
+    parent.notify('written', first.part)
   }
 }
 
 function fail(error: unknown, remedy: 'restart' | 'elsewhere' | 'nothing'): void {
   const { message } = error as Error
-  post({ type: 'failed', message: remedy === 'nothing' ? `${INVALID_INPUT}${message}` : message, remedy })
+  parent.notify('failed', { message: remedy === 'nothing' ? `${INVALID_INPUT}${message}` : message, remedy })
 }
 
 function isInvalidInput(error: unknown): boolean {

@@ -50,7 +50,7 @@ export class JobDirectory {
         this.#learnControl(control.key, control.payload)
       if (job.result === undefined) this.#learnMarks(key)
       // The results of the jobs that this one depends on are needed, even if this node has already forgotten those jobs.
-      for (const { job: dependency } of job.result === undefined ? (record.spec.after ?? []) : []) {
+      for (const { job: dependency } of job.result === undefined ? job.scheduling.after : []) {
         const known = mesh.records.get('job', dependency)
         if (known !== undefined) this.#learnJob(dependency, known.payload, true)
       }

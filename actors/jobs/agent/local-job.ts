@@ -6,7 +6,15 @@ import type { CoordinatorStatus, CoordinatorUsage } from '../actors.ts'
 import { Journal } from '../events/journal.ts'
 import type { JobKind, JobOutline } from '../kind.ts'
 import type { Account } from '../queue/types.ts'
-import type { AnyJobRecord, Block, GroupMember, GroupRecord, JobResult } from '../records.ts'
+import {
+  type AnyJobRecord,
+  type Block,
+  type GroupMember,
+  type GroupRecord,
+  type JobResult,
+  type Scheduling,
+  schedulingOf
+} from '../records.ts'
 import type { JobEvent } from '../types.ts'
 
 /** What all parts of a node's agent share. */
@@ -50,6 +58,7 @@ export class LocalJob {
   readonly record: AnyJobRecord
   readonly kind: JobKind
   readonly outline: JobOutline
+  readonly scheduling: Scheduling
   readonly journal: Journal
   /** The folder that holds the job's files on this node. */
   readonly folder: string
@@ -75,6 +84,7 @@ export class LocalJob {
     this.record = record
     this.kind = kind
     this.outline = kind.describe(record)
+    this.scheduling = schedulingOf(record.spec)
     this.folder = join(jobsFolder, record.job)
     this.journal = new Journal(join(this.folder, 'events.jsonl'), logger)
   }

@@ -6,9 +6,8 @@ import { describeOutdated, kindFeatures, kindNamed, releaseOf } from '../compati
 import { oneLossPauses, votersOf } from '../coordinator/group.ts'
 import { type After, readinessOf } from '../queue/after-core.ts'
 import { describeLayout, nodesFor, serves } from '../queue/plan-core.ts'
-import type { NodeLayout, QueueSlot } from '../queue/types.ts'
-import { type AnyJobRecord, DEFAULT_KIND, RECORD_TTL_MS, trainersOf } from '../records.ts'
-import type { CommonSpec } from '../types.ts'
+import type { QueuedJob, QueueSlot } from '../queue/types.ts'
+import { type AnyJobRecord, DEFAULT_KIND, RECORD_TTL_MS, type Scheduling, schedulingOf } from '../records.ts'
 import { version } from '../version.ts'
 import type { AgentComponents } from './agent.ts'
 import { jobNamed, type LocalJob } from './local-job.ts'
@@ -29,8 +28,8 @@ export async function submitJob(node: AgentComponents, input: unknown, signal?: 
   node.retention.checkRoom()
   if (spec.after !== undefined) spec.after = resolveAfter(spec.after, node.jobs)
   const requires = [...kindFeatures(kind), ...(kind.requiredFeatures?.(spec) ?? [])]
-  const nodes = kind.nodeLayout?.(spec)
-  const workers = Math.max(trainersOf(spec).min, place(node, spec, requires, nodes).length)
+  const scheduling = { ...schedulingOf(spec), nodes: kind.nodeLayout?.(spec) }
+  const workers = Math.max(scheduling.min, place(node, scheduling, requires, spec.wait).length)
 
   const job = randomBytes(5).toString('hex')
   const warnings: string[] = []
@@ -41,7 +40,7 @@ export async function submitJob(node: AgentComponents, input: unknown, signal?: 
     const prepared = await kind.prepare(spec, { folder: join(node.folder, job), workers, warnings, requires, details, signal, addInputs })
     if (signal?.aborted) throw new AbortedError('the submission of the job was cancelled')
     // The nodes that will probably host the first workers vote on the first generation. Preparing may have added features or taken long.
-    const hosts = place(node, spec, requires, nodes)
+    const hosts = place(node, scheduling, requires, spec.wait)
     const outdated = describeOutdated(mesh, requires)
     if (outdated !== undefined) warnings.unshift(outdated)
     const voters = votersOf(job, hosts.length > 0 ? hosts : [{ node: mesh.peer }], node.voters.staying(requires))
@@ -57,7 +56,7 @@ export async function submitJob(node: AgentComponents, input: unknown, signal?: 
     mesh.records.put('job', job, bytes, { ttl: RECORD_TTL_MS, durable: true })
   } catch (error) {
     await files.abandon(job)
-    // Release 0.1.0 threw InvalidParametersError for a job with an unknown dataset.
+    // Programs may also catch a job with an unknown dataset as an InvalidParametersError.
     if (error instanceof NotFoundError) markAlsoInvalid(error)
     throw error
   }
@@ -79,10 +78,10 @@ export async function submitJob(node: AgentComponents, input: unknown, signal?: 
  *
  * @throws InvalidParametersError that describes the devices that the mesh has
  */
-export function checkEnoughDevices(spec: CommonSpec, slots: readonly QueueSlot[], nodes: number): void {
-  const { min } = trainersOf(spec)
-  const where = Object.entries(spec.where ?? {})
-  const fit = slots.filter(slot => serves(slot, { where: spec.where ?? {}, account: { unfit: [] } }))
+export function checkEnoughDevices(scheduling: Scheduling, slots: readonly QueueSlot[], nodes: number): void {
+  const { min } = scheduling
+  const where = Object.entries(scheduling.where)
+  const fit = slots.filter(slot => serves(slot, { where: scheduling.where, account: { unfit: [] } }))
   if (fit.length >= min) return
   if (fit.length === 0 && where.length > 0) {
     const asked = where.map(([key, value]) => `${key}=${value}`)
@@ -104,19 +103,23 @@ export function checkEnoughDevices(spec: CommonSpec, slots: readonly QueueSlot[]
  *
  * @throws InvalidParametersError if too few devices can run the job, unless it was submitted with `wait`
  */
-function place({ mesh, queue }: AgentComponents, spec: CommonSpec, requires: string[], nodes?: NodeLayout): QueueSlot[] {
-  const { slots, all } = queue.forecast(spec, requires, nodes)
-  if (spec.wait) return slots
-  const fit = all.filter(slot => serves(slot, { where: spec.where ?? {}, requires, account: { unfit: [] } }))
+function place(
+  { mesh, queue }: AgentComponents,
+  scheduling: Scheduling & Pick<QueuedJob, 'nodes'>,
+  requires: string[],
+  wait?: boolean
+): QueueSlot[] {
+  const { slots, all } = queue.forecast(scheduling, requires)
+  if (wait) return slots
+  const { min, where, nodes } = scheduling
+  const fit = all.filter(slot => serves(slot, { where, requires, account: { unfit: [] } }))
   const outdated = describeOutdated(mesh, requires)
-  const found = nodes && nodesFor(nodes, fit).length
-  if (nodes !== undefined && found! < nodes.min) {
-    const labels = spec.where === undefined ? '' : ' that match --where'
-    const causes = [`the job needs ${describeLayout(nodes)}${labels}, but this mesh has ${found}`, ...(outdated ? [outdated] : [])]
+  if (nodes !== undefined && nodesFor(nodes, fit).length < nodes.min) {
+    const needs = `${describeLayout(nodes)}${Object.keys(where).length === 0 ? '' : ' that match --where'}`
+    const causes = [`the job needs ${needs}, but this mesh has ${nodesFor(nodes, fit).length}`, ...(outdated ? [outdated] : [])]
     throw new InvalidParametersError(`${causes.join('; ')}; add nodes with mesh join, ask for less, or pass --wait`)
   }
-  checkEnoughDevices(spec, all, mesh.alive().length)
-  const { min } = trainersOf(spec)
+  checkEnoughDevices(scheduling, all, mesh.alive().length)
   const usable = fit.length
   if (usable >= min || outdated === undefined) return slots
   const sameRelease = mesh.alive().every(peer => releaseOf(mesh, peer) === version)

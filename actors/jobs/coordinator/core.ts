@@ -83,7 +83,6 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
         since: known?.ready === true ? known.since : env.now,
         steppedAt: unchanged ? known.steppedAt : env.now,
         activeAt: unchanged && event.busy === false ? known.activeAt : env.now,
-        probes: event.probed !== undefined,
         leaves: known?.leaves ?? false
       })
       if (event.broken && event.generation === s.group?.generation && s.peerFailure?.generation !== event.generation)

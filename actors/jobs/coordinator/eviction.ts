@@ -7,8 +7,6 @@ import type { CoordinatorEffect, CoordinatorState, Report, TrainerRecord } from 
 const MAX_ENDED = 4096
 /** An evicted device gets a new trainer after this delay. That trainer stays out of the job until its probes pass. */
 const RESTART_DELAY_MS = 2000
-/** A trainer of 0.1.0 cannot probe, so each attempt to take it back may stall the job. */
-const UNPROBED_RESTART_DELAY_MS = 60_000
 /** Probes can pass while transfers fail, so the delay grows by this factor with each further eviction. */
 const BACKOFF_FACTOR = 4
 const MAX_RESTART_DELAY_MS = 600_000
@@ -50,11 +48,10 @@ export function evict(s: CoordinatorState, group: EvictionCandidates, report: Re
   for (const { node, slot, trainer } of evicted) {
     const last = s.evictions.get(slot)
     const repeats = last !== undefined && env.now - last.at < FORGET_AFTER_MS ? last.repeats + 1 : 0
-    const delay = s.trainers.get(trainer)?.probes ? RESTART_DELAY_MS : UNPROBED_RESTART_DELAY_MS
     s.trainers.delete(trainer)
     end(s, trainer)
     s.evictions.set(slot, { node, at: env.now, repeats, partners, probation: true })
-    s.refused.set(slot, env.now + Math.min(delay * BACKOFF_FACTOR ** repeats, MAX_RESTART_DELAY_MS))
+    s.refused.set(slot, env.now + Math.min(RESTART_DELAY_MS * BACKOFF_FACTOR ** repeats, MAX_RESTART_DELAY_MS))
     s.ineligible.add(slot)
   }
   const identified = partners.length > 1 || (report.reachable ?? []).length > 0
@@ -78,8 +75,8 @@ export function probeTargets(s: CoordinatorState, slot: string): { trainer: stri
 }
 
 /**
- * Returns whether the trainer in a slot may join the job. Probation ends when its probes have passed, when it cannot probe, or when no
- * trainer is left that it could hold up.
+ * Returns whether the trainer in a slot may join the job. Probation ends when its probes have passed, when its kind of worker does not
+ * probe, or when no trainer is left that it could hold up.
  */
 export function admits(s: CoordinatorState, slot: string, probed: boolean | undefined): boolean {
   if (probed === false && probeTargets(s, slot) !== undefined) return false

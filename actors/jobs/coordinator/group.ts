@@ -74,7 +74,7 @@ function isAtStart({ progress, hash }: State, { resume }: GroupRecord): boolean 
 
 /**
  * Whether a member of a generation has the state that it began with, or a later one. The generation number alone does not prove that,
- * because trainers of 0.2.0 and earlier report the latest generation that they know of, and not the one that their state belongs to.
+ * because trainers of 0.2.0 report the latest generation that they know of, and not the one that their state belongs to.
  */
 function holds(state: State, group: GroupRecord): boolean {
   if (!state.initialised || !group.members.some(m => m.trainer === state.trainer)) return false

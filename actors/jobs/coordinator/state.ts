@@ -40,8 +40,6 @@ export interface TrainerRecord {
   steppedAt: number
   /** When it last made a step, computed or received data. */
   activeAt: number
-  /** Whether it can probe other trainers, which those of 0.1.0 cannot. */
-  probes: boolean
   /** Whether it has been asked to stop. */
   leaves: boolean
 }

@@ -3,7 +3,7 @@ import type { JobEvent } from '../types.ts'
 
 /**
  * Returns an event whose text names hosts instead of peer ids. Fields that hold ids keep them. This is done when an event is read, not when
- * it is written, so that it also covers the events of nodes that run an older release.
+ * it is written, so that it also covers stored events.
  */
 export function eventWithHostNames(event: JobEvent, mesh: Pick<Mesh, 'hostName' | 'withHostNames'>): JobEvent {
   if (event.type === 'generation') return { ...event, reason: mesh.withHostNames(event.reason) }

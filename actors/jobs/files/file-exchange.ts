@@ -5,6 +5,7 @@ import { encode } from 'cborg'
 import pLimit from 'p-limit'
 import { z } from 'zod'
 import { MalformedError, NotFoundError, orAborted, pause, rendezvousOrder, systemClock } from '../../../common/index.ts'
+import { download, fromAnyHolder } from '../../runtime/index.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'
 import { FORGOTTEN_RECORD_TTL_MS } from '../agent/record-expiry.ts'
 import { nodesSupporting, supports } from '../compatibility.ts'
@@ -291,25 +292,26 @@ export class Files {
     const { mesh } = this.#init
     await this.#discovering.get(job)
     if (job.files.get(block.name)?.cid === block.cid) return path
-    let last: unknown = new NotFoundError(`no live node holds ${block.name} of job ${job.record.job}; try again when its holder is back`)
+    const missing = new NotFoundError(`no live node holds ${block.name} of job ${job.record.job}; try again when its holder is back`)
+    const request = encode({ job: job.record.job, cid: block.cid })
+    const copyFrom = (holder: string) => store(job.folder, block, download(mesh, holder, FILE_PROTOCOL, request, { signal }))
+    let last: unknown = missing
     for (let attempt = 0; attempt < FETCH_ATTEMPTS; attempt++) {
       const alive = mesh.alive()
       const holders = offersOf(mesh, job)
         .filter(o => o.holder !== mesh.peer && alive.includes(o.holder) && o.blocks.some(b => b.cid === block.cid))
         .map(o => o.holder)
-      for (const holder of holders) {
-        try {
-          const request = encode({ job: job.record.job, cid: block.cid })
-          await store(job.folder, block, mesh.stream(holder, FILE_PROTOCOL, request, { signal }))
-          job.files.set(block.name, block)
-          this.#removeOld(job)
-          return path
-        } catch (error) {
-          last = error
-        }
-      }
       // A retry helps if a connection broke, but not if no node holds the file.
-      if (holders.length === 0 || signal?.aborted) break
+      if (holders.length === 0) break
+      try {
+        await fromAnyHolder(holders, copyFrom, { missing, signal })
+        job.files.set(block.name, block)
+        this.#removeOld(job)
+        return path
+      } catch (error) {
+        last = error
+      }
+      if (signal?.aborted) break
       await pause(systemClock, RETRY_DELAY_MS * 2 ** attempt, signal ?? new AbortController().signal)
     }
     throw last

@@ -2,9 +2,9 @@ import { createHash } from 'node:crypto'
 import { createReadStream } from 'node:fs'
 import { mkdir, readFile, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
-import { InvalidParametersError, MAX_BULK_CHUNK, MalformedError } from '../../../common/index.ts'
+import { InvalidParametersError, MAX_BULK_CHUNK } from '../../../common/index.ts'
 import { writeAtomically } from '../../../disk/index.ts'
-import { digestId } from '../../runtime/index.ts'
+import { digestId, verified } from '../../runtime/index.ts'
 import type { Block } from '../records.ts'
 
 /** Returns the path of a file in a job's folder. @throws InvalidParametersError if the name is invalid or leads out of the folder */
@@ -46,18 +46,5 @@ export async function* chunks(path: string): AsyncGenerator<Uint8Array> {
 export async function store(folder: string, block: Block, content: AsyncIterable<Uint8Array>): Promise<void> {
   const path = pathOf(folder, block.name)
   await mkdir(dirname(path), { recursive: true })
-  async function* verified(): AsyncGenerator<Uint8Array> {
-    const hash = createHash('sha256')
-    let bytes = 0
-    for await (const chunk of content) {
-      bytes += chunk.length
-      if (bytes > block.bytes) throw new MalformedError(`${block.name}: received more than the announced ${block.bytes} bytes`)
-      hash.update(chunk)
-      yield chunk
-    }
-    if (bytes !== block.bytes || digestId(hash.digest()) !== block.cid) {
-      throw new MalformedError(`${block.name}: the received data does not match the content id ${block.cid}`)
-    }
-  }
-  await writeAtomically(path, verified())
+  await writeAtomically(path, verified(content, block))
 }

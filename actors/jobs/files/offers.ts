@@ -5,7 +5,7 @@ import type { LocalJob } from '../agent/local-job.ts'
 import type { JobKind } from '../kind.ts'
 import { type Block, decodeOrUndefined, MAX_FILE_BYTES } from '../records.ts'
 
-/** An offer of version 1 is a bare list of files, which release 0.1.0 reads too. A later version is an object with a `format` field. */
+/** An offer of version 1 is a bare list of files. A later version is an object with a `format` field. */
 const OFFER_FORMAT = 1
 const offerSchema = z
   .array(z.object({ name: z.string(), cid: z.string().max(128), bytes: z.int().nonnegative().max(MAX_FILE_BYTES) }))

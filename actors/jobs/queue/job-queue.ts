@@ -8,14 +8,12 @@ import type { JobCompletion } from '../agent/completion.ts'
 import type { AgentContext, LocalCoordinator, LocalJob } from '../agent/local-job.ts'
 import { describeOutdated } from '../compatibility.ts'
 import type { Share } from '../coordinator/state.ts'
-import { checkRecord, decodeOrUndefined, RECORD_FORMAT, RECORD_TTL_MS, trainersOf } from '../records.ts'
-import type { CommonSpec } from '../types.ts'
+import { checkRecord, decodeOrUndefined, RECORD_FORMAT, RECORD_TTL_MS, type Scheduling } from '../records.ts'
 import type { Usage } from './account-core.ts'
 import { cycleFrom, type Readiness, readinessOf } from './after-core.ts'
-import { DEFAULT_PRIORITY, DEFAULT_SLICE } from './limits.ts'
 import { plan, serves } from './plan-core.ts'
 import { priorityOf } from './rank-core.ts'
-import { accountSchema, freshAccount, HOLDER_PREFIX, type NodeLayout, type Plan, type QueuedJob, type QueueSlot } from './types.ts'
+import { accountSchema, freshAccount, HOLDER_PREFIX, type Plan, type QueuedJob, type QueueSlot } from './types.ts'
 
 /** The kind of the mesh records that publish each job's usage account to all nodes. */
 const ACCOUNT_RECORD_KIND = 'job-account'
@@ -119,7 +117,7 @@ export class JobQueue {
     const id = job.record.job
     const allocation = plan.jobs.get(id)
     const given = (allocation?.slots ?? []).flatMap(name => slots.get(name) ?? [])
-    const fits = { where: job.record.spec.where ?? {}, requires: job.record.requires, account: { unfit: [] } }
+    const fits = { where: job.scheduling.where, requires: job.record.requires, account: { unfit: [] } }
     const wait = this.waits(job)
     return {
       slots: given.map(({ node, device, holder }) => ({ node, device, free: holder === undefined })),
@@ -130,19 +128,11 @@ export class JobQueue {
   }
 
   /** Returns the slots that the plan would give to a job that has not been submitted yet, and all slots of the mesh. */
-  forecast(spec: CommonSpec, requires: readonly string[] = [], nodes?: NodeLayout): { slots: QueueSlot[]; all: QueueSlot[] } {
+  forecast(scheduling: Scheduling & Pick<QueuedJob, 'nodes'>, requires: readonly string[] = []): { slots: QueueSlot[]; all: QueueSlot[] } {
     const { slots, jobs } = this.#currentView()
     const all = [...slots.values()]
     const submitted = Date.now()
-    const coming: QueuedJob = {
-      ...schedulingOf(spec),
-      nodes,
-      requires,
-      job: '',
-      submitted,
-      account: freshAccount(submitted),
-      state: 'ready'
-    }
+    const coming: QueuedJob = { ...scheduling, requires, job: '', submitted, account: freshAccount(submitted), state: 'ready' }
     const given = plan([...jobs.values(), coming], all, Date.now()).jobs.get('')?.slots ?? []
     return { slots: given.flatMap(name => slots.get(name) ?? []), all }
   }
@@ -188,9 +178,9 @@ export class JobQueue {
   }
 
   #readiness(job: LocalJob): Readiness {
-    const { after = [] } = job.record.spec
+    const { after } = job.scheduling
     if (after.length === 0) return { state: 'ready' }
-    const cycle = cycleFrom(job.record.job, id => this.#init.jobs.get(id)?.record.spec.after ?? [])
+    const cycle = cycleFrom(job.record.job, id => this.#init.jobs.get(id)?.scheduling.after ?? [])
     if (cycle !== undefined) return { state: 'never', reason: `not started: jobs ${cycle.join(', ')} wait for one another` }
     return readinessOf(after, id => {
       const dependency = this.#init.jobs.get(id)
@@ -266,23 +256,17 @@ export class JobQueue {
 
 /** Converts a job to the planner's input. */
 function queued(job: LocalJob, readiness: Readiness): QueuedJob {
-  const { job: id, spec, submitted, requires } = job.record
+  const { job: id, submitted, requires } = job.record
   const account = job.usage?.account ?? freshAccount(submitted)
   const usage = job.coordinator?.usage
   const begun = account.begun || job.group !== undefined || usage?.begun === true
   return {
-    ...schedulingOf(spec),
-    nodes: job.kind.nodeLayout?.(spec),
+    ...job.scheduling,
+    nodes: job.kind.nodeLayout?.(job.record.spec),
     requires,
     job: id,
     submitted,
     account: { ...account, begun, unfit: usage?.refused ?? account.unfit },
     state: job.stopping ? 'ending' : readiness.state === 'ready' || begun ? 'ready' : 'blocked'
   }
-}
-
-/** Returns the scheduling settings of a job, with their defaults filled in. */
-function schedulingOf(spec: CommonSpec): Pick<QueuedJob, 'min' | 'max' | 'priority' | 'where' | 'slice'> {
-  const { priority = DEFAULT_PRIORITY, slice = DEFAULT_SLICE, where = {} } = spec
-  return { ...trainersOf(spec), priority, slice, where }
 }

@@ -283,7 +283,7 @@ export class Retention {
   #neededJobs(): Record<'awaited' | 'serving', Set<string>> {
     const unfinished = [...this.#init.jobs.values()].filter(job => job.result === undefined)
     return {
-      awaited: new Set(unfinished.flatMap(job => (job.record.spec.after ?? []).map(after => after.job))),
+      awaited: new Set(unfinished.flatMap(job => job.scheduling.after.map(after => after.job))),
       serving: new Set(unfinished.flatMap(job => job.outline.modelOf ?? []))
     }
   }

@@ -1,3 +1,5 @@
 /** What runs in a worker's process, whatever the kind of its job. This entry point does not load a node's agent or coordinator. */
+export { BasicWorker } from './basic-worker.ts'
 export { Heartbeats } from './heartbeats.ts'
 export { Notices } from './notices.ts'
+export { RecentDelay } from './recent-delay.ts'

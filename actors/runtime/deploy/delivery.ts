@@ -1,17 +1,10 @@
 import { decode, encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
-import {
-  AdmissionError,
-  type Logger,
-  MAX_BULK_CHUNK,
-  MalformedError,
-  NotFoundError,
-  orAborted,
-  rendezvousOrder
-} from '../../../common/index.ts'
+import { AdmissionError, type Logger, MalformedError, NotFoundError, orAborted, rendezvousOrder } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
+import { chunksOf, download, fromAnyHolder, readAll, sharedFetch, verified } from '../transfer.ts'
 import type { CodeStore } from './code-store.ts'
-import { checkCode, openManifest, type SignedManifest } from './manifest.ts'
+import { openManifest, type SignedManifest } from './manifest.ts'
 
 /** Streams a bundle to the requester: first the signed manifest, then the code. */
 const CODE_PROTOCOL = '/gradmesh/code/1.0.0'
@@ -76,8 +69,7 @@ export class Delivery {
       }
     }
     // Concurrent callers share one fetch, which continues if one of them aborts.
-    const running = this.#fetching.get(version) ?? this.#search(version, first).finally(() => this.#fetching.delete(version))
-    this.#fetching.set(version, running)
+    const running = sharedFetch(this.#fetching, version, () => this.#search(version, first))
     return await orAborted(running, `fetching bundle ${version}`, signal)
   }
 
@@ -110,51 +102,38 @@ export class Delivery {
     return holders
   }
 
-  async #search(version: string, first: string | undefined): Promise<SignedManifest> {
+  #search(version: string, first: string | undefined): Promise<SignedManifest> {
     const others = rendezvousOrder(
       `code/${version}`,
       this.#mesh.alive().filter(p => p !== this.#mesh.peer && p !== first)
     )
-    let last: Error = new NotFoundError(`no live member holds bundle ${version}; restart a node that holds it, or deploy it again`)
-    for (const peer of [...(first === undefined ? [] : [first]), ...others].slice(0, MAX_FETCH_PEERS)) {
-      try {
-        return await this.#fetch(peer, version)
-      } catch (error) {
-        if (!(error instanceof NotFoundError)) {
-          last = error as Error
-          this.#logger.warn(`cannot fetch bundle ${version} from ${this.#mesh.hostName(peer)}: ${last.message}`)
-        }
-      }
-    }
-    throw last
+    const peers = [...(first === undefined ? [] : [first]), ...others].slice(0, MAX_FETCH_PEERS)
+    return fromAnyHolder(peers, peer => this.#fetch(peer, version), {
+      missing: new NotFoundError(`no live member holds bundle ${version}; restart a node that holds it, or deploy it again`),
+      onError: (error, peer) => this.#logger.warn(`cannot fetch bundle ${version} from ${this.#mesh.hostName(peer)}: ${error.message}`)
+    })
   }
 
   async #fetch(peer: string, version: string): Promise<SignedManifest> {
-    const items = this.#mesh.stream(peer, CODE_PROTOCOL, encode({ version }), { signal: AbortSignal.timeout(FETCH_TIMEOUT_MS) })
-    let signed: SignedManifest | undefined
-    const parts: Uint8Array[] = []
-    let size = 0
-    for await (const item of items) {
-      if (signed === undefined) {
-        signed = openManifest(item, version, this.#mesh.verify)
-        continue
-      }
-      size += item.byteLength
-      if (size > signed.manifest.bytes)
-        throw new MalformedError(`bundle ${version}: received more than the ${signed.manifest.bytes} bytes that its manifest declares`)
-      parts.push(item)
+    const name = `bundle ${version}`
+    const items = download(this.#mesh, peer, CODE_PROTOCOL, encode({ version }), { signal: AbortSignal.timeout(FETCH_TIMEOUT_MS) })
+    try {
+      const envelope = await items.next()
+      if (envelope.done) throw new MalformedError(`${name}: the peer sent an empty response`)
+      const signed = openManifest(envelope.value, version, this.#mesh.verify)
+      const { bytes, code: cid } = signed.manifest
+      await this.#store.put(signed, await readAll(verified(items, { name, bytes, cid }), name, bytes))
+      return signed
+    } finally {
+      // The stream is still open if the manifest was refused.
+      await items.return(undefined)
     }
-    if (signed === undefined) throw new MalformedError(`bundle ${version}: the peer sent an empty response`)
-    const code = Buffer.concat(parts)
-    checkCode(signed, code)
-    await this.#store.put(signed, code)
-    return signed
   }
 
   async *#serve(version: string): AsyncGenerator<Uint8Array> {
     const code = await this.#store.code(version)
     yield await this.#store.envelope(version)
-    for (let at = 0; at < code.byteLength; at += MAX_BULK_CHUNK) yield code.subarray(at, at + MAX_BULK_CHUNK)
+    yield* chunksOf(code)
   }
 }
 

@@ -5,8 +5,7 @@ import { isPlain } from '../values.ts'
 /**
  * Format version of the policy, of deployment records, and of manifests and their envelopes. It is stored under the key `format`.
  *
- * Release 0.1.0 rejects unknown keys in all of them, and only its manifests have this key. The others therefore omit it while the version
- * is 1; a missing key means version 1.
+ * In version 1 only manifests have this key, so a missing key means version 1.
  */
 export const DEPLOY_FORMAT = 1
 

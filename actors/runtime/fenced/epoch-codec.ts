@@ -22,7 +22,6 @@ const recordSchema = z.object({
   inherited: hashes.optional(),
   forced: z.boolean().optional()
 })
-/** Release 0.1.0 refuses a report with the third element, and so cannot claim an actor that belongs to a partition. */
 const reportSchema = z.tuple([z.int(), z.int(), z.union([z.literal('partitioned'), hashes]).optional()])
 
 export function encodeRecord({ bootId, ...record }: EpochRecord): Uint8Array {

@@ -374,7 +374,7 @@ export class Epochs {
     if (this.#records.size < MAX_FENCED) return
     throw new OverloadedError(
       `${name} cannot be created because this mesh has reached its limit of ${this.#records.size} fenced actors outside of partitions; ` +
-        'erased and migrated ones count for a week; an actor is partitioned if no node runs release 0.1.0 and it has no run loop, ' +
+        'erased and migrated ones count for a week; an actor is partitioned if it has no run loop, ' +
         'placement near another actor, or need for devices or memory',
       { retryable: false }
     )

@@ -17,7 +17,7 @@ import {
 } from './replica-core.ts'
 import { fold, nextDue } from './snapshot.ts'
 
-/** Format version of a replica on disk. It is the fifth element of its metadata, which release 0.1.0 neither writes nor reads. */
+/** Format version of a replica on disk. It is the fifth element of its metadata. Metadata with four elements is version 1. */
 const REPLICA_FORMAT = 1
 /** A log is compacted into its snapshot when it has this many entries. */
 export const MAX_LOG_ENTRIES = 128

@@ -1,7 +1,8 @@
 import { type Logger, MalformedError, NotFoundError } from '../../../common/index.ts'
 import { contentId } from '../content.ts'
 import type { RuntimeMesh } from '../runtime-types.ts'
-import { MAX_STATE } from '../state/index.ts'
+import { MAX_ENCODED_STATE } from '../state/index.ts'
+import { download } from '../transfer.ts'
 import { decodeValue, encodeValue } from '../values.ts'
 import type { Block, ReplicaReply, ReplicaRequest, Snapshot } from './replica-core.ts'
 import { MAX_BLOCK_BYTES } from './snapshot.ts'
@@ -14,7 +15,7 @@ const MAX_INLINE_BYTES = 256 * 1024
 const MAX_FETCHES = 16
 /** A fetch is aborted if no block arrives for this long. */
 const BLOCK_TIMEOUT_MS = 4000
-const MAX_BLOCKS = (2 * MAX_STATE) / MAX_BLOCK_BYTES + 1024
+const MAX_BLOCKS = MAX_ENCODED_STATE / MAX_BLOCK_BYTES + 1024
 
 export type ReplicationMessage = { request: ReplicaRequest } | { reply: ReplicaReply }
 
@@ -86,30 +87,24 @@ export class SnapshotTransfer {
     if (this.#fetches.has(id) || this.#fetches.size >= MAX_FETCHES) return undefined
     const controller = new AbortController()
     this.#fetches.set(id, controller)
-    return this.#read(from, name, cids, controller, arrived).finally(() => this.#fetches.delete(id))
+    return this.#read(from, name, cids, controller.signal, arrived).finally(() => this.#fetches.delete(id))
   }
 
   async #read(
     from: string,
     name: string,
     cids: string[],
-    controller: AbortController,
+    signal: AbortSignal,
     arrived: (cid: string, bytes: Uint8Array) => void
   ): Promise<void> {
     const request = encodeValue({ name, cids }, 'request for blocks')
-    const timeout = setTimeout(() => controller.abort(), BLOCK_TIMEOUT_MS)
-    try {
-      let next = 0
-      for await (const bytes of this.#init.mesh.stream(from, BLOCKS_PROTOCOL, request, { signal: controller.signal })) {
-        const cid = cids[next++]
-        if (cid === undefined || contentId(bytes) !== cid) throw new MalformedError('received a block that was not requested')
-        arrived(cid, bytes)
-        timeout.refresh()
-      }
-      if (next < cids.length) throw new MalformedError(`${cids.length - next} blocks are missing`)
-    } finally {
-      clearTimeout(timeout)
+    let next = 0
+    for await (const bytes of download(this.#init.mesh, from, BLOCKS_PROTOCOL, request, { signal, idleTimeoutMs: BLOCK_TIMEOUT_MS })) {
+      const cid = cids[next++]
+      if (cid === undefined || contentId(bytes) !== cid) throw new MalformedError('received a block that was not requested')
+      arrived(cid, bytes)
     }
+    if (next < cids.length) throw new MalformedError(`${cids.length - next} blocks are missing`)
   }
 
   async *#serve(request: unknown): AsyncGenerator<Uint8Array> {

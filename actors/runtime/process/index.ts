@@ -1,12 +1,12 @@
 /**
  * @packageDocumentation
  *
- * Runs actors in their own processes: the supervisor in the node, the entry point in the child, and the IPC protocol between them.
+ * Runs actors in their own processes: the supervisor in the node, the entry point in the child, and the calls between them.
  *
  * @example
  * serve(({ key }) => ({ calls: { hello: () => `I am ${key}` } }))
  */
-export { type IpcMessage, IpcPeer, type IpcPort } from './ipc.ts'
+export { type ActorProcess, CALL_LIMITS, type ProcessInit } from './messages.ts'
 export { type ProcessContext, serve } from './process-entry.ts'
 export { ProcessHost, type StartedProcess } from './process-host.ts'
 export { Processes, type SpawnOptions } from './processes.ts'

@@ -1,6 +1,7 @@
 import module from 'node:module'
 import process from 'node:process'
 import { CrashedError, silentLogger, UnreachableError } from '../../../common/index.ts'
+import { connectToParent, ignoreGroupSignals } from '../../../ipc/index.ts'
 import { type Activation, activationOf } from '../activation/index.ts'
 import {
   type Callable,
@@ -13,7 +14,7 @@ import {
   outgoingTrace
 } from '../calls/index.ts'
 import type { ActorType, AnyDefinition, CallTable } from '../definition.ts'
-import { channelPort, IpcPeer, type Origin } from './ipc.ts'
+import { type ActorCall, type ActorProcess, CALL_LIMITS, callActor, type Origin, type ProcessInit, type Supervisor } from './messages.ts'
 
 /** The context that {@link serve} passes to an actor's process. */
 export interface ProcessContext<Init> {
@@ -34,15 +35,12 @@ export interface ProcessContext<Init> {
 export function serve<Init>(define: (context: ProcessContext<Init>) => AnyDefinition | Promise<AnyDefinition>): void {
   if (process.send === undefined)
     throw new Error('this module is the process of an actor and cannot run directly; start it with node.spawn()')
-  // SIGKILL, because process.exit() waits for a worker inside a native call, which may take seconds.
-  process.on('disconnect', () => process.kill(process.pid, 'SIGKILL'))
-  // Ctrl-C, a closed terminal and a stopping service signal the whole process group. Only the node should react.
-  for (const signal of ['SIGINT', 'SIGHUP', 'SIGTERM'] as const) process.on(signal, () => {})
+  ignoreGroupSignals()
   let activation: Promise<Activation> | undefined
-  const port = channelPort(process as any)
-  const peer = new IpcPeer(port, async (call, signal) => {
+  const node = connectToParent<Supervisor, ActorProcess>({ calls: { call }, notices: { init } }, CALL_LIMITS)
+
+  async function call({ method, argument, from, deadline, origin }: ActorCall, { signal }: { signal: AbortSignal }): Promise<unknown> {
     if (activation === undefined) throw new Error('called before init')
-    const { method, argument, from, deadline, origin } = call
     try {
       const active = await activation
       // A process that was scheduled late may read a call together with its cancellation.
@@ -51,22 +49,23 @@ export function serve<Init>(define: (context: ProcessContext<Init>) => AnyDefini
     } catch (error) {
       throw error instanceof Moved ? new CrashedError('the actor of this process has ended') : error
     }
-  })
-  port.listen(message => {
-    if (message.type !== 'init') return peer.receive(message)
-    const { actor, key, self } = message
+  }
+
+  function init({ actor, key, self, argument }: ProcessInit): void {
     const callable: Callable = {
-      call: async (to, method, argument, options) =>
-        options?.input === undefined ? await peer.call(to, method, argument, self, options, originOf(options)) : unreachable(),
+      call: async (to, method, argument, options) => {
+        if (options?.input !== undefined) unreachable()
+        return await callActor(node, { to, method, argument, from: self, origin: originOf(options) }, options)
+      },
       stream: unreachable,
       subscribe: unreachable
     }
     activation = Promise.resolve(
-      define({ key, self, argument: message.argument as Init, at: (type, k, options) => createHandle(callable, type, k, options) })
+      define({ key, self, argument: argument as Init, at: (type, k, options) => createHandle(callable, type, k, options) })
     ).then(definition => activationOf(definition, { actor, key }, self, silentLogger, callable))
     activation.then(
       () => {
-        peer.send({ type: 'ready' })
+        node.notify('ready', undefined)
         // Node.js writes the compile cache on exit, but this process is usually killed, so write it now.
         setImmediate(() => module.flushCompileCache())
       },
@@ -75,7 +74,7 @@ export function serve<Init>(define: (context: ProcessContext<Init>) => AnyDefini
         process.exit(1)
       }
     )
-  })
+  }
 }
 
 function originOf(options: CallOptions | undefined): Origin {

@@ -1,6 +1,16 @@
 import type { ChildProcess } from 'node:child_process'
 import { stripVTControlCharacters } from 'node:util'
-import { type Clock, CrashedError, createRng, DeadlineError, type Logger, orTimeout, Timers } from '../../../common/index.ts'
+import {
+  type Clock,
+  CrashedError,
+  createRng,
+  DeadlineError,
+  type Logger,
+  OutcomeUnknownError,
+  orTimeout,
+  Timers
+} from '../../../common/index.ts'
+import { type Handlers, Peer, type Port, type Side } from '../../../ipc/index.ts'
 import {
   createSupervision,
   defaultRestart,
@@ -10,7 +20,7 @@ import {
   supervisionStep
 } from '../activation/index.ts'
 import { type CallOptions, DEFAULT_DEADLINE } from '../calls/index.ts'
-import { type IpcMessage, IpcPeer, type IpcPort, type Origin } from './ipc.ts'
+import { type ActorProcess, CALL_LIMITS, callActor, type Origin } from './messages.ts'
 
 /** A line that the process's own logger wrote. */
 const LOG_LINE = /^(debug|info|warn|error) (.+)/
@@ -25,7 +35,7 @@ const FATAL = /FATAL ERROR|what\(\):|Assertion.*failed/
 /** A newly started process with piped output, and its IPC port. */
 export interface StartedProcess {
   child: ChildProcess
-  port: IpcPort
+  port: Port
 }
 
 export interface ProcessHostInit {
@@ -36,14 +46,12 @@ export interface ProcessHostInit {
   key: string
   /** Peer id of this node. */
   self: string
-  /** Returns the argument of the `init` message. Called after each start. */
+  /** Returns the argument of the `init` notice. Called after each start. */
   argument(): unknown
   clock: Clock
   logger: Logger
-  /** Routes the process's calls to other actors. */
-  route(call: Extract<IpcMessage, { type: 'call' }>, signal: AbortSignal): Promise<unknown>
-  /** Receives the process's notices, which are messages without a reply. */
-  onNotice?(argument: unknown): void
+  /** Answers the process's calls and takes its notices, apart from `ready`. */
+  handlers?: Handlers<Side>
   /** Receives each line of output. By default, a line is logged at the level that it starts with, or else at debug level. */
   onLine?(line: string): void
   /** Called when the process exits without having been stopped. `final` is true if it will not be restarted. */
@@ -57,7 +65,7 @@ export class ProcessHost {
   readonly #random
   readonly #timers: Timers
   #child: ChildProcess | undefined
-  #peer: IpcPeer | undefined
+  #peer: Peer<ActorProcess> | undefined
   #up = false
   #why: string | undefined
   #ready: PromiseWithResolvers<void> = Promise.withResolvers()
@@ -94,7 +102,7 @@ export class ProcessHost {
       throw new DeadlineError(`the process of ${this.#init.actor}/${this.#init.key} did not start within ${deadline} ms`)
     })
     if (this.#peer === undefined) throw new CrashedError(`the process of ${this.#init.actor}/${this.#init.key} is down`)
-    return this.#peer.call({ actor: '', key: this.#init.key }, method, argument, from, options, origin)
+    return callActor(this.#peer, { to: { actor: '', key: this.#init.key }, method, argument, from, origin }, options)
   }
 
   /** Kills the process permanently. Resolves once it has exited. */
@@ -111,20 +119,17 @@ export class ProcessHost {
   }
 
   #start(): void {
-    const { actor, key, self, logger, onLine } = this.#init
+    const { actor, key, self, logger, handlers, onLine } = this.#init
     this.#exited = Promise.withResolvers()
     this.#why = undefined
     const { child, port } = this.#init.start()
     this.#child = child
-    const peer = new IpcPeer(port, this.#init.route)
+    const ready = () => {
+      this.#up = true
+      this.#ready.resolve()
+    }
+    const peer = new Peer<ActorProcess>(port, { ...handlers, notices: { ...handlers?.notices, ready } }, CALL_LIMITS)
     this.#peer = peer
-    port.listen(message => {
-      if (message.type === 'ready') {
-        this.#up = true
-        this.#ready.resolve()
-      } else if (message.type === 'notice') this.#init.onNotice?.(message.argument)
-      else peer.receive(message)
-    })
     const tail: string[] = []
     const log = (data: Buffer) => {
       for (const line of data.toString().split('\n')) {
@@ -149,11 +154,12 @@ export class ProcessHost {
       this.#child = undefined
       this.#up = false
       this.#peer = undefined
-      peer.close(reason)
+      // The calls in flight may have been executed.
+      peer.close(new OutcomeUnknownError(reason))
       this.#exited.resolve()
       this.#ended(reason)
     })
-    peer.send({ type: 'init', actor, key, self, argument: this.#init.argument() })
+    peer.notify('init', { actor, key, self, argument: this.#init.argument() })
   }
 
   /** Rejects the calls that wait for the process to start, and applies the restart policy. */

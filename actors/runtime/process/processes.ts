@@ -1,5 +1,6 @@
 import { fork } from 'node:child_process'
 import { type Clock, InvalidParametersError, type Logger, UnreachableError } from '../../../common/index.ts'
+import { childArgs, processPort } from '../../../ipc/index.ts'
 import { blameActor } from '../activation/actor-errors.ts'
 import type { IncomingCall } from '../activation/index.ts'
 import { type Address, address, formatAddress } from '../address.ts'
@@ -7,8 +8,7 @@ import { type Callable, inTurn } from '../calls/index.ts'
 import type { ActorType, Down } from '../definition.ts'
 import { startOf } from '../program/program.mjs'
 import { encodeValue } from '../values.ts'
-import { childArgs } from './child-args.ts'
-import { channelPort } from './ipc.ts'
+import type { ActorCall } from './messages.ts'
 import { ProcessHost, type StartedProcess } from './process-host.ts'
 
 export interface SpawnOptions {
@@ -46,6 +46,11 @@ export class Processes {
     const { process: definition } = type
     if (definition === undefined) throw new InvalidParametersError(`${type.name} does not run in a process of its own`)
     if (this.#hosts.has(name)) throw new InvalidParametersError(`${name} already runs on this node`)
+    const route = ({ to, method, argument, deadline, origin: { chain, trace } = {} }: ActorCall, { signal }: { signal: AbortSignal }) => {
+      const run = () => callable.call(to, method, argument, { signal, deadline, ...(trace && { trace }) })
+      if (chain === undefined) return run()
+      return inTurn({ actor: name, epoch: 0, chain, deadline: performance.now() + deadline, trace, ended: false }, run)
+    }
     const host = new ProcessHost({
       start: () => forked(definition.process, name, env),
       restart: definition.restart,
@@ -55,11 +60,7 @@ export class Processes {
       argument: () => argument,
       clock,
       logger: heard(target, logger.child(name)),
-      route: ({ to, method, argument, deadline, origin: { chain, trace } = {} }, signal) => {
-        const run = () => callable.call(to, method, argument, { signal, deadline, ...(trace && { trace }) })
-        if (chain === undefined) return run()
-        return inTurn({ actor: name, epoch: 0, chain, deadline: performance.now() + deadline, trace, ended: false }, run)
-      },
+      handlers: { calls: { call: route } },
       onExit: (reason, final) => {
         this.#init.ended(name, reason)
         onExit?.(reason, final)
@@ -119,12 +120,11 @@ export class Processes {
 
 /** Runs a module in a child process that is connected by Node's IPC channel. */
 function forked(module: URL, name: string, env: Record<string, string> | undefined): StartedProcess {
-  const execArgv = childArgs()
   const child = fork(startOf(module), [name], {
-    ...(execArgv && { execArgv }),
+    execArgv: childArgs(),
     serialization: 'advanced',
     stdio: ['ignore', 'pipe', 'pipe', 'ipc'],
     env: { ...process.env, ...env }
   })
-  return { child, port: channelPort(child) }
+  return { child, port: processPort(child) }
 }

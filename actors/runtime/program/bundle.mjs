@@ -21,10 +21,10 @@ const entries = [
   'actors/inference/serving/replica-thread',
   'actors/inference/model-process',
   'actors/scripts/worker/process',
-  'actors/training/model/prepare-worker',
-  'actors/training/plugins/inspect-process',
+  'actors/training/job/prepare/prepare-worker',
+  'actors/training/job/prepare/inspect-process',
   'actors/training/engines/engine-worker',
-  'actors/training/engines/probe-process',
+  'actors/training/probe/probe-process',
   'actors/training/trainer/process'
 ]
 /** Packages that load files from beside their code, or that few commands need. */

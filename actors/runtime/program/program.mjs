@@ -9,7 +9,7 @@ import { fileURLToPath, pathToFileURL } from 'node:url'
 const modules = join(dirname(fileURLToPath(import.meta.url)), '..', '..', '..')
 const built = basename(modules) === 'dist'
 const root = built ? dirname(modules) : modules
-const sourceFolders = ['actors', 'cli', 'common', 'datasets', 'disk', 'experiments', 'library', 'mesh', 'models', 'native', 'web']
+const sourceFolders = ['actors', 'cli', 'common', 'datasets', 'disk', 'experiments', 'ipc', 'library', 'mesh', 'models', 'native', 'web']
 // bundle.mjs defines RUNNING_BUNDLE. A process that runs from a bundle starts its children from the same folder, and so from the same code
 // even if the sources have changed since. It also need not look at a thousand files.
 let folder = typeof RUNNING_BUNDLE === 'undefined' ? undefined : dirname(fileURLToPath(RUNNING_BUNDLE))

@@ -5,33 +5,37 @@
 import { Socket } from 'node:net'
 import process from 'node:process'
 import { format } from 'node:util'
-import { type IpcMessage, IpcPeer } from '../process/index.ts'
+import { Peer } from '../../../ipc/index.ts'
+import { type ActorProcess, CALL_LIMITS, type ProcessInit } from '../process/index.ts'
 import { denialExplainer } from './denials.ts'
 import { framedPort } from './frames.ts'
 import { harden, withoutSockets } from './harden.ts'
 import { Hosted } from './hosted.ts'
-import type { LogRequest, SandboxInit } from './messages.ts'
+import type { LogRequest, SandboxInit, SandboxNode } from './messages.ts'
 
 const end = harden()
 const pipe = new Socket({ fd: 3, readable: true, writable: true })
 pipe.on('error', end)
 pipe.on('close', end)
-const port = framedPort(pipe, end)
 const { promise: hosted, resolve, reject } = Promise.withResolvers<Hosted>()
 // load() reports a failure itself and exits.
 hosted.catch(() => {})
 // Requests from the node, which may carry whole states, have no size limit here because the node enforces its own.
-const peer = new IpcPeer(port, async call => (await hosted).serve(call.method, call.argument), Number.POSITIVE_INFINITY)
-port.listen(message => (message.type === 'init' ? void load(message) : peer.receive(message)))
+const limits = { ...CALL_LIMITS, bytes: Number.POSITIVE_INFINITY }
+const peer = new Peer<SandboxNode, ActorProcess>(
+  framedPort(pipe, end),
+  { calls: { call: async ({ method, argument }) => (await hosted).serve(method, argument) }, notices: { init: load } },
+  limits
+)
 
-async function load({ self, argument }: Extract<IpcMessage, { type: 'init' }>): Promise<void> {
+async function load({ argument }: ProcessInit): Promise<void> {
   const { bundle, network, names } = argument as SandboxInit
   const explain = denialExplainer({ names, network })
   process.on('uncaughtExceptionMonitor', explain)
   try {
     if (!network) withoutSockets(pipe)
     const module = (await import(bundle)) as Record<string, unknown>
-    const actors = new Hosted(module, peer, self, explain)
+    const actors = new Hosted(module, peer, explain)
     const writer =
       (level: LogRequest['level']) =>
       (first: unknown, ...more: unknown[]) => {
@@ -48,7 +52,7 @@ async function load({ self, argument }: Extract<IpcMessage, { type: 'init' }>): 
     // One actor's unhandled rejection must not end the other actors in this process.
     process.on('unhandledRejection', error => console.error('unhandled rejection:', error))
     resolve(actors)
-    peer.send({ type: 'ready' })
+    peer.notify('ready', undefined)
   } catch (error) {
     explain(error)
     reject(error)

@@ -3,7 +3,7 @@ import { decode, encode } from 'cborg'
 import * as lp from 'it-length-prefixed'
 import { pipe } from 'it-pipe'
 import type { Uint8ArrayList } from 'uint8arraylist'
-import type { IpcMessage, IpcPort } from '../process/index.ts'
+import type { Message, Port } from '../../../ipc/index.ts'
 
 /** The limit leaves room for a state of the maximum size and its envelope. */
 const MAX_MESSAGE_BYTES = 40 * 1024 * 1024
@@ -24,14 +24,14 @@ const lengthEncoder = Object.assign(
  *
  * @param broken - called once if a malformed message arrives, after which nothing more is read
  */
-export function framedPort(socket: Duplex, broken: (reason: string) => void): IpcPort {
-  let callback: (message: IpcMessage) => void = () => {}
+export function framedPort(socket: Duplex, broken: (reason: string) => void): Port {
+  let callback: (message: Message) => void = () => {}
   pipe(
     socket as AsyncIterable<Uint8Array>,
     chunks => lp.decode(chunks, { lengthDecoder, maxDataLength: MAX_MESSAGE_BYTES }),
     async frames => {
       for await (const frame of frames) {
-        const message: IpcMessage = decode(frame.subarray())
+        const message: Message = decode(frame.subarray())
         if (message.type === 'call') message.size = frame.byteLength
         callback(message)
       }
@@ -42,10 +42,8 @@ export function framedPort(socket: Duplex, broken: (reason: string) => void): Ip
     if (!disconnected) broken(error.message)
   })
   return {
-    get connected() {
-      return socket.writable
-    },
     send(message) {
+      if (!socket.writable) return
       // The receiver enforces the size limit.
       const frame = lp.encode.single(encode(message), { lengthEncoder, maxDataLength: Number.POSITIVE_INFINITY })
       socket.cork()

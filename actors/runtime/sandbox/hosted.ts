@@ -1,12 +1,12 @@
 import { inspect } from 'node:util'
 import { InvalidParametersError, type Logger, NotFoundError, toWireError } from '../../../common/index.ts'
+import type { Peer } from '../../../ipc/index.ts'
 import type { Effect } from '../activation/index.ts'
 import { Instance, noInput } from '../activation/index.ts'
 import { formatAddress } from '../address.ts'
 import type { Callable, StreamOptions } from '../calls/index.ts'
 import { currentTurn, DEFAULT_DEADLINE, outgoingTrace } from '../calls/index.ts'
 import { type ActorType, type AnyDefinition, identityOf, type Placement } from '../definition.ts'
-import type { IpcPeer } from '../process/index.ts'
 import { decodeState, encodePatch, versioned } from '../state/index.ts'
 import { decodeValue, encodeValue } from '../values.ts'
 import { Offers, readOffer } from './iterables.ts'
@@ -17,22 +17,19 @@ import type {
   GiveRequest,
   LogRequest,
   OpenRequest,
+  SandboxNode,
   Traits,
   TurnReply,
   TurnRequest
 } from './messages.ts'
 
-const NODE = { actor: '', key: '' }
-/** Requests to the node have no deadline here, because the node applies its own. */
-const NO_DEADLINE = { deadline: Number.POSITIVE_INFINITY }
 /** The longest delay that a timer supports, and the default deadline of a stream. */
 const MAX_DEADLINE_MS = 2 ** 31 - 1
 
 /** Runs the actors of one bundle inside the sandbox process. */
 export class Hosted {
   readonly #types: Map<string, ActorType<any>>
-  readonly #peer: IpcPeer
-  readonly #self: string
+  readonly #peer: Peer<SandboxNode>
   readonly #instances = new Map<number, Instance>()
   readonly #byName = new Map<string, number>()
   readonly #explain: (error: unknown) => void
@@ -40,10 +37,9 @@ export class Hosted {
   readonly #offers = new Offers()
 
   /** @param exported - the exports of the bundle's module @throws InvalidParametersError if it exports no actor */
-  constructor(exported: Record<string, unknown>, peer: IpcPeer, self: string, explain: (error: unknown) => void = () => {}) {
+  constructor(exported: Record<string, unknown>, peer: Peer<SandboxNode>, explain: (error: unknown) => void = () => {}) {
     this.#explain = explain
     this.#peer = peer
-    this.#self = self
     this.#types = new Map(Object.values(exported).flatMap(value => (isActor(value) ? [[value.name, value]] : [])))
     if (this.#types.size === 0)
       throw new InvalidParametersError('the module exports no actor; add one, such as export const Counter = actor(…)')
@@ -158,7 +154,7 @@ export class Hosted {
   #effect(id: number, effect: Effect): void {
     const patch = effect.type === 'changed' || effect.type === 'keep' ? this.#patch(id) : undefined
     if (effect.type === 'changed' && patch === undefined) return
-    this.#peer.send({ type: 'notice', argument: { id, effect, patch } satisfies EffectRequest })
+    this.#peer.notify('effect', { id, effect, patch } satisfies EffectRequest)
   }
 
   /** Encodes the state changes since the previous patch. */
@@ -169,7 +165,7 @@ export class Hosted {
 
   #callable(id: number): Callable {
     const ask = (
-      what: string,
+      what: 'call' | 'stream' | 'subscribe',
       to: CallRequest['to'],
       method: string,
       argument: unknown,
@@ -261,8 +257,9 @@ export class Hosted {
     return instance
   }
 
-  #ask(what: string, argument: unknown, signal?: AbortSignal): Promise<any> {
-    return this.#peer.call(NODE, what, argument, this.#self, signal === undefined ? NO_DEADLINE : { ...NO_DEADLINE, signal })
+  /** Requests to the node have no deadline here, because the node applies its own. */
+  #ask(what: keyof SandboxNode['calls'], argument: unknown, signal?: AbortSignal): Promise<any> {
+    return this.#peer.call(what, argument, { signal, subject: `the call of ${what}` })
   }
 }
 

@@ -30,13 +30,19 @@ export interface Described {
   traits: Traits
 }
 
-/** The argument of the `init` message that a new process receives. */
+/** The argument of the `init` notice that a new process receives. */
 export interface SandboxInit {
   /** URL of the bundle. */
   bundle: string
   network: boolean
   /** The names under which the bundle's actors are deployed; empty while `mesh deploy` loads it to learn them. */
   names: string[]
+}
+
+/** What a node offers to a sandbox process. The arguments are `unknown`, because the node checks each of them before it uses it. */
+export interface SandboxNode {
+  calls: Record<'give' | 'log' | 'call' | 'stream' | 'subscribe' | 'next' | 'end', (request: unknown) => unknown>
+  notices: { ready(): void; effect(request: unknown): void }
 }
 
 /** Asks the process to create an activation. Later requests refer to it by `id`. */

@@ -1,18 +1,18 @@
 import { mkdirSync, mkdtempSync } from 'node:fs'
 import { setPriority } from 'node:os'
 import { join } from 'node:path'
-import { type Clock, type Logger, MalformedError, NotFoundError } from '../../../common/index.ts'
+import { type Clock, type Logger, NotFoundError } from '../../../common/index.ts'
+import type { Handlers } from '../../../ipc/index.ts'
 import type { Effect } from '../activation/index.ts'
 import { type Address, formatAddress } from '../address.ts'
 import type { Callable } from '../calls/index.ts'
 import { checkTrace, inTurn, outsideTurns, type TurnScope } from '../calls/index.ts'
-import type { IpcMessage } from '../process/index.ts'
 import { ProcessHost } from '../process/index.ts'
 import { decodeValue, encodeValue } from '../values.ts'
 import { checkCall, checkDescribed, checkEffect, checkGive, checkLog } from './checks.ts'
 import { Offers, readOffer } from './iterables.ts'
 import { launch } from './launch.ts'
-import type { CallRequest, Described, EffectRequest, LogRequest, SandboxInit } from './messages.ts'
+import type { CallRequest, Described, EffectRequest, LogRequest, SandboxInit, SandboxNode } from './messages.ts'
 import { removeScratch } from './scratch.ts'
 import { CHECK_INTERVAL_MS, defaultLimits, type Limits, type Usage, usageOf, Watchdog } from './watchdog.ts'
 
@@ -101,8 +101,7 @@ export class Sandbox {
       argument: () => ({ bundle: bundle.url, network: this.limits.network, names: options.names ?? [] }) satisfies SandboxInit,
       clock,
       logger,
-      route: (call, signal) => this.#serve(call, signal),
-      onNotice: argument => this.#applyEffect(argument),
+      handlers: { calls: this.#calls(), notices: { effect: (request: unknown) => this.#applyEffect(request) } },
       onLine: text => options.onLine(undefined, 'info', text),
       onExit: reason => this.#exited(reason)
     })
@@ -216,45 +215,37 @@ export class Sandbox {
     }
   }
 
-  async #serve({ method, argument }: Extract<IpcMessage, { type: 'call' }>, signal: AbortSignal): Promise<unknown> {
-    switch (method) {
-      case 'give': {
-        const { id, turn, item } = checkGive(argument)
+  #calls(): Handlers<SandboxNode>['calls'] {
+    return {
+      give: async request => {
+        const { id, turn, item } = checkGive(request)
         return (await this.#guests.get(id)?.give(turn, item)) ?? false
-      }
-      case 'log': {
-        const { id, level, text } = checkLog(argument)
+      },
+      log: request => {
+        const { id, level, text } = checkLog(request)
         this.#options.onLine(id === undefined ? undefined : this.#guests.get(id)?.address, level, text)
-        return null
-      }
-      case 'call': {
-        const call = this.#checked(argument)
+      },
+      call: async (request, { signal }) => {
+        const call = this.#checked(request)
         const { to, idempotent, deadline } = call
         const value = decodeValue(call.argument, 'argument')
         const options = { signal, deadline, ...(idempotent === true ? { idempotent } : {}), ...this.#inputOf(call) }
         return encodeValue(await this.#onBehalfOf(call, callable => callable.call(to, call.method, value, options)), 'result')
-      }
-      case 'stream': {
-        const call = this.#checked(argument)
+      },
+      stream: request => {
+        const call = this.#checked(request)
         const { to, deadline } = call
         const value = decodeValue(call.argument, 'argument')
         const options = { deadline, ...this.#inputOf(call) }
-        return this.#offers.add(
-          this.#onBehalfOf(call, callable => callable.stream(to, call.method, value, options)),
-          call.id,
-          call.argument.byteLength
-        )
-      }
-      case 'subscribe': {
-        const call = this.#checked(argument)
+        const items = this.#onBehalfOf(call, callable => callable.stream(to, call.method, value, options))
+        return this.#offers.add(items, call.id, call.argument.byteLength)
+      },
+      subscribe: async (request, { signal }) => {
+        const call = this.#checked(request)
         return this.#offers.add(await this.#onBehalfOf(call, callable => callable.subscribe(call.to, call.method, { signal })), call.id)
-      }
-      case 'next':
-        return await this.#offers.next(argument)
-      case 'end':
-        return await this.#offers.end(argument)
-      default:
-        throw new MalformedError(`unknown request ${method.slice(0, 80)} from a deployed actor`)
+      },
+      next: offer => this.#offers.next(offer),
+      end: offer => this.#offers.end(offer)
     }
   }
 

@@ -31,5 +31,5 @@ export {
   validate,
   versioned
 } from './schema.ts'
-export { decodeFields, fieldsOf, MAX_STATE, StateTracker } from './state-tracker.ts'
+export { decodeFields, fieldsOf, MAX_ENCODED_STATE, MAX_STATE, StateTracker } from './state-tracker.ts'
 export { isTimer, listTimers, nextTimer, splitTimers, type TimerChange, Timers, type TimerTurn } from './timers.ts'

@@ -3,7 +3,7 @@ import { decodeValue, encodeValue } from '../values.ts'
 
 /**
  * Format version of patches, and so of everything that is built from them: logs, snapshots and passivated states. It is the fourth
- * element of a patch. Release 0.1.0 neither writes nor reads that element.
+ * element of a patch. A patch with three elements is version 1.
  */
 const PATCH_FORMAT = 1
 

@@ -4,6 +4,8 @@ import type { Patch, PersistentState } from './patches.ts'
 
 /** The largest persistent state, in bytes. Larger data belongs in several actors or in files. */
 export const MAX_STATE = 32 * 1024 * 1024
+/** The largest state that a node receives. Timers and the encoding add to the size of the fields. */
+export const MAX_ENCODED_STATE = 2 * MAX_STATE
 
 /**
  * The persistent state of one activation, field by field as it was last committed. Changes are found by comparing encoded bytes, so

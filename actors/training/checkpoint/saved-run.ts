@@ -49,7 +49,7 @@ export interface SavedRun {
   founders?: number
   /** For an asynchronous job, the samples trained so far, expressed in steps of the initial world size (see `stepsTaken`). */
   taken?: number
-  /** The loss of the run's first batch, which divergence is measured against. Release 0.1.0 does not write it. */
+  /** The loss of the run's first batch, which divergence is measured against. */
   initialLoss?: number
   /** Only a run in float16 has it. */
   lossScale?: LossScaleState
@@ -59,9 +59,9 @@ export interface SavedRun {
   /** The digest of the dataset. */
   data?: string
   dataUri?: string
-  /** What the files of the dataset contained. Release 0.2.0 does not write it. */
+  /** What the files of the dataset contained. */
   contents?: DataContents
-  /** The result of `preprocessingDigests` for the dataset. Release 0.1.0 does not write it. */
+  /** The result of `preprocessingDigests` for the dataset. */
   preprocessing?: Record<string, string>
 }
 

@@ -83,3 +83,8 @@ export function bucketCollective<Bucket extends { from: number }>(
     }
   }
 }
+
+/** Prefixes a transfer's id with its generation, so that a channel can cancel all transfers of a generation at once. */
+export function transferName(generation: number, id: string): string {
+  return `${generation}:${id}`
+}

@@ -6,6 +6,8 @@ import { algorithmNamed, reductionShapeOf } from './schedules.ts'
 
 /** Runs a strategy's state machine. It passes the strategy's allreduces to collectives and all other effects to an executor. */
 export class StrategyRunner {
+  /** While this is set, `deliver` only queues an event and calls it. Whoever set it takes the {@link effects}. */
+  onQueued: (() => void) | undefined
   readonly #strategy: ExchangeStrategy<any>
   readonly #state: unknown
   readonly #backend: CollectiveBackend
@@ -30,23 +32,39 @@ export class StrategyRunner {
   deliver(event: StrategyEvent): void {
     if (event.type === 'freeze') this.#queue.length = 0
     this.#queue.push(event)
+    if (this.onQueued === undefined) this.flush()
+    else this.onQueued()
+  }
+
+  /** Whether any event waits to be handled. */
+  get pending(): boolean {
+    return this.#queue.length > 0
+  }
+
+  /** Handles the events that wait, and passes their effects to the executor. */
+  flush(): void {
+    for (const effect of this.effects()) this.#executor.execute(effect)
+  }
+
+  /** Handles the events that wait, and yields their effects. The caller must run each effect before it takes the next. */
+  *effects(): Generator<ExecutorEffect> {
     if (this.#running) return
     this.#running = true
     try {
-      for (let next = this.#queue.shift(); next !== undefined; next = this.#queue.shift()) this.#handle(next)
+      for (let next = this.#queue.shift(); next !== undefined; next = this.#queue.shift()) yield* this.#handle(next)
     } finally {
       this.#running = false
     }
   }
 
-  #handle(event: StrategyEvent): void {
+  *#handle(event: StrategyEvent): Generator<ExecutorEffect> {
     if (event.type === 'group' || event.type === 'freeze') this.#collectives.clear()
     if (event.type === 'group') this.#createCollectives(event.group, event.step)
     if (event.type === 'landed' || event.type === 'sent') {
       for (const collective of this.#collectives.values()) if (collective.transferred?.(event.id)) return
     }
     for (const effect of this.#strategy.step(this.#state, event, this.#executor.env())) {
-      if (effect.type !== 'allreduce') this.#executor.execute(effect)
+      if (effect.type !== 'allreduce') yield effect
       else {
         const collective = this.#collectives.get(effect.id)
         invariant(collective !== undefined, 'a strategy asks only for allreduces that it has declared')

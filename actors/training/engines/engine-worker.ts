@@ -1,12 +1,11 @@
 /** The worker thread of the ONNX engine. It owns the ONNX Runtime sessions. */
 import os from 'node:os'
-import { parentPort, workerData } from 'node:worker_threads'
+import { CrashedError } from '../../../common/index.ts'
+import { connectToParent, type Peer } from '../../../ipc/index.ts'
 import { type FloatsForThread, fromThread } from '../trainer/arenas.ts'
-import type { Outcome } from './engine.ts'
-import { type GraphRunner, openRunner, type RunnerInit, usesDevice } from './onnx-runner.ts'
-import type { ThreadCall, ThreadReply, ThreadRequest } from './onnx-thread.ts'
-
-const reply = (message: ThreadReply): void => parentPort!.postMessage(message)
+import { engineError, withoutInternals } from './engine-error.ts'
+import { type GraphBatch, type GraphRunner, openRunner, type RunnerInit, usesDevice } from './onnx-runner.ts'
+import type { EngineParent, EngineThread, Reply } from './onnx-thread.ts'
 
 try {
   // On Linux this lowers the priority of this thread only, so that the main threads, which do the networking, get a core promptly.
@@ -15,55 +14,51 @@ try {
   // Some sandboxes forbid changing the priority. Training still works, but step times vary more.
 }
 
-const given = workerData as RunnerInit<FloatsForThread>
-const init: RunnerInit = {
-  ...given,
-  parameters: fromThread(given.parameters),
-  gradients: fromThread(given.gradients),
-  optimizer: given.optimizer && { ...given.optimizer, state: fromThread(given.optimizer.state) },
-  warn: message => reply({ type: 'warning', message })
-}
-// The device's runner builds graphs, whose modules a trainer on a CPU need not load here.
-const runner: GraphRunner = usesDevice(init.provider) ? new (await import('./device/runner.ts')).DeviceRunner(init) : await openRunner(init)
-/** Receives the answer to the allreduce that the current step waits for. */
-let onSummed = (_sum?: Float32Array | Float64Array) => {}
+let init: RunnerInit
+let runner: GraphRunner
 
-async function allreduce(id: number, values: Float32Array | Float64Array): Promise<void> {
-  const sum = await new Promise<Float32Array | Float64Array | undefined>(resolve => {
-    onSummed = resolve
-    reply({ type: 'allreduce', id, values })
-  })
-  if (sum === undefined) throw new Error('the allreduce failed')
-  values.set(sum)
-}
+const messageOf = (error: unknown): string => (error instanceof Error ? error.message : String(error))
+const samples = ({ count }: GraphBatch): string => `${count} sample${count === 1 ? '' : 's'}`
 
-/** Passes a call to the runner at once, which runs its calls in order. */
-async function perform(id: number, call: ThreadCall): Promise<Outcome | undefined> {
-  switch (call.type) {
-    case 'step':
-      return await runner.forwardBackward(call.batch, {
-        ...call.options,
-        onReady: from => reply({ type: 'ready', id, from }),
-        allreduce: call.sums ? values => allreduce(id, values) : undefined
-      })
-    case 'evaluate':
-      return await runner.forward(call.batch, call.parameters ?? init.parameters, call)
-    case 'update':
-      return void (await runner.resident!.update(call.update))
-    case 'download':
-    case 'invalidate':
-      return void (await runner.resident![call.type](call.arena))
-    case 'close':
-      return void (await runner.close())
+async function open(given: RunnerInit<FloatsForThread>): Promise<void> {
+  try {
+    init = {
+      ...given,
+      parameters: fromThread(given.parameters),
+      gradients: fromThread(given.gradients),
+      optimizer: given.optimizer && { ...given.optimizer, state: fromThread(given.optimizer.state) },
+      warn: message => parent.notify('warning', message)
+    }
+    // The device's runner builds graphs, whose modules a trainer on a CPU need not load here.
+    runner = usesDevice(init.provider) ? new (await import('./device/runner.ts')).DeviceRunner(init) : await openRunner(init)
+  } catch (error) {
+    throw new CrashedError(`the engine's thread failed: ${withoutInternals(messageOf(error))}`)
   }
 }
 
-parentPort!.on('message', (request: ThreadRequest) => {
-  if (request.type === 'summed') return onSummed(request.values)
-  const { id } = request
-  perform(id, request).then(
-    outcome => reply({ type: 'done', id, outcome, copied: runner.copied }),
-    error => reply({ type: 'failed', id, message: error instanceof Error ? error.message : String(error) })
-  )
+/** Passes a call to the runner at once, which runs its calls in order. @param subject - describes the call in an error message */
+async function perform<Result>(subject: string, call: () => Result | Promise<Result>): Promise<Reply<Result>> {
+  try {
+    return { result: await call(), copied: runner.copied }
+  } catch (error) {
+    throw engineError(messageOf(error), subject)
+  }
+}
+
+const parent: Peer<EngineParent, EngineThread> = connectToParent<EngineParent, EngineThread>({
+  calls: {
+    open,
+    step({ step, batch, options, sums }) {
+      const onReady = (from: number) => parent.notify('ready', { step, from })
+      const allreduce = async (values: Float32Array | Float64Array) => values.set(await parent.call('allreduce', { step, values }))
+      const settings = { ...options, onReady, allreduce: sums ? allreduce : undefined }
+      return perform(`a training batch of ${samples(batch)}`, () => runner.forwardBackward(batch, settings))
+    },
+    evaluate: ({ batch, parameters = init.parameters, unchanged }) =>
+      perform(`an evaluation batch of ${samples(batch)}`, () => runner.forward(batch, parameters, { unchanged })),
+    update: update => perform('an optimizer step', () => runner.resident!.update(update)),
+    download: arena => perform(`a copy of the ${arena} arena`, () => runner.resident!.download(arena)),
+    invalidate: arena => perform(`a change of the ${arena} arena`, () => runner.resident!.invalidate(arena)),
+    close: () => perform('its profile', () => runner.close())
+  }
 })
-reply({ type: 'open' })

@@ -1,7 +1,6 @@
-/** Checks `--precision` and `--deterministic` against a job's strategy and a trainer's device. See docs/train/precision.md. */
+/** Checks `--precision` against a trainer's device. See docs/train/precision.md. */
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { JobSpec } from '../service-types.ts'
-import { strategyNamed } from '../strategies/index.ts'
 
 /**
  * Checks that the ONNX engine can train in a job's precision on an execution provider.
@@ -16,21 +15,4 @@ export function checkPrecision({ precision }: Pick<JobSpec, 'precision'>, provid
   }
   if (precision !== 'fp16' || provider !== 'cpu') return []
   return ['this trainer runs on a CPU and computes in float32, because --precision fp16 applies only to GPUs']
-}
-
-/** @throws InvalidParametersError if a job asks for the same bits in every run, but its result depends on timing */
-export function checkDeterministic(spec: Pick<JobSpec, 'deterministic' | 'strategy' | 'strategyOptions'>): void {
-  if (!spec.deterministic) return
-  const strategy = strategyNamed(spec.strategy)
-  if (!strategy.synchronous) {
-    throw new InvalidParametersError(
-      `--deterministic requires a synchronous strategy, but the result of ${spec.strategy} depends on when updates arrive; ` +
-        'remove the flag, or choose a strategy such as allreduce or local-sgd'
-    )
-  }
-  if ((strategy.backups?.(strategy.create(spec.strategyOptions ?? {})) ?? 0) > 0) {
-    throw new InvalidParametersError(
-      '--deterministic cannot be combined with --backup-workers, because a step uses the batches of the fastest trainers; choose one'
-    )
-  }
 }

@@ -1,123 +1,117 @@
-import { Worker } from 'node:worker_threads'
 import { CrashedError } from '../../../common/index.ts'
+import { ChildThread } from '../../../ipc/index.ts'
 import type { ParameterLayout } from '../../../models/index.ts'
 import { moduleUrl, startOf } from '../../runtime/index.ts'
-import { forThread } from '../trainer/arenas.ts'
+import { type FloatsForThread, forThread } from '../trainer/arenas.ts'
 import type { Engine, Outcome, ResidentArena, ResidentUpdate, StepOptions } from './engine.ts'
-import { engineError, withoutInternals } from './engine-error.ts'
 import { type GraphBatch, type GraphRunner, type RunnerInit, usesDevice } from './onnx-runner.ts'
 
-/** What the engine's thread is asked to do. An evaluation without `parameters` uses the arena. */
-export type ThreadCall =
-  | { type: 'step'; batch: GraphBatch; options: Omit<StepOptions, 'onReady' | 'allreduce'>; sums: boolean }
-  | { type: 'evaluate'; batch: GraphBatch; parameters?: Float32Array; unchanged: boolean }
-  | { type: 'update'; update: ResidentUpdate }
-  | { type: 'download' | 'invalidate'; arena: ResidentArena }
-  | { type: 'close' }
+/** The result of a call, and the bytes that have been copied to and from the device so far. */
+export interface Reply<Result = void> {
+  result: Result
+  copied: Engine['copied']
+}
 
-/** `summed` answers an `allreduce`. It has no values if that failed. */
-export type ThreadRequest = (ThreadCall & { id: number }) | { type: 'summed'; values?: Float32Array | Float64Array }
+/** What the engine's thread offers. */
+export interface EngineThread {
+  calls: {
+    open(init: RunnerInit<FloatsForThread>): void
+    step(request: { step: number; batch: GraphBatch; options: Omit<StepOptions, 'onReady' | 'allreduce'>; sums: boolean }): Reply<Outcome>
+    /** An evaluation without `parameters` uses the arena. */
+    evaluate(request: { batch: GraphBatch; parameters?: Float32Array; unchanged: boolean }): Reply<Outcome>
+    update(update: ResidentUpdate): Reply
+    download(arena: ResidentArena): Reply
+    invalidate(arena: ResidentArena): Reply
+    close(): Reply
+  }
+}
 
-export type ThreadReply =
-  | { type: 'open' }
-  | { type: 'warning'; message: string }
-  | { type: 'ready'; id: number; from: number }
-  | { type: 'allreduce'; id: number; values: Float32Array | Float64Array }
-  | { type: 'done'; id: number; outcome: Outcome | undefined; copied: Engine['copied'] }
-  | { type: 'failed'; id: number; message: string }
+/** What the thread may ask of its parent. `step` is the number of the request that it is computing. */
+export interface EngineParent {
+  calls: { allreduce(request: { step: number; values: Float32Array | Float64Array }): Float32Array | Float64Array }
+  notices: { ready(bucket: { step: number; from: number }): void; warning(message: string): void }
+}
 
-interface Waiting extends PromiseWithResolvers<Outcome | undefined>, Pick<StepOptions, 'onReady' | 'allreduce'> {
-  /** Describes the call in an error message. */
-  subject: string
-  /** The error of its `allreduce`, which the call then fails with. */
+interface PendingStep extends Pick<StepOptions, 'onReady' | 'allreduce'> {
+  /** The error of its `allreduce`, which the step then fails with. */
   cause?: unknown
 }
 
 /** Runs a training graph in a worker thread, because a session's `run()` blocks the calling thread. */
 export async function startThread({ warn, ...init }: RunnerInit): Promise<GraphRunner> {
   // The fillers of a loaded model hold all its weights, which the thread does not need a copy of.
-  const bare = ({ total, parameters }: ParameterLayout) => ({ total, parameters: parameters.map(({ filler: _, ...place }) => place) })
+  const bare = ({ total, parameters }: ParameterLayout) =>
+    ({ total, parameters: parameters.map(({ filler: _, ...place }) => place) }) as ParameterLayout
   const graph = { ...init.graph, layout: bare(init.graph.layout), state: bare(init.graph.state) }
   const optimizer = usesDevice(init.provider) && init.optimizer ? { ...init.optimizer, state: forThread(init.optimizer.state) } : undefined
-  const workerData = { ...init, graph, optimizer, parameters: forThread(init.parameters), gradients: forThread(init.gradients) }
-  const worker = new Worker(startOf(moduleUrl(import.meta.url, './engine-worker')), { workerData })
-  const pending = new Map<number, Waiting>()
   const copied = usesDevice(init.provider) ? { toDevice: 0, fromDevice: 0 } : undefined
-  const ready = Promise.withResolvers<void>()
-  let failure: CrashedError | undefined
-  let sequence = 0
+  const steps = new Map<number, PendingStep>()
+  let lastStep = 0
+  let lastEvaluated: WeakRef<Float32Array> | undefined
 
-  const fail = (error: CrashedError) => {
-    failure ??= error
-    ready.reject(error)
-    for (const p of pending.values()) p.reject(error)
-    pending.clear()
-  }
-  const post = (request: ThreadRequest, transfer: ArrayBuffer[] = []) => worker.postMessage(request, transfer)
-  const sum = async (waiting: Waiting, values: Float32Array | Float64Array) => {
+  const allreduce = async ({ step, values }: { step: number; values: Float32Array | Float64Array }) => {
+    const pending = steps.get(step)!
     try {
-      await waiting.allreduce?.(values)
-      post({ type: 'summed', values })
+      await pending.allreduce?.(values)
+      return values
     } catch (error) {
-      waiting.cause = error
-      post({ type: 'summed' })
+      pending.cause = error
+      throw error
     }
   }
-  worker.on('message', (reply: ThreadReply) => {
-    if (reply.type === 'open') return ready.resolve()
-    if (reply.type === 'warning') return warn?.(reply.message)
-    const waiting = pending.get(reply.id)
-    if (waiting === undefined) return
-    if (reply.type === 'ready') return waiting.onReady?.(reply.from)
-    if (reply.type === 'allreduce') return void sum(waiting, reply.values)
-    pending.delete(reply.id)
-    if (reply.type === 'failed') return waiting.reject(waiting.cause ?? engineError(reply.message, waiting.subject))
-    if (copied !== undefined) Object.assign(copied, reply.copied)
-    waiting.resolve(reply.outcome)
+  const request = { ...init, graph, optimizer, parameters: forThread(init.parameters), gradients: forThread(init.gradients) }
+  const thread = new ChildThread<EngineThread, EngineParent>(startOf(moduleUrl(import.meta.url, './engine-worker')), {
+    name: "the engine's thread",
+    handlers: {
+      calls: { allreduce },
+      notices: { ready: ({ step, from }) => steps.get(step)?.onReady?.(from), warning: message => warn?.(message) }
+    }
   })
-  worker.on('error', error => {
-    fail(new CrashedError(`the engine's thread failed: ${withoutInternals(error instanceof Error ? error.message : String(error))}`))
+  await thread.call('open', request).catch(async error => {
+    await thread.stop()
+    throw error
   })
-  worker.on('exit', code => fail(new CrashedError(`the engine's thread exited with code ${code}`)))
-  await ready.promise
 
-  const ask = (call: ThreadCall, subject: string, callbacks?: Pick<StepOptions, 'onReady' | 'allreduce'>) => {
-    if (failure !== undefined) return Promise.reject(failure)
-    const waiting = Promise.withResolvers<Outcome | undefined>()
-    pending.set(++sequence, { ...waiting, ...callbacks, subject })
-    const buffers = 'batch' in call ? Object.values(call.batch.feeds).map(({ data }) => data.buffer as ArrayBuffer) : []
-    post({ ...call, id: sequence }, buffers)
-    return waiting.promise
+  const resultOf = <Result>(reply: Reply<Result>): Result => {
+    if (copied !== undefined) Object.assign(copied, reply.copied)
+    return reply.result
   }
-  const samples = ({ count }: GraphBatch) => `${count} sample${count === 1 ? '' : 's'}`
-  let lastEvaluated: WeakRef<Float32Array> | undefined
+  const buffersOf = ({ feeds }: GraphBatch) => Object.values(feeds).map(({ data }) => data.buffer as ArrayBuffer)
+  let closing: Promise<void> | undefined
+  const close = async () => {
+    try {
+      if (init.profile !== undefined && thread.failure === undefined) await thread.call('close', undefined)
+    } finally {
+      await thread.stop(new CrashedError('the engine is closed'))
+    }
+  }
   return {
     copied,
     resident: optimizer && {
-      update: async update => void (await ask({ type: 'update', update }, 'an optimizer step')),
-      download: async arena => void (await ask({ type: 'download', arena }, `a copy of the ${arena} arena`)),
+      update: update => thread.call('update', update).then(resultOf),
+      download: arena => thread.call('download', arena).then(resultOf),
       // It fails only if the thread has ended, which the next call reports.
-      invalidate: arena => void ask({ type: 'invalidate', arena }, `a change of the ${arena} arena`).catch(() => {})
+      invalidate: arena => void thread.call('invalidate', arena).then(resultOf, () => {})
     },
-    forwardBackward(batch, { onReady, allreduce, ...options } = {}) {
-      const call = { type: 'step', batch, options, sums: allreduce !== undefined } as const
-      return ask(call, `a training batch of ${samples(batch)}`, { onReady, allreduce }) as Promise<Outcome>
+    async forwardBackward(batch, { onReady, allreduce, ...options } = {}) {
+      const step = ++lastStep
+      const pending: PendingStep = { onReady, allreduce }
+      steps.set(step, pending)
+      try {
+        return resultOf(await thread.call('step', { step, batch, options, sums: allreduce !== undefined }, { transfer: buffersOf(batch) }))
+      } catch (error) {
+        throw pending.cause ?? error
+      } finally {
+        steps.delete(step)
+      }
     },
     forward(batch, parameters, options) {
       // Two evaluations can alternate, and the thread keeps only the last parameters.
       const unchanged = options?.unchanged === true && lastEvaluated?.deref() === parameters
       lastEvaluated = new WeakRef(parameters)
-      const call = { type: 'evaluate', batch, parameters: parameters === init.parameters ? undefined : parameters, unchanged } as const
-      return ask(call, `an evaluation batch of ${samples(batch)}`) as Promise<Outcome>
+      const request = { batch, parameters: parameters === init.parameters ? undefined : parameters, unchanged }
+      return thread.call('evaluate', request, { transfer: buffersOf(batch) }).then(resultOf)
     },
-    async close() {
-      const profiled = init.profile !== undefined && failure === undefined ? ask({ type: 'close' }, 'its profile') : undefined
-      failure ??= new CrashedError('the engine is closed')
-      try {
-        await profiled
-      } finally {
-        await worker.terminate()
-      }
-    }
+    close: () => (closing ??= close())
   }
 }

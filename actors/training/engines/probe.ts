@@ -1,10 +1,9 @@
-import { fork } from 'node:child_process'
-import { once } from 'node:events'
 import { text } from 'node:stream/consumers'
-import { type Logger, UnreachableError } from '../../../common/index.ts'
+import { DeadlineError, type Logger, UnreachableError } from '../../../common/index.ts'
+import { ForkedProcess } from '../../../ipc/index.ts'
 import type { Device } from '../../../mesh/index.ts'
 import { exportModel, layers, parameterLayout } from '../../../models/index.ts'
-import { childArgs, moduleUrl, startOf } from '../../runtime/index.ts'
+import { moduleUrl, startOf } from '../../runtime/index.ts'
 import * as ort from '../onnx-runtime.ts'
 import type { JobSpec } from '../service-types.ts'
 import type { Placement } from './profile.ts'
@@ -38,6 +37,11 @@ export interface TrialResult {
 export interface ProbeReply {
   result?: TrialResult
   problem?: string
+}
+
+/** What the probe process offers. It runs a training trial, or one small session if it gets only a provider's name. */
+export interface ProbeProcess {
+  calls: { probe(request: Trial | string): ProbeReply }
 }
 
 /**
@@ -75,36 +79,36 @@ export function pinnedTo({ kind, uuid }: Pick<Device, 'kind' | 'uuid'>): Record<
  * @returns a one-line reason for the failure, or undefined on success
  */
 export async function tryProvider(name: string, env: Record<string, string> = {}): Promise<string | undefined> {
-  return (await inProbeProcess([name], env, PROBE_TIMEOUT_MS)).problem
+  return (await inProbeProcess(name, env, PROBE_TIMEOUT_MS)).problem
 }
 
 /** Trains a model for a few steps in a child process. A crash or a hang of the provider is returned as a problem. */
-export async function tryTraining({ provider, ...trial }: Trial, env: Record<string, string> = {}): Promise<ProbeReply> {
-  return await inProbeProcess([provider, JSON.stringify(trial)], env, TRIAL_TIMEOUT_MS)
+export async function tryTraining(trial: Trial, env: Record<string, string> = {}): Promise<ProbeReply> {
+  return await inProbeProcess(trial, env, TRIAL_TIMEOUT_MS)
 }
 
-async function inProbeProcess(args: string[], env: Record<string, string>, timeoutMs: number): Promise<ProbeReply> {
-  const probe = startOf(moduleUrl(import.meta.url, './probe-process'))
-  const execArgv = childArgs()
-  const child = fork(probe, args, {
-    ...(execArgv && { execArgv }),
-    timeout: timeoutMs,
-    killSignal: 'SIGKILL',
-    serialization: 'advanced',
-    stdio: ['ignore', 'ignore', 'pipe', 'ipc'],
-    env: { ...process.env, ...env }
+async function inProbeProcess(request: Trial | string, env: Record<string, string>, timeoutMs: number): Promise<ProbeReply> {
+  const name = 'the probe process'
+  const child = new ForkedProcess<ProbeProcess>(startOf(moduleUrl(import.meta.url, '../probe/probe-process')), {
+    name,
+    env,
+    stderr: 'pipe'
   })
-  let reply: ProbeReply | undefined
-  child.on('message', (message: ProbeReply) => {
-    reply = message
-  })
-  const [stderr, [code, signal]] = await Promise.all([text(child.stderr!), once(child, 'close')])
-  if (reply !== undefined) return reply.problem === undefined ? reply : { problem: reply.problem.slice(0, MAX_PROBLEM_LENGTH) }
-  if (child.killed) return { problem: `the probe process did not finish within ${timeoutMs / 1000} s` }
-  // Drivers print harmless warnings when they start, which would be mistaken for the cause.
-  const lastWords = stderr.split('\n').findLast(line => line.trim() !== '' && !line.startsWith('Warning: '))
-  const ending = `the probe process ${signal === null ? `exited with code ${code}` : `crashed with ${signal}`}`
-  return { problem: (lastWords === undefined ? ending : `${ending}: ${lastWords.trim()}`).slice(0, MAX_PROBLEM_LENGTH) }
+  const stderr = text(child.process.stderr!)
+  try {
+    const reply = await child.call('probe', request, { timeoutMs })
+    return reply.problem === undefined ? reply : { problem: reply.problem.slice(0, MAX_PROBLEM_LENGTH) }
+  } catch (error) {
+    if (error instanceof DeadlineError) return { problem: `${name} did not finish within ${timeoutMs / 1000} s` }
+    if (child.exit === undefined) throw error
+    const { code, signal } = child.exit
+    // Drivers print harmless warnings when they start, which would be mistaken for the cause.
+    const lastWords = (await stderr).split('\n').findLast(line => line.trim() !== '' && !line.startsWith('Warning: '))
+    const ending = `${name} ${signal === null ? `exited with code ${code}` : `crashed with ${signal}`}`
+    return { problem: (lastWords === undefined ? ending : `${ending}: ${lastWords.trim()}`).slice(0, MAX_PROBLEM_LENGTH) }
+  } finally {
+    await child.stop()
+  }
 }
 
 /** Runs one small session in this process. The graph includes a convolution, because the CUDA provider loads cuDNN only for those. */

@@ -1,49 +1,49 @@
-import type { JobSpec } from '../service-types.ts'
 import { type StrategyTraits, traitsOf } from '../strategies/index.ts'
-import { MIN_SHARE } from '../trainer/loops/split-planner.ts'
-import { rangeSizeOf, samplesPerStep } from './records.ts'
+import { type BatchSize, type ResolvedSpec, rangeSizeOf, samplesPerStep, samplesPerTrainer } from './spec.ts'
 
+/** A trainer gets at least this many samples, so that its speed stays known and batch normalization has a variance to work with. */
+export const MIN_SHARE = 2
 /** The largest evaluation batch. A larger one would delay the training step that waits behind it. */
 const MAX_EVALUATION_BATCH = 256
 /** An evaluation batch holds at most this many training batches, so that a large model does not run out of memory. */
 const TRAINING_BATCHES_PER_EVALUATION_BATCH = 4
 
 /** The number of samples that a trainer evaluates at once. */
-export function evaluationBatchSize({ batch, globalBatch, maxBatch }: Pick<JobSpec, 'batch' | 'globalBatch' | 'maxBatch'>): number {
-  return Math.min(MAX_EVALUATION_BATCH, TRAINING_BATCHES_PER_EVALUATION_BATCH * (maxBatch ?? globalBatch ?? batch!))
+export function evaluationBatchSize(spec: ResolvedSpec): number {
+  const batch = spec.globalBatch ?? spec.batch
+  return Math.min(MAX_EVALUATION_BATCH, TRAINING_BATCHES_PER_EVALUATION_BATCH * (spec.maxBatch ?? batch))
 }
 
 /** The most samples that a trainer of a balanced job computes at once. By default, it needs no more memory than with an even split. */
-export function microBatchLimit(spec: Pick<JobSpec, 'globalBatch' | 'maxBatch' | 'accumulate'>, trainers: number): number {
-  const { globalBatch, maxBatch, accumulate = 1 } = spec
+export function microBatchLimit(spec: BatchSize & Pick<ResolvedSpec, 'maxBatch'>, trainers: number): number {
+  const { maxBatch, accumulate } = spec
   if (maxBatch !== undefined && accumulate === 1) return maxBatch
-  return Math.min(maxBatch ?? Number.POSITIVE_INFINITY, Math.ceil(globalBatch! / (trainers * accumulate)))
+  return Math.min(maxBatch ?? Number.POSITIVE_INFINITY, Math.ceil(samplesPerStep(spec, trainers) / (trainers * accumulate)))
 }
 
 /** Some of the batch sizes that only an unequal split produces: the largest, its neighbour and the smallest. */
-export function balancedBatchSizes(spec: JobSpec, trainers: number): number[] {
-  const largest = Math.min(microBatchLimit(spec, trainers), spec.globalBatch!)
+export function balancedBatchSizes(spec: ResolvedSpec, trainers: number): number[] {
+  const largest = Math.min(microBatchLimit(spec, trainers), samplesPerStep(spec, trainers))
   return [...new Set([largest, largest - 1, MIN_SHARE])].filter(size => size >= MIN_SHARE && size <= largest)
 }
 
 /** The distinct sizes of the batches that evaluate a test set of `count` samples. */
-export function evaluationBatchSizes(spec: JobSpec, count: number): number[] {
+export function evaluationBatchSizes(spec: ResolvedSpec, count: number): number[] {
   return chunkSizes(Math.min(count, spec.evaluateSamples ?? count), evaluationBatchSize(spec))
 }
 
 /** The distinct sizes of the batches that reach the model when `trainers` trainers train on `count` samples, the full batch first. */
-export function trainingBatchSizes(spec: JobSpec, trainers: number, count: number, strategy = traitsOf(spec)): number[] {
+export function trainingBatchSizes(spec: ResolvedSpec, trainers: number, count: number, strategy = traitsOf(spec)): number[] {
   const steps = possibleStepSizes(spec, trainers, count, strategy)
-  const piecesOf = (samples: number): number =>
-    spec.balance ? Math.ceil(samples / microBatchLimit(spec, trainers)) : (spec.accumulate ?? 1)
+  const piecesOf = (samples: number): number => (spec.balance ? Math.ceil(samples / microBatchLimit(spec, trainers)) : spec.accumulate)
   return [...new Set(steps.flatMap(samples => shareSizes(samples, piecesOf(samples))))]
 }
 
 /** The distinct numbers of samples that one trainer has in a step. */
-function possibleStepSizes(spec: JobSpec, trainers: number, count: number, strategy: StrategyTraits): number[] {
-  const own = samplesPerStep(spec) ?? Math.ceil(spec.globalBatch! / trainers)
+function possibleStepSizes(spec: ResolvedSpec, trainers: number, count: number, strategy: StrategyTraits): number[] {
+  const own = samplesPerTrainer(spec, trainers)
   if (!strategy.synchronous) return chunkSizes(count, rangeSizeOf(spec)).flatMap(range => chunkSizes(range, own))
-  const total = spec.globalBatch ?? own * trainers
+  const total = samplesPerStep(spec, trainers)
   // A job that ends within its first epoch never reaches the short last batch.
   const reached = spec.resume === undefined ? Math.min(count, (spec.steps ?? count) * total) : count
   if (strategy.backups > 0) return chunkSizes(reached, own)

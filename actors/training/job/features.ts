@@ -6,9 +6,9 @@
 import { isSafetensors } from '../model/file-name.ts'
 import { type OptimizerSpec, optimizerNames, schedulePolicies, scheduleSettings, settingsOf } from '../optimizers/index.ts'
 import { isPlugin, PLUGINS_FEATURE, pluginsOf } from '../plugins/references.ts'
-import type { JobSpec } from '../service-types.ts'
 import { strategies } from '../strategies/index.ts'
-import { jobSpecSchema } from './records.ts'
+import { jobSpecSchema, storedSpec } from './records.ts'
+import type { JobSpec } from './spec.ts'
 
 const named = (kind: string, names: string): string[] => names.split(' ').map(name => `${kind}:${name}`)
 const withSettings = (name: string, settings: readonly string[]): string[] => [name, ...settings.map(setting => `${name}.${setting}`)]
@@ -85,7 +85,7 @@ export function supportedFeatures(): string[] {
 export function requiredFeatures(spec: JobSpec): string[] {
   const { policy, warmUp: _, ...settings } = spec.schedule
   return beyondBaseline([
-    ...givenKeys(spec).map(field => `field:${field}`),
+    ...givenKeys(storedSpec(spec)).map(field => `field:${field}`),
     ...(isPlugin(spec.strategy) ? [] : [`strategy:${spec.strategy}`]),
     ...(pluginsOf(spec).length > 0 ? [PLUGINS_FEATURE] : []),
     ...(spec.engine === undefined ? [] : [`engine:${spec.engine}`]),

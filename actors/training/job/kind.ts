@@ -4,15 +4,16 @@ import type { JobKind } from '../../jobs/index.ts'
 import { readManifest, resumePointOf } from '../checkpoint/saved-run.ts'
 import { pinnedTo } from '../engines/probe.ts'
 import { pythonIsMissing } from '../engines/pytorch/interpreter.ts'
-import { PYTORCH_ENGINE, withPytorchEngine } from '../engines/pytorch/names.ts'
+import { PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import { resumeFlags, withResumeAdvice } from '../failure-message.ts'
 import { isPlugin, PLUGINS_FEATURE, pluginsOf } from '../plugins/references.ts'
 import type { SharedData } from '../shared-data/shared-data.ts'
 import { strategyNamed } from '../strategies/index.ts'
 import { Trainer, type TrainerInit } from '../trainer/definition.ts'
+import { checkStrategy } from './checks.ts'
 import { requiredFeatures, supportedFeatures } from './features.ts'
 import { checkSpec, type JobRecord, jobRecord } from './records.ts'
-import { checkStrategy, prepareJob } from './submission.ts'
+import { prepareJob } from './submission.ts'
 
 /**
  * Returns the kind of job that trains a model.
@@ -52,7 +53,7 @@ export function trainingKind(
       }
     },
     parseSpec(input) {
-      const spec = checkSpec(withPytorchEngine(input))
+      const spec = checkSpec(input)
       checkPolicy(spec)
       // The strategy of a job with plug-ins is checked when they are loaded.
       if (pluginsOf(spec).length === 0) checkStrategy(spec)

@@ -1,16 +1,19 @@
 // The specification and the record of a training job. The parts that all kinds of jobs share are in actors/jobs/records.ts.
+import { isDeepStrictEqual } from 'node:util'
 import { z } from 'zod'
-import { InvalidParametersError } from '../../../common/index.ts'
-import { specShape, withoutImplied } from '../../../common/options/index.ts'
+import { checkFormatVersion, InvalidParametersError, MalformedError } from '../../../common/index.ts'
+import { specDefaults, specShape } from '../../../common/options/index.ts'
 import { withOptions } from '../../../datasets/locations.ts'
-import { blockSchema, jobRecordCodec, jobRecordFields, parseSpec } from '../../jobs/records.ts'
+import { blockSchema, type Codec, jobRecordCodec, jobRecordFields, parseSpec } from '../../jobs/records.ts'
+import { parseModelReference } from '../model/reference.ts'
 import { parseOptimizer, parseSchedule } from '../optimizers/index.ts'
-import type { JobSpec } from '../service-types.ts'
 import { jobOptions } from './options/index.ts'
+import { EXPLICIT_FIELDS, type JobSpec, type ResolvedSpec, resolveSpec } from './spec.ts'
 
 const declared = specShape(z, jobOptions)
 const positive = z.int().positive()
 const count = z.int().nonnegative()
+const digest = z.string().max(128)
 
 /** Wraps another module's parser as a schema that reports the parser's own error message. */
 function parsed<T>(parse: (value: unknown) => T) {
@@ -38,11 +41,9 @@ export const jobSpecSchema = z.strictObject({
 })
 
 /** Validates a job specification and fills in its defaults. @throws InvalidParametersError that names the first invalid field */
-export function checkSpec(input: unknown): JobSpec {
-  const spec = withoutImplied(jobOptions, parseSpec(jobSpecSchema, input))
-  if ((spec.batch === undefined) === (spec.globalBatch === undefined)) {
-    throw new InvalidParametersError('give exactly one of batch (per trainer) and globalBatch (all trainers together)')
-  }
+export function checkSpec(input: unknown): ResolvedSpec {
+  const given = parseSpec(jobSpecSchema, input)
+  const spec = resolveSpec({ ...given, engine: given.engine ?? parseModelReference(given.model).implied?.engine })
   if (spec.lora === undefined && (spec.loraAlpha ?? spec.loraTargets) !== undefined) {
     throw new InvalidParametersError('--lora-alpha and --lora-target need --lora RANK')
   }
@@ -54,19 +55,6 @@ export function checkSpec(input: unknown): JobSpec {
   return spec.ignoreLabel === undefined ? spec : { ...spec, data: withOptions(spec.data, [['ignore-label', String(spec.ignoreLabel)]]) }
 }
 
-/** Returns the samples per step of one trainer, or undefined if the job sets `globalBatch` instead of `batch`. */
-export function samplesPerStep({ batch, accumulate = 1 }: Pick<JobSpec, 'batch' | 'accumulate'>): number | undefined {
-  return batch === undefined ? undefined : batch * accumulate
-}
-
-/** The batches per range of an asynchronous job's sample ledger. A crash loses or repeats at most one range per trainer. */
-const RANGE_BATCHES = 4
-
-/** Returns the number of samples in one range of an asynchronous job's sample ledger. */
-export function rangeSizeOf(spec: Pick<JobSpec, 'batch' | 'globalBatch' | 'accumulate'>): number {
-  return spec.globalBatch ?? samplesPerStep(spec)! * RANGE_BATCHES
-}
-
 const fingerprintSchema = z.object({
   count,
   testCount: count,
@@ -74,16 +62,26 @@ const fingerprintSchema = z.object({
   classes: positive,
   positions: positive.optional(),
   targets: z.boolean().optional(),
-  digest: z.string().max(128)
+  digest
 })
 
 /** The limit on the number of files that make up a model. */
 const MAX_MODEL_FILES = 16
 
+/**
+ * The version of the specifications that this release resolves. It rises when a field changes its meaning or its default, and
+ * {@link jobRecord} must then translate the older ones. A new field needs only its feature (see features.ts).
+ */
+export const SPEC_VERSION = 1
+
 const jobRecordSchema = z.object({
   ...jobRecordFields,
+  /** The {@link SPEC_VERSION} of the submitting node. Releases up to 0.2.0 neither write nor read it. */
+  specVersion: positive.optional(),
   spec: jobSpecSchema as z.ZodType<JobSpec>,
   fingerprint: fingerprintSchema,
+  /** The `preprocessingDigests` of the data, with which each trainer compares its own. Releases up to 0.2.0 do not write them. */
+  preprocessing: z.object({ columns: digest, scaling: digest, classes: digest }).optional(),
   /** Whether the run was resumed with a test split that may contain its earlier training samples. */
   isResplit: z.boolean().optional(),
   /** The files of the checkpoint to start from. At first only the submitter holds them. */
@@ -95,6 +93,33 @@ const jobRecordSchema = z.object({
 })
 
 /** A submitted training job. */
-export type JobRecord = z.infer<typeof jobRecordSchema>
+export type JobRecord = Omit<z.infer<typeof jobRecordSchema>, 'spec'> & { spec: ResolvedSpec }
 
-export const jobRecord = jobRecordCodec(jobRecordSchema)
+/** The fields with a default that release 0.2.0 knows. */
+const ALWAYS_STORED: readonly string[] = [...EXPLICIT_FIELDS, 'accumulate', 'priority', 'slice']
+
+/** Leaves out the newer fields that have their defaults, because a node refuses a specification with a field that it does not know. */
+export function storedSpec(spec: JobSpec): JobSpec {
+  const defaults: Record<string, unknown> = specDefaults(jobOptions)
+  const stored = { ...spec }
+  for (const key of Object.keys(defaults) as (keyof JobSpec)[]) {
+    if (!ALWAYS_STORED.includes(key) && isDeepStrictEqual(spec[key], defaults[key])) delete stored[key]
+  }
+  return stored
+}
+
+const storedRecord = jobRecordCodec(jobRecordSchema)
+
+/** Converts between records and their stored form. Decoding completes the specifications of older releases, which may lack defaults. */
+export const jobRecord: Codec<JobRecord> = {
+  encode: record => storedRecord.encode({ ...record, spec: storedSpec(record.spec) }),
+  decode(bytes) {
+    const record = storedRecord.decode(bytes)
+    checkFormatVersion(`the specification of job ${record.job}`, record.specVersion, SPEC_VERSION)
+    try {
+      return { ...record, spec: resolveSpec(record.spec) }
+    } catch (cause) {
+      throw new MalformedError(`job record, spec: ${(cause as Error).message}`, { cause })
+    }
+  }
+}

@@ -3,9 +3,8 @@ import { InvalidParametersError } from '../../../common/index.ts'
 import type { DataChange } from '../../../datasets/index.ts'
 import { decodeLedger } from '../../jobs/ledger/index.ts'
 import type { SavedRun } from '../checkpoint/saved-run.ts'
-import type { JobSpec } from '../service-types.ts'
 import { traitsOf } from '../strategies/index.ts'
-import { rangeSizeOf } from './records.ts'
+import { type ResolvedSpec, rangeSizeOf } from './spec.ts'
 
 /** The point from which a job resumes. */
 export type ResumePoint = Pick<SavedRun, 'progress' | 'ledger' | 'taken'>
@@ -44,7 +43,7 @@ export function manifestAtEpochStart(text: string, saved: ResumePoint): string {
 export function checkResumePoint(
   path: string,
   saved: SavedRun,
-  spec: JobSpec,
+  spec: ResolvedSpec,
   change?: DataChange,
   { synchronous } = traitsOf(spec)
 ): void {

@@ -1,4 +1,4 @@
-import { type GroupLayout, type Matrix, topK } from '../plugins/api.ts'
+import { type GroupLayout, type Matrix, topK } from '../toolkit/api.ts'
 import { cosineTransform } from './dct.ts'
 import { packBits, quantize, unpackBits } from './quantization.ts'
 

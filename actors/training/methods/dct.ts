@@ -1,4 +1,4 @@
-import { matmul } from '../plugins/api.ts'
+import { matmul } from '../toolkit/api.ts'
 
 const bases = new Map<number, Float32Array>()
 

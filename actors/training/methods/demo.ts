@@ -6,7 +6,7 @@ import {
   numberOption,
   type Range,
   type StrategyEffect
-} from '../plugins/api.ts'
+} from '../toolkit/api.ts'
 import { type ChunkSettings, UNQUANTIZED } from './chunk-codec.ts'
 import { checkSparseOptionNames, SparseGather } from './sparse-gather.ts'
 

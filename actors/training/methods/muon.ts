@@ -1,4 +1,4 @@
-import { integerPower, matmul, matricesOf, type OptimizerPlugin, type SegmentUpdate, segmentOptimizer } from '../plugins/api.ts'
+import { integerPower, matmul, matricesOf, type OptimizerPlugin, type SegmentUpdate, segmentOptimizer } from '../toolkit/api.ts'
 
 /** The coefficients of the polynomial a·s + b·s³ + c·s⁵, which one Newton–Schulz iteration applies to each singular value s. */
 const [A, B, C] = [3.4445, -4.775, 2.0315]

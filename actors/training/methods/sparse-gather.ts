@@ -7,7 +7,7 @@ import {
   rankedTrainers,
   type StrategyEffect,
   type StrategyOptions
-} from '../plugins/api.ts'
+} from '../toolkit/api.ts'
 import { ChunkCodec, type ChunkSettings } from './chunk-codec.ts'
 
 /** Like `checkOptionNames`, for a strategy that uses a {@link SparseGather}. @throws InvalidParametersError */

@@ -9,7 +9,7 @@ import {
   type Range,
   type StrategyEffect,
   type StrategyOptions
-} from '../plugins/api.ts'
+} from '../toolkit/api.ts'
 import { type ChunkSettings, UNQUANTIZED } from './chunk-codec.ts'
 import { roundHalfEven } from './quantization.ts'
 import { checkSparseOptionNames, SparseGather } from './sparse-gather.ts'

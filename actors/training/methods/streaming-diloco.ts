@@ -17,7 +17,7 @@ import {
   reducerSizes,
   type StrategyEffect,
   type StrategyOptions
-} from '../plugins/api.ts'
+} from '../toolkit/api.ts'
 
 const NAME = 'streaming-diloco'
 

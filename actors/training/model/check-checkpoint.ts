@@ -67,7 +67,7 @@ function checkOptional({ folder, hasWeights }: CheckpointRequest, tensors: Tenso
   return [`${problem}, so it starts from ${hasWeights ? 'the values in --weights' : 'its initial values'}`]
 }
 
-/** Release 0.1.0 kept writing checkpoints after a run had diverged. */
+/** A stored checkpoint may come from a run that had already diverged. */
 async function checkFinite(path: string, file: SafetensorsFile): Promise<void> {
   for (const name of file.tensors.keys()) {
     for await (const { values } of file.chunks(name)) {

@@ -44,7 +44,7 @@ export async function collectModel(
 /** Returns the options for {@link ModelSource.collect}. */
 function collectOptions(spec: ModelContext['spec'] & Partial<Pick<JobSpec, 'resume' | 'optimizer'>>): CollectOptions {
   const { weights, resume, freeze } = spec
-  // A source looks at the checkpoint and the patterns to recognize a run of release 0.1.0, which had none of these settings.
+  // A source looks at the checkpoint and the patterns to choose version 1 of its reader, which has none of these settings.
   const isNewer = isSafetensors(weights) || (spec.replaceHead ?? spec.lora) !== undefined
   const patterns = [...(freeze ?? []), ...(spec.optimizer?.groups ?? []).map(group => group.parameters)]
   return { weights: isSafetensors(weights) ? undefined : weights, freeze, ...(!isNewer && { resume, patterns }) }

@@ -4,17 +4,15 @@
  *
  * @example
  * const folder = 'state/jobs/0a1b/model'
- * const fileNames = await prepareModel(context, folder)
  * const { graph, training } = await openModel(context, folder)
  */
+
+export { planTrial } from '../job/prepare/trial.ts'
 export { checkModel, modelData, modelNotes, modelSettings } from './check.ts'
 export { type CheckpointRequest, checkShapes } from './check-checkpoint.ts'
 export { modelFileName } from './file-name.ts'
 export { describeData } from './inputs.ts'
 export { type LabelEncoder, labelsFor } from './labels.ts'
 export { openModel, sourceOf } from './open.ts'
-export { type PrepareOptions, prepareModel } from './prepare.ts'
-export { isSnapshot, type SnapshotRequest } from './restore.ts'
 export type { ModelContext, OpenedModel, TrainedState } from './source.ts'
-export { planTrial, type Trial } from './trial.ts'
 export { readNamedWeights } from './weights.ts'

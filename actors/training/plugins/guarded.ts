@@ -2,9 +2,9 @@
 import { GradmeshError } from '../../../common/index.ts'
 import type { Codec } from '../compression/codecs.ts'
 import type { ExchangeStrategy, StrategyEffect } from '../exchange/strategy.ts'
-import type { OptimizerPlugin } from '../optimizers/plugin.ts'
 import { type ArithmeticEffect, isArithmetic } from '../strategies/arithmetic.ts'
 import type { Optimizer } from '../toolkit/optimizer.ts'
+import type { OptimizerPlugin } from '../toolkit/optimizer-plugin.ts'
 import { firstLine, type Guard } from './guard.ts'
 
 /** The type of each member that an object must have. `count` is an integer of at least 0. */

@@ -6,6 +6,7 @@ import { z } from 'zod'
 import { type Logger, MalformedError, NotFoundError, rendezvousOrder, UnreachableError } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import { decodeOrUndefined } from '../../jobs/records.ts'
+import { download, fromAnyHolder } from '../../runtime/index.ts'
 
 /** Returns a signed block. */
 export const BLOCK_PROTOCOL = '/gradmesh/data-block/1.0.0'
@@ -17,7 +18,6 @@ const PEERS_TO_ASK = 6
 const HAVE_TIMEOUT_MS = 1000
 /** Asking the peers costs more than fetching a block below this size from the submitter. */
 const MIN_PEER_BYTES = 64 * 1024
-const BLOCK_TIMEOUT_MS = 60_000
 /** How long to wait for a node that has a block, such as a submitter that restarts. */
 const UNAVAILABLE_TIMEOUT_MS = 120_000
 const RETRY_DELAY_MS = 500
@@ -130,17 +130,16 @@ export class BlockFetcher {
       const reply = await this.#mesh.request(peer, HAVE_PROTOCOL, request, options).catch(() => undefined)
       return reply?.[0] === 1 ? peer : undefined
     }
-    for (const answer of [...others].map(has)) {
-      const peer = await answer
-      if (peer === undefined) continue
-      try {
-        return await this.#from(peer, wanted)
-      } catch (error) {
-        const level = error instanceof MalformedError ? 'warn' : 'debug'
-        this.#logger[level](`cannot get a block of ${wanted.displayName} from ${peer}: ${(error as Error).message}`)
-      }
+    async function* holders(): AsyncGenerator<string> {
+      for await (const peer of [...others].map(has)) if (peer !== undefined) yield peer
     }
-    return undefined
+    const onError = (error: Error, peer: string): void => {
+      const level = error instanceof MalformedError ? 'warn' : 'debug'
+      this.#logger[level](`cannot get a block of ${wanted.displayName} from ${peer}: ${error.message}`)
+    }
+    const missing = new NotFoundError(`no peer has a block of ${wanted.displayName}`)
+    // If no peer delivers the block, the submitter is asked.
+    return await fromAnyHolder(holders(), peer => this.#from(peer, wanted), { missing, onError }).catch(() => undefined)
   }
 
   async #from(peer: string, { request, key, submitter }: WantedBlock): Promise<Uint8Array> {
@@ -150,8 +149,7 @@ export class BlockFetcher {
     this.#windows.set(name, window)
     const signed = await window(async () => {
       const started = performance.now()
-      const signal = AbortSignal.any([this.#closed, AbortSignal.timeout(BLOCK_TIMEOUT_MS)])
-      for await (const reply of this.#mesh.stream(peer, BLOCK_PROTOCOL, encode(request), { signal })) {
+      for await (const reply of download(this.#mesh, peer, BLOCK_PROTOCOL, encode(request), { signal: this.#closed })) {
         const slow = performance.now() - started > TARGET_LATENCY_MS
         window.concurrency = slow ? Math.ceil(window.concurrency / 2) : Math.min(MAX_BLOCKS_IN_FLIGHT, window.concurrency + 1)
         return reply

@@ -17,9 +17,9 @@ import {
   sharedKey
 } from '../../../datasets/storage/shared/index.ts'
 import { writeAtomically } from '../../../disk/index.ts'
-import type { AgentContext, LocalJob } from '../../jobs/index.ts'
-import { nodesSupporting } from '../../jobs/index.ts'
+import { type AgentContext, type LocalJob, nodesSupporting } from '../../jobs/index.ts'
 import { decodeOrUndefined } from '../../jobs/records.ts'
+import { sharedFetch } from '../../runtime/index.ts'
 import { BLOCK_PROTOCOL, BlockFetcher, type BlockRequest, dataOf, HAVE_PROTOCOL, requestSchema, signBlock } from './block-fetcher.ts'
 
 /** The manifest that a submission on this node wrote. No peer can create it, so it proves that this node's user asked to share. */
@@ -88,7 +88,7 @@ export class SharedData implements SharedDataProvider {
     const job = this.#liveJob(id)
     const manifest = this.#manifestOf(job)
     const local = this.#isOwn(job)
-    if (!local && !existsSync(manifest)) await once(this.#manifests, id, () => this.#fetchManifest(job, manifest))
+    if (!local && !existsSync(manifest)) await sharedFetch(this.#manifests, id, () => this.#fetchManifest(job, manifest))
     return { manifest, submitter: job.record.submitter, local }
   }
 
@@ -97,7 +97,7 @@ export class SharedData implements SharedDataProvider {
     const { job, key, file } = await this.#resolve(request)
     const { node, fetcher } = this.#running
     const allPeers = (): string[] => nodesSupporting(node.mesh, job.record.requires)
-    const signed = await once(this.#blocks, key, async () => {
+    const signed = await sharedFetch(this.#blocks, key, async () => {
       const cached = await this.#cache.get(key)
       if (cached !== undefined) return cached
       const fetched = await fetcher.fetch({
@@ -191,11 +191,4 @@ function parseRequest(bytes: Uint8Array): BlockRequest {
   const request = requestSchema.safeParse(decodeOrUndefined(bytes))
   if (!request.success) throw new MalformedError('a request for shared data needs job, line and block')
   return request.data
-}
-
-/** Lets concurrent callers with the same key share one call of `create`. */
-function once<T>(running: Map<string, Promise<T>>, key: string, create: () => Promise<T>): Promise<T> {
-  const promise = running.get(key) ?? create().finally(() => running.delete(key))
-  running.set(key, promise)
-  return promise
 }

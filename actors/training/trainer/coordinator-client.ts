@@ -1,19 +1,12 @@
-import { setTimeout } from 'node:timers/promises'
 import { FencedError, type Logger, systemClock } from '../../../common/index.ts'
 import { STALL_TIMEOUT_MS, StalledError } from '../../../mesh/bulk/index.ts'
-import { scaledByLoad } from '../../../mesh/index.ts'
 import { Coordinator, type CoordinatorCalls, type HeartbeatReply } from '../../jobs/actors.ts'
 import { MAX_ENDPOINTS, MAX_REASON } from '../../jobs/records.ts'
+import { Heartbeats } from '../../jobs/worker-process/index.ts'
 import type { Handle, ProcessContext } from '../../runtime/index.ts'
 import type { TrainerInit } from './definition.ts'
 import { type Diagnosis, type JobPeer, PeerFaults } from './network/peer-faults.ts'
 import type { Peers } from './network/peers.ts'
-
-const HEARTBEAT_INTERVAL_MS = 500
-/** Heartbeats are more frequent while a trainer waits for the job to start or for a new generation, which the reply delivers. */
-const WAITING_HEARTBEAT_INTERVAL_MS = 100
-/** An overloaded machine sends fewer heartbeats, but still enough for a coordinator on an idle one. */
-const MAX_HEARTBEAT_INTERVAL_MS = 2000
 
 /** The part of a heartbeat that describes the training. */
 export type TrainingReport = Omit<Parameters<CoordinatorCalls['enrol']>[0], 'member'>
@@ -30,7 +23,7 @@ export interface CoordinatedTrainer {
 
 /** Sends a trainer's heartbeats and fault reports to the coordinator of its job. */
 export class CoordinatorClient {
-  readonly #context: ProcessContext<TrainerInit>
+  readonly heartbeats: Heartbeats
   readonly #coordinator: Handle<CoordinatorCalls>
   readonly #trainer: CoordinatedTrainer
   readonly #peers: Peers
@@ -38,11 +31,8 @@ export class CoordinatorClient {
   readonly #faults: PeerFaults
   /** The latest generation that this trainer has reported as unable to continue. */
   #brokenGeneration = 0
-  /** The coordinator's latest description of an asynchronous job. A reply omits what has not changed since `version`. */
-  lastReply: HeartbeatReply = {}
 
   constructor(context: ProcessContext<TrainerInit>, job: string, trainer: CoordinatedTrainer, peers: Peers, logger: Logger) {
-    this.#context = context
     this.#coordinator = context.at(Coordinator, job)
     this.#trainer = trainer
     this.#peers = peers
@@ -54,42 +44,26 @@ export class CoordinatorClient {
       peers: () => this.#otherTrainers(),
       requestEviction: diagnosis => this.#sendFaultReport(diagnosis)
     })
+    const member = { trainer: peers.self, node: context.self, slot: context.argument.slot }
+    this.heartbeats = new Heartbeats(this.#coordinator, {
+      isWaiting: () => trainer.waiting || this.#broken,
+      heartbeat: () => ({
+        member: { ...member, endpoints: peers.endpoint.endpoints().slice(0, MAX_ENDPOINTS) },
+        ...trainer.heartbeat(),
+        ...(this.#broken && { broken: true }),
+        probed: this.#faults.probationPassed
+      }),
+      onReply: (reply, update) => {
+        this.#faults.followProbation(update.probe)
+        trainer.heartbeatAnswered(reply)
+      },
+      onError: error => logger.debug(`a heartbeat to the coordinator failed: ${error.message}`)
+    })
   }
 
   /** Whether this trainer has reported that its current generation cannot continue. */
   get #broken(): boolean {
     return this.#brokenGeneration === this.#trainer.currentGroup()?.generation
-  }
-
-  /** Sends heartbeats until the process exits. */
-  async sendHeartbeats(): Promise<never> {
-    for (;;) {
-      await this.sendHeartbeat()
-      const intervalMs = this.#trainer.waiting || this.#broken ? WAITING_HEARTBEAT_INTERVAL_MS : HEARTBEAT_INTERVAL_MS
-      await setTimeout(Math.min(MAX_HEARTBEAT_INTERVAL_MS, scaledByLoad(intervalMs)))
-    }
-  }
-
-  async sendHeartbeat(): Promise<void> {
-    const { self: trainer, endpoint } = this.#peers
-    const { self: node, argument } = this.#context
-    const { version } = this.lastReply
-    try {
-      const heartbeat = {
-        member: { trainer, node, slot: argument.slot, endpoints: endpoint.endpoints().slice(0, MAX_ENDPOINTS) },
-        ...this.#trainer.heartbeat(),
-        ...(this.#broken && { broken: true }),
-        ...(version !== undefined && { version }),
-        probed: this.#faults.probationPassed
-      }
-      const update = await this.#coordinator.call('enrol', heartbeat, { deadline: scaledByLoad(2000) })
-      this.#faults.followProbation(update.probe)
-      const reply = update.version === this.lastReply.version ? { ...this.lastReply, ...update } : update
-      if (reply.version !== undefined) this.lastReply = reply
-      this.#trainer.heartbeatAnswered(reply)
-    } catch (error) {
-      this.#logger.debug(`a heartbeat to the coordinator failed: ${error instanceof Error ? error.message : error}`)
-    }
   }
 
   /** Reports that this generation cannot continue, so that the coordinator forms another one. @param trainer - the peer involved */

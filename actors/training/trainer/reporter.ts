@@ -6,10 +6,10 @@ import type { CheckpointExtra } from '../checkpoint/saved-run.ts'
 import { isDivergence } from '../failure-message.ts'
 import type { JobEvent } from '../service-types.ts'
 import type { Evaluation } from './definition.ts'
-import { type EvaluatorCalls, evaluatorArgument, evaluatorOn } from './evaluator.ts'
 import type { Peers } from './network/peers.ts'
 import type { NodeClient } from './node-client.ts'
 import { writeCheckpoint } from './run/checkpoints.ts'
+import { type EvaluatorCalls, evaluatorArgument, evaluatorOn } from './run/evaluator.ts'
 import type { TrainingRun } from './run.ts'
 
 /** When more events than this wait to be sent to the node, the oldest are dropped. */

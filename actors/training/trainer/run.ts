@@ -1,7 +1,8 @@
 import { join } from 'node:path'
+import { isDeepStrictEqual } from 'node:util'
 import pLimit from 'p-limit'
 import { InvalidParametersError, MalformedError, systemClock } from '../../../common/index.ts'
-import { type DataFolders, type Dataset, type Loader, openLoader } from '../../../datasets/index.ts'
+import { type DataFolders, type Dataset, type Loader, openLoader, preprocessingDigests } from '../../../datasets/index.ts'
 import { type Progress, samplesOf } from '../../jobs/records.ts'
 import { startOf } from '../../runtime/index.ts'
 import { accumulate } from '../engines/accumulate.ts'
@@ -14,12 +15,12 @@ import type { JobRecord } from '../job/records.ts'
 import { pretrainedInputsOf } from '../model/pretrained-inputs.ts'
 import { matricesOf, strategyNamed } from '../strategies/index.ts'
 import { createArenas, initializeParameters, stateHash, TAIL, type TrainerArenas, tensorsOf } from './arenas.ts'
-import { OptimizerStep } from './optimizer-step.ts'
 import { BatchReader } from './run/batch-reader.ts'
 import { BestModel } from './run/best-model.ts'
 import { DeviceSync } from './run/device-sync.ts'
 import { DivergenceDetector } from './run/divergence.ts'
 import { LossScaler } from './run/loss-scaler.ts'
+import { OptimizerStep } from './run/optimizer-step.ts'
 import { Watchdog } from './run/watchdog.ts'
 
 /** Before a checkpoint is written, its loss is checked on this many samples. */
@@ -91,7 +92,7 @@ export class TrainingRun {
     this.#host = host
     this.device = new DeviceSync(engine, spec, this.watchdog)
     this.arenas = this.device.guard(host)
-    const outvoted = strategyNamed(spec.strategy).rounds === true && spec.strategyOptions?.['aggregate'] !== undefined
+    const outvoted = strategyNamed(spec.strategy).rounds === true && spec.strategyOptions['aggregate'] !== undefined
     this.divergence = new DivergenceDetector(tensorsOf(engine), outvoted)
     this.scaler = LossScaler.of(spec, engine, this.divergence)
   }
@@ -99,11 +100,11 @@ export class TrainingRun {
   /**
    * Opens the data, builds the model and starts the engine.
    *
-   * @throws MalformedError if the data differs from the data that the job was submitted with
+   * @throws MalformedError if the data or its preprocessing differs from what the job was submitted with
    * @throws NotFoundError if this node lacks the job's engine
    */
   static async open(init: RunInit): Promise<TrainingRun> {
-    const { spec, fingerprint } = init.job
+    const { spec, fingerprint, preprocessing } = init.job
     const { dataRoots, cache, cacheSize, shared, signal } = init
     if (spec.engine === PYTORCH_ENGINE && isOwnData(spec.data)) {
       return await TrainingRun.#start(init, new OwnDataLoader(await readOwnDataInfo(join(init.folder, 'model')), spec))
@@ -121,8 +122,17 @@ export class TrainingRun {
       epochs: spec.epochs
     })
     try {
-      if (await loader.dataset.matches(fingerprint.digest)) return await TrainingRun.#start(init, loader)
-      throw new MalformedError(`${spec.data} on this node differs from the data that the job was submitted with; make the copies identical`)
+      if (!(await loader.dataset.matches(fingerprint.digest))) {
+        throw new MalformedError(
+          `${spec.data} on this node differs from the data that the job was submitted with; make the copies identical`
+        )
+      }
+      if (preprocessing !== undefined && !isDeepStrictEqual(preprocessing, preprocessingDigests(loader.dataset))) {
+        throw new MalformedError(
+          `this node preprocesses ${spec.data} differently from the node that submitted the job; install the same release on both`
+        )
+      }
+      return await TrainingRun.#start(init, loader)
     } catch (error) {
       await loader.close()
       throw error
@@ -132,7 +142,7 @@ export class TrainingRun {
   static async #start(init: RunInit, loader: Loader): Promise<TrainingRun> {
     const { spec } = init.job
     const strategy = strategyNamed(spec.strategy)
-    const state = strategy.create(spec.strategyOptions ?? {})
+    const state = strategy.create(spec.strategyOptions)
     const definition = await engineNamed(spec.engine, init.engines)
     const engine = await definition.open({
       ...{ spec, data: loader.dataset, folder: join(init.folder, 'model'), mode: 'train' },
@@ -211,7 +221,7 @@ export class TrainingRun {
     onReady?: (from: number) => void,
     signal?: AbortSignal,
     allreduce?: StepOptions['allreduce'],
-    pieces = this.job.spec.accumulate ?? 1
+    pieces = this.job.spec.accumulate
   ): Promise<Outcome> {
     const sum: typeof allreduce = allreduce && (values => this.watchdog.exempt(allreduce(values)))
     // A model's own `Dataset` is read by the engine.

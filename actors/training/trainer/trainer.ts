@@ -4,11 +4,11 @@ import { nativeReport } from '../../../native/index.ts'
 import type { HeartbeatReply } from '../../jobs/actors.ts'
 import type { CheckpointRequest, FrozenState, LastCheckpoint, WorkerState } from '../../jobs/index.ts'
 import { groupRecord, type Progress } from '../../jobs/records.ts'
+import { RecentDelay } from '../../jobs/worker-process/index.ts'
 import type { ProcessContext } from '../../runtime/index.ts'
 import { readSavedRun, synchronousManifestFields } from '../checkpoint/saved-run.ts'
 import { type JobRecord, jobRecord } from '../job/records.ts'
 import { setMatmulThreads } from '../plugins/matmul.ts'
-import { RecentDelay } from '../recent-delay.ts'
 import { type ExchangeStrategy, strategyNamed } from '../strategies/index.ts'
 import { Activity } from './activity.ts'
 import { type CoordinatedTrainer, CoordinatorClient, type TrainingReport } from './coordinator-client.ts'
@@ -64,7 +64,7 @@ export class Trainer implements CoordinatedTrainer {
     peers.on('alone', () => this.#coordinator.reportUnreachable())
     peers.on('stall', peer => this.#coordinator.reportStall(peer))
     // The result of a failed job takes its step from the coordinator, which may have last heard of it many steps ago.
-    node.beforeJobFails = () => this.#coordinator.sendHeartbeat()
+    node.beforeJobFails = () => this.#coordinator.heartbeats.send()
     node.failed.addEventListener('abort', () => {
       this.#phase = 'failed'
       this.#generations.current?.end()
@@ -81,7 +81,7 @@ export class Trainer implements CoordinatedTrainer {
     await loadJobPlugins(record.spec, context.argument.folder, node)
     const network = await openEndpoint(context.argument, identity, node, logger)
     const trainer = new Trainer(context, record, node, new Peers(network.endpoint, identity.peer, logger), logger)
-    void trainer.#coordinator.sendHeartbeats()
+    void trainer.#coordinator.heartbeats.run()
     trainer.#load(context.argument, network, logger).catch(error => node.fail(error, trainer.#loaded ? 'restart' : 'elsewhere'))
     return trainer
   }
@@ -167,7 +167,7 @@ export class Trainer implements CoordinatedTrainer {
 
   currentGroup() {
     if (this.#strategy.synchronous) return this.#generations.latest
-    return { generation: GENERATION, members: this.#coordinator.lastReply.peers ?? [] }
+    return { generation: GENERATION, members: this.#coordinator.heartbeats.lastReply.peers ?? [] }
   }
 
   heartbeat(): TrainingReport {

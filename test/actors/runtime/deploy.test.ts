@@ -133,7 +133,7 @@ t.test('a holder that returns the wrong bundle is skipped, and a non-member neit
   const sealed = sealManifest(manifest, signer(a!.authority))
   const { version } = sealed
   await a!.store.put(sealed, new TextEncoder().encode('export const nothing = 1\n'))
-  await t.rejects(b!.delivery.obtain(version, { first: 'a' }), { name: 'MalformedError', message: /its code is/ })
+  await t.rejects(b!.delivery.obtain(version, { first: 'a' }), { name: 'MalformedError', message: /does not match the content id/ })
   t.same(b!.store.versions(), [], 'and nothing of it stays')
   await c!.store.put(sealed, code)
   await b!.delivery.obtain(version, { first: 'a' })

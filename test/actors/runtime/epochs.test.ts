@@ -8,6 +8,7 @@ import { encodeValue } from '../../../actors/runtime/values.ts'
 import { OverloadedError, silentLogger } from '../../../common/index.ts'
 import type { ProposeOptions } from '../../../mesh/agreement/index.ts'
 import { Meshes } from './meshes.ts'
+import { looping } from './persistent-counter.ts'
 
 const KIND = 'actor-epoch'
 const DAY = 86_400_000
@@ -58,16 +59,16 @@ t.test('the first live voter renews the records of fenced actors before they exp
   epochs.close()
 })
 
-t.test('a mesh at its limit of fenced actors refuses another until no node runs release 0.1.0', async t => {
+t.test('a mesh at its limit of fenced actors refuses another, unless it can be partitioned', async t => {
   const Counter = actor('counter', { state: z.object({ n: z.number().default(0) }), calls: { add: ({ state }) => ++state.n } })
+  const Looping = looping(() => {})
   const meshes = await Meshes.of(t, ['a'])
   const { runtime, mesh } = meshes.node('a')
-  runtime.register(Counter)
+  for (const type of [Counter, Looping]) runtime.register(type)
   t.equal(await runtime.at(Counter, 'first').call('add'), 1)
   for (let i = 1; i < MAX_FENCED; i++) mesh.records.put(KIND, `other/${i}`, recordOf(['a']))
-  await t.rejects(runtime.at(Counter, 'one more').call('add'), OverloadedError)
+  await t.rejects(runtime.at(Looping, 'one more').call('get'), OverloadedError)
   t.equal(await runtime.at(Counter, 'first').call('add'), 2)
-  mesh.publishCapabilities({ features: [] })
   t.equal(await runtime.at(Counter, 'one more').call('add'), 1)
 })
 

@@ -1,4 +1,4 @@
-// Every format that the runtime stores is checked by its reader: data of release 0.1.0 opens, and data of a newer format is refused.
+// Every format that the runtime stores is checked by its reader: data without a version opens, and data of a newer format is refused.
 import { decode, encode } from '@ipld/dag-cbor'
 import t from 'tap'
 import { contentId } from '../../../actors/runtime/content.ts'
@@ -35,7 +35,7 @@ t.test('the policy and deployment records, which are never overwritten when they
   const { records } = mesh
   const raise = (kind: string, key: string) => {
     const record = decode(records.get(kind, key)!.payload) as object
-    t.notOk('format' in record, 'release 0.1.0 rejects unknown keys')
+    t.notOk('format' in record, 'version 1 has no such key')
     records.put(kind, key, encode({ ...record, format: 2 }))
   }
   writePolicy(records, { memory: 512 })

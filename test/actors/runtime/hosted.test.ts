@@ -3,48 +3,39 @@ import t, { type Test } from 'tap'
 import { z } from 'zod'
 import { Activation } from '../../../actors/runtime/activation/activation.ts'
 import { type ActorType, actor, event } from '../../../actors/runtime/index.ts'
-import { type IpcMessage, IpcPeer, type IpcPort } from '../../../actors/runtime/process/index.ts'
 import { SandboxBehaviour } from '../../../actors/runtime/sandbox/behaviour.ts'
 import { checkEffect } from '../../../actors/runtime/sandbox/checks.ts'
 import { Hosted } from '../../../actors/runtime/sandbox/hosted.ts'
 import { Offers } from '../../../actors/runtime/sandbox/iterables.ts'
+import type { SandboxNode } from '../../../actors/runtime/sandbox/messages.ts'
 import type { Guest, Sandbox } from '../../../actors/runtime/sandbox/sandbox.ts'
 import type { Patch } from '../../../actors/runtime/state/index.ts'
 import { decodeValue } from '../../../actors/runtime/values.ts'
 import { NotFoundError, silentLogger, TooLargeError } from '../../../common/index.ts'
+import { Peer } from '../../../ipc/index.ts'
+import { portPair } from '../../ipc/ports.ts'
 import { until } from './meshes.ts'
-
-/** One end of a pipe. Data that is sent together arrives together. */
-function pipeTo(hear: (message: IpcMessage) => void): IpcPort {
-  const sent: IpcMessage[] = []
-  const arrive = () => {
-    for (const message of sent.splice(0)) hear(message)
-  }
-  return { connected: true, send: message => void (sent.push(message) === 1 && setImmediate(arrive)), listen: () => {} }
-}
 
 /** Creates an activation of a deployed actor. @param kept - the fields of its state, as they are committed */
 function deployed(t: Test, type: ActorType<any>, { fenced = true, kept = new Map<string, unknown>() } = {}) {
   const offers = new Offers()
   let guest: Guest
-  const inner: IpcPeer = new IpcPeer(
-    pipeTo(message => {
-      if (message.type !== 'notice') return outer.receive(message)
-      try {
-        const { effect, patch } = checkEffect(message.argument)
-        guest.effect(effect, patch)
-      } catch (error) {
-        guest.refused(error as Error)
-      }
-    }),
-    call => code.serve(call.method, call.argument)
-  )
-  const outer = new IpcPeer(
-    pipeTo(message => inner.receive(message)),
-    // Streams from other actors end immediately.
-    async ({ method, argument }) => (method === 'stream' ? 1 : method === 'next' && argument !== 1 ? offers.next(argument) : undefined)
-  )
-  const code = new Hosted({ type }, inner, 'a')
+  const effect = (request: unknown) => {
+    try {
+      const { effect, patch } = checkEffect(request)
+      guest.effect(effect, patch)
+    } catch (error) {
+      guest.refused(error as Error)
+    }
+  }
+  const [near, far] = portPair()
+  const serve = ({ method, argument }: { method: string; argument: unknown }) => code.serve(method, argument)
+  const code: Hosted = new Hosted({ type }, new Peer<SandboxNode>(far, { calls: { serve } }))
+  const nothing = () => {}
+  // Streams from other actors end immediately.
+  const next = (offer: number) => (offer === 1 ? undefined : offers.next(offer))
+  const calls = { stream: () => 1, next, end: nothing, give: nothing, log: nothing }
+  const outer = new Peer<{ calls: { serve: typeof serve } }>(near, { calls, notices: { effect } })
   const sandbox = {
     pid: 1,
     enter: (entered: Guest) => {
@@ -52,7 +43,7 @@ function deployed(t: Test, type: ActorType<any>, { fenced = true, kept = new Map
       return 1
     },
     leave: () => {},
-    ask: (method: string, argument: unknown) => outer.call({ actor: '', key: '' }, method, argument, 'a', { deadline: 30_000 }),
+    ask: (method: string, argument: unknown) => outer.call('serve', { method, argument }, { timeoutMs: 30_000 }),
     offer: (items: AsyncIterable<unknown>, owner: number) => offers.add(items, owner),
     withdraw: (offer: number) => void offers.end(offer)
   } as unknown as Sandbox

@@ -79,7 +79,7 @@ export class Meshes {
   static async of(
     t: Test,
     peers: string[],
-    init: (peer: string) => Partial<RuntimeInit & Pick<Capabilities, 'devices' | 'labels' | 'features'>> = () => ({})
+    init: (peer: string) => Partial<RuntimeInit & Pick<Capabilities, 'devices' | 'labels'>> = () => ({})
   ) {
     const meshes = new Meshes()
     // The runtime's timers do not keep the process alive. In a real node, its sockets do.
@@ -169,7 +169,7 @@ export class Meshes {
       .sort()
   }
 
-  #declare(peer: string, init: Partial<Pick<Capabilities, 'devices' | 'labels' | 'features'>>): void {
+  #declare(peer: string, init: Partial<Pick<Capabilities, 'devices' | 'labels'>>): void {
     this.#nodes.set(peer, {
       peer,
       up: false,
@@ -180,7 +180,7 @@ export class Meshes {
       boards: new Set(),
       records: new Map(),
       recordListeners: new Map(),
-      capabilities: { peer, devices: init.devices ?? [], fabrics: [], labels: init.labels ?? {}, features: init.features, free: [] },
+      capabilities: { peer, devices: init.devices ?? [], fabrics: [], labels: init.labels ?? {}, free: [] },
       store: memoryStore(),
       registers: new Map()
     } as unknown as Inner)
@@ -226,7 +226,6 @@ export class Meshes {
       alive: () => this.#alive(peer),
       members: () => [...this.#nodes.keys()].map(p => ({ peer: p, state: this.#alive(peer).includes(p) ? 'alive' : 'dead' }) as Member),
       missing: () => [],
-      refuseFirstRelease: () => {},
       onMembers: callback => {
         node.members.add(callback)
         return () => node.members.delete(callback)

@@ -11,15 +11,24 @@ t.jobs = 8
 
 const ALWAYS = { partitionFrom: 0 }
 
-/** Creates nodes that would use partitions if they did not look like nodes of release 0.1.0. */
-async function oldMesh(t: Test, peers = 'abc') {
-  const meshes = await Meshes.of(t, [...peers], () => ALWAYS)
+/** Creates nodes whose actors get their own records until the test calls `partition`, which stands for a mesh that has grown. */
+async function growingMesh(t: Test, peers = 'abc') {
+  let threshold = Number.POSITIVE_INFINITY
+  // The nodes copy their options, so the threshold is an object that converts to its current value.
+  const partitionFrom = { valueOf: () => threshold } as number
+  const meshes = await Meshes.of(t, [...peers], () => ({ partitionFrom }))
   for (const runtime of meshes.runtimes) runtime.register(Counter)
-  return meshes
-}
-
-function upgrade(meshes: Meshes, peers = 'abc'): void {
-  for (const peer of peers) meshes.node(peer).mesh.publishCapabilities({ features: [] })
+  const partition = () => {
+    threshold = 0
+  }
+  /** Returns a key whose partition will belong to `peer`. */
+  const keyInPartitionOn = (peer: string): string => {
+    partition()
+    const key = keyOn(meshes.node('a').runtime, 'counter', peer)
+    threshold = Number.POSITIVE_INFINITY
+    return key
+  }
+  return { meshes, partition, keyInPartitionOn }
 }
 
 function recordOf(meshes: Meshes, peer: string, name: string) {
@@ -27,17 +36,16 @@ function recordOf(meshes: Meshes, peer: string, name: string) {
   return record && decodeRecord(record.payload)
 }
 
-t.test('actors migrate with their state and timers once the last node is upgraded, and callers do not notice', async t => {
-  const meshes = await oldMesh(t)
+t.test('actors migrate with their state and timers once they are numerous, and callers do not notice', async t => {
+  const { meshes, partition } = await growingMesh(t)
   const { runtime } = meshes.node('a')
   const keys = Array.from({ length: 30 }, (_, i) => `k${i}`)
   for (const [i, key] of keys.entries()) await runtime.at(Counter, key).call('add', i)
   const [busy, timed] = [runtime.at(Counter, 'busy'), runtime.at(Counter, 'timed')]
   await timed.call('soon', 3_600_000)
-  upgrade(meshes, 'ab')
   const epoch = await busy.call('epoch')
-  t.equal(epoch, 1, 'one node of 0.1.0 is enough to prevent partitions')
-  upgrade(meshes, 'c')
+  t.equal(epoch, 1, 'the actor has its own record')
+  partition()
   let added = 0
   await until('all actors to migrate', async () => {
     if ((await busy.call('add', 1)) !== ++added) t.fail(`increment ${added} has another result`)
@@ -58,11 +66,8 @@ for (const [step, marker, times] of [
 ] as const) {
   for (const remote of [false, true]) {
     t.test(`the state survives if the migrating node dies when it has ${step} on ${remote ? 'another node' : 'itself'}`, async t => {
-      const meshes = await oldMesh(t)
-      const keys = Array.from({ length: 100 }, (_, i) => `k${i}`)
-      upgrade(meshes)
-      const key = keys.find(key => meshes.node('a').runtime.owner('counter', key) === 'b')!
-      meshes.node('c').mesh.publishCapabilities({ features: undefined })
+      const { meshes, partition, keyInPartitionOn } = await growingMesh(t)
+      const key = keyInPartitionOn('b')
       await meshes.node('a').runtime.at(Counter, key).call('add', 41)
       let killed = false
       const { store } = meshes.node(remote ? 'c' : 'b')
@@ -75,7 +80,7 @@ for (const [step, marker, times] of [
         killed = true
         meshes.kill('b')
       }
-      upgrade(meshes)
+      partition()
       await until('the node to die', () => killed)
       const counter = meshes.node('a').runtime.at(Counter, key)
       t.equal(await counter.call('add', 1, { deadline: 30_000 }), 42)
@@ -88,21 +93,19 @@ for (const [step, marker, times] of [
 }
 
 t.test("the owner of a partition finds an actor although it has not heard of that actor's record", async t => {
-  const meshes = await oldMesh(t, 'abcde')
+  const { meshes, partition, keyInPartitionOn } = await growingMesh(t, 'abcde')
   const { runtime } = meshes.node('a')
-  upgrade(meshes, 'abcde')
-  const key = keyOn(runtime, 'counter', 'e')
-  meshes.node('e').mesh.publishCapabilities({ features: undefined })
+  const key = keyInPartitionOn('e')
   meshes.cut(['e'], [...'abcd'])
   await runtime.at(Counter, key).call('add', 5)
   meshes.expire('actor-epoch', `counter/${key}`)
   meshes.heal()
-  upgrade(meshes, 'e')
+  partition()
   t.equal(await meshes.node('e').runtime.at(Counter, key).call('get'), 5)
 })
 
 t.test('a node that has not heard of a partition cannot create one of its actors a second time', async t => {
-  const meshes = await Meshes.of(t, [...'abc'], peer => ({ features: [], partitionFrom: peer === 'c' ? 1000 : 0 }))
+  const meshes = await Meshes.of(t, [...'abc'], peer => ({ partitionFrom: peer === 'c' ? 1000 : 0 }))
   for (const runtime of meshes.runtimes) runtime.register(Counter)
   const [a, , c] = meshes.runtimes
   const key = keyOn(c!, 'counter', 'c')
@@ -118,7 +121,7 @@ t.test('a node that has not heard of a partition cannot create one of its actors
 })
 
 t.test('only numerous types are partitioned, and actors with a run loop keep their own records', async t => {
-  const meshes = await Meshes.of(t, ['a'], () => ({ features: [], partitionFrom: 10 }))
+  const meshes = await Meshes.of(t, ['a'], () => ({ partitionFrom: 10 }))
   const { runtime } = meshes.node('a')
   const Looping = looping(() => {})
   for (const type of [Counter, Looping]) runtime.register(type)

@@ -11,7 +11,7 @@ import { Counter, looping } from './persistent-counter.ts'
 // Most of these tests only wait for timers. The first three run alone, because they would delay every message of the others.
 t.jobs = 16
 
-const ALWAYS = { partitionFrom: 0, features: [] }
+const ALWAYS = { partitionFrom: 0 }
 
 async function partitioned(t: Test, peers: string) {
   const meshes = await Meshes.of(t, [...peers], () => ALWAYS)

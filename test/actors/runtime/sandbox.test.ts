@@ -6,7 +6,7 @@ import { PassThrough } from 'node:stream'
 import { encode } from 'cborg'
 import t, { type Test } from 'tap'
 import { Sandboxes } from '../../../actors/runtime/deploy/sandboxes.ts'
-import { type IpcMessage, IpcPeer } from '../../../actors/runtime/process/index.ts'
+import { CALL_LIMITS } from '../../../actors/runtime/process/index.ts'
 import { checkCall, checkEffect, checkReply } from '../../../actors/runtime/sandbox/checks.ts'
 import { framedPort } from '../../../actors/runtime/sandbox/frames.ts'
 import { Offers } from '../../../actors/runtime/sandbox/iterables.ts'
@@ -14,6 +14,7 @@ import { StateSize } from '../../../actors/runtime/sandbox/state-size.ts'
 import { MAX_STATE } from '../../../actors/runtime/state/index.ts'
 import { MAX_VALUE } from '../../../actors/runtime/values.ts'
 import { MalformedError, OverloadedError, silentLogger, systemClock, TooLargeError } from '../../../common/index.ts'
+import { type Message, Peer } from '../../../ipc/index.ts'
 import { Meshes, until } from './meshes.ts'
 
 const NOBODY = 65_534
@@ -106,11 +107,12 @@ t.test('the writes and signals that Node.js still allows a confined process are 
 
 t.test("a process's outgoing requests use a bounded amount of its node's memory", async t => {
   const failed: string[] = []
-  const send = (message: IpcMessage) => message.type === 'failed' && failed.push(`${message.id} ${message.error.name}`)
+  const send = (message: Message) => message.type === 'failed' && failed.push(`${message.id} ${message.error.name}`)
   const answers: (() => void)[] = []
-  const peer = new IpcPeer({ connected: true, send, listen: () => {} }, () => new Promise<void>(resolve => answers.push(resolve)))
-  const call = (id: number, size: number) =>
-    peer.receive({ type: 'call', id, to: { actor: '', key: '' }, method: 'call', argument: null, from: '', deadline: 1, size })
+  const { promise: listening, resolve: listen } = Promise.withResolvers<(message: Message) => void>()
+  new Peer({ send, listen }, { calls: { wait: () => new Promise<void>(resolve => answers.push(resolve)) } }, CALL_LIMITS)
+  const receive = await listening
+  const call = (id: number, size: number) => receive({ type: 'call', id, method: 'wait', argument: null, size })
   call(1, 40 * MIB)
   call(1, 1)
   call(2, 40 * MIB)

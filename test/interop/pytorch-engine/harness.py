@@ -70,8 +70,8 @@ class Trainer:
         self.stale = ["parameters", "optimizer"]
         self.call("start", **self.places)
 
-    def send(self, message):
-        self.notices.append((message["ready"], self.gradients.clone()))
+    def notify(self, _method, start):
+        self.notices.append((start, self.gradients.clone()))
 
     def call(self, type, **fields):
         return self.session.handle({"type": type, **fields})[0]

@@ -234,15 +234,16 @@ t.test('the number of connections that await admission is limited, and silent on
 t.test('admission withstands malformed input from a peer', async t => {
   const member = await host(t, newAuthority())
   const big = new Uint8Array(11_000)
+  const hello = { mesh: member.authority.mesh, time: Date.now() }
   const messages = [
     new Uint8Array(0),
     new Uint8Array([255, 255, 255]),
-    Hello.encode({ mesh: member.authority.mesh }),
+    Hello.encode(hello),
     Hello.encode({ mesh: 'x'.repeat(5000) }),
-    Hello.encode({ mesh: member.authority.mesh, certificate: big }),
-    Hello.encode({ mesh: member.authority.mesh, grant: big, proof: big }),
-    Hello.encode({ mesh: member.authority.mesh, certificate: new Uint8Array(9000).fill(0x81) }),
-    Hello.encode({ mesh: member.authority.mesh, grant: new Uint8Array([0x83, 0x40, 0x40, 0x40]), proof: new Uint8Array(64) })
+    Hello.encode({ ...hello, certificate: big }),
+    Hello.encode({ ...hello, grant: big, proof: big }),
+    Hello.encode({ ...hello, certificate: new Uint8Array(9000).fill(0x81) }),
+    Hello.encode({ ...hello, grant: new Uint8Array([0x83, 0x40, 0x40, 0x40]), proof: new Uint8Array(64) })
   ]
   for (const message of messages) {
     const node = await stranger(t)

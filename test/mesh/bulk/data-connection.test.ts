@@ -350,27 +350,3 @@ t.test('stripes need the key, share the bytes evenly, and end together', async t
   t.type(await ended, Error, 'the loss of an idle stripe is an error')
   await until(() => striped.every(socket => socket.destroyed))
 })
-
-t.test('a listener that refuses stripes, as that of release 0.1.0 does, gets one connection', async t => {
-  const listener = new DataConnectionListener({ host: '127.0.0.1' })
-  t.teardown(() => listener.close())
-  const taken = Promise.withResolvers<[AcceptedConnection, Pipe]>()
-  const offer = Buffer.from((await listener.offer(connection => taken.resolve([connection, outgoingPipe(connection)])))!)
-  const port = offer.readUInt16LE()
-  const between = createTcpServer(receiver => {
-    // The test ends by resetting these sockets.
-    receiver.on('error', () => {})
-    receiver.once('data', handshake => {
-      if (handshake[16] !== 0) return void receiver.destroy()
-      const sender = tcpConnect(port, '127.0.0.1').on('error', () => {})
-      sender.write(handshake)
-      receiver.pipe(sender).pipe(receiver)
-    })
-  }).listen(0, '127.0.0.1')
-  await once(between, 'listening')
-  t.teardown(() => between.close())
-  offer.writeUInt16LE((between.address() as { port: number }).port)
-  const [[{ striped }, left], right] = await Promise.all([taken.promise, connectIncomingPipe('127.0.0.1', offer, 4)])
-  t.equal(striped, undefined)
-  for (const pipe of [left, right]) pipe.abort(new Error('done'))
-})

@@ -4,7 +4,7 @@ import { createRng } from '../../../common/index.ts'
 import { membershipStep } from '../../../mesh/membership/core.ts'
 import { MAX_EPOCH, MAX_INCARNATION, type MemberRecord } from '../../../mesh/membership/record.ts'
 import { resolveSettings } from '../../../mesh/membership/settings.ts'
-import { createMembershipState, isLive, lifeHash, type MembershipEvent, type MembershipState } from '../../../mesh/membership/state.ts'
+import { createMembershipState, isLive, type MembershipEvent, type MembershipState, memberHash } from '../../../mesh/membership/state.ts'
 
 const seed = Math.floor(Math.random() * 2 ** 31)
 t.comment('seed', seed)
@@ -53,7 +53,7 @@ function check(s: MembershipState): void {
   same([...s.dead].sort(), names(members.filter(m => m.state === 'dead')), 'dead')
   same(
     s.digest,
-    [s.self, ...live].reduce((sum, m) => (sum + lifeHash(m)) >>> 0, 0),
+    [s.self, ...live].reduce((sum, m) => (sum + memberHash(m)) >>> 0, 0),
     'digest'
   )
   same([...s.probes.values()].map(p => p.peer).sort(), [...s.probing.keys()].sort(), 'probes')

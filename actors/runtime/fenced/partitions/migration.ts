@@ -1,5 +1,5 @@
 /**
- * Moves an actor that has its own ownership record, as all actors of release 0.1.0 do, into its partition.
+ * Moves an actor that has its own ownership record into its partition.
  *
  * 1. The partition's owner claims the actor's own record, which fences its earlier owners, and reads the state.
  * 2. It commits a copy to the partition and marks that as provisional.

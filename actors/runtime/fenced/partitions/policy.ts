@@ -3,10 +3,8 @@ import { MAX_FENCED } from '../epochs.ts'
 import type { PartitionContext } from './context.ts'
 import { actorOf, isPartition, PARTITIONS, partitionOf } from './partition-core.ts'
 
-/** The default of `partitionFrom`. A smaller mesh gains little from partitions, and without them nodes of release 0.1.0 can still join. */
+/** The default of `partitionFrom`. A smaller mesh gains little from partitions. */
 const PARTITION_FROM = 1000
-const FIRST_RELEASE_REFUSAL =
-  'this mesh stores its fenced actors in partitions, which release 0.1.0 cannot use; upgrade gradmesh on that node'
 
 /**
  * Decides which actors belong to partitions. Once a partition has begun, all of its actors stay in it permanently. Whether to begin one is
@@ -26,8 +24,6 @@ export class Policy {
 
   /** Notes that some node has at least promised the first epoch of a partition. */
   begin(partition: string): void {
-    // Such a node would create an actor with its own record although the partition already has that actor.
-    if (this.#begun.size === 0) this.#context.mesh.refuseFirstRelease(FIRST_RELEASE_REFUSAL)
     this.#begun.add(partition)
     this.#types.add(actorOf(partition))
   }
@@ -44,7 +40,7 @@ export class Policy {
     const kind = this.#context.kind(actor)
     if (kind?.fenced === false) return undefined
     const partition = partitionOf(name)
-    return this.#begun.has(partition) || (kind !== undefined && canShareNode(kind) && this.#meshIsReady()) ? partition : undefined
+    return this.#begun.has(partition) || (kind !== undefined && canShareNode(kind) && this.#hasQuorum()) ? partition : undefined
   }
 
   /** Counts the records again. Call it periodically. */
@@ -61,14 +57,8 @@ export class Policy {
     return epochs.size >= partitionFrom && (this.#counts.get(actor) ?? 0) >= Math.min(partitionFrom, PARTITIONS)
   }
 
-  /** Whether the electorate has a quorum and no member may be of release 0.1.0, the only one that publishes no list of features. */
-  #meshIsReady(): boolean {
-    const { mesh, epochs } = this.#context
-    const isUpgraded = (peer: string) => mesh.capabilities(peer)?.features !== undefined
-    // Once a partition has begun, such members are refused anyway.
-    const upgraded =
-      this.#begun.size > 0 || (mesh.missing().length === 0 && mesh.members().every(m => m.state === 'left' || isUpgraded(m.peer)))
-    return upgraded && epochs.electorate.blockedBy().length === 0
+  #hasQuorum(): boolean {
+    return this.#context.epochs.electorate.blockedBy().length === 0
   }
 }
 

@@ -1,6 +1,6 @@
 import { type Logger, UnreachableError } from '../../../../common/index.ts'
 import type { BulkEndpoint } from '../../../../mesh/bulk/index.ts'
-import { transferName } from '../../trainer/network/messages.ts'
+import { transferName } from '../collective.ts'
 
 /** What a rank needs to negotiate the native allreduce with the other ranks of its generation. */
 export interface NegotiationInit {

@@ -45,10 +45,9 @@ export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonl
   let group: TcpGroup | undefined
   try {
     const offers = await offer(init, partners, [0], over.signal)
-    const allCanStripe = announceStriping(init, others)
+    announceStriping(init, others, over.signal)
     const able = await vote('able', offers ? 1 : 0)
-    // Release 0.1.0 takes any vote other than 1 for a refusal.
-    const limit = (await allCanStripe()) ? usefulStripes(init.array.length / members.length, MAX_STRIPES) : 1
+    const limit = usefulStripes(init.array.length / members.length, MAX_STRIPES)
     if (!able || !offers) return undefined
     if (partners.length > 0) sum = createTcpAllreduce(init.array)
     const first = await connectAll(init, 'offer', offers, sum)
@@ -73,24 +72,10 @@ export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonl
   }
 }
 
-/**
- * Tells the other ranks that this one can stripe, with a transfer that release 0.1.0 neither sends nor accepts. A channel delivers in
- * order, so this exchange is complete once a later one is, or else it never will be.
- *
- * @returns a function to call after that later exchange, which returns whether all ranks can stripe
- */
-function announceStriping(init: NegotiationInit, others: readonly number[]): () => Promise<boolean> {
-  const late = new AbortController()
-  const exchange = allToAll({ ...init, signal: AbortSignal.any([init.signal, late.signal]) }, 'stripes', others, () => Uint8Array.of(1))
-  // If a channel breaks, the later exchange reports it.
-  const answered = exchange.then(
-    () => true,
-    () => false
-  )
-  return () => {
-    late.abort()
-    return answered
-  }
+/** A rank of 0.2.0 asks for stripes only if all others have sent this transfer before their first vote. */
+function announceStriping(init: NegotiationInit, others: readonly number[], over: AbortSignal): void {
+  // If a channel breaks, the vote reports it.
+  allToAll({ ...init, signal: AbortSignal.any([init.signal, over]) }, 'stripes', others, () => Uint8Array.of(1)).catch(() => {})
 }
 
 /** A data connection that has been offered to a partner. */

@@ -20,7 +20,7 @@ import type {
 import { deviceOf } from './launch.ts'
 import { RESULT_FILE } from './names.ts'
 import { type OwnDataInfo, type SampleRequest, samplesOf } from './own-data.ts'
-import { type Frame, type PythonProcess, type Request, readFully } from './process.ts'
+import { type PythonProcess, type Request, readFully } from './process.ts'
 import { placeOf, Staging } from './shared-memory.ts'
 
 /** The parameters of an evaluation are freed by the first step that starts this long after it. */
@@ -148,24 +148,8 @@ export class PytorchEngine implements Engine {
     const stale = this.#takeStale()
     return this.#inTurn(async () => {
       await this.#releaseEvaluated()
-      let failure: { error: unknown } | undefined
-      const onNotice = async ({ message, payload }: Frame): Promise<void> => {
-        try {
-          if (message.ready !== undefined) return onReady?.(message.ready)
-          const values = new Float64Array(Uint8Array.from(payload).buffer)
-          await allreduce?.(values)
-          this.#python.send({}, new Uint8Array(values.buffer))
-        } catch (error) {
-          failure ??= { error }
-          if (message.allreduce) this.#python.send({ failed: true })
-        }
-      }
       const settings = { index, pieces, lossScale, keepGradients, stale, allreduce: allreduce !== undefined }
-      const outcome = await this.#compute({ type: 'step', batch: this.#describe(batch), ...settings }, onNotice).catch(error => {
-        throw failure?.error ?? error
-      })
-      if (failure !== undefined) throw failure.error
-      return outcome
+      return await this.#compute({ type: 'step', batch: this.#describe(batch), ...settings }, { onReady, allreduce })
     })
   }
 
@@ -217,8 +201,8 @@ export class PytorchEngine implements Engine {
     }
   }
 
-  async #compute(request: Request, onNotice?: (frame: Frame) => void): Promise<Outcome> {
-    const { lossSum, correct, copied, ...rest } = (await this.#python.call<Computed>(request, onNotice)).result
+  async #compute(request: Request, callbacks?: StepOptions): Promise<Outcome> {
+    const { lossSum, correct, copied, ...rest } = (await this.#python.call<Computed>(request, callbacks)).result
     this.classifies ||= correct !== null
     this.copied &&= copied
     return { ...rest, lossSum: Number(lossSum), correct: correct ?? 0 }

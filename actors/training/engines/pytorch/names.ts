@@ -1,5 +1,4 @@
 /** How a job refers to a PyTorch module and to the dataset in its file. Commands import this, so it loads nothing heavy. */
-import { resolve } from 'node:path'
 import { modelFileName } from '../../model/file-name.ts'
 
 export const PYTORCH_ENGINE = 'pytorch'
@@ -15,22 +14,6 @@ export function parseModuleName(model: string): { file: string; builder: string 
 
 export function isOwnData(uri: string): boolean {
   return uri.startsWith('python:')
-}
-
-/** Completes the flags of a run whose model is a Python file: the engine, an absolute path, and by default the file's own dataset. */
-export function withPytorchDefaults<Flags extends Partial<Record<'model' | 'engine' | 'data' | 'resume', string>>>(
-  flags: Flags,
-  cwd: string
-): Flags {
-  const { model, engine = PYTORCH_ENGINE, resume, data = resume === undefined ? OWN_DATA : undefined } = flags
-  if (model === undefined || engine !== PYTORCH_ENGINE || parseModuleName(model) === undefined) return flags
-  return { ...flags, engine, model: resolve(cwd, model), data }
-}
-
-/** Selects the PyTorch engine in a specification that has not been validated yet, if its model is a Python file and it names no engine. */
-export function withPytorchEngine(spec: unknown): unknown {
-  const { model, engine = PYTORCH_ENGINE } = (spec ?? {}) as Record<string, unknown>
-  return typeof model === 'string' && parseModuleName(model) !== undefined ? { ...(spec as object), engine } : spec
 }
 
 /**

@@ -104,11 +104,11 @@ export class OwnDataLoader implements Loader {
   #announced: BatchRange[] = []
 
   /** @param job.accumulate - the number of micro-batches, which are read one by one */
-  constructor(info: OwnDataInfo, job: { seed: number; epochs: number; accumulate?: number | undefined }) {
+  constructor(info: OwnDataInfo, job: { seed: number; epochs: number; accumulate: number }) {
     this.#orders = info.hasSampler ? undefined : new EpochOrders({ count: info.count, seed: job.seed, epochs: job.epochs })
     const requestsOf = (range: BatchRange & { pieces?: number }): SampleRequest[] => {
       const ids = Array.from(this.#idsOf(range))
-      const pieces = Math.min(range.pieces ?? job.accumulate ?? 1, ids.length)
+      const pieces = Math.min(range.pieces ?? job.accumulate, ids.length)
       const edge = (piece: number) => Math.floor((ids.length * piece) / pieces)
       return Array.from({ length: pieces }, (_, i) => ({ split: 'train', epoch: range.epoch, ids: ids.slice(edge(i), edge(i + 1)) }))
     }

@@ -5,7 +5,9 @@ import { createRequire } from 'node:module'
 import { dirname, join } from 'node:path'
 import type { Duplex } from 'node:stream'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { CrashedError, type GradmeshError, InvalidParametersError, NotFoundError } from '../../../../common/index.ts'
+import { CrashedError, type GradmeshError, InvalidParametersError, NotFoundError, toWireError } from '../../../../common/index.ts'
+import { type Message, Peer } from '../../../../ipc/index.ts'
+import type { StepOptions } from '../engine.ts'
 import { type Log, PythonOutput } from './output.ts'
 
 const HEAD_BYTES = 8
@@ -33,28 +35,38 @@ export interface Request {
 }
 
 interface Failure {
-  kind: 'usage' | 'unfit' | 'resource' | 'exception'
+  kind: 'usage' | 'ineligible' | 'resource' | 'exception'
   message: string
   traceback?: string
 }
 
-/** A frame from the process. One with neither a result nor an error is a notice about the request in progress. */
-export interface Frame<T = unknown> {
-  message: { result?: T; error?: Failure; ready?: number; allreduce?: true }
-  payload: Buffer
+/** The JSON part of a frame from the process. The node words the error, because it has the process's output. */
+type PythonMessage = Exclude<Message, { type: 'failed' }> | { type: 'failed'; id: number; error: Failure }
+
+interface PythonSide {
+  calls: Record<string, (fields: object) => { result: unknown; payload: Buffer }>
 }
+
+/** What the process may ask for during a training step. */
+interface StepSide {
+  calls: { allreduce(values: Buffer): Uint8Array }
+  notices: { ready(from: number): void }
+}
+
+type StepCallbacks = Pick<StepOptions, 'onReady' | 'allreduce'>
+type PendingStep = StepCallbacks & { failure?: { error: unknown } }
 
 /** The process answers one request at a time, so the caller must wait for each reply. It ends when this process does. */
 export class PythonProcess {
   readonly #child: ChildProcess
   readonly #socket: Duplex
   readonly #output: PythonOutput
+  readonly #peer: Peer<PythonSide, StepSide>
   readonly #exited = Promise.withResolvers<void>()
   #chunks: Buffer[] = []
   #buffered = 0
   #needed = HEAD_BYTES
-  #pending: (PromiseWithResolvers<Frame> & { onNotice?(frame: Frame): void }) | undefined
-  #failure: GradmeshError | undefined
+  #step: PendingStep = {}
   #pipes: number[] = []
 
   constructor({ python, cwd, threads, deterministic, log }: PythonInit) {
@@ -76,35 +88,36 @@ export class PythonProcess {
     this.#child = spawn(python, [join(root, 'python/gradmesh_engine/__main__.py')], { cwd, env, detached: true, stdio: [...stdio] })
     this.#socket = this.#child.stdio[3] as Duplex
     this.#output = new PythonOutput([this.#child.stdout!, this.#child.stderr!], log)
-    this.#socket.on('data', chunk => this.#receive(chunk))
+    const port = {
+      send: (message: Message) => void this.#socket.write(encodeFrame(message)),
+      listen: (receive: (message: Message) => void) => void this.#socket.on('data', chunk => this.#readFrames(chunk, receive))
+    }
+    this.#peer = new Peer<PythonSide, StepSide>(port, {
+      calls: { allreduce: bytes => this.#allreduce(bytes) },
+      notices: { ready: from => this.#ready(from) }
+    })
     // A broken connection means that the process has exited, which is reported below with its cause.
     for (const stream of [this.#socket, this.#child.stdin!]) stream.on('error', () => {})
     this.#child.on('error', error => this.#ended(new NotFoundError(`${python} cannot be started: ${error.message}; check --python`)))
     this.#child.on('exit', async (code, signal) => {
-      if (this.#failure === undefined) await sleep(OUTPUT_DELAY_MS)
+      if (this.#peer.failure === undefined) await sleep(OUTPUT_DELAY_MS)
       const hint = signal === 'SIGKILL' ? ', for example because memory ran out' : ''
       this.#ended(new CrashedError(this.#output.explain(`the Python process ended (${signal ?? `exit code ${code}`})${hint}`)))
     })
   }
 
   /**
-   * @param onNotice - receives the frames that precede the reply
+   * @param callbacks - those of a training step. The first error that one of them throws is that of the call.
    * @throws InvalidParametersError for an exception, NotFoundError if only this node is at fault, and CrashedError if a restart may help
    */
-  async call<T>(request: Request, onNotice?: (frame: Frame) => void): Promise<{ result: T; payload: Buffer }> {
-    if (this.#failure !== undefined) throw this.#failure
-    const pending = { ...Promise.withResolvers<Frame>(), onNotice }
-    this.#pending = pending
-    this.send(request)
-    const { message, payload } = await pending.promise
-    if (message.error === undefined) return { result: message.result as T, payload }
-    await sleep(OUTPUT_DELAY_MS)
-    throw this.#errorOf(message.error)
-  }
-
-  /** Answers a notice. */
-  send(message: object, payload?: Uint8Array): void {
-    this.#socket.write(encodeFrame(message, payload))
+  async call<T>({ type, ...fields }: Request, callbacks: StepCallbacks = {}): Promise<{ result: T; payload: Buffer }> {
+    const step: PendingStep = { ...callbacks }
+    this.#step = step
+    const { result, payload } = await this.#peer.call(type, fields).catch(error => {
+      throw step.failure?.error ?? error
+    })
+    if (step.failure !== undefined) throw step.failure.error
+    return { result: result as T, payload }
   }
 
   /** Opens the channel for {@link callBlocking}, given the descriptors of its pipes in the process. */
@@ -113,8 +126,8 @@ export class PythonProcess {
   }
 
   /** Blocks this thread until another thread of the process has answered, so it may be called while a {@link call} is pending. */
-  callBlocking<T>(request: Request): T {
-    if (this.#failure !== undefined) throw this.#failure
+  callBlocking<T>({ type, ...fields }: Request): T {
+    if (this.#peer.failure !== undefined) throw this.#peer.failure
     const [requests, replies] = this.#pipes as [number, number]
     const read = (length: number): Buffer => {
       const bytes = Buffer.alloc(length)
@@ -122,22 +135,41 @@ export class PythonProcess {
       throw new CrashedError('the Python process ended during an optimizer step')
     }
     try {
-      writeFileSync(requests, encodeFrame(request))
+      writeFileSync(requests, encodeFrame({ type: 'call', id: 0, method: type, argument: fields }))
     } catch (cause) {
       throw new CrashedError('the Python process ended before an optimizer step', { cause })
     }
-    const { result, error }: Frame<T>['message'] = JSON.parse(String(read(read(HEAD_BYTES).readUInt32LE())))
-    if (error !== undefined) throw this.#errorOf(error)
-    return result as T
+    const reply = JSON.parse(String(read(read(HEAD_BYTES).readUInt32LE())))
+    if (reply.type === 'failed') throw this.#errorOf(reply.error)
+    return reply.value
   }
 
   async close(): Promise<void> {
-    this.#failure ??= new CrashedError('the Python process has been closed')
+    this.#peer.close(new CrashedError('the Python process has been closed'))
     this.#child.kill('SIGKILL')
     await this.#exited.promise
   }
 
-  #receive(chunk: Buffer): void {
+  #ready(from: number): void {
+    try {
+      this.#step.onReady?.(from)
+    } catch (error) {
+      this.#step.failure ??= { error }
+    }
+  }
+
+  async #allreduce(bytes: Buffer): Promise<Uint8Array> {
+    const values = new Float64Array(Uint8Array.from(bytes).buffer)
+    try {
+      await this.#step.allreduce?.(values)
+      return new Uint8Array(values.buffer)
+    } catch (error) {
+      this.#step.failure ??= { error }
+      throw error
+    }
+  }
+
+  #readFrames(chunk: Buffer, receive: (message: Message) => void): void {
     this.#chunks.push(chunk)
     this.#buffered += chunk.length
     while (this.#buffered >= this.#needed) {
@@ -150,22 +182,24 @@ export class PythonProcess {
       this.#buffered = rest.length
       this.#needed = isComplete ? HEAD_BYTES : end
       if (!isComplete) return
-      const frame: Frame = { message: JSON.parse(bytes.toString('utf8', HEAD_BYTES, textEnd)), payload: bytes.subarray(textEnd, end) }
-      if ('result' in frame.message || 'error' in frame.message) this.#pending?.resolve(frame)
-      else this.#pending?.onNotice?.(frame)
+      const message: PythonMessage = JSON.parse(bytes.toString('utf8', HEAD_BYTES, textEnd))
+      const payload = bytes.subarray(textEnd, end)
+      if (message.type === 'failed') {
+        setTimeout(() => receive({ ...message, error: toWireError(this.#errorOf(message.error)) }), OUTPUT_DELAY_MS)
+      } else if (message.type === 'reply') receive({ ...message, value: { result: message.value, payload } })
+      else receive(message.type === 'call' ? { ...message, argument: payload } : message)
     }
   }
 
   #errorOf({ kind, message, traceback }: Failure): GradmeshError {
     if (kind === 'usage') return new InvalidParametersError(message)
-    if (kind === 'unfit') return new NotFoundError(message)
+    if (kind === 'ineligible') return new NotFoundError(message)
     const explained = this.#output.explain(`Python raised ${message}`, traceback)
     return kind === 'resource' ? new CrashedError(explained) : new InvalidParametersError(explained)
   }
 
   #ended(error: GradmeshError): void {
-    this.#failure ??= error
-    this.#pending?.reject(this.#failure)
+    this.#peer.close(error)
     // Closing standard input makes the watchdog end the processes that are left.
     for (const stream of this.#child.stdio) stream?.destroy()
     for (const pipe of this.#pipes.splice(0)) closeSync(pipe)
@@ -174,8 +208,11 @@ export class PythonProcess {
   }
 }
 
-function encodeFrame(message: object, payload: Uint8Array = new Uint8Array()): Buffer {
-  const text = Buffer.from(JSON.stringify(message))
+/** The node's only replies are the sums of an allreduce, which travel as the frame's raw bytes. */
+function encodeFrame(message: Message): Buffer {
+  const isReply = message.type === 'reply'
+  const payload = isReply ? (message.value as Uint8Array) : new Uint8Array()
+  const text = Buffer.from(JSON.stringify(isReply ? { ...message, value: null } : message))
   const head = Buffer.alloc(HEAD_BYTES)
   head.writeUInt32LE(text.length, 0)
   head.writeUInt32LE(payload.length, 4)

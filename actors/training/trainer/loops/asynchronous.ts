@@ -3,7 +3,7 @@ import { evaluatorOf } from '../../../jobs/coordinator/group.ts'
 import { committedSamples, encodeLedger, type Ledger, sampleCounts } from '../../../jobs/ledger/index.ts'
 import { type Progress, samplesOf } from '../../../jobs/records.ts'
 import type { CheckpointExtra, SavedRun } from '../../checkpoint/saved-run.ts'
-import { samplesPerStep } from '../../job/records.ts'
+import { samplesPerTrainer } from '../../job/spec.ts'
 import { type Group, STRATEGY_STATE_VERSION, strategyNamed } from '../../strategies/index.ts'
 import { resizeArenas } from '../arenas.ts'
 import type { Evaluation } from '../definition.ts'
@@ -13,7 +13,7 @@ import type { BestModel } from '../run/best-model.ts'
 import { evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
 import type { SessionInit } from '../session/session.ts'
 import { BoundaryTasks, type Due } from '../session/step-boundaries.ts'
-import { StrategyExecutor, type TrainingLoop } from '../session/strategy-executor.ts'
+import { type Apply, StrategyExecutor, type TrainingLoop } from '../session/strategy-executor.ts'
 import { EpochReports } from './epoch-reports.ts'
 import { collectModel, minAccuracy, sendReplica } from './final-model.ts'
 import { JobSteps, stepsTaken } from './job-steps.ts'
@@ -91,7 +91,7 @@ export class AsynchronousSession implements TrainingLoop {
     this.#stepsTaken = stepsTaken(spec, initialMembers.length, () => samplesOf(this.progress(), run.dataset.train.count), saved)
     this.#ledgerExecutor = new LedgerExecutor(init, this.#ledger, effect => this.#onLedgerDecision(effect))
     const strategy = strategyNamed(spec.strategy)
-    const options = spec.strategyOptions ?? {}
+    const options = spec.strategyOptions
     // The strategy's saved state belongs to the checkpoint's parameters, which a joining trainer does not load.
     const restored = this.isInitialMember && saved?.strategy.name === spec.strategy
     const state = restored ? strategy.restore(options, saved.strategy) : strategy.create(options)
@@ -177,13 +177,16 @@ export class AsynchronousSession implements TrainingLoop {
       const { denominator, computeMs } = await computing
       this.#computed = { trained, computeMs }
 
-      // Exchange and apply, in the order that the strategy chooses. It calls `apply` below, which also commits a finished range to the
-      // ledger and starts the checkpoint and the evaluation in the background if they are due.
-      executor.event({ type: 'gradients', generation: GENERATION, step, samples: denominator, rate: run.rate() })
+      // Exchange and update, in the order that the strategy chooses. Transfers that it does not wait for continue during the next step.
+      const gradients = { type: 'gradients', generation: GENERATION, step, samples: denominator, rate: run.rate() } as const
+      for await (const updates of executor.exchange(gradients)) {
+        for (const update of updates) if (update.type === 'apply') this.apply(update)
+      }
     }
   }
 
-  apply(scale: number): void {
+  /** Takes the optimizer step, commits a finished range to the ledger, and starts a checkpoint or an evaluation that is due. */
+  apply({ scale }: Apply): void {
     const { run, clock, reporter, peers } = this.#init
     const { lossSum, denominator } = run.tail()
     run.apply(scale)
@@ -430,8 +433,7 @@ export class AsynchronousSession implements TrainingLoop {
   /** Returns the next batch of a range and those to prefetch. */
   #batchesOf({ epoch, next, end }: Range) {
     const { job, batches } = this.#init.run
-    const { spec } = job
-    const size = samplesPerStep(spec) ?? Math.max(1, Math.ceil(spec.globalBatch! / this.#alive().length))
+    const size = samplesPerTrainer(job.spec, this.#alive().length)
     const starts = Array.from({ length: 1 + batches.depth }, (_, i) => next + i * size)
     return starts.filter(start => start === next || start < end).map(start => ({ epoch, start, end: Math.min(start + size, end) }))
   }

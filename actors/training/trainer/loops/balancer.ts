@@ -1,8 +1,9 @@
 import { invariant } from '../../../../common/index.ts'
+import { transferName } from '../../collectives/collective.ts'
+import { MIN_SHARE } from '../../job/batch-sizes.ts'
 import type { Generation } from '../generations-core.ts'
-import { transferName } from '../network/messages.ts'
 import type { SessionInit } from '../session/session.ts'
-import { apportion, MIN_SHARE, SplitPlanner, type Timing, timingOf } from './split-planner.ts'
+import { apportion, SplitPlanner, type Timing, timingOf } from './split-planner.ts'
 import { withChannel } from './with-channel.ts'
 
 /** The ranks report their times this many steps before a period ends, so that the next split arrives in time to read its data ahead. */

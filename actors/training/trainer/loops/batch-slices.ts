@@ -1,8 +1,7 @@
 import { stepSlice } from '../../../../datasets/index.ts'
 import type { Progress } from '../../../jobs/records.ts'
 import { microBatchLimit } from '../../job/batch-sizes.ts'
-import { samplesPerStep } from '../../job/records.ts'
-import type { JobSpec } from '../../service-types.ts'
+import { type BatchSize, type ResolvedSpec, samplesPerTrainer } from '../../job/spec.ts'
 import { apportion } from './split-planner.ts'
 
 type Positions = [start: number, end: number]
@@ -19,7 +18,7 @@ export interface BatchSlice {
 }
 
 export interface BatchSlicesInit {
-  spec: Pick<JobSpec, 'batch' | 'globalBatch' | 'accumulate' | 'maxBatch' | 'syncBatchNorm'>
+  spec: BatchSize & Pick<ResolvedSpec, 'maxBatch' | 'syncBatchNorm'>
   /** The number of samples in an epoch. */
   count: number
   world: number
@@ -109,14 +108,13 @@ export class BatchSlices {
 
   #slice(position: number) {
     const { spec, count, world, rank } = this.#init
-    const batch = samplesPerStep(spec) ?? 1
-    return stepSlice({ count, position, world, rank, batch, ...(spec.globalBatch === undefined ? {} : { globalBatch: spec.globalBatch }) })
+    return stepSlice({ count, position, world, rank, batch: samplesPerTrainer(spec, world), globalBatch: spec.globalBatch })
   }
 
   /** Assigns one batch per rank, returned batches first. `assigned[i]` belongs to rank `order[i]`. */
   #assign({ position, returned = [] }: Progress): { assigned: Positions[]; rest: Positions[]; next: number } {
     const { spec, count, world } = this.#init
-    const batch = samplesPerStep(spec) ?? Math.ceil(spec.globalBatch! / world)
+    const batch = samplesPerTrainer(spec, world)
     const assigned = returned.slice(0, world)
     let next = position
     while (assigned.length < world && next < count) {

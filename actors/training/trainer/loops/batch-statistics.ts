@@ -1,6 +1,7 @@
 import { InvalidParametersError, UnreachableError } from '../../../../common/index.ts'
+import { transferName } from '../../collectives/collective.ts'
 import type { Generation } from '../generations-core.ts'
-import { encodeMessage, type StatisticsMessage, transferName } from '../network/messages.ts'
+import { encodeMessage, type StatisticsMessage } from '../network/messages.ts'
 import type { SessionInit } from '../session/session.ts'
 
 /** A longer vector is sent in parts, because a message holds at most 64 KiB. */

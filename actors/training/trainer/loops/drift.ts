@@ -1,10 +1,10 @@
 import { cpus } from 'node:os'
 import { invariant } from '../../../../common/index.ts'
-import type { Host } from '../../../../mesh/index.ts'
+import { transferName } from '../../collectives/collective.ts'
 import { bytesOf } from '../arenas.ts'
 import type { Generation } from '../generations-core.ts'
-import { type AskPeers, offerAnswer } from '../network/ask-peers.ts'
-import { type DriftMessage, encodeMessage, transferName } from '../network/messages.ts'
+import type { UpdateKinds } from '../network/ask-peers.ts'
+import { type DriftMessage, encodeMessage } from '../network/messages.ts'
 import type { TrainingRun } from '../run.ts'
 import type { SessionInit } from '../session/session.ts'
 import { withChannel } from './with-channel.ts'
@@ -22,17 +22,6 @@ const HASH_BYTES = 8
 const HOST = 'host'
 /** The update on a GPU, of which nothing is assumed. */
 const DEVICE = 'device'
-
-/** Tells other trainers, and asks them, what computes their optimizer step. */
-export interface UpdateKinds {
-  announce(kind: string): void
-  ask: AskPeers
-}
-
-export async function offerUpdateKinds(host: Pick<Host, 'libp2p'>): Promise<UpdateKinds> {
-  const { promise, resolve } = Promise.withResolvers<string>()
-  return { announce: resolve, ask: await offerAnswer(host, '/gradmesh/update-kind/1.0.0', promise) }
-}
 
 function updateKindOf({ engine }: TrainingRun): string {
   if (engine.resident === undefined && engine.optimizer === undefined) return HOST
@@ -79,22 +68,16 @@ export class DriftCheck {
     init.updateKinds?.announce(this.#kind)
   }
 
-  /**
-   * Finds out whether this rank is a follower.
-   *
-   * @returns false if a trainer of release 0.1.0 takes part. It cannot serve as the reference, so this rank must update on the host as well.
-   */
-  async begin(): Promise<boolean> {
+  /** Finds out whether this rank is a follower. */
+  async begin(): Promise<void> {
     const { updateKinds, peers } = this.#init
     const { record, rank, signal } = this.#generation
-    if (this.#kind === HOST || updateKinds === undefined) return true
+    if (this.#kind === HOST || updateKinds === undefined) return
     const trainers = record.members.map(member => member.trainer)
     const kinds = (await updateKinds.ask(trainers.toSpliced(rank, 1), signal)).toSpliced(rank, 0, this.#kind)
-    if (kinds.includes(undefined)) return false
     const reference = Math.max(0, kinds.indexOf(HOST))
     if (trainers[reference] !== peers.self && (this.#kind === DEVICE || this.#kind !== kinds[reference]))
       this.#reference = trainers[reference]
-    return true
   }
 
   /** Whether {@link check} has to run before the next step is computed. */

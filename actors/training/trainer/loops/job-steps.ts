@@ -1,6 +1,5 @@
 import type { SavedRun } from '../../checkpoint/saved-run.ts'
-import { samplesPerStep } from '../../job/records.ts'
-import type { JobSpec } from '../../service-types.ts'
+import { type BatchSize, samplesPerStep } from '../../job/spec.ts'
 
 /**
  * Estimates the step number of an asynchronous job, which is that of its furthest trainer. Checkpoints use this number instead of their
@@ -34,12 +33,12 @@ export class JobSteps {
  * @param saved - the checkpoint that the job resumes from, which may have had a different number of trainers
  */
 export function stepsTaken(
-  spec: Pick<JobSpec, 'batch' | 'globalBatch' | 'accumulate'>,
+  spec: BatchSize,
   initialWorldSize: number,
   samples: () => number,
   saved?: Pick<SavedRun, 'progress' | 'ledger' | 'taken'>
 ): () => number {
-  const total = spec.globalBatch ?? samplesPerStep(spec)! * initialWorldSize
+  const total = samplesPerStep(spec, initialWorldSize)
   const before = samples()
   // A checkpoint without a ledger comes from a synchronous job, in which all trainers took every step together.
   const steps = saved?.taken ?? (saved !== undefined && saved.ledger === undefined ? saved.progress.step : before / total)

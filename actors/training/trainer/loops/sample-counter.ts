@@ -58,7 +58,7 @@ export class SampleCounter {
     return { progress: { ...rest, counted, ...(missing !== 0 && { missing }) }, epochs }
   }
 
-  /** A Caffe snapshot or a checkpoint of release 0.1.0 may have no count. Its position is then the only record of the earlier run. */
+  /** The count is optional in a checkpoint, and a Caffe snapshot has none. The position is then the only record of it. */
   #countedAt({ counted, missing: _, ...progress }: Progress): number {
     return counted ?? samplesOf({ ...progress, epoch: 0 }, this.#epochSize)
   }

@@ -1,5 +1,5 @@
-/** A trainer gets at least this many samples, so that its speed stays known and batch normalization has a variance to work with. */
-export const MIN_SHARE = 2
+import { MIN_SHARE } from '../../job/batch-sizes.ts'
+
 /** A new split must shorten the step by at least this fraction. The threshold rises towards the maximum if changes undo each other. */
 const MIN_THRESHOLD = 0.03
 const MAX_THRESHOLD = 0.24

@@ -1,9 +1,9 @@
 // The I/O of a state transfer. `Generation` decides what to transfer and when.
 import { AbortedError } from '../../../../common/index.ts'
+import { transferName } from '../../collectives/collective.ts'
 import { strategyNamed } from '../../strategies/index.ts'
 import { bytesOf, type StateArenas } from '../arenas.ts'
 import type { Generation } from '../generations-core.ts'
-import { transferName } from '../network/messages.ts'
 import { claimArenas } from '../run/state-readers.ts'
 import type { SessionInit } from '../session/session.ts'
 

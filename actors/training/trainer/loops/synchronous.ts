@@ -11,14 +11,13 @@ import type { TrainerMessage } from '../network/messages.ts'
 import type { BestModel } from '../run/best-model.ts'
 import { evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
 import { type Due, dueAt, evaluatedEpoch } from '../session/step-boundaries.ts'
-import { StrategyExecutor, type TrainingLoop } from '../session/strategy-executor.ts'
+import { type Apply, StrategyExecutor, type TrainingLoop } from '../session/strategy-executor.ts'
 import { Balancer } from './balancer.ts'
 import { BatchSlices } from './batch-slices.ts'
 import { BatchStatistics } from './batch-statistics.ts'
 import { CommittedState } from './committed-state.ts'
 import { DriftCheck, type DriftInit } from './drift.ts'
 import { EpochAnnouncements } from './epoch-announcements.ts'
-import type { RoundCountsProbe } from './round-counts.ts'
 import { type EpochCount, SampleCounter } from './sample-counter.ts'
 import { acquireState, sendState } from './state-transfer.ts'
 import { StepTimes } from './step-times.ts'
@@ -33,8 +32,6 @@ const CONNECT_TIMEOUT_PER_PEER_MS = 50
 export interface SynchronousInit extends DriftInit {
   /** Whether other trainers on this host may read this trainer's memory. */
   sharesMemory: boolean
-  /** Asks whether the other trainers can send sample counts with each averaging round. */
-  roundCounts: RoundCountsProbe
 }
 
 /** Runs one generation of a synchronous job, such as allreduce or local SGD, on one trainer. `#train` is the training loop. */
@@ -64,7 +61,6 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   #native: NativeBackend | undefined
   /** The size and the duration of this rank's last forward and backward pass. */
   #computed = { trained: 0, computeMs: 0 }
-  #warnedOfCounts = false
   #stoppedEarly = false
   /** Whether this rank has made its last step and only waits for the job to end, without writing the model. */
   #awaitsEnd = false
@@ -84,7 +80,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#init = init
     this.generation = generation
     this.#strategy = strategyNamed(algorithm)
-    this.strategyState = before?.strategyState ?? this.#strategy.create(spec.strategyOptions ?? {})
+    this.strategyState = before?.strategyState ?? this.#strategy.create(spec.strategyOptions)
     this.#rounds = this.#strategy.rounds ?? false
     this.#backups = this.#strategy.backups?.(this.strategyState) ?? 0
     this.#evaluator = evaluatorOf(job, this.#trainers())!
@@ -104,10 +100,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     if (!this.#rounds && this.#backups === 0)
       this.#drift = new DriftCheck(init, generation, before === undefined ? undefined : before.#drift)
     if (spec.syncBatchNorm) this.#statistics = new BatchStatistics(init, generation, before === undefined ? undefined : before.#statistics)
-    if (before !== undefined) {
-      this.#warnedOfCounts = before.#warnedOfCounts
-      before.#native?.close()
-    }
+    if (before !== undefined) before.#native?.close()
     generation.signal.addEventListener('abort', () => this.#stop())
   }
 
@@ -127,10 +120,10 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const others = members.filter(m => m.trainer !== peers.self)
     await run.device.toHost()
     await this.#connect(others)
-    const counts = this.#rounds && (await this.#agreeOnCounts(others))
-    run.device.updateOnHost = (await this.#drift?.begin()) === false || this.#strategy.ownRules === true
+    await this.#drift?.begin()
+    run.device.updateOnHost = this.#strategy.ownRules === true
     await this.#statistics?.begin()
-    const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, counts }
+    const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, counts: this.#rounds }
     await this.#chooseBackend(group)
     resizeArenas(run.arenas, arenaSizes(this.#strategy, this.strategyState, group, this.#native))
     await acquireState(this.#init, this.generation)
@@ -190,13 +183,20 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       this.#balancer?.computed(step.step, count, this.#workingTime() - started)
       this.#computed = { trained: count, computeMs }
 
-      // Exchange, apply and commit. The strategy orders these itself, and calls `apply` and `commit` below. Allreduce sums the gradients
-      // and applies the sum. Periodic averaging applies the local gradients, and every few steps it averages the replicas and commits.
-      executor.event({ type: 'gradients', ...step, samples: denominator, count, rate: run.rate() * this.#lrScale(), last, sharers })
+      // Exchange and update. Allreduce sums the gradients over the ranks, and then applies the sum. Periodic averaging applies the local
+      // gradients, and every few steps it averages the replicas and commits.
+      const rate = run.rate() * this.#lrScale()
+      for await (const updates of executor.exchange({ type: 'gradients', ...step, samples: denominator, count, rate, last, sharers })) {
+        for (const update of updates) {
+          if (update.type === 'apply') this.apply(update)
+          else this.commit()
+        }
+      }
     }
   }
 
-  apply(scale: number, gradients?: Float32Array, ranks?: readonly number[]): void {
+  /** Takes the optimizer step, counts its samples and reports it. */
+  apply({ scale, gradients, ranks }: Apply): void {
     const { run, reporter, peers } = this.#init
     const { rank } = this.generation
     const before = run.progress
@@ -339,17 +339,6 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
         coordinator.reportUnreachable(trainers.filter(trainer => peers.channel(trainer) === undefined))
       }
     }
-  }
-
-  /** Returns whether all ranks can send their sample counts with each averaging round. */
-  async #agreeOnCounts(others: readonly GroupMember[]): Promise<boolean> {
-    const { roundCounts, reporter } = this.#init
-    const trainers = others.map(m => m.trainer)
-    if (await roundCounts(trainers, this.generation.signal)) return true
-    const warning = 'a trainer of release 0.1.0 cannot count samples, so this job reports the assigned samples instead; upgrade its node'
-    if (!this.#warnedOfCounts) reporter.warn(warning)
-    this.#warnedOfCounts = true
-    return false
   }
 
   /** Only an allreduce of the gradients themselves can run in the native layer. Any other one uses the channels. */

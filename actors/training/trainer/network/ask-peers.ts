@@ -5,29 +5,22 @@ import type { Host } from '../../../../mesh/index.ts'
 
 const MAX_ANSWER_BYTES = 1024
 
-/**
- * Resolves to the answer of each of `trainers`, which must be connected, or to undefined for one whose release does not know the question.
- * It rejects if a trainer does not respond.
- */
-export type AskPeers = (trainers: readonly string[], signal: AbortSignal) => Promise<(string | undefined)[]>
+/** Resolves to the answer of each of `trainers`, which must be connected. It rejects if a trainer does not respond. */
+export type AskPeers = (trainers: readonly string[], signal: AbortSignal) => Promise<string[]>
 
-/**
- * Answers one question of other trainers, and returns a function that asks them. The question is a libp2p protocol of its own, because a
- * trainer of release 0.1.0 closes its channel when it receives a message of an unknown type.
- */
+/** Answers one question of other trainers, and returns a function that asks them. Each question is a libp2p protocol of its own. */
 export async function offerAnswer({ libp2p }: Pick<Host, 'libp2p'>, protocol: string, answer: Promise<string>): Promise<AskPeers> {
   await libp2p.handle(protocol, async stream => {
     await lpStream(stream).write(Buffer.from(await answer))
     await stream.close()
   })
-  const ask = async (trainer: string, signal: AbortSignal): Promise<string | undefined> => {
+  const ask = async (trainer: string, signal: AbortSignal): Promise<string> => {
     let cause: unknown
     // If both trainers dialed at once, there are two connections, and either of them may be about to close.
     for (const connection of libp2p.getConnections().filter(({ remotePeer }) => remotePeer.toString() === trainer)) {
       try {
         return await readAnswer(await connection.newStream(protocol, { signal }), signal)
       } catch (error) {
-        if ((error as Error).name === 'UnsupportedProtocolError') return undefined
         signal.throwIfAborted()
         cause = error
       }
@@ -41,4 +34,15 @@ async function readAnswer(stream: Stream, signal: AbortSignal): Promise<string> 
   const bytes = await lpStream(stream, { maxDataLength: MAX_ANSWER_BYTES }).read({ signal })
   await stream.close({ signal })
   return Buffer.from(bytes.subarray()).toString()
+}
+
+/** Tells other trainers, and asks them, what computes their optimizer step. */
+export interface UpdateKinds {
+  announce(kind: string): void
+  ask: AskPeers
+}
+
+export async function offerUpdateKinds(host: Pick<Host, 'libp2p'>): Promise<UpdateKinds> {
+  const { promise, resolve } = Promise.withResolvers<string>()
+  return { announce: resolve, ask: await offerAnswer(host, '/gradmesh/update-kind/1.0.0', promise) }
 }

@@ -3,9 +3,8 @@ import { type Logger, systemClock } from '../../../../common/index.ts'
 import { availableTransports, createBulkEndpoint } from '../../../../mesh/bulk/index.ts'
 import { createHost, type createIdentity, savedAuthority } from '../../../../mesh/index.ts'
 import type { TrainerInit } from '../definition.ts'
-import { offerUpdateKinds } from '../loops/drift.ts'
-import { offerRoundCounts } from '../loops/round-counts.ts'
 import type { NodeClient } from '../node-client.ts'
+import { offerAnswer, offerUpdateKinds } from './ask-peers.ts'
 import { onFreePort, withIpv4Fallback } from './bulk-ports.ts'
 import { keepCertified } from './certificate-renewal.ts'
 import { TrainerRelays } from './relays.ts'
@@ -36,10 +35,11 @@ export async function openEndpoint(init: TrainerInit, identity: ReturnType<typeo
     },
     ...(bulkPorts && { ports: bulkPorts.lanes })
   })
+  // A trainer of 0.2.0 sends sample counts with its averaging rounds only if all others accept this protocol. This one always sends them.
+  await offerAnswer(host, '/gradmesh/round-counts/1.0.0', Promise.resolve('yes'))
   return {
     endpoint,
     sharesMemory: ways.some(way => way.kind === 'shm'),
-    roundCounts: await offerRoundCounts(host),
     updateKinds: await offerUpdateKinds(host)
   }
 }

@@ -26,8 +26,8 @@ export type TrainerMessage =
   | DriftMessage
 
 /**
- * Release 0.1.0 knows the first five kinds, and must not be sent the others. `stop` and `stopped` are sent as `state` with a body, because
- * an asynchronous trainer of an earlier release ignores that kind.
+ * The first byte of a message is an index into this list. `stop` and `stopped` are sent as `state` with a body, which an asynchronous
+ * trainer of 0.2.0 ignores. An unknown kind would make it close the channel.
  */
 const kinds = ['strategy', 'state', 'ledger', 'final', 'weight', 'statistics', 'drift'] as const
 
@@ -92,9 +92,4 @@ function decodeStop(body: Uint8Array): TrainerMessage {
   const step = body.length === 8 ? new DataView(body.buffer, body.byteOffset).getFloat64(0, true) : Number.NaN
   if (!Number.isSafeInteger(step) || step < 0) throw new MalformedError('malformed stopped message: it holds no step number')
   return { type: 'stopped', step }
-}
-
-/** Prefixes a transfer's id with its generation, so that a channel can cancel all transfers of a generation at once. */
-export function transferName(generation: number, id: string): string {
-  return `${generation}:${id}`
 }

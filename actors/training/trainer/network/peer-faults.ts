@@ -12,8 +12,8 @@ const SAME_STALL_MS = 9000
 /** A second stall with the same peer within this time counts as unreachable, even if the peer answers probes. */
 const REPEAT_WINDOW_MS = 120_000
 
-/** Another trainer of the job. A coordinator of 0.1.0 does not send the node in asynchronous jobs. */
-export type JobPeer = PeerAddress & { node?: string }
+/** Another trainer of the job. */
+export type JobPeer = PeerAddress & { node: string }
 
 /** What a trainer has found out about its connections. */
 export interface Diagnosis {
@@ -100,8 +100,8 @@ export class PeerFaults {
     const peers = this.#init.peers()
     const suspects = onePerHost(peers.filter(peer => symptoms.has(peer.trainer)))
     if (suspects.length === 0) return
-    const taken = new Set([this.#init.node, ...suspects.map(hostOf)])
-    const probed = [...suspects, ...onePerHost(peers.filter(peer => !taken.has(hostOf(peer))))]
+    const taken = new Set([this.#init.node, ...suspects.map(peer => peer.node)])
+    const probed = [...suspects, ...onePerHost(peers.filter(peer => !taken.has(peer.node)))]
     const answers = await Promise.all(probed.map(peer => this.#answers(peer)))
     const repeated = suspects.some(({ trainer }) => this.#stalls.get(trainer)?.repeated)
     const failed = probed.filter(({ trainer }, i) => !answers[i] || (repeated && this.#stalls.has(trainer)))
@@ -140,10 +140,6 @@ export class PeerFaults {
   }
 }
 
-function hostOf(peer: JobPeer): string {
-  return peer.node ?? peer.trainer
-}
-
 function onePerHost(peers: readonly JobPeer[]): JobPeer[] {
-  return [...new Map(peers.map(peer => [hostOf(peer), peer])).values()].slice(0, MAX_PROBED_HOSTS)
+  return [...new Map(peers.map(peer => [peer.node, peer])).values()].slice(0, MAX_PROBED_HOSTS)
 }

@@ -1,7 +1,8 @@
 import { EventEmitter } from 'node:events'
 import { type Logger, pause, systemClock } from '../../../../common/index.ts'
 import { type BulkChannel, type BulkEndpoint, StalledError } from '../../../../mesh/bulk/index.ts'
-import { decodeMessage, encodeMessage, type TrainerMessage, transferName } from './messages.ts'
+import { transferName } from '../../collectives/collective.ts'
+import { decodeMessage, encodeMessage, type TrainerMessage } from './messages.ts'
 
 /** How long {@link Peers.dial} keeps trying to open a channel. */
 const DIAL_TIMEOUT_MS = 20_000

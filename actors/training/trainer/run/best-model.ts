@@ -36,14 +36,14 @@ export class BestModel {
   readonly #metric: History['metric']
   #state: { history: History; parameters: Float32Array } | undefined
 
-  private constructor(job: JobRecord) {
+  private constructor(job: JobRecord, metric: History['metric']) {
     this.#job = job
-    this.#metric = job.spec.keepBest ?? 'loss'
+    this.#metric = metric
   }
 
   /** Returns undefined for a job that simply exports its last model. */
   static of(job: JobRecord): BestModel | undefined {
-    return job.spec.keepBest === undefined && job.spec.earlyStop === undefined ? undefined : new BestModel(job)
+    return job.spec.keepBest === undefined ? undefined : new BestModel(job, job.spec.keepBest)
   }
 
   /** The best model, once there has been an evaluation. */

@@ -1,7 +1,7 @@
 import { invariant } from '../../../../common/index.ts'
 import type { Engine, ResidentArena, ResidentState, StepOptions } from '../../engines/engine.ts'
+import type { ResolvedSpec } from '../../job/spec.ts'
 import type { SchedulePosition } from '../../optimizers/index.ts'
-import type { JobSpec } from '../../service-types.ts'
 import { strategyNamed } from '../../strategies/index.ts'
 import type { TrainerArenas } from '../arenas.ts'
 import type { Watchdog } from './watchdog.ts'
@@ -28,13 +28,13 @@ export class DeviceSync {
   /** The work that the engine has not finished. After a failure it stays here, so that every later wait fails too. */
   #pending: Promise<unknown> | undefined
 
-  constructor({ resident, accumulates }: Pick<Engine, 'resident' | 'accumulates'>, spec: JobSpec, watchdog?: Watchdog) {
+  constructor({ resident, accumulates }: Pick<Engine, 'resident' | 'accumulates'>, spec: ResolvedSpec, watchdog?: Watchdog) {
     this.#watchdog = watchdog
     this.#resident = resident
-    this.#canKeepGradients = resident !== undefined && (accumulates === true || (spec.accumulate ?? 1) === 1)
+    this.#canKeepGradients = resident !== undefined && (accumulates === true || spec.accumulate === 1)
     // With other strategies, the codec applies to something else than the gradients.
     const { synchronous, rounds } = strategyNamed(spec.strategy)
-    this.#half = synchronous && !rounds && ['fp16', 'bf16'].includes(String(spec.strategyOptions?.['codec']))
+    this.#half = synchronous && !rounds && ['fp16', 'bf16'].includes(String(spec.strategyOptions['codec']))
   }
 
   /** Whether the optimizer runs on the device, through {@link update}. */

@@ -34,7 +34,7 @@ function accessOf(run: TrainingRun): Access {
 export function readsInPlace({ job: { spec }, engine }: TrainingRun): boolean {
   const strategy = strategyNamed(spec.strategy)
   if (engine.layout.total < MIN_IN_PLACE_FLOATS || !strategy.synchronous) return false
-  return (strategy.backups?.(strategy.create(spec.strategyOptions ?? {})) ?? 0) === 0
+  return (strategy.backups?.(strategy.create(spec.strategyOptions)) ?? 0) === 0
 }
 
 /**

@@ -1,24 +1,38 @@
 import { type Clock, FencedError, pause, type Rng, Timers } from '../../../../common/index.ts'
 import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
 import type { CollectiveBackend } from '../../collectives/collective.ts'
+import { transferName } from '../../collectives/collective.ts'
 import { StrategyRunner } from '../../collectives/runner.ts'
 import type { ExchangeStrategy, ExecutorEffect, Group, Range, StrategyEvent } from '../../exchange/strategy.ts'
 import { rethrowEffectError } from '../../plugins/guarded.ts'
 import { type Arenas, isArithmetic, runArithmetic, view } from '../../strategies/arithmetic.ts'
 import { bytesOf } from '../arenas.ts'
-import { transferName } from '../network/messages.ts'
 import type { Peers } from '../network/peers.ts'
 import type { DeviceSync } from '../run/device-sync.ts'
 
-/** The methods through which a strategy acts on its training loop. They are synchronous, because later effects depend on them. */
+/** An optimizer step that the strategy asks for. */
+export interface Apply {
+  type: 'apply'
+  /** It multiplies the learning rate. A scale of 0 only counts the step. */
+  scale: number
+  /** They are used instead of the `gradients` arena. */
+  gradients: Float32Array | undefined
+  /** The ranks whose gradients are included, if the step leaves some out. */
+  ranks: readonly number[] | undefined
+}
+
+/** The effects that change the progress of the run, which the training loop carries out itself. */
+export type Update = Apply | { type: 'commit' }
+
+/**
+ * The methods through which a strategy acts on its training loop. They are synchronous, because later effects depend on them.
+ *
+ * The loop normally takes its updates from {@link StrategyExecutor.exchange}. The executor calls `apply` and `commit` only for one that
+ * cannot wait for the loop: a step that backup workers finish without this rank, or an update that follows a copy from a device, a request
+ * to settle, or the strategy's request for the next step.
+ */
 export interface TrainingLoop {
-  /**
-   * Applies the gradients to the parameters, at `scale` times the learning rate. A scale of 0 only counts the step.
-   *
-   * @param gradients - used instead of the `gradients` arena
-   * @param ranks - the ranks whose gradients are included, if the step leaves some out
-   */
-  apply(scale: number, gradients?: Float32Array, ranks?: readonly number[]): void
+  apply(update: Apply): void
   /** Makes the current state the one that a freeze rolls back to. Only strategies with `rounds` commit. */
   commit?(): void
   report?(name: string, value: number): void
@@ -91,11 +105,48 @@ export class StrategyExecutor {
   async nextStep(): Promise<number | undefined> {
     while (this.#runner !== undefined && this.#requested === undefined) {
       if (this.#failure !== undefined) throw this.#failure
-      await new Promise<void>(resolve => {
-        this.#wakeLoop = resolve
-      })
+      await this.#woken()
     }
     return this.#requested
+  }
+
+  /**
+   * Gives the strategy the gradients of the requested step, and runs its exchange until it asks for the next step or is frozen.
+   *
+   * Whenever events have arrived, it yields an iterable that runs their effects and pauses at each update. The loop must consume that
+   * without awaiting anything, so that a freeze or a checkpoint never sees only some of the effects of an event.
+   */
+  async *exchange(gradients: Extract<StrategyEvent, { type: 'gradients' }>): AsyncGenerator<Iterable<Update>> {
+    const runner = this.#runner
+    if (runner === undefined) return
+    runner.onQueued = () => this.#wakeLoop()
+    try {
+      this.event(gradients)
+      while (this.#runner !== undefined && this.#failure === undefined) {
+        if (runner.pending) yield this.#updates(runner)
+        else if (this.#requested === undefined) await this.#woken()
+        else return
+      }
+    } finally {
+      runner.onQueued = undefined
+    }
+  }
+
+  *#updates(runner: StrategyRunner): Generator<Update> {
+    try {
+      for (const effect of runner.effects()) {
+        if (effect.type !== 'apply' && effect.type !== 'commit') this.#execute(effect)
+        else if (!this.#defer(effect)) yield effect.type === 'apply' ? this.#applyOf(effect) : effect
+      }
+    } catch (error) {
+      rethrowEffectError(this.#strategy, error)
+    }
+  }
+
+  #woken(): Promise<void> {
+    return new Promise(resolve => {
+      this.#wakeLoop = resolve
+    })
   }
 
   /** Asks the loop for a step, unless a request is open already. */
@@ -145,11 +196,13 @@ export class StrategyExecutor {
     this.#cancel([...this.#transfers.keys()])
   }
 
-  /** Passes an event to the strategy and executes the resulting effects. */
+  /** Passes an event to the strategy and executes the resulting effects. During an {@link exchange}, that does it a moment later. */
   event(event: StrategyEvent): void {
     if (event.type === 'gradients' || event.type === 'idle') this.#requested = undefined
     try {
       this.#runner?.deliver(event)
+      // The callers of these events read the strategy's state right afterwards.
+      if (event.type === 'freeze' || event.type === 'drain' || event.type === 'leave') this.#runner?.flush()
     } catch (error) {
       rethrowEffectError(this.#strategy, error)
     }
@@ -157,11 +210,7 @@ export class StrategyExecutor {
 
   #execute(effect: ExecutorEffect): void {
     const { loop, peers, arenas, device } = this.#init
-    if (device?.current === false && this.#deferred === undefined && needsState(effect)) this.#deferUntil(device.toHost())
-    if (this.#deferred !== undefined) {
-      this.#deferred.push(effect)
-      return
-    }
+    if (this.#defer(effect)) return
     if (isArithmetic(effect)) {
       runArithmetic(effect, arenas)
       if (isState(effect.into.arena)) device?.changed([effect.into.arena])
@@ -176,7 +225,7 @@ export class StrategyExecutor {
         this.#transfer('send', effect.id, effect.to, effect.range)
         break
       case 'apply':
-        loop.apply(effect.scale ?? 1, effect.from && view(arenas, effect.from), effect.ranks)
+        loop.apply(this.#applyOf(effect))
         break
       case 'commit':
         loop.commit?.()
@@ -200,6 +249,18 @@ export class StrategyExecutor {
         this.#timers.cancel(effect.id)
         break
     }
+  }
+
+  #applyOf({ scale = 1, from, ranks }: Extract<ExecutorEffect, { type: 'apply' }>): Apply {
+    return { type: 'apply', scale, gradients: from && view(this.#init.arenas, from), ranks }
+  }
+
+  /** Holds an effect back if it, or an earlier one, needs state that is on the device. Returns whether it did. */
+  #defer(effect: ExecutorEffect): boolean {
+    const { device } = this.#init
+    if (device?.current === false && this.#deferred === undefined && needsState(effect)) this.#deferUntil(device.toHost())
+    this.#deferred?.push(effect)
+    return this.#deferred !== undefined
   }
 
   /** Holds effects back until `copied` resolves. They then run without a pause, so a freeze discards either all of them or none. */

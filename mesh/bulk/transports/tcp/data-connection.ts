@@ -181,15 +181,8 @@ export class DataConnectionListener {
 export function connectIncomingPipe(host: string, offer: Uint8Array, stripes?: number): Promise<Pipe> {
   return connectToOffer(host, offer, async (address, handshakes, key) => {
     const signal = AbortSignal.timeout(scaledByLoad(DATA_CONNECTION_TIMEOUT_MS))
-    const open = (count: number) => IncomingPipe.connect(address, handshakes(count), createCipher(key), signal)
     const count = stripes ?? (await measureStripes(address, signal))
-    try {
-      return await open(count)
-    } catch (error) {
-      if (count === 1 || signal.aborted) throw error
-      // A trainer of release 0.1.0 refuses stripes, but keeps its offer open.
-      return open(1)
-    }
+    return await IncomingPipe.connect(address, handshakes(count), createCipher(key), signal)
   })
 }
 

@@ -113,7 +113,7 @@ t.test('a broken channel starts a generation with the same members, but an outda
   t.match(proposals(died.step({ type: 'gone', trainer: 't-b' })), [{ generation: 2, reason: 'lost 1' }], 'one generation, not two')
 })
 
-t.test('a trainer of 0.1.0 that others cannot reach is left out for a minute, or until its node restarts', async t => {
+t.test('a trainer that others cannot reach is left out for a while, or until its node restarts', async t => {
   const world = running(['a', 'b', 'c'])
   const missed = { type: 'peerFailure', generation: 1, trainer: 't-c', unreachable: ['t-a', 't-b'], reason: 'set the clocks' } as const
   const effects = world.step(missed)
@@ -126,7 +126,7 @@ t.test('a trainer of 0.1.0 that others cannot reach is left out for a minute, or
   const starts = () => world.effects.filter(e => e.type === 'start' && e.node === 'c').length
   const before = starts()
   world.view()
-  world.pass(50_000)
+  world.pass(1000)
   world.view()
   t.equal(starts(), before)
   const nodes = world.nodes

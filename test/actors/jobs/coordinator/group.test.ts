@@ -139,8 +139,7 @@ t.test('the group of the largest job can be decided', async t => {
 
 t.test('malformed records from a peer are rejected as a whole', async t => {
   const good = jobRecord.encode(jobOf())
-  const spec = { accumulate: 1, priority: 5, slice: 60_000, ...jobOf().spec }
-  t.same(jobRecord.decode(good), { ...jobOf(), spec }, 'decoding adds the defaults that an older record lacks')
+  t.same(jobRecord.decode(good), jobOf())
   fc.assert(
     fc.property(fc.uint8Array({ maxLength: 200 }), bytes => {
       t.throws(() => jobRecord.decode(bytes), MalformedError)

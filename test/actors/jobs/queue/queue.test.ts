@@ -6,6 +6,7 @@ import { type After, cycleFrom, type Exit, readinessOf } from '../../../../actor
 import { AGING_INTERVAL_MS, MAX_PRIORITY } from '../../../../actors/jobs/queue/limits.ts'
 import { plan, serves } from '../../../../actors/jobs/queue/plan-core.ts'
 import { freshAccount, type QueuedJob } from '../../../../actors/jobs/queue/types.ts'
+import { schedulingOf } from '../../../../actors/jobs/records.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { createRng } from '../../../../common/index.ts'
 import { jobOf as recordOf } from '../../training/job/jobs.ts'
@@ -224,10 +225,10 @@ t.test('a job with dependencies waits, starts or is skipped, and a cycle is dete
 t.test('a job is refused if the mesh lacks its devices, or if a dependency is unknown or has ended in the wrong state', async t => {
   const spec = (overrides: Partial<JobSpec>) => recordOf({ trainers: 2, ...overrides }).spec
   const slots = slotsOf([{ gpu: 'h200' }, { gpu: 'h200', region: 'eu' }, {}])
-  checkEnoughDevices(spec({ where: { gpu: 'h200' } }), slots, 3)
-  checkEnoughDevices(spec({ trainers: 'all', where: { region: 'eu' } }), slots, 3)
+  checkEnoughDevices(schedulingOf(spec({ where: { gpu: 'h200' } })), slots, 3)
+  checkEnoughDevices(schedulingOf(spec({ trainers: 'all', where: { region: 'eu' } })), slots, 3)
   const refused = (overrides: Partial<JobSpec>, message: RegExp) =>
-    t.throws(() => checkEnoughDevices(spec(overrides), slots, 3), { name: 'InvalidParametersError', exitCode: 2, message })
+    t.throws(() => checkEnoughDevices(schedulingOf(spec(overrides)), slots, 3), { name: 'InvalidParametersError', exitCode: 2, message })
   refused(
     { where: { gpu: 'b300' } },
     /^--where gpu=b300: no device is on a node with gpu=b300; available labels: gpu=h200, region=eu; pass --wait to wait for one$/

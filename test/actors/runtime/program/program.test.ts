@@ -33,7 +33,7 @@ t.test('bundles are valid only for the exact files and packages that they were b
     await mkdir(dirname(join(folder, path)), { recursive: true })
     await writeFile(join(folder, path), text)
   }
-  for (const name of 'actors cli common datasets disk experiments library mesh models native web'.split(' '))
+  for (const name of 'actors cli common datasets disk experiments ipc library mesh models native web'.split(' '))
     await put(`${name}/index.ts`, name)
   await mkdir(join(folder, 'actors', 'runtime', 'program'), { recursive: true })
   const module = join(folder, 'actors', 'runtime', 'program', 'program.mjs')

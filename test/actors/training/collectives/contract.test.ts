@@ -5,7 +5,7 @@ import { algorithmNamed, reductionShapeOf } from '../../../../actors/training/co
 import { sumOrder } from '../../../../actors/training/collectives/shared-memory-core.ts'
 import { bytesOf, createArenas, TAIL } from '../../../../actors/training/trainer/arenas.ts'
 import { type Clock, silentLogger } from '../../../../common/index.ts'
-import { availableTransports, type BulkChannel, type BulkEndpointOptions, type DataConnectionFactory } from '../../../../mesh/bulk/index.ts'
+import { availableTransports, type BulkEndpointOptions, type DataConnectionFactory } from '../../../../mesh/bulk/index.ts'
 import { OFFER_BYTES } from '../../../../mesh/bulk/transports/tcp/data-connection.ts'
 import { tcpAllreduceAvailable } from '../../../../native/index.ts'
 import { ManualClock } from '../../../manual-clock.ts'
@@ -164,11 +164,11 @@ t.test('a data connection that cannot be opened gives a warning, and no later ge
 t.test('one long link makes all ranks stripe with the same bits, unless one of them cannot', { skip }, async t => {
   const trainers = await connected(t, [{}, {}, {}, {}])
   /** Only rank 0 sees a long link. @returns the fewest and the most connections from one rank to another, and the warnings */
-  async function stripes(world: number, init: Partial<RankInit>, last: { release?: boolean; maxConnections?: number } = {}) {
+  async function stripes(world: number, init: Partial<RankInit>, last: { maxConnections?: number } = {}) {
     const opened = new Map<string, number>()
     const { steps, warnings } = await generation(t, trainers.slice(0, world), init, rank => {
       const real = trainers[rank].endpoint
-      const { release = false, maxConnections = 8 } = rank === world - 1 ? last : {}
+      const { maxConnections = 8 } = rank === world - 1 ? last : {}
       const lanes = (peer: string): DataConnectionFactory => ({
         ...real.lanes(peer)!,
         async connect(offer, signal) {
@@ -180,21 +180,13 @@ t.test('one long link makes all ranks stripe with the same bits, unless one of t
           throw new Error('too many connections')
         }
       })
-      // Release 0.1.0 takes no part in the announcement.
-      const known = (id: string) => !(release && id.endsWith('/stripes'))
-      const channel = (peer: string) =>
-        ({
-          send: (id, ...rest) => real.channel(peer)!.send(known(id) ? id : `${id}/unsent`, ...rest),
-          receive: (id, ...rest) => real.channel(peer)!.receive(known(id) ? id : `${id}/unread`, ...rest)
-        }) as BulkChannel
-      return { endpoint: { channel, lanes } }
+      return { endpoint: { channel: peer => real.channel(peer), lanes } }
     })
     t.match(await steps(), { exact: true, channels: 0 })
     return [Math.min(...opened.values()), Math.max(...opened.values()), ...warnings]
   }
   t.same(await stripes(3, { buckets: [100_000, 7, 0] }), [2, 2])
   t.same(await stripes(4, {}), [2, 2])
-  t.same(await stripes(3, {}, { release: true }), [1, 1])
   t.same(await stripes(2, {}, { maxConnections: 1 }), [2, 2, 'allreduce uses one connection per peer: too many connections'])
 })
 

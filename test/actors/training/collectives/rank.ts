@@ -37,7 +37,10 @@ export async function joinRank(init: RankInit) {
     for (let step = await executor.nextStep(); step !== undefined && step <= steps; step = await executor.nextStep()) {
       for (const from of buckets) {
         await loop.compute(step, from)
-        executor.event(from > 0 ? { type: 'ready', generation, step, from } : { type: 'gradients', generation, step, samples: 1, rate: 1 })
+        if (from > 0) executor.event({ type: 'ready', generation, step, from })
+      }
+      for await (const updates of executor.exchange({ type: 'gradients', generation, step, samples: 1, rate: 1 })) {
+        for (const _update of updates) loop.apply()
       }
     }
     executor.freeze()

@@ -4,13 +4,14 @@ import { join } from 'node:path'
 import { PassThrough } from 'node:stream'
 import t from 'tap'
 import { PytorchModel } from '../../../../actors/inference/pytorch-model.ts'
-import { codeFileName, withPytorchDefaults } from '../../../../actors/training/engines/pytorch/names.ts'
+import { codeFileName } from '../../../../actors/training/engines/pytorch/names.ts'
 import { PythonOutput } from '../../../../actors/training/engines/pytorch/output.ts'
 import { checkSignature, readSignature, writeSignature } from '../../../../actors/training/engines/pytorch/signature.ts'
 import { packSource, unpackSource } from '../../../../actors/training/engines/pytorch/source.ts'
 import { engineNamed } from '../../../../actors/training/engines/registry.ts'
 import { trainingKind } from '../../../../actors/training/job/kind.ts'
 import { jobSpec } from '../../../../library/job-spec.ts'
+import { withModelDefaults } from '../../../../library/prepare-run.ts'
 
 t.test('a model travels with the modules that it imports and the files that it includes, and with nothing else', async t => {
   const code = [
@@ -52,7 +53,7 @@ t.test('missing files and paths outside the folder are refused', async t => {
 })
 
 t.test('a node or a command without --python refuses a PyTorch model', async t => {
-  const { engine, ...spec } = jobSpec(withPytorchDefaults({ model: 'net.py:build' }, '/code'), '/code')
+  const { engine, ...spec } = jobSpec(withModelDefaults({ model: 'net.py:build' }, '/code'), '/code')
   t.same([engine, spec.model, spec.data], ['pytorch', '/code/net.py:build', 'python:train_dataset'])
   t.throws(() => trainingKind({ data: {} }).parseSpec(spec), /needs --python PATH/)
   await t.rejects(engineNamed('pytorch'), /start it with --python PATH/)

@@ -2,13 +2,13 @@ import { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
 import type { GroupMember } from '../../../../actors/jobs/records.ts'
 import { trainingKind } from '../../../../actors/training/job/kind.ts'
 import type { JobRecord } from '../../../../actors/training/job/records.ts'
-import type { JobSpec } from '../../../../actors/training/service-types.ts'
+import { type JobSpec, resolveSpec } from '../../../../actors/training/job/spec.ts'
 
 /** Creates a job record for tests. */
 export function jobOf(spec: Partial<JobSpec> = {}, voters = ['a', 'b', 'c']): JobRecord {
   return {
     job: 'j1',
-    spec: {
+    spec: resolveSpec({
       model: 'lenet',
       data: 'digits',
       strategy: 'allreduce',
@@ -24,7 +24,7 @@ export function jobOf(spec: Partial<JobSpec> = {}, voters = ['a', 'b', 'c']): Jo
       logEvery: 10,
       scaleLr: false,
       ...spec
-    },
+    }),
     submitted: 0,
     submitter: 'a',
     voters,

@@ -1,10 +1,13 @@
 // Tests that an impossible job is refused before it starts.
 import t from 'tap'
 import { commit, createLedger, encodeLedger } from '../../../../actors/jobs/ledger/index.ts'
+import { checkStrategy } from '../../../../actors/training/job/checks.ts'
+import { checkBatch, withEpochs, zeroLrWarning } from '../../../../actors/training/job/length.ts'
 import { atEpochStart, checkResumePoint, manifestAtEpochStart } from '../../../../actors/training/job/resume-point.ts'
-import { checkBatch, checkStrategy, withEpochs, zeroLrWarning } from '../../../../actors/training/job/submission.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
-import { defaults } from '../../../processes/embedded.ts'
+import { jobOf } from './jobs.ts'
+
+const defaults = jobOf({ trainers: 1 }).spec
 
 t.test('backup workers require enough trainers and a fixed batch size', async t => {
   const spec = { ...defaults, batch: 8, strategyOptions: { 'backup-workers': 2 } }

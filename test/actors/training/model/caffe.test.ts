@@ -3,16 +3,9 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import { readSafetensors } from '../../../../actors/training/checkpoint/safetensors.ts'
-import {
-  checkModel,
-  modelData,
-  modelNotes,
-  modelSettings,
-  openModel,
-  prepareModel,
-  type TrainedState
-} from '../../../../actors/training/model/index.ts'
-import { writeRestored } from '../../../../actors/training/model/restore.ts'
+import { prepareModel } from '../../../../actors/training/job/prepare/prepare.ts'
+import { writeRestored } from '../../../../actors/training/job/prepare/restore.ts'
+import { checkModel, modelData, modelNotes, modelSettings, openModel, type TrainedState } from '../../../../actors/training/model/index.ts'
 import type { OptimizerSpec } from '../../../../actors/training/optimizers/index.ts'
 import { type BasicSplit, fromBasic } from '../../../../datasets/index.ts'
 import { message } from '../../../../models/caffe/message.ts'

@@ -4,6 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
 import t, { type Test } from 'tap'
+import { prepareModel } from '../../../../actors/training/job/prepare/prepare.ts'
 import {
   checkModel,
   labelsFor,
@@ -11,7 +12,6 @@ import {
   modelFileName,
   modelSettings,
   openModel,
-  prepareModel,
   sourceOf
 } from '../../../../actors/training/model/index.ts'
 import { Emitter } from '../../../../models/graph/emitter.ts'

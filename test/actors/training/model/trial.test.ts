@@ -1,7 +1,9 @@
 // starts processes
 import { join } from 'node:path'
 import t from 'tap'
-import { describeData, planTrial, prepareModel } from '../../../../actors/training/model/index.ts'
+import { prepareModel } from '../../../../actors/training/job/prepare/prepare.ts'
+import { planTrial } from '../../../../actors/training/job/prepare/trial.ts'
+import { describeData } from '../../../../actors/training/model/index.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { openDataset } from '../../../../datasets/index.ts'
 import { jobOf } from '../job/jobs.ts'

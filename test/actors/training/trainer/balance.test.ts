@@ -1,9 +1,11 @@
 // How --balance chooses a split, and the settings that it accepts. replicas.test.ts trains with it.
+
 import t from 'tap'
 import type { Engine } from '../../../../actors/training/engines/engine.ts'
-import { checkBalance } from '../../../../actors/training/job/balance.ts'
+import { checkBalance } from '../../../../actors/training/job/checks.ts'
 import { requiredFeatures } from '../../../../actors/training/job/features.ts'
-import { planTrial, runTrial } from '../../../../actors/training/model/trial.ts'
+import { planTrial, runTrial } from '../../../../actors/training/job/prepare/trial.ts'
+import { resolveSpec } from '../../../../actors/training/job/spec.ts'
 import { BatchSlices } from '../../../../actors/training/trainer/loops/batch-slices.ts'
 import { apportion, SplitPlanner, timingOf } from '../../../../actors/training/trainer/loops/split-planner.ts'
 import { createRng, InvalidParametersError } from '../../../../common/index.ts'
@@ -46,7 +48,13 @@ t.test('the slices of all ranks cover each epoch once, in micro-batches within t
         Array.from({ length: world }, () => 0.01 + rng.float())
       )
     )
-    const init = { spec: { globalBatch, maxBatch }, count, world, backups: 0, balancer: { sharesAt: (step: number) => shares[step] } }
+    const init = {
+      spec: { globalBatch, maxBatch, accumulate: 1 },
+      count,
+      world,
+      backups: 0,
+      balancer: { sharesAt: (step: number) => shares[step] }
+    }
     const ranks = Array.from({ length: world }, (_, rank) => new BatchSlices({ ...init, rank }))
     let covered = 0
     for (let at = { step: 0, epoch: 0, position: 0 }; at.epoch === 0; at = { step: at.step + 1, ...ranks[0].after(at) }) {
@@ -126,7 +134,8 @@ t.test('a model with a fixed batch dimension is refused when the job is submitte
       return outcome
     }
   }
-  const trial = async (balance: boolean) => runTrial(await planTrial(jobSpec({ ...base, balance }, '/'), dataset, 2), engine as Engine)
+  const trial = async (balance: boolean) =>
+    runTrial(await planTrial(resolveSpec(jobSpec({ ...base, balance }, '/')), dataset, 2), engine as Engine)
   await t.resolves(trial(false))
   await t.rejects(trial(true), {
     name: 'InvalidParametersError',

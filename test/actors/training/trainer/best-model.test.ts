@@ -3,8 +3,10 @@ import t from 'tap'
 import { writeSafetensors } from '../../../../actors/training/checkpoint/safetensors.ts'
 import type { JobRecord } from '../../../../actors/training/job/records.ts'
 import { BestModel } from '../../../../actors/training/trainer/run/best-model.ts'
+import { jobOf } from '../job/jobs.ts'
 
-const create = (spec: Partial<JobRecord['spec']>, digest = 'a') => BestModel.of({ spec, fingerprint: { digest } } as JobRecord)!
+const create = (spec: Partial<JobRecord['spec']>, digest = 'a') =>
+  BestModel.of({ spec: jobOf(spec).spec, fingerprint: { digest } } as JobRecord)!
 
 t.test('a job stops after the given number of evaluations without improvement', async t => {
   t.equal(create({}), undefined)

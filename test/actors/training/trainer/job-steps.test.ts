@@ -18,9 +18,9 @@ t.test('checkpoint numbers keep increasing when a slow trainer takes over from a
 t.test("the job's step count follows from the samples, whichever trainer trained them", async t => {
   let samples = 320
   const progress = { step: 30, epoch: 5, position: 0 }
-  const first = stepsTaken({ batch: 8 }, 2, () => samples, { progress })
+  const first = stepsTaken({ batch: 8, accumulate: 1 }, 2, () => samples, { progress })
   const second = stepsTaken({ batch: 4, accumulate: 2 }, 4, () => samples, { progress, taken: 20 })
-  const third = stepsTaken({ globalBatch: 64 }, 2, () => samples)
+  const third = stepsTaken({ globalBatch: 64, accumulate: 1 }, 2, () => samples)
   samples += 64
   t.same([first(), second(), third()], [34, 22, 6], 'a late joiner counts the earlier steps')
 })

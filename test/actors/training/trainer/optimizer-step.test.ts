@@ -1,7 +1,7 @@
 import t from 'tap'
 import type { Engine } from '../../../../actors/training/engines/engine.ts'
 import type { OptimizerSpec } from '../../../../actors/training/optimizers/index.ts'
-import { OptimizerStep } from '../../../../actors/training/trainer/optimizer-step.ts'
+import { OptimizerStep } from '../../../../actors/training/trainer/run/optimizer-step.ts'
 
 const DENOMINATOR = 4
 

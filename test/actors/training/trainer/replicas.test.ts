@@ -1,5 +1,6 @@
 // starts processes
 // Synchronized batch normalization, balancing and the drift check, with several trainers in this process that are connected over loopback.
+
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { setTimeout } from 'node:timers/promises'
@@ -7,12 +8,13 @@ import t, { type Test } from 'tap'
 import type { GroupRecord } from '../../../../actors/jobs/records.ts'
 import type { Batch } from '../../../../actors/training/engines/engine.ts'
 import { exchange } from '../../../../actors/training/engines/exchange.ts'
+import { checkSyncBatchNorm } from '../../../../actors/training/job/checks.ts'
 import type { JobRecord } from '../../../../actors/training/job/records.ts'
-import { checkSyncBatchNorm } from '../../../../actors/training/job/sync-batch-norm.ts'
+import { resolveSpec } from '../../../../actors/training/job/spec.ts'
 import { Generation } from '../../../../actors/training/trainer/generations-core.ts'
 import { BatchStatistics } from '../../../../actors/training/trainer/loops/batch-statistics.ts'
-import { offerUpdateKinds } from '../../../../actors/training/trainer/loops/drift.ts'
 import { type SynchronousInit, SynchronousSession } from '../../../../actors/training/trainer/loops/synchronous.ts'
+import { offerUpdateKinds } from '../../../../actors/training/trainer/network/ask-peers.ts'
 import { Peers } from '../../../../actors/training/trainer/network/peers.ts'
 import type { Reporter } from '../../../../actors/training/trainer/reporter.ts'
 import { TrainingRun } from '../../../../actors/training/trainer/run.ts'
@@ -38,13 +40,13 @@ async function until(condition: () => boolean): Promise<void> {
   while (!condition()) await setTimeout(5, undefined, { signal: deadline })
 }
 
-/** A trainer whose generations the test decides. The provider `release` stands for a CPU trainer that does not know the drift check. */
+/** A trainer whose generations the test decides. */
 async function openTrainer(t: Test, given: Spec, provider = 'cpu') {
-  const spec = { ...defaults, ...given }
+  const spec = resolveSpec({ ...defaults, ...given })
   const { fingerprint } = await openDataset(spec.data)
   const job: JobRecord = { job: '0123456789', spec, submitted: 0, submitter: 'n', voters: ['n'], fingerprint }
   const engines = [new URL('./rounding-engine.ts', import.meta.url).href]
-  const run = await TrainingRun.open({ job, provider: provider.replace('release', 'cpu'), threads: 1, folder, engines })
+  const run = await TrainingRun.open({ job, provider, threads: 1, folder, engines })
   const { host, peer, endpoint, stop } = await createTrainer()
   const log: string[] = []
   const failures: Error[] = []
@@ -60,8 +62,8 @@ async function openTrainer(t: Test, given: Spec, provider = 'cpu') {
   const peers = new Peers(endpoint, peer, silentLogger)
   const init: SynchronousInit = {
     ...{ run, peers, reporter: reporter as Reporter, logger: silentLogger, clock: systemClock, random: createRng(peer) },
-    ...{ sharesMemory: false, roundCounts: async () => true, driftInterval: 2 },
-    updateKinds: provider === 'release' ? undefined : await offerUpdateKinds({ libp2p: host }),
+    ...{ sharesMemory: false, driftInterval: 2 },
+    updateKinds: await offerUpdateKinds({ libp2p: host }),
     initialState: { load: async () => run.fromSeed(), refreshBest: async () => {}, wrote() {} },
     coordinator: { reportFault: error => failures.push(error), reportUnreachable() {} }
   }
@@ -233,17 +235,16 @@ t.test('a replica that rounds differently is reset to that of the CPU at each ch
   t.same([cpu.log, alike.log], [[], []])
 })
 
-t.test('identical CPU trainers neither ask nor hash, and a device beside a trainer of the release updates on the host', async t => {
+t.test('identical CPU trainers neither ask nor hash', async t => {
   const cpus = await openTrainers(t, linear, ['cpu', 'cpu'])
   const hashed = cpus.map(({ run }) => t.capture(run, 'hash', run.hash))
   const asked = cpus.map(({ init }) => t.capture(init.updateKinds!, 'ask'))
-  const [expected] = await train(t, cpus)
+  await train(t, cpus)
   t.same(
     [...hashed, ...asked].map(calls => calls().length),
     [1, 1, 0, 0],
     'the only hashes are those of this test'
   )
-  t.same(await train(t, await openTrainers(t, linear, ['unlike', 'release'])), [expected, expected])
 })
 
 /** Gives a trainer a clock on which each sample takes `ms()` milliseconds. Returns the sample ids of its engine's batches in each step. */

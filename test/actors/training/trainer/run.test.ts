@@ -1,4 +1,5 @@
 // starts processes
+
 import { mkdir, mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -8,11 +9,12 @@ import type { EngineDefinition } from '../../../../actors/training/engines/engin
 import { parkInitialWeights } from '../../../../actors/training/engines/initial-weights.ts'
 import { onnxEngine } from '../../../../actors/training/engines/onnx.ts'
 import type { JobRecord } from '../../../../actors/training/job/records.ts'
+import { resolveSpec } from '../../../../actors/training/job/spec.ts'
 import * as ort from '../../../../actors/training/onnx-runtime.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { bytesOf } from '../../../../actors/training/trainer/arenas.ts'
-import { evaluateRun, evaluatorArgument, exportRun } from '../../../../actors/training/trainer/evaluator.ts'
 import { restoreCheckpoint, writeCheckpoint } from '../../../../actors/training/trainer/run/checkpoints.ts'
+import { evaluateRun, evaluatorArgument, exportRun } from '../../../../actors/training/trainer/run/evaluator.ts'
 import { claimArenas } from '../../../../actors/training/trainer/run/state-readers.ts'
 import { TrainingRun } from '../../../../actors/training/trainer/run.ts'
 import { openDataset } from '../../../../datasets/index.ts'
@@ -28,12 +30,12 @@ async function open(t: Test, model: Uint8Array, change: Partial<JobSpec> = {}, b
   const folder = await mkdtemp(join(tmpdir(), 'gradmesh-run-'))
   await mkdir(join(folder, 'model'))
   await writeFile(join(folder, 'model', 'net.onnx'), model)
-  const spec: JobSpec = {
+  const spec = resolveSpec({
     ...{ model: 'net.onnx', data: DATA, strategy: 'allreduce', trainers: 1, epochs: 1, batch: 16, lr: 0.05 },
     ...{ optimizer: { name: 'sgd', momentum: 0.9 }, schedule: { policy: 'fixed' }, seed: 3 },
     ...{ onSplit: 'wait', wait: false, logEvery: 1, scaleLr: false },
     ...change
-  }
+  })
   const { fingerprint } = await openDataset(spec.data)
   const job: JobRecord = { job: 'j', spec, submitted: 0, submitter: 'nobody', voters: ['nobody'], fingerprint }
   const run = await TrainingRun.open({ job, provider: 'cpu', threads: 1, folder })

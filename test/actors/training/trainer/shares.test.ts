@@ -20,7 +20,10 @@ t.test('every sample of an epoch counts once, whichever ranks are excluded and h
       const world = 1 + rng.int(6)
       // A job may continue with different trainers, or with none.
       const backups = rng.int(4)
-      const ranks = Array.from({ length: world }, (_, rank) => new BatchSlices({ spec: { batch }, count, world, rank, backups }))
+      const ranks = Array.from(
+        { length: world },
+        (_, rank) => new BatchSlices({ spec: { batch, accumulate: 1 }, count, world, rank, backups })
+      )
       for (let step = rng.int(10); step >= 0 && progress.epoch === 0; step--) {
         const shares = ranks.map(rank => rank.next(progress))
         const having = shares.flatMap(({ start, end }, rank) => (start < end ? [rank] : []))

@@ -1,11 +1,13 @@
 // starts processes
 // Two trainers whose backward pass runs in stages: what of it is exchanged early changes no bit of the model.
+
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import type { GroupRecord } from '../../../../actors/jobs/records.ts'
 import type { JobRecord } from '../../../../actors/training/job/records.ts'
+import { resolveSpec } from '../../../../actors/training/job/spec.ts'
 import { Generation } from '../../../../actors/training/trainer/generations-core.ts'
 import { type SynchronousInit, SynchronousSession } from '../../../../actors/training/trainer/loops/synchronous.ts'
 import { Peers } from '../../../../actors/training/trainer/network/peers.ts'
@@ -31,8 +33,6 @@ interface Way {
   strategy?: string
   /** The default is `{ stages }`. */
   options?: JobRecord['spec']['strategyOptions']
-  /** Whether the other trainer is taken for one that can send counts with a round. */
-  counts?: boolean
 }
 
 interface Trained {
@@ -48,11 +48,11 @@ interface Trained {
 
 /** Trains the {@link STEPS} steps of an epoch in this process. */
 async function train(t: Test, way: Way): Promise<Trained> {
-  const { stages, sharesMemory, held = false, skipsSample = false, strategy = 'allreduce', options = { stages }, counts = true } = way
+  const { stages, sharesMemory, held = false, skipsSample = false, strategy = 'allreduce', options = { stages } } = way
   const { model = defaults.model } = way
   const pair = await Promise.all([createTrainer(), createTrainer()])
   const folder = await mkdtemp(join(tmpdir(), 'gradmesh-stages-'))
-  const spec = {
+  const spec = resolveSpec({
     ...defaults,
     data: `digits?train=${SAMPLES}&test=20`,
     trainers: 2,
@@ -60,7 +60,7 @@ async function train(t: Test, way: Way): Promise<Trained> {
     model,
     strategy,
     strategyOptions: options
-  }
+  })
   const { fingerprint } = await openDataset(spec.data)
   const job: JobRecord = { job: '0123456789', spec, submitted: 0, submitter: 'n', voters: ['n'], fingerprint }
   const trainers = pair.toSorted((a, b) => (a.peer < b.peer ? -1 : 1))
@@ -112,8 +112,7 @@ async function train(t: Test, way: Way): Promise<Trained> {
       const init: SynchronousInit = {
         ...{ run, peers, reporter, sharesMemory, logger: silentLogger, clock: systemClock, random: createRng(self) },
         initialState: { load: async () => run.fromSeed(), refreshBest: async () => {}, wrote() {} },
-        coordinator: { reportFault: done.reject, reportUnreachable() {} },
-        roundCounts: async () => counts
+        coordinator: { reportFault: done.reject, reportUnreachable() {} }
       }
       const session: SynchronousSession = new SynchronousSession(init, new Generation(group, self))
       await session.begin()
@@ -177,10 +176,4 @@ t.test('every synchronous strategy reports the samples behind its updates, not t
     const warning = `epoch 1 applied ${applied} samples, but the training set has ${SAMPLES}`
     t.same([committed, ...totals, ...warnings], [applied, applied, applied, warning], `${strategy} ${JSON.stringify(options)}`)
   }
-})
-
-t.test('rounds with a trainer that cannot send counts say that their numbers are not counted', async t => {
-  const { committed, warnings } = await train(t, { ...small, strategy: 'local-sgd', options: {}, counts: false })
-  t.equal(committed, SAMPLES)
-  t.match(warnings, [/release 0.1.0 cannot count samples/])
 })

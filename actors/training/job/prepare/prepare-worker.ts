@@ -1,0 +1,65 @@
+/** The process that collects the files of a model, opens them as every trainer will, and runs the trial batches. See `prepareModel`. */
+import { mkdir, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { fromWireError, GradmeshError, InvalidParametersError, toWireError } from '../../../../common/index.ts'
+import { connectToParent, ignoreGroupSignals, type Side } from '../../../../ipc/index.ts'
+import type { Engine } from '../../engines/engine.ts'
+import { engineNamed } from '../../engines/registry.ts'
+import { checkCheckpoint } from '../../model/check-checkpoint.ts'
+import { modelFileName } from '../../model/file-name.ts'
+import { createOptimizer } from '../../optimizers/index.ts'
+import { loadPlugins } from '../../plugins/load.ts'
+import { isPlugin } from '../../plugins/references.ts'
+import type { PrepareData, PreparedModel, PrepareProcess } from './prepare.ts'
+import { writeRestored } from './restore.ts'
+import { runTrial } from './trial.ts'
+
+/** A larger model is not tried, because the trial holds several copies of its parameters on a node that may only submit jobs. */
+const MAX_TRIAL_PARAMETERS = 2 ** 27
+
+let prepared: { request: PrepareData; engine: Engine }
+
+async function prepare(request: PrepareData): Promise<PreparedModel> {
+  const { context, folder, snapshot, checkpoint, engines } = request
+  const { model, optimizer } = context.spec
+  loadPlugins(context.spec, folder)
+  const name = modelFileName(model)
+  const definition = await engineNamed(context.spec.engine, engines)
+  const files = (await definition.collect?.(context.spec, name)) ?? []
+  if (files.length > 0) await mkdir(folder, { recursive: true })
+  for (const { name, content } of files) await writeFile(join(folder, name), content, { flush: true })
+  try {
+    const opened = await definition.open({
+      ...context,
+      folder,
+      mode: 'check',
+      provider: 'cpu',
+      threads: 1
+    })
+    // A plug-in checks its settings when it is given the model's layout.
+    if (isPlugin(optimizer?.name)) createOptimizer(optimizer, opened.layout)
+    if (snapshot !== undefined) await writeRestored(snapshot, opened)
+    const notes = [...(opened.notes ?? []), ...(checkpoint === undefined ? [] : await checkCheckpoint(checkpoint, opened))]
+    prepared = { request, engine: opened }
+    return { names: files.map(file => file.name), notes, summary: opened.summary, parameters: opened.layout.total }
+  } catch (error) {
+    // The user knows the file by the path that was given.
+    if (error instanceof GradmeshError)
+      throw fromWireError({ ...toWireError(error), message: error.message.replaceAll(join(folder, name), model) })
+    throw error
+  }
+}
+
+async function tryModel({ context, trial }: PrepareData, engine: Engine): Promise<void> {
+  try {
+    if (trial !== undefined && !engine.skipTrial && engine.layout.total <= MAX_TRIAL_PARAMETERS) await runTrial(trial, engine)
+  } catch (error) {
+    // Other errors, such as running out of memory, are local. The trainers may run elsewhere, and they report their own errors.
+    if (error instanceof InvalidParametersError) throw new InvalidParametersError(`${context.spec.model}: ${error.message}`)
+  } finally {
+    await engine.close()
+  }
+}
+
+ignoreGroupSignals()
+connectToParent<Side, PrepareProcess>({ calls: { prepare, tryModel: () => tryModel(prepared.request, prepared.engine) } })

@@ -1,0 +1,89 @@
+import { InvalidParametersError } from '../../../../common/index.ts'
+import { ForkedProcess } from '../../../../ipc/index.ts'
+import { moduleUrl, startOf } from '../../../runtime/index.ts'
+import type { EngineContext } from '../../engines/engine.ts'
+import type { CheckpointRequest } from '../../model/check-checkpoint.ts'
+import type { SnapshotRequest } from './restore.ts'
+import type { Trial } from './trial.ts'
+
+/** Signals that end a process whose native code has crashed. */
+const CRASH_SIGNALS: readonly string[] = ['SIGFPE', 'SIGSEGV']
+
+export interface PrepareOptions {
+  /** A snapshot to convert to a checkpoint. */
+  snapshot?: SnapshotRequest
+  /** A checkpoint that has to fit the model. */
+  checkpoint?: CheckpointRequest
+  /** Batches that the model has to process. */
+  trial?: Trial
+  /** The URLs of the node's engine modules. */
+  engines?: string[]
+  /** Receives the engine's notes on how the data reaches the model. */
+  onNote?(note: string): void
+  /** Receives the engine's sentences on what is trained, if it has any. */
+  onSummary?(summary: string[]): void
+  /** Receives the number of trainable parameters. */
+  onParameters?(count: number): void
+  signal?: AbortSignal
+}
+
+/** The request to the process that reads a model. */
+export interface PrepareData extends Omit<PrepareOptions, 'signal' | 'onNote' | 'onSummary' | 'onParameters'> {
+  /** `context.spec.model` is a local path or a zoo name. */
+  context: Pick<EngineContext, 'spec' | 'data' | 'plan'>
+  /** The folder to write the job's model files to. */
+  folder: string
+}
+
+export interface PreparedModel {
+  /** The names of the job's model files, which have been written. */
+  names: string[]
+  notes: string[]
+  summary?: string[]
+  parameters: number
+}
+
+/** What the process that reads a model offers. */
+export interface PrepareProcess {
+  calls: {
+    prepare(request: PrepareData): PreparedModel
+    /** Runs the trial batches of the prepared model. */
+    tryModel(): void
+  }
+}
+
+/**
+ * Reads, checks and tries the model of a job that is about to be submitted. This happens in a child process, because a large model takes
+ * seconds, and because a model that crashes ONNX Runtime or exhausts the memory must not end the node.
+ *
+ * @param folder - the folder to write the job's model files to
+ * @returns the names of those files, which is empty for a zoo model
+ * @throws InvalidParametersError, MalformedError, TooLargeError naming the file and the problem
+ */
+export async function prepareModel(context: PrepareData['context'], folder: string, options: PrepareOptions = {}): Promise<string[]> {
+  const { signal, snapshot, checkpoint, trial, engines } = options
+  signal?.throwIfAborted()
+  // The output is ignored because ONNX Runtime prints every error that it also throws, with C++ source locations.
+  const child = new ForkedProcess<PrepareProcess>(startOf(moduleUrl(import.meta.url, './prepare-worker')), {
+    name: 'the process that reads the model'
+  })
+  const settings = { signal, subject: 'reading the model' }
+  try {
+    const request = { context, folder, snapshot, checkpoint, trial, engines }
+    const { names, notes, summary, parameters } = await child.call('prepare', request, settings)
+    options.onParameters?.(parameters)
+    for (const note of notes) options.onNote?.(note)
+    if (summary?.length) options.onSummary?.(summary)
+    await child.call('tryModel', undefined, settings).catch(error => {
+      if (child.exit === undefined) throw error
+      // The trial was too large for this machine. The trainers may run on larger ones, and they report any error themselves.
+      if (!CRASH_SIGNALS.includes(child.exit.text)) return
+      const advice = 'check the model for an integer division by zero or an invalid index'
+      throw new InvalidParametersError(`${context.spec.model}: ONNX Runtime crashed (${child.exit.text}) on a trial batch; ${advice}`)
+    })
+    return names
+  } finally {
+    // The caller may remove the folder next, so the process must have stopped writing.
+    await child.stop()
+  }
+}

@@ -1,0 +1,68 @@
+import type { Engine, EngineArenas } from '../../engines/engine.ts'
+import {
+  createGradientRule,
+  createOptimizer,
+  type Optimizer,
+  type ParameterUsage,
+  parseSchedule,
+  rateAt,
+  type Schedule
+} from '../../optimizers/index.ts'
+import type { JobSpec } from '../../service-types.ts'
+import { usageSize } from '../arenas.ts'
+
+/** Turns gradients into updates of the parameters and the running statistics. Real and simulated trainers share it. */
+export class OptimizerStep {
+  readonly optimizer: Optimizer
+  readonly #engine: Engine
+  readonly #gradientRule: ReturnType<typeof createGradientRule>
+  readonly #schedule: Schedule
+  readonly #lr: number
+
+  constructor(engine: Engine, spec: Pick<JobSpec, 'optimizer' | 'lr'> & { schedule?: Schedule }) {
+    this.optimizer = engine.optimizer ?? createOptimizer(spec.optimizer, engine.layout)
+    this.#engine = engine
+    this.#gradientRule = createGradientRule(spec.optimizer, engine.layout)
+    this.#schedule = parseSchedule(spec.schedule)
+    this.#lr = spec.lr
+  }
+
+  /** Returns the learning rate after `step` steps and `epoch` whole epochs. */
+  rate(step: number, epoch = 0): number {
+    return rateAt(this.#schedule, this.#engine.baseRate?.({ step, epoch }) ?? this.#lr, step)
+  }
+
+  /** Adjusts the gradients before the exchange, for a strategy that applies its own update rule instead of the optimizer. */
+  adjustGradients(parameters: Float32Array, gradients: Float32Array, denominator: number): void {
+    this.#gradientRule(parameters, gradients, denominator, this.#usage(parameters, gradients))
+  }
+
+  /**
+   * Applies gradients, divided by the denominator in their step statistics.
+   *
+   * @param scale - multiplies the learning rate; with 0 the weights do not change, but the running statistics are still updated
+   */
+  apply({ parameters, gradients, optimizer: state }: EngineArenas, step: number, scale: number, epoch = 0): void {
+    const denominator = gradients[parameters.length + 1]!
+    if (denominator === 0) return
+    const usageStart = parameters.length - usageSize(this.#engine)
+    if (scale !== 0) {
+      const usage = this.#usage(parameters, gradients)
+      const factors = { rate: this.rate(step, epoch) * scale, scale: this.#engine.sumsLoss ? 1 : 1 / denominator }
+      this.optimizer.apply({ parameters, gradients, state, ...factors, usage, progress: { step, epoch } })
+      for (const [i, { unused }] of usage?.entries() ?? []) if (unused) parameters[usageStart + i]!++
+    }
+    for (let i = this.#engine.layout.total; i < usageStart; i++) parameters[i]! += gradients[i]! / denominator
+  }
+
+  /** Reads the statistic of {@link Engine.tracksUsage}. */
+  #usage(parameters: Float32Array, gradients: Float32Array): ParameterUsage[] | undefined {
+    const start = parameters.length - usageSize(this.#engine)
+    // A count can be fractional after the statistics of several trainers were averaged.
+    const usage = Array.from(parameters.subarray(start), (missed, i) => ({
+      unused: gradients[start + i]! <= 0,
+      missed: Math.round(missed)
+    }))
+    return usage.some(({ unused, missed }) => unused || missed > 0) ? usage : undefined
+  }
+}

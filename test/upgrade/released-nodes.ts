@@ -1,0 +1,23 @@
+// Installs the releases of gradmesh from the git history, so that tests can run their nodes beside those of this one.
+import { spawnSync } from 'node:child_process'
+import { join } from 'node:path'
+import type { Cluster, Machine } from '../processes/cluster.ts'
+import { checkOut } from './releases.ts'
+
+const COMMITS = { '0.1.0': '6b5bbc0', '0.2.0': '46453811' }
+
+/** The value for tap's `skip` option: why the releases are not available, or undefined if they are. */
+export const releasesUnavailable: string | undefined = Object.values(COMMITS)
+  .filter(commit => spawnSync('git', ['cat-file', '-e', `${commit}^{commit}`], { cwd: import.meta.dirname }).status !== 0)
+  .map(commit => `this test needs a git clone that contains commit ${commit}`)[0]
+
+/** Returns a machine on the loopback interface that runs another launcher. */
+export function machineWith(launcher: string): Machine {
+  // Release 0.1.0 does not turn off ONNX Runtime's telemetry by itself.
+  return { address: '127.0.0.1', enter: [], launcher, env: { ORT_DISABLE_TELEMETRY: '1' } }
+}
+
+/** Installs a release in the cluster's folder. It has no native addon and uses the TypeScript kernels. */
+export function machineOfRelease(cluster: Cluster, release: keyof typeof COMMITS): Machine {
+  return machineWith(checkOut(COMMITS[release], join(cluster.folder, release)))
+}
