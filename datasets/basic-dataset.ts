@@ -55,8 +55,7 @@ export function withHoldOut(dataset: BasicDataset, rule: HoldOut): BasicDataset 
   })
   const digest = validationDigest(dataset.fingerprint.digest, 'every' in rule ? rule.every : rule.fraction)
   const fingerprint = { ...dataset.fingerprint, count: train.count, testCount: test.count, digest }
-  const contents = dataset.contents && { ...dataset.contents, isHeldOut: true }
-  return { ...dataset, train: subset(train), test: subset(test), fingerprint, ...(contents && { contents }) }
+  return { ...dataset, train: subset(train), test: subset(test), fingerprint }
 }
 
 /** Marks a label as ignored in both splits. */

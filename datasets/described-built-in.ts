@@ -1,8 +1,8 @@
 import { createHash } from 'node:crypto'
 import { isDeepStrictEqual } from 'node:util'
-import { InvalidParametersError, invariant } from '../common/index.ts'
+import { InvalidParametersError } from '../common/index.ts'
 import { fromBasic } from './basic-dataset.ts'
-import { openBasic } from './basic-kinds.ts'
+import { openBuiltIn } from './built-in.ts'
 import { inheritedOptions, isTrainingData } from './described-uri.ts'
 import { describeDataset } from './description.ts'
 import type { ImageSettings } from './encodings/image-settings.ts'
@@ -24,14 +24,8 @@ export async function openDescribedBuiltIn(uri: UriParts, description: ModelDesc
   const inherits = isTrainingData(uri, description) || uri.location === 'fables'
   const applies = (option: [string, string]) => inherits || uri.options.includes(option) || option[0] === 'ignore-label'
   const kept = inheritedOptions(uri, description).filter(option => applies(option) && !isTransform(option))
-  const plain = await openBasic({ ...uri, options: kept }, options)
-  invariant(plain !== undefined, 'a built-in dataset is always opened')
-  try {
-    return { ...withModelClasses(withModelInput(plain, description), description, options.labels ?? 'described'), uri: joinUri(uri) }
-  } catch (error) {
-    await plain.close()
-    throw error
-  }
+  const plain = await openBuiltIn({ ...uri, options: kept }, options)
+  return { ...withModelClasses(withModelInput(plain, description), description, options.labels ?? 'described'), uri: joinUri(uri) }
 }
 
 function withModelInput(dataset: Dataset, { preprocessing, inputs }: ModelDescription): Dataset {

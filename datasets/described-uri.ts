@@ -65,11 +65,12 @@ export function inferenceContext(
   if (describedBy === undefined) return { labelsOptional }
   const { classNames, preprocessing } = describedBy
   const newData = !isTrainingData(uri, describedBy)
+  const isClassic = (preprocessing.inputs[0]!.settings as ImageSettings).inAdvance !== undefined
   const label = { name: 'labels', type: 'array', role: 'label', classes: classNames ? { names: classNames } : {} } as const
   return {
     labelsOptional: true,
     newData,
-    decodedInAdvance: (preprocessing.inputs[0]!.settings as ImageSettings).inAdvance !== undefined,
+    alwaysHoldsOutTenth: isClassic && parseUri(describedBy.data).options.every(([name]) => name !== 'test-fraction'),
     ...(newData && { split: 'test' }),
     modelClasses: labels === 'none' ? undefined : classNames,
     tokenizerJson: preprocessing.tokenizer,

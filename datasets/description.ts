@@ -7,7 +7,6 @@ import type { LabelSettings } from './encodings/labels.ts'
 import { printable } from './options.ts'
 import { tableColumns } from './records/plan-cleaning.ts'
 import type { DatasetInfo, ModelDescription, Preprocessing } from './types.ts'
-import { parseUri } from './uri.ts'
 
 /** Version 2 adds columns of dates and lists of labels. Other descriptions have version 1, so that release 0.2.0 can apply them too. */
 const DESCRIPTION_VERSION = 2
@@ -90,23 +89,21 @@ export function preprocessingDigests(dataset: DatasetInfo): Record<'columns' | '
   }
 }
 
-/** Expresses the input of a dataset that is built in or decoded in advance as the settings of an encoding. */
-function basicInput({ uri, format, inputs, shape, scaling, bgr = false, positions, classes }: DatasetInfo): Preprocessing['inputs'][0] {
+/** Expresses the input of a built-in dataset as the settings of an encoding. */
+function basicInput({ inputs, shape, scaling, bgr = false, positions, classes }: DatasetInfo): Preprocessing['inputs'][0] {
   const { name } = inputs[0]!
   if (scaling === undefined || shape.length !== 3) {
     const settings: ArraySettings = { field: name, type: 'float32', shape, ...(positions !== undefined && { vocabulary: classes }) }
     return { encoding: 'array', name, fields: [name], settings }
   }
   const [channels, height, width] = shape as [number, number, number]
-  const stretched = parseUri(uri).options.some(([option]) => option === 'height')
   const settings: ImageSettings = {
     field: 'image',
     exif: true,
-    ...(['images', 'lmdb'].includes(format) && { inAdvance: { channels, ...(stretched && { height, width }) } }),
     channels,
     height,
     width,
-    resize: stretched ? { height, width } : 'cover',
+    resize: 'cover',
     bgr,
     mean: Array.from({ length: channels }, (_, c) => scaling.mean[c] ?? 0),
     std: new Array<number>(channels).fill(1 / scaling.scale),

@@ -12,7 +12,7 @@ import { BUILT_IN_NAMES, parseUri } from './uri.ts'
 /** The built-in datasets and the prefixed forms of `--data`. A bare path or URL is accepted too. */
 export const datasetNames: string[] = [...BUILT_IN_NAMES, 'text:FILE', 'idx:DIR', 'cifar:DIR', 'images:DIR', 'npy:DIR', 'lmdb:DIR']
 
-/** Matches the URIs for which release 0.1.0 reported all missing data as NotFoundError. For others it could throw InvalidParametersError. */
+/** Matches the URIs for which missing data is only a NotFoundError. For the others, existing programs may catch InvalidParametersError. */
 const ALWAYS_NOT_FOUND_URI = /^(fashion-mnist|(text|idx|cifar|lmdb):[^?]*)$/
 
 /** Closes the datasets that a program has dropped without closing them. */
@@ -23,7 +23,8 @@ const unclosed = new FinalizationRegistry<() => Promise<void>>(close => {
 
 /**
  * Opens a dataset. `uri` is one of the built-in datasets `digits`, `shapes32`, `fables` and `fashion-mnist`, or the path, glob pattern or
- * URL of files, whose format is recognized. A prefix such as `csv:` names the format, and options follow a `?`.
+ * URL of files, whose format is recognized. A prefix such as `csv:` names the format, and options follow a `?`. The option
+ * `preset`, which is `classic` or `standard`, decides how images are decoded and scaled.
  *
  * @example
  * const table = await openDataset('s3://bucket/patients.csv?label=diagnosis&test-fraction=0.2')
@@ -44,7 +45,7 @@ export async function openDataset(uri: string, options: OpenOptions = {}): Promi
   return dataset instanceof RecordDataset ? withBlockingRead(dataset, options) : dataset
 }
 
-/** Adds the synchronous `read` to the splits. Its first call opens the files again in a thread that this one can wait for. */
+/** Adds the synchronous `read` to the splits. Unless they are preloaded, its first call opens the files again in a thread that this one can wait for. */
 function withBlockingRead(records: RecordDataset, { signal, onProgress, manifest, ...options }: OpenOptions): Dataset {
   const { info, plan } = records
   const resources: Resources = { records }
@@ -61,7 +62,7 @@ function withBlockingRead(records: RecordDataset, { signal, onProgress, manifest
   unclosed.register(owner, close)
   const split = (name: SplitName): Split => ({
     count: records[name].count,
-    read: blockingRead(info, name, () => owner.thread()),
+    read: records[name].read ?? blockingRead(info, name, () => owner.thread()),
     load: (ids, settings) => records[name].load(ids, settings),
     ids: indices => records[name].ids(indices),
     order: (seed, epoch) => orderOf(records[name], seed, epoch)

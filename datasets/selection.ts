@@ -26,8 +26,9 @@ export function selectedBefore({ ids, except }: Selection, id: number): number {
   return except ? id - listed : listed
 }
 
-/** Returns a selection without the records that have the given ids in the source. They must all be selected. */
-export function without(selection: Selection, removed: ReadonlySet<number>): Selection {
+/** Returns a selection without the records that have the given ids in the source. */
+export function without(selection: Selection, sourceIds: Iterable<number>): Selection {
+  const removed = new Set([...sourceIds].filter(id => selectedBefore(selection, id + 1) > selectedBefore(selection, id)))
   if (removed.size === 0) return selection
   const { count, ids, except } = selection
   const rest = except ? Uint32Array.from([...ids, ...removed]).sort() : ids.filter(id => !removed.has(id))

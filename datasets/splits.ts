@@ -54,21 +54,6 @@ export function sampleSize(shape: number[]): number {
   return shape.reduce((a, b) => a * b, 1)
 }
 
-/**
- * Adds the bytes of each channel to that channel's sum. The sums are integers, so they are exact in any order.
- *
- * @param plane - the number of bytes in one channel of one image
- */
-export function addPlanes(images: Uint8Array, plane: number, sums: number[]): void {
-  for (let i = 0; i < images.length; ) {
-    for (let c = 0; c < sums.length; c++) {
-      let sum = 0
-      for (const end = i + plane; i < end; i++) sum += images[i]!
-      sums[c] = sums[c]! + sum
-    }
-  }
-}
-
 type Convert = (from: Uint8Array, fromOffset: number, into: Float32Array, offset: number) => void
 
 function converter(shape: number[], { mean, scale }: Scaling): Convert {
@@ -89,7 +74,8 @@ export function checkId(id: number, count: number): number {
   throw new InvalidParametersError(`there is no sample ${id}: ids range from 0 to ${count - 1}`)
 }
 
-function checkBuffers(ids: ArrayLike<number>, into: Float32Array, labels: Int32Array, size: number): void {
+/** @throws InvalidParametersError if the buffers of `read` are too small for samples of `size` floats */
+export function checkBuffers(ids: ArrayLike<number>, into: Float32Array, labels: Int32Array, size: number): void {
   const n = ids.length
   if (into.length >= n * size && labels.length >= n) return
   throw new InvalidParametersError(

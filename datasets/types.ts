@@ -142,7 +142,7 @@ export interface SampleLayout {
   readonly contents?: DataContents
   /** How bytes were converted to floats. It is undefined if the values are not scaled bytes. */
   readonly scaling?: Scaling
-  /** Whether the channels of images are blue, green, red. Where there is `preprocessing`, its settings say so instead. */
+  /** Whether the channels of images are blue, green, red. With the standard preset, only the settings in `preprocessing` say so. */
   readonly bgr?: boolean
   /** The name of each class, or the text of each token, if the data has names. */
   readonly classNames?: string[]
@@ -150,7 +150,7 @@ export interface SampleLayout {
   readonly notes?: string[]
 }
 
-/** A dataset that is generated, held in memory, or decoded in advance. It has one float32 input. */
+/** A dataset that is generated or held in memory. It has one float32 input. */
 export interface BasicDataset extends SampleLayout {
   readonly train: BasicSplit
   readonly test: BasicSplit
@@ -168,7 +168,7 @@ export interface DatasetInfo extends SampleLayout {
   readonly labelled: boolean
   /** How records become tensors. Applying it to new records gives the inputs that a model trained on this dataset expects. */
   readonly preprocessing?: Preprocessing
-  /** Whether gradmesh 0.1.0 reads the same URI in the same way, with the same digest. */
+  /** Whether every release reads the URI in the same way. The samples then have one input of fixed shape and no random transforms. */
   readonly portable: boolean
 }
 
@@ -197,8 +197,8 @@ export interface InferenceHints {
   labelsOptional?: boolean
   /** Whether the files differ from the model's training data, so that none of their samples should be held out. */
   newData?: boolean
-  /** Whether the training images were decoded in advance. That reader holds out every tenth image even with the option `validation`. */
-  decodedInAdvance?: boolean
+  /** Whether every tenth image is held out before the option `validation` applies, as it was in training with the classic preset. */
+  alwaysHoldsOutTenth?: boolean
   /** The model's class names, if the labels are matched with them. */
   modelClasses?: string[] | undefined
   /** The text of the model's tokenizer.json. It replaces the option `tokenizer`. */
@@ -229,7 +229,7 @@ export interface ModelDescription {
 export interface Dataset extends DatasetInfo {
   readonly train: Split
   readonly test: Split
-  /** Returns whether `digest` belongs to this data. It also recognizes the digests of gradmesh 0.1.0, which may need to read all files. */
+  /** Returns whether `digest` belongs to this data. It also recognizes the classic digests that runs have stored, for which it may need to read all files. */
   matches(digest: string): Promise<boolean>
   /** Releases the dataset's files, connections and threads. */
   close(): Promise<void>

@@ -12,11 +12,9 @@ export interface UriParts {
   options: [name: string, value: string][]
 }
 
-/** A URI with integer parameters, as the built-in datasets and the readers that decode in advance take it. */
+/** The URI of a built-in dataset, which has integer parameters. */
 export interface DatasetUri {
   name: string
-  /** The path after `name:`, for datasets that are read from a file or folder. */
-  path?: string
   parameters: Map<string, number>
 }
 
@@ -66,9 +64,9 @@ export function withOptions(uri: string, options: UriParts['options']): string {
 }
 
 /** Formats a URI in canonical form, with the parameters in the insertion order of the map. */
-export function formatUri({ name, path, parameters }: DatasetUri): string {
+export function formatUri({ name, parameters }: DatasetUri): string {
   const options = Array.from(parameters, ([key, value]): [string, string] => [key, String(value)])
-  return joinUri(path === undefined ? { location: name, options } : { prefix: name, location: path, options })
+  return joinUri({ location: name, options })
 }
 
 /** A `%` that does not begin a valid escape is taken literally, as in the column name `growth %`. */

@@ -1,7 +1,7 @@
 /** What a node needs to run training jobs. */
 export { pinnedTo, workingProviders } from './engines/probe.ts'
 export { checkEngineModules } from './engines/registry.ts'
-export { NEW_TABLES_FEATURE } from './job/features.ts'
+export { DATA_PRESET_FEATURE, NEW_TABLES_FEATURE } from './job/features.ts'
 export { trainingKind } from './job/kind.ts'
 export { SharedData } from './shared-data/shared-data.ts'
 export { dividePorts, portWarnings } from './trainer/network/bulk-ports.ts'

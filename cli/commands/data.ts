@@ -33,9 +33,10 @@ export function dataCommand(context: Context): Command {
 
 async function showData(context: Context, uri: string, flags: ShowFlags): Promise<void> {
   const { output, cwd } = context
-  const { measureSplit, openDataset, previewImages, summarize } = await import('../../datasets/index.ts')
+  const { measureSplit, openDataset, previewImages, summarize, withPreset } = await import('../../datasets/index.ts')
   const onProgress = (done: number, total: number) => output.setLive(`reading the data: ${percent(done / total, 0)}`)
-  const dataset = await openDataset(dataUri(uri, flags, cwd), { model: { loss: flags.loss }, onProgress }).finally(() => output.endLive())
+  const data = withPreset(dataUri(uri, flags, cwd))
+  const dataset = await openDataset(data, { model: { loss: flags.loss }, onProgress }).finally(() => output.endLive())
   try {
     const summary = summarize(dataset)
     for (const line of dataLines(summary)) output.line(line)

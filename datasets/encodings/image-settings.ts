@@ -1,9 +1,10 @@
 import { MalformedError } from '../../common/index.ts'
-import { decodeToPlanes, type ImageFormat, NeedsStreaming } from '../formats/decode-image.ts'
 import type { NdArray, Value } from '../formats/types.ts'
 import { type DecodeOptions, decodeImage } from '../images/decode.ts'
 import { type DecodedImage, fromPlanes, toPlanes } from '../images/pixels.ts'
 import type { ValueRange } from '../images/value-range.ts'
+import { decodeToPlanes, type ImageFormat } from '../presets/classic-decode.ts'
+import { NeedsStandardPreset } from '../presets/preset.ts'
 import { sampleSize } from '../splits.ts'
 import type { ImageTransform } from '../transforms/types.ts'
 
@@ -14,7 +15,7 @@ export interface ImageSource {
   exif: boolean
   /** For arrays: the order of their axes, and whether their channels are blue, green, red. */
   array?: { axes: 'chw' | 'hwc'; bgr: boolean }
-  /** Decodes files as the readers that decode in advance do. Their resizing and colour conversion give slightly different bytes. */
+  /** Decodes files as the classic preset does. Its resizing and colour conversion give slightly different bytes. */
   inAdvance?: Omit<ImageFormat, 'bgr'>
 }
 
@@ -41,7 +42,7 @@ async function decodeFile(bytes: Uint8Array, source: ImageSource & DecodeOptions
       const { data, shape } = await decodeToPlanes(bytes, { ...source.inAdvance, bgr: false })
       return fromPlanes(data, shape)
     } catch (error) {
-      if (!(error instanceof NeedsStreaming)) throw error
+      if (!(error instanceof NeedsStandardPreset)) throw error
     }
   }
   return await decodeImage(bytes, source)

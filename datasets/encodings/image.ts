@@ -1,11 +1,13 @@
 import { MalformedError } from '../../common/index.ts'
-import type { Value } from '../formats/types.ts'
+import type { NdArray, Value } from '../formats/types.ts'
 import { checkImage, type DecodeOptions } from '../images/decode.ts'
 import { withChannels } from '../images/pixels.ts'
 import { toByteScale } from '../images/value-range.ts'
 import { createPace } from '../pace.ts'
-import { createImageWriter, scalingOf } from '../transforms/apply.ts'
+import { createImageWriter, createPlaneWriter, scalingOf } from '../transforms/apply.ts'
+import { resizedSize } from '../transforms/geometry.ts'
 import { hasTransformOptions } from '../transforms/options.ts'
+import { isArray } from './array.ts'
 import { planImages } from './image-plan.ts'
 import { type ImageSettings, readImage } from './image-settings.ts'
 import type { BadRecord, Encoder, Encoding } from './types.ts'
@@ -38,6 +40,8 @@ export const imageEncoding: Encoding<ImageSettings> = {
 function createImageEncoder(settings: ImageSettings): Encoder {
   const { field, channels, height, width, range } = settings
   const write = createImageWriter(settings)
+  const writePlanes = createPlaneWriter(settings)
+  const isRandom = Object.keys(settings.augment).length > 0
   const read = async (value: Value, source: ImageSettings & DecodeOptions = settings) => {
     const image = toByteScale(await readImage(value, source), range)
     if (image.channels !== channels && channels !== 1 && channels !== 3)
@@ -48,15 +52,36 @@ function createImageEncoder(settings: ImageSettings): Encoder {
     async encode(columns, ids, training) {
       const size = channels * height * width
       const data = new Float32Array(ids.length * size)
+      const tensors = [{ data, shape: [ids.length, channels, height, width] }]
+      const values = columns[field]!
+      if (!(training && isRandom) && needOnlyNormalizing(values, settings)) {
+        for (let i = 0; i < ids.length; i++) writePlanes((values[i] as NdArray).data as Uint8Array, data, i * size)
+        return { tensors, bad: [] }
+      }
       const source = { ...settings, scratch: {} }
-      const bad = await collectBad(columns[field]!, ids.length, async (value, i) =>
+      const bad = await collectBad(values, ids.length, async (value, i) =>
         write(await read(value, source), data, i * size, ids[i]!, training)
       )
-      return { tensors: [{ data, shape: [ids.length, channels, height, width] }], bad }
+      return { tensors, bad }
     },
     check: (columns, count) =>
       collectBad(columns[field]!, count, value => (value instanceof Uint8Array && range === undefined ? checkImage(value) : read(value)))
   }
+}
+
+/** Returns whether all values are bytes that already have the tensor's shape and order of channels. */
+function needOnlyNormalizing(values: ArrayLike<Value>, settings: ImageSettings): boolean {
+  const { array, inAdvance, channels, height, width, bgr, range } = settings
+  // Where the data has only files, an array is a file that the classic preset has decoded.
+  const hasSameOrder = array === undefined ? inAdvance !== undefined : array.axes === 'chw' && (array.bgr && channels === 3) === bgr
+  const resized = resizedSize(settings, settings.resize, settings)
+  if (!hasSameOrder || range !== undefined || resized.height !== height || resized.width !== width) return false
+  for (let i = 0; i < values.length; i++) {
+    const value = values[i]
+    if (!isArray(value) || !(value.data instanceof Uint8Array) || value.data.length !== channels * height * width) return false
+    if (value.shape[0] !== channels || value.shape[1] !== height || value.shape[2] !== width) return false
+  }
+  return true
 }
 
 /** Calls `use` for each value in turn, so that only one decoded image is in memory, and returns those that turned out to be malformed. */

@@ -47,7 +47,7 @@ export const arrowFormat: Format<ArrowDetails> = {
 
   async index(listing, context) {
     const { storage, signal } = context
-    // Release 0.2.0 cannot read this format, so its nodes must stay out of the job.
+    // Recording the rule keeps nodes that cannot read this out of the job.
     context.useNewTableRule?.()
     const splits = splitFiles(await withSavedFiles(listing, context), listing.files.some(isArrow) ? isArrow : () => true, context)
     const list = async (entry: FileEntry): Promise<ListedFile> => {

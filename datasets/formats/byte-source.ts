@@ -1,8 +1,7 @@
-import { readFully, type SourceFile } from '../storage/files.ts'
 import type { FileEntry, Storage } from '../storage/types.ts'
 import { check } from './damage.ts'
 
-/** A file for a parser that works both on open local files and on a storage. */
+/** A file that a parser reads ranges from. */
 export interface ByteSource {
   size: number
   displayName: string
@@ -12,18 +11,6 @@ export interface ByteSource {
 
 export function storedSource(storage: Storage, file: FileEntry, signal?: AbortSignal): ByteSource {
   return { size: file.size, displayName: file.displayName, read: (offset, length) => storage.read(file, offset, length, { signal }) }
-}
-
-export function openFileSource(file: SourceFile, signal?: AbortSignal): ByteSource {
-  return {
-    size: file.size,
-    displayName: file.displayName,
-    async read(offset, length) {
-      const bytes = new Uint8Array(length)
-      await readFully(file, bytes, offset, signal)
-      return bytes
-    }
-  }
 }
 
 const CHUNK_BYTES = 2 ** 22

@@ -2,10 +2,12 @@ import path from 'node:path'
 import { InvalidParametersError, MalformedError, NotFoundError, TooLargeError } from '../../common/index.ts'
 import type { FileEntry, Listing, Storage } from '../storage/types.ts'
 import { integersOf, type Pickled, parsePickle, textOf } from './pickle.ts'
+import { imagesIn } from './raw-images.ts'
+import { checkIsFolder } from './split-files.ts'
 import type { Columns, Field, Format, IndexContext, SplitIndex } from './types.ts'
 
-export const CIFAR_SHAPE = [3, 32, 32]
-export const CIFAR_IMAGE_BYTES = 3 * 32 * 32
+const CIFAR_SHAPE = [3, 32, 32]
+const CIFAR_IMAGE_BYTES = 3 * 32 * 32
 /** The maximum number of records in one file. The files of CIFAR-10 have 10,000 each, and CIFAR-100's training file has 50,000. */
 const MAX_RECORDS = 200_000
 const MAX_PICKLE_BYTES = 2 ** 30
@@ -81,6 +83,7 @@ export const cifarFormat: Format<CifarDetails> = {
   },
 
   async index(listing, context) {
+    checkIsFolder(listing)
     const [copy, other] = findCopies(listing)
     if (copy === undefined) throw missingBatchError(listing.displayName, 'data_batch_1.bin', CIFAR_10, true)
     if (other !== undefined && other.folder !== copy.folder) {
@@ -114,18 +117,18 @@ export const cifarFormat: Format<CifarDetails> = {
           field,
           Uint8Array.from({ length: counts[block]! }, (_, i) => bytes[i * size + k]!)
         ])
-        return { ...Object.fromEntries(labels), image: imagesIn(bytes, size) }
+        return { ...Object.fromEntries(labels), image: imagesIn(bytes, size, CIFAR_SHAPE) }
       }
     }
   }
 }
 
-export function recordBytes({ labels }: CifarVariant): number {
+function recordBytes({ labels }: CifarVariant): number {
   return labels.length + CIFAR_IMAGE_BYTES
 }
 
 /** Computes the number of records in a binary file from its size. */
-export function countRecords({ size, displayName }: Pick<FileEntry, 'size' | 'displayName'>, variant: CifarVariant): number {
+function countRecords({ size, displayName }: FileEntry, variant: CifarVariant): number {
   const each = recordBytes(variant)
   const whole = Math.ceil(size / each)
   if (size === 0) throw new MalformedError(`${displayName}: is empty; copy it again`)
@@ -138,7 +141,7 @@ export function countRecords({ size, displayName }: Pick<FileEntry, 'size' | 'di
   return whole
 }
 
-export function missingBatchError(folder: string, name: string, variant: CifarVariant, binary: boolean): Error {
+function missingBatchError(folder: string, name: string, variant: CifarVariant, binary: boolean): Error {
   const names = [...variant.train, ...variant.test].map(file => (binary ? `${file}.bin` : file))
   return new NotFoundError(
     `'${folder}' has no ${name}; a folder of ${variant.name}'s ${binary ? 'binary' : 'Python'} version holds ${names.join(', ')}`
@@ -146,7 +149,7 @@ export function missingBatchError(folder: string, name: string, variant: CifarVa
 }
 
 /** Parses a text file with one class name per line. It returns undefined if the number of names is wrong. */
-export function parseClassNames(bytes: Uint8Array, classes: number): string[] | undefined {
+function parseClassNames(bytes: Uint8Array, classes: number): string[] | undefined {
   const names = new TextDecoder()
     .decode(bytes)
     .trim()
@@ -210,7 +213,7 @@ async function readPickledBatch(file: FileEntry, variant: CifarVariant, storage:
   const [count = 0, size] = images?.shape ?? []
   if (!(images?.data instanceof Uint8Array) || images.shape.length !== 2 || count < 1 || size !== CIFAR_IMAGE_BYTES)
     throw new MalformedError(`${file.displayName}: its 'data' is not a NumPy array with ${CIFAR_IMAGE_BYTES} bytes in each row`)
-  const columns: Columns = { image: imagesIn(images.data, size) }
+  const columns: Columns = { image: imagesIn(images.data, size, CIFAR_SHAPE) }
   for (const { field, key } of variant.labels) {
     const labels = integersOf(batch.get(key))?.data
     if (labels?.length !== count) throw new MalformedError(`${file.displayName}: its '${key}' is not a list of ${count} whole numbers`)
@@ -225,14 +228,6 @@ async function readDictionary(file: FileEntry, storage: Storage, signal?: AbortS
   const value = parsePickle(await storage.read(file, 0, size, { signal }), displayName)
   if (value instanceof Map) return value
   throw new MalformedError(`${displayName}: does not contain a dictionary, so it is not a CIFAR file`)
-}
-
-/** Returns the image at the end of each record. */
-function imagesIn(bytes: Uint8Array, recordSize: number): Columns[string] {
-  return Array.from({ length: bytes.length / recordSize }, (_, i) => {
-    const end = (i + 1) * recordSize
-    return { data: bytes.subarray(end - CIFAR_IMAGE_BYTES, end), shape: CIFAR_SHAPE }
-  })
 }
 
 async function readClassNames(listing: Listing, copy: Copy, kind: LabelKind, storage: Storage): Promise<string[] | undefined> {

@@ -3,8 +3,9 @@ import { InvalidParametersError, MalformedError, NotFoundError } from '../../com
 import { joinLocation } from '../storage/location.ts'
 import type { FileEntry, Listing } from '../storage/types.ts'
 import { storedSource } from './byte-source.ts'
-import { checkLabelCount, readIdx, readIdxLayout } from './idx.ts'
-import { splitFiles } from './split-files.ts'
+import { readIdx, readIdxLayout } from './idx.ts'
+import { imagesIn } from './raw-images.ts'
+import { checkIsFolder, splitFiles } from './split-files.ts'
 import type { Columns, Format, IndexContext, SplitIndex } from './types.ts'
 
 const IMAGES_NAME = /images([-._])idx3([-._]ubyte)(\.gz)?$/
@@ -27,6 +28,7 @@ export const idxFormat: Format<IdxDetails> = {
     const names = new Set(listing.files.map(file => file.name))
     // torchvision keeps each downloaded file next to its decompressed copy.
     const files = listing.files.filter(({ name }) => IMAGES_NAME.test(name) && !(name.endsWith('.gz') && names.has(name.slice(0, -3))))
+    if (files.length === 0) checkIsFolder(listing)
     if (files.length === 0) throw new NotFoundError(`'${listing.displayName}' has no IDX file of images, such as train-images-idx3-ubyte`)
     const splits = splitFiles({ ...listing, files }, () => true, context)
     const train = await indexSplit(splits.train, listing, context)
@@ -43,16 +45,15 @@ export const idxFormat: Format<IdxDetails> = {
         const label = labels.subarray(first, first + count)
         if (!fields.includes('image')) return { label }
         const source = storedSource(storage, file, signal)
-        const bytes =
-          start === undefined ? (await readIdx(source, 3, undefined, signal)).data : await source.read(start + first * each, count * each)
-        const shape = [1, ...size]
-        return { label, image: Array.from(label, (_, i) => ({ data: bytes.subarray(i * each, (i + 1) * each), shape })) }
+        const bytes = start === undefined ? (await readIdx(source, 3, signal)).data : await source.read(start + first * each, count * each)
+        return { label, image: imagesIn(bytes, each, [1, ...size]) }
       }
     }
   }
 }
 
-async function indexSplit(files: FileEntry[], listing: Listing, { storage, signal }: IndexContext): Promise<SplitIndex<IdxDetails>> {
+async function indexSplit(files: FileEntry[], listing: Listing, context: IndexContext): Promise<SplitIndex<IdxDetails>> {
+  const { storage, signal } = context
   const [images, other] = files as [FileEntry, FileEntry?]
   if (other !== undefined) {
     throw new InvalidParametersError(
@@ -64,10 +65,19 @@ async function indexSplit(files: FileEntry[], listing: Listing, { storage, signa
   const labelFile = (await find(name)) ?? (await find(`${name}.gz`))
   if (labelFile === undefined)
     throw new NotFoundError(`there is no file ${path.posix.basename(name)} with the labels of ${images.displayName}`)
+  return await indexIdxPair(images, labelFile, context)
+}
+
+export async function indexIdxPair(
+  images: FileEntry,
+  labelFile: FileEntry,
+  { storage, signal }: IndexContext
+): Promise<SplitIndex<IdxDetails>> {
   const { dims, start } = await readIdxLayout(storedSource(storage, images, signal), 3)
   const [count, height, width] = dims as [number, number, number]
-  const labels = (await readIdx(storedSource(storage, labelFile, signal), 1, undefined, signal)).data
-  checkLabelCount(labels.length, labelFile, count, images)
+  const labels = (await readIdx(storedSource(storage, labelFile, signal), 1, signal)).data
+  if (labels.length !== count)
+    throw new MalformedError(`${labelFile.displayName}: has ${labels.length} labels for the ${count} images of ${images.displayName}`)
   const bytes = count * height * width
   if (start !== undefined && start + bytes !== images.size)
     throw new MalformedError(`${images.displayName}: has ${images.size} bytes, but its header declares ${start + bytes}; copy it again`)

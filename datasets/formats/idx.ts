@@ -1,8 +1,7 @@
-import type { Hash } from 'node:crypto'
 import { pipeline } from 'node:stream/promises'
 import { constants, createGunzip, gunzipSync } from 'node:zlib'
 import { AbortedError, GradmeshError, MalformedError, TooLargeError } from '../../common/index.ts'
-import type { ByteSource } from './byte-source.ts'
+import { type ByteSource, sourceChunks } from './byte-source.ts'
 
 /** The size limit for an array that is read into memory. */
 export const MAX_ARRAY_BYTES = 2 ** 32
@@ -10,7 +9,7 @@ export const MAX_ARRAY_BYTES = 2 ** 32
 export const MAX_SAMPLE_BYTES = 2 ** 24
 /** The maximum expansion of a deflate stream, according to zlib. It lets us reject an impossible header before allocating memory. */
 const MAX_DEFLATE_RATIO = 1032
-const CHUNK = 128 * 1024
+const INFLATED_CHUNK_BYTES = 2 ** 20
 
 /** An array of unsigned bytes as the IDX format stores it. */
 export interface IdxArray {
@@ -44,18 +43,17 @@ export function parseIdxHeader(bytes: Uint8Array, rank: number, name: string): n
  * against the file size before any memory is allocated, and decompression stops at the declared size.
  *
  * @param rank - the required number of dimensions
- * @param hash - updated with the array's dimensions and bytes
  * @throws MalformedError with the file name and the problem
  */
-export async function readIdx(file: ByteSource, rank: number, hash?: Hash, signal?: AbortSignal): Promise<IdxArray> {
+export async function readIdx(file: ByteSource, rank: number, signal?: AbortSignal): Promise<IdxArray> {
   const zipped = isGzip(await file.read(0, Math.min(2, file.size)))
-  const source = chunksOf(file)
-  const reader = new IdxReader(file, rank, zipped, hash)
+  const source = sourceChunks(file)
+  const reader = new IdxReader(file, rank, zipped)
   const consume = async (chunks: AsyncIterable<Uint8Array>): Promise<void> => {
     for await (const chunk of chunks) reader.take(chunk)
   }
   try {
-    if (zipped) await pipeline(source, createGunzip({ chunkSize: CHUNK }), consume, { signal })
+    if (zipped) await pipeline(source, createGunzip({ chunkSize: INFLATED_CHUNK_BYTES }), consume, { signal })
     else await pipeline(source, consume, { signal })
   } catch (error) {
     if (signal?.aborted) throw new AbortedError(`reading ${file.displayName} was aborted`, { cause: error })
@@ -83,40 +81,23 @@ export async function readIdxLayout(file: ByteSource, rank: number): Promise<{ d
   return { dims, start: zipped ? undefined : headerBytes(rank) }
 }
 
-/** @throws MalformedError unless there is one label for each image */
-export function checkLabelCount(
-  labels: number,
-  labelFile: { displayName: string },
-  images: number,
-  imageFile: { displayName: string }
-): void {
-  if (labels !== images)
-    throw new MalformedError(`${labelFile.displayName}: has ${labels} labels for the ${images} images of ${imageFile.displayName}`)
-}
-
 function isGzip(start: Uint8Array): boolean {
   return start[0] === 0x1f && start[1] === 0x8b
-}
-
-async function* chunksOf(file: ByteSource): AsyncGenerator<Uint8Array> {
-  for (let at = 0; at < file.size; at += CHUNK) yield await file.read(at, Math.min(CHUNK, file.size - at))
 }
 
 class IdxReader {
   readonly #file: ByteSource
   readonly #rank: number
   readonly #zipped: boolean
-  readonly #hash: Hash | undefined
   #header = new Uint8Array(0)
   #array: IdxArray | undefined
   /** The number of bytes received after the header. */
   #filled = 0
 
-  constructor(file: ByteSource, rank: number, zipped: boolean, hash: Hash | undefined) {
+  constructor(file: ByteSource, rank: number, zipped: boolean) {
     this.#file = file
     this.#rank = rank
     this.#zipped = zipped
-    this.#hash = hash
   }
 
   take(chunk: Uint8Array): void {
@@ -126,7 +107,6 @@ class IdxReader {
       const dims = parseIdxHeader(this.#header, this.#rank, this.#file.displayName)
       if (dims === undefined) return
       this.#array = { dims, data: this.#allocate(dims) }
-      this.#hash?.update(`${dims.join('x')};`)
       chunk = chunk.subarray(missing)
     }
     const { data } = this.#array
@@ -137,7 +117,6 @@ class IdxReader {
     }
     data.set(chunk, this.#filled)
     this.#filled += chunk.length
-    this.#hash?.update(chunk)
   }
 
   finish(): IdxArray {

@@ -44,11 +44,10 @@ export const imagesFormat: Format<ImageDetails> = {
       const bases = basesOf(listing, context)
       const column = (await isImageList(first, context.storage)) ? undefined : await findImageColumn(first, () => bases, context)
       if (column !== undefined) return { train: indexTable(await readImageTable(first, column, context), context) }
-      const index = toIndex(await readImageList(first, bases, context), context)
-      return { train: { ...index, files: [...index.files, first] } }
+      return { train: indexImageList(await readImageList(first, bases, context), context) }
     }
     const tables = await readImageMetadata(listing, context)
-    // Recording the rule keeps nodes of release 0.2.0 out of the job.
+    // Recording the rule keeps nodes that cannot read this out of the job.
     if (tables !== undefined) context.useNewTableRule?.()
     if (tables !== undefined)
       return { train: indexTable(tables.train, context), ...(tables.test && { test: indexTable(tables.test, context) }) }
@@ -56,14 +55,14 @@ export const imagesFormat: Format<ImageDetails> = {
     const found = listImageFolder(listing, context)
     if (context.split !== 'test') checkTrainingClasses(found.train)
     const holdsOut = options.has('test-fraction') || options.has('validation')
-    const hasTest = found.test !== undefined || options.has('test-data') || (holdsOut && !context.decodedInAdvance)
+    const hasTest = found.test !== undefined || options.has('test-data') || (holdsOut && !context.alwaysHoldsOutTenth)
     const needsTest = !hasTest && !context.newData
     const { train, test } = needsTest ? holdOutEveryTenth(found.train, context) : found
     // Predictions are listed in the order of the files, unless the shuffled ids decide which samples are held out.
     const shuffled = !context.labelsOptional || holdsOut
     return {
-      train: toIndex(train, context, shuffled),
-      ...(test && { test: { ...toIndex(test, context, shuffled), isHeldOut: needsTest } })
+      train: indexImageList(train, context, shuffled),
+      ...(test && { test: { ...indexImageList(test, context, shuffled), isHeldOut: needsTest } })
     }
   },
 
@@ -84,18 +83,18 @@ export const imagesFormat: Format<ImageDetails> = {
  * Returns the id of each image of a list. Class folders are listed one class after another, so their ids are shuffled. A partial
  * evaluation then covers all classes.
  */
-export function imageIds({ images, classes }: ImageList): Uint32Array {
-  return classes === undefined ? Uint32Array.from(images.keys()) : sampleOrder(images.length, 'images', 0)
+export function imageIds(count: number, classes: string[] | undefined): Uint32Array {
+  return classes === undefined ? new Uint32Array(count).map((_, id) => id) : sampleOrder(count, 'images', 0)
 }
 
 /** Says why a file cannot be an image, judging by its size. */
-export function sizeProblem({ size }: FileEntry): string | undefined {
+function sizeProblem({ size }: FileEntry): string | undefined {
   if (size === 0) return 'it is empty or a broken link'
   return size > MAX_IMAGE_BYTES ? `its ${size} bytes exceed the limit of ${MAX_IMAGE_BYTES}` : undefined
 }
 
 /** Returns the folders that the paths in a list may start from. */
-function basesOf(listing: Listing, { options, split }: IndexContext): string[] {
+export function basesOf(listing: Listing, { options, split }: IndexContext): string[] {
   const root = (split === 'test' ? options.text('test-root') : undefined) ?? options.text('root')
   // An empty base leaves a path relative, so that the storage looks for it in the data roots or the working directory.
   return root ? [root] : [...foldersAbove(listing), ...(isRemote(listing.base) ? [] : [''])]
@@ -111,7 +110,7 @@ function indexUnlabelled({ files, displayName }: Listing, context: IndexContext)
   const others = files.filter(file => !isImageName(file.name) && !isAuxiliary(file))
   noteIgnored(others, 'not in a supported image format', context)
   const images = files.filter(file => isImageName(file.name)).map(file => ({ file, label: -1 }))
-  const index = toIndex({ displayName, images }, context)
+  const index = indexImageList({ displayName, images }, context)
   return { ...index, fields: index.fields.filter(field => field.role === 'input') }
 }
 
@@ -128,12 +127,12 @@ function indexTable({ rows: all, fields, sources }: ImageTable, context: IndexCo
   return { count: rows.length, fields: [IMAGE_FIELD, ...fields], files: [...images, ...sources], details: { columns } }
 }
 
-function toIndex(list: ImageList, context: IndexContext, shuffled = true): SplitIndex<ImageDetails> {
+export function indexImageList(list: ImageList, context: IndexContext, shuffled = true): SplitIndex<ImageDetails> {
   const images = list.images.filter(({ file }) => hasUsableSize(file, context))
   if (images.length === 0) throw new MalformedError(`none of the images of '${list.displayName}' can be read: they are empty or too large`)
   const files = new Array<FileEntry>(images.length)
   const labels = new Int32Array(images.length)
-  for (const [i, id] of (shuffled ? imageIds({ ...list, images }) : [...images.keys()]).entries()) {
+  for (const [i, id] of imageIds(images.length, shuffled ? list.classes : undefined).entries()) {
     files[id] = images[i]!.file
     labels[id] = images[i]!.label
   }
@@ -144,7 +143,7 @@ function toIndex(list: ImageList, context: IndexContext, shuffled = true): Split
       IMAGE_FIELD,
       { name: 'label', type: 'number', elements: 'integer', role: 'label', classes: names ? { count: names.length, names } : {} }
     ],
-    files,
+    files: list.source === undefined ? files : [...files, list.source],
     details: { columns: { label: labels } }
   }
 }

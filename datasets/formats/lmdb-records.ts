@@ -49,16 +49,18 @@ export const lmdbFormat: Format<LmdbDetails> = {
     const toValue = ({ data, shape, encoded }: Datum): Value => (encoded ? (data as Uint8Array) : { data, shape })
     return {
       describe,
-      async read(ids, _fields, signal) {
+      async read(ids, fields, signal) {
         const read = async (id: number) => readDatum(await storage.read(file, offsets[id]!, lengths[id]!, { signal }), describe(id))
         const datums = await Promise.all(Array.from(ids, read))
-        return { [input!.name]: datums.map(toValue), label: Int32Array.from(datums, datum => datum.label) }
+        // The classic preset decodes a file to the number of channels that its Datum declares.
+        const declared = fields.includes('channels') && { channels: datums.map(datum => datum.shape[0]!) }
+        return { [input!.name]: datums.map(toValue), label: Int32Array.from(datums, datum => datum.label), ...declared }
       }
     }
   }
 }
 
-async function indexDatabase(file: FileEntry, { storage, signal, onProgress }: IndexContext): Promise<SplitIndex<LmdbDetails>> {
+export async function indexDatabase(file: FileEntry, { storage, signal, onProgress }: IndexContext): Promise<SplitIndex<LmdbDetails>> {
   const source = storedSource(storage, file, signal)
   const { entries: count, locations } = await openLmdb(source)
   const details = { offsets: new Float64Array(count), lengths: new Uint32Array(count) }

@@ -20,7 +20,6 @@ const MAX_DEPTH = 32
 const MAX_VALUE = 64 * 1024 * 1024
 const BRANCH = 0x01
 const LEAF = 0x02
-const OVERFLOW = 0x04
 const META = 0x08
 /** The flag of a node whose value is stored in overflow pages. */
 const BIG = 0x01
@@ -29,8 +28,6 @@ const BIG = 0x01
 export interface Lmdb {
   /** The number of values. */
   entries: number
-  /** Yields all values in key order. */
-  values(): AsyncGenerator<LmdbValue>
   /** Yields the positions of all values in key order, without reading the large ones. */
   locations(): AsyncGenerator<LmdbLocation>
 }
@@ -38,12 +35,6 @@ export interface Lmdb {
 export interface LmdbLocation {
   at: number
   length: number
-}
-
-export interface LmdbValue {
-  bytes: Uint8Array
-  /** The position of the value in the file, where its bytes are contiguous. */
-  at: number
 }
 
 /**
@@ -59,12 +50,7 @@ export async function openLmdb(file: ByteSource): Promise<Lmdb> {
   const { root, entries } = second.transaction > first.transaction ? second : first
   if (entries === 0) throw new MalformedError(`${file.displayName}: is empty`)
   if (entries * NODE_HEADER > file.size) throw new MalformedError(`${file.displayName}: is truncated: it cannot hold ${entries} values`)
-  return { entries, values: () => pages.values(root, entries), locations: () => pages.nodes(root, entries) }
-}
-
-/** A value in a leaf. It has no `bytes` if it is stored in overflow pages. */
-interface LeafNode extends LmdbLocation {
-  bytes?: Uint8Array
+  return { entries, locations: () => pages.nodes(root, entries) }
 }
 
 interface Meta {
@@ -98,11 +84,7 @@ class Pages {
     return { pageSize, transaction: Number(v.getBigUint64(144, true)), root: root === 2n ** 64n - 1n ? undefined : Number(root), entries }
   }
 
-  async *values(root: number | undefined, entries: number): AsyncGenerator<LmdbValue> {
-    for await (const { at, length, bytes } of this.nodes(root, entries)) yield { at, bytes: bytes ?? (await this.#overflow(at, length)) }
-  }
-
-  async *nodes(root: number | undefined, entries: number): AsyncGenerator<LeafNode> {
+  async *nodes(root: number | undefined, entries: number): AsyncGenerator<LmdbLocation> {
     let found = 0
     // Each page has at most one parent, so visiting more pages than the file contains means that the tree has a cycle.
     let left = Math.ceil(this.#file.size / this.size)
@@ -124,7 +106,7 @@ class Pages {
       if ((flags & LEAF) === 0) this.#fail(`has neither a branch nor a leaf at page ${page}`)
       for (const at of nodes) {
         if (++found > entries) this.#fail(`has more than the ${entries} values that its header declares`)
-        yield this.#leafNode(bytes, v, at, page * this.size)
+        yield this.#leafNode(v, at, page * this.size)
       }
     }
     if (found !== entries) this.#fail(`has ${found} values, but its header declares ${entries}`)
@@ -140,25 +122,18 @@ class Pages {
   }
 
   /** @param page - the position in the file of the page that contains the node */
-  #leafNode(bytes: Uint8Array, v: DataView, at: number, page: number): LeafNode {
+  #leafNode(v: DataView, at: number, page: number): LmdbLocation {
     const length = v.getUint16(at, true) + v.getUint16(at + 2, true) * 2 ** 16
     const start = at + NODE_HEADER + v.getUint16(at + 6, true)
     if ((v.getUint16(at + 4, true) & BIG) === 0) {
       if (start + length > this.size) this.#fail('has a value that extends past the end of its page')
-      return { bytes: bytes.subarray(start, start + length), at: page + start, length }
+      return { at: page + start, length }
     }
     if (start + 8 > this.size) this.#fail('has a value that extends past the end of its page')
     const place = Number(v.getBigUint64(start, true)) * this.size
     if (length > MAX_VALUE) this.#fail(`has a value of ${length} bytes; at most ${MAX_VALUE} are supported`)
     this.#checkRange(place, HEADER + length)
     return { at: place + HEADER, length }
-  }
-
-  async #overflow(at: number, length: number): Promise<Uint8Array> {
-    const run = await this.#bytes(at - HEADER, HEADER + length)
-    if ((viewOf(run).getUint16(10, true) & OVERFLOW) === 0)
-      this.#fail(`refers to a value at byte ${at - HEADER}, but there is no overflow page there`)
-    return run.subarray(HEADER)
   }
 
   async #bytes(at: number, length: number): Promise<Uint8Array> {

@@ -9,9 +9,9 @@ import { listArrays, NpyAccess, type NpyArray } from './npy/access.ts'
 import { hasNpyMagic } from './npy/header.ts'
 import type { Format, IndexContext } from './types.ts'
 
-/** The files that gradmesh 0.1.0 read from a folder, whatever else it contained, and the dtypes that it accepted. */
+/** The files that are read from a folder, whatever else it contains, and the dtypes that the classic digest covers. */
 const STANDARD_FILES = ['x_train.npy', 'y_train.npy', 'x_test.npy', 'y_test.npy']
-const RELEASED_DTYPE = /^[<|=](b1|[ui][124]|i8|f[48])$/
+const CLASSIC_DTYPE = /^[<|=](b1|[ui][124]|i8|f[48])$/
 
 const isNumpy = ({ name }: FileEntry): boolean => /\.np[yz]$/i.test(name)
 
@@ -48,12 +48,12 @@ export const npyFormat: Format<NpyArray[][]> = {
     return createReader(index, new NpyAccess(storage, sharded.flat()))
   },
 
-  async releasedDigest(train, test, storage) {
+  async classicDigest(train, test, storage) {
     const arrays = [...train.details.flat(), ...test.details.flat()]
     const hash = createHash('sha256').update('npy 1;')
     for (const name of STANDARD_FILES) {
       const array = arrays.find(({ file, part, entry }) => file.name === name && part === undefined && entry === undefined)
-      if (array === undefined || array.header.fortran || !RELEASED_DTYPE.test(array.type.dtype)) return undefined
+      if (array === undefined || array.header.fortran || !CLASSIC_DTYPE.test(array.type.dtype)) return undefined
       const { file, header, type } = array
       hash.update(`${type.dtype.slice(1)} ${header.shape.join('x')};`)
       await hashRest(hash, file, header.start, storage)

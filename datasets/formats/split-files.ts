@@ -87,6 +87,11 @@ function noteSplitLikePartitions(files: FileEntry[], { note }: Pick<IndexContext
   }
 }
 
+/** @throws InvalidParametersError if the user named one file, but the format needs several */
+export function checkIsFolder({ kind, displayName }: Listing): void {
+  if (kind === 'file') throw new InvalidParametersError(`'${displayName}' is not a folder; specify the folder that contains the files`)
+}
+
 /** Reports files that a dataset does not use, with their number and the first few names. */
 export function noteIgnored(files: FileEntry[], why: string, context: Pick<IndexContext, 'note'>): void {
   if (files.length === 0) return

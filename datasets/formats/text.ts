@@ -93,7 +93,7 @@ export const textFormat: Format<Windows<TextStream>> = {
     return createWindowReader(details, createAccess(details.stream, tokenize, storage))
   },
 
-  async releasedDigest({ details: { stream, length } }, _, storage) {
+  async classicDigest({ details: { stream, length } }, _, storage) {
     if (stream.encodings[0]!.name !== 'utf-8') return undefined
     const hash = createHash('sha256').update(`text 1 ${length};`)
     await hashRest(hash, stream.files[0]!, 0, storage)

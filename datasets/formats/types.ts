@@ -77,6 +77,8 @@ export interface SplitIndex<Details = unknown> {
 /** Reads the records of one split. It implements `readBlock` if the index has blocks, and `read` otherwise. */
 export interface RecordReader {
   read?(ids: ArrayLike<number>, fields: string[], signal?: AbortSignal): Promise<Columns>
+  /** Like `read`, for records that are available without waiting. */
+  readNow?(ids: ArrayLike<number>, fields: string[]): Columns
   readBlock?(block: number, fields: string[], signal?: AbortSignal): Promise<Columns>
   /** Names a record in a message, such as `train.csv, row 12` or `cats/7.jpg`. */
   describe(id: number): string
@@ -96,8 +98,8 @@ export interface IndexContext {
   /** Set if the data is read for a trained model. It returns undefined for a column that is not needed. */
   columnHint?(name: string): ColumnHint | undefined
   /**
-   * Returns whether to apply a rule for tables that release 0.2.0 did not have. Call it only if the rule changes the result, because it
-   * records the answer in the dataset's URI. Without this function, the rule applies.
+   * Returns whether to apply a rule of `table-rules=2`, which stored runs may lack. Call it only if the rule changes the result, because it
+   * records the answer in the dataset's URI, which keeps nodes without the rule out of the job. Without this function, the rule applies.
    */
   useNewTableRule?(): boolean
   /** Reports something that was skipped, guessed or reinterpreted, in one sentence with a count. */
@@ -124,6 +126,6 @@ export interface Format<Details = unknown> {
    */
   index(listing: Listing, context: IndexContext): Promise<{ train: SplitIndex<Details>; test?: SplitIndex<Details> }>
   open(index: SplitIndex<Details>, storage: DataStorage): RecordReader | Promise<RecordReader>
-  /** Returns the digest that gradmesh 0.1.0 computed for these splits, or undefined if that release could not read them. */
-  releasedDigest?(train: SplitIndex<Details>, test: SplitIndex<Details>, storage: DataStorage): Promise<string | undefined>
+  /** Returns the digest of all bytes that runs with the classic preset have stored, or undefined if no such run can have these files. */
+  classicDigest?(train: SplitIndex<Details>, test: SplitIndex<Details>, storage: DataStorage): Promise<string | undefined>
 }

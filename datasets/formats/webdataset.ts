@@ -121,7 +121,7 @@ export const webdatasetFormat: Format<ShardDetails<TarLayout>> = {
   },
 
   async index(listing, context) {
-    // Release 0.2.0 does not know this option, so its nodes must stay out of the job.
+    // Recording the rule keeps nodes that cannot read this out of the job.
     if (keysOption(context) !== undefined) context.useNewTableRule?.()
     const splits = await scanShards(tarContainer(context), await shardFiles(listing, SIGNATURE, context), context)
     const shards = splits.flat().filter(shard => shard.offsets.length > 0)

@@ -1,4 +1,4 @@
-import { isPlainBuiltIn } from '../basic-kinds.ts'
+import { isPlainBuiltIn } from '../built-in.ts'
 import { openDataset } from '../open.ts'
 import { sampleSize } from '../splits.ts'
 import type { DataBatch, Dataset } from '../types.ts'

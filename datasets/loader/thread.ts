@@ -38,7 +38,8 @@ async function open({ uri, options, plan, workers }: OpenRequest, signal: AbortS
   const { info, train, test } = dataset
   const { preprocessing } = dataset.plan
   const fixed = [...info.inputs, info.labels].every(tensor => !tensor.shape.includes(-1))
-  if (fixed && preprocessing.inputs.some(input => encodingNamed(input.encoding).expensive)) {
+  const isDecoded = dataset.plan.imageDigest !== undefined
+  if (fixed && !isDecoded && preprocessing.inputs.some(input => encodingNamed(input.encoding).expensive)) {
     pool = new DecodePool(dataset.encoder, preprocessing, new URL(module), workers)
     dataset.encoder = pool
   }

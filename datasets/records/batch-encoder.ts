@@ -30,7 +30,11 @@ export function fieldsOf({ inputs, label }: Preprocessing): string[] {
   return [...new Set([...inputs.flatMap(input => input.fields), ...label.fields])]
 }
 
-function absentLabels({ kind, shape }: LabelSettings): LabelEncoder {
+/** Returns the encoder of the labels. If the data has none, it gives ignored labels, or zeros for regression. */
+export function labelEncoderOf({ label }: Pick<Preprocessing, 'label'>): LabelEncoder {
+  const settings = label.settings as LabelSettings
+  if (label.fields.length > 0) return createLabelEncoder(label.fields, settings)
+  const { kind, shape } = settings
   return (_, count) => {
     const sizes = [count, ...shape.map(Math.abs)]
     const data = kind === 'target' ? new Float32Array(sampleSize(sizes)) : new Int32Array(sampleSize(sizes)).fill(IGNORED_LABEL)
@@ -66,9 +70,7 @@ export class LocalEncoder implements BatchEncoder {
         .tensors(settings, name)
         .tensors.map(tensor => tensor.name)
     }))
-    const settings = label.settings as LabelSettings
-    const labels = label.fields.length > 0 ? createLabelEncoder(label.fields, settings) : absentLabels(settings)
-    return new LocalEncoder(await Promise.all(encoders), labels)
+    return new LocalEncoder(await Promise.all(encoders), labelEncoderOf({ label }))
   }
 
   async encode(columns: Columns, ids: Uint32Array, training?: TrainingPass): Promise<EncodedBatch> {

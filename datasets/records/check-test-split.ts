@@ -6,9 +6,8 @@ import { counted, quote } from '../formats/tables/common.ts'
 import type { Field, IndexContext, Value } from '../formats/types.ts'
 import { selectAll } from '../selection.ts'
 import type { Preprocessing } from '../types.ts'
-import { formatNamed, type IndexedSplit } from './find-splits.ts'
+import { type IndexedSplit, openSource } from './find-splits.ts'
 import { tableColumns } from './plan-cleaning.ts'
-import { RecordSource } from './record-source.ts'
 import { SelectedRecords } from './selected-records.ts'
 
 const SAMPLE_RECORDS = 10_000
@@ -32,13 +31,14 @@ export async function isUnlabelled(
 }
 
 async function everyValue(
-  { format, index }: IndexedSplit,
+  split: IndexedSplit,
   name: string,
   predicate: (value: Value) => boolean,
   { storage, signal }: IndexContext
 ): Promise<boolean> {
+  const { index } = split
   if (index.count === 0) return false
-  const source = new RecordSource(index, await formatNamed(format).open(index, storage), [name])
+  const source = await openSource(split, storage, [name])
   try {
     // The first record nearly always settles it, and a scan would read several blocks ahead.
     if (!predicate((await source.read(Uint32Array.of(0), [name], signal))[name][0])) return false

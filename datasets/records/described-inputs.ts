@@ -134,7 +134,7 @@ export function sameLayout(a: number[], b: number[]): boolean {
 
 function matchImage({ array, ...settings }: ImageSettings, field: Field, source: string, context: LabelContext): ImageSettings {
   const exif = context.options.flag('exif') ?? (array !== undefined || settings.exif)
-  const marked = markPixels(field, false, { ...context, released: false, note() {} })
+  const marked = markPixels(field, false, { ...context, isClassic: false, note() {} })
   if (field.type !== 'image' && field.type !== 'array') throw mismatch('images', field, source)
   const axes = marked.pixels ?? ([2, 3].includes(field.shape?.length ?? 0) ? array?.axes : undefined)
   if (field.type === 'array' && axes === undefined) {

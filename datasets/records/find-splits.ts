@@ -7,6 +7,8 @@ import { isTarName } from '../formats/webdataset.ts'
 import { printable, type UriOptions } from '../options.ts'
 import type { DataStorage, Listing } from '../storage/index.ts'
 import { BUILT_IN_NAMES, parseUri, type UriParts } from '../uri.ts'
+import { type Preloaded, preloadedReader } from './preloaded.ts'
+import { RecordSource } from './record-source.ts'
 
 /** Files, and the name of their format if the user gave it. */
 export interface Source {
@@ -20,6 +22,10 @@ export interface Source {
 export interface IndexedSplit {
   format: string
   index: SplitIndex
+  /** The records, if a preset has decoded them. The format's files are then not read again. */
+  preloaded?: Preloaded
+  /** The ids of the bad records, if a preset has checked all records. */
+  badIds?: number[]
 }
 
 /** What to do about files that cannot be read as they are, by their extension. */
@@ -34,6 +40,13 @@ export function formatNamed(name: string): Format {
   const format = formats.find(other => other.name === name)
   invariant(format !== undefined, `the format ${name} exists`)
   return format
+}
+
+/** Opens a split for reading the given fields. The other parameters are those of {@link RecordSource}. */
+export async function openSource(split: IndexedSplit, storage: DataStorage, fields: string[], sequential = false): Promise<RecordSource> {
+  const { format, index, preloaded } = split
+  const reader = preloaded ? preloadedReader(index, preloaded) : await formatNamed(format).open(index, storage)
+  return new RecordSource(index, reader, fields, sequential)
 }
 
 /**
@@ -75,7 +88,7 @@ export async function indexSources(sources: Source[], context: IndexContext): Pr
   const found: ({ format: string } & Awaited<ReturnType<Format['index']>>)[] = []
   for (const { prefix, listing, notes } of sources) {
     for (const note of notes) context.note(note)
-    // Recording the rule keeps nodes of release 0.2.0, which would read removed files, out of the job.
+    // A node without the rule would read the files that were removed from a table.
     if (notes.length > 0) context.useNewTableRule?.()
     // An archive of images is read in place, like the folder that it was made from.
     const name = prefix === 'images' && listing.files.length > 0 && listing.files.every(isTarName) ? 'webdataset' : prefix

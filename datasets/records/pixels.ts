@@ -27,11 +27,11 @@ export function markPixels(field: Field, channelsFirst: boolean, context: LabelC
   const pixels = guessOrder(shape)
   const bytes = elements === 'uint8'
   if (pixels === undefined || (!bytes && pixels === 'chw')) return field
-  if (context.released && !(channelsFirst && pixels === 'hwc')) {
+  if (context.isClassic && !(channelsFirst && pixels === 'hwc')) {
     if (bytes) context.note(`the bytes in ${name} are not scaled; if they are images, add --data-option pixels=${pixels} to scale them`)
     return field
   }
-  if (context.released) context.imply('pixels', pixels)
+  if (context.isClassic) context.imply('pixels', pixels)
   const changes = [...(bytes ? ['their bytes are scaled'] : []), ...(pixels === 'hwc' ? ['their channels are moved to the front'] : [])]
   context.note(`the arrays in ${name} are taken for images, so ${changes.join(' and ')}; --data-option pixels=none prevents that`)
   return { ...field, pixels }

@@ -7,7 +7,7 @@ import type { Source } from './find-splits.ts'
 import type { DatasetPlan } from './plan.ts'
 
 /** The version of cached plans. It must change whenever a format indexes files differently or an encoding derives other settings. */
-const PLAN_VERSION = 3
+const PLAN_VERSION = 4
 /** A plan that is derived faster than this is not worth a file. */
 const MIN_PLANNING_MS = 1000
 const MAX_PLANS = 64
@@ -38,7 +38,8 @@ export async function cachedPlan(
   // A change in a file outside the listings, such as an image that a list names, or in a file with no version, could not be detected.
   const versioned = new Set(listed.filter(({ etag, modified }) => (etag ?? modified) !== undefined).map(({ url }) => url))
   const detectable = [plan.train, plan.test].every(({ index }) => index.files.every(({ url }) => versioned.has(url)))
-  if (detectable && performance.now() - started >= MIN_PLANNING_MS) {
+  // Decoded images are too large for a plan's file, and have a cache of their own.
+  if (detectable && plan.train.preloaded === undefined && performance.now() - started >= MIN_PLANNING_MS) {
     await store(file, plan).catch(() => {
       // The next process derives the plan again.
     })

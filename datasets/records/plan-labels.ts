@@ -45,8 +45,8 @@ export interface LabelContext extends IndexContext {
   loss: string | undefined
   /** The label that is not a class. */
   ignored?: number
-  /** Whether the URI has the meaning that gradmesh 0.1.0 gave it, in which integers are always classes. */
-  released: boolean
+  /** Whether the classic preset applies, in which integers are always classes and arrays keep their values. */
+  isClassic: boolean
   /** Adds an option to the dataset's canonical URI, so that nodes which do not know the loss read the labels in the same way. */
   imply(name: string, value: string): void
 }
@@ -142,13 +142,13 @@ async function chooseSettings(
     )
   }
   if (!summary.whole) throw new InvalidParametersError(`${name} has labels that are not whole numbers, so they cannot be classes`)
-  if (summary.oneHot && (!context.released || field.elements === 'float' || given !== undefined || mayBeOneHot)) {
+  if (summary.oneHot && (!context.isClassic || field.elements === 'float' || given !== undefined || mayBeOneHot)) {
     context.note(`the labels in ${name} are one-hot rows, which are read as ${size} classes`)
     return { kind: 'one-hot', classes: size, shape: [] }
   }
   if (summary.oneHot)
     context.note(`the rows in ${name} are read as ${size} labels each; if they are one-hot, add --data-option classes=${size}`)
-  const indices = size > 1 || (field.role === 'label' && field.elements !== 'float' && (context.released || summary.min >= 0))
+  const indices = size > 1 || (field.role === 'label' && field.elements !== 'float' && (context.isClassic || summary.min >= 0))
   const dense = summary.min >= 0 && summary.max < 2 * summary.distinct.size + 1000
   // Class numbers start at 0 or 1, so many numbers that start higher are probably prices, years or ages.
   if (
@@ -177,7 +177,7 @@ async function chooseSettings(
 
 /** Returns the task for numeric labels, or undefined if they are ambiguous. If the loss decides it, the choice is added to the URI. */
 function chooseTask(field: Field, summary: LabelSummary, context: LabelContext): Task | undefined {
-  const { loss = '', released } = context
+  const { loss = '', isClassic } = context
   if (!summary.whole) return 'regression'
   const isVector = summary.sizes[1] > 1
   const floats = field.elements === 'float'
@@ -186,13 +186,13 @@ function chooseTask(field: Field, summary: LabelSummary, context: LabelContext):
   let byData: Task | undefined = plausible ? 'classification' : floats ? 'regression' : undefined
   if (field.isCategorical) byData ??= 'classification'
   if (field.classes !== undefined || (field.role === 'label' && !floats)) byData = 'classification'
-  else if (released) byData = 'regression'
+  else if (isClassic) byData = 'regression'
 
   let byLoss = byData
   if (loss === 'softmax-ce' && plausible) byLoss = 'classification'
   else if (VECTOR_LOSSES.includes(loss) && isVector) byLoss = 'regression'
   else if (DISTANCE_LOSSES.includes(loss)) {
-    if (floats || isVector || !released) byLoss = 'regression'
+    if (floats || isVector || !isClassic) byLoss = 'regression'
     else {
       context.note(
         `the integer labels are taken for ${summary.max + 1} classes, and --loss ${loss} compares one-hot rows; ` +

@@ -8,6 +8,8 @@ import { ignoreLabelOption, type LabelSettings } from '../encodings/labels.ts'
 import type { Field, SplitIndex } from '../formats/types.ts'
 import { printable, type UriOptions } from '../options.ts'
 import { MAX_SAMPLES } from '../order.ts'
+import { planClassicImages } from '../presets/classic.ts'
+import { hasOnlyClassicOptions, isClassicImageFormat, type Preset } from '../presets/preset.ts'
 import { holdOut, holdOutOption, type Selection, selectAll, without } from '../selection.ts'
 import { type DataStorage, isRemote } from '../storage/index.ts'
 import type { DataContents, InferenceHints, OpenOptions, Preprocessing } from '../types.ts'
@@ -18,13 +20,13 @@ import { chooseFields, type InputFields } from './choose-fields.ts'
 import { keepPretrainedTable, matchFields, matchInput, noteUnknownCategories } from './described-inputs.ts'
 import { matchLabels } from './described-labels.ts'
 import { noteDuplicates, noteSharedGroups } from './duplicates.ts'
-import { formatNamed, type IndexedSplit, indexSources, type Source } from './find-splits.ts'
+import { type IndexedSplit, indexSources, openSource, type Source } from './find-splits.ts'
 import { hashFiles } from './fingerprint.ts'
 import { findKeptFields } from './kept-columns.ts'
 import { markPixels } from './pixels.ts'
 import { adaptCleaning, planCleaning } from './plan-cleaning.ts'
 import { type LabelContext, planLabels } from './plan-labels.ts'
-import { blocksPerWindow, bytesOf, RecordSource } from './record-source.ts'
+import { blocksPerWindow, bytesOf } from './record-source.ts'
 import { SelectedRecords } from './selected-records.ts'
 import { columnSplitOption, findSplitColumn, splitByColumn } from './split-by-column.ts'
 
@@ -61,16 +63,21 @@ export interface DatasetPlan {
   digest: string
   /** It is absent for new data that is read for a trained model. */
   contents?: DataContents
-  /** Set if gradmesh 0.1.0 gave the URI the same meaning. It holds that release's splits and the URI's `validation` option. */
-  released?: { train: SplitIndex; test: SplitIndex; validation: number | undefined }
+  /** For images that the classic preset has decoded: a hash of all of them. */
+  imageDigest?: string
+  /** Set if the samples are those that the classic digest stands for. It holds the format's own splits and the option `validation`. */
+  classic?: { train: SplitIndex; test: SplitIndex; validation: number | undefined }
 }
 
 /**
  * Indexes the files, divides the records into splits, chooses the columns, derives the preprocessing from the training records, and checks
  * the records of a small dataset. The result depends only on the files and the URI that it contains, so every node derives the same plan.
+ *
+ * @throws NeedsStandardPreset if the classic preset cannot represent the data
  */
 export async function planDataset(
   uri: UriParts,
+  preset: Preset,
   sources: Source[],
   storage: DataStorage,
   options: UriOptions,
@@ -81,6 +88,9 @@ export async function planDataset(
   const implied: UriParts['options'] = []
   const { prefix, listing } = sources[0]!
   const name = `'${printable(listing.displayName)}'`
+  // The images for a trained model are scaled as its description says.
+  const decodesImages = preset === 'classic' && isClassicImageFormat(prefix) && describedBy === undefined
+  const hasClassicArrays = (prefix === 'npy' && listing.kind === 'folder') || (prefix === 'text' && listing.kind === 'file')
   const context: LabelContext & InferenceHints = {
     ...inferenceContext(uri, opening),
     storage,
@@ -89,7 +99,7 @@ export async function planDataset(
     ...(onProgress && { onProgress }),
     loss: model?.loss,
     ignored: ignoreLabelOption(options),
-    released: (prefix === 'npy' && listing.kind === 'folder') || (prefix === 'text' && listing.kind === 'file'),
+    isClassic: decodesImages || (preset === 'classic' && hasClassicArrays),
     note: message => notes.add(message),
     bad: message => bad.add(message),
     imply: (option, value) => implied.push([option, value]),
@@ -108,7 +118,11 @@ export async function planDataset(
     throw new InvalidParametersError(`the test split is given twice; use either separate test data or --${splitFlag}`)
   }
 
-  const found = await indexSources(sources, context)
+  const images = decodesImages ? await planClassicImages(uri, sources, context, opening, bad) : undefined
+  const found = images?.splits ?? (await indexSources(sources, context))
+  const isPlain = describedBy === undefined && context.isClassic && hasOnlyClassicOptions(uri, images && ['preset', 'skip-bad'])
+  // MNIST and CIFAR-10 would take several times as long to open if their records were compared and their files hashed once more.
+  const skipsComparison = images !== undefined && isPlain
   const { count, fields } = found.train.index
   if (count === 0) throw bad.size > 0 ? badRecordsError([...bad], false) : new MalformedError(`${name} contains no samples`)
   if (count > MAX_SAMPLES) throw new TooLargeError(`${name} has ${count} samples; the limit is ${MAX_SAMPLES}`)
@@ -136,10 +150,8 @@ export async function planDataset(
   const used = [...new Set([...chosen.inputs.flatMap(input => input.fields), ...chosen.labels])]
   const kept = findKeptFields(opening.keep ?? [], fields, name)
   checkTestFields([...used, ...kept], test.index)
-  const open = async ({ format, index }: IndexedSplit) =>
-    new RecordSource(index, await formatNamed(format).open(index, storage), namesOf(used))
-  const trainSource = await open(train)
-  const testSource = test.index === train.index ? trainSource : await open(test)
+  const trainSource = await openSource(train, storage, namesOf(used))
+  const testSource = test.index === train.index ? trainSource : await openSource(test, storage, namesOf(used))
   let preprocessing: Preprocessing
   try {
     const splits = [new SelectedRecords(trainSource, train.selection, signal), new SelectedRecords(testSource, test.selection, signal)]
@@ -166,6 +178,10 @@ export async function planDataset(
         )
         continue
       }
+      if (images !== undefined && input.fields[0] === fields[0]) {
+        preprocessing.inputs.push({ encoding: 'image', name: input.name, fields: namesOf(input.fields), settings: images.settings })
+        continue
+      }
       const marked = input.fields.map(field => markPixels(field, model?.channelsFirst === true, context))
       const planNotes: string[] = []
       const planned = await planInput({ ...input, fields: marked }, splits[0]!, { ...context, note: message => planNotes.push(message) })
@@ -183,14 +199,15 @@ export async function planDataset(
     if (describedBy === undefined) await noteUnseenCategories(preprocessing, splits[1]!, context)
     const encoder = await LocalEncoder.create(preprocessing)
     for (const [i, split] of [train, test].entries()) {
-      if (!isSmall(split.index) || split.selection.count === 0) continue
+      if (split.badIds !== undefined) split.selection = without(split.selection, split.badIds)
+      if (split.badIds !== undefined || !isSmall(split.index) || split.selection.count === 0) continue
       const check: Check = (columns, ids) => encoder.check(mapClasses(columns, preprocessing, split.classMap), ids)
       split.selection = without(split.selection, await findBad(splits[i]!, namesOf(used), check, context))
     }
     if (bad.size > 0 && (!skipBad || train.selection.count === 0)) throw badRecordsError([...bad], train.selection.count > 0)
     if (bad.size > 0)
       notes.add(`skipped ${bad.size === 1 ? '1 sample' : `${bad.size} samples`} that cannot be read: ${listProblems([...bad], 3)}`)
-    if (describedBy === undefined) {
+    if (describedBy === undefined && !skipsComparison) {
       const remaining = [train, test].map(({ selection }, i) => new SelectedRecords(splits[i]!.source, selection, signal))
       await noteDuplicates(preprocessing, remaining, test.classMap, context)
       const inputColumns = preprocessing.inputs.flatMap(input => (input.encoding === 'table' ? input.fields : []))
@@ -207,14 +224,11 @@ export async function planDataset(
   }
   const layout = hash.copy().digest('hex')
   const files = [...new Set([...train.index.files, ...test.index.files])]
-  hash.update(await hashFiles(files, storage, signal))
+  hash.update(images?.digest ?? (await hashFiles(files, storage, signal)))
   const isHeldOut = test.selection.count > 0 && (test.index.isHeldOut === true || test.index === train.index)
-  const contents = context.newData ? undefined : { ...(await hashContents(files, storage, signal)), isHeldOut, layout }
-  const unchanged =
-    describedBy === undefined &&
-    context.released &&
-    implied.length + bad.size === 0 &&
-    uri.options.every(([option]) => option === 'validation' || option === 'length')
+  const recordsContents = !context.newData && (!skipsComparison || prefix === 'images')
+  const contents = recordsContents ? { ...(await hashContents(files, storage, signal)), isHeldOut, layout } : undefined
+  const hasClassicSamples = isPlain && implied.length + bad.size === 0
   const validation = rule !== undefined && 'every' in rule ? rule.every : undefined
   return {
     uri: joinUri({ ...uri, options: [...uri.options, ...implied] }),
@@ -226,7 +240,8 @@ export async function planDataset(
     notes: [...notes],
     digest: hash.digest('hex'),
     ...(contents && { contents }),
-    ...(unchanged && found.test && { released: { train: train.index, test: found.test.index, validation } })
+    ...(images && { imageDigest: images.digest }),
+    ...(hasClassicSamples && found.test && { classic: { train: train.index, test: found.test.index, validation } })
   }
 }
 

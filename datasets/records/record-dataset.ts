@@ -1,23 +1,30 @@
 import { badRecordsError } from '../bad-records.ts'
 import { validationDigest } from '../basic-dataset.ts'
+import type { ImageSettings } from '../encodings/image-settings.ts'
 import { IGNORED_LABEL } from '../encodings/labels.ts'
+import type { NdArray } from '../formats/types.ts'
+import { hasOnlyClassicOptions } from '../presets/preset.ts'
 import { selectedBefore, sourceId } from '../selection.ts'
-import { checkId, sampleSize } from '../splits.ts'
+import { checkBuffers, checkId, sampleSize } from '../splits.ts'
 import type { DataStorage } from '../storage/index.ts'
-import type { BlockLayout, DataBatch, DatasetInfo, LoadOptions, TensorSpec } from '../types.ts'
-import { type BatchEncoder, encodingNamed, fieldsOf, LocalEncoder, mapClasses } from './batch-encoder.ts'
-import { formatNamed } from './find-splits.ts'
+import { createPlaneWriter } from '../transforms/apply.ts'
+import type { BasicSplit, BlockLayout, DataBatch, DatasetInfo, LoadOptions, TensorSpec } from '../types.ts'
+import { parseUri } from '../uri.ts'
+import { type BatchEncoder, encodingNamed, fieldsOf, LocalEncoder, labelEncoderOf, mapClasses } from './batch-encoder.ts'
+import { formatNamed, openSource } from './find-splits.ts'
 import { keptColumn } from './kept-columns.ts'
 import { type DatasetPlan, labelSettings, type SplitPlan } from './plan.ts'
-import { blocksPerWindow, bytesOf, RecordSource } from './record-source.ts'
+import { blocksPerWindow, bytesOf, type RecordSource } from './record-source.ts'
 
-/** A dataset up to this size keeps the digest of gradmesh 0.1.0, which covers all bytes, so that nodes of that release can train on it. */
-const RELEASED_DIGEST_BYTES = 64 * 2 ** 20
+/** Arrays and text up to this size are identified by the classic digest, which covers all bytes. Of larger ones, it is computed on request. */
+const CLASSIC_DIGEST_BYTES = 64 * 2 ** 20
 
-/** One split of a dataset that is read from files on demand. */
+/** One split of a dataset in files. */
 export class RecordSplit {
   readonly count: number
   readonly blocks: BlockLayout | undefined
+  /** Reads samples without waiting, if they are preloaded. */
+  readonly read: BasicSplit['read'] | undefined
   readonly #dataset: RecordDataset
   readonly #plan: SplitPlan
   readonly #source: RecordSource
@@ -27,6 +34,7 @@ export class RecordSplit {
     const before = source.blockStarts?.map(id => selectedBefore(selection, id))
     this.count = selection.count
     this.blocks = before && { sizes: before.slice(1).map((end, block) => end - before[block]!), perWindow: blocksPerWindow(index) }
+    this.read = plan.preloaded && preloadedRead(dataset.plan, plan, source)
     this.#dataset = dataset
     this.#plan = plan
     this.#source = source
@@ -36,7 +44,7 @@ export class RecordSplit {
   async load(given: ArrayLike<number>, { training, signal }: LoadOptions = {}): Promise<DataBatch> {
     const { plan, encoder } = this.#dataset
     const { selection, classMap } = this.#plan
-    const ids = Uint32Array.from(given, id => checkId(id, this.count))
+    const ids = new Uint32Array(given.length).map((_, i) => checkId(given[i], this.count))
     const sourceIds = ids.map(id => sourceId(selection, id))
     const columns = await this.#source.read(sourceIds, undefined, signal)
     const { inputs, labels, bad } = await encoder.encode(mapClasses(columns, plan.preprocessing, classMap), ids, training)
@@ -54,6 +62,7 @@ export class RecordSplit {
   }
 
   async ids(indices: ArrayLike<number>): Promise<(string | number)[]> {
+    if (this.#dataset.plan.imageDigest !== undefined) return Array.from(indices, index => checkId(index, this.count))
     const rows = Array.from(indices, index => sourceId(this.#plan.selection, checkId(index, this.count)))
     return this.#plan.format === 'images' ? rows.map(row => this.#source.describe(row)) : rows
   }
@@ -68,7 +77,7 @@ export class RecordSplit {
   }
 }
 
-/** A dataset that is read from files on demand, with bounded memory. */
+/** A dataset in files. They are read on demand, with bounded memory, unless the classic preset has decoded them. */
 export class RecordDataset {
   readonly plan: DatasetPlan
   /** The loader replaces this encoder with one that uses several threads. */
@@ -88,20 +97,20 @@ export class RecordDataset {
   static async open(plan: DatasetPlan, storage: DataStorage): Promise<RecordDataset> {
     const dataset = new RecordDataset(plan, storage, await LocalEncoder.create(plan.preprocessing))
     const fields = [...new Set([...fieldsOf(plan.preprocessing), ...plan.kept.map(field => field.name)])]
-    const open = async ({ format, index }: SplitPlan, sequential: boolean) =>
-      new RecordSource(index, await formatNamed(format).open(index, storage), fields, sequential)
-    const train = await open(plan.train, false)
+    const train = await openSource(plan.train, storage, fields)
     // Test samples that are held out of a small source come from the same cached blocks.
     const shared = plan.test.index === plan.train.index && blocksPerWindow(plan.train.index) === (plan.train.index.blocks?.length ?? 1)
     dataset.train = new RecordSplit(dataset, plan.train, train)
-    dataset.test = new RecordSplit(dataset, plan.test, shared ? train : await open(plan.test, true))
-    const small = plan.released !== undefined && bytesOf(plan.released.train) + bytesOf(plan.released.test) <= RELEASED_DIGEST_BYTES
-    dataset.info = describe(plan, small ? await dataset.#releasedDigest() : undefined)
+    dataset.test = new RecordSplit(dataset, plan.test, shared ? train : await openSource(plan.test, storage, fields, true))
+    const { classic, imageDigest } = plan
+    const isCheap =
+      classic !== undefined && (imageDigest !== undefined || bytesOf(classic.train) + bytesOf(classic.test) <= CLASSIC_DIGEST_BYTES)
+    dataset.info = describe(plan, isCheap ? await dataset.#classicDigest() : undefined)
     return dataset
   }
 
   async matches(digest: string): Promise<boolean> {
-    return digest === this.info.fingerprint.digest || digest === this.plan.digest || digest === (await this.#releasedDigest())
+    return digest === this.info.fingerprint.digest || digest === this.plan.digest || digest === (await this.#classicDigest())
   }
 
   async close(): Promise<void> {
@@ -110,15 +119,34 @@ export class RecordDataset {
     await this.#storage.close()
   }
 
-  async #releasedDigest(): Promise<string | undefined> {
-    const { released, train } = this.plan
-    if (released === undefined) return undefined
-    const digest = await formatNamed(train.format).releasedDigest?.(released.train, released.test, this.#storage)
-    return digest === undefined || released.validation === undefined ? digest : validationDigest(digest, released.validation)
+  async #classicDigest(): Promise<string | undefined> {
+    const { classic, imageDigest, train } = this.plan
+    if (classic === undefined) return undefined
+    const digest = imageDigest ?? (await formatNamed(train.format).classicDigest?.(classic.train, classic.test, this.#storage))
+    return digest === undefined || classic.validation === undefined ? digest : validationDigest(digest, classic.validation)
   }
 }
 
-function describe(plan: DatasetPlan, releasedDigest: string | undefined): DatasetInfo {
+/** Implements `read` for decoded images, which only need to be normalized. It returns undefined if the model has other inputs. */
+function preloadedRead({ preprocessing }: DatasetPlan, split: SplitPlan, source: RecordSource): BasicSplit['read'] | undefined {
+  const [input, second] = preprocessing.inputs
+  if (second !== undefined || input.encoding !== 'image') return undefined
+  const settings = input.settings as ImageSettings
+  const size = settings.channels * settings.height * settings.width
+  const [write, encodeLabels] = [createPlaneWriter(settings), labelEncoderOf(preprocessing)]
+  const { selection, classMap } = split
+  return (ids, into, labels) => {
+    checkBuffers(ids, into, labels, size)
+    const sourceIds = new Uint32Array(ids.length)
+    for (let i = 0; i < ids.length; i++) sourceIds[i] = sourceId(selection, checkId(ids[i], selection.count))
+    const columns = mapClasses(source.readNow(sourceIds), preprocessing, classMap)
+    const images = columns[settings.field] as NdArray[]
+    for (let i = 0; i < ids.length; i++) write(images[i].data as Uint8Array, into, i * size)
+    labels.set(new Int32Array(encodeLabels(columns, ids.length).labels.data.buffer))
+  }
+}
+
+function describe(plan: DatasetPlan, classicDigest: string | undefined): DatasetInfo {
   const { uri, preprocessing, notes, train, test } = plan
   const inputs = preprocessing.inputs.map(({ encoding, settings, name }) => encodingNamed(encoding).tensors(settings, name))
   const { tensors, limits, scaling } = inputs[0]!
@@ -136,11 +164,12 @@ function describe(plan: DatasetPlan, releasedDigest: string | undefined): Datase
     labels,
     labelled: preprocessing.label.fields.length > 0,
     ...(scaling && { scaling }),
+    ...(plan.imageDigest !== undefined && (preprocessing.inputs[0].settings as ImageSettings).bgr && { bgr: true }),
     ...(label.names && { classNames: label.names }),
     notes,
     preprocessing,
     ...(plan.contents && { contents: plan.contents }),
-    portable: releasedDigest !== undefined,
-    fingerprint: { count: train.selection.count, testCount: test.selection.count, ...layout, digest: releasedDigest ?? plan.digest }
+    portable: classicDigest !== undefined && hasOnlyClassicOptions(parseUri(uri)),
+    fingerprint: { count: train.selection.count, testCount: test.selection.count, ...layout, digest: classicDigest ?? plan.digest }
   }
 }

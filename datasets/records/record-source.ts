@@ -52,12 +52,29 @@ export class RecordSource {
       invariant(this.#reader.read !== undefined, 'a format without blocks reads single records')
       return await this.#reader.read(ids, fields, signal)
     }
-    const blockOf = Int32Array.from(ids, id => intervalAt(starts, id))
-    const needed = [...new Set(blockOf)]
-    const blocks = new Map(await Promise.all(needed.map(async block => [block, await this.block(block)] as const)))
-    const holders = Array.from(blockOf, block => blocks.get(block)!)
-    const gather = (field: string): Value[] => holders.map((columns, i) => columns[field]![ids[i]! - starts[blockOf[i]!]!]!)
+    const blockOf = new Int32Array(ids.length)
+    const reads = new Map<number, Promise<Columns>>()
+    for (let i = 0, block = -1; i < ids.length; i++) {
+      // A scan asks for neighbouring records.
+      if (block < 0 || ids[i]! < starts[block]! || ids[i]! >= starts[block + 1]!) {
+        block = intervalAt(starts, ids[i]!)
+        if (!reads.has(block)) reads.set(block, this.block(block))
+      }
+      blockOf[i] = block
+    }
+    const blocks = new Map(await Promise.all(Array.from(reads, async ([block, read]) => [block, await read] as const)))
+    const gather = (field: string): Value[] => {
+      const values = new Array<Value>(ids.length)
+      for (let i = 0; i < ids.length; i++) values[i] = blocks.get(blockOf[i]!)![field]![ids[i]! - starts[blockOf[i]!]!]!
+      return values
+    }
     return Object.fromEntries(fields.map(field => [field, gather(field)]))
+  }
+
+  /** Reads the records of a preloaded split without waiting. */
+  readNow(ids: ArrayLike<number>): Columns {
+    invariant(this.#reader.readNow !== undefined, 'the records are preloaded')
+    return this.#reader.readNow(ids, this.#fields)
   }
 
   /** Returns a block from the cache, or reads it. The read takes no signal, because several requests may share it. */

@@ -7,7 +7,6 @@ import { setTimeout } from 'node:timers/promises'
 import { MalformedError, TooLargeError } from '../../common/index.ts'
 import { createAtomically, isTemporary } from '../../disk/index.ts'
 import { throwIfAborted } from '../pace.ts'
-import type { SourceFile } from './files.ts'
 import { acquireHostLock } from './host-lock.ts'
 
 /** How often to check whether another process has finished writing the file, or has died. */
@@ -19,7 +18,6 @@ const DAY_MS = 24 * 60 * 60 * 1000
 const MAX_AGE_MS = 30 * DAY_MS
 /** The age limit when disk space is short. File systems update access times only once a day, so a file in use can appear a day old. */
 const LOW_SPACE_MAX_AGE_MS = 2 * DAY_MS
-/** The suffix of a file that is still being written. */
 
 /** A cache file that any process can create, with identical contents. */
 export interface CacheEntry<T> {
@@ -27,18 +25,17 @@ export interface CacheEntry<T> {
   size: number
   content(): AsyncIterable<Uint8Array>
   /** Parses the file. If it throws any error, the file counts as damaged and is created again. */
-  read(file: SourceFile): Promise<T>
+  read(file: FileHandle): Promise<T>
 }
 
 /**
- * Opens a cache file that the processes of a host share. If the file is missing or damaged, one process creates it while the others wait.
+ * Reads a cache file that the processes of a host share. If the file is missing or damaged, one process creates it while the others wait.
  * If that process dies, a waiting process takes over.
  *
  * @param file - the path, whose name must identify all the inputs that the contents depend on
- * @returns the parsed contents and a file handle, which the caller must close
  * @throws TooLargeError if there is not enough disk space, and any error that `content` throws
  */
-export async function openCached<T>(file: string, entry: CacheEntry<T>, signal?: AbortSignal): Promise<{ found: T; handle: FileHandle }> {
+export async function openCached<T>(file: string, entry: CacheEntry<T>, signal?: AbortSignal): Promise<T> {
   await mkdir(path.dirname(file), { recursive: true, mode: 0o700 })
   const name = `cache/${createHash('sha256').update(file).digest('hex')}`
   for (;;) {
@@ -64,17 +61,18 @@ export async function openCached<T>(file: string, entry: CacheEntry<T>, signal?:
 }
 
 /** Returns undefined if the file is missing or damaged. */
-async function reopen<T>(file: string, { read }: CacheEntry<T>): Promise<{ found: T; handle: FileHandle } | undefined> {
+async function reopen<T>(file: string, { read }: CacheEntry<T>): Promise<T | undefined> {
   const handle = await open(file).catch(() => undefined)
   if (handle === undefined) return undefined
   try {
-    const found = await read({ handle, size: (await handle.stat()).size, displayName: file })
+    const found = await read(handle)
     const now = new Date()
     await handle.utimes(now, now)
-    return { found, handle }
+    return found
   } catch {
-    await handle.close()
     return undefined
+  } finally {
+    await handle.close()
   }
 }
 

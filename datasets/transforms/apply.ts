@@ -17,7 +17,7 @@ export function createImageWriter(transform: ImageTransform): ImageWriter {
   const { channels, bgr, mean, std, augment } = transform
   const size = transform.height * transform.width
   const random = Object.keys(augment).length > 0
-  const tables = mean.map((shift, c) => Float32Array.from({ length: 256 }, (_, byte) => (byte - shift) / std[c]!))
+  const tables = byteTables(transform)
   return (image, into, offset, id, training) => {
     const rng = training && random ? createRng(`${training.seed}/augment/${training.epoch}/${id}`) : undefined
     const shaped = withChannels(applyGeometry(image, transform, rng), channels)
@@ -29,6 +29,29 @@ export function createImageWriter(transform: ImageTransform): ImageWriter {
       else for (let i = 0; i < size; i++) plane[i] = (data[first + i * channels]! - mean[c]!) / std[c]!
     }
   }
+}
+
+/** Returns a function that only normalizes an image of bytes, which already has the tensor's shape and order of channels. */
+export function createPlaneWriter(transform: ImageTransform): (planes: Uint8Array, into: Float32Array, offset: number) => void {
+  const size = transform.height * transform.width
+  const tables = byteTables(transform)
+  return (planes, into, offset) => {
+    for (let c = 0; c < tables.length; c++) {
+      const start = offset + c * size
+      lookUpChannel(
+        tables.length === 1 ? planes : planes.subarray(c * size, (c + 1) * size),
+        0,
+        1,
+        tables[c],
+        into.subarray(start, start + size)
+      )
+    }
+  }
+}
+
+/** Returns the normalized value of every byte, for each channel. */
+function byteTables({ mean, std }: ImageTransform): Float32Array[] {
+  return mean.map((shift, c) => Float32Array.from({ length: 256 }, (_, byte) => (byte - shift) / std[c]!))
 }
 
 /** Expresses a transform's normalization as a `Scaling`. That is possible only if all channels have the same standard deviation. */

@@ -5,6 +5,7 @@ import { loadPlugins } from '../../actors/training/plugins/index.ts'
 import { isPlugin, pluginName } from '../../actors/training/plugins/references.ts'
 import { type OptimizerSpec, parseOptimizer } from '../../actors/training/service-types.ts'
 import { decodeText, InvalidParametersError, MAX_TRAINERS, nearest } from '../../common/index.ts'
+import { withPreset } from '../../datasets/index.ts'
 import { checkBackupWorkers, parseDelay, parseNetwork, strategyNamed } from '../simulator/index.ts'
 import { presets } from './presets.ts'
 import type { Churn, Experiment, ExperimentSettings, Target, Variant } from './types.ts'
@@ -146,7 +147,8 @@ export function experimentOf(settings: Record<string, unknown>, name: string): E
     question: text('question', 2000),
     mode,
     model: text('model'),
-    data: text('data'),
+    // Simulated runs read the data as the jobs of real runs do.
+    data: withPreset(text('data')),
     trainers: integer('trainers', 1, MAX_TRAINERS),
     batch: integer('batch', 1, MAX_BATCH),
     samples: integer('samples', 1, MAX_SAMPLES),

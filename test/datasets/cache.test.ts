@@ -1,4 +1,5 @@
 import { readdirSync, utimesSync } from 'node:fs'
+import type { FileHandle } from 'node:fs/promises'
 import { join } from 'node:path'
 import t from 'tap'
 import { openCached } from '../../datasets/storage/cache.ts'
@@ -10,16 +11,14 @@ const entry = (size = 1) => ({
   async *content() {
     yield Uint8Array.of(7)
   },
-  read: async (file: { size: number }) => file.size
+  read: async (file: FileHandle) => (await file.stat()).size
 })
 
 t.test('creating a cache file deletes expired files and files left by dead processes', async t => {
   const folder = t.testdir({ old: '', recent: '', 'new.1234.part': '', 'other.1234.part': '' })
   utimesSync(join(folder, 'old'), new Date(0), new Date(0))
   utimesSync(join(folder, 'recent'), new Date(Date.now() - 20 * DAY), new Date(Date.now() - 20 * DAY))
-  const { found, handle } = await openCached(join(folder, 'new'), entry())
-  await handle.close()
-  t.equal(found, 1)
+  t.equal(await openCached(join(folder, 'new'), entry()), 1)
   const left = process.platform === 'linux' ? [] : ['new.1234.part']
   t.strictSame(readdirSync(folder).sort(), ['new', ...left, 'other.1234.part', 'recent'])
 })

@@ -72,7 +72,7 @@ t.test('a label greater than 9 is reported with its index', async t => {
   await writeFile(name, bytes)
   await t.rejects(openDataset(`cifar:${folder}`), {
     name: 'MalformedError',
-    message: /data_batch_2\.bin: label 7 is 10, outside the range 0 to 9/
+    message: /data_batch_2\.bin, image 7: its label is 10, outside the range 0 to 9/
   })
 })
 
@@ -101,10 +101,10 @@ t.test('the binary and the Python version of CIFAR-10 are recognized, and give t
     )
     await writeFile(path.join(root, 'python', 'cifar-10-batches-py', name), batch)
   }
-  const released = await openDataset(`cifar:${binary}`)
-  t.strictSame(released.classNames, names)
+  const classic = await openDataset(`cifar:${binary}`)
+  t.strictSame(classic.classNames, names)
   const ids = [14, 0, 7]
-  const wanted = await released.train.load(ids)
+  const wanted = await classic.train.load(ids)
   for (const uri of [binary, `cifar:${root}/python`, `${root}/python/cifar-10-batches-py`]) {
     const data = await openDataset(uri)
     const { inputs, labels } = await data.train.load(ids)

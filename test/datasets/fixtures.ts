@@ -83,3 +83,28 @@ export async function writeCifarFolder(folder: string, perFile = 12, seed: numbe
   }
   return folder
 }
+
+/** Returns an LMDB database with one leaf page, whose values are Datums. */
+export function leafDatabase(datums: Uint8Array[]): Uint8Array {
+  const bytes = new Uint8Array(3 * 4096)
+  const v = new DataView(bytes.buffer)
+  for (const at of [0, 4096]) {
+    v.setUint16(at + 10, 8, true)
+    v.setUint32(at + 16, 0xbeefc0de, true)
+    v.setUint32(at + 20, 1, true)
+    v.setUint32(at + 40, 4096, true)
+    v.setBigUint64(at + 120, BigInt(datums.length), true)
+    v.setBigUint64(at + 128, 2n, true)
+  }
+  const page = 2 * 4096
+  v.setUint16(page + 10, 2, true)
+  v.setUint16(page + 12, 16 + 2 * datums.length, true)
+  let end = 4096
+  datums.forEach((datum, i) => {
+    end -= 8 + datum.length
+    v.setUint16(page + 16 + 2 * i, end, true)
+    v.setUint16(page + end, datum.length, true)
+    bytes.set(datum, page + end + 8)
+  })
+  return bytes
+}

@@ -4,7 +4,7 @@ import { mkdir, symlink } from 'node:fs/promises'
 import path from 'node:path'
 import t from 'tap'
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
-import { FASHION_MNIST_DEBIAN, findFashionMnist } from '../../datasets/formats/fashion-mnist.ts'
+import { FASHION_MNIST_DEBIAN, findFashionMnist } from '../../datasets/fashion-mnist.ts'
 import { openDataset } from '../../datasets/index.ts'
 import { writeIdxFolder } from './fixtures.ts'
 
@@ -68,13 +68,15 @@ t.test('links that stay inside the data roots are followed, and a root may itsel
 t.test('a missing folder, file or root is reported with the path and a fix', async t => {
   const base = t.testdir({ empty: {}, file: 'text' })
   await t.rejects(openDataset(`idx:${base}/none`), NotFoundError)
-  await t.rejects(openDataset(`idx:${base}/none`), { message: /there is no folder '.*none': the path resolves to .*; check the path/ })
+  await t.rejects(openDataset(`idx:${base}/none`), {
+    message: /there is no file or folder '.*none': the path resolves to .*; check the path/
+  })
   await t.rejects(openDataset('idx:none', { dataRoots: [base] }), { message: /searched the data roots/ })
   await t.rejects(openDataset(`idx:${base}/file/x`), NotFoundError)
   await t.rejects(openDataset(`idx:${base}/file`), { name: 'InvalidParametersError', message: /'.*file' is not a folder/ })
   await t.rejects(openDataset(`idx:${base}/empty`), {
     name: 'NotFoundError',
-    message: /has no train-images-idx3-ubyte \(nor .*\.gz\); an IDX folder holds/
+    message: /has no IDX file of images, such as train-images-idx3-ubyte/
   })
   await t.rejects(openDataset(`cifar:${base}/empty`), { name: 'NotFoundError', message: /has no data_batch_1.bin; a folder of CIFAR-10/ })
   await t.rejects(openDataset('idx:none', { dataRoots: [path.join(base, 'absent-root')] }), NotFoundError)
@@ -82,13 +84,13 @@ t.test('a missing folder, file or root is reported with the path and a fix', asy
 
 t.test('anything but a regular file is rejected without blocking', async t => {
   const base = t.testdir({ folder: { 'train-images-idx3-ubyte': {} }, pipe: {} })
-  await t.rejects(openDataset(`idx:${base}/folder`), { name: 'InvalidParametersError', message: /is not a regular file/ })
+  await t.rejects(openDataset(`idx:${base}/folder`), { exitCode: 2, message: /has no IDX file of images/ })
   execFileSync('mkfifo', [path.join(base, 'pipe/train-images-idx3-ubyte')])
-  await t.rejects(openDataset(`idx:${base}/pipe`), { name: 'InvalidParametersError', message: /is not a regular file/ })
+  await t.rejects(openDataset(`idx:${base}/pipe`), { exitCode: 2, message: /has no IDX file of images/ })
 })
 
 t.test('a folder name with control characters is shown on one line', async t => {
-  await t.rejects(openDataset('idx:/no\nsuch\u001b[31m'), { message: /^there is no folder '\/no\ufffdsuch\ufffd\[31m'\P{C}*$/u })
+  await t.rejects(openDataset('idx:/no\nsuch\u001b[31m'), { message: /^there is no file or folder '\/no\ufffdsuch\ufffd\[31m'\P{C}*$/u })
 })
 
 t.test('fashion-mnist', async t => {

@@ -1,13 +1,13 @@
-import { createHash } from 'node:crypto'
-import { open, truncate, writeFile } from 'node:fs/promises'
+import { truncate, writeFile } from 'node:fs/promises'
 import path from 'node:path'
 import { gzipSync } from 'node:zlib'
 import fc from 'fast-check'
 import t from 'tap'
 import { AbortedError, GradmeshError, MalformedError, TooLargeError } from '../../common/index.ts'
-import { openFileSource } from '../../datasets/formats/byte-source.ts'
+import { storedSource } from '../../datasets/formats/byte-source.ts'
 import { readIdx } from '../../datasets/formats/idx.ts'
 import { openDataset } from '../../datasets/index.ts'
+import { LocalStorage } from '../../datasets/storage/local.ts'
 import { idxBytes, writeIdxFolder } from './fixtures.ts'
 
 const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
@@ -20,11 +20,15 @@ let files = 0
 async function read(bytes: Uint8Array, rank: number, signal?: AbortSignal) {
   const name = path.join(folder, `file-${files++}`)
   await writeFile(name, bytes)
-  const handle = await open(name)
+  return await readFile(name, rank, signal)
+}
+
+async function readFile(name: string, rank: number, signal?: AbortSignal) {
+  const storage = new LocalStorage()
   try {
-    return await readIdx(openFileSource({ handle, size: bytes.length, displayName: 'FILE' }), rank, createHash('sha256'), signal)
+    return await readIdx(storedSource(storage, { ...(await storage.stat(name))!, displayName: 'FILE' }), rank, signal)
   } finally {
-    await handle.close()
+    await storage.close()
   }
 }
 
@@ -154,9 +158,7 @@ t.test('a valid file that is too large for memory is rejected', async t => {
   await writeFile(name, idxBytes([2 ** 24 - 1, 28, 28], new Uint8Array(0)))
   const size = 16 + (2 ** 24 - 1) * 784
   await truncate(name, size)
-  const handle = await open(name)
-  await t.rejects(readIdx(openFileSource({ handle, size, displayName: 'FILE' }), 3, createHash('sha256')), TooLargeError)
-  await handle.close()
+  await t.rejects(readFile(name, 3), TooLargeError)
 })
 
 t.test('reading can be aborted', async t => {
@@ -219,7 +221,7 @@ t.test('inconsistent files in a folder are rejected', async t => {
   await writeFile(labels, idxBytes([60], wrong))
   await t.rejects(openDataset(`idx:${at}`), {
     name: 'MalformedError',
-    message: /train-labels-idx1-ubyte: label 41 is 10, outside the range 0 to 9/
+    message: /train-images-idx3-ubyte, image 41: its label is 10, outside the range 0 to 9; add --data-option classes=N/
   })
   t.equal((await openDataset(`idx:${at}?classes=11`)).classes, 11)
 
@@ -227,7 +229,7 @@ t.test('inconsistent files in a folder are rejected', async t => {
   await writeFile(path.join(at, 't10k-images-idx3-ubyte'), idxBytes([20, 27, 28], new Uint8Array(20 * 27 * 28)))
   await t.rejects(openDataset(`idx:${at}`), {
     name: 'MalformedError',
-    message: /t10k-images-idx3-ubyte: its images are 27 × 28, but those of .* are 28 × 28/
+    message: /t10k-images-idx3-ubyte: its samples are 1×27×28, but those of .* are 1×28×28/
   })
 })
 
@@ -239,9 +241,9 @@ t.test('a bare folder of IDX files gives the samples of idx:, plain or compresse
     { train: 9, gzip: true, separator: '.' as const }
   ]) {
     const folder = await writeIdxFolder(path.join(root, fixture.gzip ? 'gzip' : 'plain'), fixture)
-    const [released, streamed] = [await openDataset(`idx:${folder}`), await openDataset(folder)]
-    const [wanted, found] = [await released.train.load([8, 0]), await streamed.train.load([8, 0])]
-    t.strictSame([found.labels, streamed.shape, streamed.test.count], [wanted.labels, released.shape, released.test.count])
+    const [classic, streamed] = [await openDataset(`idx:${folder}`), await openDataset(folder)]
+    const [wanted, found] = [await classic.train.load([8, 0]), await streamed.train.load([8, 0])]
+    t.strictSame([found.labels, streamed.shape, streamed.test.count], [wanted.labels, classic.shape, classic.test.count])
     t.ok(Buffer.from(found.inputs['data']!.data.buffer).equals(Buffer.from(wanted.inputs['data']!.data.buffer)))
     await streamed.close()
   }

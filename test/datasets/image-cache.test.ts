@@ -10,6 +10,9 @@ const WRITTEN = new Date(1e12)
 
 const range = (n: number) => Array.from({ length: n }, (_, i) => i)
 
+/** The cache's files of images. A plan that took long to derive is cached too, in a subfolder. */
+const cacheFiles = (cache: string) => readdirSync(cache).filter(name => name !== 'indexes')
+
 /** All samples of both splits. */
 function samples({ shape, train, test }: Dataset) {
   return [train, test].map(split => {
@@ -57,13 +60,13 @@ t.test('images read from disk equal those kept in memory', async t => {
     await openDataset(uri, { cache: `${cache}-unused` })
     t.notOk(existsSync(`${cache}-unused`), 'a small dataset stays in memory')
   }
-  t.equal(readdirSync(cache).length, 2, 'one for the images, one for the databases')
+  t.equal(cacheFiles(cache).length, 2, 'one for the images, one for the databases')
 })
 
 t.test('images are decoded once for all readers, until their files change', async t => {
   const { images, image, cache } = await sources(t)
   let readers = 0
-  const onProgress = (done: number) => void (done === 1 && readers++)
+  const onProgress = (done: number, total: number) => void (done === total && readers++)
   const [one, ...others] = await Promise.all(range(4).map(() => stored(t, images, cache, { onProgress })))
   t.equal(readers, 2, 'each split is decoded by one reader')
   for (const other of others) t.strictSame(samples(other), samples(one!))
@@ -72,7 +75,7 @@ t.test('images are decoded once for all readers, until their files change', asyn
   t.strictSame((await stored(t, images, cache)).fingerprint, one!.fingerprint, 'later readers decode no image')
   utimesSync(image, WRITTEN, new Date(0))
   await t.rejects(stored(t, images, cache), { message: /1\.png: it cannot be decoded as an image/ })
-  t.equal(readdirSync(cache).length, 1, 'a failed attempt leaves no file')
+  t.equal(cacheFiles(cache).length, 1, 'a failed attempt leaves no file')
 })
 
 t.test('a truncated or damaged cache file is created again', async t => {
@@ -80,7 +83,7 @@ t.test('a truncated or damaged cache file is created again', async t => {
   for (const [i, uri] of [images, databases].entries()) {
     const cache = join(t.testdirName, `cache-${i}`)
     const whole = samples(await stored(t, uri, cache))
-    const path = join(cache, readdirSync(cache)[0]!)
+    const path = join(cache, cacheFiles(cache)[0]!)
     const content = readFileSync(path)
     const flipped = Buffer.from(content)
     flipped[content.length - 100]! ^= 1
@@ -104,5 +107,5 @@ t.test('an aborted writer leaves no file, and another reader takes over', async 
   }
   await t.rejects(stored(t, images, cache, { signal: abort.signal, onProgress }), AbortedError)
   t.equal((await second!).train.count, 22)
-  t.equal(readdirSync(cache).length, 1)
+  t.equal(cacheFiles(cache).length, 1)
 })

@@ -132,10 +132,10 @@ t.test('the images: prefix and a bare path give the same samples in the same ord
   const files = async (from: number) =>
     Object.fromEntries(await Promise.all(range(11).map(async i => [`${i}.png`, await greyImage(from + i)])))
   const folder = t.testdir({ a: await files(0), 'a-b': { nested: await files(100), '_DSC1.PNG': await greyImage(200) } })
-  const [released, streamed] = [await opened(t, `images:${folder}`), await opened(t, folder)]
-  t.strictSame([released.shape, released.portable, streamed.shape, streamed.portable], [[3, 2, 2], true, [1, 2, 2], false])
-  t.strictSame(await contents(streamed), await contents(released))
-  t.strictSame(await contents(streamed, 'test'), await contents(released, 'test'))
+  const [classic, streamed] = [await opened(t, `images:${folder}`), await opened(t, folder)]
+  t.strictSame([classic.shape, classic.portable, streamed.shape, streamed.portable], [[3, 2, 2], true, [1, 2, 2], false])
+  t.strictSame(await contents(streamed), await contents(classic))
+  t.strictSame(await contents(streamed, 'test'), await contents(classic, 'test'))
   t.strictSame((await contents(streamed, 'test')).sort(), ['106 a-b', '8 a'])
   t.match(streamed.notes, [/every tenth image is held out \(2\)/])
   t.equal((await opened(t, `${folder}?test-fraction=0.5`)).fingerprint.count > 10, true, 'a test fraction is taken from all images')

@@ -8,6 +8,7 @@ import t, { type Test } from 'tap'
 import { createRng, GradmeshError } from '../../common/index.ts'
 import { readDatum } from '../../datasets/formats/datum.ts'
 import { openDataset } from '../../datasets/index.ts'
+import { leafDatabase } from './fixtures.ts'
 
 const seed = Number(process.env['GRADMESH_TEST_SEED'] ?? Math.floor(Math.random() * 2 ** 31))
 t.comment('seed', seed)
@@ -89,31 +90,6 @@ t.test('a Datum is parsed, or rejected with a clear message', async t => {
   t.throws(() => datum(42, 200), { message: /truncated/ })
 })
 
-/** A database with one leaf page, whose values are Datums. */
-function leaf(datums: Uint8Array[]): Uint8Array {
-  const bytes = new Uint8Array(3 * 4096)
-  const v = new DataView(bytes.buffer)
-  for (const at of [0, 4096]) {
-    v.setUint16(at + 10, 8, true)
-    v.setUint32(at + 16, 0xbeefc0de, true)
-    v.setUint32(at + 20, 1, true)
-    v.setUint32(at + 40, 4096, true)
-    v.setBigUint64(at + 120, BigInt(datums.length), true)
-    v.setBigUint64(at + 128, 2n, true)
-  }
-  const page = 2 * 4096
-  v.setUint16(page + 10, 2, true)
-  v.setUint16(page + 12, 16 + 2 * datums.length, true)
-  let end = 4096
-  datums.forEach((datum, i) => {
-    end -= 8 + datum.length
-    v.setUint16(page + 16 + 2 * i, end, true)
-    v.setUint16(page + end, datum.length, true)
-    bytes.set(datum, page + end + 8)
-  })
-  return bytes
-}
-
 /** A Datum as `convert_imageset --encoded` writes it, with the image file and the class but no size. */
 async function encoded(pixels: number[], channels: 1 | 3, label: number): Promise<Uint8Array> {
   const raw = { width: 2, height: pixels.length / 2 / channels, channels }
@@ -127,8 +103,8 @@ t.test('encoded images are decoded to BGR or greyscale, in memory and on disk', 
     [1, 2, 3, 4, 5, 6],
     [7, 8, 9, 10, 11, 12]
   ]
-  const colour = leaf(await Promise.all(colours.map((pixels, i) => encoded(pixels, 3, i))))
-  const made = await folder(t, colour, leaf([await encoded(colours[1]!, 3, 1), await encoded([7, 9], 1, 0)]))
+  const colour = leafDatabase(await Promise.all(colours.map((pixels, i) => encoded(pixels, 3, i))))
+  const made = await folder(t, colour, leafDatabase([await encoded(colours[1]!, 3, 1), await encoded([7, 9], 1, 0)]))
   const inMemory = await openDataset(`lmdb:${made}`)
   const cache = join(made, 'cache')
   const onDisk = await openDataset(`lmdb:${made}`, { cache, storedFrom: 0 })
@@ -151,9 +127,9 @@ t.test('encoded images are decoded to BGR or greyscale, in memory and on disk', 
     t.strictSame(among, [7, 9, 7, 9, 7, 9], 'a grey one among them')
     await data.close?.()
   }
-  const grey = leaf([await encoded([5, 6, 7, 8], 1, 0)])
+  const grey = leafDatabase([await encoded([5, 6, 7, 8], 1, 0)])
   // The other split has the same 1×2×2 pixels, but is not encoded.
-  const plain = leaf([Uint8Array.of(8, 1, 16, 2, 24, 2, 34, 4, 5, 6, 7, 8, 40, 0)])
+  const plain = leafDatabase([Uint8Array.of(8, 1, 16, 2, 24, 2, 34, 4, 5, 6, 7, 8, 40, 0)])
   const mixed = await openDataset(`lmdb:${await folder(t, plain, grey)}`, { cache, storedFrom: 0 })
   const [a, b] = [mixed.train, mixed.test].map(split => {
     const into = new Float32Array(4)
@@ -169,9 +145,9 @@ t.test('encoded images are decoded to BGR or greyscale, in memory and on disk', 
     ]
   )
   await mixed.close?.()
-  await t.rejects(openDataset(`lmdb:${await folder(t, leaf([Uint8Array.of(34, 1, 7, 40, 0, 56, 1)]), grey)}`), {
+  await t.rejects(openDataset(`lmdb:${await folder(t, leafDatabase([Uint8Array.of(34, 1, 7, 40, 0, 56, 1)]), grey)}`), {
     name: 'MalformedError',
-    message: /x_train_lmdb.data\.mdb: sample 0: cannot be decoded as an image/
+    message: /x_train_lmdb.data\.mdb, sample 0: it cannot be decoded as an image/
   })
 })
 
@@ -183,18 +159,18 @@ async function loadAll(uri: string) {
   return { data, values: [...inputs['data']!.data], labels: [...labels.data] }
 }
 
-t.test('the streaming reader gives the same samples, also from a single database', async t => {
-  const mixed = leaf([await encoded([1, 2, 3, 4, 5, 6], 3, 1), Uint8Array.of(8, 3, 16, 1, 24, 2, 34, 6, 1, 2, 3, 4, 5, 6, 40, 0)])
+t.test('the standard preset gives the same samples, also from a single database', async t => {
+  const mixed = leafDatabase([await encoded([1, 2, 3, 4, 5, 6], 3, 1), Uint8Array.of(8, 3, 16, 1, 24, 2, 34, 6, 1, 2, 3, 4, 5, 6, 40, 0)])
   for (const bytes of [await database('grey'), await database('colour'), mixed]) {
     const made = await folder(t, bytes, bytes)
-    const [released, streamed] = [await loadAll(`lmdb:${made}`), await loadAll(made)]
+    const [classic, streamed] = [await loadAll(`lmdb:${made}`), await loadAll(made)]
     t.strictSame(
       [streamed.data.shape, streamed.labels, streamed.data.test.count],
-      [released.data.shape, released.labels, released.labels.length]
+      [classic.data.shape, classic.labels, classic.labels.length]
     )
-    t.ok(streamed.values.every((value, i) => Math.abs(value - released.values[i]!) < 1e-3))
+    t.ok(streamed.values.every((value, i) => Math.abs(value - classic.values[i]!) < 1e-3))
     const single = await loadAll(`lmdb:${made}/x_train_lmdb`)
-    t.strictSame([single.labels, single.data.test.count], [released.labels, 0])
+    t.strictSame([single.labels, single.data.test.count], [classic.labels, 0])
   }
 })
 
@@ -203,7 +179,7 @@ t.test('float_data is read unscaled, whether it is packed or not', async t => {
   const shape = [8, 2, 16, 1, 24, 1]
   const repeated = Uint8Array.from([...shape, 40, 1, 53, ...float(-1.5), 53, ...float(300)])
   const packed = Uint8Array.from([...shape, 50, 8, ...float(0.25), ...float(7)])
-  const made = await folder(t, leaf([repeated, packed]), leaf([packed]))
+  const made = await folder(t, leafDatabase([repeated, packed]), leafDatabase([packed]))
   const { data, values, labels } = await loadAll(`lmdb:${made}/x_train_lmdb,${made}/x_test_lmdb`)
   t.strictSame([data.shape, values, labels, data.test.count], [[2, 1, 1], [-1.5, 300, 0.25, 7], [1, 0], 1])
 })

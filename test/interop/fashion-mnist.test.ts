@@ -3,7 +3,7 @@
 import { existsSync, globSync, mkdirSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { FASHION_MNIST_DEBIAN } from '../../datasets/formats/fashion-mnist.ts'
+import { FASHION_MNIST_DEBIAN } from '../../datasets/fashion-mnist.ts'
 import { parseUri } from '../../datasets/index.ts'
 import { openRecords } from '../../datasets/records/open-records.ts'
 import { histogram, oneHotJob, readApplied } from '../faults/one-hot.ts'

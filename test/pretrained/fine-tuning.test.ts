@@ -2,7 +2,7 @@
 import { existsSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { FASHION_MNIST_DEBIAN } from '../../datasets/formats/fashion-mnist.ts'
+import { FASHION_MNIST_DEBIAN } from '../../datasets/fashion-mnist.ts'
 import { sampleOrder } from '../../datasets/index.ts'
 import { findPython, runPython } from '../interop/programs.ts'
 import { Cluster, ended, jsonLines, until } from '../processes/cluster.ts'

@@ -7,15 +7,17 @@ import {
   type DataFolders,
   type Dataset,
   type ModelDescription,
+  namesPreset,
   openInBackground,
-  sampleSize
+  sampleSize,
+  withPreset
 } from '../../../datasets/index.ts'
 import { MAX_PARTS } from '../../jobs/coordinator/parts.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { startOf } from '../../runtime/index.ts'
 import { checkOwnDataOptions } from '../../training/engines/pytorch/index.ts'
 import { isOwnData, PYTORCH_ENGINE } from '../../training/engines/pytorch/names.ts'
-import { NEW_TABLES_FEATURE } from '../../training/hosting.ts'
+import { DATA_PRESET_FEATURE, NEW_TABLES_FEATURE } from '../../training/hosting.ts'
 import { feedsOf } from '../feeds.ts'
 import { findPytorchRun, PytorchModel, type PytorchRun, type PytorchSettings } from '../pytorch-model.ts'
 import { interpret, keptColumns, type ScoresInfo } from '../scores.ts'
@@ -53,12 +55,15 @@ async function openOnnx(given: Spec, { folder, signal, warnings }: Submission, f
   const open = (input?: Dataset) => openTrainedModel(given.model, { weights: given.weights, signal, input })
   // A Caffe net is converted for the shape and the scaling of the data.
   const trained = isCaffeNet(given.model) ? undefined : await open()
-  const data = given.data ?? trained?.data
-  if (data === undefined) throw new InvalidParametersError(`${given.model} does not name its data; pass --data`)
+  const named = given.data ?? trained?.data
+  if (named === undefined) throw new InvalidParametersError(`${given.model} does not name its data; pass --data`)
   const loss = given.loss ?? trained?.loss
   // The training data is not shared with the job.
   const unshared = { ...folders, manifest: undefined, signal, locate: startOf }
   const description = trained && (await recoverDescription(trained, unshared, warning => warnings.push(warning)))
+  // Without a description, the data's preset decides what the model receives.
+  const isPresetOpen = description === undefined && given.data !== undefined
+  const data = isPresetOpen ? withPreset(named, { isShared: folders.manifest !== undefined }) : named
   const dataset = await openInBackground(data, { ...folders, ...dataOptions(description, { ...given, loss }), signal, locate: startOf })
   try {
     const { onnx } = trained ?? (await open(dataset))
@@ -135,6 +140,7 @@ export async function prepareJob(given: Spec, submission: Submission, folders: D
     const info = await model.check(first)
     const isReadDifferently = dataset.preprocessing?.cleaning !== undefined || (description?.version ?? 1) > 1
     if (keptColumns(first, given.keep).length > 0 || isReadDifferently) submission.requires.push(NEW_TABLES_FEATURE)
+    if (namesPreset(data) || (description !== undefined && namesPreset(description.data))) submission.requires.push(DATA_PRESET_FEATURE)
     warnings.push(...(dataset.notes ?? []))
     if (given.task !== 'test' && given.split === undefined && split === 'test') {
       warnings.push(`this uses the test split, ${samples} of ${samples + dataset.train.count} samples; --split train selects the others`)

@@ -59,6 +59,8 @@ export interface SavedRun {
   /** The digest of the dataset. */
   data?: string
   dataUri?: string
+  /** Whether the run's files were shared through the mesh. */
+  isDataShared?: boolean
   /** What the files of the dataset contained. */
   contents?: DataContents
   /** The result of `preprocessingDigests` for the dataset. */
@@ -106,7 +108,7 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
   > & {
     ledger?: unknown
   }
-  const { spec, contents: stored } = manifest as { spec?: { data?: unknown } | null; contents?: unknown }
+  const { spec, contents: stored } = manifest as { spec?: { data?: unknown; shareData?: unknown } | null; contents?: unknown }
   const contents = parseContents(stored)
   checkFormatVersion(`the strategy state in ${path}`, strategy?.['version'], STRATEGY_STATE_VERSION)
   return {
@@ -121,6 +123,7 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
     ...(seed !== undefined && { seed }),
     ...(data !== undefined && { data }),
     ...(typeof spec?.data === 'string' && { dataUri: spec.data }),
+    ...(spec?.shareData === true && { isDataShared: true }),
     ...(contents && { contents }),
     ...(preprocessing && { preprocessing })
   }

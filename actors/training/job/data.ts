@@ -6,11 +6,13 @@ import {
   type DataFolders,
   type Dataset,
   findDataChange,
+  namesPreset,
   openInBackground,
   parseUri,
   preprocessingDigests,
   resplitWarning,
-  summarize
+  summarize,
+  withPreset
 } from '../../../datasets/index.ts'
 import { BUILT_IN_NAMES } from '../../../datasets/locations.ts'
 import type { Submission } from '../../jobs/index.ts'
@@ -22,7 +24,7 @@ import { readOwnDataInfo } from '../engines/pytorch/signature.ts'
 import { describeData, planTrial, sourceOf } from '../model/index.ts'
 import { preprocessingWarnings, pretrainedInputsOf } from '../model/pretrained-inputs.ts'
 import type { StrategyTraits } from '../strategies/index.ts'
-import { NEW_DATA_FEATURE, NEW_TABLES_FEATURE } from './features.ts'
+import { DATA_PRESET_FEATURE, NEW_DATA_FEATURE, NEW_TABLES_FEATURE } from './features.ts'
 import type { ResolvedSpec } from './spec.ts'
 
 const NO_TEST_SPLIT = 'the data has no test split, so the model is not evaluated; pass --test-data or --test-fraction to get one'
@@ -48,16 +50,17 @@ export async function inspectData(
   strategy: StrategyTraits,
   submission: Submission,
   folders: DataFolders,
-  resumed?: Pick<SavedRun, 'data' | 'dataUri' | 'contents' | 'preprocessing'>
+  resumed?: Pick<SavedRun, 'data' | 'dataUri' | 'isDataShared' | 'contents' | 'preprocessing'>
 ) {
   const fromZoo = sourceOf(given.model) === undefined && given.engine === undefined
   const model = { loss: given.loss ?? (fromZoo ? 'softmax-ce' : undefined), channelsFirst: fromZoo && !given.model.startsWith('mlp') }
   const ownData = usesOwnData(given)
   const pretrainedInputs = await pretrainedInputsOf(given.model, given.engine)
   const opening = { signal: submission.signal, model, pretrainedInputs, isStoredUri: resumed !== undefined, locate: startOf }
+  const uri = withPreset(given.data, { isShared: folders.manifest !== undefined, resumed })
   const dataset = ownData
     ? ownDataset(await readOwnDataInfo(join(submission.folder, 'model')))
-    : await openInBackground(given.data, { ...folders, ...opening })
+    : await openInBackground(uri, { ...folders, ...opening })
   try {
     const spec = { ...given }
     const { prefix, location, options } = parseUri(given.data)
@@ -72,6 +75,7 @@ export async function inspectData(
     if (dataset.test.count === 0) submission.warnings.push(ownData ? NO_TEST_DATASET : NO_TEST_SPLIT)
     if (!dataset.portable) submission.requires.push(NEW_DATA_FEATURE)
     if (parseUri(dataset.uri).options.some(isNewTableOption)) submission.requires.push(NEW_TABLES_FEATURE)
+    if (namesPreset(uri)) submission.requires.push(DATA_PRESET_FEATURE)
     const change = resumed && (await findDataChange(resumed, dataset))
     if (change !== undefined) submission.warnings.push(change.description, ...checkPreprocessing(resumed?.preprocessing, dataset, change))
     const isResplit = change?.isResplit ?? resumed?.contents?.isResplit ?? false

@@ -50,6 +50,9 @@ function beyondBaseline(features: readonly string[]): string[] {
 /** The feature of a job whose data release 0.1.0 cannot read, or would read differently. */
 export const NEW_DATA_FEATURE = 'data:2'
 
+/** The feature of a job whose data URI has the option `preset`. */
+export const DATA_PRESET_FEATURE = 'data:preset'
+
 /** The feature of a job whose table release 0.2.0 cannot read, or would read differently. */
 export const NEW_TABLES_FEATURE = 'tables:2'
 
@@ -69,6 +72,7 @@ const SAFETENSORS_FEATURE = 'weights:safetensors'
 export function supportedFeatures(): string[] {
   return beyondBaseline([
     NEW_DATA_FEATURE,
+    DATA_PRESET_FEATURE,
     NEW_TABLES_FEATURE,
     NEW_ONNX_FEATURE,
     PYTORCH_FINDINGS_FEATURE,

@@ -41,7 +41,7 @@ export async function scanFile(entry: FileEntry, form: TextForm, options: SniffO
     }
   }
   if (error) throw error
-  // Release 0.2.0 always honours quotes, so its nodes must stay out of the job.
+  // Recording the rule keeps nodes that cannot read this out of the job.
   if (table?.dialect.quote === 'none') context.useNewTableRule?.()
   if (isOpen && table.dialect.quote === 'none') notes.push(UNQUOTED)
   if (joinsRows || (isOpen && hasTabs && merged.count > 0)) {

@@ -47,7 +47,7 @@ export function indexWindows<S extends TokenStream>(
   const unit = vocabulary.names === undefined ? 'token' : 'character'
   const array = { type: 'array', elements: 'integer', shape: [length] } satisfies Partial<Field>
   const fields: Field[] = [
-    // Characters are passed as float32, as in gradmesh 0.1.0.
+    // Characters are passed as float32, which stored models expect.
     { name: 'input_ids', ...array, role: 'input', ...(unit === 'token' && { classes: {} }) },
     { name: 'labels', ...array, role: 'label', classes: vocabulary },
     ...(options.has('input') ? [{ name: 'attention_mask', ...array }] : [])

@@ -6,7 +6,7 @@ import { readJpegHeader } from '../images/jpeg.ts'
 import { isNetpbm } from '../images/netpbm.ts'
 import { asBuffer, MAX_PIXELS, toPlanes, withChannels } from '../images/pixels.ts'
 import { readPng } from '../images/png.ts'
-import type { BasicDataset } from '../types.ts'
+import { NeedsStandardPreset } from './preset.ts'
 
 /** The number of images decoded concurrently. It is large enough to keep the cores busy while other images are read and written. */
 export const DECODE_CONCURRENCY = Math.max(8, 2 * availableParallelism())
@@ -30,30 +30,16 @@ export interface DecodedPlanes {
   turned: boolean
 }
 
-/** Thrown by a reader that decodes in advance when it meets data that only the streaming reader of its format supports. */
-export class NeedsStreaming extends Error {}
-
-/** Returns the dataset, or undefined if its data needs the streaming reader. */
-export async function unlessStreamed(opening: Promise<BasicDataset>): Promise<BasicDataset | undefined> {
-  try {
-    return await opening
-  } catch (error) {
-    if (error instanceof NeedsStreaming) return undefined
-    throw error
-  }
-}
-
 /**
- * Decodes an image to bytes in CHW order, for the readers that decode in advance. Like Caffe, it stretches the image to the requested size.
- * It uses sharp's resizing and colour management and ignores the EXIF orientation, because runs of gradmesh 0.1.0 can be resumed only with
- * the same values.
+ * Decodes an image to bytes in CHW order, for the classic preset. Like Caffe, it stretches the image to the requested size. It uses
+ * sharp's resizing and colour management and ignores the EXIF orientation, because stored runs can be resumed only with the same values.
  *
- * @throws MalformedError whose message completes a sentence about the file, or NeedsStreaming
+ * @throws MalformedError whose message completes a sentence about the file, or NeedsStandardPreset
  */
 export async function decodeToPlanes(bytes: Uint8Array, format: ImageFormat): Promise<DecodedPlanes> {
   const file = asBuffer(bytes)
   if (file.length === 0) throw new MalformedError('is empty')
-  if (isBmp(file) || isNetpbm(file)) throw new NeedsStreaming()
+  if (isBmp(file) || isNetpbm(file)) throw new NeedsStandardPreset('there are BMP or Netpbm files')
   // Load sharp on demand, because it is large and many jobs do not use images.
   const { default: sharp } = await import('sharp')
   try {
@@ -63,12 +49,12 @@ export async function decodeToPlanes(bytes: Uint8Array, format: ImageFormat): Pr
     const channels = format.channels ?? ((await image.metadata()).channels < 3 ? 1 : 3)
     const { height, width } = format
     if (height !== undefined) image.resize({ height, width, fit: 'fill' })
-    else if (stored.height * stored.width > MAX_UNRESIZED_PIXELS) throw new NeedsStreaming()
+    else if (stored.height * stored.width > MAX_UNRESIZED_PIXELS) throw new NeedsStandardPreset('an image is too large to keep its size')
     const { data, info } = await image.removeAlpha().toColourspace('srgb').raw({ depth: 'uchar' }).toBuffer({ resolveWithObject: true })
     const pixels = withChannels({ data, height: info.height, width: info.width, channels: info.channels }, channels)
     return { shape: [channels, pixels.height, pixels.width], data: toPlanes(pixels, format.bgr) as Uint8Array, turned: orientation !== 1 }
   } catch (error) {
-    throw error instanceof NeedsStreaming ? error : undecodable(error)
+    throw error instanceof NeedsStandardPreset ? error : undecodable(error)
   }
 }
 
