@@ -27,6 +27,8 @@ const TRANSFER_TIMEOUT_MS = 3_600_000
 const SETTLE_TIMEOUT_MS = 30_000
 /** The user is warned when changes, or an error, have kept the job from making progress for this long. */
 const WARN_AFTER_MS = 60_000
+/** How often the snapshot of a script that has succeeded is tried while every rank answers. */
+const FINAL_SNAPSHOT_ATTEMPTS = 3
 
 export interface LeaderInit {
   record: ScriptRecord
@@ -72,6 +74,8 @@ export class Leader {
   /** The first rank of each node. */
   readonly #nodes: Rank[]
   readonly #ending = new AbortController()
+  /** Why the latest snapshot has failed, if it has. */
+  #snapshotError: Error | undefined
 
   /** @param after - resolves when the previous leader in this process has ended */
   constructor(init: LeaderInit, after?: Promise<void>) {
@@ -204,7 +208,8 @@ export class Leader {
       const isSaved = pending.length === 0 || (isQuiet && (await this.#replicate(snapshots, listings!)))
       if (isSaved) replicatedAt = performance.now()
       else if (performance.now() - replicatedAt > WARN_AFTER_MS) {
-        log('warn', `${CHECKPOINT_VARIABLE} is not replicated while files in it stay open or keep changing, such as ${pending[0]}`)
+        const cause = isQuiet ? `: ${this.#snapshotError?.message}` : ` while files in it stay open or keep changing, such as ${pending[0]}`
+        log('warn', `${CHECKPOINT_VARIABLE} is not replicated${cause}`)
         replicatedAt = Number.POSITIVE_INFINITY
       }
       if (failed === undefined && !this.isEnding) continue
@@ -218,9 +223,26 @@ export class Leader {
     if (last.listings === undefined || stopped.some(result => result.status === 'rejected')) return undefined
     // What the script has saved is complete if it has ended by itself. A rank that was killed must not have been about to write.
     const isComplete = last.exits.every(exit => exit.signal === null) || (failed?.signal == null && last.isQuiet && survey.isQuiet)
-    const isSaved = isComplete && (await this.#replicate(snapshots, last.listings))
-    if (failed !== undefined) return failed
-    return survey.exits.length === ranks.length && isSaved ? 'succeeded' : undefined
+    if (failed === undefined && survey.exits.length === ranks.length) return await this.#saveResult(snapshots, last)
+    if (isComplete && !(await this.#replicate(snapshots, last.listings))) {
+      log('warn', `the latest changes to ${CHECKPOINT_VARIABLE} are not replicated: ${this.#snapshotError?.message}`)
+    }
+    return failed
+  }
+
+  /**
+   * Takes the snapshot of a script that has succeeded. The script runs again only if a rank is lost meanwhile.
+   *
+   * @throws InvalidParametersError if the snapshot keeps failing although every rank answers
+   */
+  async #saveResult(snapshots: Snapshots, survey: Survey): Promise<Outcome> {
+    for (let attempt = 1; survey.listings !== undefined; attempt++) {
+      if (attempt > FINAL_SNAPSHOT_ATTEMPTS) throw new InvalidParametersError(`${NOT_REPLICABLE}: ${this.#snapshotError?.message}`)
+      if (await this.#replicate(snapshots, survey.listings)) return 'succeeded'
+      await sleep(POLL_INTERVAL_MS)
+      survey = await this.#survey(survey)
+    }
+    return undefined
   }
 
   /** @throws FencedError if another leader has taken over a rank */
@@ -248,6 +270,7 @@ export class Leader {
     } catch (error) {
       const isFull = ['ENOSPC', 'EDQUOT'].includes((error as NodeJS.ErrnoException).code ?? '')
       if (error instanceof TooLargeError || isFull) throw notReplicable(error as Error)
+      this.#snapshotError = error as Error
       return false
     }
   }
