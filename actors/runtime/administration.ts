@@ -1,4 +1,4 @@
-import { InvalidParametersError, silentLogger, UnreachableError, VersionError } from '../../common/index.ts'
+import { InvalidParametersError, silentLogger, UnreachableError } from '../../common/index.ts'
 import type { Activations, IncomingCall, Kind } from './activation/index.ts'
 import { type Address, formatAddress } from './address.ts'
 import { type Callable, Elsewhere, ERASE, GET_STATE, KILL, SET_STATE } from './calls/index.ts'
@@ -87,7 +87,7 @@ export class Administration {
 
   async getState(target: Address, { signal }: { signal?: AbortSignal | undefined } = {}): Promise<StoredState> {
     const chunks = this.#init.router.stream(target, GET_STATE, null, { deadline: TIMEOUT_MS, ...(signal && { signal }) })
-    const { state, timers } = splitTimers(await receiveState(chunks).catch(explainOldNode))
+    const { state, timers } = splitTimers(await receiveState(chunks))
     return { version: state?.version ?? null, state: state === undefined ? null : decodeFields(state).value, timers: listTimers(timers) }
   }
 
@@ -97,7 +97,7 @@ export class Administration {
     }
     const input = stateChunks({ version: 1, fields: fieldsOf(state) })
     const options = { input, deadline: TIMEOUT_MS, ...(signal && { signal }) }
-    return (await this.#init.router.call(target, SET_STATE, version ?? null, options).catch(explainOldNode)) as SetStateResult
+    return (await this.#init.router.call(target, SET_STATE, version ?? null, options)) as SetStateResult
   }
 
   /**
@@ -109,7 +109,7 @@ export class Administration {
     const { mesh, router } = this.#init
     const nodes = mesh.alive()
     const options = { deadline: KILL_TIMEOUT_MS, ...(signal && { signal }) }
-    const answers = await Promise.allSettled(nodes.map(node => router.call({ ...target, node }, KILL, null, options).catch(explainOldNode)))
+    const answers = await Promise.allSettled(nodes.map(node => router.call({ ...target, node }, KILL, null, options)))
     const killed = nodes.filter((_, i) => answers[i]?.status === 'fulfilled' && answers[i].value === true)
     const failed = answers.findIndex(answer => answer.status === 'rejected')
     if (killed.length > 0 || failed < 0 || signal?.aborted) return killed
@@ -254,10 +254,4 @@ async function* encoded(chunks: AsyncIterable<Uint8Array>): AsyncGenerator<Uint8
 async function receiveState(chunks: AsyncIterable<unknown>): Promise<PersistentState | undefined> {
   const bytes = await readAll(chunks, 'the encoded state of an actor', MAX_ENCODED_STATE)
   return bytes.length === 0 ? undefined : decodeState(bytes)
-}
-
-/** Nodes of release 0.1.0 answer these commands as they answer an unknown method. */
-function explainOldNode(error: unknown): never {
-  if (!(error instanceof InvalidParametersError && error.message.includes('has no method "$'))) throw error
-  throw new VersionError('the node runs an older release that does not support this command; upgrade gradmesh there')
 }

@@ -5,7 +5,7 @@ import { gunzipSync } from 'node:zlib'
 import { create, toBinary } from '@bufbuild/protobuf'
 import sharp from 'sharp'
 import t from 'tap'
-import { checkPreprocessing } from '../../actors/training/job/submission.ts'
+import { checkPreprocessing } from '../../actors/training/job/data.ts'
 import { preprocessingWarnings, pretrainedInputsOf } from '../../actors/training/model/pretrained-inputs.ts'
 import { dataLines } from '../../cli/terminal/data-summary.ts'
 import {

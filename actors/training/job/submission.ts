@@ -24,9 +24,6 @@ import { type JobRecord, SPEC_VERSION } from './records.ts'
 import { atEpochStart, checkResumePoint, manifestAtEpochStart } from './resume-point.ts'
 import { type ResolvedSpec, samplesPerStep } from './spec.ts'
 
-export { checkStrategy } from './checks.ts'
-export { checkPreprocessing } from './data.ts'
-
 /**
  * Checks a job's plug-ins, data, model and starting checkpoint against each other, and copies the files that travel with the job into its
  * folder.

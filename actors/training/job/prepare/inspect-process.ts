@@ -5,7 +5,7 @@ import { connectToParent, ignoreGroupSignals, type Side } from '../../../../ipc/
 import { bundlesOf, loadPlugins } from '../../plugins/load.ts'
 import { bundleFileName } from '../../plugins/references.ts'
 import { traitsOf } from '../../strategies/index.ts'
-import { checkStrategy } from '../submission.ts'
+import { checkStrategy } from '../checks.ts'
 import type { Inspection, InspectionProcess, InspectionRequest } from './inspect.ts'
 
 function inspect({ spec, folder }: InspectionRequest): Inspection {
