@@ -3,11 +3,11 @@
  * takes one step and prints a line of JSON.
  */
 import { createInterface } from 'node:readline'
+import { createArenas, TAIL } from '../actors/training/engines/arenas.ts'
 import { channelBlockSize } from '../actors/training/engines/channel-block.ts'
 import type { GraphBatch } from '../actors/training/engines/onnx-runner.ts'
 import { startThread } from '../actors/training/engines/onnx-thread.ts'
 import { createOptimizer } from '../actors/training/optimizers/index.ts'
-import { createArenas, TAIL } from '../actors/training/trainer/arenas.ts'
 import { createRng } from '../common/index.ts'
 import { buildModel, initialise, modelInput, trainingGraph } from '../models/index.ts'
 import { operatorLibrary } from '../native/index.ts'

@@ -1,6 +1,7 @@
 /** The parts of a trainer that a simulated run uses as they are. */
+
+export { initializeParameters, TAIL } from './engines/arenas.ts'
 export { onnxEngine } from './engines/onnx.ts'
-export { initializeParameters, TAIL } from './trainer/arenas.ts'
 export { type BatchSlice, BatchSlices } from './trainer/loops/batch-slices.ts'
 export { evaluateModel } from './trainer/run/evaluator.ts'
 export { OptimizerStep } from './trainer/run/optimizer-step.ts'

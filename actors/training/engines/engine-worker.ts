@@ -2,7 +2,7 @@
 import os from 'node:os'
 import { CrashedError } from '../../../common/index.ts'
 import { connectToParent, type Peer } from '../../../ipc/index.ts'
-import { type FloatsForThread, fromThread } from '../trainer/arenas.ts'
+import { type FloatsForThread, fromThread } from './arenas.ts'
 import { engineError, withoutInternals } from './engine-error.ts'
 import { type GraphBatch, type GraphRunner, openRunner, type RunnerInit, usesDevice } from './onnx-runner.ts'
 import type { EngineParent, EngineThread, Reply } from './onnx-thread.ts'

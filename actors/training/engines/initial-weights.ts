@@ -6,7 +6,7 @@ import { setFlagsFromString } from 'node:v8'
 import { runInNewContext } from 'node:vm'
 import { invariant } from '../../../common/index.ts'
 import { initialise, type ParameterLayout } from '../../../models/index.ts'
-import { bytesOf } from '../trainer/arenas.ts'
+import { bytesOf } from './arenas.ts'
 
 /** Loaded weights stay in memory if they have fewer floats than this. */
 const MIN_PARKED_FLOATS = 2 ** 23

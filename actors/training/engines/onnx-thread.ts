@@ -2,7 +2,7 @@ import { CrashedError } from '../../../common/index.ts'
 import { ChildThread } from '../../../ipc/index.ts'
 import type { ParameterLayout } from '../../../models/index.ts'
 import { moduleUrl, startOf } from '../../runtime/index.ts'
-import { type FloatsForThread, forThread } from '../trainer/arenas.ts'
+import { type FloatsForThread, forThread } from './arenas.ts'
 import type { Engine, Outcome, ResidentArena, ResidentUpdate, StepOptions } from './engine.ts'
 import { type GraphBatch, type GraphRunner, type RunnerInit, usesDevice } from './onnx-runner.ts'
 

@@ -7,9 +7,7 @@
  * const { graph, training } = await openModel(context, folder)
  */
 
-export { planTrial } from '../job/prepare/trial.ts'
 export { checkModel, modelData, modelNotes, modelSettings } from './check.ts'
-export { type CheckpointRequest, checkShapes } from './check-checkpoint.ts'
 export { modelFileName } from './file-name.ts'
 export { describeData } from './inputs.ts'
 export { type LabelEncoder, labelsFor } from './labels.ts'

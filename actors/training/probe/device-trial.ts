@@ -3,12 +3,12 @@ import { mkdtemp, readdir, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { openDataset } from '../../../datasets/index.ts'
+import { createArenas, initializeParameters } from '../engines/arenas.ts'
 import { onnxEngine } from '../engines/onnx.ts'
 import type { Trial, TrialResult } from '../engines/probe.ts'
 import { type Placement, placementOf } from '../engines/profile.ts'
 import { resolveSpec } from '../job/spec.ts'
-import { createArenas, initializeParameters } from '../trainer/arenas.ts'
-import { TrainingRun } from '../trainer/run.ts'
+import { TrainingRun } from '../trainer/run/run.ts'
 
 /** The steps whose results are compared. They all train on one small batch, so that a software GPU finishes too. */
 const COMPARED_STEPS = 3

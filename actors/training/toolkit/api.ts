@@ -24,7 +24,7 @@ export type {
   StrategyEvent,
   StrategyOptions
 } from '../exchange/strategy.ts'
-export { matmul } from '../plugins/matmul.ts'
+export { matmul } from './matmul.ts'
 export type { OptimizerLayout, StatePart, Update } from './optimizer.ts'
 export { type OptimizerPlugin, type OptimizerSettings, segmentOptimizer } from './optimizer-plugin.ts'
 export { type Outer, type Round, rounds } from './rounds.ts'

@@ -3,7 +3,7 @@ import { onPluginFailure } from '../plugins/guard.ts'
 import { loadPlugins } from '../plugins/load.ts'
 import { pluginsOf } from '../plugins/references.ts'
 import type { JobSpec } from '../service-types.ts'
-import type { NodeClient } from './node-client.ts'
+import type { NodeClient } from './network/node-client.ts'
 
 /**
  * Loads a job's plug-ins into a trainer's process, and reports their failures to the node.

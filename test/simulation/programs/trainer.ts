@@ -1,5 +1,5 @@
 import type { GroupRecord } from '../../../actors/jobs/records.ts'
-import { type Generation, Generations, type ReplicaState } from '../../../actors/training/trainer/generations-core.ts'
+import { type Generation, Generations, type ReplicaState } from '../../../actors/training/trainer/loops/generations-core.ts'
 import type { Host } from '../../../mesh/simulation/index.ts'
 
 export interface TrainerOptions {

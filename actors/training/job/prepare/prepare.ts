@@ -2,7 +2,7 @@ import { InvalidParametersError } from '../../../../common/index.ts'
 import { ForkedProcess } from '../../../../ipc/index.ts'
 import { moduleUrl, startOf } from '../../../runtime/index.ts'
 import type { EngineContext } from '../../engines/engine.ts'
-import type { CheckpointRequest } from '../../model/check-checkpoint.ts'
+import type { CheckpointRequest } from './check-checkpoint.ts'
 import type { SnapshotRequest } from './restore.ts'
 import type { Trial } from './trial.ts'
 

@@ -4,9 +4,9 @@ import { InvalidParametersError } from '../../../../common/index.ts'
 import { stepsPerEpoch } from '../../../../datasets/index.ts'
 import { writeSafetensors } from '../../checkpoint/safetensors.ts'
 import { CHECKPOINT_FORMAT } from '../../checkpoint/saved-run.ts'
+import { initializeParameters, tensorsOf } from '../../engines/arenas.ts'
 import type { Engine } from '../../engines/engine.ts'
 import { createOptimizer, type OptimizerSpec } from '../../optimizers/index.ts'
-import { initializeParameters, tensorsOf } from '../../trainer/arenas.ts'
 
 /** A request to convert a Caffe snapshot to a checkpoint. */
 export interface SnapshotRequest {

@@ -1,9 +1,9 @@
 import { InvalidParametersError } from '../../../../common/index.ts'
 import type { Dataset, Split } from '../../../../datasets/index.ts'
 import { pickSamples } from '../../engines/accumulate.ts'
+import { createArenas, initializeParameters } from '../../engines/arenas.ts'
 import type { Batch, Engine } from '../../engines/engine.ts'
 import type { StrategyTraits } from '../../strategies/index.ts'
-import { createArenas, initializeParameters } from '../../trainer/arenas.ts'
 import { balancedBatchSizes, evaluationBatchSizes, trainingBatchSizes } from '../batch-sizes.ts'
 import type { ResolvedSpec } from '../spec.ts'
 

@@ -1,8 +1,8 @@
 import { invariant } from '../../../../common/index.ts'
 import { transferName } from '../../collectives/collective.ts'
 import { MIN_SHARE } from '../../job/batch-sizes.ts'
-import type { Generation } from '../generations-core.ts'
 import type { SessionInit } from '../session/session.ts'
+import type { Generation } from './generations-core.ts'
 import { apportion, SplitPlanner, type Timing, timingOf } from './split-planner.ts'
 import { withChannel } from './with-channel.ts'
 

@@ -1,8 +1,8 @@
 import { InvalidParametersError, UnreachableError } from '../../../../common/index.ts'
 import { transferName } from '../../collectives/collective.ts'
-import type { Generation } from '../generations-core.ts'
 import { encodeMessage, type StatisticsMessage } from '../network/messages.ts'
 import type { SessionInit } from '../session/session.ts'
+import type { Generation } from './generations-core.ts'
 
 /** A longer vector is sent in parts, because a message holds at most 64 KiB. */
 const VALUES_PER_MESSAGE = 8000

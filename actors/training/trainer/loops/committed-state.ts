@@ -1,6 +1,6 @@
 import type { Progress } from '../../../jobs/records.ts'
-import type { StateArenas } from '../arenas.ts'
-import type { TrainingRun } from '../run.ts'
+import type { StateArenas } from '../../engines/arenas.ts'
+import type { TrainingRun } from '../run/run.ts'
 
 const STATE_ARENAS = ['parameters', 'optimizer', 'state'] as const
 

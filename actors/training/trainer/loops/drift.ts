@@ -1,12 +1,12 @@
 import { cpus } from 'node:os'
 import { invariant } from '../../../../common/index.ts'
 import { transferName } from '../../collectives/collective.ts'
-import { bytesOf } from '../arenas.ts'
-import type { Generation } from '../generations-core.ts'
+import { bytesOf } from '../../engines/arenas.ts'
 import type { UpdateKinds } from '../network/ask-peers.ts'
 import { type DriftMessage, encodeMessage } from '../network/messages.ts'
-import type { TrainingRun } from '../run.ts'
+import type { TrainingRun } from '../run/run.ts'
 import type { SessionInit } from '../session/session.ts'
+import type { Generation } from './generations-core.ts'
 import { withChannel } from './with-channel.ts'
 
 /** A check costs about as much as three steps' copies and traffic. Rounding errors are not amplified, so they stay small for this long. */

@@ -1,7 +1,7 @@
 import type { Clock, Logger } from '../../../../common/index.ts'
-import { bytesOf, sharedFloats } from '../arenas.ts'
+import { bytesOf, sharedFloats } from '../../engines/arenas.ts'
 import type { Peers } from '../network/peers.ts'
-import type { TrainingRun } from '../run.ts'
+import type { TrainingRun } from '../run/run.ts'
 
 /** A replica is left out unless its trainer answers within this interval and sends `MIN_BYTES_PER_INTERVAL` in each one. */
 const PROGRESS_INTERVAL_MS = 15_000

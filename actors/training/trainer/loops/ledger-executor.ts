@@ -10,7 +10,7 @@ import {
 } from '../../../jobs/ledger/index.ts'
 import type { SavedRun } from '../../checkpoint/saved-run.ts'
 import { rangeSizeOf } from '../../job/spec.ts'
-import type { TrainingRun } from '../run.ts'
+import type { TrainingRun } from '../run/run.ts'
 import type { SessionInit } from '../session/session.ts'
 
 /** A decision of the ledger that the session acts on: which range to train on next, or that an epoch or the run has ended. */

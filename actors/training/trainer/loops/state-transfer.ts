@@ -1,11 +1,11 @@
 // The I/O of a state transfer. `Generation` decides what to transfer and when.
 import { AbortedError } from '../../../../common/index.ts'
 import { transferName } from '../../collectives/collective.ts'
+import { bytesOf, type StateArenas } from '../../engines/arenas.ts'
 import { strategyNamed } from '../../strategies/index.ts'
-import { bytesOf, type StateArenas } from '../arenas.ts'
-import type { Generation } from '../generations-core.ts'
 import { claimArenas } from '../run/state-readers.ts'
 import type { SessionInit } from '../session/session.ts'
+import type { Generation } from './generations-core.ts'
 
 const REQUEST_INTERVAL_MS = 500
 

@@ -3,10 +3,10 @@ import { type Logger, systemClock } from '../../../../common/index.ts'
 import { availableTransports, createBulkEndpoint } from '../../../../mesh/bulk/index.ts'
 import { createHost, type createIdentity, savedAuthority } from '../../../../mesh/index.ts'
 import type { TrainerInit } from '../definition.ts'
-import type { NodeClient } from '../node-client.ts'
 import { offerAnswer, offerUpdateKinds } from './ask-peers.ts'
 import { onFreePort, withIpv4Fallback } from './bulk-ports.ts'
 import { keepCertified } from './certificate-renewal.ts'
+import type { NodeClient } from './node-client.ts'
 import { TrainerRelays } from './relays.ts'
 
 /** Starts a trainer's own libp2p host, with a certificate from its node, and the bulk endpoint on it. */

@@ -1,6 +1,6 @@
 import type { Clock, Logger } from '../../../../common/index.ts'
 import type { Host, RelayAddress } from '../../../../mesh/index.ts'
-import type { NodeClient } from '../node-client.ts'
+import type { NodeClient } from './node-client.ts'
 
 const REFRESH_INTERVAL_MS = 1000
 

@@ -1,8 +1,8 @@
 import { z } from 'zod'
 import { InvalidParametersError, MalformedError } from '../../../../common/index.ts'
 import { type NamedTensor, streamSafetensors } from '../../checkpoint/safetensors.ts'
+import { sharedFloats } from '../../engines/arenas.ts'
 import type { JobRecord } from '../../job/records.ts'
-import { sharedFloats } from '../arenas.ts'
 import type { Evaluation } from '../definition.ts'
 
 /** The names under which a checkpoint's safetensors file holds the best parameters and their history. */

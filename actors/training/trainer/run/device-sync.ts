@@ -1,9 +1,9 @@
 import { invariant } from '../../../../common/index.ts'
+import type { TrainerArenas } from '../../engines/arenas.ts'
 import type { Engine, ResidentArena, ResidentState, StepOptions } from '../../engines/engine.ts'
 import type { ResolvedSpec } from '../../job/spec.ts'
 import type { SchedulePosition } from '../../optimizers/index.ts'
 import { strategyNamed } from '../../strategies/index.ts'
-import type { TrainerArenas } from '../arenas.ts'
 import type { Watchdog } from './watchdog.ts'
 
 const RESIDENT_ARENAS = ['parameters', 'optimizer'] as const

@@ -1,19 +1,13 @@
 import { GradmeshError } from '../../../../common/index.ts'
-import { sumSquares } from '../../../../native/index.ts'
+import type { StateArenas } from '../../engines/arenas.ts'
+import { firstNonFinite } from '../../engines/finite.ts'
 import { divergenceMessage } from '../../failure-message.ts'
-import type { StateArenas } from '../arenas.ts'
 
 /** Each step checks this many floats of each arena, or a 64th of the arena if that is more. */
 const MIN_FLOATS_PER_STEP = 8192
 const STEPS_PER_SWEEP = 64
 /** A loss has exploded when it is this many times the first loss, or this many times 1 if the first loss was smaller. */
 const EXPLOSION_FACTOR = 10_000
-
-/** The index of the first NaN or infinity in `values`, or -1 if there is none. */
-export function firstNonFinite(values: Float32Array): number {
-  // The kernel sums in float64, where the squares of finite float32 values cannot overflow.
-  return Number.isFinite(sumSquares(values)) ? -1 : values.findIndex(value => !Number.isFinite(value))
-}
 
 /**
  * Detects that a run has diverged, which means that its loss, parameters or optimizer state hold a NaN or an infinity, or that

@@ -11,11 +11,11 @@ import {
 } from '../../../../datasets/index.ts'
 import { writeAtomically } from '../../../../disk/index.ts'
 import { actor, type Handlers } from '../../../runtime/index.ts'
+import { sharedCopy } from '../../engines/arenas.ts'
 import type { Engine } from '../../engines/engine.ts'
 import { evaluationBatchSize } from '../../job/batch-sizes.ts'
-import { sharedCopy } from '../arenas.ts'
 import type { Evaluation } from '../definition.ts'
-import type { TrainingRun } from '../run.ts'
+import type { TrainingRun } from './run.ts'
 import { checkFinite, readsInPlace, whileUnchanged } from './state-readers.ts'
 import type { Watchdog } from './watchdog.ts'
 

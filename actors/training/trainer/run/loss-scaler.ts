@@ -1,8 +1,9 @@
 import type { LossScaleState } from '../../checkpoint/loss-scale.ts'
+import { TAIL } from '../../engines/arenas.ts'
 import type { Batch, Engine, Outcome, StepOptions } from '../../engines/engine.ts'
+import { firstNonFinite } from '../../engines/finite.ts'
 import type { JobSpec } from '../../service-types.ts'
-import { TAIL } from '../arenas.ts'
-import { type DivergenceDetector, firstNonFinite } from './divergence.ts'
+import type { DivergenceDetector } from './divergence.ts'
 
 /** The initial scale and the growth interval are the defaults of PyTorch's `GradScaler`. All scales are powers of two. */
 const INITIAL_SCALE = 2 ** 16

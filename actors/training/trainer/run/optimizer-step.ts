@@ -1,3 +1,4 @@
+import { usageSize } from '../../engines/arenas.ts'
 import type { Engine, EngineArenas } from '../../engines/engine.ts'
 import {
   createGradientRule,
@@ -9,7 +10,6 @@ import {
   type Schedule
 } from '../../optimizers/index.ts'
 import type { JobSpec } from '../../service-types.ts'
-import { usageSize } from '../arenas.ts'
 
 /** Turns gradients into updates of the parameters and the running statistics. Real and simulated trainers share it. */
 export class OptimizerStep {

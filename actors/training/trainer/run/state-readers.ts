@@ -6,10 +6,10 @@
  */
 import { setImmediate } from 'node:timers/promises'
 import { AbortedError, invariant } from '../../../../common/index.ts'
+import type { StateArenas } from '../../engines/arenas.ts'
+import { firstNonFinite } from '../../engines/finite.ts'
 import { strategyNamed } from '../../strategies/index.ts'
-import type { StateArenas } from '../arenas.ts'
-import type { TrainingRun } from '../run.ts'
-import { firstNonFinite } from './divergence.ts'
+import type { TrainingRun } from './run.ts'
 
 /** Smaller models are copied, which takes a few milliseconds, so that a change of generation never waits for a disk. */
 const MIN_IN_PLACE_FLOATS = 2 ** 21

@@ -1,6 +1,6 @@
+import { type Layouts, tensorsOf } from '../../engines/arenas.ts'
 import type { TrainedState } from '../../model/index.ts'
 import type { StatePart } from '../../optimizers/index.ts'
-import { type Layouts, tensorsOf } from '../arenas.ts'
 
 /** The arenas of a run after a step. */
 interface Trained {

@@ -1,6 +1,6 @@
 // The tasks at a step boundary of a job that keeps its best model. Both training loops use them in place of their usual ones.
 import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
-import { sharedCopy } from '../arenas.ts'
+import { sharedCopy } from '../../engines/arenas.ts'
 import type { Evaluation } from '../definition.ts'
 import type { BestModel } from '../run/best-model.ts'
 import type { SessionInit } from './session.ts'

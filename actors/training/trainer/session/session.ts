@@ -20,11 +20,11 @@
  * and a new trainer gets its parameters from a neighbour.
  */
 import type { Clock, Logger, Rng } from '../../../../common/index.ts'
-import type { CoordinatorClient } from '../coordinator-client.ts'
-import type { InitialState } from '../initial-state.ts'
 import type { Peers } from '../network/peers.ts'
-import type { Reporter } from '../reporter.ts'
-import type { TrainingRun } from '../run.ts'
+import type { TrainingRun } from '../run/run.ts'
+import type { CoordinatorClient } from './coordinator-client.ts'
+import type { InitialState } from './initial-state.ts'
+import type { Reporter } from './reporter.ts'
 
 /** The parts of a trainer that a synchronous or an asynchronous session works with. */
 export interface SessionInit {

@@ -1,8 +1,8 @@
 // One rank of the allreduce strategy on a real endpoint, without an engine. Tests and benchmarks share it.
 import { NativeBackend, type NativeBackendInit } from '../../../../actors/training/collectives/native/allreduce.ts'
 import { arenaSizes } from '../../../../actors/training/collectives/runner.ts'
+import { resizeArenas, TAIL, type TrainerArenas } from '../../../../actors/training/engines/arenas.ts'
 import { type StrategyOptions, strategyNamed } from '../../../../actors/training/strategies/index.ts'
-import { resizeArenas, TAIL, type TrainerArenas } from '../../../../actors/training/trainer/arenas.ts'
 import { StrategyExecutor } from '../../../../actors/training/trainer/session/strategy-executor.ts'
 import { createRng, silentLogger, systemClock } from '../../../../common/index.ts'
 

@@ -1,10 +1,10 @@
 // The code that keeps a trainer's state on a GPU, run with the CPU provider as its device. test/interop/device.test.ts runs it on WebGPU.
 import t from 'tap'
+import { createArenas } from '../../../../actors/training/engines/arenas.ts'
 import { DeviceRunner } from '../../../../actors/training/engines/device/runner.ts'
 import type { ResidentState } from '../../../../actors/training/engines/engine.ts'
 import { openRunner } from '../../../../actors/training/engines/onnx-runner.ts'
 import { createOptimizer, type OptimizerSpec } from '../../../../actors/training/optimizers/index.ts'
-import { createArenas } from '../../../../actors/training/trainer/arenas.ts'
 import { DeviceSync } from '../../../../actors/training/trainer/run/device-sync.ts'
 import { add, sessionsAvailable } from '../../../../native/index.ts'
 import { jobOf } from '../job/jobs.ts'

@@ -1,6 +1,6 @@
 import t from 'tap'
 import { multiply } from '../../../../actors/training/exchange/matrices.ts'
-import { matmul, setMatmulThreads } from '../../../../actors/training/plugins/matmul.ts'
+import { matmul, setMatmulThreads } from '../../../../actors/training/toolkit/matmul.ts'
 import { createRng } from '../../../../common/index.ts'
 
 const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)

@@ -1,5 +1,5 @@
 import t from 'tap'
-import { bytesOf, stateHash } from '../../../../actors/training/trainer/arenas.ts'
+import { bytesOf, stateHash } from '../../../../actors/training/engines/arenas.ts'
 import { checksum } from '../../../../native/index.ts'
 
 t.test('hashing a large state covers all its bytes and yields to the event loop', async t => {

@@ -1,8 +1,8 @@
 // Tests that the engine's thread works directly on the arenas, if there are any, with the same results as with copies.
 import t, { type Test } from 'tap'
+import { stateHash, TAIL } from '../../../../actors/training/engines/arenas.ts'
 import type { GraphRunner } from '../../../../actors/training/engines/onnx-runner.ts'
 import { startThread } from '../../../../actors/training/engines/onnx-thread.ts'
-import { stateHash, TAIL } from '../../../../actors/training/trainer/arenas.ts'
 import { buildModel, initialise, trainingGraph } from '../../../../models/index.ts'
 import { arenasAvailable, createArena, nativeReport } from '../../../../native/index.ts'
 

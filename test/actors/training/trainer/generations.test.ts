@@ -1,7 +1,7 @@
 // Single cases of the generation logic. The scenario `trainers-come-and-go` in test/simulation runs it under random faults.
 import t from 'tap'
 import type { GroupRecord } from '../../../../actors/jobs/records.ts'
-import { Generation, Generations } from '../../../../actors/training/trainer/generations-core.ts'
+import { Generation, Generations } from '../../../../actors/training/trainer/loops/generations-core.ts'
 
 function recordOf(generation: number, trainers = ['a', 'b']): GroupRecord {
   return {

@@ -6,7 +6,7 @@ import { join } from 'node:path'
 import t from 'tap'
 import type { JobSpec, OptimizerSpec } from '../../../../actors/training/service-types.ts'
 import { restoreCheckpoint, writeCheckpoint } from '../../../../actors/training/trainer/run/checkpoints.ts'
-import { TrainingRun } from '../../../../actors/training/trainer/run.ts'
+import { TrainingRun } from '../../../../actors/training/trainer/run/run.ts'
 import { openDataset } from '../../../../datasets/index.ts'
 import { jobOf } from '../job/jobs.ts'
 

@@ -1,6 +1,6 @@
 import t from 'tap'
+import { createArenas } from '../../../../actors/training/engines/arenas.ts'
 import { type ExchangeStrategy, type StrategyEffect, strategyNamed } from '../../../../actors/training/strategies/index.ts'
-import { createArenas } from '../../../../actors/training/trainer/arenas.ts'
 import { StrategyExecutor } from '../../../../actors/training/trainer/session/strategy-executor.ts'
 import { createRng, systemClock } from '../../../../common/index.ts'
 

@@ -1,8 +1,8 @@
 import { join } from 'node:path'
 import t from 'tap'
 import { writeModel } from '../../../../actors/training/checkpoint/write-model.ts'
+import { sharedFloats } from '../../../../actors/training/engines/arenas.ts'
 import { InferenceSession, Tensor } from '../../../../actors/training/onnx-runtime.ts'
-import { sharedFloats } from '../../../../actors/training/trainer/arenas.ts'
 import { buildNamedModel, initialise, parameterLayout } from '../../../../models/index.ts'
 
 t.test('a model that is too large for one file is saved with external data that any runtime can open', async t => {

@@ -1,8 +1,8 @@
-import type { Logger } from '../../../common/index.ts'
-import type { Remedy, WorkerNotice } from '../../jobs/index.ts'
-import { Notices } from '../../jobs/worker-process/index.ts'
-import type { ProcessContext } from '../../runtime/index.ts'
-import type { TrainerInit } from './definition.ts'
+import type { Logger } from '../../../../common/index.ts'
+import type { Remedy, WorkerNotice } from '../../../jobs/index.ts'
+import { Notices } from '../../../jobs/worker-process/index.ts'
+import type { ProcessContext } from '../../../runtime/index.ts'
+import type { TrainerInit } from '../definition.ts'
 
 /** The node may have to fetch a checkpoint before it can say where it is. */
 const LOCATE_TIMEOUT_MS = 300_000

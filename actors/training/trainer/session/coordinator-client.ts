@@ -1,12 +1,12 @@
-import { FencedError, type Logger, systemClock } from '../../../common/index.ts'
-import { STALL_TIMEOUT_MS, StalledError } from '../../../mesh/bulk/index.ts'
-import { Coordinator, type CoordinatorCalls, type HeartbeatReply } from '../../jobs/actors.ts'
-import { MAX_ENDPOINTS, MAX_REASON } from '../../jobs/records.ts'
-import { Heartbeats } from '../../jobs/worker-process/index.ts'
-import type { Handle, ProcessContext } from '../../runtime/index.ts'
-import type { TrainerInit } from './definition.ts'
-import { type Diagnosis, type JobPeer, PeerFaults } from './network/peer-faults.ts'
-import type { Peers } from './network/peers.ts'
+import { FencedError, type Logger, systemClock } from '../../../../common/index.ts'
+import { STALL_TIMEOUT_MS, StalledError } from '../../../../mesh/bulk/index.ts'
+import { Coordinator, type CoordinatorCalls, type HeartbeatReply } from '../../../jobs/actors.ts'
+import { MAX_ENDPOINTS, MAX_REASON } from '../../../jobs/records.ts'
+import { Heartbeats } from '../../../jobs/worker-process/index.ts'
+import type { Handle, ProcessContext } from '../../../runtime/index.ts'
+import type { TrainerInit } from '../definition.ts'
+import { type Diagnosis, type JobPeer, PeerFaults } from '../network/peer-faults.ts'
+import type { Peers } from '../network/peers.ts'
 
 /** The part of a heartbeat that describes the training. */
 export type TrainingReport = Omit<Parameters<CoordinatorCalls['enrol']>[0], 'member'>

@@ -1,7 +1,7 @@
 import { setImmediate } from 'node:timers/promises'
 import { InvalidParametersError, MAX_PARAMETERS } from '../../../common/index.ts'
 import { arenaOf, arenasAvailable, checksum, createArena, openArena, type SharedArena } from '../../../native/index.ts'
-import type { Engine, EngineArenas, TensorLayout } from '../engines/engine.ts'
+import type { Engine, EngineArenas, TensorLayout } from './engine.ts'
 
 /**
  * The number of step statistics that are appended to the gradients and reduced with them: the loss sum, the loss denominator, the number of

@@ -1,10 +1,10 @@
 import { join } from 'node:path'
-import { GradmeshError, NotFoundError, TooLargeError } from '../../../common/index.ts'
-import { readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
-import { usageSize } from './arenas.ts'
-import type { NodeClient } from './node-client.ts'
-import { restoreCheckpoint } from './run/checkpoints.ts'
-import type { TrainingRun } from './run.ts'
+import { GradmeshError, NotFoundError, TooLargeError } from '../../../../common/index.ts'
+import { readSavedRun, type SavedRun } from '../../checkpoint/saved-run.ts'
+import { usageSize } from '../../engines/arenas.ts'
+import type { NodeClient } from '../network/node-client.ts'
+import { restoreCheckpoint } from '../run/checkpoints.ts'
+import type { TrainingRun } from '../run/run.ts'
 
 /** Loads the state that a job starts or restarts from: a checkpoint if there is one, and otherwise the initial weights for the seed. */
 export class InitialState {

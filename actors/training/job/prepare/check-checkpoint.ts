@@ -1,14 +1,14 @@
 import { existsSync } from 'node:fs'
 import { join } from 'node:path'
-import { InvalidParametersError } from '../../../common/index.ts'
-import { type SafetensorsFile, streamSafetensors } from '../checkpoint/safetensors.ts'
-import { readSavedRun } from '../checkpoint/saved-run.ts'
-import type { Engine } from '../engines/engine.ts'
-import { RESULT_FILE } from '../engines/pytorch/names.ts'
-import { createOptimizer, type Optimizer, type OptimizerSpec } from '../optimizers/index.ts'
-import { isPlugin } from '../plugins/references.ts'
-import { type Layouts, tensorsOf, usageSize } from '../trainer/arenas.ts'
-import { firstNonFinite } from '../trainer/run/divergence.ts'
+import { InvalidParametersError } from '../../../../common/index.ts'
+import { type SafetensorsFile, streamSafetensors } from '../../checkpoint/safetensors.ts'
+import { readSavedRun } from '../../checkpoint/saved-run.ts'
+import { type Layouts, tensorsOf, usageSize } from '../../engines/arenas.ts'
+import type { Engine } from '../../engines/engine.ts'
+import { firstNonFinite } from '../../engines/finite.ts'
+import { RESULT_FILE } from '../../engines/pytorch/names.ts'
+import { createOptimizer, type Optimizer, type OptimizerSpec } from '../../optimizers/index.ts'
+import { isPlugin } from '../../plugins/references.ts'
 
 /** A checkpoint that a job will resume from. */
 export interface CheckpointRequest {

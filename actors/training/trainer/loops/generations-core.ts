@@ -7,8 +7,8 @@
  *
  * This is safe because a report stays true: after step 1, the trainer never applies another step of an earlier generation.
  */
-import { AbortedError, invariant } from '../../../common/index.ts'
-import { type GroupRecord, type Progress, parseProgress } from '../../jobs/records.ts'
+import { AbortedError, invariant } from '../../../../common/index.ts'
+import { type GroupRecord, type Progress, parseProgress } from '../../../jobs/records.ts'
 
 /** What the protocol knows of a trainer's copy of the model. */
 export interface ReplicaState {
