@@ -134,8 +134,7 @@ class Objective:
         target = batch.target
         output, scores = self._forward(batch)
         if self._own is not None:
-            aligned = shifted(target, 1) if self.shift == 1 else target
-            return self._custom(self._own(output, target), output, batch, scores, aligned)
+            return self._custom(self._own(output, target), output, batch, scores, self._as_the_loss_sees(target))
         if self._gets_labels(batch) or self._output is not None or target is None:
             return self._from_module(output, batch, scores)
         if scores is None or not isinstance(target, torch.Tensor):
@@ -147,6 +146,16 @@ class Objective:
         if self.findings.shifts_labels and is_index(target) and target.ndim == 2 and not has_next_tokens(batch):
             target = shifted(target, 1)
         return _cross_entropy(name, scores.float(), target, self._smoothing if training else 0)
+
+    def _as_the_loss_sees(self, target: Any) -> Any:
+        """Aligns sequences of labels with the scores of the file's loss, and leaves out the padding that it ignores."""
+        rule = self.findings.denominator
+        if is_index(target) and target.ndim == 2:
+            if rule is not None and rule.by_labels:
+                return rule.labels(target)
+            if _is_plain_cross_entropy(self._own):
+                return target.long().masked_fill(target == getattr(self._own, "ignore_index", IGNORED), IGNORED)
+        return shifted(target, 1) if self.shift == 1 else target
 
     def _refuse_smoothing(self, loss: str) -> None:
         if self._smoothing > 0:

@@ -170,6 +170,17 @@ class Denominators(unittest.TestCase):
                 self.assertRegex(trainer.summary, summary)
                 self.assert_exact(trainer, trainer.reference())
 
+    def test_the_accuracy_leaves_out_the_padding_that_the_files_loss_ignores(self):
+        source = (
+            "import torch\nfrom torch import nn\nfrom torch.nn import functional as F\n"
+            "def build(): return nn.Sequential(nn.Embedding(6, 6), nn.Identity())\n"
+            "tokens = torch.tensor([[1, 2, 3, 4, 5], [2, 0, 0, 0, 0], [3, 1, 0, 0, 0], [4, 5, 1, 0, 0]] * 4)\n"
+            "train_dataset = torch.utils.data.TensorDataset(tokens, tokens)\n"
+        )
+        trainer = submit(source + "def loss(output, target): return F.cross_entropy(output.transpose(1, 2), target, ignore_index=0)")
+        outcome = trainer.call("evaluate", batch={"split": "train", "ids": [0, 1, 2, 3]}, parameters=trainer.places["parameters"])
+        self.assertEqual(outcome["labelCount"], 11)
+
     def test_prompt_tuning_and_a_router_loss_are_weighted_by_tokens(self):
         for builder, tolerance in (("prompt", 1e-4), ("mixtral", 0.01)):
             trainer = submit(LANGUAGE_MODELS, builder=builder)
