@@ -1,5 +1,6 @@
 import type { Command } from 'commander'
 import type { KeepReason, RetentionStatus } from '../../actors/training/service-types.ts'
+import { InvalidParametersError } from '../../common/index.ts'
 import { duration, integer } from '../../common/options/index.ts'
 import { bytes, plain, table, time } from '../../common/text/index.ts'
 import { parseSize } from '../../datasets/index.ts'
@@ -14,12 +15,21 @@ const REASONS: Record<KeepReason, string> = {
   awaited: 'awaited by another job'
 }
 
+/** A forgotten unit would delete nearly every job. */
+function sizeWithUnit(name: string, text: string): number {
+  const size = parseSize(name, text)
+  if (size > 0 && !/[a-z]/i.test(text)) throw new InvalidParametersError(`${name} needs a unit, as in ${text.trim()}GB`)
+  return size
+}
+
 export function retentionCommand(context: Context): Command {
   return nodeCommand('retention', 'show or change how long the mesh keeps ended jobs; unfetched, pinned and used ones are always kept')
     .addOption(
       flag('--max-age <time>', 'delete a job this long after it was fetched, such as 30d', duration(1000, Number.MAX_SAFE_INTEGER))
     )
-    .addOption(flag('--max-size <size>', 'delete the oldest jobs while ended jobs take more than this on a node, such as 20GB', parseSize))
+    .addOption(
+      flag('--max-size <size>', 'delete the oldest jobs while ended jobs take more than this on a node, such as 20GB', sizeWithUnit)
+    )
     .addOption(flag('--max-jobs <n>', 'delete the oldest jobs while more than this many could be deleted', integer(0)))
     .action(async ({ node, maxAge: maxAgeMs, maxSize: maxBytes, maxJobs }) => {
       const { client } = await context.node(node)

@@ -51,6 +51,7 @@ t.test('results stay until they are fetched or removed, also across nodes that w
   t.notOk(hasModel('b', 'removed'))
   await until('b to learn of the pin', async () => (await kept(b)).pinned === 'pinned' || undefined)
 
+  t.match(await mesh('b', 'retention', '--max-size', '20'), { code: 2, output: /--max-size needs a unit/ })
   t.match(await mesh('b', 'retention', '--max-age', '1s'), { code: 0, output: /maximum age: 1 s[\s\S]*not fetched/ })
   await until('a to log the deletion', () => /deleted job \w+ \(fetched\).*older than 1 s/.test(a.output()) || undefined)
   for (const node of [a, b]) {
