@@ -8,7 +8,7 @@ import { parseUri } from './uri.ts'
 const LEAK = 'may contain samples that the model was trained on'
 
 /** The warning for a run whose {@link DataContents.isResplit} is set. */
-export const resplitWarning = `the data was divided anew when the run was resumed, so the test split ${LEAK}; for a score that can be trusted, test on other files or start a new run`
+export const resplitWarning = `the data or its split had changed when the run was resumed, so the test split ${LEAK}; for a score that can be trusted, test on other files or start a new run`
 
 /** What a checkpoint says about its data. */
 export interface SavedData {

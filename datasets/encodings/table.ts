@@ -103,6 +103,7 @@ export const tableEncoding: Encoding<TableSettings> = {
     const columns: TableColumn[] = []
     const dropped = new Map<string, string[]>()
     const [incomplete, truncated, advice]: string[][] = [[], [], []]
+    let hasMissingWords = false
     for (const field of fields) {
       const { name } = field
       if (dates.has(name)) {
@@ -125,6 +126,7 @@ export const tableEncoding: Encoding<TableSettings> = {
       if (missing > 0) incomplete.push(`${quote(name)} (${missing})`)
       if (isCategory) {
         const counts = countValues(values)
+        if (missing > 0 && field.type === 'string' && !options.has('na')) hasMissingWords = true
         if (counts.size > maxCategories) truncated.push(`${quote(name)} (${counts.size})`)
         const similar = nearDuplicates([...counts.keys()])
         if (similar) context.note(`in column ${quote(name)}, ${similar} count as different categories`)
@@ -155,11 +157,12 @@ export const tableEncoding: Encoding<TableSettings> = {
       throw new InvalidParametersError(`no input is left after dropping ${drops}; ${fix}`)
     }
     checkWidth(tableWidth(columns))
-    if (drops) context.note(`dropped ${drops}; --data-option keep=COLUMN keeps one`)
+    if (drops) context.note(advice.length > 0 ? `dropped ${drops}` : `dropped ${drops}; --data-option keep=COLUMN keeps one`)
     for (const sentence of advice) context.note(sentence)
     if (incomplete.length > 0) {
+      const words = hasMissingWords ? '; if a word such as NA is a category, pass --data-option na=' : ''
       context.note(
-        `in ${scope}, values are missing in ${listNames('column', incomplete)}; they are marked, and numbers are replaced by the mean`
+        `in ${scope}, values are missing in ${listNames('column', incomplete)}; they are marked, and numbers are replaced by the mean${words}`
       )
     }
     if (truncated.length > 0) {

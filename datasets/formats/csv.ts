@@ -74,7 +74,16 @@ export async function indexDelimited(listing: Listing, context: IndexContext, { 
   const fields = names.map((name): Field => {
     if (context.columnHint?.(name)?.isVerbatim) return { name, type: 'string', isVerbatim: true }
     const counts = all.flatMap(file => file.counts.get(name) ?? [])
-    return { name, type: !categorical.has(name) && isNumericColumn(name, counts, context) ? 'number' : 'string' }
+    if (categorical.has(name) || !isNumericColumn(name, counts, context)) return { name, type: 'string' }
+    const padded = counts.find(count => count.padded !== undefined)?.padded
+    // A trained model has decided what the column means.
+    if (padded !== undefined && context.columnHint === undefined) {
+      context.note(
+        `read column ${quote(name)} as numbers, although ${quote(padded)} has a leading zero; ` +
+          `if it holds codes, pass --data-option categorical=${name}`
+      )
+    }
+    return { name, type: 'number' }
   })
   const numeric = new Map(fields.filter(field => field.type === 'number').map(field => [field.name, field]))
   const complete = ({ entry, form, rows, table, positions, counts, notes }: (typeof all)[number]): TextFile<CsvLayout> => {

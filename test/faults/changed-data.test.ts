@@ -34,5 +34,5 @@ t.test('a changed file is named by a test and by a resume, and their advice work
   t.match(await mesh(0, ...resume, '--restart-epoch'), /data\.csv has changed/)
   const manifest = JSON.parse(readFileSync(join(out, 'checkpoints/00000015/manifest.json'), 'utf8'))
   t.match(manifest, { step: 15, epoch: 1, position: 0 }, 'all 10 steps of the epoch follow the first 5')
-  t.match(await mesh(0, 'test', out), /divided anew when the run was resumed/)
+  t.match(await mesh(0, 'test', out), /had changed when the run was resumed/)
 })

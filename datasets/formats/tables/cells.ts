@@ -73,6 +73,8 @@ export class CellCounts {
   readonly marks = { '.': 0, ',': 0 }
   /** A cell such as `1,234`, whose value depends on the decimal mark. */
   ambiguous: string | undefined
+  /** A cell such as `00501`, which is more likely a code than a quantity. */
+  padded: string | undefined
   /** The first few different words. */
   readonly examples = new Set<string>()
 
@@ -86,6 +88,7 @@ export class CellCounts {
       return
     }
     this.numbers++
+    if (this.padded === undefined && /^0\d{2,}$/.test(text)) this.padded = text
     if (Number.isNaN(comma)) this.marks['.']++
     else if (Number.isNaN(point)) this.marks[',']++
     else if (point !== comma) this.ambiguous ??= text

@@ -169,6 +169,15 @@ t.test('strings of digits in JSON are text if one has a leading zero', async t =
   t.match(columns, [{ categories: ['02134', '94110'] }, { kind: 'number', mean: 38 }])
 })
 
+t.test('a CSV column with leading zeros, and a category that may be the word NA, are reported with their options', async t => {
+  const path = write('csv', toCsv(table({ zip: ['02134', '94110', '94110'], region: ['EU', 'NA', 'US'] })))
+  const { notes } = await read(path)
+  t.match(notes, /'02134' has a leading zero; .* --data-option categorical=zip/)
+  t.match(notes, /if a word such as NA is a category, pass --data-option na=/)
+  const { columns } = await read(`${path}?categorical=zip&na=`)
+  t.match(columns, [{ categories: ['02134', '94110'] }, { categories: ['EU', 'NA', 'US'] }])
+})
+
 t.test('dates become features, and their order is never guessed', async t => {
   const dates = (cells: Cell[], query = '') => read(`${write('csv', toCsv(table({ day: cells })))}?dates=day${query}`)
   const spellings = ['2024-02-29', '20240229', '29/02/2024', '29.2.2024', 'Feb 29, 2024', '29-February-2024', '2024-02-29T02:00+02:00']
