@@ -2,12 +2,12 @@ import { resolve } from 'node:path'
 import { withPluginPaths } from '../actors/training/plugins/references.ts'
 import { DEFAULT_BATCH, EXPLICIT_FIELDS, type JobSpec, jobOptions, MAX_EPOCHS } from '../actors/training/service-types.ts'
 import { InvalidParametersError } from '../common/index.ts'
-import { type OptionValues, optionsFor, valuesFor, withoutImplied } from '../common/options/index.ts'
+import { dashed, type OptionValues, optionsFor, valuesFor, withoutImplied } from '../common/options/index.ts'
 import { dataUri } from './data-uri.ts'
 import { isSameAlgorithm, optimizerOf, scheduleOf } from './update-settings.ts'
 
 /** The flags of `mesh train` that describe the job. */
-export type JobFlags = OptionValues<typeof jobOptions>
+export type JobFlags = OptionValues<typeof jobOptions> & Pick<JobSpec, 'scriptArgs'>
 
 /** The node fills in the other defaults. A sweep finds its finished trials by a hash of these specifications, so the list must not grow. */
 const defaults = { ...Object.fromEntries(EXPLICIT_FIELDS.map(name => [name, jobOptions[name].default])), batch: DEFAULT_BATCH }
@@ -39,6 +39,8 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
     optimizer: optimizerOf(flags, earlier?.optimizer),
     schedule: scheduleOf(flags, earlier?.schedule)
   } as JobSpec)
+  if (flags.scriptArgs !== undefined) spec.scriptArgs = flags.scriptArgs
+  if (spec.scriptArgs !== undefined) checkScriptFlags(flags)
   if (flags.weights !== undefined) spec.weights = resolve(cwd, flags.weights)
   if (flags.steps !== undefined && flags.epochs === undefined) spec.epochs = MAX_EPOCHS
   // If the learning rate decayed until the old last step, it now decays until the new one.
@@ -65,6 +67,18 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
     )
   }
   return withPluginPaths(spec, path => resolve(cwd, path))
+}
+
+/** These flags have defaults, so only the submitter knows whether they were given. @throws InvalidParametersError */
+function checkScriptFlags(flags: JobFlags): void {
+  const updates = (['optimizer', 'schedule'] as const).flatMap(to => optionsFor(jobOptions, to).map(({ name }) => name))
+  const name = ['epochs', 'batch', 'globalBatch', 'lr', 'optimizer', 'schedule', ...updates].find(
+    name => flags[name as keyof JobFlags] !== undefined
+  )
+  if (name === undefined) return
+  throw new InvalidParametersError(
+    `--${dashed(name)} does not apply to a script, which sets that itself; put the script's own arguments after --`
+  )
 }
 
 /** Returns the fields that a job takes over from the run that it resumes. */

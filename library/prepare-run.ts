@@ -11,7 +11,7 @@ import { earlierRun, RunFolder, readConfig, runOf } from './run-folder.ts'
 import type { trainOptions } from './run-options.ts'
 import { checkMlflow } from './tracking/mlflow-client.ts'
 
-export type RunFlags = OptionValues<typeof trainOptions>
+export type RunFlags = OptionValues<typeof trainOptions> & Pick<JobSpec, 'scriptArgs'>
 
 export interface RunContext {
   /** The base of relative paths. */

@@ -34,12 +34,24 @@ export function trainCommand(context: Context): Command {
     'train',
     'train a model; if a node runs on this machine, the job runs on its mesh and outlives this command, otherwise it runs on local trainers'
   )
+  command
+    .usage('[options] [script] [-- args...]')
+    .argument('[script]', 'a Python script that calls gradmesh.attach(), instead of --model and --data (docs/train/attach.md)')
+    .argument('[args...]', "the script's own arguments, after --")
   command.addOption(flag('--config <file>', 'read flags from this YAML file; those on the command line take precedence', text))
   addNegations(addFlags(command, trainOptions), trainOptions)
-  return command.action(async () => {
+  return command.action(async (script: string | undefined, args: string[]) => {
     await applyConfigurationFile(command, context.cwd)
-    await withRemoteFiles(context, command.opts<TrainFlags>(), (local, remote) => train(context, local, remote))
+    await withRemoteFiles(context, withScript(command.opts<TrainFlags>(), script, args), (local, remote) => train(context, local, remote))
   })
+}
+
+function withScript(flags: TrainFlags, script: string | undefined, scriptArgs: string[]): TrainFlags {
+  if (script === undefined) return flags
+  if (!script.endsWith('.py') || flags.model !== undefined) {
+    throw new InvalidParametersError(`unexpected argument '${script}'; give either a script as FILE.py, or a model with --model`)
+  }
+  return { ...flags, model: script, scriptArgs }
 }
 
 async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Promise<void> {

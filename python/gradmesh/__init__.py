@@ -7,6 +7,7 @@ with gradmesh.start() as mesh:
     predictions = mesh.predict(run)
 """
 
+from ._attach import attach
 from ._client import Client, connect, start
 from ._data import Data
 from ._errors import (
@@ -38,6 +39,7 @@ __all__ = [
     "Run",
     "TooLargeError",
     "UnreachableError",
+    "attach",
     "connect",
     "export",
     "read_metrics",

@@ -1,5 +1,6 @@
 """The entry point of the process. It prepares the process before it imports torch, which takes seconds."""
 
+import importlib
 import os
 import signal
 import sys
@@ -25,20 +26,32 @@ def end_with_parent() -> None:
 def main() -> None:
     # Slurm and systemd signal every process of a node. This one must keep running until the node has saved the job and ends it.
     signal.signal(signal.SIGTERM, lambda *_: None)
-    end_with_parent()
+    # A script that has restarted itself still has its watchdog. script/requests.py sets this variable.
+    if "GRADMESH_RESTARTED_SCRIPT" not in os.environ:
+        end_with_parent()
     # The processes that the model forks, such as those of a multiprocessing pool, are stopped with SIGTERM. The watchdog is not.
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     # The names of this package's modules must not hide those of the model's modules.
     folder = os.path.dirname(os.path.realpath(__file__))
     path = [entry for entry in sys.path if entry != folder]
-    sys.path[:] = [*path, os.path.dirname(folder)]
+    # A copy of these packages that pip has installed may be of another release.
+    sys.path[:] = [os.path.dirname(folder), *path]
     try:
         from gradmesh_engine.channel import Channel
+        from gradmesh_engine.script.main import run_script
+        from gradmesh_engine.script.requests import requests_before_restart
         from gradmesh_engine.session import Session
+
+        channel = Channel(3, 3)
+        received = requests_before_restart() or [channel.receive_request()]
+        is_script = "scriptArgs" in received[0]
+        if is_script:
+            importlib.import_module("gradmesh")
     finally:
         sys.path[:] = path
-    channel = Channel(3, 3)
-    channel.serve(Session(channel))
+    if is_script:
+        run_script(channel, received)
+    channel.serve(Session(channel), received[0])
 
 
 main()

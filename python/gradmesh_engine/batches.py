@@ -2,10 +2,7 @@
 
 import hashlib
 import inspect
-import multiprocessing
-import pickle
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import BrokenExecutor, Future, ProcessPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -16,6 +13,7 @@ from torch.utils.data import IterableDataset, default_collate
 from .channel import Message, shared_tensor
 from .errors import UsageError
 from .program import Program, generator_states, seed_generators
+from .read_ahead import ReadAhead
 from .sampler import FileSampler
 
 # The label that PyTorch's losses ignore by default.
@@ -118,9 +116,6 @@ _Key = tuple[str, int | None, tuple[int, ...]]
 class OwnData:
     """The datasets of the model's file. The trainer chooses the samples, so the ledger and the epochs work as with any other data."""
 
-    # The instance that forked workers inherit.
-    _forked: "OwnData"
-
     def __init__(self, program: Program, ignore_label: int | None, use_sampler: bool) -> None:
         self._seed = program.seed
         self._ignore_label = ignore_label
@@ -134,12 +129,10 @@ class OwnData:
         self._sampler = FileSampler(program, self._splits["train"]) if use_sampler and program.defines("sampler") else None
         # The number of samples in an epoch.
         self.count = len(self._splits["train"]) if self._sampler is None else self._sampler.count
-        self._workers = program.value("num_workers") or 0
-        if not isinstance(self._workers, int) or self._workers < 0:
-            raise UsageError(f"num_workers in {program.file} must be a whole number of at least 0, not {self._workers!r}")
-        self._pool: ProcessPoolExecutor | None = None
-        self._capacity = 0
-        self._loading: dict[_Key, Future[bytes]] = {}
+        workers = program.value("num_workers") or 0
+        if not isinstance(workers, int) or workers < 0:
+            raise UsageError(f"num_workers in {program.file} must be a whole number of at least 0, not {workers!r}")
+        self.reader = ReadAhead(self._read, workers)
 
     def _open(self, program: Program, name: str) -> Any:
         dataset = program.value(name)
@@ -152,13 +145,6 @@ class OwnData:
         if isinstance(dataset, IterableDataset) or not (hasattr(dataset, "__len__") and hasattr(dataset, "__getitem__")):
             raise UsageError(f"{name} gives a value of type {type(dataset).__name__}; it must be a Dataset with __len__ and __getitem__")
         return dataset
-
-    def start_workers(self) -> None:
-        """Forks the workers. They cannot use CUDA if this process has initialized it."""
-        if self._workers > 0:
-            OwnData._forked = self
-            self._pool = ProcessPoolExecutor(self._workers, multiprocessing.get_context("fork"), torch.set_num_threads, (1,))
-            self._pool.submit(int).result()
 
     def summary(self) -> Message:
         """Returns the sizes, and a digest of the integers in a few samples. Floats and pixels may differ slightly between machines."""
@@ -183,34 +169,12 @@ class OwnData:
 
     def batch(self, request: Message, signature: Signature, device: torch.device) -> Batch:
         key, *upcoming = [(part["split"], part.get("epoch"), tuple(part["ids"])) for part in (request, *request.get("upcoming", []))]
-        values = self._read(key) if self._pool is None else self._read_with_workers(key, upcoming)
+        values = self.reader.get(key, upcoming)
         batch = _split(len(key[2]), _moved(values, device), signature)
         target = batch.target
         if isinstance(target, torch.Tensor) and self._ignore_label is not None and not target.is_floating_point():
             batch.target = target.long().masked_fill(target.long() == self._ignore_label, IGNORED)
         return batch
-
-    def _read_with_workers(self, key: _Key, upcoming: list[_Key]) -> Any:
-        """Replaces the workers if one has died. If that happens twice for one batch, the error makes the whole trainer restart."""
-        try:
-            return self._read_ahead(key, upcoming)
-        except BrokenExecutor:
-            print("restarting the data workers: one ended, for example because memory ran out; if this recurs, lower num_workers")
-            self._loading.clear()
-            self.start_workers()
-        return self._read_ahead(key, upcoming)
-
-    def _read_ahead(self, key: _Key, upcoming: list[_Key]) -> Any:
-        assert self._pool is not None
-        for wanted in (key, *upcoming):
-            if wanted not in self._loading:
-                self._loading[wanted] = self._pool.submit(OwnData._read_in_worker, wanted)
-        loading = self._loading.pop(key)
-        # Wrong guesses are dropped, the oldest first.
-        self._capacity = max(self._capacity, 3 * len(upcoming))
-        while len(self._loading) > self._capacity:
-            self._loading.pop(next(iter(self._loading))).cancel()
-        return pickle.loads(loading.result())
 
     def _read(self, key: _Key) -> Any:
         split, epoch, ids = key
@@ -222,11 +186,6 @@ class OwnData:
         # A sample gets the same random transforms on any trainer.
         seed_generators(self._seed, split, epoch, id)
         return self._splits[split][index]
-
-    @staticmethod
-    def _read_in_worker(key: _Key) -> bytes:
-        # Tensors that multiprocessing pickles itself go through /dev/shm, which is small in containers.
-        return pickle.dumps(OwnData._forked._read(key))
 
 
 def _split(count: int, values: Any, signature: Signature) -> Batch:

@@ -49,15 +49,29 @@ class Channel:
             raise UsageError(reply["error"]["message"])
         return result
 
-    def serve(self, service: Service) -> None:
+    def serve(self, service: Service, first: Message | None = None) -> None:
         """Answers requests one after another, until the process ends."""
+        request = first or self.receive_request()
         while True:
-            call, _ = self._receive()
             try:
-                result, payload = service.handle({"type": call["method"], **call["argument"]})
-                self._send({"type": "reply", "id": call["id"], "value": result}, payload)
+                self.reply(request, *service.handle(request))
             except BaseException as error:  # The model's code may also call sys.exit().
-                self._send({"type": "failed", "id": call["id"], "error": describe_error(error, service.source)})
+                self.fail(request, error, service.source)
+            request = self.receive_request()
+
+    def receive_request(self) -> Message:
+        call, _ = self._receive()
+        return {**call["argument"], "type": call["method"], "callId": call["id"]}
+
+    def reply(self, request: Message, result: Message, payload: bytes = b"") -> None:
+        self._send({"type": "reply", "id": request["callId"], "value": result}, payload)
+
+    def fail(self, request: Message, error: BaseException, source: str | None) -> None:
+        self._send({"type": "failed", "id": request["callId"], "error": describe_error(error, source)})
+
+    def keep_across_exec(self) -> None:
+        for descriptor in self._descriptors:
+            os.set_inheritable(descriptor, True)
 
     def _send(self, message: Message, payload: bytes = b"") -> None:
         text = json.dumps(message, allow_nan=False).encode()

@@ -35,7 +35,7 @@ class Runner:
         self.has_findings = findings is not None
         self.data = OwnData(program, settings.get("ignoreLabel"), use_sampler=self.has_findings) if settings["ownData"] else None
         if self.data is not None and settings["mode"] != "check":
-            self.data.start_workers()
+            self.data.reader.start()
         self.device = torch.device(settings.get("device", "cpu"))
         if self.device.type == "cuda" and not torch.cuda.is_available():
             raise IneligibleNodeError(

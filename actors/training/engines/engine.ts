@@ -132,6 +132,11 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
   baseRate?(position: SchedulePosition): number | undefined
   /** Keeps the parameters and the optimizer state on a device. It must be absent if the engine was opened as `volatile`. */
   readonly resident?: ResidentState
+  /**
+   * Set this if a `resident` engine runs a user's training loop. It then gets an update for every step, also for one without labels, and
+   * its replicas are compared at intervals.
+   */
+  readonly ownsLoop?: boolean
   /** Set this if the engine sums the gradients of micro-batches itself. See {@link StepOptions.microBatch}. */
   readonly accumulates?: boolean
   /** The bytes that the engine has copied to and from its device so far. It is absent if the engine computes in host memory. */

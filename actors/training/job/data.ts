@@ -26,6 +26,7 @@ import { preprocessingWarnings, pretrainedInputsOf } from '../model/pretrained-i
 import type { StrategyTraits } from '../strategies/index.ts'
 import { DATA_PRESET_FEATURE, NEW_DATA_FEATURE, NEW_TABLES_FEATURE } from './features.ts'
 import { planTrial } from './prepare/trial.ts'
+import { withScriptLoop } from './script.ts'
 import type { ResolvedSpec } from './spec.ts'
 
 const NO_TEST_SPLIT = 'the data has no test split, so the model is not evaluated; pass --test-data or --test-fraction to get one'
@@ -59,21 +60,21 @@ export async function inspectData(
   const pretrainedInputs = await pretrainedInputsOf(given.model, given.engine)
   const opening = { signal: submission.signal, model, pretrainedInputs, isStoredUri: resumed !== undefined, locate: startOf }
   const uri = withPreset(given.data, { isShared: folders.manifest !== undefined, resumed })
-  const dataset = ownData
-    ? ownDataset(await readOwnDataInfo(join(submission.folder, 'model')))
-    : await openInBackground(uri, { ...folders, ...opening })
+  const own = ownData ? await readOwnDataInfo(join(submission.folder, 'model')) : undefined
+  const dataset = own === undefined ? await openInBackground(uri, { ...folders, ...opening }) : ownDataset(own)
   try {
-    const spec = { ...given }
+    const spec = { ...(own === undefined ? given : withScriptLoop(given, own)) }
     const { prefix, location, options } = parseUri(given.data)
     const builtIn = prefix === undefined && BUILT_IN_NAMES.includes(location)
     if (!builtIn && parseUri(dataset.uri).options.length > options.length) spec.data = dataset.uri
     if (dataset.targets && spec.engine === undefined && !spec.model.endsWith('.prototxt'))
       spec.loss ??= dataset.classNames === undefined ? 'mse' : 'bce'
     checkBestModel(spec, dataset)
-    submission.details.data = summarize(dataset)
+    // A script's batches may hold anything.
+    if (spec.scriptArgs === undefined) submission.details.data = summarize(dataset)
     submission.warnings.push(...(dataset.notes ?? []))
     if (resumed === undefined) submission.warnings.push(...preprocessingWarnings(pretrainedInputs, dataset))
-    if (dataset.test.count === 0) submission.warnings.push(ownData ? NO_TEST_DATASET : NO_TEST_SPLIT)
+    if (dataset.test.count === 0 && spec.scriptArgs === undefined) submission.warnings.push(ownData ? NO_TEST_DATASET : NO_TEST_SPLIT)
     if (!dataset.portable) submission.requires.push(NEW_DATA_FEATURE)
     if (parseUri(dataset.uri).options.some(isNewTableOption)) submission.requires.push(NEW_TABLES_FEATURE)
     if (namesPreset(uri)) submission.requires.push(DATA_PRESET_FEATURE)

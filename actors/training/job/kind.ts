@@ -5,6 +5,7 @@ import { readManifest, resumePointOf } from '../checkpoint/saved-run.ts'
 import { pinnedTo } from '../engines/probe.ts'
 import { pythonIsMissing } from '../engines/pytorch/interpreter.ts'
 import { PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
+import { OUTPUT_FILE } from '../engines/pytorch/script.ts'
 import { resumeFlags, withResumeAdvice } from '../failure-message.ts'
 import { isPlugin, PLUGINS_FEATURE, pluginsOf } from '../plugins/references.ts'
 import type { SharedData } from '../shared-data/shared-data.ts'
@@ -39,7 +40,7 @@ export function trainingKind(
     records: jobRecord,
     worker: Trainer,
     // An engine exports the model as `model.EXT`, and any companion files as `model.EXT.*`.
-    resultFiles: /^model\.\w[\w.-]{0,99}$/,
+    resultFiles: new RegExp(`^model\\.\\w[\\w.-]{0,99}$|${OUTPUT_FILE.source}`),
     otherFiles:
       /^(model\/\w[\w.-]{0,99}|resume\/(state\.safetensors|manifest\.json)|(checkpoints\/\d{1,16}|resume)\/\w[\w.-]{0,150}\.(caffemodel|solverstate))$/,
     features: [...supportedFeatures(), ...engineNames.map(name => `engine:${name}`), ...(allowPlugins ? [PLUGINS_FEATURE] : [])],

@@ -8,6 +8,7 @@ import { blockSchema, type Codec, jobRecordCodec, jobRecordFields, parseSpec } f
 import { parseModelReference } from '../model/reference.ts'
 import { parseOptimizer, parseSchedule } from '../optimizers/index.ts'
 import { jobOptions } from './options/index.ts'
+import { checkScript } from './script.ts'
 import { EXPLICIT_FIELDS, type JobSpec, type ResolvedSpec, resolveSpec } from './spec.ts'
 
 const declared = specShape(z, jobOptions)
@@ -37,7 +38,8 @@ export const jobSpecSchema = z.strictObject({
   maxBatch: declared.batch,
   evaluateFirst: z.boolean().optional(),
   evaluateSamples: positive.optional(),
-  resume: z.string().max(4096).optional()
+  resume: z.string().max(4096).optional(),
+  scriptArgs: z.array(z.string().max(4096)).max(1024).optional()
 })
 
 /** Validates a job specification and fills in its defaults. @throws InvalidParametersError that names the first invalid field */
@@ -51,6 +53,7 @@ export function checkSpec(input: unknown): ResolvedSpec {
     const [flag, what] = spec.replaceHead ? ['--replace-head', 'replace the last layer'] : ['--lora', 'add the adapters']
     throw new InvalidParametersError(`${flag} does not work with the ${spec.engine} engine; ${what} in the model's own code`)
   }
+  checkScript(spec)
   // The readers of the data apply the label to ignore.
   return spec.ignoreLabel === undefined ? spec : { ...spec, data: withOptions(spec.data, [['ignore-label', String(spec.ignoreLabel)]]) }
 }

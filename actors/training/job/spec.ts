@@ -31,6 +31,8 @@ export interface JobSpec extends Omit<DeclaredFields, RequiredField | 'shareData
   shareData?: boolean
   /** The folder of an earlier run, or of one of its checkpoints, to resume from. */
   resume?: string
+  /** The arguments of a script that calls `gradmesh.attach`. If this is set, `model` is that script, which also sets the epochs and the batch. */
+  scriptArgs?: string[]
 }
 
 /** The fields that decide how many samples a step has. */

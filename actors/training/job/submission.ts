@@ -67,7 +67,7 @@ export async function prepareJob(
   checkBatch(data.spec, workers, count, strategy)
   const warning = zeroLrWarning(data.spec, samples, count, from)
   if (warning !== undefined) warnings.push(warning)
-  const spec = withEpochs(data.spec, samples, count, from, strategy)
+  const spec = given.scriptArgs === undefined ? withEpochs(data.spec, samples, count, from, strategy) : data.spec
 
   // A snapshot of another framework is converted into a checkpoint while the model is prepared.
   const converted = join(folder, 'snapshot')

@@ -40,6 +40,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
     { python: interpreter, code, provider, threads, deterministic, log, signal },
     {
       ...{ mode, seed, lr, optimizer, loss, freeze, ignoreLabel, labelSmoothing, syncBatchNorm, ownData, volatile, buckets },
+      scriptArgs: spec.scriptArgs,
       // Some operators have no 16-bit kernel for the CPU of the node that checks the job.
       precision: mode === 'check' ? undefined : spec.precision,
       weights: weights === undefined ? undefined : { path: join(folder, WEIGHTS_FILE), label: basename(weights), strict: false },
@@ -57,7 +58,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
     const signature = { layout: layout.digest('hex'), frozenSum: Number(frozenSum), data: description.data, findings }
     if (submitted === undefined) await writeSignature(folder, signature)
     else checkSignature(file, submitted, signature)
-    if (optimizerSize !== null) checkOwnOptimizer(spec, file)
+    if (optimizerSize !== null && spec.scriptArgs === undefined) checkOwnOptimizer(spec, file)
     description.notes.push(...updateWarnings(description, spec, file))
     if (deviceOf(provider) !== undefined && !volatile && !resident) {
       log?.('warn', [

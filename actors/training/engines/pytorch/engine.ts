@@ -21,6 +21,7 @@ import { deviceOf } from './launch.ts'
 import { RESULT_FILE } from './names.ts'
 import { type OwnDataInfo, type SampleRequest, samplesOf } from './own-data.ts'
 import { type PythonProcess, type Request, readFully } from './process.ts'
+import { checkOutputFiles } from './script.ts'
 import { placeOf, Staging } from './shared-memory.ts'
 
 /** The parameters of an evaluation are freed by the first step that starts this long after it. */
@@ -62,7 +63,9 @@ export interface ModuleDescription {
 }
 
 type Copied = NonNullable<Engine['copied']>
-type Computed = Omit<Outcome, 'lossSum' | 'correct'> & { lossSum: number | string; correct: number | null; copied: Copied }
+/** What the replies to steps and updates report besides. Only a script has a `rate`. */
+type Counters = { copied?: Copied; rate?: number | null }
+type Computed = Omit<Outcome, 'lossSum' | 'correct'> & { lossSum: number | string; correct: number | null } & Counters
 
 /** The trainer's side of a module that a Python process has built. python/gradmesh_engine/training.py is the other side. */
 export class PytorchEngine implements Engine {
@@ -74,6 +77,7 @@ export class PytorchEngine implements Engine {
   readonly summary: string[]
   readonly skipTrial: boolean
   readonly accumulates = true
+  readonly ownsLoop: boolean
   readonly tracksUsage: boolean
   readonly sumsLoss: boolean
   readonly baseRate?: Engine['baseRate']
@@ -92,6 +96,8 @@ export class PytorchEngine implements Engine {
   /** The arenas that have changed on the host since the last request. */
   readonly #stale = new Set<ResidentArena>(['parameters', 'optimizer'])
   #evaluated: { parameters: Float32Array; at: number } | undefined
+  /** The learning rate of a script's next step. */
+  #scriptRate: number | undefined
   #closed = false
 
   constructor(python: PythonProcess, description: ModuleDescription, context: EngineContext & { spec: JobSpec }, summary: string[]) {
@@ -99,6 +105,8 @@ export class PytorchEngine implements Engine {
     this.#python = python
     this.layout = layoutOf(description.parameters)
     this.statistics = layoutOf(description.statistics)
+    this.ownsLoop = spec.scriptArgs !== undefined
+    if (this.ownsLoop) this.baseRate = () => this.#scriptRate
     this.tracksUsage = description.tracksUsage
     this.sumsLoss = description.sumsLoss
     // Checkpoints of release 0.2.0 have neither the usage nor the frozen parameters that change.
@@ -114,7 +122,7 @@ export class PytorchEngine implements Engine {
     this.#upcoming = (data as { upcoming?(): SampleRequest[] }).upcoming
     // The Python process has tried the file's datasets itself.
     this.skipTrial = description.data !== undefined
-    if (deviceOf(provider) !== undefined) this.copied = { toDevice: 0, fromDevice: 0 }
+    if (deviceOf(provider) !== undefined && !this.ownsLoop) this.copied = { toDevice: 0, fromDevice: 0 }
     if (description.optimizerSize !== null) this.optimizer = this.#fileOptimizer(description.optimizerSize)
     if (description.optimizerRate !== null && !strategyNamed(spec.strategy).ownRules) this.baseRate = this.#fileRate(description)
     if (description.hasMetrics) {
@@ -128,7 +136,7 @@ export class PytorchEngine implements Engine {
         invalidate: arena => void this.#stale.add(arena)
       }
     }
-    python.connect(description.pid, description.pipes)
+    if (!this.ownsLoop) python.connect(description.pid, description.pipes)
     this.#initial = openSync(`/proc/${description.pid}/fd/${description.initial}`, 'r')
   }
 
@@ -160,10 +168,15 @@ export class PytorchEngine implements Engine {
   }
 
   async export(folder: string, parameters: Float32Array, metadata: Record<string, string>): Promise<string[]> {
-    await this.#inTurn(() =>
-      this.#python.call({ type: 'export', path: join(folder, RESULT_FILE), metadata, ...this.#hold(parameters, false) })
+    const { result } = await this.#inTurn(() =>
+      this.#python.call<{ files?: string[] }>({
+        type: 'export',
+        path: join(folder, RESULT_FILE),
+        metadata,
+        ...this.#hold(parameters, false)
+      })
     )
-    return [RESULT_FILE]
+    return [RESULT_FILE, ...checkOutputFiles(result.files ?? [], folder)]
   }
 
   async close(): Promise<void> {
@@ -202,15 +215,20 @@ export class PytorchEngine implements Engine {
   }
 
   async #compute(request: Request, callbacks?: StepOptions): Promise<Outcome> {
-    const { lossSum, correct, copied, ...rest } = (await this.#python.call<Computed>(request, callbacks)).result
+    const { lossSum, correct, copied, rate, ...rest } = (await this.#python.call<Computed>(request, callbacks)).result
     this.classifies ||= correct !== null
-    this.copied &&= copied
+    this.#count({ copied, rate })
     return { ...rest, lossSum: Number(lossSum), correct: correct ?? 0 }
   }
 
   async #onDevice(request: Request): Promise<void> {
     const stale = this.#takeStale()
-    this.copied = (await this.#inTurn(() => this.#python.call<{ copied: Copied }>({ ...request, stale }))).result.copied
+    this.#count((await this.#inTurn(() => this.#python.call<Counters>({ ...request, stale }))).result)
+  }
+
+  #count({ copied, rate }: Counters): void {
+    this.copied &&= copied
+    this.#scriptRate = rate ?? this.#scriptRate
   }
 
   #takeStale(): ResidentArena[] {

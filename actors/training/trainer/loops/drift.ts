@@ -11,6 +11,8 @@ import { withChannel } from './with-channel.ts'
 
 /** A check costs about as much as three steps' copies and traffic. Rounding errors are not amplified, so they stay small for this long. */
 const INTERVAL_STEPS = 500
+/** A mistake in a script can make its replicas differ quickly. */
+const SCRIPT_INTERVAL_STEPS = 100
 /** The state is copied in parts of this many floats, so that the receiver needs little extra memory. */
 const PART_FLOATS = 2 ** 22
 /** A difference above this fraction of the largest parameter is more than rounding. */
@@ -25,6 +27,8 @@ const DEVICE = 'device'
 
 function updateKindOf({ engine }: TrainingRun): string {
   if (engine.resident === undefined && engine.optimizer === undefined) return HOST
+  // A script may do anything between two steps.
+  if (engine.ownsLoop) return DEVICE
   // An engine's own optimizer may choose its instructions by the processor.
   return engine.copied === undefined ? `engine on ${cpus()[0]?.model}` : DEVICE
 }
@@ -82,7 +86,7 @@ export class DriftCheck {
 
   /** Whether {@link check} has to run before the next step is computed. */
   get due(): boolean {
-    const { run, driftInterval = INTERVAL_STEPS } = this.#init
+    const { run, driftInterval = run.engine.ownsLoop ? SCRIPT_INTERVAL_STEPS : INTERVAL_STEPS } = this.#init
     const { step } = run.progress
     return this.#reference !== undefined && step > this.#generation.record.resume.step && step % driftInterval === 0
   }
@@ -164,7 +168,7 @@ export class DriftCheck {
 
   /** Unlike devices differ at every check, so only the first difference and much larger ones are logged. */
   #report(step: number, difference: number, largest: number): void {
-    const { reporter } = this.#init
+    const { reporter, run } = this.#init
     const { record, rank } = this.#generation
     const relative = difference / (largest || 1)
     if (relative <= 4 * this.#reported) return
@@ -172,7 +176,11 @@ export class DriftCheck {
     const message =
       `at step ${step}, the parameters of rank ${rank} differed from the reference replica by up to ` +
       `${difference.toPrecision(2)} and were resynchronized`
-    if (relative < SUSPICIOUS_DRIFT)
+    if (run.engine.ownsLoop && relative > 0)
+      reporter.warn(
+        `${message}; unless the devices round differently, the script updates the model with something that only one trainer has`
+      )
+    else if (relative < SUSPICIOUS_DRIFT)
       reporter.event({
         type: 'log',
         level: 'info',

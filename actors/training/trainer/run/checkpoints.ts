@@ -79,7 +79,7 @@ async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFie
 /** Computes the loss of parameters that are about to be saved; see `DivergenceDetector.checkProbe`. */
 async function probeLoss(run: TrainingRun, step: number, parameters: Float32Array) {
   const { probe, initialLoss, engine, dataset, divergence, watchdog } = run
-  if (probe === undefined || initialLoss === undefined) return
+  if (probe === undefined || initialLoss === undefined || engine.ownsLoop) return
   try {
     const computing = dataset.train.load(probe).then(batch => engine.forward(batch, parameters))
     const { lossSum = 0, denominator = 0 } = (await watchdog.optional(watchdog.watch('checking a checkpoint', computing))) ?? {}

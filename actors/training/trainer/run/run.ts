@@ -272,7 +272,7 @@ export class TrainingRun {
     const { step, epoch } = this.progress
     this.progress = { ...this.progress, step: step + 1 }
     if (this.scaler?.skips(step + 1, gradients)) return
-    if (denominator === 0 || !this.divergence.checkLoss(step + 1, lossSum, denominator)) return
+    if (denominator === 0 ? !this.engine.ownsLoop : !this.divergence.checkLoss(step + 1, lossSum, denominator)) return
     if (scale !== 0) this.lastRate = this.step.rate(step, epoch) * scale
     if (this.device.resident) {
       // State on a device is not copied for the check below. It is checked in full before each checkpoint and evaluation.

@@ -1,0 +1,70 @@
+"""Runs a script as `python` would, and gives it its job."""
+
+import os
+import runpy
+import sys
+from collections.abc import Sequence
+from typing import Any, NoReturn
+
+import torch
+
+from ..channel import Channel, Message
+from ..errors import UsageError
+from ..program import seed_generators
+from .attached import Attached
+from .job import Job
+from .requests import Requests
+from .trainer import TrainerJob
+
+# These are set only in the process of a trainer.
+_requests: Requests | None = None
+_job: TrainerJob | None = None
+
+
+def attach(objects: Sequence[Any]) -> Job:
+    global _job
+    if _requests is None:
+        return Job(Attached(objects))
+    if _job is not None:
+        raise UsageError("attach() is called twice; pass all objects to one call")
+    _job = TrainerJob(Attached(objects), _requests)
+    return _job
+
+
+def run_script(channel: Channel, received: list[Message]) -> NoReturn:
+    global _requests
+    _requests = requests = Requests(channel, received)
+    settings = requests.settings
+    settings.setdefault("cwd", os.getcwd())
+    try:
+        _run(settings)
+        if _job is None:
+            raise UsageError(f"{settings['file']} ended without calling gradmesh.attach(); add that, or run the script with mesh run")
+        _job.finish()
+        # A new generation asks for the results again if this one ends before the job does.
+        requests.next()
+        requests.restart_script()
+    except BaseException as error:
+        requests.fail_forever(error)
+
+
+def _run(settings: Message) -> None:
+    torch.set_num_threads(settings["threads"])
+    if settings.get("deterministic"):
+        torch.use_deterministic_algorithms(True)
+    if torch.distributed.is_available():
+        torch.distributed.init_process_group = _refuse_process_group
+    path = os.path.join(settings["source"], settings["file"])
+    sys.path.insert(0, settings["source"])
+    sys.argv = [path, *settings["scriptArgs"]]
+    # A script that sets no seed must still build the same model on all trainers.
+    seed_generators(settings["seed"])
+    try:
+        runpy.run_path(path, run_name="__main__")
+    except SystemExit as ending:
+        if ending.code not in (None, 0):
+            raise
+
+
+def _refuse_process_group(*_args: Any, **_kwargs: Any) -> NoReturn:
+    raise UsageError("the script calls init_process_group, but mesh train exchanges the gradients itself; remove that, or use mesh run")

@@ -1,0 +1,223 @@
+"""Makes a script's loops answer the requests of a trainer. docs/internals/attach.md says where the script waits for which request."""
+
+import dataclasses
+import json
+import os
+import tempfile
+import time
+from collections.abc import Iterator
+from typing import Any, NoReturn
+
+import torch
+
+from ..channel import Message, shared_tensor
+from ..errors import IneligibleNodeError, UsageError
+from ..runner import encode_number
+from ..state_dict import check_storable, save_weights
+from ..tensors import describe_layout, write_values
+from . import packing
+from .attached import Attached
+from .job import Job, Position, Step
+from .replica import Replica
+from .requests import Requests
+from .samples import Samples, labelled_tokens
+
+
+class TrainerJob(Job):
+    def __init__(self, attached: Attached, requests: Requests) -> None:
+        settings = requests.settings
+        super().__init__(attached, settings["seed"])
+        self.is_main = False
+        self._requests = requests
+        self._is_check = settings["mode"] == "check"
+        # What the script gave at submission: the description of its data, and the sizes of its packed state.
+        self._submitted: Message = {} if self._is_check else json.loads(settings["findings"])
+        self._output = os.path.join(os.path.dirname(os.path.dirname(settings["source"])), f".output-{os.getpid()}")
+        check_storable(attached.model)
+        self._replica = Replica(attached)
+        self._frozen_sums = attached.frozen_sums()
+        self._initial = tempfile.TemporaryFile(dir=os.path.dirname(settings["source"]))  # noqa: SIM115
+        self._has_begun = False
+        # Whether the state that the script started from already includes the effects of the code before the epoch's first step.
+        self._loads_again = False
+
+    def finish(self) -> None:
+        """Writes the results once the script has ended."""
+        if not self._is_stopped:
+            raise UsageError(f"the script ended after {self.step} steps, before its last epoch; do not leave the loop over job.epochs()")
+        self._requests.reply({"files": self._move_output(os.path.dirname(self._requests.pending["path"]))})
+
+    def _begin(self) -> None:
+        if self._is_check:
+            return
+        if self._epochs != self._submitted["data"]["script"]["epochs"]:
+            raise IneligibleNodeError("the script has another number of epochs on this node than on the node that submitted the job")
+        self._requests.opened(lambda: self._describe([]))
+        self._wait()
+        self._has_begun = True
+
+    def _use(self, samples: Samples) -> None:
+        if self._is_check:
+            self._inspect(samples)
+        if self._samples is None and samples.digest() != self._submitted["data"]["digest"]:
+            raise IneligibleNodeError(
+                "the script's loader gives other samples on this node than on the node that submitted the job; "
+                "install the same packages and files on both"
+            )
+        super()._use(samples)
+
+    def _wait_for_step(self) -> bool:
+        if self._loads_again:
+            self._loads_again = False
+            self._load(["parameters", "optimizer"])
+        self._reply_to_update()
+        return self._wait() != "export"
+
+    def _exchange(self, step: Step, samples: Samples) -> Iterator[Any]:
+        requests, replica = self._requests, self._replica
+        while (kind := self._wait()) == "step":
+            request, started = requests.pending, time.perf_counter()
+            key, *upcoming = [(part["epoch"], tuple(part["ids"])) for part in (request["batch"], *request["batch"]["upcoming"])]
+            offset = key[1][0] - self._position.samples
+            assert key[0] == self._position.epoch and 0 <= offset < samples.batch_size, "the script is at the trainer's step"
+            if request["index"] == 0:
+                self.is_main = offset == 0
+            replica.begin_micro_batch(request["index"] == 0)
+            yield from self._micro_batch(step, samples, key, upcoming)
+            loss_sum = replica.end_micro_batch(step.loss, step.weight, len(key[1]))
+            if request["index"] == request["pieces"] - 1:
+                replica.complete_gradients()
+            outcome = {"lossSum": encode_number(loss_sum), "denominator": step.weight, "correct": None, "rate": self._attached.rate()}
+            requests.reply({**outcome, "computeMs": 1000 * (time.perf_counter() - started)})
+        if kind == "export":
+            # The job ends at a step that this script has already entered, and it must not run the code after that step.
+            self._restart()
+        assert requests.pending["progress"]["step"] == self.step, "the script is at the trainer's step"
+        step.loss = replica.install_sum(requests.pending["denominator"])
+
+    def _end(self) -> None:
+        if not self._is_stopped:
+            self._reply_to_update()
+            kind = self._wait()
+            assert kind == "export", "the job has no more steps than the script"
+        super()._end()
+        # The code at the end of an epoch may have changed the model if the job has a limit of steps.
+        request = self._requests.pending
+        self._replica.load(shared_tensor(request["parameters"]))
+        save_weights(self._attached.model, request["path"], request["metadata"])
+        self._is_stopped = self.is_main = True
+
+    def _reply_to_update(self) -> None:
+        """An update is complete when the script asks for the next step, so that its state includes the code between the steps."""
+        request = self._requests.pending
+        if request.get("type") == "update" and request["progress"]["step"] < self.step:
+            self._requests.reply({"rate": self._attached.rate()})
+
+    def _wait(self) -> str:
+        """Answers requests until one needs the script to continue, and returns its type. That request stays pending."""
+        requests = self._requests
+        while True:
+            request = requests.next()
+            kind: str = request["type"]
+            if kind == "start":
+                self._replica.bind(request)
+            self._load(request.pop("stale", []))
+            if kind == "export" and not self._is_stopped:
+                self._load(["optimizer"])
+                self._replica.load(shared_tensor(request["parameters"]))
+                self._is_stopped = True
+            if kind in ("step", "update", "export"):
+                return kind
+            if kind == "download":
+                self._download(request["arena"])
+            requests.reply({})
+
+    def _download(self, arena: str) -> None:
+        if arena == "parameters":
+            self._attached.check_frozen(self._frozen_sums)
+            self._replica.store()
+        else:
+            packing.pack(self._state(), self._replica.state, self._submitted["sizes"]["text"])
+
+    def _state(self) -> Message:
+        objects = [value.state_dict() for value in self._attached.others]
+        return {"position": dataclasses.asdict(self._position), "isInEpoch": self._epoch is not None, "objects": objects}
+
+    def _load(self, arenas: list[str]) -> None:
+        """Takes over the arenas that have changed on the host. A script that is running cannot move to another step, so it restarts."""
+        if "optimizer" in arenas:
+            self.is_main = False
+            state = packing.unpack(self._replica.state)
+            position = Position() if state is None else Position(**state["position"])
+            if self._has_begun and position != self._position:
+                self._restart()
+            if state is None and self._has_begun:
+                return
+            self._position = position
+            if state is not None:
+                self._loads_again = not self._has_begun and state["isInEpoch"]
+                for value, own in zip(self._attached.others, state["objects"], strict=True):
+                    value.load_state_dict(own)
+        if "parameters" in arenas:
+            self._replica.load(self._replica.parameters)
+
+    def _restart(self) -> NoReturn:
+        print("restarting the script, because the job continues from another step than this trainer's")
+        if self._samples is not None:
+            self._samples.reader.stop()
+        self._requests.restart_script()
+
+    def _inspect(self, samples: Samples) -> NoReturn:
+        """Describes the script to the node that submits the job, which then ends this process."""
+        attached = self._attached
+        attached.check_schedulers()
+        script = {"epochs": self._epochs, "batchSize": samples.batch_size}
+        data = {"count": samples.count, "testCount": 0, "digest": samples.digest(), "hasSampler": True, "script": script}
+        unit = "samples" if labelled_tokens(samples.first_batch(), attached.is_causal) is None else "labelled tokens"
+        summary = [
+            f"attached: {', '.join(type(value).__name__ for value in [attached.model, *attached.others])}",
+            f"loop: {self._epochs} epochs in batches of {samples.batch_size}; losses are weighted by {unit} unless step.weight is set",
+        ]
+        # An optimizer allocates its state in its first step.
+        for slot in attached.slots:
+            slot.tensor.grad = torch.ones_like(slot.tensor)
+        for optimizer in attached.optimizers:
+            if isinstance(optimizer, torch.optim.LBFGS | torch.optim.SparseAdam):
+                raise UsageError(f"{type(optimizer).__name__} cannot take a step with the mean of dense gradients; use another optimizer")
+            optimizer.step()
+        self._submitted = {"data": data | {"inputs": [], "labels": None, "classes": 1}, "sizes": packing.sizes_for(self._state())}
+        self._requests.opened(lambda: self._describe(summary))
+        self._requests.next()
+        raise AssertionError("a script that is only inspected gets no further request")
+
+    def _describe(self, summary: list[str]) -> Message:
+        """Returns a `ModuleDescription` of actors/training/engines/pytorch/engine.ts."""
+        attached, statistics = self._attached, self._replica.statistics
+        if not self._is_check:
+            write_values(attached.slots + statistics, self._initial)
+            self._initial.flush()
+        return {
+            "parameters": describe_layout(attached.slots),
+            "statistics": describe_layout(statistics),
+            "frozen": list(attached.frozen),
+            "frozenSum": encode_number(sum(self._frozen_sums.values())),
+            "optimizerSize": self._submitted["sizes"]["total"],
+            "data": self._submitted["data"],
+            "findings": json.dumps(self._submitted),
+            "summary": summary,
+            "pid": os.getpid(),
+            "initial": self._initial.fileno(),
+            **{"buckets": [0], "resident": True, "tracksUsage": True, "sumsLoss": False, "hasMetrics": False},
+            **{"optimizerName": None, "optimizerRate": None, "scheduler": None, "updated": [], "notes": [], "pipes": []},
+        }
+
+    def _move_output(self, folder: str) -> list[str]:
+        """Moves the files in `output_dir` to `output` in the job's folder, and returns their names relative to that."""
+        names = []
+        for parent, _, files in os.walk(self._output):
+            for file in sorted(files):
+                name = os.path.join("output", os.path.relpath(os.path.join(parent, file), self._output))
+                os.makedirs(os.path.dirname(os.path.join(folder, name)), exist_ok=True)
+                os.replace(os.path.join(parent, file), os.path.join(folder, name))
+                names.append(name)
+        return names
