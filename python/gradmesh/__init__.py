@@ -7,9 +7,10 @@ with gradmesh.start() as mesh:
     predictions = mesh.predict(run)
 """
 
+import importlib
+from typing import TYPE_CHECKING, Any
+
 from ._attach import attach
-from ._client import Client, connect, start
-from ._data import Data
 from ._errors import (
     AuthenticationError,
     GradmeshError,
@@ -22,7 +23,11 @@ from ._errors import (
     UnreachableError,
 )
 from ._export import export
-from ._results import JobStatus, Report, Run, read_metrics
+
+if TYPE_CHECKING:
+    from ._client import Client, connect, start
+    from ._data import Data
+    from ._results import JobStatus, Report, Run, read_metrics
 
 __all__ = [
     "AuthenticationError",
@@ -45,3 +50,20 @@ __all__ = [
     "read_metrics",
     "start",
 ]
+
+# These modules import pandas, which a node that only runs training scripts need not have.
+_LAZY = {
+    **dict.fromkeys(("Client", "connect", "start"), "._client"),
+    **dict.fromkeys(("JobStatus", "Report", "Run", "read_metrics"), "._results"),
+    "Data": "._data",
+}
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _LAZY:
+        raise AttributeError(f"module 'gradmesh' has no attribute '{name}'")
+    return getattr(importlib.import_module(_LAZY[name], __name__), name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *_LAZY})

@@ -36,5 +36,6 @@ export function withScriptLoop(spec: ResolvedSpec, { script }: OwnDataInfo): Res
   if (script === undefined) return spec
   if (script.epochs > MAX_EPOCHS) throw new InvalidParametersError(`job.epochs() takes at most ${MAX_EPOCHS}, not ${script.epochs}`)
   const { batch: _, ...rest } = spec
-  return { ...rest, epochs: script.epochs, globalBatch: script.batchSize }
+  const steps = script.maxSteps === null ? {} : { steps: Math.min(script.maxSteps, spec.steps ?? script.maxSteps) }
+  return { ...rest, ...steps, epochs: script.epochs, globalBatch: script.batchSize }
 }

@@ -67,7 +67,7 @@ class Attached:
         """The next step starts from empty gradients. A loss scaler skips the optimizer on purpose if they are not finite."""
         gradients = [] if self._has_stepped else [slot.tensor.grad for slot in self.slots if slot.tensor.grad is not None]
         if gradients and all(gradient.isfinite().all() for gradient in gradients):
-            raise UsageError("no optimizer used the gradients of a step; to accumulate them, raise the batch size and pass --accumulate")
+            raise UsageError("no optimizer used the gradients of a step; to accumulate them, raise the batch size and set micro_batch_size")
 
     def check_schedulers(self) -> None:
         """A scheduler that is not attached would start again on a trainer that joins."""

@@ -55,6 +55,8 @@ class Job:
         self._seed = seed
         self._position = Position()
         self._epochs: int | None = None
+        self._max_steps: int | None = None
+        self._micro_batch_size: int | None = None
         self._epoch: int | None = None
         self._samples: Samples | None = None
         self._is_stopped = False
@@ -71,35 +73,47 @@ class Job:
         os.makedirs(self._output, exist_ok=True)
         return self._output
 
-    def epochs(self, count: int) -> Iterator[int]:
-        """Yields the numbers of the epochs, from 0 or from the epoch in which this trainer joins."""
+    def epochs(self, count: int, max_steps: int | None = None) -> Iterator[int]:
+        """Yields the numbers of the epochs, from 0 or from the epoch in which this trainer joins. `max_steps` can end them earlier."""
         if self._epochs is not None:
             raise UsageError("job.epochs() is called twice; a job has one loop over its epochs")
-        if not isinstance(count, int) or count < 1:
-            raise UsageError(f"job.epochs() takes a whole number of at least 1, not {count!r}")
-        self._epochs = count
+        self._epochs = _positive("the number of epochs", count)
+        self._max_steps = None if max_steps is None else _positive("max_steps", max_steps)
         self._begin()
-        while self._position.epoch < count and not self._is_stopped:
+        while self._position.epoch < count and not self._is_over:
             self._epoch = epoch = self._position.epoch
             seed_generators(self._seed, "epoch", epoch)
             yield epoch
-            if self._position.epoch == epoch and not self._is_stopped:
-                raise UsageError(f"epoch {epoch + 1} ended before its last step; do not leave the loop over job.steps(), and use --steps")
+            if self._position.epoch == epoch and not self._is_over:
+                raise UsageError(f"epoch {epoch + 1} ended before its last step; to end earlier, pass max_steps to job.epochs()")
         self._epoch = None
         self._end()
 
-    def steps(self, loader: Any) -> Iterator[Step]:
-        """Yields the steps of an epoch. The loader's batch size is that of all trainers together."""
+    def steps(self, loader: Any, micro_batch_size: int | None = None) -> Iterator[Step]:
+        """Yields the steps of an epoch. The loader's batch size is that of all trainers together.
+
+        `micro_batch_size` limits the number of samples that a trainer computes at once.
+        """
+        self._micro_batch_size = None if micro_batch_size is None else _positive("micro_batch_size", micro_batch_size)
         if self._epoch != self._position.epoch:
             raise UsageError("call job.steps(loader) once in each round of a loop over job.epochs(n)")
         if self._samples is None or self._samples.loader is not loader:
             self._use(Samples(loader, self._seed))
-        while self._epoch == self._position.epoch and self._wait_for_step():
+        while self._epoch == self._position.epoch and not self._is_over and self._wait_for_step():
             step = Step(self, self._position.step)
             yield step
             if not step.is_complete:
                 raise UsageError("a step ended before its last micro-batch; loop over each step with 'for batch in step', to the end")
             self._attached.check_gradients_were_used()
+
+    @property
+    def _is_over(self) -> bool:
+        return self._is_stopped or (self._max_steps is not None and self.step >= self._max_steps)
+
+    def _parts(self, keys: list[Key]) -> list[list[Key]]:
+        """Divides batches into micro-batches."""
+        size = self._micro_batch_size or max(len(ids) for _, ids in keys)
+        return [[(epoch, ids[start : start + size]) for start in range(0, len(ids), size)] for epoch, ids in keys]
 
     def _run_step(self, step: Step) -> Iterator[Any]:
         assert self._samples is not None
@@ -114,9 +128,9 @@ class Job:
         # The code after the inner loop must draw the same numbers on all trainers.
         seed_generators(self._seed, "update", position.step, cuda=self._attached.is_on_gpu)
 
-    def _micro_batch(self, step: Step, samples: Samples, key: Key, upcoming: list[Key]) -> Iterator[Any]:
+    def _micro_batch(self, step: Step, samples: Samples, key: Key, later: list[list[Key]]) -> Iterator[Any]:
         """Yields one micro-batch, and leaves its weight and its mean loss in `step`."""
-        batch = samples.reader.get(key, upcoming)
+        batch = samples.reader.get(key, [part for parts in later for part in parts])
         tokens = labelled_tokens(batch, self._attached.is_causal)
         step.weight = len(key[1]) if tokens is None else tokens
         # Dropout depends only on the seed and the batch, so a resumed run repeats it.
@@ -148,15 +162,34 @@ class Job:
     def _exchange(self, step: Step, samples: Samples) -> Iterator[Any]:
         epoch, size = self._position.epoch, samples.batch_size
         starts = range(self._position.samples, samples.count, size)[:_BATCHES_AHEAD]
-        key, *upcoming = [(epoch, tuple(range(start, min(start + size, samples.count)))) for start in starts]
-        yield from self._micro_batch(step, samples, key, upcoming)
-        if step.weight == 0:
-            self._attached.clear_gradients()
+        parts, *later = self._parts([(epoch, tuple(range(start, min(start + size, samples.count)))) for start in starts])
+        sums: dict[int, torch.Tensor] = {}
+        loss_sum = total = 0.0
+        slots = self._attached.slots
+        for at, key in enumerate(parts):
+            yield from self._micro_batch(step, samples, key, [parts[at + 1 :], *later])
+            if step.weight > 0 and len(parts) == 1:
+                return
+            for index, slot in enumerate(slots):
+                gradient, slot.tensor.grad = slot.tensor.grad, None
+                if gradient is not None and step.weight > 0:
+                    sums[index] = gradient.to_dense().float() * step.weight + sums.get(index, 0)
+            if step.weight > 0:
+                loss_sum, total = loss_sum + step.loss * step.weight, total + step.weight
+        for index, gradient in sums.items():
+            slots[index].tensor.grad = torch.div(gradient, total, out=torch.empty_like(slots[index].tensor))
+        step.loss = loss_sum / total if total > 0 else math.nan
 
     def _end(self) -> None:
         """Returns when the code after the last epoch may run."""
         if self._samples is not None:
             self._samples.reader.stop()
+
+
+def _positive(name: str, value: int) -> int:
+    if not isinstance(value, int) or value < 1:
+        raise UsageError(f"{name} must be a whole number of at least 1, not {value!r}")
+    return value
 
 
 @contextlib.contextmanager

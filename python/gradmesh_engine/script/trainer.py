@@ -50,8 +50,9 @@ class TrainerJob(Job):
     def _begin(self) -> None:
         if self._is_check:
             return
-        if self._epochs != self._submitted["data"]["script"]["epochs"]:
-            raise IneligibleNodeError("the script has another number of epochs on this node than on the node that submitted the job")
+        submitted = self._submitted["data"]["script"]
+        if (self._epochs, self._max_steps) != (submitted["epochs"], submitted["maxSteps"]):
+            raise IneligibleNodeError("the script has other limits in job.epochs() on this node than on the node that submitted the job")
         self._requests.opened(lambda: self._describe([]))
         self._wait()
         self._has_begun = True
@@ -77,17 +78,21 @@ class TrainerJob(Job):
         requests, replica = self._requests, self._replica
         while (kind := self._wait()) == "step":
             request, started = requests.pending, time.perf_counter()
-            key, *upcoming = [(part["epoch"], tuple(part["ids"])) for part in (request["batch"], *request["batch"]["upcoming"])]
-            offset = key[1][0] - self._position.samples
-            assert key[0] == self._position.epoch and 0 <= offset < samples.batch_size, "the script is at the trainer's step"
+            batch = request["batch"]
+            parts, *later = self._parts([(part["epoch"], tuple(part["ids"])) for part in (batch, *batch["upcoming"])])
+            offset = batch["ids"][0] - self._position.samples
+            assert batch["epoch"] == self._position.epoch and 0 <= offset < samples.batch_size, "the script is at the trainer's step"
             if request["index"] == 0:
                 self.is_main = offset == 0
-            replica.begin_micro_batch(request["index"] == 0)
-            yield from self._micro_batch(step, samples, key, upcoming)
-            loss_sum = replica.end_micro_batch(step.loss, step.weight, len(key[1]))
+            loss_sum = weight = 0.0
+            for at, key in enumerate(parts):
+                replica.begin_micro_batch(request["index"] == at == 0)
+                yield from self._micro_batch(step, samples, key, [parts[at + 1 :], *later])
+                loss_sum += replica.end_micro_batch(step.loss, step.weight, len(key[1]))
+                weight += step.weight
             if request["index"] == request["pieces"] - 1:
                 replica.complete_gradients()
-            outcome = {"lossSum": encode_number(loss_sum), "denominator": step.weight, "correct": None, "rate": self._attached.rate()}
+            outcome = {"lossSum": encode_number(loss_sum), "denominator": weight, "correct": None, "rate": self._attached.rate()}
             requests.reply({**outcome, "computeMs": 1000 * (time.perf_counter() - started)})
         if kind == "export":
             # The job ends at a step that this script has already entered, and it must not run the code after that step.
@@ -171,7 +176,7 @@ class TrainerJob(Job):
         """Describes the script to the node that submits the job, which then ends this process."""
         attached = self._attached
         attached.check_schedulers()
-        script = {"epochs": self._epochs, "batchSize": samples.batch_size}
+        script = {"epochs": self._epochs, "batchSize": samples.batch_size, "maxSteps": self._max_steps}
         data = {"count": samples.count, "testCount": 0, "digest": samples.digest(), "hasSampler": True, "script": script}
         unit = "samples" if labelled_tokens(samples.first_batch(), attached.is_causal) is None else "labelled tokens"
         summary = [

@@ -2,9 +2,9 @@
 
 import argparse
 import os
-import time
 
 import torch
+from pace import pace
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
@@ -14,7 +14,7 @@ import gradmesh
 parser = argparse.ArgumentParser()
 parser.add_argument("--epochs", type=int, default=3)
 parser.add_argument("--workers", type=int, default=0)
-parser.add_argument("--slow-while", help="a file that slows the steps down for as long as it exists")
+parser.add_argument("--slow-while")
 args = parser.parse_args()
 
 torch.manual_seed(0)
@@ -35,8 +35,7 @@ for epoch in job.epochs(args.epochs):
     for step in job.steps(loader):
         for x, y in step:
             nn.functional.cross_entropy(model["body"](x).flatten(0, 1), y.flatten()).backward()
-            if args.slow_while and os.path.exists(args.slow_while):
-                time.sleep(0.1)
+            pace(args.slow_while)
         nn.utils.clip_grad_norm_(model.parameters(), 0.5)
         optimizer.step()
         optimizer.zero_grad()

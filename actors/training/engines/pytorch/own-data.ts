@@ -30,7 +30,7 @@ export interface OwnDataInfo {
   /** Whether the file's sampler chooses the order. A training sample's id is then its position in the epoch. */
   hasSampler?: boolean
   /** What a script has passed to `job.epochs`, and the batch size of its loader. */
-  script?: { epochs: number; batchSize: number }
+  script?: { epochs: number; maxSteps: number | null; batchSize: number }
   inputs: TensorSpec[]
   labels: TensorSpec | null
   classes: number

@@ -1,0 +1,69 @@
+import { readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { join } from 'node:path'
+import t from 'tap'
+import { Cluster, until, Watch } from '../processes/cluster.ts'
+import { distance, mesh, runAlone, script } from './attach/helpers.ts'
+import { findPython } from './programs.ts'
+
+const { path: python, skip } = findPython('torch')
+
+t.test('a script with its own loop', { skip }, async t => {
+  const cluster = await Cluster.create(t, { fullSpeed: true })
+  const at = (name: string) => join(cluster.folder, name)
+  const first = await cluster.join('a', ['--python', python])
+  await cluster.join('b', ['--python', python])
+  await cluster.members(2)
+  const train = (...args: string[]) => mesh(cluster, ['train', '--node', at('a'), ...args])
+  const plain = script('plain.py')
+  const alone = await runAlone(python, at('alone'), [plain])
+
+  await t.test('it stops within an epoch, resumes with micro-batches, and ends as it does under plain Python', async t => {
+    t.match(await train(plain, '--steps', '17', '--out', at('resumed'), '--', '--workers', '1'), { code: 0 })
+    const { code, output } = await train('--resume', at('resumed'), '--steps', '1000', '--accumulate', '2')
+    t.equal(code, 0, output)
+    t.equal(output.match(/epoch 2 ended at step 39/g)?.length, 1, 'one trainer is the main one')
+    t.ok(distance(at('resumed'), alone) < 1e-5)
+  })
+
+  await t.test('two optimizers, batch normalization and bfloat16 parameters work, and a step without labels is taken', async t => {
+    const reference = await runAlone(python, at('two-alone'), [script('two_models.py')])
+    const { code, output } = await train(script('two_models.py'), '--out', at('two'))
+    t.equal(code, 0, output)
+    t.ok(distance(at('two'), reference) < 1e-5)
+  })
+
+  await t.test('a mistake ends the job with its cause', async t => {
+    const source = readFileSync(plain, 'utf8').replace('from pace import pace', 'pace = id')
+    const mistakes: [string, string, number, RegExp][] = [
+      ['job = gradmesh', 'raise SystemExit\njob = gradmesh', 2, /ended without calling gradmesh\.attach/],
+      ['job = gradmesh', 'torch.distributed.init_process_group()\njob = gradmesh', 2, /calls init_process_group/],
+      ['optimizer, scheduler, average)', 'optimizer, average)', 2, /MultiStepLR is not attached/],
+      ['    scheduler.step()', '    1 / 0', 1, /ZeroDivisionError: division by zero \(wrong\.py:\d+/],
+      ['    scheduler.step()', '    break', 1, /ended after 13 steps, before its last epoch/],
+      ['pace(args.slow_while)', 'optimizer.step()', 1, /optimizer\.step\(\) ran inside the loop/]
+    ]
+    for (const [i, [right, wrong, code, output]] of mistakes.entries()) {
+      writeFileSync(at('wrong.py'), source.replace(right, wrong))
+      t.match(await train(at('wrong.py'), '--out', at(`wrong-${i}`)), { code, output }, wrong)
+    }
+    t.match(await train(plain, '--epochs', '2'), { code: 2, output: /--epochs does not apply to a script/ })
+    t.match(await train(plain, '--strategy', 'downpour'), { code: 2, output: /cannot use --strategy downpour/ })
+  })
+
+  await t.test('a join rolls DiLoCo back to its last round, which restarts the scripts', async t => {
+    writeFileSync(at('slow'), '')
+    const flags = ['--json', '--detach', '--log-every', '1', '--strategy', 'diloco', '--strategy-option', 'h=1000']
+    const { output } = await train(plain, ...flags, '--', '--epochs', '12', '--slow-while', at('slow'))
+    const watch = new Watch(first.client, /"job":"(\w+)"/.exec(output)![1]!)
+    await until('local steps', () => watch.step() > 1, 120_000)
+    await cluster.join('c', ['--python', python])
+    await until('a restart', () => watch.events.some(e => e.type === 'log' && /^restarting the script/.test(e.message)), 120_000)
+    rmSync(at('slow'))
+    await watch.over
+    t.match(
+      watch.events.findLast(e => e.type === 'state'),
+      { state: 'done' }
+    )
+    t.same([...watch.epochs().values()], Array(12).fill({ committed: 97, duplicated: 0 }))
+  })
+})

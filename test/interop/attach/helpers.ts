@@ -1,0 +1,28 @@
+import { execFile } from 'node:child_process'
+import { mkdirSync, readFileSync } from 'node:fs'
+import { join } from 'node:path'
+import { fileURLToPath } from 'node:url'
+import { promisify } from 'node:util'
+import { type Cluster, ended } from '../../processes/cluster.ts'
+
+export const script = (name: string) => fileURLToPath(new URL(name, import.meta.url))
+
+export async function mesh(cluster: Cluster, args: string[]) {
+  const { child, output } = cluster.command(args)
+  await ended(child)
+  return { code: child.exitCode, output: output() }
+}
+
+/** Runs a script under plain Python, with `folder` as its working directory. */
+export async function runAlone(python: string, folder: string, args: string[]): Promise<string> {
+  mkdirSync(folder, { recursive: true })
+  const env = { ...process.env, PYTHONPATH: script('../../../python'), PYTHONDONTWRITEBYTECODE: '1', OMP_NUM_THREADS: '1' }
+  await promisify(execFile)(python, args, { cwd: folder, env })
+  return folder
+}
+
+/** Returns the largest difference between the numbers that two runs of a script have written. */
+export function distance(first: string, second: string): number {
+  const [a, b] = [first, second].map((folder): number[] => JSON.parse(readFileSync(join(folder, 'output/values.json'), 'utf8')))
+  return a!.length === b!.length ? Math.max(...a!.map((value, i) => Math.abs(value - b![i]!))) : Number.POSITIVE_INFINITY
+}
