@@ -64,6 +64,9 @@ export async function findPytorchRun(path: string, options: { weights?: string |
     .catch(() => undefined)
   const spec: JobSpec | undefined = config?.spec
   if (spec?.engine !== PYTORCH_ENGINE) return undefined
+  if (spec.scriptArgs !== undefined) {
+    throw new InvalidParametersError(`${path} was trained by a script, which alone can run its model; load ${RESULT_FILE} in Python`)
+  }
   if (options.weights !== undefined) throw new InvalidParametersError(`${path} has weights of its own; remove --weights`)
   const [code, weights, described] = [join('model', codeFileName(spec.model)), RESULT_FILE, DESCRIPTION_FILE].map(name => {
     if (existsSync(join(folder, name))) return join(folder, name)

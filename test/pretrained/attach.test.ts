@@ -10,25 +10,29 @@ const missing = !process.env.GRADMESH_SPAM_ASSASSIN && 'set GRADMESH_SPAM_ASSASS
 const timeout = 600_000
 t.setTimeout(timeout)
 
-t.test('distilgpt2 is fine-tuned with LoRA on three nodes through a kill, and PEFT loads it', { skip: skip || missing, timeout }, async t => {
-  const cluster = await Cluster.create(t, { fullSpeed: true })
-  const first = await cluster.join('first', ['--python', python])
-  await Promise.all(['second', 'third'].map(name => cluster.join(name, ['--python', python])))
-  await cluster.members(3)
-  const out = join(cluster.folder, 'run')
-  const script = new URL('lora.py', import.meta.url)
-  const flags = ['--node', join(cluster.folder, 'second'), '--trainers', '3', '--log-every', '1', '--out', out, '--json']
-  const train = cluster.command(['train', script.pathname, ...flags])
-  const events = (type: string) => jsonLines(train.output()).filter(event => event.type === type)
-  await until('step 3', () => train.child.exitCode !== null || events('metrics').some(event => event.step >= 3), timeout)
-  await first.kill()
-  await ended(train.child)
-  t.equal(train.child.exitCode, 0, { diagnostic: train.child.exitCode !== 0, output: train.output() })
-  t.same([events('generation')[0].members.length, events('generation').at(-1).members.length], [3, 2])
-  t.match(events('epoch').at(-1), { committed: 96, duplicated: 0 })
-  t.ok(existsSync(join(out, 'output/tokenizer.json')))
+t.test(
+  'distilgpt2 is fine-tuned with LoRA on three nodes through a kill, and PEFT loads it',
+  { skip: skip || missing, timeout },
+  async t => {
+    const cluster = await Cluster.create(t, { fullSpeed: true })
+    const first = await cluster.join('first', ['--python', python])
+    await Promise.all(['second', 'third'].map(name => cluster.join(name, ['--python', python])))
+    await cluster.members(3)
+    const out = join(cluster.folder, 'run')
+    const script = new URL('lora.py', import.meta.url)
+    const flags = ['--node', join(cluster.folder, 'second'), '--trainers', '3', '--log-every', '1', '--out', out, '--json']
+    const train = cluster.command(['train', script.pathname, ...flags])
+    const events = (type: string) => jsonLines(train.output()).filter(event => event.type === type)
+    await until('step 3', () => train.child.exitCode !== null || events('metrics').some(event => event.step >= 3), timeout)
+    await first.kill()
+    await ended(train.child)
+    t.equal(train.child.exitCode, 0, { diagnostic: train.child.exitCode !== 0, output: train.output() })
+    t.same([events('generation')[0].members.length, events('generation').at(-1).members.length], [3, 2])
+    t.match(events('epoch').at(-1), { committed: 96, duplicated: 0 })
+    t.ok(existsSync(join(out, 'output/tokenizer.json')))
 
-  process.env.PYTHONPATH = new URL('../../python', import.meta.url).pathname
-  const { before, after } = JSON.parse(await runPython(python, script, [join(out, 'output')]))
-  t.ok(after < 0.8 * before, `the loss on other mail fell from ${before} to ${after}`)
-})
+    process.env.PYTHONPATH = new URL('../../python', import.meta.url).pathname
+    const { before, after } = JSON.parse(await runPython(python, script, [join(out, 'output')]))
+    t.ok(after < 0.8 * before, `the loss on other mail fell from ${before} to ${after}`)
+  }
+)

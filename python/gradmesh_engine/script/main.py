@@ -23,6 +23,8 @@ _job: TrainerJob | None = None
 
 def attach(objects: Sequence[Any]) -> Job:
     global _job
+    if "gradmesh_engine.session" in sys.modules and _requests is None:
+        raise UsageError("a file that calls gradmesh.attach() is a script; pass it as mesh train SCRIPT.py, without --model")
     if _requests is None:
         return Job(Attached(objects))
     if _job is not None:
