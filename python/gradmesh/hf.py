@@ -18,7 +18,7 @@ else:
     _Base = object
 
 
-class TrainerMixin(_Base):  # type: ignore[misc]
+class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
     """Adapts a subclass of `transformers.Trainer`, as in `class Trainer(TrainerMixin, trl.SFTTrainer): pass`.
 
     The global batch has `per_device_train_batch_size * gradient_accumulation_steps` samples, as in a single process.
