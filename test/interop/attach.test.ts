@@ -60,10 +60,8 @@ t.test('a script with its own loop', { skip }, async t => {
     await until('a restart', () => watch.events.some(e => e.type === 'log' && /^restarting the script/.test(e.message)), 120_000)
     rmSync(at('slow'))
     await watch.over
-    t.match(
-      watch.events.findLast(e => e.type === 'state'),
-      { state: 'done' }
-    )
+    const ending = watch.events.findLast(e => e.type === 'state')
+    t.equal(ending?.state, 'done', ending?.message)
     t.same([...watch.epochs().values()], Array(12).fill({ committed: 97, duplicated: 0 }))
   })
 })

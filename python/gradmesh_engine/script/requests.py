@@ -3,6 +3,7 @@
 import json
 import os
 import sys
+import tempfile
 from collections.abc import Callable
 from typing import NoReturn
 
@@ -49,8 +50,10 @@ class Requests:
     def restart_script(self) -> NoReturn:
         """Replaces this process with one that runs the script from the top, loads the arenas and answers the pending request."""
         received = [self.settings, self._start, {**self.pending, "stale": ["parameters", "optimizer"]}]
-        descriptor = os.memfd_create("requests", 0)
-        os.write(descriptor, json.dumps(received).encode())
+        with tempfile.TemporaryFile("w", dir=os.path.dirname(self.settings["source"])) as file:
+            json.dump(received, file)
+            descriptor = os.dup(file.fileno())
+        os.set_inheritable(descriptor, True)
         sys.stdout.flush()
         self._channel.keep_across_exec()
         os.chdir(self.settings["cwd"])
