@@ -23,13 +23,19 @@ export class DeviceSync {
   readonly #canKeepGradients: boolean
   readonly #half: boolean
   readonly #watchdog: Watchdog | undefined
+  readonly #activity: string
   /** The arenas that are out of date on the host, each with the download that will end that, if one has been requested. */
   readonly #stale = new Map<ResidentArena, { download?: Promise<void> }>()
   /** The work that the engine has not finished. After a failure it stays here, so that every later wait fails too. */
   #pending: Promise<unknown> | undefined
 
-  constructor({ resident, accumulates }: Pick<Engine, 'resident' | 'accumulates'>, spec: ResolvedSpec, watchdog?: Watchdog) {
+  constructor(
+    { resident, accumulates, ownsLoop }: Pick<Engine, 'resident' | 'accumulates' | 'ownsLoop'>,
+    spec: ResolvedSpec,
+    watchdog?: Watchdog
+  ) {
     this.#watchdog = watchdog
+    this.#activity = ownsLoop ? "running the script's code between two steps" : 'waiting for its device'
     this.#resident = resident
     this.#canKeepGradients = resident !== undefined && (accumulates === true || spec.accumulate === 1)
     // With other strategies, the codec applies to something else than the gradients.
@@ -116,7 +122,7 @@ export class DeviceSync {
 
   /** Adds work to what is pending, and returns a promise for all of it. */
   #track(work: Promise<void>): Promise<void> {
-    const watched = this.#watchdog?.watch('waiting for its device', work) ?? work
+    const watched = this.#watchdog?.watch(this.#activity, work) ?? work
     const all: Promise<void> = Promise.all([this.#pending, watched]).then(() => {
       if (this.#pending === all) this.#pending = undefined
     })
