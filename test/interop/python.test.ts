@@ -36,7 +36,7 @@ t.before(async () => {
   // pip builds inside the source folder, so it gets a copy, laid out as in the npm package.
   const source = join(folder, 'package', 'python')
   mkdirSync(source, { recursive: true })
-  for (const name of ['pyproject.toml', 'README.md', 'gradmesh'])
+  for (const name of ['pyproject.toml', 'README.md', 'gradmesh', 'gradmesh_engine'])
     cpSync(join(root, 'python', name), join(source, name), { recursive: true })
   symlinkSync(join(root, 'cli'), join(folder, 'package', 'cli'))
   const offline = ['--no-index', '--no-build-isolation', '--no-deps', '--disable-pip-version-check']
