@@ -331,7 +331,7 @@ t.test('a wrong flag or value is one line and exit 2, before anything is started
     [['--resume', 'taken', '--out', 'other'], /omit --out/],
     [[...flags, '--node', 'nobody'], /no node called 'nobody'/],
     [[...flags, '--frobnicate'], /unknown option '--frobnicate'/],
-    [[...flags, 'stray'], /too many arguments/]
+    [[...flags, 'stray'], /unexpected argument 'stray'/]
   ]
   for (const [args, message] of cases) {
     const w = world(t)
