@@ -10,7 +10,7 @@ with gradmesh.start() as mesh:
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from ._attach import attach
+from ._attach import attach, build
 from ._errors import (
     AuthenticationError,
     GradmeshError,
@@ -45,6 +45,7 @@ __all__ = [
     "TooLargeError",
     "UnreachableError",
     "attach",
+    "build",
     "connect",
     "export",
     "read_metrics",

@@ -4,7 +4,8 @@ import json
 import mmap
 import os
 import struct
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, TypeVar
 
 import torch
 from torch import nn
@@ -31,6 +32,20 @@ _TYPES = {
     "F8_E5M2": torch.float8_e5m2,
 }
 _TYPE_NAMES = {dtype: name for name, dtype in _TYPES.items()}
+# The safetensors library has the same limit.
+_MAX_HEADER_BYTES = 100_000_000
+
+
+@dataclass
+class StoredTensor:
+    dtype: torch.dtype
+    shape: torch.Size
+    # The tensor's range in its file, in bytes.
+    position: int
+    size: int
+
+
+_Stored = TypeVar("_Stored", torch.Tensor, StoredTensor)
 
 
 def check_storable(model: nn.Module) -> None:
@@ -78,10 +93,17 @@ def save_weights(model: nn.Module, path: str, metadata: dict[str, str]) -> None:
 
 def load_weights(model: nn.Module, path: str, label: str, strict: bool) -> list[str]:
     """Loads tensors by name, and returns notes on those that have no counterpart. `label` names the file in messages."""
+    given, notes = match_weights(model, _read(path, label), label, strict)
+    model.load_state_dict(given, strict=False)
+    return notes
+
+
+def match_weights(model: nn.Module, stored: dict[str, _Stored], label: str, strict: bool) -> tuple[dict[str, _Stored], list[str]]:
+    """Returns the tensors of a file by the module's names for them, and notes on those that have no counterpart."""
     own = model.state_dict(keep_vars=True)
     # torch.compile adds a part to the names, which should not keep weights from loading with or without it.
     own_names = {uncompiled(name): name for name in own}
-    given = {own_names.get(uncompiled(name), name): tensor for name, tensor in _read(path, label).items()}
+    given = {own_names.get(uncompiled(name), name): tensor for name, tensor in stored.items()}
     for name in given.keys() & own.keys():
         if given[name].shape != own[name].shape and not name.endswith("_extra_state"):
             raise UsageError(
@@ -96,9 +118,8 @@ def load_weights(model: nn.Module, path: str, label: str, strict: bool) -> list[
             f"{label} does not fit the module: it lacks {examples(missing) or 'nothing'}, and the module has no place for "
             f"{examples(unused) or 'nothing'}; give the weights of this module"
         )
-    model.load_state_dict(given, strict=False)
     notes = [f"{len(missing)} of the module's tensors are not in {label} and keep their initial values: {examples(missing)}"]
-    return notes * bool(missing) + [f"{len(unused)} of the tensors in {label} are not used: {examples(unused)}"] * bool(unused)
+    return given, notes * bool(missing) + [f"{len(unused)} of the tensors in {label} are not used: {examples(unused)}"] * bool(unused)
 
 
 def read_metadata(path: str) -> dict[str, str]:
@@ -112,20 +133,35 @@ def uncompiled(name: str) -> str:
     return name.replace("_orig_mod.", "")
 
 
-def _read(path: str, label: str) -> dict[str, torch.Tensor]:
+def stored_tensors(path: str, label: str) -> dict[str, StoredTensor]:
+    """Reads and checks the header of a safetensors file."""
     try:
         with open(path, "rb") as file:
-            memory = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
-        start = 8 + struct.unpack_from("<Q", memory)[0]
+            size, length = os.fstat(file.fileno()).st_size, struct.unpack("<Q", file.read(8))[0]
+            if length > _MAX_HEADER_BYTES:
+                raise ValueError
+            header = json.loads(file.read(length))
         tensors = {}
-        for name, entry in json.loads(memory[8:start]).items():
+        for name, entry in header.items():
             if name == "__metadata__":
                 continue
-            dtype = _TYPES[entry["dtype"]]
             begin, end = entry["data_offsets"]
-            count = (end - begin) // dtype.itemsize
-            flat = torch.frombuffer(memory, dtype=dtype, count=count, offset=start + begin) if count > 0 else torch.empty(0, dtype=dtype)
-            tensors[name] = flat.view(entry["shape"])
+            tensors[name] = tensor = StoredTensor(_TYPES[entry["dtype"]], torch.Size(entry["shape"]), 8 + length + begin, end - begin)
+            if not 0 <= begin <= end <= size - 8 - length or tensor.size != tensor.shape.numel() * tensor.dtype.itemsize:
+                raise ValueError
         return tensors
     except (ValueError, KeyError, TypeError, AttributeError, RuntimeError, struct.error):
         raise UsageError(f"{label} is not a complete safetensors file; write it with safetensors.torch.save_model") from None
+
+
+def _read(path: str, label: str) -> dict[str, torch.Tensor]:
+    stored = stored_tensors(path, label)
+    with open(path, "rb") as file:
+        memory = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+
+    def view(tensor: StoredTensor) -> torch.Tensor:
+        if tensor.size == 0:
+            return torch.empty(tensor.shape, dtype=tensor.dtype)
+        return torch.frombuffer(memory, dtype=tensor.dtype, count=tensor.shape.numel(), offset=tensor.position).view(tensor.shape)
+
+    return {name: view(tensor) for name, tensor in stored.items()}

@@ -1,0 +1,1 @@
+"""Modules that are split into parts, each of which a trainer holds."""
