@@ -32,7 +32,7 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
   if (data === undefined) throw new InvalidParametersError('--data is missing; for example --data digits')
   const spec = withoutImplied(jobOptions, {
     ...defaults,
-    ...inherited(earlier),
+    ...inherited(flags, earlier),
     ...valuesFor(jobOptions, 'spec', flags),
     model,
     data: dataUri(data, flags, cwd),
@@ -82,7 +82,10 @@ function checkScriptFlags(flags: JobFlags): void {
 }
 
 /** Returns the fields that a job takes over from the run that it resumes. */
-function inherited({ resume: _, ...earlier }: Partial<JobSpec> = {}): Partial<JobSpec> {
+function inherited(flags: JobFlags, { resume: _, ...earlier }: Partial<JobSpec> = {}): Partial<JobSpec> {
   const reset = optionsFor(jobOptions, 'spec').flatMap(({ key, onResume }) => (onResume === 'reset' ? key : []))
+  // Either flag replaces the whole split. The cuts still fit if the number of stages stays.
+  if ((flags.shard ?? flags.pipeline) !== undefined)
+    reset.push('shard', 'pipeline', ...(flags.pipeline === earlier.pipeline ? [] : ['cuts']))
   return Object.fromEntries(Object.entries(earlier).filter(([key]) => !reset.includes(key)))
 }

@@ -33,6 +33,8 @@ const ORDER = [
   'model/reference.ts',
   'job/options',
   'job/spec.ts',
+  'engines/parts.ts',
+  'job/split.ts',
   'service-types.ts',
 
   // Models, and the jobs that train them.

@@ -4,6 +4,7 @@ import type { ModelContext, ModelFile, OpenedModel } from '../model/source.ts'
 import type { Optimizer, SchedulePosition } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import type { DeviceExchange } from './device-exchange.ts'
+import type { Part, ReplicaEngine } from './parts.ts'
 
 /** A batch of named tensors. An engine may transfer their buffers to another thread, so a batch is used only once. */
 export interface Batch extends DataBatch {
@@ -78,6 +79,8 @@ export interface ResidentUpdate extends Pick<StepOptions, 'isMain'> {
   gradients: 'device' | 'host'
   /** Whether the arena holds a sum of 16-bit values, so that it may be copied to the device in 16 bits. */
   half: boolean
+  /** For a {@link Part}: the norm of the whole model's gradients before the division, which clipping must use in place of its own. */
+  gradientNorm?: number | undefined
   /** The job's position before this step. */
   progress?: SchedulePosition | undefined
   /** For an engine that {@link Engine.ownsLoop}: lets the code between two steps sum values like {@link StepOptions.allreduce}. */
@@ -87,8 +90,20 @@ export interface ResidentUpdate extends Pick<StepOptions, 'isMain'> {
 /** The places of named tensors in a flat array. Offsets and sizes count floats. The multipliers scale the learning rate and weight decay. */
 export interface TensorLayout {
   total: number
-  /** A statistic that is `optional` starts from its initial values if a checkpoint lacks it. */
-  parameters: { name: string; shape: number[]; offset: number; size: number; lrMult: number; decayMult: number; optional?: boolean }[]
+  parameters: {
+    name: string
+    shape: number[]
+    offset: number
+    size: number
+    lrMult: number
+    decayMult: number
+    /** Whether this statistic starts from its initial values if a checkpoint lacks it. */
+    optional?: boolean
+    /** For a {@link Part} that holds only some rows of the tensor called `name`: the whole tensor's shape, and the first of those rows. */
+    whole?: { shape: number[]; row: number }
+    /** For a {@link Part}: whether another part holds the same values, so that these are neither counted in a norm nor saved. */
+    copy?: boolean
+  }[]
 }
 
 /** The host memory that a trainer shares with its engine. */
@@ -139,6 +154,8 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
   baseRate?(position: SchedulePosition): number | undefined
   /** Keeps the parameters and the optimizer state on a device. A `volatile` engine may have it only with `localUpdates`. */
   readonly resident?: ResidentState
+  /** An engine that was opened for a {@link EngineContext.part} must have this. */
+  readonly replica?: ReplicaEngine
   /** Sums gradients with the other trainers of the node on their devices. It is used only if the engine is `resident` and `accumulates`. */
   readonly deviceExchange?: DeviceExchange
   /**
@@ -175,7 +192,7 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
 /** The job, the data and the device that an engine is opened for. */
 export interface EngineContext {
   data: ModelContext['data'] & Pick<DatasetInfo, 'inputs' | 'labels'>
-  spec: ModelContext['spec'] & Pick<JobSpec, 'optimizer'> & { seed: number | string }
+  spec: ModelContext['spec'] & Pick<JobSpec, 'optimizer' | 'shard' | 'pipeline' | 'cuts' | 'recompute'> & { seed: number | string }
   /** The folder with the files that {@link EngineDefinition.collect} returned. */
   folder: string
   /**
@@ -185,6 +202,8 @@ export interface EngineContext {
   mode: 'train' | 'check' | 'simulate'
   /** With `check`: the samples of a step over all trainers, and the size and first samples of the training split if they are known. */
   plan?: { stepSamples: number; count?: number; batch?: Batch }
+  /** With `train`: the part of the model to hold, if the job splits it. Opening the engine must not wait for the other parts. */
+  part?: Part | undefined
   /** The kind of device: `cpu`, `cuda` or `webgpu`. */
   provider: string
   /** The number of threads that a computation may use. */

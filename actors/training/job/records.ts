@@ -9,6 +9,7 @@ import { environmentShape } from '../../projects/options.ts'
 import { PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import { parseModelReference } from '../model/reference.ts'
 import { parseOptimizer, parseSchedule } from '../optimizers/index.ts'
+import { checkSplit } from './check-split.ts'
 import { jobOptions } from './options/index.ts'
 import { checkScript } from './script.ts'
 import { EXPLICIT_FIELDS, type JobSpec, type ResolvedSpec, resolveSpec } from './spec.ts'
@@ -61,6 +62,7 @@ export function checkSpec(input: unknown): ResolvedSpec {
     throw new InvalidParametersError('--env and --requirements apply only to Python code, which this job does not have; remove them')
   }
   checkScript(spec)
+  checkSplit(spec)
   // The readers of the data apply the label to ignore.
   return spec.ignoreLabel === undefined ? spec : { ...spec, data: withOptions(spec.data, [['ignore-label', String(spec.ignoreLabel)]]) }
 }

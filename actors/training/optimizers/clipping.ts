@@ -16,7 +16,7 @@ export function clipped<T extends Floats<T>>(
   return {
     ...optimizer,
     apply(update) {
-      const norm = Math.sqrt(kernels.sumSquares(update.gradients.subarray(0, layout.total))) * update.scale
+      const norm = (update.gradientNorm ?? Math.sqrt(kernels.sumSquares(update.gradients.subarray(0, layout.total)))) * update.scale
       optimizer.apply(norm > limit ? { ...update, scale: update.scale * (limit / norm) } : update)
     }
   }

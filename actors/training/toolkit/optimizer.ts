@@ -33,6 +33,8 @@ export interface Update<T = Float32Array> {
   scale: number
   /** One entry for each of the layout's parameters. It is absent if every update so far has used them all. */
   usage?: readonly ParameterUsage[] | undefined
+  /** If `gradients` belong to one part of a model: the norm of the gradients of all parts, before `scale`, for clipping. */
+  gradientNorm?: number | undefined
   /** The job's position before this step, for an optimizer with a schedule of its own. */
   progress?: SchedulePosition | undefined
 }

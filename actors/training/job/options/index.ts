@@ -4,6 +4,7 @@
  */
 import { queueOptions } from '../../../jobs/options.ts'
 import { dataOptions } from './data.ts'
+import { largeModelOptions } from './large-models.ts'
 import { fineTuningOptions, modelOptions } from './model.ts'
 import { computeOptions, lengthOptions, progressOptions, strategyOptions } from './training.ts'
 import { optimizerOptions, scheduleOptions } from './update.ts'
@@ -20,6 +21,7 @@ export const jobOptions = {
   ...fineTuningOptions,
   ...strategyOptions,
   ...computeOptions,
+  ...largeModelOptions,
   ...progressOptions,
   ...queueOptions
 }

@@ -25,7 +25,7 @@ export const lengthOptions = group('Length and batches', {
     defaultHelp: `${DEFAULT_BATCH}`,
     to: 'spec',
     common: true,
-    help: 'batch size per trainer; with --balance, the most samples that a trainer computes at once'
+    help: 'batch size per trainer, or per replica of a split model; with --balance, the most samples that a trainer computes at once'
   },
   globalBatch: {
     type: integer(1, 100_000_000),

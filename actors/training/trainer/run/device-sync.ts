@@ -78,7 +78,7 @@ export class DeviceSync {
   }
 
   /** Starts an optimizer step on the device. The `gradients` arena must not change until {@link idle} has resolved. */
-  update(rate: number, denominator: number, progress?: SchedulePosition): void {
+  update(rate: number, denominator: number, progress?: SchedulePosition, gradientNorm?: number): void {
     invariant(this.#resident !== undefined, 'only a resident engine updates its own parameters')
     this.#isBlank = false
     for (const arena of RESIDENT_ARENAS) this.#stale.set(arena, {})
@@ -90,7 +90,7 @@ export class DeviceSync {
       allreduce: (values: Float32Array | Float64Array) => this.#watchdog?.exempt(sums.allreduce(values)) ?? sums.allreduce(values)
     }
     const update = { rate, denominator, gradients, ...options, ...(progress && { progress }), ...(ranks && { ranks }) } as const
-    this.#track(this.#resident.update(update).then(sums?.finish))
+    this.#track(this.#resident.update(gradientNorm === undefined ? update : { ...update, gradientNorm }).then(sums?.finish))
   }
 
   /** Resolves when the engine has finished all updates and copies, and rejects if one has failed. */

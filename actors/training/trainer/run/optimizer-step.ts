@@ -41,15 +41,24 @@ export class OptimizerStep {
    * Applies gradients, divided by the denominator in their step statistics.
    *
    * @param scale - multiplies the learning rate; with 0 the weights do not change, but the running statistics are still updated
+   * @param gradientNorm - the norm of the whole model's gradients, if these belong to one part of it
    */
-  apply({ parameters, gradients, optimizer: state }: EngineArenas, step: number, scale: number, epoch = 0): void {
+  apply({ parameters, gradients, optimizer: state }: EngineArenas, step: number, scale: number, epoch = 0, gradientNorm?: number): void {
     const denominator = gradients[parameters.length + 1]!
     if (denominator === 0) return
     const usageStart = parameters.length - usageSize(this.#engine)
     if (scale !== 0) {
       const usage = this.#usage(parameters, gradients)
       const factors = { rate: this.rate(step, epoch) * scale, scale: this.#engine.sumsLoss ? 1 : 1 / denominator }
-      this.optimizer.apply({ parameters, gradients, state, ...factors, usage, progress: { step, epoch } })
+      this.optimizer.apply({
+        parameters,
+        gradients,
+        state,
+        ...factors,
+        usage,
+        progress: { step, epoch },
+        ...(gradientNorm !== undefined && { gradientNorm })
+      })
       for (const [i, { unused }] of usage?.entries() ?? []) if (unused) parameters[usageStart + i]!++
     }
     for (let i = this.#engine.layout.total; i < usageStart; i++) parameters[i]! += gradients[i]! / denominator

@@ -8,6 +8,7 @@ import { startOf } from '../../../runtime/index.ts'
 import { accumulate } from '../../engines/accumulate.ts'
 import { createArenas, initializeParameters, stateHash, TAIL, type TrainerArenas, tensorsOf } from '../../engines/arenas.ts'
 import type { Batch, Engine, EngineArenas, EngineContext, Outcome, StepOptions } from '../../engines/engine.ts'
+import type { Part } from '../../engines/parts.ts'
 import { isOwnData, PYTORCH_ENGINE } from '../../engines/pytorch/names.ts'
 import { OwnDataLoader } from '../../engines/pytorch/own-data.ts'
 import { readOwnDataInfo } from '../../engines/pytorch/signature.ts'
@@ -33,6 +34,8 @@ export interface RunInit extends DataFolders {
   /** The trainer's node and device, as `NODE/DEVICE`. */
   slot?: string
   threads: number
+  /** The part of the model that the trainer holds, if the job splits it. */
+  part?: Part | undefined
   /** The URLs of the modules that define this node's additional engines. */
   engines?: string[]
   python?: EngineContext['python']
@@ -61,6 +64,8 @@ export class TrainingRun {
   readonly dataset: Dataset
   readonly batches: BatchReader
   readonly engine: Engine
+  /** It is set if the engine and the arenas hold only a part of the model. */
+  readonly part: Part | undefined
   readonly step: OptimizerStep
   readonly device: DeviceSync
   /** With an engine that keeps its state on a device, await `device.toHost()` before you access the parameters or the optimizer state. */
@@ -87,10 +92,11 @@ export class TrainingRun {
   /** Computations are serialized, because one that an ended generation started still writes to the same arena. */
   readonly #inTurn = pLimit(1)
 
-  private constructor({ job, folder, provider, slot }: RunInit, loader: Loader, engine: Engine) {
+  private constructor({ job, folder, provider, slot, part }: RunInit, loader: Loader, engine: Engine) {
     const { spec } = job
     this.job = job
     this.folder = folder
+    this.part = part
     this.best = BestModel.of(job)
     this.dataset = loader.dataset
     this.watchdog = new Watchdog(systemClock, spec.stepTimeout)
@@ -161,11 +167,11 @@ export class TrainingRun {
     const engine = await definition.open({
       ...{ spec, data: loader.dataset, folder: join(init.folder, 'model'), mode: 'train', python: init.python },
       ...{ provider: init.provider, threads: init.threads, buckets: strategy.stages?.(state), signal: init.signal },
-      ...{ log: init.log, logValues: init.logValues },
+      ...{ log: init.log, logValues: init.logValues, ...(init.part && { part: init.part }) },
       // Unless all ranks step together, parameters from other trainers can arrive during a computation.
       volatile: !strategy.synchronous || (strategy.backups?.(state) ?? 0) > 0,
       localUpdates: strategy.localUpdates,
-      mayChooseBuckets: trainersOf(spec).max > 1 && strategy.acceptsBuckets?.(state)
+      mayChooseBuckets: init.part === undefined && trainersOf(spec).max > 1 && strategy.acceptsBuckets?.(state)
     })
     const run = new TrainingRun(init, loader, engine)
     await run.memory.restore()
@@ -283,8 +289,9 @@ export class TrainingRun {
    *
    * @param scale - multiplies the learning rate; with 0 the weights do not change, but the running statistics are still updated
    * @param gradients - a buffer with the same layout as the `gradients` arena
+   * @param gradientNorm - the norm of the whole model's gradients, which a part of it needs for clipping
    */
-  apply(scale: number, gradients = this.arenas.gradients): void {
+  apply(scale: number, gradients = this.arenas.gradients, gradientNorm?: number): void {
     const { lossSum, denominator } = this.tail(gradients)
     const { step, epoch } = this.progress
     this.progress = { ...this.progress, step: step + 1 }
@@ -293,11 +300,11 @@ export class TrainingRun {
     if (scale !== 0) this.lastRate = this.step.rate(step, epoch) * scale
     if (this.device.resident) {
       // State on a device is not copied for the check below. It is checked in full before each checkpoint and evaluation.
-      this.device.update(this.step.rate(step, epoch) * scale, denominator, { step, epoch })
+      this.device.update(this.step.rate(step, epoch) * scale, denominator, { step, epoch }, gradientNorm)
       return
     }
     try {
-      this.step.apply({ ...this.#host, gradients }, step, scale, epoch)
+      this.step.apply({ ...this.#host, gradients }, step, scale, epoch, gradientNorm)
     } catch (error) {
       if (!(error instanceof InvalidParametersError)) throw error
       // An engine's optimizer has failed halfway. As after a divergence, the job fails and this state is never saved.
