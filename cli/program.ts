@@ -12,6 +12,7 @@ import { dataCommand } from './commands/data.ts'
 import { deployCommand } from './commands/deploy.ts'
 import { devCommand } from './commands/dev.ts'
 import { doctorCommand } from './commands/doctor.ts'
+import { envCommand } from './commands/env.ts'
 import { eraseCommand } from './commands/erase.ts'
 import { exportCommand } from './commands/export.ts'
 import { featuresCommand } from './commands/features.ts'
@@ -81,6 +82,7 @@ const commands = [
   killCommand,
   eraseCommand,
   policyCommand,
+  envCommand,
   inviteCommand,
   keyCommand,
   leaveCommand,

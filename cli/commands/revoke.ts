@@ -43,5 +43,9 @@ function changeLines({ deployments, policy }: Revocation, rolledBack: boolean): 
 
 function settingText(value: Leftovers['policy'][number]['value']): string {
   if (typeof value === 'number') return String(value)
-  return value.map(grant => (typeof grant === 'string' ? grant : `${grant.name}=${grant.path}`)).join(', ') || 'none'
+  const items = (value ?? []).map(item => {
+    if (typeof item === 'string') return item
+    return 'path' in item ? `${item.name}=${item.path}` : `${item.name} ${item.variable}=${item.value ?? '(secret)'}`
+  })
+  return items.join(', ') || 'none'
 }

@@ -431,6 +431,16 @@ t.test('status tells a node that was stopped from one that died', async t => {
   t.notMatch(w.stdout.text, DRAINING)
 })
 
+t.test('mesh env takes a secret from the environment, and never from the command line', async t => {
+  const { w } = await working(t)
+  t.equal(await w.mesh('env', 'mailer', 'URL=a=b', '--json'), 0)
+  t.same(w.stdout.records, [{ type: 'variable', name: 'mailer', variable: 'URL', value: 'a=b', secret: false }])
+  for (const args of [['--secret', 'KEY=xyzzy'], ['--secret', 'KEY'], ['xyzzy'], ['--unset', 'KEY']]) {
+    t.equal(await w.mesh('env', 'mailer', ...args), 2)
+  }
+  t.notMatch(w.stderr.text, 'xyzzy')
+})
+
 t.test('policy accepts a path that contains a comma', async t => {
   const { w } = await working(t)
   t.equal(await w.mesh('policy', '--json', '--read', 'a=/x,y.txt, b=/p,q/r=s,'), 0)

@@ -41,6 +41,7 @@ t.test('records have the keys that the documentation promises', async t => {
     ['call', 'counter/a', 'add'],
     ['logs', 'counter/a'],
     ['policy'],
+    ['env', 'counter', 'STEP=2'],
     ['recover', 'counter/a', '--force'],
     ['state', 'get', 'counter/a'],
     ['state', 'set', 'counter/a', '{}'],

@@ -260,6 +260,27 @@ t.test("the policy grants files, child processes and addons, but never the node'
   await until('its child to end with it', async () => (await command()) === '')
 })
 
+t.test('variables reach a running actor on every node, and a secret is shown to nobody else', async t => {
+  const { actors } = world.running[0]!
+  await world.deploy(`
+    import { actor } from 'gradmesh'
+    export const Mailer = actor('mailer', { calls: { read: (_, name) => (console.log('it is', process.env[name]), process.env[name] ?? null) } })`)
+  t.equal(await ask(1, 'mailer/a', 'read', 'HOST'), null)
+  const host = { name: 'mailer', variable: 'HOST', value: 'mail.example.com' }
+  const password = { name: 'mailer', variable: 'PASSWORD', secret: true }
+  t.same((await actors.policy({ env: [{ ...password, value: 'xyzzy' }, host] })).env, [host, password])
+  await until('the actor to restart', async () => (await ask(1, 'mailer/a', 'read', 'HOST')) === host.value)
+  t.same((await actors.policy(await world.running[2]!.actors.policy())).env, [host, password], 'a policy can be written back')
+  t.equal(await ask(2, 'mailer/a', 'read', 'PASSWORD'), 'xyzzy')
+  t.same(await ask(0, 'rogue/a', 'environment'), ['HOME', 'TMPDIR', 'TZ'], 'other actors do not get them')
+  const logged = async () => (await list(actors.logs('mailer/a'))).map(({ text }) => text).join('\n')
+  await until('the log line', async () => (await logged()).includes('it is (secret)'))
+  t.notMatch(await logged(), 'xyzzy')
+  await t.rejects(actors.policy({ env: [{ ...host, variable: 'PATH' }] }), { exitCode: 2, message: /the sandbox sets/ })
+  await t.rejects(actors.policy({ env: [{ ...host, value: 'x'.repeat(40_000) }] }), { exitCode: 2, message: /together may have/ })
+  t.notOk('env' in (await actors.policy({ env: [host, password].map(variable => ({ ...variable, value: null })) })))
+})
+
 t.test('an actor that never yields, allocates endlessly or exits ends only its own process', async t => {
   t.equal(await ask(2, 'rogue/a', 'hello'), 'hello again')
   await t.rejects(ask(0, 'rogue/a', 'spin'), { name: 'OutcomeUnknownError', message: /computed for 0.8 s without yielding/ })

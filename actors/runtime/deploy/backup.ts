@@ -3,6 +3,7 @@ import { decode, encode } from '@ipld/dag-cbor'
 import type { Mesh } from '../../../mesh/index.ts'
 import type { CodeStore } from './code-store.ts'
 import type { Delivery } from './delivery.ts'
+import { mergeEnvironment, withoutSecrets } from './environment.ts'
 import { checkCode, openManifest, resignManifest } from './manifest.ts'
 import type { Deployment, Names } from './names.ts'
 import { type Policy, policySequence, readPolicy, writePolicy } from './policy.ts'
@@ -32,10 +33,10 @@ export class DeploymentBackup {
     this.#init = init
   }
 
-  /** Returns the encoded policy, unless it has never been set. */
+  /** Returns the encoded policy without the values of secrets, unless it has never been set. */
   policy(): Uint8Array | undefined {
     const { records } = this.#init.mesh
-    return policySequence(records) === 0 ? undefined : encode(readPolicy(records))
+    return policySequence(records) === 0 ? undefined : encode(withoutSecrets(readPolicy(records)))
   }
 
   /** Returns each deployed name with its encoded record. @throws MalformedError if a newer release has written one of them */
@@ -57,7 +58,9 @@ export class DeploymentBackup {
   async restorePolicy(encoded: Uint8Array, replace: boolean): Promise<boolean> {
     const own = replace ? undefined : this.policy()
     if (own !== undefined) return Buffer.compare(own, encoded) === 0
-    writePolicy(this.#init.mesh.records, decode<Policy>(encoded))
+    const { records } = this.#init.mesh
+    const saved = decode<Policy>(encoded)
+    writePolicy(records, { ...saved, ...(saved.env && { env: mergeEnvironment(readPolicy(records).env, saved.env) }) })
     await this.#init.spreadPolicy()
     return true
   }

@@ -10,15 +10,15 @@ import { isPlain } from '../values.ts'
 export const DEPLOY_FORMAT = 1
 
 /** Checks the format version of a decoded value, and returns the value without it. @throws MalformedError if the version is newer */
-export function withoutFormat(what: string, value: unknown): unknown {
+export function withoutFormat(what: string, value: unknown, newest = DEPLOY_FORMAT): unknown {
   if (!isPlain(value)) return value
   const { format, ...rest } = value
-  checkFormatVersion(what, format, DEPLOY_FORMAT)
+  checkFormatVersion(what, format, newest)
   return rest
 }
 
 /** Returns the error of {@link withoutFormat} for an encoded record, if there is one. */
-export function formatError(what: string, payload: Uint8Array): Error | undefined {
+export function formatError(what: string, payload: Uint8Array, newest = DEPLOY_FORMAT): Error | undefined {
   let value: unknown
   try {
     value = decode(payload)
@@ -27,7 +27,7 @@ export function formatError(what: string, payload: Uint8Array): Error | undefine
     return undefined
   }
   try {
-    withoutFormat(what, value)
+    withoutFormat(what, value, newest)
     return undefined
   } catch (error) {
     return error as Error

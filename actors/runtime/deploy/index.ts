@@ -14,6 +14,7 @@
 export type { DeploymentBackup } from './backup.ts'
 export { bundleModule, RUNTIME_API } from './bundle.ts'
 export { Deployments, type DeploymentsInit, type DeployTarget } from './deployments.ts'
+export type { ActorVariable } from './environment.ts'
 export type { PathGrant, Policy } from './policy.ts'
 export { Actors } from './service.ts'
 export type * from './service-types.ts'

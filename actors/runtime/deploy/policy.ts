@@ -4,6 +4,7 @@ import { z } from 'zod'
 import { contains, MalformedError } from '../../../common/index.ts'
 import type { Mesh, MeshRecord } from '../../../mesh/index.ts'
 import { defaultLimits, type Limits } from '../sandbox/index.ts'
+import { type ActorVariable, environmentSchema } from './environment.ts'
 import { formatError, withoutFormat } from './format.ts'
 
 /** The kind and key of the policy record. There is one for the whole mesh, and any member may write it. */
@@ -15,6 +16,8 @@ const KEY = 'mesh'
  */
 const HISTORY = 'actor-policy-history'
 const LASTING = { ttl: 10 * 365 * 86_400_000, durable: true }
+/** The format of a policy that has environment variables. One without them keeps version 1, which release 0.2.0 can read. */
+const FORMAT_WITH_ENV = 2
 const MiB = 1024 * 1024
 /** A process already uses 50 to 80 MiB once it has loaded its code. */
 const MIN_MEMORY_MIB = 100
@@ -43,6 +46,8 @@ export interface Policy {
   cpus: number
   /** Seconds that an actor may compute without yielding. */
   stall: number
+  /** The environment variables, if there are any. A change adds to them, and does not replace them. */
+  env?: ActorVariable[]
 }
 
 const actorName = z.string().max(128)
@@ -65,7 +70,8 @@ const policySchema = z.strictObject({
   write: pathGrants,
   memory: z.number().int().min(MIN_MEMORY_MIB).max(1048576),
   cpus: z.number().positive().max(1024),
-  stall: z.number().positive().max(3600)
+  stall: z.number().positive().max(3600),
+  env: environmentSchema.optional()
 })
 
 const defaultPolicy: Policy = policySchema.parse({
@@ -88,10 +94,10 @@ function storedPolicy(records: Pick<Mesh['records'], 'get'>): Policy | undefined
 }
 
 function decodePolicy(payload: Uint8Array): Policy | undefined {
-  const newer = formatError('the actor policy', payload)
+  const newer = formatError('the actor policy', payload, FORMAT_WITH_ENV)
   if (newer !== undefined) throw newer
   try {
-    return policySchema.parse(withoutFormat('the actor policy', decode(payload)))
+    return policySchema.parse(withoutFormat('the actor policy', decode(payload), FORMAT_WITH_ENV))
   } catch {
     return undefined
   }
@@ -107,10 +113,11 @@ export function onPolicy(records: Pick<Mesh['records'], 'on'>, callback: () => v
   return records.on(POLICY, callback)
 }
 
-/** @throws ZodError if the change is invalid, MalformedError if the stored policy has a newer format */
+/** Replaces settings, also `env` as a whole. @throws ZodError if the change is invalid, MalformedError if the stored policy has a newer format */
 export function writePolicy(records: Pick<Mesh['records'], 'get' | 'put'>, change: Partial<Policy>): Policy {
-  const policy = policySchema.parse({ ...(storedPolicy(records) ?? defaultPolicy), ...change })
-  const { author, payload } = records.put(POLICY, KEY, encode(policy), LASTING)
+  const { env = [], ...settings } = policySchema.parse({ ...(storedPolicy(records) ?? defaultPolicy), ...change })
+  const policy = env.length === 0 ? settings : { ...settings, env }
+  const { author, payload } = records.put(POLICY, KEY, encode({ ...policy, ...(env.length > 0 && { format: FORMAT_WITH_ENV }) }), LASTING)
   records.put(HISTORY, author, payload, LASTING)
   return policy
 }

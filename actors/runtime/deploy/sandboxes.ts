@@ -5,8 +5,9 @@ import type { Mesh } from '../../../mesh/index.ts'
 import type { Address } from '../address.ts'
 import type { Described, LogRequest } from '../sandbox/index.ts'
 import { emptyScratch, type Limits, removeScratch, Sandbox, usablePaths, writeAssets } from '../sandbox/index.ts'
+import { environmentOf, secretsOf } from './environment.ts'
 import type { SignedManifest } from './manifest.ts'
-import { policyOf } from './policy.ts'
+import { policyOf, readPolicy } from './policy.ts'
 
 /** The number of sandbox processes that one node may run at a time. */
 const MAX_PROCESSES = 128
@@ -74,7 +75,7 @@ export class Sandboxes {
     return await starting
   }
 
-  /** Applies the current policy to the running processes. A change of grants or memory limit replaces a process. */
+  /** Applies the current policy to the running processes. A change of grants, variables or memory limit replaces a process. */
   applyPolicy(): void {
     for (const [version, starting] of this.#running) {
       // A failed start is reported to the activation that asked for the process.
@@ -158,20 +159,27 @@ export class Sandboxes {
   }
 
   async #sandbox(name: string, names: string[], bundle: { url: string; read: string }): Promise<Sandbox> {
-    const { self, folder, clock, logger, checkCall, onLine } = this.#init
+    const { self, folder, clock, logger, records, checkCall, onLine } = this.#init
     const assets = await this.prepare()
+    // A process keeps its variables when the policy changes, so the secrets that it has started with stay hidden.
+    let secrets: string[] = []
+    const limits = (): Limits => {
+      secrets = secretsOf(readPolicy(records).env ?? [], names)
+      return this.#limits(names, why => onLine(undefined, names, 'warn', why))
+    }
+    const hidden = (line: string): string => secrets.reduce((text, secret) => text.replaceAll(secret, '(secret)'), line)
     return new Sandbox({
       name,
       names,
       bundle,
       assets,
       scratch: join(folder, 'scratch'),
-      limits: () => this.#limits(names, why => onLine(undefined, names, 'warn', why)),
+      limits,
       self,
       clock,
       logger,
       checkCall,
-      onLine: (address, level, text) => onLine(address, names, level, text)
+      onLine: (address, level, text) => onLine(address, names, level, hidden(text))
     })
   }
 
@@ -179,7 +187,8 @@ export class Sandboxes {
     const { records, folder } = this.#init
     const limits = policyOf(records, names)
     const here = (paths: string[]) => usablePaths(paths, dirname(folder), withheld)
-    return { ...limits, read: here(limits.read), write: here(limits.write) }
+    const env = environmentOf(readPolicy(records).env ?? [], names, withheld)
+    return { ...limits, read: here(limits.read), write: here(limits.write), env }
   }
 
   #scheduleIdleCheck(): void {

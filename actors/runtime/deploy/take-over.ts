@@ -2,6 +2,7 @@ import { isDeepStrictEqual } from 'node:util'
 import type { Mesh } from '../../../mesh/index.ts'
 import type { CodeStore } from './code-store.ts'
 import type { Delivery } from './delivery.ts'
+import { withoutSecrets } from './environment.ts'
 import { resignManifest } from './manifest.ts'
 import type { Deployment, Names } from './names.ts'
 import { adoptPolicy, type Policy, policyBefore, readPolicy, writePolicy } from './policy.ts'
@@ -64,7 +65,13 @@ export async function takeOver(init: TakeOverInit, options: TakeOverOptions): Pr
   const deployments = names.list().flatMap(deployment => leftDeployment(deployment, options) ?? [])
   const policy = leftPolicy(mesh.records, peer, warnings)
   if (rollBack) warnings.push(...(await undo(init, deployments, policy)))
-  return { deployments, policy, warnings }
+  return { deployments, policy: policy.map(hideSecrets), warnings }
+}
+
+function hideSecrets(change: Leftovers['policy'][number]): Leftovers['policy'][number] {
+  if (change.setting !== 'env') return change
+  const visible = (env: unknown) => withoutSecrets({ env: (env ?? []) as Policy['env'] }).env
+  return { setting: 'env', value: visible(change.value), previous: visible(change.previous) }
 }
 
 /**
@@ -106,7 +113,9 @@ function leftPolicy(records: Mesh['records'], peer: string, warnings: string[]):
     const before = policyBefore(records, peer)
     if (before === undefined) return []
     const current = readPolicy(records)
-    const changed = (Object.keys(current) as (keyof Policy)[]).filter(key => !isDeepStrictEqual(current[key], before[key]))
+    const changed = (Object.keys({ ...current, ...before }) as (keyof Policy)[]).filter(
+      key => !isDeepStrictEqual(current[key], before[key])
+    )
     return changed.map(setting => ({ setting, value: current[setting], previous: before[setting] }))
   } catch (error) {
     warnings.push((error as Error).message)

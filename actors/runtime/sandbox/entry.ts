@@ -30,7 +30,8 @@ const peer = new Peer<SandboxNode, ActorProcess>(
 )
 
 async function load({ argument }: ProcessInit): Promise<void> {
-  const { bundle, network, names } = argument as SandboxInit
+  const { bundle, network, env, names } = argument as SandboxInit
+  Object.assign(process.env, env)
   const explain = denialExplainer({ names, network })
   process.on('uncaughtExceptionMonitor', explain)
   try {

@@ -12,6 +12,8 @@ export interface Grants {
   read: string[]
   /** Absolute paths that it may read and write. */
   write: string[]
+  /** Its environment variables. They are set once Node.js has started, so they cannot change how it runs. */
+  env?: Record<string, string>
 }
 
 export const noGrants: Grants = { network: false, childProcesses: false, addons: false, read: [], write: [] }

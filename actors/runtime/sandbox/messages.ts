@@ -7,6 +7,7 @@ export interface SandboxInit {
   /** URL of the bundle. */
   bundle: string
   network: boolean
+  env: Record<string, string>
   /** The names under which the bundle's actors are deployed; empty while `mesh deploy` loads it to learn them. */
   names: string[]
 }

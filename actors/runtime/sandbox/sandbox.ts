@@ -97,7 +97,10 @@ export class Sandbox {
       actor: 'bundle',
       key: name,
       self,
-      argument: () => ({ bundle: bundle.url, network: this.limits.network, names: options.names ?? [] }) satisfies SandboxInit,
+      argument: (): SandboxInit => {
+        const { network, env = {} } = this.limits
+        return { bundle: bundle.url, network, env, names: options.names ?? [] }
+      },
       clock,
       logger,
       handlers: { calls: this.#calls(), notices: { effect: (request: unknown) => this.#applyEffect(request) } },

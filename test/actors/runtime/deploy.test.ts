@@ -2,13 +2,14 @@ import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { PassThrough } from 'node:stream'
-import { encode } from 'cborg'
+import { decode, encode } from 'cborg'
 import t, { type Test } from 'tap'
 import { contentId } from '../../../actors/runtime/content.ts'
 import { bundleModule } from '../../../actors/runtime/deploy/bundle.ts'
 import { CodeStore } from '../../../actors/runtime/deploy/code-store.ts'
 import { Delivery } from '../../../actors/runtime/deploy/delivery.ts'
 import { Deployments } from '../../../actors/runtime/deploy/deployments.ts'
+import { environmentOf, mergeEnvironment, withoutSecrets } from '../../../actors/runtime/deploy/environment.ts'
 import { checkCode, type Manifest, openManifest, RUNTIME_API, sealManifest } from '../../../actors/runtime/deploy/manifest.ts'
 import { Names } from '../../../actors/runtime/deploy/names.ts'
 import { policyOf, readPolicy, writePolicy } from '../../../actors/runtime/deploy/policy.ts'
@@ -310,6 +311,26 @@ t.test('the policy applies to the whole mesh and is validated', async t => {
   t.same(policyOf(b, []), { ...granted, network: false }, 'a bundle whose names are not known yet has nothing')
   for (const path of ['data', '/data/*', '/da\0ta', '']) t.throws(() => writePolicy(a, { read: [{ name: 'link', path }] }))
 })
+
+t.test(
+  'a variable is left out with a warning if it has two values or none, and only variables change the format of the policy',
+  async t => {
+    const saved = withoutSecrets({ env: [{ name: 'a', variable: 'KEY', value: 'xyzzy', secret: true }] }).env
+    const regions = ['a', 'b'].map(name => ({ name, variable: 'REGION', value: name }))
+    const env = mergeEnvironment(regions, saved)
+    const warnings: string[] = []
+    const variablesOf = (...names: string[]) => environmentOf(env, names, why => warnings.push(why))
+    t.same([variablesOf('b'), variablesOf('a', 'b')], [{ REGION: 'b' }, {}])
+    t.match(warnings, [/KEY has no value.*mesh env a --secret KEY/, /REGION is not set, because a and b share a process/])
+    t.same(mergeEnvironment(env, [{ name: 'a', variable: 'KEY', value: 'new' }])[0], { ...saved[0], value: 'new' }, 'a secret stays one')
+    const { records } = (await Meshes.of(t, ['a'])).node('a').mesh
+    const formatWith = (env: typeof regions) => {
+      writePolicy(records, { env })
+      return decode(records.get('actor-policy', 'mesh')!.payload).format
+    }
+    t.same([formatWith(regions), formatWith([])], [2, undefined])
+  }
+)
 
 t.test('a module is bundled with its imports, except for this package', async t => {
   const path = folder(t)
