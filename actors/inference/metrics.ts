@@ -4,10 +4,12 @@
  */
 import { InvalidParametersError } from '../../common/index.ts'
 import type { Tensor } from '../../datasets/index.ts'
+import { rocOf } from './roc.ts'
 import { argmax, classRows, floatsOf, type Interpretation, logSumExp } from './scores.ts'
-import type { ClassReport, OutputTensor, ResultBatch, ResultColumn, TestReport } from './types.ts'
+import type { ClassReport, Mistake, OutputTensor, ResultBatch, ResultColumn, TestReport } from './types.ts'
 
 const MAX_CONFUSION_CLASSES = 1000
+const MAX_MISTAKES = 100
 
 /** The losses that compare each score with a target of its own. */
 const ELEMENT_LOSSES: Partial<Record<Interpretation['loss'], (score: number, target: number) => number>> = {
@@ -44,6 +46,7 @@ export function ownLossColumns({ sum, denominator }: { sum: number; denominator:
   return [spread('ownLoss', sum), spread('ownDenominator', denominator)]
 }
 
+type Ids = Mistake['id'][] | undefined
 type Measured = Record<string, Float32Array | Float64Array | Int32Array>
 
 function measureElements(output: OutputTensor, labels: Tensor): Measured {
@@ -111,6 +114,8 @@ export class TestTally {
   #confusion: number[][] | undefined
   /** The scores of the negative and of the positive samples. */
   readonly #margins: [number[], number[]] = [[], []]
+  /** The wrongly predicted samples with the highest losses so far, in descending order. */
+  readonly #mistakes: Mistake[] = []
   /** For each regression target: its mean and sum of squared deviations by Welford's method, and the sums of the errors. */
   #targets: { mean: number; deviation: number; absolute: number; squared: number }[] = []
 
@@ -125,8 +130,11 @@ export class TestTally {
     this.#samples += count
     this.#ownLoss.sum += count * (measured['ownLoss']?.[0] ?? 0)
     this.#ownLoss.denominator += count * (measured['ownDenominator']?.[0] ?? 0)
-    if (this.#interpretation.kind === 'classes') this.#addClasses(measured, columns[0]!.width!)
-    else this.#addElements(measured, columns[0]!.width!)
+    // Workers of release 0.2.0 report no ids.
+    const ids = columns.find(({ name }) => name === 'id')?.values as Ids
+    const width = columns[0]!.width!
+    if (this.#interpretation.kind === 'classes') this.#addClasses(measured, width, width === 1 ? ids : undefined)
+    else this.#addElements(measured, width, ids)
   }
 
   /** @throws InvalidParametersError if no sample had a label */
@@ -160,16 +168,17 @@ export class TestTally {
       ...basics,
       accuracy: this.#correct / n,
       ...(kind === 'classes' && classes.length > this.#k && { topK: { k: this.#k, accuracy: this.#inTopK / n } }),
-      ...(this.#margins.every(scores => scores.length > 0) && { auc: areaUnderCurve(...this.#margins) }),
+      ...(this.#margins.every(scores => scores.length > 0) && rocOf(...this.#margins)),
       ...(this.#isSequence && { perplexity: Math.exp(this.#loss / n) }),
       classes,
       macro: average(() => 1),
       weighted: average(c => c.support),
-      ...(this.#confusion && { confusion: this.#confusion })
+      ...(this.#confusion && { confusion: this.#confusion }),
+      ...(this.#mistakes.length > 0 && { mistakes: this.#mistakes })
     }
   }
 
-  #addClasses({ label, predicted, rank, loss, margin, classes }: Measured, positions: number): void {
+  #addClasses({ label, predicted, rank, loss, margin, classes }: Measured, positions: number, ids: Ids): void {
     this.#isSequence ||= positions > 1
     this.#prepare(classes![0]!)
     for (let i = 0; i < label!.length; i++) {
@@ -178,10 +187,11 @@ export class TestTally {
       this.#loss += loss![i]!
       if (rank![i]! < this.#k) this.#inTopK++
       this.#addDecision(label![i]!, predicted![i]!, margin![i])
+      if (ids !== undefined) this.#addIfMistake({ id: ids[i]!, label: label![i]!, prediction: predicted![i]!, loss: loss![i]! })
     }
   }
 
-  #addElements({ output, target }: Measured, width: number): void {
+  #addElements({ output, target }: Measured, width: number, ids: Ids): void {
     const { kind, loss } = this.#interpretation
     if (kind !== 'regression') this.#prepare(kind === 'binary' ? 2 : width)
     else if (this.#targets.length === 0)
@@ -192,9 +202,13 @@ export class TestTally {
       let allCorrect = true
       for (let k = 0; k < width; k++) {
         const [x, t] = [output![start + k]!, target![start + k]!]
-        this.#loss += ELEMENT_LOSSES[loss]!(x, t) / width
-        if (kind === 'binary') this.#addDecision(Number(t > 0.5), Number(x > 0), x)
-        else if (kind === 'regression') this.#addError(k, x, t)
+        const own = ELEMENT_LOSSES[loss]!(x, t)
+        this.#loss += own / width
+        if (kind === 'binary') {
+          const [label, prediction] = [Number(t > 0.5), Number(x > 0)]
+          this.#addDecision(label, prediction, x)
+          if (ids !== undefined) this.#addIfMistake({ id: ids[start]!, label, prediction, loss: own })
+        } else if (kind === 'regression') this.#addError(k, x, t)
         else {
           const counts = this.#classes[k]!
           counts.support += Number(t > 0.5)
@@ -224,6 +238,13 @@ export class TestTally {
     this.#correct++
   }
 
+  #addIfMistake(sample: Mistake): void {
+    const mistakes = this.#mistakes
+    if (sample.label === sample.prediction || sample.loss <= (mistakes[MAX_MISTAKES - 1]?.loss ?? Number.NEGATIVE_INFINITY)) return
+    mistakes.splice(mistakes.findLastIndex(({ loss }) => loss >= sample.loss) + 1, 0, sample)
+    mistakes.splice(MAX_MISTAKES)
+  }
+
   #addError(index: number, predicted: number, target: number): void {
     const sums = this.#targets[index]!
     const before = target - sums.mean
@@ -236,16 +257,4 @@ export class TestTally {
 
 function meanOf<T>(items: T[], of: (item: T) => number): number {
   return items.reduce((sum, item) => sum + of(item), 0) / items.length
-}
-
-/** Returns the probability that a positive sample scores higher than a negative one, where a tie counts half. */
-function areaUnderCurve(negatives: number[], positives: number[]): number {
-  const sorted = Float64Array.from(negatives).sort()
-  let [lower, notHigher, wins] = [0, 0, 0]
-  for (const score of Float64Array.from(positives).sort()) {
-    while (lower < sorted.length && sorted[lower]! < score) lower++
-    while (notHigher < sorted.length && sorted[notHigher]! <= score) notHigher++
-    wins += (lower + notHigher) / 2
-  }
-  return wins / (negatives.length * positives.length)
 }

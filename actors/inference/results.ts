@@ -3,7 +3,7 @@ import { json } from 'node:stream/consumers'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { AbortedError, GradmeshError, InvalidParametersError, UnreachableError } from '../../common/index.ts'
 import { partName } from '../jobs/coordinator/parts.ts'
-import { type AnyJobStatus, isFinal } from '../jobs/types.ts'
+import { type AnyJobStatus, type FileOptions, isFinal } from '../jobs/types.ts'
 import type { NodeService } from '../training/service-types.ts'
 import { decodeFrames } from './job/frames.ts'
 import { INVALID_INPUT, PLAN_FILE, type Plan } from './job/plan.ts'
@@ -28,8 +28,7 @@ export interface InferenceProgress {
   message?: string
 }
 
-export interface ResultOptions {
-  signal?: AbortSignal
+export interface ResultOptions extends FileOptions {
   onProgress?(progress: InferenceProgress): void
   onWarning?(message: string): void
   /** Finds another node that knows the job, if the current one goes away. */
@@ -92,12 +91,13 @@ class JobReader {
 
   /** Yields each item of a file once, even if the file has to be read again. */
   async *#read<T>(name: string, decode: (content: AsyncIterable<Uint8Array>) => AsyncIterable<T>): AsyncGenerator<T> {
+    const { signal, purpose } = this.#options
     let yielded = 0
     let deadline: number | undefined
     for (; ; await this.#pause()) {
       try {
         let index = 0
-        for await (const item of decode(this.#service.file(this.#job, name, { signal: this.#options.signal }))) {
+        for await (const item of decode(this.#service.file(this.#job, name, { signal, purpose }))) {
           this.#throwIfAborted()
           if (index++ < yielded) continue
           yielded++

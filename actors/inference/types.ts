@@ -84,6 +84,16 @@ export interface ClassReport {
   support: number
 }
 
+/** A sample that a classifier has predicted wrongly. */
+export interface Mistake {
+  /** The sample's id, as in the results of `mesh predict`. */
+  id: string | number
+  /** The indices of its class and of the predicted one in {@link TestReport.classes}. */
+  label: number
+  prediction: number
+  loss: number
+}
+
 /** The result of a test. Each metric is present only for the kinds of model that it applies to. */
 export interface TestReport {
   /** The number of samples that were tested. */
@@ -95,6 +105,8 @@ export interface TestReport {
   topK?: { k: number; accuracy: number }
   /** The area under the ROC curve, for two classes. */
   auc?: number
+  /** At most 201 points of the ROC curve, each with its false and its true positive rate. The second class is the positive one. */
+  roc?: [number, number][]
   /** The exponential of the loss, for a model that predicts a sequence of tokens. */
   perplexity?: number
   classes?: ClassReport[]
@@ -104,6 +116,8 @@ export interface TestReport {
   weighted?: Pick<ClassReport, 'precision' | 'recall' | 'f1'>
   /** `confusion[label][prediction]` is a number of labels. It is absent above 1,000 classes. */
   confusion?: number[][]
+  /** The 100 wrongly predicted samples with the highest loss, if each sample has one class. */
+  mistakes?: Mistake[]
   mae?: number
   rmse?: number
   r2?: number

@@ -65,7 +65,7 @@ async function* batchesOf(split: Split): AsyncGenerator<Loading> {
 
 async function load(split: Split, indices: number[]): Promise<Loaded> {
   if (indices.length === 0) return { ids: [] }
-  const [batch, ids] = await Promise.all([split.load(indices), spec.task === 'test' ? [] : split.ids(indices)])
+  const [batch, ids] = await Promise.all([split.load(indices), split.ids(indices)])
   if (!batch.skipped?.length) return { batch, ids }
   const readable: number[] = []
   for (const index of indices) if (!(await split.load([index])).skipped?.length) readable.push(index)
@@ -89,8 +89,8 @@ async function compute({ dataset, run }: Opened, { batch, ids, skipped }: Loaded
   }
   const result = (columns: ResultColumn[]): ResultBatch => ({ count, columns, ...(skipped && { skipped }) })
   const [scores] = Object.values(outputs)
-  if (spec.task === 'test') return result([...measure(scores!, labels, interpretation), ...(loss ? ownLossColumns(loss, count) : [])])
   const id: ResultColumn = { name: 'id', type: typeof ids[0] === 'string' ? 'string' : 'integer', values: ids }
+  if (spec.task === 'test') return result([...measure(scores!, labels, interpretation), ...(loss ? ownLossColumns(loss, count) : []), id])
   if (spec.task === 'predict') return result([...withId(id, keptColumns(batch, spec.keep)), ...predictionsOf(scores!, interpretation)])
   const layers = spec.layers!.map((name): ResultColumn => {
     const values = floatsOf(outputs[name]!)

@@ -97,6 +97,35 @@ t.test('a Caffe net computes with its weights and its own scaling', async t => {
   await t.rejects(openTrainedModel(path), /pass --weights/)
 })
 
+t.test('a report has the ROC curve, and the mistakes with the highest loss', async t => {
+  const interpretation = { kind: 'binary', loss: 'bce', activated: false } as const
+  const reportOf = (scores: number[], labels: number[]) => {
+    const shape = [scores.length, 1]
+    const columns = measure(
+      { type: 'float32', data: Float32Array.from(scores), shape },
+      { data: Int32Array.from(labels), shape },
+      interpretation
+    )
+    const tally = new TestTally(interpretation)
+    tally.add({ count: scores.length, columns: [...columns, { name: 'id', type: 'string', values: scores.map((_, i) => `s${i}`) }] })
+    return tally.report()
+  }
+  const { auc, roc, mistakes } = reportOf([3, 1, 1, -2], [1, 0, 1, 1])
+  t.equal(auc, 0.5)
+  t.same(roc!.flat(), [0, 0, 0, 1 / 3, 1, 2 / 3, 1, 1], 'a tie is one diagonal segment')
+  t.match(mistakes, [
+    { id: 's3', label: 1, prediction: 0 },
+    { id: 's1', label: 0, prediction: 1 }
+  ])
+  const scores = Array.from({ length: 5000 }, (_, i) => i + 1)
+  const many = reportOf(
+    scores,
+    scores.map(score => score % 2)
+  )
+  t.ok(many.roc!.length <= 201)
+  t.same([many.roc!.at(-1), many.mistakes!.length, many.mistakes![0].id, many.mistakes![99].id], [[1, 1], 100, 's4999', 's4801'])
+})
+
 t.test('a report covers each pixel of a segmentation, and refuses a class that the model lacks', async t => {
   const interpretation = { kind: 'classes', loss: 'softmax-ce', activated: false, classNames: ['sky', 'sea'] } as const as never
   const scores = { type: 'float32', data: Float32Array.of(1, 0, 1, 0, 0, 1, 0, 1), shape: [1, 2, 2, 2] }
