@@ -202,6 +202,7 @@ async function readStatus(job: string, path: string, size: number, modified: num
       else if (event.type === 'epoch') status.epochSize = event.committed
     }
   }
+  status.testLoss = testLoss
   if (status.state === 'done') status.loss = testLoss ?? status.loss
   // A folder that was fetched later has only the time of the download.
   return isFinal(status.state) ? { ...status, submitted: Math.min(submitted, reportedAt), finished: reportedAt } : status

@@ -50,7 +50,7 @@ export interface HeartbeatReply {
 
 /** The state of a job as its coordinator sees it. */
 export interface CoordinatorStatus
-  extends Pick<AnyJobStatus, 'state' | 'generation' | 'members' | 'samples' | 'loss' | 'accuracy' | 'samplesPerSecond'> {
+  extends Pick<AnyJobStatus, 'state' | 'generation' | 'members' | 'samples' | 'loss' | 'testLoss' | 'accuracy' | 'samplesPerSecond'> {
   message: string
   progress: Progress
   /** The trainers that seem to hang, because a task of theirs is overdue. */

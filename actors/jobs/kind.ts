@@ -71,6 +71,8 @@ export interface JobOutline {
   mayDeadlock?: string | undefined
   /** The manifest of the checkpoint from which the job starts, until it has written its own. */
   initialManifest?: Block
+  /** The job that wrote that checkpoint, and its step. */
+  resumes?: { job: string; step: number } | undefined
   /** Set it if the workers act in lockstep, so that every change of their group must be decided by a vote. */
   generations?: {
     /** The name under which the group records list the workers' protocol. */

@@ -88,6 +88,7 @@ export const jobResultSchema = z.object({
   samples: z.number(),
   accuracy: z.number().optional(),
   loss: z.number().optional(),
+  testLoss: z.number().optional(),
   /** The total time that the worker which finished the job spent waiting for data. */
   dataWaitMs: z.number().optional(),
   /** The name of the checkpoint from which a stopped or failed job can be resumed. */
@@ -239,9 +240,6 @@ const scoreSchema = z.object({ step: count, accuracy: metric })
 /** A trainer's latest training metrics: the samples of the whole job as far as it knows, and its own loss and throughput. */
 export type Work = z.infer<typeof workSchema>
 
-/** A trainer's latest evaluation result. */
-export type Score = z.infer<typeof scoreSchema>
-
 export const heartbeatSchema = z.object({
   member: memberSchema,
   generation: count,
@@ -260,7 +258,9 @@ export const heartbeatSchema = z.object({
   /** In an asynchronous job, the version of the list of trainers that this trainer last received. */
   version: z.string().max(64).optional(),
   work: workSchema.optional(),
-  score: scoreSchema.optional()
+  score: scoreSchema.optional(),
+  /** The latest test loss. It is not part of `score`, in which release 0.2.0 requires an accuracy. */
+  tested: z.object({ step: count, loss: metric }).optional()
 })
 
 /** The status report that a trainer periodically sends to its coordinator. */

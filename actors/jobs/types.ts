@@ -29,6 +29,8 @@ export interface AnyJobStatus {
   epochSize: number
   /** The mean loss of the trainers' latest steps. Once the job is done, it is the loss on the test set. */
   loss?: number
+  /** The test loss of the last evaluation. */
+  testLoss?: number
   /** The test accuracy of the last evaluation, in [0, 1]. It is absent if the loss does not define correct predictions. */
   accuracy?: number
   /** The throughput, summed over all trainers. */
@@ -44,6 +46,8 @@ export interface AnyJobStatus {
   dataWaitMs?: number
   /** The checkpoint that the job wrote when it was stopped, or the last good one of a job that failed. */
   checkpoint?: string
+  /** The job that wrote the checkpoint from which this one resumes, and that checkpoint's step. */
+  resumes?: { job: string; step: number }
 }
 
 /** An event in a job's log. Epochs are numbered from 0 in all events. */

@@ -76,7 +76,7 @@ export type WorkerNotice =
   /** These files, named relative to the job's folder, are complete and may be fetched. */
   | { type: 'files'; names: string[] }
   /** The job is done and its results have been written. */
-  | { type: 'finished'; accuracy?: number; loss?: number; samples: number; step: number; dataWaitMs?: number }
+  | { type: 'finished'; accuracy?: number; loss?: number; testLoss?: number; samples: number; step: number; dataWaitMs?: number }
   /**
    * The worker cannot continue. `mends` is the public name of the remedy. `alone` says that it knows no other worker, and that its
    * failure says nothing about any that run on the other side of a partition. `certain` says that this device would fail again,

@@ -256,6 +256,41 @@ t.test('the page follows a job while a node is killed, and stops the job', optio
   t.same(problems, [])
 })
 
+t.test('a resumed run is one row with one curve, and a test shows its accuracy, its ROC curve and its mistakes', options, async t => {
+  const cluster = await Cluster.create(t)
+  const { client } = await cluster.join('first')
+  const node = join(cluster.folder, 'first')
+  const [data, out] = [join(cluster.folder, 'table.csv'), join(cluster.folder, 'run')]
+  const rows = Array.from({ length: 400 }, (_, i) => `${i % 20},${(i % 20 < 10) !== (i % 7 === 0) ? 'low' : 'high'}\n`)
+  await writeFile(data, `x,label\n${rows.join('')}`)
+  const mesh = async (...args: string[]) => {
+    const { child, output } = cluster.command([...args, '--node', node])
+    await ended(child)
+    t.equal(child.exitCode, 0, output())
+  }
+  await mesh('train', '--model', 'mlp?hidden=4', '--data', data, '--batch', '8', '--epochs', '1', '--out', out)
+  await mesh('train', '--resume', out, '--epochs', '2')
+  await mesh('test', out)
+  const [first, second] = await client.jobs()
+  t.same([second.resumes, second.testLoss], [{ job: first.job, step: first.step }, second.loss])
+  const { page, problems } = await open(t, (await serve(cluster, ['--node', node])).dashboard)
+
+  const finished = card(page, 'Finished').locator('tbody tr')
+  await finished.filter({ hasText: 'test ·' }).getByText('%').waitFor()
+  t.equal(await finished.count(), 2)
+  await finished
+    .filter({ hasText: `resumed at step ${first.step}` })
+    .getByRole('link')
+    .click()
+  t.ok(Number(/Step (\d+)/.exec(await readChart(page, 'Loss', 0.01))![1]) < first.step, 'the curve begins in the first job')
+  await page.getByRole('link', { name: first.job }).waitFor()
+  await follow(page, 'Jobs')
+  await finished.filter({ hasText: 'test ·' }).getByRole('link').click()
+  await card(page, 'ROC curve').locator('polyline').waitFor()
+  t.match(await card(page, 'Wrongly predicted samples').locator('tbody tr').first().innerText(), /^\d+\s+(low\s+high|high\s+low)/)
+  t.same(problems, [])
+})
+
 const python = findPython('torch')
 
 t.test(

@@ -1,6 +1,7 @@
 import t from 'tap'
 import { axisTicks, nearest, paddedRange, smooth } from '../../web/dashboard/app/curves.ts'
 import { bytes, duration, number } from '../../web/dashboard/app/format.ts'
+import { differingSettings, earlierJobs, latestOfRuns, remainingOf } from '../../web/dashboard/app/runs.ts'
 
 t.test('smoothing is not biased towards zero, and it continues after a gap', async t => {
   t.same(smooth([4, null, 1], 0.5), [4, null, 2])
@@ -32,4 +33,24 @@ t.test('a missing value, a diverged value and zero look different', async t => {
   t.same([undefined, null, 0, 0.123456, 1234.5, 1.5e-5, 2_500_000].map(number), ['–', 'NaN', '0', '0.1235', '1,235', '1.5e-5', '2.5M'])
   t.same([0.25, 59.99, 3725, 90_000].map(duration), ['0.3s', '1m', '1h 2m', '1d 1h'])
   t.same([0, 1536, 2 ** 30].map(bytes), ['0 B', '1.5 KiB', '1 GiB'])
+})
+
+const job = (id: string, fields = {}, spec = {}): any => ({ job: id, step: 10, finished: 1, ...fields, spec: { model: 'mlp', ...spec } })
+
+t.test('a job that resumes the last checkpoint replaces its predecessor, and one that resumes an earlier one does not', async t => {
+  const resumes = (job: string, step: number) => ({ resumes: { job, step } })
+  const jobs = [job('a'), job('b', resumes('a', 10)), job('c', resumes('b', 5)), job('d', resumes('deleted', 10))]
+  t.same(latestOfRuns(jobs), jobs.slice(1))
+  t.same(earlierJobs(jobs[2], jobs), jobs.slice(0, 2))
+})
+
+t.test('the list shows the settings that differ between the runs of one model, and the remaining time', async t => {
+  const jobs = [job('a', {}, { lr: 1, batch: 8 }), job('b', {}, { lr: 2, batch: 8, name: 'b' }), job('c', {}, { model: 'lenet', batch: 4 })]
+  t.same([...differingSettings(jobs).values()], [['lr=1'], ['lr=2'], []])
+  const running = { state: 'running', samples: 100, epochSize: 200, samplesPerSecond: 10 }
+  t.same(
+    [{ epochs: 2 }, { epochs: 2, steps: 20 }].map(spec => remainingOf(job('a', running, spec))),
+    [30, 10]
+  )
+  t.equal(remainingOf(job('a', { ...running, samplesPerSecond: 0 })), undefined)
 })

@@ -1,10 +1,16 @@
 import { setTimeout as sleep } from 'node:timers/promises'
-import { isFinal, type JobEvent, type NodeService } from '../../actors/training/service-types.ts'
+import { isFinal, type JobEvent, type JobStatus, type NodeService } from '../../actors/training/service-types.ts'
 import { type Logger, NotFoundError } from '../../common/index.ts'
 import { JobHistory } from './job-history.ts'
 
-/** Fills a history and keeps it current until `signal` aborts. It calls `loaded` once it has read the events of the past. */
-export type HistoryFeed = (job: string, history: JobHistory, loaded: () => void, signal: AbortSignal) => Promise<void>
+/**
+ * Fills a history and keeps it current until `signal` aborts. It calls `loaded` once it has read the events of the past.
+ *
+ * @param resumes - the point of an earlier job up to which the history should begin with that job's events
+ */
+export type HistoryFeed = (job: string, history: JobHistory, loaded: () => void, signal: AbortSignal, resumes?: Resumes) => Promise<void>
+
+type Resumes = JobStatus['resumes']
 
 /** A history that no request has used for this long is dropped. */
 const IDLE_MS = 5 * 60_000
@@ -31,41 +37,45 @@ export class Histories {
     this.#logger = logger
   }
 
-  /** @param job - the job's complete id */
-  async get(job: string): Promise<{ history: JobHistory; loading: boolean }> {
-    const entry = this.#entries.get(job) ?? this.#open(job)
+  /**
+   * @param job - the job's complete id
+   * @param resumes - set it to get the history of the whole run
+   */
+  async get(job: string, resumes?: Resumes): Promise<{ history: JobHistory; loading: boolean }> {
+    const key = resumes === undefined ? job : `${job}/run`
+    const entry = this.#entries.get(key) ?? this.#open(key, job, resumes)
     entry.idle.refresh()
     if (entry.loading) await Promise.race([entry.loaded, sleep(LOAD_WAIT_MS, undefined, { ref: false })])
     return entry
   }
 
   close(): void {
-    for (const job of this.#entries.keys()) this.#drop(job)
+    for (const key of this.#entries.keys()) this.#drop(key)
   }
 
-  #open(job: string): Entry {
+  #open(key: string, job: string, resumes: Resumes): Entry {
     const { promise: loaded, resolve, reject } = Promise.withResolvers<void>()
-    const idle = setTimeout(() => this.#drop(job), IDLE_MS).unref()
+    const idle = setTimeout(() => this.#drop(key), IDLE_MS).unref()
     const entry: Entry = { history: new JobHistory(), loading: true, loaded, idle, stop: new AbortController() }
-    this.#entries.set(job, entry)
+    this.#entries.set(key, entry)
     const onLoaded = () => {
       entry.loading = false
       resolve()
     }
-    this.#feed(job, entry.history, onLoaded, entry.stop.signal).catch(error => {
+    this.#feed(job, entry.history, onLoaded, entry.stop.signal, resumes).catch(error => {
       reject(error)
       if (entry.stop.signal.aborted) return
       this.#logger?.warn(`cannot read the events of job ${job}: ${(error as Error).message}`)
-      this.#drop(job)
+      this.#drop(key)
     })
     return entry
   }
 
-  #drop(job: string): void {
-    const entry = this.#entries.get(job)
+  #drop(key: string): void {
+    const entry = this.#entries.get(key)
     entry?.stop.abort()
     clearTimeout(entry?.idle)
-    this.#entries.delete(job)
+    this.#entries.delete(key)
   }
 }
 
@@ -74,7 +84,8 @@ export class Histories {
  * is not rebuilt then, because the mesh no longer has the events that the dead node recorded.
  */
 export function meshFeed(connect: () => Promise<NodeService>): HistoryFeed {
-  return async (job, history, loaded, signal) => {
+  return async (job, history, loaded, signal, resumes) => {
+    if (resumes !== undefined) await addEarlier(await connect(), history, resumes, signal)
     /** How often each event other than metrics has been added. */
     const added = new Map<string, number>()
     const read = async (live: boolean) => {
@@ -100,5 +111,19 @@ export function meshFeed(connect: () => Promise<NodeService>): HistoryFeed {
       })
       if (!hasEnded()) await sleep(RETRY_MS, undefined, { signal })
     }
+  }
+}
+
+/** Adds the events of the jobs that a job continues, each up to the checkpoint from which it was resumed. */
+async function addEarlier(node: NodeService, history: JobHistory, { job, step }: NonNullable<Resumes>, signal: AbortSignal): Promise<void> {
+  // The mesh may have deleted the earlier job, or it ran on another mesh.
+  const earlier = (await node.jobs({ signal })).find(status => status.job === job)
+  if (earlier === undefined) return
+  if (earlier.resumes !== undefined) await addEarlier(node, history, earlier.resumes, signal)
+  let reached = 0
+  for await (const event of node.follow(job, { live: false, signal, times: true })) {
+    if (event.type === 'metrics') reached = event.step
+    const isKept = event.type !== 'state' && event.type !== 'log' && ('step' in event ? event.step : reached) <= step
+    if (isKept) history.add(event)
   }
 }

@@ -17,7 +17,7 @@ export function historyRoutes(readerOf: (c: RequestContext) => JobReader, histor
   const reports = new WeakMap<JobHistory, TestReport | undefined>()
   const open = async (c: RequestContext, name: string) => {
     const status = await readerOf(c).job(name, { signal: c.var.signal })
-    return { status, ...(await histories.get(status.job)) }
+    return { status, ...(await histories.get(status.job, c.req.query('earlier') === 'true' ? status.resumes : undefined)) }
   }
   const app = new Hono<Env>()
   app.get('/jobs/:job/summary', async c => {
@@ -52,7 +52,7 @@ async function readReport(c: RequestContext, reader: JobReader, status: JobStatu
   if (node !== undefined) {
     if (!isInferenceJob(status) || status.spec.task !== 'test') return undefined
     const { readTestReport } = await import('../../actors/inference/results.ts')
-    return { ...(await readTestReport(node, job, { signal })) }
+    return { ...(await readTestReport(node, job, { signal, purpose: 'temporary' })) }
   }
   if (!(await reader.files(job, { signal })).some(({ name }) => name === TEST_REPORT)) return undefined
   return (await json(reader.file(job, TEST_REPORT, { signal }))) as TestReport

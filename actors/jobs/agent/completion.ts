@@ -70,12 +70,12 @@ export class JobCompletion {
   }
 
   /** Returns a job's progress from its coordinator or, if that does not answer, from the last decided generation. */
-  async #progress(job: LocalJob): Promise<Pick<JobResult, 'step' | 'samples' | 'loss' | 'accuracy'>> {
+  async #progress(job: LocalJob): Promise<Pick<JobResult, 'step' | 'samples' | 'loss' | 'testLoss' | 'accuracy'>> {
     try {
-      const { progress, samples, loss, accuracy } = await this.#init.runtime
+      const { progress, samples, loss, testLoss, accuracy } = await this.#init.runtime
         .at(Coordinator, job.record.job)
         .call('status', null, { deadline: COORDINATOR_TIMEOUT_MS, idempotent: true })
-      return { step: progress.step, samples, loss, accuracy }
+      return { step: progress.step, samples, loss, testLoss, accuracy }
     } catch {
       const resume = job.group?.resume ?? FRESH_START
       return { step: resume.step, samples: samplesOf(resume, job.outline.epochSize) }
@@ -124,7 +124,8 @@ export class JobCompletion {
     if (job.result !== undefined) return
     // A job's result cannot hold NaN, which is the last loss of a run that diverged.
     const proposed = { ...found, message: found.message.slice(0, 2000) }
-    for (const metric of ['accuracy', 'loss', 'dataWaitMs'] as const) if (!Number.isFinite(proposed[metric])) delete proposed[metric]
+    for (const metric of ['accuracy', 'loss', 'testLoss', 'dataWaitMs'] as const)
+      if (!Number.isFinite(proposed[metric])) delete proposed[metric]
     // A job can train without a quorum, so it must also be able to end without one. The proposed result is then published as it is.
     const result = await this.#init.runtime
       .at(Job, job.record.job)

@@ -166,7 +166,7 @@ export class JobService<Status extends AnyJobStatus> {
   async #status(job: LocalJob): Promise<Status> {
     const { mesh, runtime, queue } = this.#node
     const { record, result, group } = job
-    const { epochSize } = job.outline
+    const { epochSize, resumes } = job.outline
     const status = {
       job: record.job,
       ...(record.kind !== undefined && { kind: record.kind }),
@@ -180,11 +180,15 @@ export class JobService<Status extends AnyJobStatus> {
       epochSize,
       deviceSeconds: Math.round((job.usage?.account.used ?? 0) / 1000),
       preempted: job.usage?.account.preempted ?? 0,
+      ...(resumes && { resumes }),
       submitted: record.submitted
     } as Status
     if (result !== undefined) {
       if (result.message !== '') status.message = mesh.withHostNames(result.message)
       if (result.loss !== undefined) status.loss = result.loss
+      // Results of release 0.2.0 have no `testLoss`, but the loss of a job that is done is one if it has an accuracy.
+      const testLoss = result.testLoss ?? (result.state === 'done' && result.accuracy !== undefined ? result.loss : undefined)
+      if (testLoss !== undefined) status.testLoss = testLoss
       if (result.accuracy !== undefined) status.accuracy = result.accuracy
       if (result.dataWaitMs !== undefined) status.dataWaitMs = result.dataWaitMs
       status.finished = result.finished

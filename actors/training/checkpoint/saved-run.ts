@@ -49,6 +49,8 @@ export interface SavedRun {
   /** This field and the following ones are absent if the checkpoint was converted from a Caffe snapshot. */
   optimizer?: OptimizerSpec
   seed?: number
+  /** The job that wrote the checkpoint. */
+  job?: string
   /** The digest of the dataset. */
   data?: string
   dataUri?: string
@@ -112,6 +114,7 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
     ...(isLossScaleState(lossScale) && { lossScale }),
     ...(optimizer && { optimizer }),
     ...(seed !== undefined && { seed }),
+    ...(typeof stored.job === 'string' && stored.job.length <= 64 && { job: stored.job }),
     ...(data !== undefined && { data }),
     ...(typeof spec?.data === 'string' && { dataUri: spec.data }),
     ...(spec?.shareData === true && { isDataShared: true }),

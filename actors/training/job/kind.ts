@@ -79,10 +79,11 @@ export function trainingKind(
     },
     prepare: (spec, submission) =>
       prepareJob(spec, submission, { ...node, data: node.shared?.forSubmission(spec, submission.folder) ?? node.data }),
-    describe: ({ spec, fingerprint, model = [], resume = [], environment = [], plugins }) => ({
+    describe: ({ spec, fingerprint, resumes, model = [], resume = [], environment = [], plugins }) => ({
       epochSize: fingerprint.count,
       inputs: [...model, ...resume, ...environment, ...(plugins?.files ?? [])],
       initialManifest: resume.find(block => block.name === 'resume/manifest.json'),
+      resumes,
       mayDeadlock: isPlugin(spec.strategy) ? `the strategy ${spec.strategy}` : undefined,
       // With `scaleLr`, the learning rate depends on the initial world size.
       generations: (plugins ?? strategyNamed(spec.strategy)).synchronous

@@ -98,6 +98,8 @@ const jobRecordSchema = z.object({
   isResplit: z.boolean().optional(),
   /** The files of the checkpoint to start from. At first only the submitter holds them. */
   resume: z.array(blockSchema).max(8).optional(),
+  /** The job that wrote that checkpoint, and its step. Releases up to 0.2.0 neither write nor read it. */
+  resumes: z.object({ job: z.string().max(64), step: z.int().nonnegative() }).optional(),
   /** The files of a model that is not built in. At first only the submitter holds them. `spec.model` identifies the first one. */
   model: z.array(blockSchema).min(1).max(MAX_MODEL_FILES).optional(),
   /** The files that describe the environment of a PyTorch model: its variables, its requirements and the packages of the submitter. */

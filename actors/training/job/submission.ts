@@ -112,6 +112,7 @@ export async function prepareJob(
     model,
     environment: environment && environmentFiles,
     resume: start,
+    ...(manifest?.job !== undefined && { resumes: { job: manifest.job, step: manifest.progress.step } }),
     plugins: pluginFiles && { files: pluginFiles, synchronous: strategy.synchronous }
   }
 }

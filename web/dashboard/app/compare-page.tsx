@@ -7,13 +7,15 @@ import { duration, elapsedOf, isFinished, jobName, number, percent, taskOf } fro
 import { describeJob } from './jobs-page.tsx'
 import { MetricCharts } from './metric-charts.tsx'
 import { link, setQuery } from './route.ts'
+import { latestOfRuns, namesThatDiffer } from './runs.ts'
 import { settingsOf } from './settings.ts'
 
 /** Without a selection in the URL, the page shows this many of the latest runs. */
 const DEFAULT_RUNS = 5
 
 export function ComparePage({ jobs, query }: { jobs: JobStatus[]; query: URLSearchParams }): VNode {
-  const candidates = jobs.filter(job => taskOf(job) === 'train')
+  const current = new Set(latestOfRuns(jobs))
+  const candidates = jobs.filter(job => taskOf(job) === 'train' && (current.has(job) || query.getAll('run').includes(job.job)))
   const latest = candidates.filter(job => job.state !== 'waiting').slice(-DEFAULT_RUNS)
   const ids = query.has('run') ? query.getAll('run').filter(Boolean) : latest.map(({ job }) => job)
   const selected = candidates.filter(({ job }) => ids.includes(job))
@@ -21,7 +23,7 @@ export function ComparePage({ jobs, query }: { jobs: JobStatus[]; query: URLSear
   const search = query.get('search') ?? ''
 
   const summaries = usePollAll<JobSummary>(
-    selected.map(({ job }) => jobPath(job, 'summary')),
+    selected.map(({ job }) => jobPath(job, 'summary?earlier=true')),
     { everyMs: 3000 }
   ).value
   const poll = selected.every(isFinished) ? { revision: summaries?.map(({ events }) => events).join() } : { everyMs: 3000 }
@@ -32,10 +34,7 @@ export function ComparePage({ jobs, query }: { jobs: JobStatus[]; query: URLSear
     })
   )
   const settings = new Map(selected.map(job => [job, settingsOf(job)]))
-  const all = [...settings.values()]
-  const differing = [...new Set(all.flatMap(one => [...one.keys()]))].filter(
-    name => name !== 'name' && new Set(all.map(one => one.get(name))).size > 1
-  )
+  const differing = namesThatDiffer([...settings.values()]).filter(name => name !== 'name' && name !== 'resume')
   // An empty value keeps an empty selection apart from the default one.
   const select = (run: string[]): void => setQuery({ run: run.length > 0 ? run : '' })
 
@@ -85,7 +84,7 @@ export function ComparePage({ jobs, query }: { jobs: JobStatus[]; query: URLSear
                   },
                   { title: 'State', cell: job => <Badge state={job.state} /> },
                   numberColumn('Accuracy', job => job.accuracy, percent),
-                  numberColumn('Loss', job => job.loss, number),
+                  numberColumn('Test loss', job => job.testLoss, number),
                   numberColumn('Duration', elapsedOf, duration),
                   ...differing.map(name => textColumn<JobStatus>(name, job => settings.get(job)?.get(name), 'code'))
                 ]}

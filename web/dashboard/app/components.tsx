@@ -70,7 +70,7 @@ const TONES = {
   good: ['done', 'alive'],
   active: ['running', 'starting', 'busy'],
   warning: ['paused', 'stopping', 'suspect'],
-  bad: ['failed', 'dead']
+  bad: ['failed', 'dead', 'cannot write']
 }
 
 export function toneOf(state: string): string {

@@ -24,6 +24,7 @@ import { describeJob } from './jobs-page.tsx'
 import { LogView } from './log-view.tsx'
 import { MetricCharts } from './metric-charts.tsx'
 import { link } from './route.ts'
+import { earlierJobs, reasonOf, remainingOf } from './runs.ts'
 import { settingsOf } from './settings.ts'
 import { TestResults } from './test-results.tsx'
 import { Timeline } from './timeline.tsx'
@@ -31,18 +32,19 @@ import { Trainers, trainerIdentities } from './trainers.tsx'
 
 interface Props {
   job: JobStatus
+  jobs: JobStatus[]
   tab: string | undefined
   query: URLSearchParams
   hasNode: boolean
   hostName: HostName
 }
 
-export function JobPage({ job, tab, query, hasNode, hostName }: Props): VNode {
+export function JobPage({ job, jobs, tab, query, hasNode, hostName }: Props): VNode {
   const live = !isFinished(job)
   const training = taskOf(job) === 'train'
   const [loading, setLoading] = useState(true)
   // A finished job can still receive late events, but only rarely.
-  const summary = usePoll<JobSummary>(jobPath(job.job, 'summary'), { everyMs: live || loading ? 1000 : 15_000 })
+  const summary = usePoll<JobSummary>(jobPath(job.job, 'summary?earlier=true'), { everyMs: live || loading ? 1000 : 15_000 })
   if (summary.value !== undefined && summary.value.loading !== loading) setLoading(summary.value.loading)
   const poll = live || loading ? { everyMs: 1500 } : { revision: summary.value?.events }
   const tabs = [
@@ -52,6 +54,16 @@ export function JobPage({ job, tab, query, hasNode, hostName }: Props): VNode {
     ...['Files', 'Settings']
   ]
   const current = tabs.find(name => name.toLowerCase() === tab) ?? tabs[0]
+
+  const earlier = earlierJobs(job, jobs)
+  const later = jobs.filter(({ resumes }) => resumes?.job === job.job)
+  const reason = reasonOf(job)
+  const links = (linked: JobStatus[]): VNode[] =>
+    linked.map(other => (
+      <a key={other.job} class="spaced" href={link(['jobs', other.job])}>
+        {other.job}
+      </a>
+    ))
 
   const content = (summary: JobSummary): VNode => {
     const trainers = trainerIdentities(summary, hasNode ? hostName : undefined)
@@ -80,6 +92,8 @@ export function JobPage({ job, tab, query, hasNode, hostName }: Props): VNode {
           </h1>
           <small>
             {[describeJob(job), jobName(job) !== job.job && job.job, job.submitted && dateTime(job.submitted)].filter(Boolean).join(' · ')}
+            {earlier.length > 0 && <> · continues {links(earlier)}</>}
+            {later.length > 0 && <> · resumed as {links(later)}</>}
           </small>
         </div>
         <span class="end" />
@@ -90,9 +104,7 @@ export function JobPage({ job, tab, query, hasNode, hostName }: Props): VNode {
         )}
         {live && hasNode && <StopButton job={job} />}
       </div>
-      {job.message && job.message !== job.state && (
-        <Notice tone={job.state === 'failed' ? 'bad' : job.state === 'paused' ? 'warning' : 'neutral'}>{job.message}</Notice>
-      )}
+      {reason && <Notice tone={job.state === 'failed' ? 'bad' : job.state === 'paused' ? 'warning' : 'neutral'}>{reason}</Notice>}
       {summary.value?.loading && <Notice tone="neutral">Reading the job's history: {plural(summary.value.events, 'event')} so far.</Notice>}
       {summary.value?.testError && <Notice tone="bad">The test results cannot be read: {summary.value.testError}</Notice>}
       {!!summary.value?.skipped && <Notice>Skipped {plural(summary.value.skipped, 'damaged line')} in this run's metrics.</Notice>}
@@ -122,14 +134,16 @@ function Headline({ job, hasNode }: { job: JobStatus; hasNode: boolean }): VNode
   return (
     <Stats
       items={[
-        ['Loss', number(job.loss)],
+        ['Training loss', job.loss !== job.testLoss && number(job.loss)],
+        ['Test loss', number(job.testLoss)],
         ['Test accuracy', percent(job.accuracy)],
         ['Step', training && count(job.step), steps === undefined ? undefined : `of ${count(steps)}`],
         ['Epoch', training && count(Math.min(job.epoch + 1, epochs)), steps === undefined ? `of ${count(epochs)}` : undefined],
         ['Samples', !running || !training ? count(job.samples) : false, training ? undefined : `of ${count(job.epochSize)}`],
         ['Throughput', running && count(job.samplesPerSecond), 'samples/s'],
         [training ? 'Trainers' : 'Workers', job.members.length > 0 && count(job.members.length)],
-        time
+        time,
+        ['Remaining', running && duration(remainingOf(job))]
       ]}
     />
   )
@@ -181,7 +195,7 @@ function StopButton({ job }: { job: JobStatus }): VNode {
   )
 }
 
-function Logs({ job, poll, query, hostName, hasNode }: Omit<Props, 'tab'> & { poll: PollOptions }): VNode {
+function Logs({ job, poll, query, hostName, hasNode }: Omit<Props, 'tab' | 'jobs'> & { poll: PollOptions }): VNode {
   const logs = usePoll<JobLogs>(jobPath(job.job, 'logs'), poll)
   return (
     <Loaded from={logs}>

@@ -1,11 +1,15 @@
 // Lists the running, queued and finished jobs, or the run folders.
 import type { VNode } from 'preact'
-import type { JobStatus } from '../../api-types.ts'
+import type { JobStatus, JobSummary, TestReport } from '../../api-types.ts'
+import { jobPath, usePollAll } from './client.ts'
 import { Badge, Card, type Column, Empty, matches, numberColumn, Progress, Search, Table, textColumn } from './components.tsx'
 import { count, dateTime, duration, elapsedOf, isFinished, isScript, jobName, number, percent, progressOf, taskOf } from './format.ts'
 import { link, setQuery } from './route.ts'
+import { differingSettings, earlierJobs, latestOfRuns, reasonOf, remainingOf } from './runs.ts'
 
 const DEFAULT_PRIORITY = 5
+/** The results of a test job are computed from its files, so the list asks only for the latest ones. */
+const MAX_LISTED_TESTS = 30
 
 /** Summarizes what a job does. Paths are reduced to their last part. */
 export function describeJob(job: JobStatus): string {
@@ -19,10 +23,22 @@ function requestedTrainers({ spec: { trainers } }: JobStatus): string {
   return typeof trainers === 'object' ? `${trainers.min} to ${trainers.max}` : String(trainers)
 }
 
+/** Returns the reports of the latest test jobs that are done, by the jobs' ids. */
+function useTestReports(jobs: JobStatus[]): Map<string, TestReport | undefined> {
+  const tests = jobs.filter(job => taskOf(job) === 'test' && job.state === 'done').slice(-MAX_LISTED_TESTS)
+  const { value = [] } = usePollAll<JobSummary>(tests.map(({ job }) => jobPath(job, 'summary')))
+  return new Map(value.map(({ job, test }) => [job, test]))
+}
+
 export function JobsPage({ jobs, query, hasNode }: { jobs: JobStatus[]; query: URLSearchParams; hasNode: boolean }): VNode {
   const search = query.get('search') ?? ''
   const selected = query.getAll('run')
-  const found = jobs.filter(job => matches(search, job.job, jobName(job), describeJob(job), job.state))
+  const runs = latestOfRuns(jobs)
+  const differences = differingSettings(runs)
+  const reports = useTestReports(jobs)
+  const settings = (job: JobStatus): string => differences.get(job.job)?.join(' ') ?? ''
+  const ids = (job: JobStatus): string[] => [...earlierJobs(job, jobs), job].map(({ job }) => job)
+  const found = runs.filter(job => search === '' || matches(search, ...ids(job), jobName(job), describeJob(job), settings(job), job.state))
   const priority = (job: JobStatus): number => job.spec.priority ?? DEFAULT_PRIORITY
   const queued = found.filter(job => job.state === 'waiting').sort((a, b) => priority(b) - priority(a))
   const running = found.filter(job => job.state !== 'waiting' && !isFinished(job)).reverse()
@@ -48,7 +64,12 @@ export function JobsPage({ jobs, query, hasNode }: { jobs: JobStatus[]; query: U
     cell: job => (
       <>
         <a href={link(['jobs', job.job])}>{jobName(job)}</a>
-        <small>{describeJob(job)}</small>
+        <small>{[describeJob(job), job.resumes && `resumed at step ${count(job.resumes.step)}`].filter(Boolean).join(' · ')}</small>
+        {settings(job) !== '' && (
+          <small class="code differences" title={settings(job)}>
+            {settings(job)}
+          </small>
+        )}
       </>
     )
   }
@@ -56,8 +77,8 @@ export function JobsPage({ jobs, query, hasNode }: { jobs: JobStatus[]; query: U
   const submitted = numberColumn<JobStatus>('Submitted', job => job.submitted || undefined, dateTime, 'minor')
   const results = [
     numberColumn<JobStatus>('Step', job => (isScript(job) ? undefined : job.step), count, 'minor'),
-    numberColumn<JobStatus>('Loss', job => job.loss, number, 'minor'),
-    numberColumn<JobStatus>('Accuracy', job => job.accuracy, percent)
+    numberColumn<JobStatus>('Test loss', job => job.testLoss ?? reports.get(job.job)?.loss, number, 'minor'),
+    numberColumn<JobStatus>('Accuracy', job => job.accuracy ?? reports.get(job.job)?.accuracy, percent)
   ]
   const section = (title: string, rows: JobStatus[], columns: Column<JobStatus>[]) =>
     rows.length > 0 && (
@@ -86,6 +107,7 @@ export function JobsPage({ jobs, query, hasNode }: { jobs: JobStatus[]; query: U
       {jobs.length > 0 && found.length === 0 && <Empty title="Nothing matches the filter" />}
       {section(hasNode ? 'Running' : 'Unfinished', running, [
         { title: 'Progress', class: 'minor', sort: progressOf, cell: job => !isScript(job) && <Progress value={progressOf(job)} /> },
+        numberColumn('Remaining', remainingOf, duration, 'minor'),
         ...results,
         numberColumn('Samples/s', job => (isScript(job) ? undefined : job.samplesPerSecond), count, 'minor'),
         numberColumn('Trainers', job => job.members.length, count, 'minor'),
@@ -97,7 +119,12 @@ export function JobsPage({ jobs, query, hasNode }: { jobs: JobStatus[]; query: U
         textColumn('Trainers', requestedTrainers, 'number minor'),
         submitted
       ])}
-      {section('Finished', finished, [...results, numberColumn('Duration', elapsedOf, duration, 'minor'), submitted])}
+      {section('Finished', finished, [
+        { title: 'Reason', class: 'minor reason', sort: reasonOf, cell: job => <span title={reasonOf(job)}>{reasonOf(job) ?? '–'}</span> },
+        ...results,
+        numberColumn('Duration', elapsedOf, duration, 'minor'),
+        submitted
+      ])}
     </>
   )
 }

@@ -81,7 +81,7 @@ function Page({ route, jobs, status, hasNode }: { route: Route; jobs: JobStatus[
   if (page === 'mesh' && hasNode) return <Loaded from={status}>{status => <MeshPage {...{ status, jobs, query, hostName }} />}</Loaded>
   if (page === 'actors' && hasNode) return <ActorsPage {...{ query, hostName }} />
   const job = page === 'jobs' ? (jobs.find(({ job }) => job === id) ?? jobs.findLast(({ spec }) => spec.name === id)) : undefined
-  if (job !== undefined) return <JobPage {...{ job, tab, query, hasNode, hostName }} />
+  if (job !== undefined) return <JobPage {...{ job, jobs, tab, query, hasNode, hostName }} />
   return (
     <Empty title={page === 'jobs' ? `There is no job named ${id}` : 'There is no such page'}>
       <a href="#/">Show all jobs</a>

@@ -68,7 +68,8 @@ export function MeshPage({ status, jobs, query, hostName }: Props): VNode {
     </a>
   )
   const busy = (member: MemberStatus): number => member.devices.filter(({ free }) => free === false).length
-  const troubled = ({ state }: MemberStatus): number => Number(state === 'dead' || state === 'suspect')
+  const troubled = ({ state, storageFault }: MemberStatus): number =>
+    Number(state === 'dead' || state === 'suspect' || storageFault !== undefined)
   const found = members.filter(member =>
     matches(search, hostName(member.peer), member.peer, member.node, member.state, devicesOf(member), labelsOf(member))
   )
@@ -172,7 +173,17 @@ export function MeshPage({ status, jobs, query, hostName }: Props): VNode {
                 </>
               )
             },
-            { title: 'Health', sort: ({ state }) => state, cell: ({ state }) => <Badge state={state} /> },
+            {
+              title: 'Health',
+              class: 'name',
+              sort: ({ state }) => state,
+              cell: ({ state, storageFault }) => (
+                <>
+                  <Badge state={storageFault === undefined ? state : 'cannot write'} />
+                  {storageFault !== undefined && <small>{storageFault}</small>}
+                </>
+              )
+            },
             {
               title: 'In use',
               sort: busy,

@@ -121,7 +121,7 @@ export function MetricCharts({ query, jobs, poll, runs, trainers, timeline = [] 
   const { x, log, smoothing, zoom } = settings
   const byTrainer = trainers !== undefined && query.get('by') === 'trainer'
   const points = Math.max(50, Math.min(MAX_POINTS, Math.floor(POINTS_PER_CHART / ((byTrainer ? trainers.size : jobs.length) || 1))))
-  const route = `series?x=${x}&by=${byTrainer ? 'trainer' : 'job'}&points=${points}${zoom ? `&from=${zoom[0]}&to=${zoom[1]}` : ''}`
+  const route = `series?earlier=true&x=${x}&by=${byTrainer ? 'trainer' : 'job'}&points=${points}${zoom ? `&from=${zoom[0]}&to=${zoom[1]}` : ''}`
   const paths = jobs.map(job => jobPath(job, route))
   const answer = usePollAll<SeriesResponse>(paths, poll)
   const current = answer.paths?.join() === paths.join()

@@ -1,10 +1,11 @@
 // Shows the report of a test job: its metrics, its confusion matrix, and the results by class.
 import type { VNode } from 'preact'
 import { useLayoutEffect, useMemo, useRef, useState } from 'preact/hooks'
-import type { ClassReport, TestReport } from '../../../actors/inference/types.ts'
+import type { ClassReport, Mistake, TestReport } from '../../../actors/inference/types.ts'
 import type { JobSummary } from '../../api-types.ts'
 import { Card, Choice, Empty, numberColumn, Stats, Table, textColumn } from './components.tsx'
 import { count, number, percent } from './format.ts'
+import { RocCurve } from './roc-curve.tsx'
 
 /** A larger confusion matrix is drawn as an image, with one pixel per cell. */
 const MAX_TABLE_CLASSES = 24
@@ -18,7 +19,7 @@ interface Matrix {
 }
 
 /** `n` samples of class `i` were predicted as class `j`. */
-interface Mistake {
+interface Cell {
   i: number
   j: number
   n: number
@@ -27,7 +28,8 @@ interface Mistake {
 export function TestResults(props: { report: JobSummary['test']; query: URLSearchParams }): VNode {
   const report = props.report as Partial<TestReport> | undefined
   if (report === undefined) return <Empty title="No results">The results appear when the test has succeeded.</Empty>
-  const { confusion, classes, topK } = report
+  const { confusion, classes, topK, roc, mistakes } = report
+  const nameOf = (i: number): string => classes?.[i]?.name ?? String(i)
   return (
     <>
       <Stats
@@ -45,9 +47,7 @@ export function TestResults(props: { report: JobSummary['test']; query: URLSearc
         ]}
       />
       <div class="columns">
-        {confusion !== undefined && (
-          <Confusion confusion={confusion} names={confusion.map((_, i) => classes?.[i]?.name ?? String(i))} query={props.query} />
-        )}
+        {confusion !== undefined && <Confusion confusion={confusion} names={confusion.map((_, i) => nameOf(i))} query={props.query} />}
         {classes !== undefined && (
           <Card title="Classes">
             <Table<ClassReport>
@@ -60,6 +60,22 @@ export function TestResults(props: { report: JobSummary['test']; query: URLSearc
                 numberColumn('Samples', row => row.support)
               ]}
             />
+          </Card>
+        )}
+        {roc !== undefined && <RocCurve roc={roc} auc={report.auc} positive={nameOf(1)} />}
+        {mistakes !== undefined && (
+          <Card title="Wrongly predicted samples" aside={<small>those with the highest loss</small>}>
+            <div class="limited">
+              <Table<Mistake>
+                rows={mistakes}
+                columns={[
+                  textColumn('Sample', ({ id }) => String(id), 'code wide'),
+                  textColumn('Label', ({ label }) => nameOf(label)),
+                  textColumn('Prediction', ({ prediction }) => nameOf(prediction)),
+                  numberColumn('Loss', ({ loss }) => loss, number)
+                ]}
+              />
+            </div>
           </Card>
         )}
       </div>
@@ -92,7 +108,7 @@ function Confusion({ confusion, names, query }: Omit<Matrix, 'totals'> & { query
       </Card>
       {mistakes.length > 0 && (
         <Card title="Most frequent mistakes">
-          <Table<Mistake>
+          <Table<Cell>
             rows={mistakes}
             columns={[
               textColumn('Label', ({ i }) => names[i]),

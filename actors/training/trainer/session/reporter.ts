@@ -1,6 +1,6 @@
 import pLimit from 'p-limit'
 import { InvalidParametersError, type Logger } from '../../../../common/index.ts'
-import type { Score, Work } from '../../../jobs/records.ts'
+import type { Heartbeat } from '../../../jobs/records.ts'
 import { type Handle, host } from '../../../runtime/index.ts'
 import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
 import { isDivergence, isOutOfMemory } from '../../failure-message.ts'
@@ -54,7 +54,7 @@ export class Reporter {
   /** The training losses of the latest epoch, weighted by their samples. Their mean is the result of a job without a test split. */
   #epochLoss = { epoch: -1, sum: 0, samples: 0 }
   /** The latest metrics and accuracy, which each heartbeat passes on to the coordinator. */
-  readonly latest: { work?: Work; score?: Score } = {}
+  readonly latest: Pick<Heartbeat, 'work' | 'score' | 'tested'> = {}
   /** Called when the run has diverged. It returns whether this trainer is `cut off` from the job's other trainers, or `alone`. */
   onDiverged: (() => 'cut off' | 'alone' | undefined) | undefined
 
@@ -142,6 +142,7 @@ export class Reporter {
       this.warn(`${growth}; the run may be diverging, so consider a lower --lr and an earlier checkpoint`)
     }
     if (evaluation.accuracy !== undefined) this.latest.score = { step, accuracy: evaluation.accuracy }
+    this.latest.tested = { step, loss: evaluation.loss }
     const local = worstLocalAccuracy === undefined ? {} : { worstLocalAccuracy }
     this.event({ type: 'evaluation', job: this.#run.job.job, epoch, step, ...evaluation, ...local })
   }
@@ -178,7 +179,14 @@ export class Reporter {
     await this.#node.notify({ type: 'files', names })
     await this.#flushing
     const { step } = this.#run.progress
-    await this.#node.notify({ type: 'finished', ...evaluation, samples, step, dataWaitMs: this.#run.batches.waitMs })
+    await this.#node.notify({
+      type: 'finished',
+      ...evaluation,
+      testLoss: tested?.loss,
+      samples,
+      step,
+      dataWaitMs: this.#run.batches.waitMs
+    })
   }
 
   /**
