@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 import torch
 
-from .errors import UsageError, describe_error, is_device_full
+from .errors import AbortedError, UsageError, describe_error, is_device_full
 
 Message = dict[str, Any]
 
@@ -53,6 +53,14 @@ class Channel:
             raise UsageError(reply["error"]["message"])
         return torch.frombuffer(bytearray(result), dtype=torch.float64).to(values.device)
 
+    def call(self, method: str, argument: Message, payload: bytes | bytearray = b"") -> bytes:
+        """Calls `send` or `receive` of the replica's link. As for `allreduce`, the node must be waiting for a reply."""
+        self._send({"type": "call", "id": 0, "method": method, "argument": argument}, payload)
+        reply, result = self._receive()
+        if reply["type"] == "failed":
+            raise AbortedError
+        return result
+
     def serve(self, service: Service, first: Message | None = None) -> None:
         """Answers requests one after another, until the process ends."""
         request = first or self.receive_request()
@@ -83,7 +91,7 @@ class Channel:
         for descriptor in self._descriptors:
             os.set_inheritable(descriptor, True)
 
-    def _send(self, message: Message, payload: bytes = b"") -> None:
+    def _send(self, message: Message, payload: bytes | bytearray = b"") -> None:
         text = json.dumps(message, allow_nan=False).encode()
         with self._sending:
             self._writer.write(_LENGTHS.pack(len(text), len(payload)) + text)

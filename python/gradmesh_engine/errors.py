@@ -20,6 +20,14 @@ class IneligibleNodeError(Exception):
     """This node cannot run the job, but another one may."""
 
 
+class AbortedError(Exception):
+    """The generation has ended, or another part of the replica has died. The engine can join the next generation."""
+
+
+class MateLostError(BaseException):
+    """The same has happened at a point from which this process cannot continue. A script's `except Exception` must not hide that."""
+
+
 def is_device_full(error: BaseException) -> bool:
     """Whether a GPU has run out of memory. PyTorch raises a plain RuntimeError if the host has."""
     return isinstance(error, torch.cuda.OutOfMemoryError) or (isinstance(error, RuntimeError) and bool(_DEVICE_FULL.search(str(error))))
@@ -29,6 +37,10 @@ def describe_error(error: BaseException, source: str | None) -> dict[str, Any]:
     """Returns the reply for an exception. Paths in the folder `source`, which holds the model's code, are shown relative to it."""
     if isinstance(error, UsageError | IneligibleNodeError):
         return {"kind": "usage" if isinstance(error, UsageError) else "ineligible", "message": str(error)}
+    if isinstance(error, AbortedError):
+        return {"kind": "aborted", "message": "the replica's computation was interrupted"}
+    if isinstance(error, MateLostError):
+        return {"kind": "lost", "message": "another trainer of the replica was lost at a point from which this one cannot continue"}
     report = traceback.TracebackException.from_exception(error)
     # The engine's own frames lead to the model's code. They are of interest only if there is no other.
     prefix = f"{source}{os.sep}"

@@ -39,6 +39,8 @@ class Result:
     weight: float | None = None
     # Whether the custom loss has one value per sample.
     is_per_sample: bool = False
+    # The target as the batch has it. `Runner.compute` sets it.
+    labels: Any = None
 
     @property
     def denominator(self) -> float:

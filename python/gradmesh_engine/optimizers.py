@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from .batches import tensors_in
 from .channel import Message
 from .errors import UsageError
 from .findings import Findings
@@ -32,11 +33,15 @@ class Update:
     epoch: int = 0
     # For each parameter, whether it is `unused` in this step, and how many earlier steps it has `missed`. None means neither for all.
     usage: list[Message] | None = None
+    # For a part of a model: the norm of the whole model's summed gradients.
+    norm: float | None = None
 
 
-def mean_gradients(gradients: torch.Tensor, scale: float, clip_norm: float | None, out: torch.Tensor | None = None) -> torch.Tensor:
-    mean = torch.mul(gradients, scale, out=out)
-    if clip_norm is not None:
+def mean_gradients(gradients: torch.Tensor, update: Update, clip_norm: float | None, out: torch.Tensor | None = None) -> torch.Tensor:
+    mean = torch.mul(gradients, update.scale, out=out)
+    if clip_norm is not None and update.norm is not None:
+        mean.mul_(clip_norm / max(clip_norm, update.norm * update.scale))
+    elif clip_norm is not None:
         mean.mul_((clip_norm / torch.linalg.vector_norm(mean)).clamp(max=1))
     return mean
 
@@ -48,12 +53,14 @@ class JobOptimizer:
         self._spec, self._slots = spec, slots
 
     def apply(self, weights: torch.Tensor, gradients: torch.Tensor, state: torch.Tensor, update: Update) -> None:
-        gradients = mean_gradients(gradients, update.scale, self._spec.get("clipNorm"))
+        gradients = mean_gradients(gradients, update, self._spec.get("clipNorm"))
         step = 0
         if self._spec["name"] != "sgd":
             step = min(round(state[-1].item()) + 1, 2**24)
             state[-1] = step
             state = state[:-1]
+        if len(weights) == 0:
+            return
         moments = state.view(len(state) // len(weights), len(weights))
         parts = [(slice(None), 0)]
         if update.usage is not None:
@@ -135,13 +142,19 @@ class FileOptimizer:
         self._stand_ins: list[tuple[nn.Parameter, Slot, torch.Tensor]] = []
         self._initial: list[dict[str, Any]] = []
         slots = {id(slot.tensor): slot for slot in parameters.slots}
+        known = {id(parameter) for parameter in model.parameters()}
+        split = settings.get("split", {}).get("split")
+        if split is not None and any(tensor.ndim > 0 for tensor in tensors_in(optimizer.state)):
+            raise UsageError(f"{self.name} creates its state for whole parameters, so it cannot train a split model; use another optimizer")
         for group in optimizer.param_groups:
             trained = [parameter for parameter in group["params"] if parameter.requires_grad]
-            if any(id(parameter) not in slots for parameter in trained):
+            if any(id(parameter) not in known for parameter in trained):
                 raise UsageError("the optimizer has a parameter that is not part of the module; make it an attribute of the module")
             group["params"] = []
-            for parameter in trained:
-                stand_in, slot = nn.Parameter(parameter.detach().to(device, copy=True)), slots[id(parameter)]
+            # A part of a model has slots only for its own pieces.
+            for parameter, slot in [(parameter, slots[id(parameter)]) for parameter in trained if id(parameter) in slots]:
+                values = parameter.detach().to(device, torch.float32, copy=True) if split is None else torch.ones(slot.shape, device=device)
+                stand_in = nn.Parameter(values)
                 group["params"].append(stand_in)
                 self._stand_ins.append((stand_in, slot, slot.view(self._gradients)))
                 self._initial.append(optimizer.state.get(parameter, {}))
@@ -149,6 +162,8 @@ class FileOptimizer:
         self.unused = [slot.name for slot in slots.values() if all(slot is not other for _, other, _ in self._stand_ins)]
         self._weights: torch.Tensor | None = None
         self._views: tuple[int, torch.Tensor, list[torch.Tensor]] | None = None
+        if split == "shard":
+            _check_elementwise(optimizer, device)
         # Optimizers create their state in the first step.
         optimizer.state = defaultdict(dict)
         self._reset(self._trained)
@@ -157,6 +172,14 @@ class FileOptimizer:
         self._scalars = 1 + sum(len(entry.slot.shape) == 0 for entry in self._entries)
         self.size = self._entries[-1].slot.end if self._entries else 1
         optimizer.state.clear()
+
+    def describe_state(self) -> list[Message]:
+        """Lists the tensors in the flat state, by their keys and the names of their parameters."""
+        names = {stand_in: slot.name for stand_in, slot, _ in self._stand_ins}
+        return [{"key": "started", "shape": [], "offset": 0}] + [
+            {"key": entry.slot.name, "parameter": names[entry.parameter], "shape": list(entry.slot.shape), "offset": entry.slot.offset}
+            for entry in self._entries
+        ]
 
     def use_scheduler(self, findings: Findings) -> None:
         self.scheduler = find_scheduler(self._program, self._optimizer, self._returned_scheduler, findings)
@@ -198,7 +221,7 @@ class FileOptimizer:
             self._weights = weights
             for stand_in, slot, _ in self._stand_ins:
                 stand_in.data = slot.view(weights)
-        mean_gradients(gradients, update.scale, self._clip_norm, out=self._gradients)
+        mean_gradients(gradients, update, self._clip_norm, out=self._gradients)
         scalars, views = self._views_of(state)
         # PyTorch keeps step counts on the host, and one copy for all of them is much faster than one for each.
         scalars.copy_(state[: self._scalars])
@@ -269,6 +292,31 @@ class FileOptimizer:
             entry.slot.offset = offset
             offset = entry.slot.end
         return entries
+
+
+def _check_elementwise(optimizer: torch.optim.Optimizer, device: torch.device) -> None:
+    """Compares a few steps on a matrix with the same steps on its rows. It leaves the optimizer's state undefined."""
+    values = torch.randn(4, 4, 3, generator=torch.Generator().manual_seed(0)).to(device)
+    groups = optimizer.param_groups
+
+    def trained(group: dict[str, Any], rows: int) -> torch.Tensor:
+        pieces = [nn.Parameter(piece.clone()) for piece in values[0].split(rows)]
+        optimizer.param_groups, optimizer.state = [group | {"params": pieces}], defaultdict(dict)
+        for gradients in values[1:]:
+            for piece, gradient in zip(pieces, gradients.split(rows), strict=True):
+                piece.grad = gradient.clone()
+            optimizer.step()
+        return torch.cat(pieces).detach() - values[0]
+
+    for group in groups:
+        # A scheduler may have set the rate to 0.
+        group = group | {"lr": 0.1} if group.get("lr") is not None else group
+        if not torch.allclose(trained(group, 4), trained(group, 1), rtol=1e-3, atol=1e-6):
+            raise UsageError(
+                f"{type(optimizer).__name__} looks at whole tensors, but --shard gives each trainer some of their rows; "
+                "use an optimizer such as AdamW, or --pipeline"
+            )
+    optimizer.param_groups = groups
 
 
 def _as_pair(made: Any) -> tuple[Any, Any]:

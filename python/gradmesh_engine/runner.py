@@ -3,6 +3,7 @@
 import contextlib
 import math
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import torch
@@ -10,10 +11,12 @@ from torch import nn
 
 from .arguments import batch_of_arguments, describe_arguments
 from .batches import Batch, OwnData, Signature, shared_batch, tensors_in
+from .blocks import recompute_activations
 from .channel import Message, bytes_of
 from .errors import IneligibleNodeError, UsageError, examples
 from .findings import Findings, decode_findings, findings_in
 from .objective import LossSettings, Objective, Result, classes_last, scores_of
+from .parts.building import InitialValues, build_on_meta
 from .pretrained import PROCESSOR_NAMES, Pretrained
 from .program import Program, matching_parameters, seed_generators
 from .state_dict import check_storable, load_weights, read_metadata
@@ -43,16 +46,24 @@ class Runner:
             raise IneligibleNodeError(
                 f"PyTorch {torch.__version__} cannot use this node's GPU; install a build with CUDA, or join with --cpus"
             )
-        self.model = model = program.build(settings["builder"])
+        build = partial(program.build, settings["builder"])
+        # A module that is split has its parameters on the meta device, and `initial` reads their values.
+        self.initial: InitialValues | None
+        self.model, self.initial = build_on_meta(build) if "split" in settings else (build(), None)
+        model = self.model
         check_storable(model)
         weights = settings.get("weights")
-        self.notes = [] if weights is None else load_weights(model, weights["path"], weights["label"], weights["strict"])
+        load = load_weights if self.initial is None else self.initial.load
+        self.notes = [] if weights is None else load(model, weights["path"], weights["label"], weights["strict"])
         # Sentences on how the module is trained, which are no warnings.
         self.summary: list[str] = []
         if settings["mode"] == "infer":
             findings = findings_in(read_metadata(settings["weights"]["path"]))
         for parameter in matching_parameters(model, settings.get("freeze", []), "to freeze"):
             parameter.requires_grad_(False)
+        self.whole_signature = None if self.initial is None else self.initial.signature()
+        if settings.get("recompute"):
+            self.summary.append(recompute_activations(model))
         self._signature = Signature(model)
         by_position, by_name = self._signature.match(settings["inputs"])
         if unused := [name for name in settings["inputs"] if name not in by_position + by_name]:
@@ -87,7 +98,9 @@ class Runner:
         # Dropout depends only on the seed and the batch, so a resumed run repeats it.
         seed_generators(self.program.seed, request.get("epoch"), request["ids"], cuda=self.device.type == "cuda")
         with torch.autocast(self.device.type, self._precision) if self._precision else contextlib.nullcontext():
-            return self.objective(batch, training)
+            result = self.objective(batch, training)
+        result.labels = batch.target
+        return result
 
     @contextlib.contextmanager
     def evaluating(self) -> Iterator[None]:

@@ -5,6 +5,7 @@ import os
 import threading
 
 from .channel import Channel, Message
+from .parts.training import PartTraining
 from .runner import Runner
 from .training import Training
 
@@ -30,7 +31,9 @@ class Session:
         if settings["mode"] == "infer":
             runner.model.to(runner.device)
             return {"notes": runner.notes, **({} if runner.data is None else {"data": runner.describe_data(training=False)})}
-        self._training = Training(runner, settings, self._channel)
+        if runner.initial is not None and "part" not in settings:
+            runner.initial.materialize(runner.model)
+        self._training = (PartTraining if "part" in settings else Training)(runner, settings, self._channel)
         description = self._training.describe(trial=settings["mode"] == "check")
         # The garbage collector would otherwise keep visiting the million objects of the imported libraries.
         gc.freeze()

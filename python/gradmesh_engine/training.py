@@ -14,7 +14,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from functools import partial
-from typing import Any
+from typing import Any, BinaryIO
 
 import torch
 from torch import nn
@@ -45,7 +45,7 @@ class Training:
         model, device = runner.model, runner.device
         self._on_device = "device" in settings
         self._volatile = settings["volatile"]
-        self._parameters = parameters = Parameters(model)
+        self._parameters = parameters = self._find_parameters()
         self._gradients = Gradients(parameters, min(settings["buckets"], max(1, parameters.total // settings.get("minBucketFloats", 1))))
         self._findings = findings = runner.objective.findings
         # Module.to() would give each owner of a shared buffer its own copy.
@@ -62,8 +62,8 @@ class Training:
         self._optimizer = self._file_optimizer or optimizers.JobOptimizer(settings["optimizer"], parameters.slots)
         if is_check and not has_own and defines_scheduler(runner.program):
             raise UsageError(f"the scheduler in {runner.program.file} needs optimizer(model, lr) too; define that, or use --schedule")
-        model.to(device)
-        self._frozen = FrozenState(model, findings.updated) if runner.has_findings else None
+        self._frozen: FrozenState | None = None
+        self._place_module()
         compute_metrics = runner.program.function("compute_metrics", metrics.USAGE) if runner.has_findings else None
         self._metrics = None if compute_metrics is None else metrics.FileMetrics(compute_metrics)
         missed = torch.zeros(len(parameters.slots))
@@ -73,7 +73,8 @@ class Training:
             runner.notes.append("the module's SyncBatchNorm layers use each trainer's own batch, unless you pass --sync-batch-norm")
         # The trainer may ask for the initial values at any time, and a file without a name holds them without taking memory.
         self._initial = tempfile.TemporaryFile(dir=os.path.dirname(settings["source"]))  # noqa: SIM115
-        write_values(parameters.slots + self._buffers.slots + self._usage_slots, self._initial)
+        self._write_parameters(self._initial)
+        write_values(self._buffers.slots + self._usage_slots, self._initial)
         self._initial.flush()
         self._evaluated: torch.Tensor | None = None
         self._sums = [0.0] * 4
@@ -81,6 +82,17 @@ class Training:
         self._transfers = transfers.Transfers(device, lambda message: channel.notify("warn", message))
         self._copied = self._transfers.copied
         self._group = DeviceGroup(self._transfers.pin)
+
+    def _find_parameters(self) -> Parameters:
+        return Parameters(self._runner.model)
+
+    def _place_module(self) -> None:
+        self._runner.model.to(self._runner.device)
+        if self._runner.has_findings:
+            self._frozen = FrozenState(self._runner.model, self._findings.updated)
+
+    def _write_parameters(self, file: BinaryIO) -> None:
+        write_values(self._parameters.slots, file)
 
     def _open_file_optimizer(self, settings: Message) -> optimizers.FileOptimizer:
         runner = self._runner
@@ -120,8 +132,9 @@ class Training:
             "summary": runner.summary,
             "buckets": self._gradients.buckets,
             "frozen": list(frozen),
-            "frozenSum": encode_number(sum(parameter.float().abs().sum().item() for parameter in frozen.values())),
+            **(runner.whole_signature or {"frozenSum": encode_number(sum(p.float().abs().sum().item() for p in frozen.values()))}),
             "optimizerSize": own and own.size,
+            "optimizerTensors": own and own.describe_state(),
             "optimizerName": own and own.name,
             "optimizerRate": own and own.rate(0, 0),
             "resident": self.resident,
@@ -143,8 +156,11 @@ class Training:
         self._usage = slice(self._statistics.stop, len(self._host["parameters"]))
         self._statistics_before = torch.zeros(self._buffers.total, device=device)
         self._parameters.bind(self._own["parameters"])
-        self._gradients.bind(self._own["gradients"], self._transfers.note_writer)
+        self._bind_gradients()
         return {}
+
+    def _bind_gradients(self) -> None:
+        self._gradients.bind(self._own["gradients"], self._transfers.note_writer)
 
     def step(self, request: Message) -> Message:
         runner, gradients = self._runner, self._own["gradients"]
@@ -248,7 +264,7 @@ class Training:
         if unused.any() or missed.any():
             usage = [{"unused": a, "missed": round(b)} for a, b in zip(unused.tolist(), missed.tolist(), strict=True)]
         scale = 1 if self._findings.is_sum else 1 / request["denominator"]
-        update = optimizers.Update(request["rate"], scale, **request.get("progress", {}), usage=usage)
+        update = optimizers.Update(request["rate"], scale, **request.get("progress", {}), usage=usage, norm=request.get("gradientNorm"))
         self._optimizer.apply(weights[:total], gradients[:total], self._own["optimizer"], update)
         missed += unused
         weights[self._statistics] += gradients[self._statistics] / request["denominator"]
@@ -270,6 +286,7 @@ class Training:
         """Takes a step of the file's optimizer on the host. It runs in another thread, and may overlap a step of a volatile job."""
         weights, gradients, state = (shared_tensor(request[name]) for name in ("parameters", "gradients", "state"))
         update = optimizers.Update(request["rate"], request["scale"], **request.get("progress", {}), usage=request.get("usage"))
+        update.norm = request.get("gradientNorm")
         self._optimizer.apply(weights, gradients, state, update)
         return {}
 

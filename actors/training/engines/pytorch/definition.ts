@@ -3,6 +3,7 @@ import { createHash } from 'node:crypto'
 import { basename, join } from 'node:path'
 import { InvalidParametersError } from '../../../../common/index.ts'
 import { parseLoss } from '../../../../models/index.ts'
+import { splitOf } from '../../job/split.ts'
 import type { OptimizerSpec } from '../../optimizers/index.ts'
 import type { JobSpec } from '../../service-types.ts'
 import { strategyNamed } from '../../strategies/index.ts'
@@ -14,6 +15,12 @@ import { codeFileName, isOwnData, PYTORCH_ENGINE, WEIGHTS_FILE } from './names.t
 import { Staging } from './shared-memory.ts'
 import { checkSignature, readSignature, writeSignature } from './signature.ts'
 import { describeSource, packScript, packSource, read } from './source.ts'
+
+/** glibc keeps freed memory below these sizes for itself, which would hide all that a part saves on a CPU. */
+const SPLIT_ENVIRONMENT = {
+  MALLOC_MMAP_THRESHOLD_: process.env['MALLOC_MMAP_THRESHOLD_'] ?? String(2 ** 20),
+  MALLOC_TRIM_THRESHOLD_: process.env['MALLOC_TRIM_THRESHOLD_'] ?? String(2 ** 24)
+}
 
 /** @param python - the interpreter that the node was started with */
 export function pytorchEngine(python: string): EngineDefinition {
@@ -35,16 +42,21 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   // Nodes pass the whole specification, of which the interface promises only the part that simulations have too.
   const spec = context.spec as JobSpec
   const { seed, lr, optimizer, loss, freeze, ignoreLabel, labelSmoothing, syncBatchNorm, deterministic, weights } = spec
-  const { exchange } = spec
+  const { exchange, recompute } = spec
+  const { part } = context
+  const split = splitOf(spec)
   const ownData = isOwnData(spec.data)
   const code = join(folder, codeFileName(spec.model))
   const submitted = mode === 'check' ? undefined : await readSignature(folder)
-  const choseBuckets = context.mayChooseBuckets === true && deviceOf(provider, exchange) !== undefined
+  const choseBuckets = context.mayChooseBuckets === true && part === undefined && deviceOf(provider, exchange) !== undefined
+  const env = split === undefined ? context.python?.env : { ...SPLIT_ENVIRONMENT, ...context.python?.env }
   const staging = new Staging()
   const { python, description, file } = await launch<ModuleDescription>(
-    { python: interpreter, ...context.python, code, provider, exchange, threads, deterministic, log, logValues, signal },
+    { python: interpreter, ...context.python, env, code, provider, exchange, threads, deterministic, log, logValues, signal },
     {
       ...{ mode, seed, lr, optimizer, loss, freeze, ignoreLabel, labelSmoothing, syncBatchNorm, ownData, volatile, buckets },
+      ...{ recompute, split, part, cuts: spec.cuts },
+      ...(part && { buckets: 1 }),
       ...(spec.scriptArgs && { scriptArgs: spec.scriptArgs, logEvery: spec.logEvery, steps: spec.steps }),
       // Some operators have no 16-bit kernel for the CPU of the node that checks the job.
       precision: mode === 'check' ? undefined : spec.precision,
@@ -61,7 +73,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   ).finally(() => staging.close())
   try {
     const { parameters, statistics, optimizerSize, frozenSum, resident, findings } = description
-    const layout = createHash('sha256').update(JSON.stringify([parameters, statistics, optimizerSize]))
+    const layout = createHash('sha256').update(JSON.stringify(description.whole ?? [parameters, statistics, optimizerSize]))
     const signature = { layout: layout.digest('hex'), frozenSum: Number(frozenSum), data: description.data, findings }
     if (submitted === undefined) await writeSignature(folder, signature)
     else checkSignature(file, submitted, signature)

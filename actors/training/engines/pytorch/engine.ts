@@ -17,11 +17,13 @@ import type {
   StepOptions,
   TensorLayout
 } from '../engine.ts'
+import type { ReplicaEngine, ReplicaLink } from '../parts.ts'
 import { type GroupReply, pytorchExchange } from './device-exchange.ts'
+import { generationFile } from './generation-file.ts'
 import { deviceOf } from './launch.ts'
 import { RESULT_FILE } from './names.ts'
 import { type OwnDataInfo, type SampleRequest, samplesOf } from './own-data.ts'
-import { type PythonProcess, type Request, readFully } from './process.ts'
+import { type PythonProcess, type Request, readFully, type StepCallbacks } from './process.ts'
 import { changeAdder, checkOutputFiles, withoutInterruptions } from './script.ts'
 import { placeOf, Staging } from './shared-memory.ts'
 
@@ -36,6 +38,8 @@ type Tensors = Omit<TensorLayout['parameters'][number], 'lrMult' | 'decayMult'>[
 export interface ModuleDescription {
   parameters: Tensors
   statistics: Tensors
+  /** If the job splits the model: a hash of the whole model's tensors, which is the same for all parts. */
+  whole?: string
   buckets: number[]
   /** The trainer's side adds this. */
   choseBuckets?: boolean
@@ -89,6 +93,7 @@ export class PytorchEngine implements Engine {
   readonly optimizer?: Optimizer
   readonly resident?: ResidentState
   readonly deviceExchange?: Engine['deviceExchange']
+  readonly replica?: ReplicaEngine
   readonly storeOptimizer?: Engine['storeOptimizer']
   copied?: Copied
   /** This is known only once a batch has been computed. */
@@ -104,6 +109,8 @@ export class PytorchEngine implements Engine {
   #evaluated: { parameters: Float32Array; at: number } | undefined
   /** The learning rate of a script's next step. */
   #scriptRate: number | undefined
+  /** The connection to the replica's other parts in the latest generation. */
+  #link: ReplicaLink | undefined
   #closed = false
 
   constructor(python: PythonProcess, description: ModuleDescription, context: EngineContext & { spec: JobSpec }, summary: string[]) {
@@ -152,8 +159,9 @@ export class PytorchEngine implements Engine {
         download: arena => this.#onDevice({ type: 'download', arena }),
         invalidate: arena => void this.#stale.add(arena)
       }
-      this.deviceExchange = pytorchExchange(request => this.#inGroup(request))
+      if (context.part === undefined) this.deviceExchange = pytorchExchange(request => this.#inGroup(request))
     }
+    if (context.part !== undefined) this.replica = this.#replicaEngine(context.part.index)
     if (!this.ownsLoop) python.connect(description.pid, description.pipes)
     this.#initial = openSync(`/proc/${description.pid}/fd/${description.initial}`, 'r')
   }
@@ -172,17 +180,18 @@ export class PytorchEngine implements Engine {
   forwardBackward(batch: Batch, options: StepOptions = {}): Promise<Outcome> {
     const { onReady, lossScale, isMain, keepGradients = false, microBatch: { index, count: pieces } = { index: 0, count: 1 } } = options
     const allreduce = this.ownsLoop ? withoutInterruptions(options.allreduce) : options.allreduce
-    const stale = this.#takeStale()
+    const [stale, link] = [this.#takeStale(), this.#link]
     return this.#inTurn(async () => {
       await this.#releaseEvaluated()
       const settings = { index, pieces, lossScale, isMain, keepGradients, stale, allreduce: allreduce !== undefined }
-      return await this.#compute({ type: 'step', batch: this.#describe(batch), ...settings }, { onReady, allreduce })
+      return await this.#compute({ type: 'step', batch: this.#describe(batch), ...settings }, { onReady, allreduce, link })
     })
   }
 
   forward(batch: Batch, parameters: Float32Array, { unchanged = false, collect }: ForwardOptions = {}): Promise<Outcome> {
+    const link = this.#link
     return this.#inTurn(() =>
-      this.#compute({ type: 'evaluate', batch: this.#describe(batch), collect, ...this.#hold(parameters, unchanged) })
+      this.#compute({ type: 'evaluate', batch: this.#describe(batch), collect, ...this.#hold(parameters, unchanged) }, { link })
     )
   }
 
@@ -207,6 +216,20 @@ export class PytorchEngine implements Engine {
     await this.#inTurn(() => {
       for (const staging of Object.values(this.#staging)) staging.close()
     })
+  }
+
+  #replicaEngine(index: number): ReplicaEngine {
+    return {
+      join: async link => {
+        this.#link = link
+        const request = { type: 'join', folder: link.folder, generationFile: generationFile(link, index) }
+        await this.#inTurn(() => this.#python.call(request, { link }))
+      },
+      gradientSquares: async gradients => {
+        const { result } = await this.#inTurn(() => this.#python.call<{ squares: number | string }>({ type: 'squares', gradients }))
+        return Number(result.squares)
+      }
+    }
   }
 
   /** The trainer's own optimizers also take their step on its main thread, because a strategy's next effects depend on it. */
@@ -234,7 +257,7 @@ export class PytorchEngine implements Engine {
     }
   }
 
-  async #compute(request: Request, callbacks?: StepOptions): Promise<Outcome> {
+  async #compute(request: Request, callbacks?: StepCallbacks): Promise<Outcome> {
     const { lossSum, correct, copied, rate, ...rest } = (await this.#python.call<Computed>(request, callbacks)).result
     this.classifies ||= correct !== null
     this.#count({ copied, rate })

@@ -5,10 +5,19 @@ import { createRequire } from 'node:module'
 import { dirname, join } from 'node:path'
 import type { Duplex } from 'node:stream'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { CrashedError, type GradmeshError, InvalidParametersError, NotFoundError, toWireError } from '../../../../common/index.ts'
+import {
+  AbortedError,
+  CrashedError,
+  type GradmeshError,
+  InvalidParametersError,
+  invariant,
+  NotFoundError,
+  toWireError
+} from '../../../../common/index.ts'
 import { type Message, Peer } from '../../../../ipc/index.ts'
 import { outOfMemoryMessage } from '../../failure-message.ts'
 import type { EngineContext, StepOptions } from '../engine.ts'
+import type { ReplicaLink } from '../parts.ts'
 import { type Log, PythonOutput } from './output.ts'
 
 const HEAD_BYTES = 8
@@ -39,7 +48,7 @@ export interface Request {
 }
 
 interface Failure {
-  kind: 'usage' | 'ineligible' | 'resource' | 'exception'
+  kind: 'usage' | 'ineligible' | 'aborted' | 'lost' | 'resource' | 'exception'
   message: string
   traceback?: string
   /** Whether the resource that ran out is the memory of a GPU. */
@@ -55,7 +64,11 @@ interface PythonSide {
 
 /** What the process may ask for while it works on a request. A value that is not finite is a string. */
 interface StepSide {
-  calls: { allreduce(values: Buffer): Uint8Array }
+  calls: {
+    allreduce(call: { data: Buffer }): Uint8Array
+    send(call: { part: number; wait: boolean; data: Buffer }): Uint8Array
+    receive(call: { part: number }): Uint8Array
+  }
   notices: {
     ready(from: number): void
     warn(message: string): void
@@ -63,8 +76,8 @@ interface StepSide {
   }
 }
 
-type StepCallbacks = Pick<StepOptions, 'onReady' | 'allreduce'>
-type PendingStep = StepCallbacks & { failure?: { error: unknown } }
+export type StepCallbacks = Pick<StepOptions, 'onReady' | 'allreduce'> & { link?: ReplicaLink | undefined }
+type PendingStep = StepCallbacks & { failure?: { error: unknown }; sends?: Promise<unknown>[] }
 
 /** The process answers one request at a time, so the caller must wait for each reply. It ends when this process does. */
 export class PythonProcess {
@@ -104,7 +117,11 @@ export class PythonProcess {
       listen: (receive: (message: Message) => void) => void this.#socket.on('data', chunk => this.#readFrames(chunk, receive))
     }
     this.#peer = new Peer<PythonSide, StepSide>(port, {
-      calls: { allreduce: bytes => this.#allreduce(bytes) },
+      calls: {
+        allreduce: ({ data }) => this.#allreduce(data),
+        send: ({ part, wait, data }) => this.#send(part, data, wait),
+        receive: ({ part }) => this.#onLink(link => link.receive(part))
+      },
       notices: {
         ready: from => this.#ready(from),
         warn: message => log?.('warn', [message]),
@@ -130,8 +147,10 @@ export class PythonProcess {
     const step: PendingStep = { ...callbacks }
     this.#step = step
     const { result, payload } = await this.#peer.call(type, fields).catch(error => {
-      throw step.failure?.error ?? error
+      // A process that cannot continue must be restarted, whatever has caused that.
+      throw error instanceof CrashedError && step.link !== undefined ? error : (step.failure?.error ?? error)
     })
+    if (step.sends !== undefined) await Promise.all(step.sends)
     if (step.failure !== undefined) throw step.failure.error
     return { result: result as T, payload }
   }
@@ -185,6 +204,27 @@ export class PythonProcess {
     }
   }
 
+  async #send(part: number, data: Buffer, wait: boolean): Promise<Uint8Array> {
+    const sending = this.#onLink(link => link.send(part, data))
+    this.#step.sends ??= []
+    // The step has recorded the error, and the process gets it from its next call.
+    this.#step.sends.push(sending.catch(() => {}))
+    if (wait) await sending
+    return new Uint8Array()
+  }
+
+  async #onLink<T>(use: (link: ReplicaLink) => Promise<T>): Promise<T> {
+    const step = this.#step
+    try {
+      if (step.failure !== undefined) throw step.failure.error
+      invariant(step.link !== undefined, 'a part joins its replica before it computes')
+      return await use(step.link)
+    } catch (error) {
+      step.failure ??= { error }
+      throw error
+    }
+  }
+
   #readFrames(chunk: Buffer, receive: (message: Message) => void): void {
     this.#chunks.push(chunk)
     this.#buffered += chunk.length
@@ -203,13 +243,15 @@ export class PythonProcess {
       if (message.type === 'failed') {
         setTimeout(() => receive({ ...message, error: toWireError(this.#errorOf(message.error)) }), OUTPUT_DELAY_MS)
       } else if (message.type === 'reply') receive({ ...message, value: { result: message.value, payload } })
-      else receive(message.type === 'call' ? { ...message, argument: payload } : message)
+      else receive(message.type === 'call' ? { ...message, argument: { ...(message.argument as object), data: payload } } : message)
     }
   }
 
   #errorOf({ kind, message, traceback, isDeviceFull }: Failure): GradmeshError {
     if (kind === 'usage') return new InvalidParametersError(message)
     if (kind === 'ineligible') return new NotFoundError(message)
+    if (kind === 'aborted') return new AbortedError(message)
+    if (kind === 'lost') return new CrashedError(message)
     // A trainer usually recovers from this, so the traceback stays out of the log.
     if (isDeviceFull) return new CrashedError(outOfMemoryMessage(`when Python raised ${message}`))
     const explained = this.#output.explain(`Python raised ${message}`, traceback)
@@ -226,7 +268,7 @@ export class PythonProcess {
   }
 }
 
-/** The node's only replies are the sums of an allreduce, which travel as the frame's raw bytes. */
+/** The node's only replies are the sums of an allreduce and the data of other parts, which travel as the frame's raw bytes. */
 function encodeFrame(message: Message): Buffer {
   const isReply = message.type === 'reply'
   const payload = isReply ? (message.value as Uint8Array) : new Uint8Array()

@@ -1,0 +1,229 @@
+"""The collectives of a sharded replica, with NCCL between GPUs and with Gloo between CPUs.
+
+FSDP2 keeps its process group for life, and cannot recover from an exception in a collective. This group therefore stays the same while
+the library's group behind it changes with each generation. If that breaks during a computation, the remaining collectives give zeros, so
+that the passes end in order, and the computation is reported as aborted afterwards.
+"""
+
+import contextlib
+import json
+import os
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
+
+from ..backends import open_backend
+from ..channel import Message
+from ..errors import AbortedError, MateLostError
+from .split import Mates
+
+_POLL = timedelta(milliseconds=50)
+_CONNECTING = timedelta(minutes=2)
+# The trainer's watchdog decides when a step has taken too long.
+_FOREVER = timedelta(days=7)
+
+
+class ShardGroup(dist.ProcessGroup):  # type: ignore[misc]
+    """It is not PyTorch's default group, so libraries do not take it for a distributed launch."""
+
+    def __init__(self, mates: Mates, device: torch.device) -> None:
+        super().__init__(mates.index, mates.count)
+        self.device = device
+        self._mates = mates
+        self._name = f"gradmesh-{uuid.uuid4().hex}"
+        self._backend: Any = None
+        self._lock = threading.Lock()
+        # The file that exists until the generation ends, and the processes of the replica.
+        self._generation_file = ""
+        self._pids: list[int] = []
+        # Whether the end of the generation breaks the group.
+        self.is_interruptible = False
+        self._gives_zeros = False
+        torch._C._distributed_c10d._register_process_group(self._name, self)
+        self.mesh = _Mesh(device.type, list(range(mates.count)), _init_backend=False, _rank=mates.index)
+        self.mesh._dim_group_names = [self._name]
+        threading.Thread(target=self._watch, daemon=True).start()
+
+    @property
+    def group_name(self) -> str:
+        return self._name
+
+    def connect(self, request: Message) -> None:
+        """Forms the library's group for the request `join`. All parts must call it."""
+        self._break()
+        own = {"pid": os.getpid(), "store": uuid.uuid4().hex}
+        members = [json.loads(data) for data in self._mates.gather(json.dumps(own).encode())]
+        self._generation_file, self._pids = request["generationFile"], [member["pid"] for member in members]
+        path = os.path.join(request["folder"], members[0]["store"])
+        opening: Future[Any] = Future()
+
+        def open_group() -> None:
+            try:
+                opening.set_result(open_backend(path, self.rank(), self.size(), self.device, _CONNECTING))
+            except BaseException as error:
+                opening.set_exception(error)
+
+        # The library waits for the other parts, and cannot be interrupted.
+        thread = threading.Thread(target=open_group, daemon=True)
+        thread.start()
+        while not opening.done():
+            thread.join(_POLL.total_seconds())
+            if self._has_ended() or self._has_lost_mate():
+                raise AbortedError
+        if opening.exception() is not None and (self._has_ended() or self._has_lost_mate()):
+            raise AbortedError
+        self._backend = opening.result()
+        self._backend._set_default_timeout(_FOREVER)
+
+    @contextlib.contextmanager
+    def computing(self) -> Iterator[None]:
+        """Encloses work that may be dropped. It raises `AbortedError` at its end if the group is broken by then."""
+        before = self.is_interruptible, self._gives_zeros
+        self.is_interruptible = self._gives_zeros = True
+        try:
+            yield
+        except Exception:
+            # Zeros may have made the module fail. Otherwise the other parts must not wait for this one.
+            was_broken = self._backend is None
+            self._break()
+            if was_broken:
+                raise MateLostError from None
+            raise
+        finally:
+            with self._lock:
+                self.is_interruptible, self._gives_zeros = before
+        if self._backend is None:
+            raise AbortedError
+
+    def check(self) -> None:
+        """Raises `AbortedError` if a computation could not succeed."""
+        if self._backend is None or self._has_ended():
+            raise AbortedError
+
+    def sum(self, values: torch.Tensor) -> torch.Tensor:
+        """Returns the sum over the parts, on the device of `values`."""
+        summed = values.to(self.device, copy=True)
+        self._run(summed, lambda backend: [backend.allreduce([summed])])
+        summed = summed.to(values.device)
+        # NCCL only queues its work, so a failure may have come up during the copy.
+        self._run(summed, lambda _backend: [])
+        return summed
+
+    def gather_into(self, output: torch.Tensor, own: torch.Tensor) -> None:
+        if self.device.type == "cuda":
+            return self._run(output, lambda backend: [backend._allgather_base(output, own)])
+        # Gloo's own all-gather and reduce-scatter copy the whole tensor first.
+        shares = output.view(self.size(), -1)
+        if shares[self.rank()].data_ptr() != own.data_ptr():
+            shares[self.rank()] = own.flatten()
+        self._run(output, lambda backend: [backend.broadcast(share.view(torch.uint8), part) for part, share in enumerate(shares)])
+
+    def sum_into(self, own: torch.Tensor, values: torch.Tensor) -> None:
+        """Gives each part its share of the sum. It may overwrite `values`."""
+        if self.device.type == "cuda":
+            return self._run(own, lambda backend: [backend._reduce_scatter_base(own, values)])
+        self._run(values, lambda backend: [backend.allreduce([values])])
+        own.copy_(values.view(self.size(), *own.shape)[self.rank()])
+
+    # Operators on sharded tensors call the following methods of a `ProcessGroup`.
+
+    def allreduce(self, tensors: list[torch.Tensor], options: Any) -> Any:
+        is_mean = options.reduceOp == dist.ReduceOp.AVG
+        for tensor in tensors:
+            self._run(tensor, lambda backend: [backend.allreduce(tensor, dist.ReduceOp.SUM if is_mean else options.reduceOp)])  # noqa: B023
+            if is_mean:
+                tensor /= self.size()
+        return _finished(tensors)
+
+    def allgather_into_tensor_coalesced(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], _options: Any = None) -> Any:
+        for output, own in zip(outputs, inputs, strict=True):
+            self.gather_into(output, own)
+        return _finished(outputs)
+
+    def reduce_scatter_tensor_coalesced(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], options: Any) -> Any:
+        reduced = [values.clone() for values in inputs]
+        self.allreduce(reduced, options)
+        for own, values in zip(outputs, reduced, strict=True):
+            own.copy_(values.view(self.size(), *own.shape)[self.rank()])
+        return _finished(outputs)
+
+    def _run(self, result: torch.Tensor, start: Callable[[Any], list[Any]]) -> None:
+        backend = self._backend
+        try:
+            for work in [] if backend is None else start(backend):
+                self._wait(work)
+        except RuntimeError as error:
+            if self._backend is not None and not _is_connection_error(error):
+                raise
+            self._break()
+        if backend is not None and self._backend is not None:
+            return
+        _release(backend)
+        del backend
+        if not self._gives_zeros:
+            raise MateLostError
+        result.zero_()
+
+    def _wait(self, work: Any) -> None:
+        while self.device.type != "cuda" and not work.is_completed():
+            if self._backend is None:
+                return
+            # It raises an error when the time is up. The call below raises a real one again.
+            with contextlib.suppress(RuntimeError):
+                work.wait(_POLL)
+        work.wait()
+
+    def _watch(self) -> None:
+        while True:
+            time.sleep(_POLL.total_seconds())
+            with self._lock:
+                if self._backend is not None and ((self.is_interruptible and self._has_ended()) or self._has_lost_mate()):
+                    self._break()
+
+    def _has_ended(self) -> bool:
+        return not os.path.exists(self._generation_file)
+
+    def _has_lost_mate(self) -> bool:
+        return not all(os.path.exists(f"/proc/{pid}") for pid in self._pids)
+
+    def _break(self) -> None:
+        backend, self._backend = self._backend, None
+        if backend is not None and self.device.type == "cuda":
+            backend.abort()
+        _release(backend)
+
+
+class _Mesh(DeviceMesh):  # type: ignore[misc]
+    """Finds its rank without a default group."""
+
+    def get_rank(self) -> int:
+        return int(self.get_group().rank())
+
+    def get_local_rank(self, _dimension: Any = None) -> int:
+        return self.get_rank()
+
+
+def _is_connection_error(error: RuntimeError) -> bool:
+    return isinstance(error, dist.DistError) or "gloo/transport" in str(error)
+
+
+def _release(backend: Any) -> None:
+    """Gloo cannot be aborted, and its destructor waits for pending work. So another thread holds the last reference."""
+    if backend is not None:
+        timer = threading.Timer(1, [backend].clear)
+        timer.daemon = True
+        timer.start()
+
+
+def _finished(result: list[torch.Tensor]) -> Any:
+    future: Any = torch.futures.Future()
+    future.set_result(result)
+    return torch._C._distributed_c10d._create_work_from_future(future)

@@ -1,0 +1,168 @@
+"""Training steps and evaluation of one part. The arenas hold only the part's pieces, and updates work on them as on a whole model."""
+
+import contextlib
+import io
+import time
+from collections.abc import Iterator
+from typing import BinaryIO
+
+import torch
+
+from ..channel import Channel, Message, bytes_of
+from ..errors import UsageError, examples
+from ..objective import Result
+from ..runner import Runner, encode_number
+from ..tensors import Parameters, Slot, total_of
+from ..training import Training
+from .split import Mates, Piece, Split, StepGradients, describe_pieces, sum_of_squares
+
+
+def _open_split(runner: Runner, settings: Message, mates: Mates) -> Split:
+    # Each of these modules takes a second to import.
+    from .sharded import Sharded
+
+    return Sharded(runner, settings, mates)
+
+
+class _PartParameters(Parameters):
+    """The trained pieces. A slot has the whole parameter as its `tensor`, and the piece's `shape`."""
+
+    def __init__(self, split: Split) -> None:
+        self._split = split
+        self.pieces = [piece for piece in split.pieces if piece.parameter.requires_grad]
+        # The values of the frozen pieces, until the split has got them.
+        self.frozen: dict[str, torch.Tensor] = {}
+        slots: list[Slot] = []
+        for piece in self.pieces:
+            slots.append(Slot(piece.name, piece.parameter, total_of(slots), piece.shape))
+        self._use(slots)
+
+    def bind(self, flat: torch.Tensor) -> None:
+        self._follow(flat)
+        frozen, self.frozen = self.frozen, {}
+        self._split.hold(frozen | {slot.name: view for slot, view in zip(self.slots, self._views, strict=True)})
+
+    def check_bound(self) -> None:
+        """The split binds the parameters again before each computation."""
+
+
+class PartTraining(Training):
+    _parameters: _PartParameters
+
+    def __init__(self, runner: Runner, settings: Message, channel: Channel) -> None:
+        if updated := runner.objective.findings.updated:
+            raise UsageError(f"the module changes its frozen parameters {examples(updated)}, which a split model cannot; train it unsplit")
+        self._mates = Mates(channel, settings["part"])
+        self._split = _open_split(runner, settings, self._mates)
+        # The denominator of the step's samples that have moved this part's buffers.
+        self._own_denominator = 0.0
+        super().__init__(runner, settings, channel)
+
+    def _find_parameters(self) -> Parameters:
+        return _PartParameters(self._split)
+
+    def _place_module(self) -> None:
+        """The pieces move when the engine starts."""
+
+    def _write_parameters(self, file: BinaryIO) -> None:
+        for piece in self._parameters.pieces:
+            file.write(bytes_of(self._read(piece).float()))
+
+    def _read(self, piece: Piece) -> torch.Tensor:
+        assert self._runner.initial is not None
+        return self._runner.initial.read(piece.name, piece.rows)
+
+    def describe(self, trial: bool) -> Message:
+        description = super().describe(trial)
+        describe_pieces(description, self._parameters.pieces, self._mates.index)
+        return description
+
+    def start(self, request: Message) -> Message:
+        frozen = [piece for piece in self._split.pieces if not piece.parameter.requires_grad]
+        self._parameters.frozen = {piece.name: self._read(piece).to(self._runner.device, piece.parameter.dtype) for piece in frozen}
+        return super().start(request)
+
+    def _bind_gradients(self) -> None:
+        self._step_gradients = StepGradients(self._parameters.slots, self._own["gradients"])
+
+    def join(self, request: Message) -> Message:
+        self._split.join(request)
+        return {}
+
+    def step(self, request: Message) -> Message:
+        started, gradients = time.perf_counter(), self._step_gradients
+        self._upload(request["stale"] if self.resident else ["parameters"] * (request["index"] == 0))
+        self._parameters.bind(self._own["parameters"])
+        if request["index"] == 0:
+            self._sums, self._own_denominator = [0.0] * 4, 0
+            self._buffers.load(self._own["parameters"][self._statistics])
+            self._buffers.read(self._statistics_before)
+        gradients.begin(request)
+        with self._allowing_one_sample() if len(request["batch"]["ids"]) < 2 * self._mates.count else contextlib.nullcontext():
+            results = self._split.step(request["batch"], gradients)
+        self._buffers.check_bound()
+        self._own_denominator += sum(result.denominator for result in results)
+        outcome = self._replica_outcome(results)
+        numbers = (float(outcome["lossSum"]), outcome["denominator"], outcome["correct"] or 0, len(request["batch"]["ids"]))
+        self._sums = [a + b for a, b in zip(self._sums, numbers, strict=True)]
+        if gradients.is_last:
+            outcome |= self._complete(request)
+        return outcome | self._report(started)
+
+    def _complete(self, request: Message) -> Message:
+        """Fills in the rest of the `gradients` arena after the last micro-batch."""
+        own, host, denominator = self._own["gradients"], self._host["gradients"], self._sums[1]
+        names = [slot.name for slot in self._parameters.slots]
+        for name in names:
+            self._step_gradients.sum_of(name)
+        if self._buffers.total > 0:
+            changes = (self._buffers.read(own[self._statistics]) - self._statistics_before).cpu().double()
+            own[self._statistics] = self._split.sum(changes * (self._own_denominator if self._split.divides_batch else denominator))
+        if self._usage_slots:
+            own[self._usage] = torch.tensor([name in self._step_gradients.used for name in names]) * denominator
+        keep = self.resident and request["keepGradients"]
+        if self._on_device and not keep:
+            self._transfers.pin(host)
+            self._transfers.copy(host[:-4], own[:-4], "fromDevice")
+        host[-4:] = torch.tensor(self._sums)
+        return {"overflow": not own[:-4].sum().isfinite().item()} if keep and "lossScale" in request else {}
+
+    def squares(self, request: Message) -> Message:
+        gradients = (self._own if request["gradients"] == "device" else self._host)["gradients"]
+        pairs = zip(self._parameters.slots, self._parameters.pieces, strict=True)
+        return {"squares": encode_number(sum_of_squares([slot.view(gradients) for slot, piece in pairs if not piece.is_copy]))}
+
+    def evaluate(self, request: Message) -> Message:
+        started = time.perf_counter()
+        with self._holding(request), self._runner.evaluating():
+            results = self._split.evaluate(request["batch"])
+        if self._metrics is not None and "collect" in request:
+            if request["collect"] == "first":
+                self._metrics.clear()
+            for scores, labels in self._scores_of_replica(results):
+                self._metrics.add(scores, labels)
+        return self._replica_outcome(results) | self._report(started)
+
+    def _scores_of_replica(self, results: list[Result]) -> Iterator[tuple[torch.Tensor | None, torch.Tensor | None]]:
+        """Yields the scores and the labels of all parts, so that each part arrives at the same metrics."""
+        pairs = [(result.scores, result.labels) for result in results]
+        own = io.BytesIO()
+        torch.save([[value.to("cpu", copy=True) if isinstance(value, torch.Tensor) else None for value in pair] for pair in pairs], own)
+        for data in self._mates.gather(own.getvalue()):
+            yield from torch.load(io.BytesIO(data), weights_only=True)
+
+    def _replica_outcome(self, results: list[Result]) -> Message:
+        own = torch.zeros(5, dtype=torch.float64)
+        for result in results:
+            correct = (0, 0) if result.correct is None else (int(result.correct), 1)
+            own += own.new_tensor([result.loss_sum.item(), result.denominator, result.count, *correct])
+        loss_sum, denominator, count, correct_sum, classifies = self._split.sum(own).tolist()
+        return {
+            "lossSum": encode_number(loss_sum),
+            "denominator": denominator,
+            "labelCount": count,
+            "correct": correct_sum if classifies else None,
+        }
+
+    def _report(self, started: float) -> Message:
+        return {"computeMs": 1000 * (time.perf_counter() - started), "copied": self._copied, **self._split.report()}
