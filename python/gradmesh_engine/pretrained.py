@@ -6,7 +6,7 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -46,7 +46,7 @@ class Pretrained:
         """Says what the folder will hold. `without_tokenizer` ends the line if a model takes tokens and no tokenizer is known."""
         if not self._models:
             return []
-        parts = [f"the adapter of {_name_of(model)}" if _is_adapted(model) else _name_of(model) for model in self._models.values()]
+        parts = [f"the adapter of {_name_of(model)}" if is_adapted(model) else _name_of(model) for model in self._models.values()]
         parts += [type(processor).__name__ for processor in self._processors]
         takes_tokens = any(getattr(model, "main_input_name", None) == "input_ids" for model in self._models.values())
         advice = f"; {without_tokenizer}" if takes_tokens and not self._processors else ""
@@ -60,8 +60,11 @@ class Pretrained:
         lacking = f"the run's folder '{FOLDER}' will lack the trained parameters {examples(left)}; load those from model.safetensors"
         return [*self._refusals, lacking]
 
-    def save(self, run_folder: str, metadata: dict[str, str]) -> list[str]:
-        """Writes the folder, and returns the names of its files. A failure is only reported, so that the job still ends with a model."""
+    def save(self, run_folder: str, metadata: dict[str, str], write: Callable[[Any, str], None] | None = None) -> list[str]:
+        """Writes the folder, and returns the names of its files. A failure is only reported, so that the job still ends with a model.
+
+        `write` saves one model into a folder, if the module does not hold its parameters.
+        """
         if not self._models:
             return []
         folder, scratch = os.path.join(run_folder, FOLDER), os.path.join(run_folder, f".{FOLDER}-{os.getpid()}")
@@ -69,7 +72,11 @@ class Pretrained:
         try:
             sys.modules["transformers"].logging.disable_progress_bar()
             for name, model in self._models.items():
-                _save_model(model, scratch if len(self._models) == 1 else os.path.join(scratch, name), self._trained)
+                place = scratch if len(self._models) == 1 else os.path.join(scratch, name)
+                if write is None:
+                    save_model(model, place, self._trained)
+                else:
+                    write(model, place)
             for processor in self._processors or _tokenizers_of_data(metadata):
                 processor.save_pretrained(scratch)
             names = [f"{FOLDER}/{path.relative_to(scratch)}" for path in Path(scratch).rglob("*") if path.is_file()]
@@ -88,7 +95,7 @@ class Pretrained:
         if kinds & {"PreTrainedModel", "PeftModel"}:
             if not any(id(p) in self._trained for p in module.parameters()) or any(module is known for known in self._models.values()):
                 return
-            changed = [] if _is_adapted(module) else _changed_layers(module)
+            changed = [] if is_adapted(module) else _changed_layers(module)
             if not changed:
                 self._models[uncompiled(f"{name}.").rstrip(".")] = module
                 return
@@ -100,7 +107,7 @@ class Pretrained:
             self._find(child, f"{name}.{key}".lstrip("."))
 
 
-def _is_adapted(model: Any) -> bool:
+def is_adapted(model: Any) -> bool:
     """Whether `save_pretrained` writes an adapter. It does for a `PeftModel`, and for another model after `add_adapter`."""
     return hasattr(type(model), "get_base_model") or getattr(model, "_hf_peft_config_loaded", False)
 
@@ -131,7 +138,7 @@ def _embeddings(model: Any) -> list[nn.Parameter]:
 
 def _saved_parameters(model: Any) -> list[nn.Parameter]:
     """PEFT puts the name of an adapter into the names of its parameters."""
-    if not _is_adapted(model):
+    if not is_adapted(model):
         return list(model.parameters())
     configs = model.peft_config
     has_biases = any(getattr(config, "bias", "none") != "none" for config in configs.values())
@@ -143,11 +150,16 @@ def _saved_parameters(model: Any) -> list[nn.Parameter]:
     return [parameter for name, parameter in model.named_parameters() if is_saved(name.split("."))] + embeddings
 
 
-def _save_model(model: Any, folder: str, trained: set[int]) -> None:
+def save_model(model: Any, folder: str, trained: set[int]) -> None:
     has_trained_embeddings = hasattr(type(model), "get_base_model") and any(id(p) in trained for p in _embeddings(model))
     model.save_pretrained(
         folder, state_dict=_separate_tensors(model), **({"save_embedding_layers": True} if has_trained_embeddings else {})
     )
+
+
+def tie_patterns(model: nn.Module) -> list[str]:
+    """Returns regular expressions for the names of the weights that the model's class ties to others."""
+    return [pattern for module in model.modules() for pattern in getattr(module, "_tied_weights_keys", None) or []]
 
 
 def _separate_tensors(model: nn.Module) -> dict[str, torch.Tensor]:
@@ -159,7 +171,7 @@ def _separate_tensors(model: nn.Module) -> dict[str, torch.Tensor]:
     tensors = {uncompiled(name): tensor for name, tensor in model.state_dict(keep_vars=True).items()}
     for name, tensor in tensors.items():
         groups.setdefault(id(tensor), []).append(name)
-    ties = [pattern for module in model.modules() for pattern in getattr(module, "_tied_weights_keys", None) or []]
+    ties = tie_patterns(model)
     separate = {}
     for first, *others in groups.values():
         tensor = tensors[first].detach()

@@ -4,6 +4,7 @@ import json
 import mmap
 import os
 import struct
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -69,10 +70,8 @@ def loading_problem(model: nn.Module) -> str | None:
     return None
 
 
-def save_weights(model: nn.Module, path: str, metadata: dict[str, str]) -> None:
-    """Writes every key, so tied weights are repeated and `load_state_dict` finds nothing missing. The file appears once it is complete."""
-    # With the larger types first, every tensor is aligned.
-    tensors = sorted(model.state_dict().items(), key=lambda item: -item[1].element_size())
+def header_of(tensors: Iterable[tuple[str, torch.Tensor]], metadata: dict[str, str]) -> bytes:
+    """Returns the start of a safetensors file in which these tensors follow in order."""
     header: dict[str, object] = {"__metadata__": {**metadata, "format": "pt"}}
     offset = 0
     for name, tensor in tensors:
@@ -81,9 +80,16 @@ def save_weights(model: nn.Module, path: str, metadata: dict[str, str]) -> None:
         offset = end
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)
+    return struct.pack("<Q", len(text)) + text
+
+
+def save_weights(model: nn.Module, path: str, metadata: dict[str, str]) -> None:
+    """Writes every key, so tied weights are repeated and `load_state_dict` finds nothing missing. The file appears once it is complete."""
+    # With the larger types first, every tensor is aligned.
+    tensors = sorted(model.state_dict().items(), key=lambda item: -item[1].element_size())
     temporary = f"{path}.{os.getpid()}.tmp"
     with open(temporary, "wb") as file:
-        file.write(struct.pack("<Q", len(text)) + text)
+        file.write(header_of(tensors, metadata))
         for _, tensor in tensors:
             file.write(bytes_of(tensor))
         file.flush()
