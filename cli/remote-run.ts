@@ -238,8 +238,11 @@ export class RemoteRun {
     const [, run = url, chosen] = CHECKPOINT_URL.exec(url) ?? []
     const { files } = await transfer.storage.list(run, { signal: transfer.signal })
     if (!files.some(({ name }) => name === CONFIG)) throw new InvalidParametersError(`${run} is not a run folder: it has no ${CONFIG}`)
-    const steps = files.flatMap(({ name }) => /^checkpoints\/(\d+)\/manifest\.json$/.exec(name)?.[1] ?? [])
-    const step = chosen === undefined ? steps.sort((a, b) => Number(a) - Number(b)).at(-1) : steps.find(other => other === chosen)
+    const steps = files.flatMap(({ name }) => /^checkpoints\/(\d+(?:-\d+)?)\/manifest\.json$/.exec(name)?.[1] ?? [])
+    const step =
+      chosen === undefined
+        ? steps.sort((a, b) => a.localeCompare(b, 'en', { numeric: true })).at(-1)
+        : steps.find(other => other === chosen)
     if (step === undefined)
       throw new InvalidParametersError(`${url} holds no complete checkpoint to resume from; start a new run with another --out`)
     for (const file of files) {
@@ -258,7 +261,7 @@ interface Transfer {
   signal: AbortSignal
 }
 
-const CHECKPOINT_URL = /^(.*)\/checkpoints\/(\d+)$/
+const CHECKPOINT_URL = /^(.*)\/checkpoints\/(\d+(?:-\d+)?)$/
 
 /** Returns whether a run at this URL is resumed in its own folder. */
 function isWritableRun(url: string | undefined): boolean {

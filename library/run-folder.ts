@@ -180,7 +180,9 @@ export class RunFolder {
 
   /** Downloads the checkpoints that the folder's job has written since it was last followed. */
   static async catchUp(path: string, service: NodeService, job: string, options: SyncOptions = {}): Promise<void> {
-    const steps = (await service.files(job, options)).map(({ name }) => Number(/^checkpoints\/(\d+)\/manifest.json$/.exec(name)?.[1] ?? -1))
+    const steps = (await service.files(job, options)).map(({ name }) =>
+      Number(/^checkpoints\/(\d+)(-\d+)?\/manifest.json$/.exec(name)?.[1] ?? -1)
+    )
     if (Math.max(-1, ...steps) <= stepOf(newestCheckpoint(path))) return
     const folder = RunFolder.resume(path)
     try {
@@ -327,7 +329,7 @@ export function earlierRun(path: string): { config: RunConfig; checkpoint: strin
 
 /** The step of a checkpoint, or -1 without one. */
 function stepOf(checkpoint: string | undefined): number {
-  return checkpoint === undefined ? -1 : Number(basename(checkpoint))
+  return checkpoint === undefined ? -1 : Number.parseInt(basename(checkpoint), 10)
 }
 
 /** The complete checkpoint with the highest name; names begin with the step, padded to one width. */

@@ -109,8 +109,11 @@ export type NodeCalls = {
   relays(request: { trainer: string }): { relays: RelayAddress[]; own: RelayAddress[] | null; alive: string[] }
   /** Makes the trainer in `slot` stop and write a checkpoint. With `unlessBlocked`, it returns null if the trainer seems to hang. */
   checkpoint(request: { job: string; slot: string } & CheckpointRequest): LastCheckpoint | null
-  /** Returns the local paths of one of the job's checkpoints, and fetches it if necessary. Only the node's own trainers may call this. */
-  locate(request: { job: string; checkpoint: string }): { state: string; manifest: string }
+  /**
+   * Returns the local paths of one of the job's checkpoints, and fetches it if necessary, or only the file of `part`. Only the node's own
+   * trainers may call this.
+   */
+  locate(request: { job: string; checkpoint: string; part?: number }): { state: string; manifest: string }
   /** Returns the names of a job's complete checkpoints on all nodes, newest first. Only the node's own trainers may call this. */
   checkpoints(request: { job: string }): string[]
   /** Returns false if this node is shutting down. Nodes that shut down use it to find out which nodes remain. */

@@ -82,7 +82,7 @@ export interface JobOutline {
   }
 }
 
-/** Interprets a kind's checkpoints. Checkpoint N is complete once `checkpoints/N/` holds `state.safetensors` and `manifest.json`. */
+/** Interprets a kind's checkpoints. checkpoint-names.ts says which files make one complete. */
 export interface CheckpointFormat<R> {
   /** Reads the manifest at `path`, and returns the point from which the job continues. */
   readStart(path: string): Promise<Start>

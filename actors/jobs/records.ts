@@ -4,11 +4,13 @@ import { decode } from 'cborg'
 import { z } from 'zod'
 import { checkFormatVersion, InvalidParametersError, MAX_TRAINERS, MalformedError } from '../../common/index.ts'
 import { specShape } from '../../common/options/index.ts'
+import { CHECKPOINT_NAME } from './checkpoint-names.ts'
 import { queueOptions } from './options.ts'
 import { progressSchema } from './progress.ts'
 import { DEFAULT_PRIORITY, DEFAULT_SLICE } from './queue/limits.ts'
 import type { CommonSpec } from './types.ts'
 
+export * from './checkpoint-names.ts'
 export * from './progress.ts'
 
 const name = z.string().min(1).max(256)
@@ -122,10 +124,7 @@ const groupRecordSchema = z.object({
     /** The members that hold the state at `step`. If it is empty, the state comes from the checkpoint or from the job's start. */
     from: z.array(name).max(MAX_TRAINERS),
     /** The name of a checkpoint that this job wrote itself. */
-    checkpoint: z
-      .string()
-      .regex(/^\d{1,16}$/)
-      .optional()
+    checkpoint: z.string().regex(CHECKPOINT_NAME).optional()
   }),
   /** Whether the generation was decided without a majority, through `--on-split continue` or `mesh recover --force`. */
   forced: z.boolean(),

@@ -66,6 +66,8 @@ export class LocalJob {
   readonly workers = new Map<string, LocalWorker>()
   /** The files that this node holds and offers to other nodes, by name. */
   readonly files = new Map<string, Block>()
+  /** For a split model, the oldest checkpoint that is still needed. `Files` keeps it up to date. */
+  oldestKept: string | undefined
   group: GroupRecord | undefined
   result: JobResult | undefined
   stopping = false

@@ -55,9 +55,9 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
         if (host === undefined) throw new NotFoundError(`no trainer runs in ${slot}`)
         return (await host.call('checkpoint', request, mesh.peer, { deadline: CHECKPOINT_TIMEOUT_MS })) as LastCheckpoint | null
       },
-      locate: ({ from }, { job, checkpoint }) => {
+      locate: ({ from }, { job, checkpoint, part }) => {
         checkLocal(from)
-        return init.files.checkpointPaths(jobNamed(jobs, job), checkpoint)
+        return init.files.checkpointPaths(jobNamed(jobs, job), checkpoint, part)
       },
       checkpoints: ({ from }, { job }) => {
         checkLocal(from)

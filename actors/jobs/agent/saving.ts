@@ -1,9 +1,10 @@
 import { orAborted, pause } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import { Coordinator, Node } from '../actors.ts'
+import { checkpointFiles } from '../checkpoint-names.ts'
 import { majority } from '../coordinator/group.ts'
 import type { Files } from '../files/file-exchange.ts'
-import { completeCheckpoints, offersOf, partsOf } from '../files/offers.ts'
+import { completeCheckpoints, offersOf } from '../files/offers.ts'
 import type { JobCompletion } from './completion.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
 import type { JobVoters } from './voters.ts'
@@ -69,8 +70,10 @@ export async function saveBeforeShutdown(
     // A node that got its signal later may still need the replica of this node's trainer for its own checkpoint.
     const hasReplicas = job.outline.generations === undefined && mesh.alive().length > 1
     if (staying.length === 0 && hasReplicas) await pause(clock, 2 * SIGNAL_SKEW_MS, new AbortController().signal)
+    // The parts that other nodes have written need no copy.
+    const own = checkpointFiles(name, job.files.keys()).filter(file => job.files.has(file))
     if (staying.length === 0) logger.info(`job ${id} is saved at step ${step} and resumes when ${neededToResume(mesh, voters.of(job))}`)
-    else if (await files.copied(job, partsOf(name), staying)) logger.info(`job ${id} is saved at step ${step}, also on another node`)
+    else if (await files.copied(job, own, staying)) logger.info(`job ${id} is saved at step ${step}, also on another node`)
     else logger.warn(`job ${id} is saved at step ${step}, on this node alone: other nodes would resume from an earlier checkpoint`)
   } catch (error) {
     logger.warn(`job ${id} could not be saved and will resume from its last checkpoint: ${(error as Error).message}`)
@@ -83,9 +86,11 @@ export async function copyBeforeShutdown(job: LocalJob, staying: readonly string
   if (job.result !== undefined || job.workers.size > 0 || staying.length === 0) return
   const offers = offersOf(mesh, job).filter(({ holder }) => staying.includes(holder))
   const elsewhere = new Set(offers.flatMap(({ blocks }) => blocks.map(block => block.name)))
-  const [newest] = completeCheckpoints([...job.files.keys(), ...elsewhere])
+  const known = [...job.files.keys(), ...elsewhere]
+  const [newest] = completeCheckpoints(known)
   const inputs = (job.outline.inputs ?? []).map(block => block.name)
-  const names = [...inputs, ...(newest === undefined ? [] : partsOf(newest))].filter(name => job.files.has(name) && !elsewhere.has(name))
+  const saved = newest === undefined ? [] : checkpointFiles(newest, known)
+  const names = [...inputs, ...saved].filter(name => job.files.has(name) && !elsewhere.has(name))
   if (names.length === 0) return
   // Nodes copy files when they are announced, so a node that joined later needs another announcement.
   const copying = files.offer(job, []).then(() => files.copied(job, names, staying))

@@ -4,11 +4,15 @@ import { join } from 'node:path'
 import { type Clock, repeat } from '../../../common/index.ts'
 import type { Agreement } from '../../../mesh/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
+import { checkpointFiles, checkpointOf, isSplitCheckpoint } from '../checkpoint-names.ts'
 import { parseGenerationKey } from '../records.ts'
+import { completeCheckpoints } from './offers.ts'
 
 /** How many of a job's newest checkpoints a node offers while the job runs, and after it has ended. */
 const OFFERED_CHECKPOINTS = 4
 const OFFERED_CHECKPOINTS_ENDED = 1
+/** How many complete checkpoints of a split model are offered while its job runs. They are large. */
+const OFFERED_SPLIT_CHECKPOINTS = 2
 /** How often the node looks for orphaned registers. */
 const ORPHAN_CHECK_INTERVAL_MS = 3_600_000
 /** The name of a marker file in the folder of an ended job. It still shows that the job ended once the job's records have expired. */
@@ -24,15 +28,26 @@ const RESULTS = /^(model\..+|checkpoints|parts|result\.json)$/
 /** A checkpoint is kept this long after it became old or was last read, because a client or trainer may be about to copy it. */
 const GRACE_PERIOD_MS = 60_000
 
-/** Returns the name of the checkpoint that a job's file belongs to, if any. */
-function checkpointOf(name: string): string | undefined {
-  return /^checkpoints\/([^/]+)\//.exec(name)?.[1]
+/**
+ * Returns the oldest checkpoint that the job of a split model keeps. A node cannot tell that from its own files, because it may hold only
+ * some parts, and the others may never be written. While the job runs, it also keeps the newest one that would survive the loss of a node.
+ *
+ * @param holdings - the names of the files on each live node
+ */
+export function oldestKept(holdings: readonly ReadonlySet<string>[], hasEnded: boolean): string | undefined {
+  const all = new Set(holdings.flatMap(names => [...names]))
+  const complete = completeCheckpoints(all)
+  if (hasEnded) return complete[0]
+  const isCopied = (name: string) => holdings.filter(names => names.has(name)).length > 1
+  const newestCopied = complete.findIndex(checkpoint => checkpointFiles(checkpoint, all).every(isCopied))
+  return complete[Math.max(OFFERED_SPLIT_CHECKPOINTS - 1, newestCopied)]
 }
 
 /** Whether a file belongs to a checkpoint that is too old for this node to offer. */
-export function isOld(job: Pick<LocalJob, 'files' | 'result'>, name: string): boolean {
+export function isOld(job: Pick<LocalJob, 'files' | 'result' | 'oldestKept'>, name: string): boolean {
   const checkpoint = checkpointOf(name)
   if (checkpoint === undefined) return false
+  if (isSplitCheckpoint(checkpoint)) return checkpoint < (job.oldestKept ?? '')
   const newer = new Set([...job.files.keys()].map(checkpointOf).filter(other => other !== undefined && other > checkpoint))
   return newer.size >= (job.result === undefined ? OFFERED_CHECKPOINTS : OFFERED_CHECKPOINTS_ENDED)
 }

@@ -8,10 +8,11 @@ import { MalformedError, NotFoundError, orAborted, pause, rendezvousOrder, syste
 import { download, fromAnyHolder } from '../../runtime/index.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'
 import { FORGOTTEN_RECORD_TTL_MS } from '../agent/record-expiry.ts'
+import { checkpointFiles, checkpointOf, isSplitCheckpoint } from '../checkpoint-names.ts'
 import { nodesSupporting, supports } from '../compatibility.ts'
 import { type Block, decodeOrUndefined, FRESH_START, RECORD_TTL_MS, type Start } from '../records.ts'
 import { RETENTION_FEATURE } from '../retention/records.ts'
-import { isOld, markEnded, OldCheckpoints, removeForgotten } from './cleanup.ts'
+import { isOld, markEnded, OldCheckpoints, oldestKept, removeForgotten } from './cleanup.ts'
 import { chunks, describe, pathOf, store } from './file-store.ts'
 import { checkMissing, completeCheckpoints, isExchanged, offersOf, readOffer } from './offers.ts'
 
@@ -70,6 +71,7 @@ export class Files {
   async sweep(): Promise<void> {
     const { folder, jobs, mesh, logger } = this.#init
     for (const ended of await markEnded(folder, id => jobs.get(id))) {
+      this.#updateOldestKept(ended)
       // Old checkpoints are withdrawn from the offer first, so that no node relies on files that the next sweep deletes.
       const hasOld = [...ended.files.keys()].some(name => isOld(ended, name))
       // A job may be kept for longer than an offer lasts.
@@ -162,17 +164,22 @@ export class Files {
     }
   }
 
-  /** Lists the files of a job on all nodes. The last offer of a node that is down is included, because others may have copies. */
+  /**
+   * Lists the files of a job on all nodes. The last offer of a node that is down is included, because others may have copies. The checkpoint
+   * of a split model is listed only once it is complete.
+   */
   list(job: LocalJob): Block[] {
     const files = this.held(job)
     const { mesh } = this.#init
     const alive = new Set(mesh.alive())
     for (const { holder, blocks } of offersOf(mesh, job)) {
       if (alive.has(holder) || holder === mesh.peer) continue
-      for (const block of blocks)
-        if (!files.has(block.name) && !isOld({ files, result: job.result }, block.name)) files.set(block.name, block)
+      const known = { files, result: job.result, oldestKept: job.oldestKept }
+      for (const block of blocks) if (!files.has(block.name) && !isOld(known, block.name)) files.set(block.name, block)
     }
-    return [...files.values()].sort((a, b) => (a.name < b.name ? -1 : 1))
+    const complete = completeCheckpoints(files.keys())
+    const isUsable = (checkpoint = '') => !isSplitCheckpoint(checkpoint) || complete.includes(checkpoint)
+    return [...files.values()].filter(({ name }) => isUsable(checkpointOf(name))).sort((a, b) => (a.name < b.name ? -1 : 1))
   }
 
   /** Returns the files that this node or another live node holds, by name. */
@@ -211,12 +218,19 @@ export class Files {
     throw new NotFoundError(`no live node holds ${name} of job ${job.record.job}`)
   }
 
-  /** Returns the local paths of a checkpoint that this job wrote, and fetches it if necessary. */
-  async checkpointPaths(job: LocalJob, checkpoint: string): Promise<{ state: string; manifest: string }> {
-    const path = (part: string) => this.#find(job, `checkpoints/${checkpoint}/${part}`)
+  /**
+   * Returns the local paths of a checkpoint that this job wrote, and fetches it if necessary. The state of a split model is the file of
+   * `part`. Without a `part`, the files of all parts are fetched into the folder of the manifest.
+   */
+  async checkpointPaths(job: LocalJob, checkpoint: string, part?: number): Promise<{ state: string; manifest: string }> {
+    const names = checkpointFiles(checkpoint, [...job.files.keys(), ...this.list(job).map(file => file.name)])
+    const manifest = names.pop()!
+    const wanted = part === undefined ? names : names.slice(part, part + 1)
+    if (wanted.length === 0) throw new NotFoundError(`no live node holds checkpoint ${checkpoint} of job ${job.record.job}`)
     const release = this.#old.hold(job, `checkpoints/${checkpoint}/`)
     try {
-      return { state: await path('state.safetensors'), manifest: await path('manifest.json') }
+      const [state] = await Promise.all(wanted.map(name => this.#find(job, name)))
+      return { state: state!, manifest: await this.#find(job, manifest) }
     } finally {
       release()
     }
@@ -256,7 +270,17 @@ export class Files {
     return has()
   }
 
+  #updateOldestKept(job: LocalJob): void {
+    if (![...job.files.keys()].some(name => isSplitCheckpoint(checkpointOf(name) ?? ''))) return
+    const { mesh } = this.#init
+    const others = new Set(mesh.alive().filter(peer => peer !== mesh.peer))
+    const offers = offersOf(mesh, job).filter(({ holder }) => others.has(holder))
+    const holdings = [new Set(job.files.keys()), ...offers.map(({ blocks }) => new Set(blocks.map(block => block.name)))]
+    job.oldestKept = oldestKept(holdings, job.result !== undefined)
+  }
+
   #announce(job: LocalJob): void {
+    this.#updateOldestKept(job)
     const blocks = [...job.files.values()].filter(b => !isOld(job, b.name))
     const { mesh } = this.#init
     mesh.records.put('job-files', `${job.record.job}/${mesh.peer}`, encode(blocks), {
@@ -329,6 +353,7 @@ export class Files {
     // Nodes of release 0.2.0 delete their copies after 50 jobs, so one copy goes to a node that retains it.
     const retains = (peer: string) => supports(mesh, peer, [RETENTION_FEATURE])
     if (!order.slice(0, COPIES - 1).includes(mesh.peer) && (retains(author) || order.find(retains) !== mesh.peer)) return
+    this.#updateOldestKept(job)
     const isResult = ({ name }: Block) => job.kind.resultFiles.test(name)
     // The results are copied and announced first, because the job cannot finish until they have a replica.
     for (const part of [blocks.filter(isResult), blocks.filter(block => !isResult(block))]) {

@@ -2,20 +2,23 @@ import { z } from 'zod'
 import { checkFormatVersion, MalformedError, UnreachableError } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
+import { CHECKPOINT_NAME, checkpointFiles, checkpointOf, MANIFEST_FILE, PART_FILE, STATE_FILE } from '../checkpoint-names.ts'
 import type { JobKind } from '../kind.ts'
 import { type Block, decodeOrUndefined, MAX_FILE_BYTES } from '../records.ts'
 
 /** An offer of version 1 is a bare list of files. A later version is an object with a `format` field. */
 const OFFER_FORMAT = 1
+/** About as many files fit into a record. Release 0.2.0 accepts 256, which only the job of a split model can exceed. */
+const MAX_OFFERED_FILES = 512
 const offerSchema = z
   .array(z.object({ name: z.string(), cid: z.string().max(128), bytes: z.int().nonnegative().max(MAX_FILE_BYTES) }))
-  .max(256)
+  .max(MAX_OFFERED_FILES)
 
 /** Whether nodes exchange a file of this name. A peer must not be able to name any other file in a job's folder. */
 export function isExchanged({ resultFiles, otherFiles }: JobKind, name: string): boolean {
-  return (
-    /^checkpoints\/\d{1,16}\/(state\.safetensors|manifest\.json)$/.test(name) || resultFiles.test(name) || otherFiles?.test(name) === true
-  )
+  const [, checkpoint = '', file = ''] = /^checkpoints\/([^/]+)\/([^/]+)$/.exec(name) ?? []
+  const isCheckpoint = CHECKPOINT_NAME.test(checkpoint) && (file === STATE_FILE || file === MANIFEST_FILE || PART_FILE.test(file))
+  return isCheckpoint || resultFiles.test(name) || otherFiles?.test(name) === true
 }
 
 /** The files of a job that a node offers. @throws MalformedError if the payload is not an offer, or is one of a newer version */
@@ -45,17 +48,12 @@ export function offersOf(
     })
 }
 
-/** Returns the names of the files that a complete checkpoint needs. */
-export function partsOf(checkpoint: string): string[] {
-  return ['state.safetensors', 'manifest.json'].map(part => `checkpoints/${checkpoint}/${part}`)
-}
-
 /** Returns the checkpoints that are complete among these files, newest first. */
 export function completeCheckpoints(files: Iterable<string>): string[] {
   const names = new Set(files)
-  const checkpoints = new Set([...names].flatMap(name => /^checkpoints\/([^/]+)\//.exec(name)?.[1] ?? []))
+  const checkpoints = new Set([...names].flatMap(name => checkpointOf(name) ?? []))
   return [...checkpoints]
-    .filter(checkpoint => partsOf(checkpoint).every(name => names.has(name)))
+    .filter(checkpoint => checkpointFiles(checkpoint, names).every(name => names.has(name)))
     .sort()
     .reverse()
 }
@@ -68,8 +66,11 @@ export function completeCheckpoints(files: Iterable<string>): string[] {
  */
 export function checkMissing(mesh: Pick<Mesh, 'records' | 'missing'>, job: LocalJob, newest = ''): void {
   const missing = mesh.missing()
-  for (const { holder, blocks } of offersOf(mesh, job)) {
-    const [latest = ''] = missing.includes(holder) ? completeCheckpoints(blocks.map(b => b.name)) : []
-    if (latest > newest) throw new UnreachableError(`waiting for node ${holder}, which holds checkpoint ${latest}`)
+  const offers = offersOf(mesh, job).map(({ holder, blocks }) => ({ holder, names: blocks.map(block => block.name) }))
+  // The parts of a checkpoint may be on different nodes.
+  const newer = completeCheckpoints(offers.flatMap(({ names }) => names)).filter(checkpoint => checkpoint > newest)
+  for (const { holder, names } of offers.filter(offer => missing.includes(offer.holder))) {
+    const latest = newer.find(checkpoint => names.some(name => checkpointOf(name) === checkpoint))
+    if (latest !== undefined) throw new UnreachableError(`waiting for node ${holder}, which holds checkpoint ${latest}`)
   }
 }

@@ -11,9 +11,10 @@ import { InUseError, InvalidParametersError, OverloadedError, repeat } from '../
 import { bytes } from '../../../common/text/index.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'
 import { expireJobRecords } from '../agent/record-expiry.ts'
+import { checkpointFiles } from '../checkpoint-names.ts'
 import { releaseOf, supports } from '../compatibility.ts'
 import type { Files } from '../files/file-exchange.ts'
-import { completeCheckpoints, partsOf } from '../files/offers.ts'
+import { completeCheckpoints } from '../files/offers.ts'
 import type { KeepReason, RetentionSettings, RetentionStatus } from '../types.ts'
 import { RETENTION_FEATURE, RetentionRecords } from './records.ts'
 import { type EndedJob, HOW_TO_MAKE_ROOM, MAX_KEPT_JOBS, planDeletions, spaceWarnings, totalBytes } from './rules.ts'
@@ -255,9 +256,11 @@ export class Retention {
   #resultsOf(job: LocalJob): string[] {
     const files = this.#init.files.list(job)
     if (job.result?.state === 'done') return files.filter(({ name }) => job.kind.resultFiles.test(name)).map(file => file.cid)
-    const [newest] = completeCheckpoints(files.map(file => file.name))
+    const names = files.map(file => file.name)
+    const [newest] = completeCheckpoints(names)
     if (newest === undefined || newest < (job.result?.checkpoint ?? '')) return []
-    return files.filter(({ name }) => partsOf(newest).includes(name)).map(file => file.cid)
+    const needed = checkpointFiles(newest, names)
+    return files.filter(({ name }) => needed.includes(name)).map(file => file.cid)
   }
 
   /** A client that follows a job may download its results before the job has ended, so this runs after either event. */

@@ -3,8 +3,8 @@ import type { Handle, ProcessContext } from '../../runtime/index.ts'
 import { Coordinator, type CoordinatorCalls, Node, type NodeCalls } from '../actors.ts'
 import type { Remedy, WorkerInit, WorkerNotice } from '../worker.ts'
 
-/** The node hashes the files that a notice names, and waits for another node to copy results. */
-const NOTICE_TIMEOUT_MS = 300_000
+/** The node hashes the files that a notice names, which may have hundreds of gigabytes, and waits for another node to copy results. */
+const NOTICE_TIMEOUT_MS = 2 * 3_600_000
 
 /** Sends a worker's notices to the node that supervises it. */
 export class Notices {

@@ -73,11 +73,15 @@ export async function readSafetensors(path: string): Promise<{ tensors: Map<stri
 
 /** An open safetensors file of float32 tensors. */
 export interface SafetensorsFile {
-  tensors: ReadonlyMap<string, { shape: number[] }>
+  /** `start` is the position of a tensor's first byte in the file. */
+  tensors: ReadonlyMap<string, { shape: number[]; start: number }>
   metadata: Record<string, string>
   read(name: string): Promise<Float32Array>
-  /** Reads a tensor in chunks, each with its offset in floats. The next chunk overwrites the previous one. */
-  chunks(name: string): AsyncIterable<{ offset: number; values: Float32Array }>
+  /**
+   * Reads a tensor in chunks, or only `count` floats from index `first`. Each chunk has its offset from there in floats, and overwrites the
+   * previous one.
+   */
+  chunks(name: string, first?: number, count?: number): AsyncIterable<{ offset: number; values: Float32Array }>
 }
 
 /** Like {@link readSafetensors}, but holds in memory only what `use` reads. The file is closed when `use` has finished. */
@@ -91,8 +95,10 @@ export async function streamSafetensors<T>(path: string, use: (file: Safetensors
       tensors: entries,
       metadata: typeof metadata === 'object' && metadata !== null ? (metadata as Record<string, string>) : {},
       read: name => readFloats(file, path, name, entries.get(name)!),
-      async *chunks(name) {
-        const { start, end } = entries.get(name)!
+      async *chunks(name, first = 0, count = Number.POSITIVE_INFINITY) {
+        const entry = entries.get(name)!
+        const start = entry.start + 4 * first
+        const end = Math.min(entry.end, start + 4 * count)
         buffer ??= new Uint8Array(READ_CHUNK_BYTES)
         for (let at = start; at < end; at += READ_CHUNK_BYTES) {
           const bytes = buffer.subarray(0, end - at)

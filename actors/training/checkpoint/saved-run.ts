@@ -1,7 +1,9 @@
 import { readFile } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
 import { checkFormatVersion, InvalidParametersError, MalformedError } from '../../../common/index.ts'
 import { type DataContents, parseContents } from '../../../datasets/index.ts'
-import { type GroupRecord, type Progress, parseProgress, type Start } from '../../jobs/records.ts'
+import { type GroupRecord, type Progress, parseProgress, type Start, stateFiles } from '../../jobs/records.ts'
+import { MAX_MODEL_PARTS } from '../job/options/large-models.ts'
 import type { OptimizerSpec } from '../optimizers/index.ts'
 import { STRATEGY_STATE_VERSION } from '../strategies/index.ts'
 import { isLossScaleState, type LossScaleState } from './loss-scale.ts'
@@ -9,6 +11,8 @@ import { isLossScaleState, type LossScaleState } from './loss-scale.ts'
 const CHECKPOINT_VERSION = 1
 /** The `format` field of the manifests that this release writes. */
 export const CHECKPOINT_FORMAT = `gradmesh-checkpoint/${CHECKPOINT_VERSION}`
+/** That field for a checkpoint with a file per part, which releases up to 0.2.0 refuse. */
+export const SPLIT_CHECKPOINT_FORMAT = `gradmesh-split-checkpoint/${CHECKPOINT_VERSION}`
 
 /** The strategy's entry in a checkpoint manifest. It is read from a file, so the strategy must validate it. */
 export interface SavedStrategy {
@@ -32,8 +36,12 @@ export function synchronousManifestFields({ generation, founders, algorithm }: G
 
 /** A checkpoint as its manifest describes it. */
 export interface SavedRun {
-  /** The path of the safetensors file. */
+  /** The path of the safetensors file. See {@link statePaths} for a split model. */
   state: string
+  /** The number of parts of a split model. */
+  parts?: number
+  /** The number of trained values of an unsplit model. */
+  parameters?: number
   progress: Progress
   strategy: SavedStrategy
   /** For an asynchronous job, the encoded sample ledger. */
@@ -74,10 +82,15 @@ export async function readSavedRun(paths: { state: string; manifest: string }): 
   return { state: paths.state, ...(await readManifest(paths.manifest)) }
 }
 
+/** Returns the paths of the files with a checkpoint's tensors. */
+export function statePaths({ state, parts }: Pick<SavedRun, 'state' | 'parts'>): string[] {
+  return parts === undefined ? [state] : stateFiles(parts).map(name => join(dirname(state), name))
+}
+
 /** @throws MalformedError if `format` is not a checkpoint format that this release reads; a manifest without one has version 1 */
 function checkFormat(path: string, format: unknown): void {
   if (format === undefined) return
-  const [, version] = (typeof format === 'string' && /^gradmesh-checkpoint\/(\d+)$/.exec(format)) || []
+  const [, version] = (typeof format === 'string' && /^gradmesh-(?:split-)?checkpoint\/(\d+)$/.exec(format)) || []
   if (version === undefined) {
     throw new MalformedError(`${path} has the format ${JSON.stringify(format).slice(0, 80)}, but a checkpoint has "${CHECKPOINT_FORMAT}"`)
   }
@@ -97,16 +110,24 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
   } catch {
     // Invalid JSON is reported below as an invalid manifest.
   }
-  checkFormat(path, (manifest as { format?: unknown } | null | undefined)?.format)
+  const format = (manifest as { format?: unknown } | null | undefined)?.format
+  checkFormat(path, format)
   const progress = parseProgress(manifest)
   if (progress === undefined) throw new InvalidParametersError(`${path} is not a valid checkpoint manifest`)
   const stored = manifest as Partial<StoredManifest>
   const { ledger, strategy, founders, taken, initialLoss, lossScale, optimizer, seed, data, preprocessing, spec } = stored
+  const { parts = 0, parameters } = stored
+  const isSplit = format === SPLIT_CHECKPOINT_FORMAT
+  if (isSplit && !(Number.isInteger(parts) && parts > 0 && parts <= MAX_MODEL_PARTS)) {
+    throw new InvalidParametersError(`${path} is not a valid checkpoint manifest: it does not give the number of parts`)
+  }
   const contents = parseContents(stored.contents)
   checkFormatVersion(`the strategy state in ${path}`, strategy?.['version'], STRATEGY_STATE_VERSION)
   return {
     progress,
     strategy: strategy ?? {},
+    ...(isSplit && { parts }),
+    ...(Number.isSafeInteger(parameters) && { parameters }),
     ...(typeof ledger === 'string' ? { ledger: Buffer.from(ledger, 'base64') } : {}),
     ...(Number.isSafeInteger(founders) && founders! > 0 && { initialWorldSize: founders }),
     ...(Number.isFinite(taken) && taken! >= 0 && { taken }),

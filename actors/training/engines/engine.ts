@@ -1,5 +1,6 @@
 /** The interface between a trainer and the code that runs its model. See docs/internals/engines.md. */
 import type { DataBatch, DatasetInfo } from '../../../datasets/index.ts'
+import type { OptimizerTensor } from '../checkpoint/named-state.ts'
 import type { ModelContext, ModelFile, OpenedModel } from '../model/source.ts'
 import type { Optimizer, SchedulePosition } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
@@ -101,7 +102,7 @@ export interface TensorLayout {
     optional?: boolean
     /** For a {@link Part} that holds only some rows of the tensor called `name`: the whole tensor's shape, and the first of those rows. */
     whole?: { shape: number[]; row: number }
-    /** For a {@link Part}: whether another part holds the same values, so that these are neither counted in a norm nor saved. */
+    /** For a {@link Part}: whether another part holds the same values, so that these are not counted in a norm. */
     copy?: boolean
   }[]
 }
@@ -142,6 +143,8 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
   readonly skipTrial?: boolean
   /** Replaces the job's optimizer. With `resident`, it only describes the state, and its `apply` is not called. */
   readonly optimizer?: Optimizer
+  /** The tensors in the state of that optimizer. With them, a run can resume with its model split in another way. */
+  readonly optimizerTensors?: readonly OptimizerTensor[] | undefined
   /**
    * Set this if a step can leave parameters without a gradient, so that the optimizer leaves them alone. The last running statistic must
    * then have one element per parameter tensor. In the `gradients` arena, the engine sets it to the denominator if the tensor was used, and
@@ -184,8 +187,13 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
   forward(batch: Batch, parameters: Float32Array, options?: ForwardOptions): Promise<Outcome>
   /** Returns further metrics of the batches that were collected, by name. */
   metrics?(): Promise<Record<string, number> | undefined>
-  /** Writes the trained model into an existing folder as `model.EXT`, with any further files as `model.EXT.*`. It returns their names. */
-  export(folder: string, parameters: Float32Array, metadata: Record<string, string>): Promise<string[]>
+  /**
+   * Writes the trained model into an existing folder as `model.EXT`, with any further files as `model.EXT.*`. It returns their names.
+   *
+   * Of a split model, only the first {@link Part} is called, and `checkpoint` has the paths of the files of all parts. An engine that
+   * {@link Engine.ownsLoop} is instead called on all parts of a replica, of which the first writes the files.
+   */
+  export(folder: string, parameters: Float32Array, metadata: Record<string, string>, checkpoint?: string[]): Promise<string[]>
   close(): void | Promise<void>
 }
 

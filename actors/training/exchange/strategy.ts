@@ -243,6 +243,11 @@ export interface ExchangeStrategy<S = unknown> {
    */
   readonly rounds?: boolean
   /**
+   * The number of arrays at the start of arena `state` that have the layout of the parameters. A run that resumes with its model split in
+   * another way keeps them, and the rest of the arena starts as zeros. @default 0
+   */
+  readonly stateArrays?: number
+  /**
    * Whether the strategy updates the model with its own rules instead of the optimizer. The optimizer's weight decay, clipping and
    * multipliers are then folded into the gradients before the strategy receives them.
    */

@@ -66,6 +66,9 @@ export const FIXED_BATCH_FEATURE = 'onnx:fixed-batch'
 /** The feature of a PyTorch job whose trainers follow what was found out about its module at submission, which release 0.2.0 ignores. */
 export const PYTORCH_FINDINGS_FEATURE = 'pytorch:2'
 
+/** The feature of a job that resumes from the checkpoint of a split model, which release 0.2.0 cannot read. */
+export const SPLIT_CHECKPOINT_FEATURE = 'checkpoint:split'
+
 /** The feature of a job with initial weights in a safetensors file, which release 0.1.0 would ignore. */
 const SAFETENSORS_FEATURE = 'weights:safetensors'
 
@@ -79,6 +82,7 @@ export function supportedFeatures(): string[] {
     PYTORCH_FINDINGS_FEATURE,
     FIXED_BATCH_FEATURE,
     SAFETENSORS_FEATURE,
+    SPLIT_CHECKPOINT_FEATURE,
     ...Object.keys(jobSpecSchema.shape).map(field => `field:${field}`),
     ...[...strategies.keys()].map(name => `strategy:${name}`),
     ...optimizerNames.flatMap(name => withSettings(`optimizer:${name}`, settingsOf(name))),

@@ -50,7 +50,7 @@ export function trainingKind(
     // An engine exports the model as `model.EXT`, and any companion files as `model.EXT.*`.
     resultFiles: new RegExp(`^model\\.\\w[\\w.-]{0,99}$|${OUTPUT_FILE.source}`),
     otherFiles:
-      /^(environment\.json|model\/\w[\w.-]{0,99}|resume\/(state\.safetensors|manifest\.json)|(checkpoints\/\d{1,16}|resume)\/\w[\w.-]{0,150}\.(caffemodel|solverstate))$/,
+      /^(environment\.json|model\/\w[\w.-]{0,99}|resume\/((state|part-\d{1,3}-of-\d{1,3})\.safetensors|manifest\.json)|(checkpoints\/\d{1,16}|resume)\/\w[\w.-]{0,150}\.(caffemodel|solverstate))$/,
     secretFiles: [VARIABLES_FILE],
     features: [
       ...supportedFeatures(),

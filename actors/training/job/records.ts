@@ -11,6 +11,7 @@ import { parseModelReference } from '../model/reference.ts'
 import { parseOptimizer, parseSchedule } from '../optimizers/index.ts'
 import { checkSplit } from './check-split.ts'
 import { jobOptions } from './options/index.ts'
+import { MAX_MODEL_PARTS } from './options/large-models.ts'
 import { checkScript } from './script.ts'
 import { EXPLICIT_FIELDS, type JobSpec, type ResolvedSpec, resolveSpec } from './spec.ts'
 
@@ -97,7 +98,10 @@ const jobRecordSchema = z.object({
   /** Whether the run was resumed with a test split that may contain its earlier training samples. */
   isResplit: z.boolean().optional(),
   /** The files of the checkpoint to start from. At first only the submitter holds them. */
-  resume: z.array(blockSchema).max(8).optional(),
+  resume: z
+    .array(blockSchema)
+    .max(MAX_MODEL_PARTS + 1)
+    .optional(),
   /** The job that wrote that checkpoint, and its step. Releases up to 0.2.0 neither write nor read it. */
   resumes: z.object({ job: z.string().max(64), step: z.int().nonnegative() }).optional(),
   /** The files of a model that is not built in. At first only the submitter holds them. `spec.model` identifies the first one. */

@@ -3,7 +3,7 @@ import { copyFile, mkdir, readdir, readFile, rm, stat, writeFile } from 'node:fs
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { Submission } from '../../jobs/index.ts'
-import type { Block, jobRecordFields } from '../../jobs/records.ts'
+import { type Block, type jobRecordFields, MANIFEST_FILE, stateFiles } from '../../jobs/records.ts'
 import { packEnvironment, withoutSecrets } from '../../projects/index.ts'
 import { readManifest, readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
 import { PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
@@ -16,7 +16,7 @@ import { bundleFileName, pluginsOf, withPluginPaths } from '../plugins/reference
 import { traitsOf } from '../strategies/index.ts'
 import type { TrainerInit } from '../trainer/definition.ts'
 import { inspectData, usesOwnData } from './data.ts'
-import { FIXED_BATCH_FEATURE, NEW_ONNX_FEATURE, PYTORCH_FINDINGS_FEATURE } from './features.ts'
+import { FIXED_BATCH_FEATURE, NEW_ONNX_FEATURE, PYTORCH_FINDINGS_FEATURE, SPLIT_CHECKPOINT_FEATURE } from './features.ts'
 import { checkBatch, withEpochs, zeroLrWarning } from './length.ts'
 import { inspectPlugins } from './prepare/inspect.ts'
 import { type PrepareData, type PrepareOptions, prepareModel } from './prepare/prepare.ts'
@@ -52,7 +52,9 @@ export async function prepareJob(
   const python = given.engine === PYTORCH_ENGINE ? node.python : undefined
   const environment = python && (await packEnvironment(submitted, python, { folder, subfolder: 'model', signal }))
   const prepare = async (context: PrepareData['context'], options?: PrepareOptions): Promise<string[]> => {
-    const resumed = checkpoint === undefined ? undefined : { folder: checkpoint, optimizer, hasWeights: given.weights !== undefined }
+    const isSplit = (given.shard ?? given.pipeline) !== undefined
+    const resumed =
+      checkpoint === undefined ? undefined : { folder: checkpoint, optimizer, hasWeights: given.weights !== undefined, isSplit }
     const prepared = await prepareModel(context, modelFolder, {
       signal,
       engines: node.engines,
@@ -96,7 +98,7 @@ export async function prepareJob(
   if (source !== undefined) {
     const saved = await readSavedRun({ state: join(source, 'state.safetensors'), manifest: join(source, 'manifest.json') })
     checkResumePoint(snapshot?.path ?? source, restartEpoch ? atEpochStart(saved) : saved, spec, data.change, strategy)
-    start = await addCheckpoint(source, submission, restartEpoch && saved)
+    start = await addCheckpoint(source, saved, submission, restartEpoch)
     await rm(converted, { recursive: true, force: true })
   }
 
@@ -140,14 +142,15 @@ async function addModel({ engine }: ResolvedSpec, names: string[], submission: S
 /**
  * Adds a copy of the checkpoint in `source` to the job's inputs.
  *
- * @param restarted - the checkpoint's contents, if its unfinished epoch is to begin again
+ * @param restartEpoch - whether its unfinished epoch is to begin again
  */
-async function addCheckpoint(source: string, submission: Submission, restarted?: SavedRun): Promise<Block[]> {
+async function addCheckpoint(source: string, saved: SavedRun, submission: Submission, restartEpoch = false): Promise<Block[]> {
   const folder = join(submission.folder, 'resume')
-  const parts = ['state.safetensors', 'manifest.json']
+  const names = [...stateFiles(saved.parts), MANIFEST_FILE]
+  if (saved.parts !== undefined) submission.requires.push(SPLIT_CHECKPOINT_FEATURE)
   await mkdir(folder, { recursive: true })
-  await Promise.all(parts.map(part => copyFile(join(source, part), join(folder, part))))
+  await Promise.all(names.map(name => copyFile(join(source, name), join(folder, name))))
   const manifest = join(folder, 'manifest.json')
-  if (restarted !== undefined) await writeFile(manifest, manifestAtEpochStart(await readFile(manifest, 'utf8'), restarted))
-  return await submission.addInputs(parts.map(part => `resume/${part}`))
+  if (restartEpoch) await writeFile(manifest, manifestAtEpochStart(await readFile(manifest, 'utf8'), saved))
+  return await submission.addInputs(names.map(name => `resume/${name}`))
 }

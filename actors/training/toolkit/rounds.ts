@@ -168,6 +168,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     name: outer.name,
     synchronous: true,
     rounds: true,
+    stateArrays: outer.momentum ? 2 : 1,
     counts: countsOf,
 
     create(options) {

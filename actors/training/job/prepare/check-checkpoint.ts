@@ -1,14 +1,18 @@
 import { existsSync } from 'node:fs'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../../common/index.ts'
+import { namedRanges } from '../../checkpoint/named-state.ts'
+import { SavedTensors } from '../../checkpoint/part-files.ts'
 import { type SafetensorsFile, streamSafetensors } from '../../checkpoint/safetensors.ts'
-import { readSavedRun } from '../../checkpoint/saved-run.ts'
+import { readSavedRun, type SavedRun, statePaths } from '../../checkpoint/saved-run.ts'
 import { type Layouts, tensorsOf, usageSize } from '../../engines/arenas.ts'
 import type { Engine } from '../../engines/engine.ts'
 import { firstNonFinite } from '../../engines/finite.ts'
 import { RESULT_FILE } from '../../engines/pytorch/names.ts'
+import { stateLayoutOf } from '../../engines/state-layout.ts'
 import { createOptimizer, type Optimizer, type OptimizerSpec } from '../../optimizers/index.ts'
 import { isPlugin } from '../../plugins/references.ts'
+import { checkNothingIsDropped, hasTiedOptimizer, loadableRanges } from './check-named-state.ts'
 
 /** A checkpoint that a job will resume from. */
 export interface CheckpointRequest {
@@ -16,6 +20,8 @@ export interface CheckpointRequest {
   optimizer: OptimizerSpec
   /** Whether the job has a file with initial weights. */
   hasWeights?: boolean
+  /** Whether the job splits its model. The engine that checks it describes the whole model all the same. */
+  isSplit?: boolean
 }
 
 type Tensors = ReadonlyMap<string, { shape: number[] }>
@@ -84,6 +90,28 @@ function sizeOf(tensors: Tensors, name: string): number | undefined {
   return tensors.get(name)?.shape.reduce((a, b) => a * b, 1)
 }
 
+function checkPlugin({ folder, optimizer }: CheckpointRequest, saved: SavedRun): void {
+  if (!isPlugin(saved.optimizer?.name) || saved.optimizer.name === optimizer.name) return
+  throw new InvalidParametersError(
+    `${folder}: its optimizer's state belongs to ${saved.optimizer.name}; keep the run's optimizer, or start a new run with another --out`
+  )
+}
+
+/** Checks a checkpoint that is loaded by tensor name. Only the trainers can tell whether state that is tied to a split fits them. */
+async function checkByName(request: CheckpointRequest, saved: SavedRun, engine: Engine): Promise<string[]> {
+  const { folder, isSplit } = request
+  const missing = statePaths(saved).find(path => !existsSync(path))
+  if (missing !== undefined) throw new InvalidParametersError(`${missing} is missing; copy all files of the checkpoint, or resume another`)
+  checkPlugin(request, saved)
+  const tensors = await SavedTensors.open(statePaths(saved), saved)
+  checkFrozen(folder, tensors.tensors, engine)
+  const ranges = namedRanges(stateLayoutOf(engine, engine.optimizer ?? createOptimizer(request.optimizer, engine.layout)))
+  const mayFit = isSplit && saved.parts !== undefined && hasTiedOptimizer(tensors)
+  loadableRanges(folder, tensors, mayFit ? ranges.filter(({ arena }) => arena !== 'optimizer') : ranges)
+  if (!mayFit) checkNothingIsDropped(folder, tensors, ranges)
+  return checkOptional(request, tensors.tensors, engine)
+}
+
 /**
  * Checks that a job can resume from a checkpoint, before the job is submitted.
  *
@@ -93,17 +121,14 @@ function sizeOf(tensors: Tensors, name: string): number | undefined {
 export async function checkCheckpoint(request: CheckpointRequest, engine: Engine): Promise<string[]> {
   const { folder, optimizer: spec } = request
   const saved = await readSavedRun({ state: join(folder, 'state.safetensors'), manifest: join(folder, 'manifest.json') })
+  if (request.isSplit || saved.parts !== undefined) return await checkByName(request, saved, engine)
   const tensors = await streamSafetensors(saved.state, async file => {
     await checkFinite(folder, file)
     return file.tensors
   })
   checkFrozen(folder, tensors, engine)
   checkParameters(folder, tensors, engine)
-  if (isPlugin(saved.optimizer?.name) && saved.optimizer.name !== spec.name) {
-    throw new InvalidParametersError(
-      `${folder}: its optimizer's state belongs to ${saved.optimizer.name}; keep the run's optimizer, or start a new run with another --out`
-    )
-  }
+  checkPlugin(request, saved)
   const optimizer = engine.optimizer ?? createOptimizer(spec, engine.layout)
   const before =
     saved.optimizer === undefined || engine.optimizer !== undefined ? optimizer : createOptimizer(saved.optimizer, engine.layout)

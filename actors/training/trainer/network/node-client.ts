@@ -4,8 +4,8 @@ import { Notices } from '../../../jobs/worker-process/index.ts'
 import type { ProcessContext } from '../../../runtime/index.ts'
 import type { TrainerInit } from '../definition.ts'
 
-/** The node may have to fetch a checkpoint before it can say where it is. */
-const LOCATE_TIMEOUT_MS = 300_000
+/** The node may have to fetch a checkpoint before it can say where it is, which takes hours for a large model on a slow link. */
+const LOCATE_TIMEOUT_MS = 12 * 3_600_000
 
 /** A trainer's calls to the node that supervises it. */
 export class NodeClient extends Notices {
@@ -37,9 +37,10 @@ export class NodeClient extends Notices {
     return this.node.call('relays', { trainer })
   }
 
-  /** Returns the local paths of one of the job's checkpoints. */
-  locate(checkpoint: string) {
-    return this.node.call('locate', { job: this.caller.job, checkpoint }, { deadline: LOCATE_TIMEOUT_MS })
+  /** Returns the local paths of one of the job's checkpoints. @param part - the only part of a split model that is needed */
+  locate(checkpoint: string, part?: number) {
+    const request = { job: this.caller.job, checkpoint, ...(part !== undefined && { part }) }
+    return this.node.call('locate', request, { deadline: LOCATE_TIMEOUT_MS })
   }
 
   /** Returns the names of the job's complete checkpoints on all nodes, newest first. */

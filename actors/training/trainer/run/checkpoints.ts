@@ -3,7 +3,8 @@ import { join } from 'node:path'
 import { GradmeshError } from '../../../../common/index.ts'
 import { preprocessingDigests, withResplit } from '../../../../datasets/index.ts'
 import { writeAtomically } from '../../../../disk/index.ts'
-import type { Progress } from '../../../jobs/records.ts'
+import { checkpointName, type Progress } from '../../../jobs/records.ts'
+import { OPTIMIZER_KEY } from '../../checkpoint/part-files.ts'
 import { streamSafetensors, writeSafetensors } from '../../checkpoint/safetensors.ts'
 import { CHECKPOINT_FORMAT, type CheckpointExtra } from '../../checkpoint/saved-run.ts'
 import { type StateArenas, sharedCopy, tensorsOf, usageSize } from '../../engines/arenas.ts'
@@ -35,15 +36,10 @@ interface WrittenCheckpoint {
   files: string[]
 }
 
-async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFields): Promise<WrittenCheckpoint> {
+/** Returns the manifest of a checkpoint of a run's current state. */
+export function manifestOf(run: TrainingRun, extra: ExtraFields) {
   const { job, engine } = run
-  const { step = run.progress.step } = extra
-  const name = String(step).padStart(8, '0')
-  const folder = join(run.folder, 'checkpoints', name)
-  const { parameters, optimizer, state } = arenas
-  const best = run.best?.save()
-  const trained = { step, rate: run.lastRate ?? run.rate(), parameters, optimizer }
-  const manifest = {
+  return {
     format: CHECKPOINT_FORMAT,
     job: job.job,
     ...run.progress,
@@ -58,6 +54,17 @@ async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFie
     lossScale: run.scaler?.save(),
     ...extra
   }
+}
+
+async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFields): Promise<WrittenCheckpoint> {
+  const { engine } = run
+  const { step = run.progress.step } = extra
+  const name = checkpointName(step)
+  const folder = join(run.folder, 'checkpoints', name)
+  const { parameters, optimizer, state } = arenas
+  const best = run.best?.save()
+  const trained = { step, rate: run.lastRate ?? run.rate(), parameters, optimizer }
+  const manifest = manifestOf(run, extra)
   await checkFinite(run, step, arenas)
   await probeLoss(run, step, parameters)
   await mkdir(folder, { recursive: true })
@@ -69,7 +76,7 @@ async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFie
       ...(state.length > 0 ? [{ name: '@strategy', shape: [state.length], data: state }] : []),
       ...(best?.tensors ?? [])
     ],
-    best?.metadata
+    { ...best?.metadata, ...(engine.optimizerTensors && { [OPTIMIZER_KEY]: JSON.stringify(engine.optimizerTensors) }) }
   )
   const own = engine.snapshot?.(trainedState(trained, engine, run.step.optimizer.stateParts)) ?? []
   for (const { name, parts } of own) await writeAtomically(join(folder, name), parts)

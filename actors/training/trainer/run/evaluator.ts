@@ -103,8 +103,17 @@ async function evaluateUnchanging(run: TrainingRun, parameters: Float32Array, si
   return result
 }
 
-/** Writes the trained model and returns the names of its files relative to the job's folder. */
-export async function exportRun(run: TrainingRun, parameters: Float32Array, { accuracy }: Partial<Evaluation> = {}): Promise<string[]> {
+/**
+ * Writes the trained model and returns the names of its files relative to the job's folder.
+ *
+ * @param checkpoint - for a split model, the files of all parts at this step
+ */
+export async function exportRun(
+  run: TrainingRun,
+  parameters: Float32Array,
+  { accuracy }: Partial<Evaluation> = {},
+  checkpoint?: string[]
+): Promise<string[]> {
   const { progress, job, folder } = run
   await checkFinite(run, progress.step, { parameters })
   const score: Record<string, string> = accuracy === undefined ? {} : { accuracy: String(accuracy) }
@@ -112,7 +121,7 @@ export async function exportRun(run: TrainingRun, parameters: Float32Array, { ac
   const step = String(run.best?.model?.step ?? progress.step)
   const description = JSON.stringify(describeDataset(withResplit(run.dataset, job.isResplit), job.spec.loss))
   const metadata = { job: job.job, step, ...score, data: job.spec.data, [DESCRIPTION_KEY]: description }
-  const names = await run.engine.export(folder, parameters, metadata)
+  const names = await run.engine.export(folder, parameters, metadata, checkpoint)
   if (!names.some(name => /^model\.\w+$/.test(name))) {
     throw new InvalidParametersError(
       `the engine exported [${names.join(', ')}]; its main file must be called model.EXT, such as model.json`

@@ -1,9 +1,10 @@
 import { join } from 'node:path'
 import { GradmeshError, NotFoundError, TooLargeError } from '../../../../common/index.ts'
-import { readSavedRun, type SavedRun } from '../../checkpoint/saved-run.ts'
+import { readSavedRun, type SavedRun, statePaths } from '../../checkpoint/saved-run.ts'
 import { usageSize } from '../../engines/arenas.ts'
 import type { NodeClient } from '../network/node-client.ts'
 import { restoreCheckpoint } from '../run/checkpoints.ts'
+import { restoreByName } from '../run/part-checkpoints.ts'
 import type { TrainingRun } from '../run/run.ts'
 
 /** Loads the state that a job starts or restarts from: a checkpoint if there is one, and otherwise the initial weights for the seed. */
@@ -13,6 +14,8 @@ export class InitialState {
   /** The checkpoint that {@link load} restores. */
   saved: SavedRun | undefined
   loading = false
+  /** Whether {@link saved} is a checkpoint of this job, of which a part needs only its own file. */
+  #isOwn = false
   /** The checkpoint that the run's best model is up to date with. It is empty for the start of the job. */
   #bestAsOf: string | undefined
 
@@ -24,7 +27,8 @@ export class InitialState {
 
   /** Chooses one of the job's own checkpoints. The node fetches it if necessary. */
   async use(checkpoint: string): Promise<void> {
-    this.saved = await readSavedRun(await this.#node.locate(checkpoint))
+    this.saved = await readSavedRun(await this.#node.locate(checkpoint, this.#run.part?.index))
+    this.#isOwn = true
   }
 
   /** @param signal - aborted when the arenas may already hold a state from another trainer, which must not be overwritten */
@@ -40,11 +44,20 @@ export class InitialState {
       const sameData = saved.data === run.job.fingerprint.digest || (saved.data !== undefined && (await run.dataset.matches(saved.data)))
       if (sameData) run.initialLoss = saved.initialLoss ?? run.initialLoss
       run.scaler?.restore(saved.lossScale)
-      const sameStrategy = saved.strategy.name === run.job.spec.strategy
-      await restoreCheckpoint(run, saved.state, saved.progress, sameStrategy, signal).catch(error => this.failJobIfInvalid(error))
+      await this.#restore(saved, signal).catch(error => this.failJobIfInvalid(error))
     } finally {
       this.loading = false
     }
+  }
+
+  async #restore(saved: SavedRun, signal?: AbortSignal): Promise<void> {
+    const run = this.#run
+    if (run.part === undefined && saved.parts === undefined) {
+      return await restoreCheckpoint(run, saved.state, saved.progress, saved.strategy.name === run.job.spec.strategy, signal)
+    }
+    const warnings = await restoreByName(run, saved, this.#isOwn ? [saved.state] : statePaths(saved), signal)
+    const events = warnings.map(message => ({ type: 'log' as const, level: 'warn' as const, message, node: this.#node.peer }))
+    if (events.length > 0) await this.#node.notify({ type: 'events', events })
   }
 
   /** Brings the run's best model up to date with the newest checkpoint, which another trainer or an earlier job may have written. */
@@ -63,7 +76,8 @@ export class InitialState {
         if (!(error instanceof NotFoundError)) throw error
       }
     }
-    if (this.#bestAsOf === undefined && job.resume !== undefined) {
+    // The checkpoint of a split model has no best model.
+    if (this.#bestAsOf === undefined && job.resume?.some(({ name }) => name === 'resume/state.safetensors')) {
       await best.load(join(folder, 'resume/state.safetensors'), size, usageSize(engine))
     }
     this.#bestAsOf ??= ''

@@ -11,6 +11,7 @@ import type { Peers } from '../network/peers.ts'
 import { writeCheckpoint } from '../run/checkpoints.ts'
 import { type EvaluatorCalls, evaluatorArgument, evaluatorOn } from '../run/evaluator.ts'
 import type { TrainingRun } from '../run/run.ts'
+import { PartSaver } from './part-saver.ts'
 
 /** When more events than this wait to be sent to the node, the oldest are dropped. */
 const MAX_QUEUED_EVENTS = 4096
@@ -49,6 +50,8 @@ export class Reporter {
   #flushing: Promise<void> | undefined
   #failedPermanently = false
   readonly #writing = pLimit(1)
+  /** It is present if this trainer holds a part of the model. */
+  readonly partSaver: PartSaver | undefined
   /** The sums over the steps since the last metrics event. */
   #window = emptyWindow(0)
   /** The training losses of the latest epoch, weighted by their samples. Their mean is the result of a job without a test split. */
@@ -64,6 +67,12 @@ export class Reporter {
     this.#peers = peers
     this.#node = node
     this.#logger = logger
+    this.partSaver =
+      run.part &&
+      new PartSaver(run, run.part, node, {
+        complete: (name, step) => this.event({ type: 'checkpoint', job: run.job.job, step, name }),
+        failed: error => this.failed(error)
+      })
     run.divergence.onDiverged = error => this.failed(error)
     run.divergence.onSkipped = message => this.warn(message)
     run.watchdog.onOverdue = text => this.warn(`the trainer ${node.slot} ${text}`)
@@ -160,9 +169,13 @@ export class Reporter {
     })
   }
 
-  /** Writes a checkpoint and announces it to the node. Writes are serialized, because two checkpoints of one step use the same files. */
+  /**
+   * Writes a checkpoint and announces it to the node. Writes are serialized, because two checkpoints of one step use the same files. The
+   * part of a model is written in the background, so await {@link stateReleased} before the next exchange or update.
+   */
   checkpoint(extra: CheckpointExtra): Promise<{ name: string; step: number }> {
     return this.#writing(async () => {
+      if (this.partSaver !== undefined) return await this.partSaver.start(extra)
       const { name, step, files } = await this.#run.device.onHost(['parameters', 'optimizer'], () => writeCheckpoint(this.#run, extra))
       await this.#node.notify({ type: 'files', names: files })
       this.event({ type: 'checkpoint', job: this.#run.job.job, step, name })
@@ -170,12 +183,30 @@ export class Reporter {
     })
   }
 
-  /** Writes the trained model and notifies the node that the run has finished. Without a test set, the loss is the training loss. */
-  async finish(parameters: Float32Array, tested: Evaluation | undefined, samples = this.#run.samples): Promise<void> {
+  /** Resolves when no checkpoint reads the arenas in the background. */
+  async stateReleased(): Promise<void> {
+    await this.partSaver?.released()
+  }
+
+  /**
+   * Writes the trained model and notifies the node that the run has finished. Without a test set, the loss is the training loss.
+   *
+   * All parts of one replica call it, after they have started their last checkpoint.
+   *
+   * @param signal - ends the wait for the other parts
+   */
+  async finish(
+    parameters: Float32Array,
+    tested: Evaluation | undefined,
+    samples = this.#run.samples,
+    signal = this.#node.failed
+  ): Promise<void> {
     this.#run.scaler?.checkTrained(this.#run.progress.step)
     const { sum, samples: trained } = this.#epochLoss
     const evaluation = tested ?? { loss: trained > 0 ? sum / trained : (this.latest.work?.loss ?? 0) }
-    const names = await this.#evaluator.call('exportModel', { parameters: evaluatorArgument(this.#run, parameters), evaluation })
+    const names = await (this.partSaver?.export(parameters, evaluation, signal) ??
+      this.#evaluator.call('exportModel', { parameters: evaluatorArgument(this.#run, parameters), evaluation }))
+    if (names === undefined) return
     await this.#node.notify({ type: 'files', names })
     await this.#flushing
     const { step } = this.#run.progress
@@ -210,7 +241,7 @@ export class Reporter {
   /** The run has already tried smaller batches, so a restart would not help. */
   async #giveUpDevice(error: Error): Promise<void> {
     this.#failedPermanently = true
-    await this.#writing(async () => {})
+    await this.#writing(async () => this.partSaver?.idle())
     await this.#flushing
     const message = `${this.#node.slot} is too small for this job: ${error.message}; use a GPU with more free memory, a smaller model or shorter samples`
     await this.#node.notify({ type: 'failed', message, mends: 'elsewhere', certain: true })
@@ -218,7 +249,7 @@ export class Reporter {
 
   async #failJob({ message }: Error, alone: boolean): Promise<void> {
     // The node ends the trainer when the job fails, so a checkpoint in progress and the last metrics have to reach it first.
-    await this.#writing(async () => {})
+    await this.#writing(async () => this.partSaver?.idle())
     await this.#flushing
     await this.#node.notify({ type: 'failed', message, mends: 'nothing', ...(alone && { alone }) })
   }

@@ -4,8 +4,8 @@ import t, { type Test } from 'tap'
 import type { JobCompletion } from '../../../../actors/jobs/agent/completion.ts'
 import type { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
 import { copyBeforeShutdown, type SavingInit, saveBeforeShutdown, stayingNodes } from '../../../../actors/jobs/agent/saving.ts'
+import { checkpointFiles } from '../../../../actors/jobs/checkpoint-names.ts'
 import type { Files } from '../../../../actors/jobs/files/file-exchange.ts'
-import { partsOf } from '../../../../actors/jobs/files/offers.ts'
 import { silentLogger, systemClock, UnreachableError } from '../../../../common/index.ts'
 import { jobOf, localJob } from '../../training/job/jobs.ts'
 
@@ -53,7 +53,7 @@ t.test('when the whole mesh stops, the log names the nodes that the job needs in
 })
 
 t.test('the newest checkpoint of a job that is not training is copied, unless a node that stays has it or a newer one', async t => {
-  const blocksOf = (checkpoint: string) => partsOf(checkpoint).map(name => ({ name, cid: 'c', bytes: 1 }))
+  const blocksOf = (checkpoint: string) => checkpointFiles(checkpoint).map(name => ({ name, cid: 'c', bytes: 1 }))
   const awaited = async (elsewhere: string): Promise<string[]> => {
     const job = localJob(jobOf(), t.testdir())
     for (const block of blocksOf('00000007')) job.files.set(block.name, block)
@@ -65,6 +65,6 @@ t.test('the newest checkpoint of a job that is not training is copied, unless a 
     } as unknown as SavingInit)
     return names
   }
-  t.same(await awaited('00000003'), partsOf('00000007'))
+  t.same(await awaited('00000003'), checkpointFiles('00000007'))
   t.same([await awaited('00000007'), await awaited('00000009')], [[], []])
 })

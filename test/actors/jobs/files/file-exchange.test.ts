@@ -2,8 +2,8 @@ import { existsSync, mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import type { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
+import { checkpointFiles } from '../../../../actors/jobs/checkpoint-names.ts'
 import { Files } from '../../../../actors/jobs/files/file-exchange.ts'
-import { partsOf } from '../../../../actors/jobs/files/offers.ts'
 import { NotFoundError, silentLogger } from '../../../../common/index.ts'
 import type { Mesh } from '../../../../mesh/index.ts'
 import { Meshes } from '../../runtime/meshes.ts'
@@ -62,7 +62,7 @@ t.test('the resume point is read from manifests alone, among checkpoints whose t
 t.test('after a restart of the whole mesh a job waits for the node that holds a newer checkpoint', async t => {
   const [reader, holder] = await readerAndHolder(t)
   const offer = async (party: Party, step: number) => {
-    const names = partsOf(`0000000${step}`)
+    const names = checkpointFiles(`0000000${step}`)
     mkdirSync(join(party.job.folder, names[0]!, '..'), { recursive: true })
     for (const file of names) writeFileSync(join(party.job.folder, file), JSON.stringify({ step, epoch: 0, position: step }))
     await party.files.offer(party.job, names)
