@@ -1,7 +1,7 @@
 """What the submitting node has found out about a job's module. Every trainer gets the same findings, and the model is saved with them."""
 
 import json
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 import torch
@@ -68,12 +68,14 @@ class Findings:
     # How many steps the job is expected to take, and in how many epochs.
     steps: int = 1
     epochs: int = 1
+    # Where the module is cut for --pipeline, as parts/cuts.py describes it.
+    stages: dict[str, Any] | None = None
 
     def encode(self) -> str:
         return json.dumps({"version": _VERSION, **asdict(self)})
 
     def as_metadata(self) -> dict[str, str]:
-        return {_METADATA_KEY: self.encode()}
+        return {_METADATA_KEY: replace(self, stages=None).encode()}
 
 
 def decode_findings(text: str | None) -> Findings | None:

@@ -19,6 +19,10 @@ from .split import Mates, Piece, Split, StepGradients, describe_pieces, sum_of_s
 
 def _open_split(runner: Runner, settings: Message, mates: Mates) -> Split:
     # Each of these modules takes a second to import.
+    if settings["part"]["split"] == "pipeline":
+        from .stages import Stages
+
+        return Stages(runner, settings, mates)
     from .sharded import Sharded
 
     return Sharded(runner, settings, mates)
@@ -135,7 +139,7 @@ class PartTraining(Training):
     def evaluate(self, request: Message) -> Message:
         started = time.perf_counter()
         with self._holding(request), self._runner.evaluating():
-            results = self._split.evaluate(request["batch"])
+            results = self._split.evaluate(request["batch"] | {"hasSameParameters": "parameters" not in request})
         if self._metrics is not None and "collect" in request:
             if request["collect"] == "first":
                 self._metrics.clear()

@@ -1,0 +1,145 @@
+"""Carries tensors between the stages of a pipeline, on the mesh's channels.
+
+A message is the length of its head as a little-endian 32-bit integer, the head in JSON, and the elements of its tensors. It travels in
+pieces, so that the trainer's event loop never copies much at once. The head has the shapes, so every batch may have another one.
+"""
+
+import contextlib
+import ctypes
+import json
+import struct
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import distributed
+
+from ..channel import Message
+from .split import Mates
+
+_LENGTH = struct.Struct("<I")
+_PIECE_BYTES = 4 << 20
+_BACKEND = "gradmesh"
+
+
+@dataclass
+class Parcel:
+    note: Message
+    tensors: Sequence[torch.Tensor] = ()
+
+
+def describe_tensor(tensor: torch.Tensor) -> Message:
+    return {"shape": list(tensor.shape), "dtype": str(tensor.dtype).removeprefix("torch.")}
+
+
+class Link:
+    """The messages between two stages arrive in order. Once the generation has ended, each call raises `AbortedError`."""
+
+    def __init__(self, mates: Mates) -> None:
+        self._mates = mates
+        # The time that this stage has spent on messages instead of computing.
+        self.waited_seconds = 0.0
+
+    def send(self, stage: int, parcel: Parcel, wait: bool = False) -> None:
+        """Queues a message in the trainer. With `wait`, it keeps pace with the receiver instead, which saves the memory for that."""
+        tensors = [tensor.detach().cpu().contiguous() for tensor in parcel.tensors]
+        head = json.dumps({"note": parcel.note, "tensors": [describe_tensor(tensor) for tensor in tensors]}).encode()
+        piece = bytearray(_LENGTH.pack(len(head)) + head)
+        with self.waiting():
+            for rest in map(_memory_of, tensors):
+                while rest:
+                    if len(piece) >= _PIECE_BYTES:
+                        self._mates.send(stage, piece, wait)
+                        piece.clear()
+                    room = _PIECE_BYTES - len(piece)
+                    piece += rest[:room]
+                    rest = rest[room:]
+            self._mates.send(stage, piece, wait)
+
+    def receive(self, stage: int) -> Parcel:
+        """Returns the next message of a stage, with its tensors on the host."""
+        with self.waiting():
+            piece = memoryview(self._mates.receive(stage))
+            end = _LENGTH.size + _LENGTH.unpack_from(piece)[0]
+            head, piece = json.loads(bytes(piece[_LENGTH.size : end])), piece[end:]
+            tensors = [torch.empty(entry["shape"], dtype=getattr(torch, entry["dtype"])) for entry in head["tensors"]]
+            for rest in map(_memory_of, tensors):
+                while rest:
+                    piece = piece or memoryview(self._mates.receive(stage))
+                    count = min(len(rest), len(piece))
+                    rest[:count] = piece[:count]
+                    rest, piece = rest[count:], piece[count:]
+        return Parcel(head["note"], tensors)
+
+    @contextlib.contextmanager
+    def waiting(self) -> Iterator[None]:
+        started = time.perf_counter()
+        try:
+            yield
+        finally:
+            self.waited_seconds += time.perf_counter() - started
+
+
+def _memory_of(tensor: torch.Tensor) -> memoryview:
+    return memoryview((ctypes.c_char * tensor.nbytes).from_address(tensor.data_ptr()) if tensor.nbytes > 0 else b"").cast("B")
+
+
+class _Work(distributed.Work):  # type: ignore[misc]
+    def __init__(self, finish: Callable[[], None] | None = None) -> None:
+        super().__init__()
+        self._finish = finish
+
+    def wait(self, timeout: Any = None) -> bool:
+        finish, self._finish = self._finish, None
+        if finish is not None:
+            finish()
+        return True
+
+
+class LinkGroup(distributed.ProcessGroup):  # type: ignore[misc]
+    """The process group for PyTorch's pipeline schedules. It has no connections of its own, so it outlives any failure.
+
+    A receiving tensor takes on the shape and type of the one that was sent. A tensor's attribute `parcel` travels with it.
+    """
+
+    def __init__(self, link: Link, stage: int, count: int) -> None:
+        super().__init__(stage, count)
+        self._link = link
+        # PyTorch keeps only the C++ side of a result, which cannot call a Python object that has been freed.
+        self._pending: set[_Work] = set()
+        self._done = _Work()
+
+    def getBackendName(self) -> str:
+        return _BACKEND
+
+    def send(self, tensors: list[torch.Tensor], stage: int, _tag: int) -> _Work:
+        (tensor,) = tensors
+        parcel: Parcel = vars(tensor).pop("parcel", Parcel({}))
+        self._link.send(stage, Parcel(parcel.note, [tensor, *parcel.tensors]))
+        return self._done
+
+    def recv(self, tensors: list[torch.Tensor], stage: int, _tag: int) -> _Work:
+        (tensor,) = tensors
+
+        def finish() -> None:
+            self._pending.discard(work)
+            parcel = self._link.receive(stage)
+            tensor.data = parcel.tensors[0].to(tensor.device)
+            tensor.parcel = Parcel(parcel.note, parcel.tensors[1:])
+
+        work = _Work(finish)
+        self._pending.add(work)
+        return work
+
+    def forget_pending(self) -> None:
+        self._pending.clear()
+
+
+def open_group(link: Link, stage: int, count: int) -> LinkGroup:
+    """Makes the link the default process group, which PyTorch's stages require."""
+    group = LinkGroup(link, stage, count)
+    distributed.Backend.register_backend(_BACKEND, lambda *_: group, devices=["cpu", "cuda"])
+    distributed.init_process_group(_BACKEND, store=distributed.HashStore(), rank=stage, world_size=count)
+    return group

@@ -1,0 +1,231 @@
+"""`--pipeline` for a model's file. A batch passes through the stages in micro-batches, on PyTorch's 1F1B schedule."""
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from itertools import pairwise
+from typing import Any
+
+import torch
+from torch import nn
+from torch.distributed.pipelining import PipelineStage, Schedule1F1B
+
+from ..batches import Batch
+from ..channel import Message
+from ..errors import UsageError
+from ..objective import Result
+from ..runner import Runner
+from .building import replace_data
+from .cuts import decode_plan, plan_stages
+from .link import Link, open_group
+from .section import Section
+from .split import Mates, Piece, Split, StepGradients
+from .tied import TiedParameters
+from .trace import named_state
+
+# With m micro-batches, each of K stages waits for (K - 1) / (m + K - 1) of a step, which is then less than a fifth.
+_MICRO_BATCHES_PER_STAGE = 4
+
+
+def fix_cuts(runner: Runner, settings: Message, count: int) -> None:
+    """Chooses the stages when a job is submitted, and adds them to its findings and its summary."""
+    plan = settings["plan"]
+    _micro_batches(runner, count)
+    if runner.data is None:
+        batch = runner.batch(plan["batch"]).part(0, min(2, plan["batch"]["count"]))
+    else:
+        batch = runner.batch({"split": "train", "ids": list(range(min(2, runner.data.count)))})
+    run = partial(runner.compute, batch, {"ids": []}, training=True)
+    stages = plan_stages(runner.model, run, count, settings.get("cuts") or [], plan.get("stageMemory") or [])
+    runner.objective.findings.stages = stages.encode()
+    runner.summary += stages.summary(runner.model)
+
+
+def _micro_batches(runner: Runner, stages: int) -> int:
+    count = runner.program.value("pipeline_micro_batches")
+    if count is not None and (not isinstance(count, int) or count < 1):
+        raise UsageError(f"pipeline_micro_batches in {runner.program.file} must be a whole number of at least 1, not {count!r:.100}")
+    return count or _MICRO_BATCHES_PER_STAGE * stages
+
+
+class _Callback(nn.Module):  # type: ignore[misc]
+    compute: Callable[..., torch.Tensor] | None = None
+
+    def forward(self, *received: torch.Tensor) -> torch.Tensor:
+        assert self.compute is not None
+        return self.compute(*received)
+
+
+class _AnyShapeStage(PipelineStage):  # type: ignore[misc]
+    """PyTorch's stages insist on one shape because their receivers must know it in advance. Those of `LinkGroup` need not."""
+
+    def __init__(self, module: nn.Module, mates: Mates, device: torch.device) -> None:
+        example = (torch.empty(0, device="meta"),)
+        super().__init__(module, mates.index, mates.count, device, input_args=example * (mates.index > 0), output_args=example)
+
+    def _validate_fwd_outputs(self, _outputs: Any) -> None:
+        pass
+
+
+class Stages(Split):
+    def __init__(self, runner: Runner, settings: Message, mates: Mates) -> None:
+        super().__init__(runner, settings, mates)
+        fields = runner.objective.findings.stages
+        assert fields is not None, "the submitting node has chosen the stages"
+        self._plan = plan = decode_plan(fields)
+        self._users = users = plan.users(runner.model)
+        self._parameters = dict(runner.model.named_parameters())
+        self.pieces = [
+            Piece(name, parameter, is_copy=users[name][0] != mates.index)
+            for name, parameter in self._parameters.items()
+            if mates.index in (users[name][:1] if parameter.requires_grad else users[name])
+        ]
+        names = list(named_state(runner.model))
+        self._foreign_buffers = [names[index] for index in plan.written if users[names[index]][0] != mates.index]
+        self._micro_batches = _micro_batches(runner, mates.count) if plan.divides else 1
+        self._link, self._callback = Link(mates), _Callback()
+        self._section: Section | None = None
+        # The latest schedule for training and for evaluation, with its number of micro-batches.
+        self._schedules: dict[bool, tuple[int, Schedule1F1B]] = {}
+        # Whether the stages have computed some of the current step's pieces, and what the tied parameters were last lent for.
+        self._is_in_step = False
+        self._lent_for: str | None = None
+
+    def hold(self, values: dict[str, torch.Tensor]) -> None:
+        for name, tensor in values.items():
+            if self._section is None:
+                replace_data(self._parameters[name], tensor)
+            else:
+                self._parameters[name].data = tensor
+        if self._section is None:
+            self._start()
+
+    def _start(self) -> None:
+        model, device, mates = self.runner.model, self.runner.device, self.mates
+        self._section = Section(model, self._plan, mates.index, device)
+        self._tied = TiedParameters(model, self._users, mates.index, self._link, device)
+        self._group = open_group(self._link, mates.index, mates.count)
+        trained = [piece for piece in self.pieces if piece.parameter.requires_grad]
+        for piece in trained:
+            piece.parameter.register_post_accumulate_grad_hook(partial(self._collect, piece.name))
+        # A dense gradient of a whole vocabulary for each micro-batch would take more time and memory than the rest of the layer.
+        for layer in model.modules():
+            if type(layer).forward is nn.Embedding.forward and not layer.scale_grad_by_freq and device.type == "cpu":
+                layer.sparse |= any(layer.weight is piece.parameter for piece in trained)
+
+    def join(self, request: Message) -> None:
+        self._schedules.clear()
+        self._group.forget_pending()
+        self._is_in_step, self._lent_for = False, None
+        self._link.waited_seconds = 0
+
+    def step(self, batch: Message, gradients: StepGradients) -> list[Result]:
+        def add(name: str, place: slice, values: torch.Tensor) -> None:
+            gradients.sum_of(name).view(-1)[place].add_(values, alpha=1 / gradients.loss_scale)
+            gradients.used.add(name)
+
+        self._gradients = gradients
+        if not self._is_in_step:
+            self._tied.forget_gradients()
+        self._lend("step", is_same=self._is_in_step)
+        self._is_in_step = not gradients.is_last
+        with self._keeping_foreign_buffers():
+            results = self._run(batch, training=True)
+        if gradients.is_last:
+            self._tied.return_gradients(add)
+        return results
+
+    def evaluate(self, batch: Message) -> list[Result]:
+        self._lend("evaluation", is_same=batch.get("hasSameParameters", False))
+        return self._run(batch, training=False)
+
+    def sum(self, values: torch.Tensor) -> torch.Tensor:
+        with self._link.waiting():
+            return super().sum(values)
+
+    def report(self) -> Message:
+        waited, self._link.waited_seconds = self._link.waited_seconds, 0
+        return {"waitMs": 1000 * waited}
+
+    def _lend(self, purpose: str, is_same: bool) -> None:
+        self._tied.lend(have_changed=not is_same or purpose != self._lent_for)
+        self._lent_for = purpose
+
+    def _run(self, request: Message, training: bool) -> list[Result]:
+        pending = self._divide(request)
+        # The schedule needs as many micro-batches as there are stages, so empty ones may follow.
+        count = max(len(pending), self.mates.count)
+        if self._schedules.get(training, (0,))[0] != count:
+            stage = _AnyShapeStage(self._callback, self.mates, self.runner.device)
+            self._schedules[training] = count, Schedule1F1B(stage, count, loss_fn=lambda loss, _: loss, scale_grads=False)
+        schedule = self._schedules[training][1]
+        results: list[Result] = []
+        self._callback.compute = partial(self._forward, pending, results, training)
+        try:
+            (schedule.step if training else schedule.eval)(target=torch.zeros(count), return_outputs=False)
+        except RuntimeError as error:
+            # PyTorch wraps the model's errors in one that lists the stage's tensors.
+            is_wrapper = error.__cause__ is not None and "ailed to run" in str(error)
+            raise (error.__cause__ if is_wrapper and error.__cause__ else error) from None
+        finally:
+            self._callback.compute = None
+        return results
+
+    def _forward(
+        self, pending: list[tuple[Batch, Message]], results: list[Result], training: bool, received: torch.Tensor | None = None
+    ) -> torch.Tensor:
+        """Computes the next micro-batch, and returns its activations or its loss."""
+        assert self._section is not None
+        output: Any = torch.zeros(0)
+        if pending:
+            output = self._section.run(partial(self.runner.compute, *pending.pop(0), training), received)
+        if training and received is not None:
+            if not received.parcel.note.get("needsGradient"):
+                received.data = received.new_empty(0)
+            # The schedule sends a gradient even if the loss does not depend on these activations.
+            received.grad = torch.zeros_like(received)
+        if not isinstance(output, Result):
+            return output
+        # The scores of a language model are among the largest tensors of a step.
+        keeps_scores = not training and self.runner.program.defines("compute_metrics")
+        results.append(replace(output, loss_sum=output.loss_sum.detach(), scores=output.scores if keeps_scores else None))
+        return output.loss_sum * (self._gradients.loss_scale if training else 1)
+
+    def _divide(self, request: Message) -> list[tuple[Batch, Message]]:
+        """Returns the micro-batches, each with the request from which its random numbers follow."""
+        whole = self.runner.batch(request)
+        host = whole.on_host
+        count = min(whole.count, self._micro_batches) if _has_rows([host.args, host.kwargs, host.target], whole.count) else 1
+        if count == 1:
+            return [(whole, request)]
+        parts = []
+        for start, end in pairwise(whole.count * index // count for index in range(count + 1)):
+            part = replace(whole.part(start, end), original=None)
+            part = part if host is whole else part.uploaded_from(host.part(start, end))
+            parts.append((part, request | {"ids": request["ids"][start:end]}))
+        return parts
+
+    @contextlib.contextmanager
+    def _keeping_foreign_buffers(self) -> Iterator[None]:
+        """The code before this stage's start may change buffers, but the replica must count only the changes of their own stage."""
+        model = self.runner.model
+        before = {name: model.get_buffer(name).clone() for name in self._foreign_buffers}
+        yield
+        for name, values in before.items():
+            if model.get_buffer(name).shape == values.shape:
+                model.get_buffer(name).data.copy_(values)
+
+    def _collect(self, name: str, parameter: torch.Tensor) -> None:
+        gradient, parameter.grad = parameter.grad, None
+        if gradient is not None:
+            self._gradients.add(name, gradient)
+
+
+def _has_rows(value: Any, count: int) -> bool:
+    """Whether `Batch.part` can divide a value. It cannot divide packed sequences or a graph, for example."""
+    if isinstance(value, torch.Tensor):
+        return bool(value.ndim == 0 or len(value) == count)
+    if isinstance(value, Mapping) or type(value) in (list, tuple):
+        return all(_has_rows(item, count) for item in (value.values() if isinstance(value, Mapping) else value))
+    return value is None or isinstance(value, int | float | str)
