@@ -2,12 +2,17 @@ import { channelBackend, receiveBufferSize } from './channels.ts'
 import type { Collective, CollectiveBackend, CollectiveInit, CollectiveListener } from './collective.ts'
 import type { Part } from './two-level-core.ts'
 
-/** The first level of the exchange, within a node. Each call resolves to false if the generation has ended instead. */
+/** `allreduce` leaves the group's sum on the devices, and `reduceScatter` leaves this rank's slice of it in the arena. */
+export type NodeSum = 'allreduce' | 'reduceScatter'
+
+/** The first level of the exchange, within a node. Each promise resolves to false if the generation has ended instead. */
 export interface NodeLevel {
-  /** Leaves the group's sum on the devices, and its tail in the arena. */
-  allreduce(): Promise<boolean>
-  /** Leaves this rank's slice of the group's sum in the arena, and also its tail. */
-  reduceScatter(): Promise<boolean>
+  /** Whether {@link sumFrom} may be called. */
+  readonly hasBuckets: boolean
+  /** Starts to sum the gradients from this offset on, during the step. */
+  sumFrom(collective: NodeSum, from: number): void
+  /** Completes the group's sum after the step, and leaves its tail in the arena. */
+  sum(collective: NodeSum): Promise<boolean>
   /** Gives the devices the slices that the members have in their arenas, and gives all members the last one's tail. */
   allGather(): Promise<boolean>
 }
@@ -44,13 +49,19 @@ export class TwoLevelBackend implements CollectiveBackend {
     return sumNatively === undefined ? parts.reduce((sum, part) => sum + landingOf(part), 0) : 0
   }
 
+  /** The `onReady` of a step, if this rank's group sums during the backward pass. The exchange between nodes starts only after it. */
+  get onReady(): ((from: number) => void) | undefined {
+    const { node, isOneGroup } = this.#init
+    return node?.hasBuckets ? from => node.sumFrom(isOneGroup ? 'allreduce' : 'reduceScatter', from) : undefined
+  }
+
   create(init: CollectiveInit, listener: CollectiveListener): Collective {
     const { node, isOneGroup, sumNatively, signal } = this.#init
     const channels = sumNatively === undefined ? this.#overChannels(init) : undefined
     const sumAcross = sumNatively ?? channels!.sum
     const run = async (): Promise<boolean> => {
-      if (node !== undefined && isOneGroup) return await node.allreduce()
-      if ((await node?.reduceScatter()) === false || signal.aborted) return false
+      if (node !== undefined && isOneGroup) return await node.sum('allreduce')
+      if ((await node?.sum('reduceScatter')) === false || signal.aborted) return false
       await new Promise<void>(done => sumAcross(done))
       return (await node?.allGather()) ?? true
     }

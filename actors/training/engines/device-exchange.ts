@@ -13,10 +13,21 @@ export interface DeviceGroupInit {
   timeoutMs: number
 }
 
+/** The floats [start, end) of the gradients. */
+export type Bucket = [start: number, end: number]
+
 /** What a member adds to a sum. */
 export interface Contribution {
   /** Set if this member had no samples in the step. It then adds zeros, whatever its device holds. */
   empty: boolean
+  /** Those of {@link DeviceExchange.buckets} that are to be summed, one after the other. It is absent if the engine has none. */
+  buckets?: Bucket[]
+  /** With `buckets`: whether they complete the sum. Only then does `reduceScatter` copy the slice. */
+  isLast?: boolean
+  /** Set if the step is still running, so that the call must not wait for its turn. */
+  isComputing?: boolean
+  /** Set if a member has taken its buckets back. The engine must first write its own gradients of the step again. */
+  restore?: boolean
 }
 
 /**
@@ -29,6 +40,12 @@ export interface Contribution {
  * collective rejects, so an engine needs no recovery of its own.
  */
 export interface DeviceExchange {
+  /**
+   * Set this to have the gradients summed during the backward pass. The buckets cover all floats, in the order in which they are completed,
+   * and must be the same on all members. A step with `keepGradients` calls `onReady` with the start of each bucket that is final on the
+   * device, up to the one that starts at 0. It may take them all back by calling `onReady` with the end of the first bucket.
+   */
+  readonly buckets?: Bucket[] | undefined
   /**
    * Resolves to the name of the library, `nccl` or `gloo`, when the engine has finished its earlier calls. It involves no other trainer.
    *
@@ -46,3 +63,6 @@ export interface DeviceExchange {
   /** Leaves the group without waiting for its members, which may have died. It does nothing if there is no group. */
   close(): Promise<void>
 }
+
+/** The name of one of the exchange's methods. */
+export type DeviceCall = Exclude<keyof DeviceExchange, 'buckets'>

@@ -3,7 +3,7 @@ import { ChildThread } from '../../../ipc/index.ts'
 import type { ParameterLayout } from '../../../models/index.ts'
 import { moduleUrl, startOf } from '../../runtime/index.ts'
 import { type FloatsForThread, forThread } from './arenas.ts'
-import type { DeviceExchange } from './device-exchange.ts'
+import type { DeviceCall, DeviceExchange } from './device-exchange.ts'
 import type { Engine, Outcome, ResidentArena, ResidentUpdate, StepOptions } from './engine.ts'
 import { type GraphBatch, type GraphRunner, type RunnerInit, usesDevice } from './onnx-runner.ts'
 
@@ -23,7 +23,7 @@ export interface EngineThread {
     update(update: ResidentUpdate): Reply
     download(arena: ResidentArena): Reply
     invalidate(arena: ResidentArena): Reply
-    exchange(request: { method: keyof DeviceExchange; argument: unknown }): Reply<unknown>
+    exchange(request: { method: DeviceCall; argument: unknown }): Reply<unknown>
     close(): Reply
   }
 }
@@ -79,7 +79,7 @@ export async function startThread({ warn, ...init }: RunnerInit): Promise<GraphR
     return reply.result
   }
   const buffersOf = ({ feeds }: GraphBatch) => Object.values(feeds).map(({ data }) => data.buffer as ArrayBuffer)
-  const inThread = (method: keyof DeviceExchange, argument: unknown) => thread.call('exchange', { method, argument }).then(resultOf)
+  const inThread = (method: DeviceCall, argument: unknown) => thread.call('exchange', { method, argument }).then(resultOf)
   let closing: Promise<void> | undefined
   const close = async () => {
     try {
@@ -121,7 +121,7 @@ export async function startThread({ warn, ...init }: RunnerInit): Promise<GraphR
 }
 
 /** Returns an exchange whose methods all go to one function. */
-function forwardExchange(call: (method: keyof DeviceExchange, argument: unknown) => Promise<unknown>): DeviceExchange {
+function forwardExchange(call: (method: DeviceCall, argument: unknown) => Promise<unknown>): DeviceExchange {
   return {
     probe: () => call('probe', undefined) as Promise<string>,
     open: group => call('open', group) as Promise<number[]>,

@@ -204,7 +204,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       // Run the forward and backward pass. The exchange of each gradient bucket starts as soon as the bucket is ready.
       this.#times.computeStarted()
       const allreduce = this.#statistics?.allreduce.bind(this.#statistics, step.step)
-      const onReady = this.#twoLevel || !this.#hasBuckets ? undefined : (from: number) => executor.event({ type: 'ready', ...step, from })
+      const onHost = this.#hasBuckets ? (from: number) => executor.event({ type: 'ready', ...step, from }) : undefined
+      const onReady = this.#twoLevel === undefined ? onHost : this.#twoLevel.onReady
       const computing = run.compute(batch, { onReady, signal, allreduce, pieces })
       run.batches.prefetch(this.#slices.following(progress, run.batches.depth).filter(({ epoch }) => epoch < run.job.spec.epochs))
       const { denominator, computeMs } = await computing

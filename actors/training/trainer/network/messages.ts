@@ -7,7 +7,7 @@ export type StatisticsMessage = { type: 'statistics'; generation: number; step: 
 /** Requests the hash of the receiver's state after `step`, and the state itself if that hash differs from this one. */
 export type DriftMessage = { type: 'drift'; generation: number; step: number; hash: string }
 
-/** Votes for the next collective of a device group, and carries the step statistics. Without values, it says that no vote follows. */
+/** Votes for a device group's next collective, with two numbers and the step statistics. Without values, it says that no vote follows. */
 export type VoteMessage = { type: 'vote'; generation: number; values: Float32Array }
 
 /** A control message between trainers. Parameters and gradients are sent separately, as transfers. */
@@ -81,7 +81,7 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
       return { type, round: number, weight }
     }
     case 'vote':
-      if (body.length !== 0 && body.length !== 8 * TAIL) throw new MalformedError(`malformed vote message of ${body.length} bytes`)
+      if (body.length !== 0 && body.length !== 8 * (2 + TAIL)) throw new MalformedError(`malformed vote message of ${body.length} bytes`)
       return { type, generation: number, values: Float32Array.from(new Float64Array(new Uint8Array(body).buffer)) }
     case 'statistics':
     case 'drift': {

@@ -83,7 +83,8 @@ export class LossScaler {
     const { onReady } = options
     let bucketed = false
     const onBucket = (from: number) => {
-      bucketed = true
+      // A device group sums the step statistics last, so they can still carry the mark.
+      bucketed = options.keepGradients !== true
       onReady?.(from)
     }
     const lossScale = this.state[SCALE]! / 2 ** Math.round(Math.log2(labels))

@@ -88,6 +88,8 @@ export class MemoryLimit {
     const watched: StepOptions = { ...options }
     if (onReady !== undefined) {
       watched.onReady = (...bucket) => {
+        // A device group gets no bucket of a size that has yet to fit, because all trainers of a node would otherwise restart at once.
+        if (options.keepGradients && readAgain !== undefined && sizeNow() > (this.#largest ?? 0)) return
         hasSent = true
         onReady(...bucket)
       }

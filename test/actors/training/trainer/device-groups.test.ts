@@ -5,11 +5,13 @@ import { join } from 'node:path'
 import { setImmediate, setTimeout } from 'node:timers/promises'
 import t, { type Test } from 'tap'
 import type { GroupRecord } from '../../../../actors/jobs/records.ts'
+import { outOfMemoryMessage } from '../../../../actors/training/failure-message.ts'
 import { checkStrategy } from '../../../../actors/training/job/checks.ts'
 import type { JobRecord } from '../../../../actors/training/job/records.ts'
 import { resolveSpec } from '../../../../actors/training/job/spec.ts'
 import { LOST_MEMBER_GRACE_MS, OPEN_TIMEOUT_MS } from '../../../../actors/training/trainer/loops/devices/device-group.ts'
 import { DeviceGroups } from '../../../../actors/training/trainer/loops/devices/device-groups.ts'
+import { Votes } from '../../../../actors/training/trainer/loops/devices/votes.ts'
 import { Generation } from '../../../../actors/training/trainer/loops/generations-core.ts'
 import { type SynchronousInit, SynchronousSession } from '../../../../actors/training/trainer/loops/synchronous.ts'
 import { offerAnswer } from '../../../../actors/training/trainer/network/ask-peers.ts'
@@ -22,7 +24,7 @@ import { tcpAllreduceAvailable } from '../../../../native/index.ts'
 import { ManualClock } from '../../../manual-clock.ts'
 import { createTrainer } from '../../../mesh/bulk/hosts.ts'
 import { defaults } from '../../../processes/defaults.ts'
-import { waiting } from './grouped-engine.ts'
+import { passes, waiting } from './grouped-engine.ts'
 
 type Spec = Partial<JobRecord['spec']>
 
@@ -149,8 +151,51 @@ for (const lanes of [false, true]) {
   })
 }
 
+const inBuckets: Spec = { strategyOptions: { stages: 4 } }
+const passesOf = ({ run }: Trainer) => passes.get(run.engine.copied!)!
+
+for (const slots of ['a/gpu a/gpu a/gpu', 'a/gpu b/gpu a/gpu b/gpu a/gpu c/gpu']) {
+  t.test(`${slots} sum buckets during the pass, also with empty slices, micro-batches and buckets that are taken back`, async t => {
+    const spec = { ...inBuckets, accumulate: 2 }
+    const trainers = await openTrainers(t, slots, spec)
+    // This pass cannot end before one of its buckets has been summed.
+    passesOf(trainers[0]).afterBucket = async step => {
+      const { early } = passesOf(trainers[0])
+      if (step === 2 && early === 0) await until(() => passesOf(trainers[0]).early > 0)
+      return step === 2 || step === 5
+    }
+    await train(t, trainers, spec)
+    t.ok(passesOf(trainers[0]).early > 0)
+    t.equal(waiting.size, 0)
+  })
+}
+
+t.test('a pass that runs out of memory is repeated at first, and later restarts its trainer but leaves nobody in a collective', async t => {
+  const trainers = await openTrainers(t, 'a/gpu a/gpu a/gpu', inBuckets)
+  const [failing, ...others] = trainers
+  passesOf(failing).afterBucket = async step => {
+    if (step === 3) await until(() => passesOf(failing).early > 0)
+    if (step === 1 || step === 3) throw new CrashedError(outOfMemoryMessage('in a test'))
+    return false
+  }
+  await begin(trainers)
+  await until(() => failing.restarts.length > 0)
+  t.match(failing.restarts, [{ message: /too little device memory .* so it restarts/ }])
+  t.equal(failing.run.progress.step, 1)
+  for (const { session } of trainers) session!.generation.end()
+  await train(t, others, inBuckets)
+  t.equal(waiting.size, 0)
+})
+
+t.test('a member that has left before another one began the generation is not waited for', async t => {
+  const votes = new Votes('b', () => {})
+  votes.receive('a', { type: 'vote', generation: 2, values: new Float32Array(0) })
+  votes.begin(2, ['a', 'b'], new AbortController().signal)
+  t.equal(await votes.cast(['a', 'b'], Float32Array.of(1)), undefined)
+})
+
 t.test(`wherever a generation ends, no trainer is left in a collective (seed ${SEED})`, async t => {
-  const spec = { epochs: 40, lr: 0.001 }
+  const spec = { ...inBuckets, epochs: 40, lr: 0.001 }
   const trainers = await openTrainers(t, 'a/gpu a/gpu a/gpu b/gpu b/gpu', spec)
   const random = createRng(SEED)
   const turns = async (most: number) => {

@@ -1,14 +1,18 @@
 // The softmax example on a pretended GPU, whose collectives meet in this process and block the engine's later calls, as NCCL's do.
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import { deviceSlice } from '../../../../actors/training/collectives/two-level-core.ts'
 import { TAIL } from '../../../../actors/training/engines/arenas.ts'
-import type { DeviceGroupInit } from '../../../../actors/training/engines/device-exchange.ts'
+import type { Bucket, Contribution, DeviceGroupInit } from '../../../../actors/training/engines/device-exchange.ts'
 import type { Engine, EngineArenas, EngineDefinition } from '../../../../actors/training/engines/engine.ts'
 import { createOptimizer } from '../../../../actors/training/optimizers/index.ts'
 import softmax from '../../../../examples/softmax-engine.ts'
 
 /** The collectives that some members have entered, by their group's folder. */
 export const waiting = new Map<string, { parts: Float32Array[]; count: number } & PromiseWithResolvers<void>>()
+
+/** What a test does to the passes of an engine that has buckets. `afterBucket` may throw, or return true to take the buckets back. */
+export const passes = new WeakMap<object, { early: number; afterBucket?(step: number): Promise<boolean> | boolean }>()
 
 /** Replaces `values` with the members' sum. */
 async function sum({ folder, rank, size }: DeviceGroupInit, values: Float32Array): Promise<void> {
@@ -36,7 +40,35 @@ const grouped: EngineDefinition = {
     let group: DeviceGroupInit
     const own = () => device.gradients.subarray(0, -TAIL)
     const slice = () => deviceSlice(group.rank, group.size, own().length)
-    const reduce = ({ empty }: { empty: boolean }) => sum(group, empty ? own().fill(0) : own())
+    const { total } = engine.layout
+    const starts = [3, 2, 1, 0].map(quarter => Math.floor((total * quarter) / 4))
+    const hasBuckets = (context.buckets ?? 1) > 1
+    const watched: NonNullable<ReturnType<typeof passes.get>> = { early: 0 }
+    passes.set(copied, watched)
+    let computed = new Float32Array(0)
+    let earlier = new Float32Array(0)
+    let steps = 0
+    const reduce = async ({ empty, restore, isComputing, buckets = [[0, own().length]] }: Contribution) => {
+      if (restore && !empty) own().set(computed)
+      if (isComputing) watched.early++
+      for (const part of buckets.map(bucket => own().subarray(...bucket))) await sum(group, empty ? part.fill(0) : part)
+    }
+    const summing = (contribution: Contribution, task: () => Promise<void>) => (contribution.isComputing ? task() : inTurn(task))
+    /** A bucket holds NaN until it is announced, so a sum that comes too early spoils the result. */
+    const deliver = async (onReady: (from: number) => void) => {
+      own().fill(Number.NaN)
+      let end = total
+      for (const start of starts.slice(0, -1)) {
+        own().set(computed.subarray(start, end), start)
+        onReady(start)
+        end = start
+        await nextTurn()
+        if (!(await watched.afterBucket?.(steps))) continue
+        own().fill(Number.NaN)
+        return onReady(total)
+      }
+      own().set(computed.subarray(0, end))
+    }
     const download = (start: number, end: number) => {
       host.gradients.set(own().subarray(start, end), start)
       copied.fromDevice += 4 * (end - start)
@@ -53,6 +85,15 @@ const grouped: EngineDefinition = {
       forwardBackward: (batch, options) =>
         inTurn(async () => {
           const outcome = await engine.forwardBackward(batch)
+          const { index, count } = options?.microBatch ?? { index: 0, count: 1 }
+          if (index > 0) device.gradients.set(device.gradients.map((value, i) => value + earlier[i]))
+          if (index < count - 1) {
+            earlier = device.gradients.slice()
+            return outcome
+          }
+          steps++
+          computed = own().slice()
+          if (options?.keepGradients && options.onReady) await deliver(options.onReady)
           host.gradients.set(device.gradients.subarray(-TAIL), own().length)
           if (!options?.keepGradients) download(0, own().length)
           return outcome
@@ -67,6 +108,7 @@ const grouped: EngineDefinition = {
         invalidate: arena => void inTurn(() => device[arena].set(host[arena]))
       },
       deviceExchange: {
+        buckets: hasBuckets ? starts.map((start, i): Bucket => [start, starts[i - 1] ?? total]) : undefined,
         probe: () => inTurn(() => 'nccl'),
         open: init =>
           inTurn(async () => {
@@ -75,11 +117,11 @@ const grouped: EngineDefinition = {
             await sum(group, known)
             return [...known]
           }),
-        allreduce: contribution => inTurn(() => reduce(contribution)),
+        allreduce: contribution => summing(contribution, () => reduce(contribution)),
         reduceScatter: contribution =>
-          inTurn(async () => {
+          summing(contribution, async () => {
             await reduce(contribution)
-            download(...slice())
+            if (contribution.isLast !== false) download(...slice())
           }),
         allGather: () =>
           inTurn(async () => {

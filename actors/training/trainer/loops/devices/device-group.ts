@@ -1,5 +1,5 @@
 import { type Clock, CrashedError, repeat } from '../../../../../common/index.ts'
-import type { NodeLevel } from '../../../collectives/two-level.ts'
+import type { NodeLevel, NodeSum } from '../../../collectives/two-level.ts'
 import type { DeviceExchange } from '../../../engines/device-exchange.ts'
 import type { Votes } from './votes.ts'
 
@@ -10,6 +10,16 @@ export const LOST_MEMBER_GRACE_MS = 5000
 const TICK_MS = 250
 /** Its length is a prime, so that the last slice has a remainder. */
 const KNOWN = Array.from({ length: 61 }, (_, i) => i + 1)
+
+/** What a member says in a vote. */
+interface Vote {
+  /** The step statistics. */
+  tail: Float32Array
+  /** The number of its buckets that are final. */
+  ready: number
+  /** Whether it has taken back buckets in this step. */
+  isRevised: boolean
+}
 
 export interface MemberInit {
   engine: DeviceExchange
@@ -36,6 +46,9 @@ export interface MemberInit {
  * A collective blocks the engine until every member has entered it, and cannot be cancelled safely. The members therefore vote before each
  * one, so that all enter it or none does, wherever the generation ends. Only a death or a hang can then leave a member inside, and that
  * member is restarted. The votes also carry the step statistics.
+ *
+ * A member votes whenever it has buckets that have not been summed, and the collective covers those that all members have. No member
+ * promises gradients that it has yet to compute, so a step may fail at any point.
  */
 export class DeviceGroup implements NodeLevel {
   /** Whether the engine is in a call that involves the other members. */
@@ -44,9 +57,20 @@ export class DeviceGroup implements NodeLevel {
   /** The latest vote with its collective. It never rejects. */
   #current: Promise<unknown> = Promise.resolve()
   #hasWorked = false
+  /** The number of buckets. Without any, all gradients count as one. */
+  readonly #buckets: number
+  /** How many buckets of the current step this member has computed, and how many the group has summed. */
+  #step = { ready: 0, summed: 0, isRevised: false }
+  /** Resolves to true when the buckets that are ready have been summed, and to false for good if that will not happen. */
+  #summing = Promise.resolve(true)
 
   constructor(init: MemberInit) {
     this.#init = init
+    this.#buckets = init.engine.buckets?.length ?? 1
+  }
+
+  get hasBuckets(): boolean {
+    return this.#buckets > 1
   }
 
   /** Forms the group and sums a known vector. @returns the reason if the group cannot be used */
@@ -70,18 +94,22 @@ export class DeviceGroup implements NodeLevel {
     return problem
   }
 
-  allreduce(): Promise<boolean> {
-    return this.#reduce('allreduce')
+  sumFrom(collective: NodeSum, from: number): void {
+    const ready = this.#init.engine.buckets!.findIndex(([start]) => start < from)
+    this.#step.isRevised ||= ready === 0
+    void this.#sumUpTo(collective, ready)
   }
 
-  reduceScatter(): Promise<boolean> {
-    return this.#reduce('reduceScatter')
+  async sum(collective: NodeSum): Promise<boolean> {
+    const isSummed = await this.#sumUpTo(collective, this.#buckets)
+    this.#step = { ready: 0, summed: 0, isRevised: false }
+    return isSummed
   }
 
   allGather(): Promise<boolean> {
     const { engine, tail, timeoutMs } = this.#init
-    return this.#together(tails => {
-      tail.set(tails.at(-1)!)
+    return this.#together(votes => {
+      tail.set(votes.at(-1)!.tail)
       return this.#watch('gathering gradients', timeoutMs, engine.allGather())
     })
   }
@@ -102,24 +130,45 @@ export class DeviceGroup implements NodeLevel {
     })
   }
 
-  #reduce(collective: 'allreduce' | 'reduceScatter'): Promise<boolean> {
-    const { engine, tail, timeoutMs } = this.#init
-    const empty = tail.at(-1) === 0
-    return this.#together(tails => {
-      tail.fill(0)
-      for (const values of tails) for (const [i, value] of values.entries()) tail[i]! += value
-      return this.#watch('summing gradients', timeoutMs, engine[collective]({ empty }))
+  #sumUpTo(collective: NodeSum, ready: number): Promise<boolean> {
+    const step = this.#step
+    step.ready = ready
+    this.#summing = this.#summing.then(async isSummed => {
+      while (isSummed && step.summed < step.ready) isSummed = await this.#together(votes => this.#sumReady(collective, votes))
+      return isSummed
     })
+    return this.#summing
+  }
+
+  /** Sums the buckets that all members have. It depends only on the votes, so all members make the same calls. */
+  #sumReady(collective: NodeSum, votes: Vote[]): Promise<void> {
+    const { engine, tail, timeoutMs } = this.#init
+    const step = this.#step
+    const end = Math.min(...votes.map(vote => vote.ready))
+    const isLast = end === this.#buckets
+    const restore = isLast && votes.some(vote => vote.isRevised)
+    const buckets = engine.buckets?.slice(restore ? 0 : step.summed, end)
+    const isComputing = step.ready < this.#buckets
+    const empty = !isComputing && tail.at(-1) === 0
+    step.summed = end
+    if (isLast) {
+      tail.fill(0)
+      for (const vote of votes) for (const [i, value] of vote.tail.entries()) tail[i]! += value
+    }
+    const contribution = buckets === undefined ? { empty } : { empty, buckets, isLast, isComputing, restore }
+    return this.#watch('summing gradients', timeoutMs, engine[collective](contribution))
   }
 
   /** Runs `collective` if all members vote for it. A member that has voted must enter it, even if the generation has ended meanwhile. */
-  #together(collective: (tails: Float32Array[]) => Promise<void>): Promise<boolean> {
+  #together(collective: (votes: Vote[]) => Promise<void>): Promise<boolean> {
     const { votes, trainers, tail, signal } = this.#init
     if (signal.aborted) return Promise.resolve(false)
     const run = async () => {
-      const tails = await votes.cast(trainers, tail.slice())
-      if (tails !== undefined) await collective(tails)
-      return tails !== undefined
+      const { ready, isRevised } = this.#step
+      const cast = await votes.cast(trainers, Float32Array.of(ready, Number(isRevised), ...tail))
+      if (cast === undefined) return false
+      await collective(cast.map(values => ({ ready: values[0]!, isRevised: values[1] === 1, tail: values.subarray(2) })))
+      return true
     }
     const outcome = run().catch(error => {
       this.#failed(error)

@@ -4,8 +4,6 @@ import type { VoteMessage } from '../../network/messages.ts'
 interface Voter {
   /** Its votes that have not been counted yet. */
   inbox: VoteMessage[]
-  /** Whether it has said that it casts no further vote. */
-  hasLeft: boolean
   /** Whether its channel has closed. */
   isGone: boolean
 }
@@ -18,6 +16,8 @@ export class Votes {
   readonly #self: string
   readonly #send: (to: string, message: VoteMessage) => void
   readonly #voters = new Map<string, Voter>()
+  /** The latest generation that each connected trainer has left. Its word may arrive before this trainer has begun that generation. */
+  readonly #left = new Map<string, number>()
   #generation = 0
   #wake = () => {}
 
@@ -36,23 +36,22 @@ export class Votes {
     const others = trainers.filter(trainer => trainer !== this.#self)
     this.#generation = generation
     this.#voters.clear()
-    for (const trainer of others) this.#voters.set(trainer, { inbox: [], hasLeft: false, isGone: false })
+    for (const trainer of others) this.#voters.set(trainer, { inbox: [], isGone: false })
     signal.addEventListener('abort', () => {
       for (const trainer of others) this.#send(trainer, { type: 'vote', generation, values: new Float32Array(0) })
     })
   }
 
   receive(from: string, message: VoteMessage): void {
-    const voter = this.#voters.get(from)
-    if (voter === undefined || message.generation !== this.#generation) return
-    if (message.values.length === 0) voter.hasLeft = true
-    else voter.inbox.push(message)
+    if (message.values.length === 0) this.#left.set(from, Math.max(message.generation, this.#left.get(from) ?? 0))
+    else if (message.generation === this.#generation) this.#voters.get(from)?.inbox.push(message)
     this.#wake()
   }
 
   disconnected(trainer: string): void {
     const voter = this.#voters.get(trainer)
     if (voter !== undefined) voter.isGone = true
+    this.#left.delete(trainer)
     this.#wake()
   }
 
@@ -65,8 +64,9 @@ export class Votes {
     const others = trainers.filter(trainer => trainer !== this.#self)
     for (const trainer of others) this.#send(trainer, { type: 'vote', generation: this.#generation, values })
     const voters = others.map(trainer => this.#voters.get(trainer)!)
+    const hasLeft = (trainer: string) => (this.#left.get(trainer) ?? 0) >= this.#generation
     for (;;) {
-      if (voters.some(({ inbox, hasLeft, isGone }) => isGone || (hasLeft && inbox.length === 0))) return undefined
+      if (voters.some(({ inbox, isGone }, i) => isGone || (hasLeft(others[i]!) && inbox.length === 0))) return undefined
       if (voters.every(({ inbox }) => inbox.length > 0)) break
       await new Promise<void>(resolve => {
         this.#wake = resolve
