@@ -83,9 +83,9 @@ export function namedRanges(layout: StateLayout): NamedRange[] {
 }
 
 function optimizerRanges({ parameters, optimizer: { floats, tensors } }: StateLayout, digest: string): PlacedRows[] {
+  if (tensors === undefined) return [flat(`@optimizer#${digest}`, 0, floats)]
   // A part without trained parameters may not count its steps.
   if (parameters.every(({ size }) => size === 0)) return []
-  if (tensors === undefined) return [flat(`@optimizer#${digest}`, 0, floats)]
   const byName = new Map(parameters.map(parameter => [parameter.name, parameter]))
   return tensors.map(({ key, parameter, shape, offset }) => {
     const range = { name: `@optimizer/${key}`, shape, offset, size: sizeOf(shape) }

@@ -11,9 +11,11 @@ import torch
 from ..channel import Channel, Message, bytes_of
 from ..errors import UsageError, examples
 from ..objective import Result
+from ..pretrained import PROCESSOR_NAMES
 from ..runner import Runner, encode_number
 from ..tensors import Parameters, Slot, total_of
 from ..training import Training
+from .export import Exporter
 from .split import Mates, Piece, Split, StepGradients, describe_pieces, sum_of_squares
 
 
@@ -57,6 +59,8 @@ class PartTraining(Training):
         if updated := runner.objective.findings.updated:
             raise UsageError(f"the module changes its frozen parameters {examples(updated)}, which a split model cannot; train it unsplit")
         self._mates = Mates(channel, settings["part"])
+        processors = [runner.program.value(name) for name in PROCESSOR_NAMES]
+        self._exporter = Exporter(runner.model, processors) if self._mates.index == 0 else None
         self._split = _open_split(runner, settings, self._mates)
         # The denominator of the step's samples that have moved this part's buffers.
         self._own_denominator = 0.0
@@ -146,6 +150,12 @@ class PartTraining(Training):
             for scores, labels in self._scores_of_replica(results):
                 self._metrics.add(scores, labels)
         return self._replica_outcome(results) | self._report(started)
+
+    def export(self, request: Message) -> Message:
+        """Writes the whole module from the last checkpoint. Only the first part is asked."""
+        assert self._exporter is not None and self._runner.initial is not None
+        metadata = request["metadata"] | self._findings.as_metadata()
+        return {"files": self._exporter.from_checkpoint(request["checkpoint"], self._runner.initial.read, request["path"], metadata)}
 
     def _scores_of_replica(self, results: list[Result]) -> Iterator[tuple[torch.Tensor | None, torch.Tensor | None]]:
         """Yields the scores and the labels of all parts, so that each part arrives at the same metrics."""

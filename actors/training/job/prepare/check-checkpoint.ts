@@ -106,7 +106,7 @@ async function checkByName(request: CheckpointRequest, saved: SavedRun, engine: 
   const tensors = await SavedTensors.open(statePaths(saved), saved)
   checkFrozen(folder, tensors.tensors, engine)
   const ranges = namedRanges(stateLayoutOf(engine, engine.optimizer ?? createOptimizer(request.optimizer, engine.layout)))
-  const mayFit = isSplit && saved.parts !== undefined && hasTiedOptimizer(tensors)
+  const mayFit = hasTiedOptimizer(tensors) && (engine.ownsLoop || (isSplit && saved.parts !== undefined))
   loadableRanges(folder, tensors, mayFit ? ranges.filter(({ arena }) => arena !== 'optimizer') : ranges)
   if (!mayFit) checkNothingIsDropped(folder, tensors, ranges)
   return checkOptional(request, tensors.tensors, engine)

@@ -10,6 +10,9 @@ export type DriftMessage = { type: 'drift'; generation: number; step: number; ha
 /** Votes for a device group's next collective, with two numbers and the step statistics. Without values, it says that no vote follows. */
 export type VoteMessage = { type: 'vote'; generation: number; values: Float32Array }
 
+/** Says that a part of a split model has stopped for good at `step`, and asks the other parts of its replica to do the same. */
+export type HaltMessage = { type: 'halt'; generation: number; step: number }
+
 /** A control message between trainers. Parameters and gradients are sent separately, as transfers. */
 export type TrainerMessage =
   /** A message for the exchange strategy. */
@@ -29,17 +32,18 @@ export type TrainerMessage =
   | StatisticsMessage
   | DriftMessage
   | VoteMessage
+  | HaltMessage
 
 /**
  * The first byte of a message is an index into this list. `stop` and `stopped` are sent as `state` with a body, which an asynchronous
  * trainer of 0.2.0 ignores. An unknown kind would make it close the channel.
  */
-const kinds = ['strategy', 'state', 'ledger', 'final', 'weight', 'statistics', 'drift', 'vote'] as const
+const kinds = ['strategy', 'state', 'ledger', 'final', 'weight', 'statistics', 'drift', 'vote', 'halt'] as const
 
 function bodyOf(message: TrainerMessage): Uint8Array {
   const float64s = (...values: number[]) => new Uint8Array(Float64Array.from(values).buffer)
   if (message.type === 'stop') return new Uint8Array(1)
-  if (message.type === 'stopped') return float64s(message.step)
+  if (message.type === 'stopped' || message.type === 'halt') return float64s(message.step)
   if (message.type === 'weight') return float64s(message.weight)
   if (message.type === 'statistics') return float64s(message.step, ...message.values)
   if (message.type === 'vote') return float64s(...message.values)
@@ -72,6 +76,8 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
       return { type, body }
     case 'state':
       return body.length === 0 ? { type, generation: number } : decodeStop(body)
+    case 'halt':
+      return { type, generation: number, step: decodeStep(type, body) }
     case 'final':
       return { type, round: number }
     case 'weight': {
@@ -97,8 +103,11 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
 }
 
 function decodeStop(body: Uint8Array): TrainerMessage {
-  if (body.length === 1) return { type: 'stop' }
+  return body.length === 1 ? { type: 'stop' } : { type: 'stopped', step: decodeStep('stopped', body) }
+}
+
+function decodeStep(type: string, body: Uint8Array): number {
   const step = body.length === 8 ? new DataView(body.buffer, body.byteOffset).getFloat64(0, true) : Number.NaN
-  if (!Number.isSafeInteger(step) || step < 0) throw new MalformedError('malformed stopped message: it holds no step number')
-  return { type: 'stopped', step }
+  if (!Number.isSafeInteger(step) || step < 0) throw new MalformedError(`malformed ${type} message: it holds no step number`)
+  return step
 }

@@ -6,6 +6,7 @@ import { checkpointName, MANIFEST_FILE, stateFiles } from '../../../jobs/records
 import { isTiedToLayout, type NamedRange, namedRanges } from '../../checkpoint/named-state.ts'
 import { SavedTensors, writePartFile } from '../../checkpoint/part-files.ts'
 import { type CheckpointExtra, type SavedRun, SPLIT_CHECKPOINT_FORMAT } from '../../checkpoint/saved-run.ts'
+import { reshardScriptState } from '../../checkpoint/script-state.ts'
 import type { Part } from '../../engines/parts.ts'
 import { stateLayoutOf } from '../../engines/state-layout.ts'
 import { loadableRanges } from '../../job/prepare/check-named-state.ts'
@@ -66,23 +67,29 @@ export function writePart(run: TrainingRun, { index, count }: Part, extra: Check
  * @throws InvalidParametersError if the checkpoint does not match the model or the optimizer
  */
 export async function restoreByName(run: TrainingRun, saved: SavedRun, paths: string[], signal?: AbortSignal): Promise<string[]> {
-  const { engine, arenas, job } = run
+  const { engine, arenas, job, part } = run
   const { strategy, seed } = job.spec
   const sameStrategy = saved.strategy.name === strategy
   const tensors = await SavedTensors.open(paths, saved, sameStrategy ? strategyNamed(strategy).stateArrays : 0)
   const wanted = rangesOf(run).filter(({ arena }) => arena !== 'state' || sameStrategy)
-  const ranges = loadableRanges(dirname(saved.state), tensors, wanted)
+  const path = dirname(saved.state)
+  const isResharded = (range: NamedRange) => range.arena === 'optimizer' && tensors.problemWith(range) !== undefined
+  const target = { shard: part, parameters: engine.layout.parameters, floats: arenas.optimizer.length }
+  const converts = job.spec.scriptArgs !== undefined && part?.split !== 'pipeline' && wanted.some(isResharded)
+  const script = converts ? await reshardScriptState(path, tensors, target) : undefined
+  const ranges = loadableRanges(path, tensors, converts ? wanted.filter(range => !isResharded(range)) : wanted)
   signal?.throwIfAborted()
   // A partial state must never be reported in a vote.
   run.initialised = false
   engine.initialize('statistics', seed, arenas.parameters.subarray(engine.layout.total))
   arenas.optimizer.fill(0)
   arenas.state.fill(0)
-  await tensors.load(ranges, arenas, signal)
+  arenas.optimizer.set(script?.head ?? [])
+  await tensors.load([...ranges, ...(script?.ranges ?? [])], arenas, signal)
   signal?.throwIfAborted()
   run.progress = { ...saved.progress }
   run.initialised = true
-  const isLost = (range: NamedRange) => isTiedToLayout(range.name) && !ranges.includes(range)
+  const isLost = (range: NamedRange) => range.arena === 'state' && isTiedToLayout(range.name) && !ranges.includes(range)
   if (!wanted.some(isLost)) return []
   return [`the model was split in another way in the checkpoint, so state of ${strategy} such as a codec's residual starts from zero`]
 }
