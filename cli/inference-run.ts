@@ -55,12 +55,13 @@ export async function runInference(
   checkEmbedded(flags, 'the job')
   const { split, layers, keep, loss, batch, topK, trainers, priority, slice, where, after, name, wait, shareData } = flags
   const settings = { split, layers, keep, loss, batch, topK, trainers, priority, slice, where, after, name, wait, shareData }
+  const { shard, pipeline } = flags
   const data = dataOf(context, flags)
   const client = await import('../actors/inference/client.ts')
   await withModelPaths(context, given, flags, (paths, signal) =>
     withNode(context, flags, signal, async service => {
       const onSubmitted = (job: string) => output.record({ type: 'submitted', job })
-      const options = { ...settings, ...paths, data, onSubmitted, ...printingResults(context, signal) }
+      const options = { ...settings, shard, pipeline, ...paths, data, onSubmitted, ...printingResults(context, signal) }
       if (!flags.detach) return await run(client, service, options).finally(() => output.endLive())
       const { job } = await client.submitInference(service, { ...options, task })
       output.line(

@@ -7,8 +7,8 @@
  * await writeAtomically(join(folder, 'manifest.json'), JSON.stringify(manifest))
  */
 import { randomBytes } from 'node:crypto'
-import { closeSync, existsSync, fsyncSync, openSync, renameSync, rmSync, writeFileSync } from 'node:fs'
-import { mkdir, rename, rm, writeFile } from 'node:fs/promises'
+import { closeSync, constants, existsSync, fsyncSync, openSync, renameSync, rmSync, writeFileSync } from 'node:fs'
+import { copyFile, link, mkdir, realpath, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { dirname } from 'node:path'
 
 export interface WriteOptions {
@@ -71,6 +71,13 @@ export async function createFolderAtomically(path: string, fill: (folder: string
   } catch (error) {
     if (!existsSync(path)) throw error
   }
+}
+
+/** Copies a file. One of at least `minLinkedBytes` becomes a hard link if possible, so use this only for files that nobody rewrites in place. */
+export async function linkOrCopy(source: string, target: string, minLinkedBytes = 2 ** 28): Promise<void> {
+  const copy = () => copyFile(source, target, constants.COPYFILE_FICLONE)
+  // A link fails across file systems, and on those that have none.
+  await ((await stat(source)).size < minLinkedBytes ? copy() : link(await realpath(source), target).catch(copy))
 }
 
 function temporaryFor(path: string): string {

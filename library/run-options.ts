@@ -59,6 +59,13 @@ export const inferenceOptions = {
     defaultHelp: 'up to 256, depending on the size of a sample',
     help: 'batch size per device'
   },
+  shard: {
+    type: jobOptions.shard.type,
+    value: '<k|auto>',
+    defaultHelp: "the run's own --shard or --pipeline",
+    help: "keep at most 1/k of a PyTorch model's weights on each device, or with auto what fits, and read the rest layer by layer"
+  },
+  pipeline: { type: jobOptions.pipeline.type, value: '<k>', help: 'the same as --shard' },
   ...readingOptions,
   ...pick(jobOptions, 'shareData', 'trainers', 'priority', 'slice', 'where', 'after', 'wait', 'name')
 }

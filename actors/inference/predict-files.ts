@@ -11,11 +11,11 @@ import { Predictor } from './predictor.ts'
 import { findPytorchRun, PytorchModel, type PytorchRun } from './pytorch-model.ts'
 import { type Interpretation, interpret, keptColumns, predictionsOf, type ScoresInfo, withId } from './scores.ts'
 import { isCaffeNet, openTrainedModel, recoverDescription, type TrainedModel, undescribedWarning } from './trained-model.ts'
-import type { OutputTensor, ResultBatch, ResultColumn } from './types.ts'
+import type { InferenceSpec, OutputTensor, ResultBatch, ResultColumn } from './types.ts'
 
 const BATCH = 32
 
-export interface PredictFilesOptions {
+export interface PredictFilesOptions extends Pick<InferenceSpec, 'shard' | 'pipeline'> {
   /** The path of the `.caffemodel` file of a Caffe net. */
   weights?: string
   /** The loss that the model was trained with. @default the one in its description */
@@ -45,7 +45,7 @@ export async function* predictFiles(
   const missing = files.find(file => !existsSync(resolve(cwd, file)))
   if (missing !== undefined)
     throw new NotFoundError(`there is no file ${missing}; to read a URL or a built-in dataset, pass it with --data`)
-  const run = await findPytorchRun(model, { weights })
+  const run = await findPytorchRun(model, options)
   const trained = run !== undefined || isCaffeNet(model) ? undefined : await openTrainedModel(model, { weights, signal })
   const loss = options.loss ?? (run ?? trained)?.loss
   const description = run?.description ?? (trained && (await recoverDescription(trained, { signal }, onWarning)))

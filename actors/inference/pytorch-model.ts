@@ -12,6 +12,7 @@ import {
   type Tensor,
   type TensorSpec
 } from '../../datasets/index.ts'
+import { availableMemory } from '../../native/index.ts'
 import type { PythonProcess } from '../training/engines/pytorch/index.ts'
 import {
   type LaunchInit,
@@ -23,14 +24,19 @@ import {
   samplesOf
 } from '../training/engines/pytorch/index.ts'
 import { codeFileName, isOwnData, PYTORCH_ENGINE, RESULT_FILE } from '../training/engines/pytorch/names.ts'
-import type { JobSpec } from '../training/service-types.ts'
+import { type JobSpec, splitOf } from '../training/service-types.ts'
 import type { InferenceSpec, OutputTensor } from './types.ts'
 
 /** The settings of a training job that decide what its file builds, what it takes and which labels count. */
 export interface PytorchSettings extends Pick<JobSpec, 'seed' | 'ignoreLabel'> {
   /** The tensors of the file's own dataset, if the module was trained on that. Other data is converted to their types. */
   ownInputs?: TensorSpec[]
+  /** It is set if a device keeps only a share of the weights. See {@link InferenceSpec.shard}. */
+  parts?: number | 'auto' | undefined
 }
+
+/** The feature of a job whose model has `parts`. A node without it would load the whole model. */
+export const PARTS_FEATURE = 'field:shard'
 
 export interface PytorchRun {
   /** The paths of the packed code and of the trained weights. */
@@ -59,19 +65,29 @@ export interface Computed {
   loss?: { sum: number; denominator: number }
 }
 
+type RunOptions = { [Name in 'weights' | 'shard' | 'pipeline']?: InferenceSpec[Name] | undefined }
+
 /**
  * Returns the run that a folder or its `model.safetensors` belongs to, or undefined if it is not a PyTorch run. No code is executed.
  *
- * @throws NotFoundError if the run has not finished
+ * @throws NotFoundError if the run has not finished, InvalidParametersError if an option does not apply to the model
  */
-export async function findPytorchRun(path: string, options: { weights?: string | undefined } = {}): Promise<PytorchRun | undefined> {
+export async function findPytorchRun(path: string, options: RunOptions = {}): Promise<PytorchRun | undefined> {
+  const { shard, pipeline } = options
+  if (shard !== undefined && pipeline !== undefined)
+    throw new InvalidParametersError('--shard cannot be combined with --pipeline; pass one')
   const folder = basename(path) === RESULT_FILE ? dirname(path) : path
   // Any other kind of model is reported by the code that reads it.
   const config = await readFile(join(folder, 'config.json'), 'utf8')
     .then(JSON.parse)
     .catch(() => undefined)
   const spec: JobSpec | undefined = config?.spec
-  if (spec?.engine !== PYTORCH_ENGINE) return undefined
+  if (spec?.engine !== PYTORCH_ENGINE) {
+    if ((shard ?? pipeline ?? 1) === 1) return undefined
+    throw new InvalidParametersError(
+      `--${shard ? 'shard' : 'pipeline'} needs the folder or the job of a PyTorch run, not ${path}; remove it`
+    )
+  }
   if (spec.scriptArgs !== undefined) {
     throw new InvalidParametersError(
       `${path} was trained by a script, which alone can run its model; load its ${RESULT_FILE} in Python, and write an ONNX file with gradmesh.export`
@@ -84,7 +100,12 @@ export async function findPytorchRun(path: string, options: { weights?: string |
   }) as [string, string, string]
   const description = parseDescription(await readFile(described, 'utf8'), described)
   const { data, loss } = description
-  const settings = { seed: spec.seed, ignoreLabel: spec.ignoreLabel, ...(isOwnData(data) && { ownInputs: description.inputs }) }
+  const parts = shard ?? pipeline ?? splitOf(spec)?.count ?? 1
+  const settings = {
+    ...{ seed: spec.seed, ignoreLabel: spec.ignoreLabel },
+    ...(isOwnData(data) && { ownInputs: description.inputs }),
+    ...(parts !== 1 && { parts })
+  }
   return { code, weights, settings, description: isOwnData(data) ? undefined : description, data, loss }
 }
 
@@ -95,6 +116,8 @@ export interface PytorchModelInit extends Omit<LaunchInit, 'python' | 'code'> {
   spec: Pick<InferenceSpec, 'task' | 'layers' | 'loss'>
   /** Whether the samples come from the file's own dataset. */
   ownData: boolean
+  /** Whether only the shapes of the results matter. A model with `parts` then keeps hardly any weights, and skips repeated blocks. */
+  isTrial?: boolean
 }
 
 interface Predicted {
@@ -149,6 +172,7 @@ export class PytorchModel {
       { ...init, python: init.python, code: run.code },
       {
         ...{ mode: 'infer', ...run.settings, loss: spec.loss, ownData, inputs: [] },
+        ...(run.settings.parts !== undefined && { split: true, freeBytes: availableMemory(), isTrial: init.isTrial && !spec.layers }),
         weights: { path: run.weights, label: RESULT_FILE, strict: true },
         mayBeTokens: settings?.vocabulary !== undefined
       }

@@ -21,6 +21,13 @@ export interface InferenceSpec extends CommonSpec {
   loss?: string
   /** The number of samples that a device computes at a time. @default up to 256, depending on the size of a sample */
   batch?: number
+  /**
+   * For a PyTorch run: each device keeps at most one in this many bytes of the weights, and reads the others when a layer needs them. With
+   * `auto`, it keeps what fits into half of its free memory. @default the run's own `shard` or `pipeline`
+   */
+  shard?: number | 'auto'
+  /** It has the same effect as `shard`. */
+  pipeline?: number
   /** For `test`: the k of the top-k accuracy. @default 5 */
   topK?: number
   /** Whether the submitting node serves the local files of `data` to the other nodes while the job runs. @default false */

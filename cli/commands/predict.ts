@@ -43,8 +43,8 @@ async function predictSingleFiles(context: Context, given: string, files: string
   await withModelPaths(context, given, flags, async ({ model, weights }, signal) => {
     const node = existsSync(model) ? undefined : await findNode({ base: context.stateBase, node: flags.node, signal })
     await withModelFile(node?.client, model, async path => {
-      const { loss, python, keep } = flags
-      const batches = predictFiles(path, files, { weights, loss, python, keep, cwd, signal, onWarning: output.warn })
+      const { loss, python, keep, shard, pipeline } = flags
+      const batches = predictFiles(path, files, { weights, loss, python, keep, shard, pipeline, cwd, signal, onWarning: output.warn })
       if (flags.out !== undefined) {
         const out = outputPath(context, flags.out)
         for (const file of files) checkNotInput(out, outputPath(context, file))

@@ -3,6 +3,7 @@
 import contextlib
 import math
 import sys
+from collections.abc import Collection
 
 import torch
 from torch import nn
@@ -31,12 +32,17 @@ _STATE_DENOMINATOR = "define loss_denominator(output, target) in the file, or se
 class Inspection:
     """It changes the values of the module's tensors, so the module must not be trained afterwards."""
 
-    def __init__(self, runner: Runner, buffers: Buffers, plan: Message) -> None:
-        """`plan` has the job's `epochs`, its limit of `steps` and its `stepSamples`. With --data, it also has a `batch` and the `count`."""
+    def __init__(self, runner: Runner, buffers: Buffers, plan: Message, streamed: Collection[str] = ()) -> None:
+        """`plan` has the job's `epochs`, its limit of `steps` and its `stepSamples`. With --data, it also has a `batch` and the `count`.
+
+        `streamed` names the parameters that are not in memory and can only be read. The checks that would write to them are left out.
+        """
+        self._streamed = set(streamed)
         self._runner, self._model, self._buffers, self._plan = runner, runner.model, buffers, plan
         self._objective, self._findings = runner.objective, runner.objective.findings
         parameters = list(runner.model.parameters())
-        self._backward = sum(parameter.numel() for parameter in parameters if parameter.requires_grad) <= MAX_BACKWARD_PARAMETERS
+        trained = sum(parameter.numel() for parameter in parameters if parameter.requires_grad)
+        self._backward = not streamed and trained <= MAX_BACKWARD_PARAMETERS
         is_small = sum(parameter.numel() for parameter in parameters) <= _SMALL_MODULE_PARAMETERS
         count = plan["count"] if runner.data is None else runner.data.count
         available = plan["batch"]["count"] if runner.data is None else count
@@ -49,10 +55,10 @@ class Inspection:
 
     def run(self) -> None:
         runner, model = self._runner, self._model
-        if problem := loading_problem(model):
+        if not self._streamed and (problem := loading_problem(model)):
             runner.notes.append(f"the module cannot load its own state_dict, so the trained model will not load either: {problem}")
-        frozen, extra = FrozenState(model), extra_state(model)
-        _perturb(model)
+        frozen, extra = FrozenState(model, self._streamed), extra_state(model)
+        _perturb([parameter for name, parameter in model.named_parameters() if name not in self._streamed])
         # Compiling for each batch size would take minutes.
         is_compiled = "torch._dynamo" in sys.modules and hasattr(torch.compiler, "set_stance")
         with torch.compiler.set_stance("force_eager") if is_compiled else contextlib.nullcontext():
@@ -201,9 +207,9 @@ class Inspection:
         self._runner.notes.append(f"the module failed on a small batch, so the job could not check {what}: {cause}")
 
 
-def _perturb(model: nn.Module) -> None:
+def _perturb(parameters: list[nn.Parameter]) -> None:
     """Moves the trained parameters as training would. Until then, a moving average does not change, and a layer of zeros hides others."""
     with torch.no_grad():
-        for parameter in model.parameters():
+        for parameter in parameters:
             if parameter.requires_grad and parameter.numel() > 0:
                 parameter.add_(torch.randn_like(parameter), alpha=0.01 * max(0.01, float(parameter.square().mean().sqrt())))

@@ -5,6 +5,8 @@ import os
 import threading
 
 from .channel import Channel, Message
+from .parts.checking import SplitCheck
+from .parts.streaming import stream_for_inference
 from .parts.training import PartTraining
 from .runner import Runner
 from .training import Training
@@ -29,11 +31,12 @@ class Session:
         self.source = settings["source"]
         self._runner = runner = Runner(settings)
         if settings["mode"] == "infer":
+            if runner.initial is not None:
+                self._streaming = stream_for_inference(runner.model, runner.initial, runner.device, settings)
             runner.model.to(runner.device)
             return {"notes": runner.notes, **({} if runner.data is None else {"data": runner.describe_data(training=False)})}
-        if runner.initial is not None and "part" not in settings:
-            runner.initial.materialize(runner.model)
-        self._training = (PartTraining if "part" in settings else Training)(runner, settings, self._channel)
+        kind = Training if runner.initial is None else PartTraining if "part" in settings else SplitCheck
+        self._training = kind(runner, settings, self._channel)
         description = self._training.describe(trial=settings["mode"] == "check")
         # The garbage collector would otherwise keep visiting the million objects of the imported libraries.
         gc.freeze()

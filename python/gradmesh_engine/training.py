@@ -53,7 +53,7 @@ class Training:
         is_check = settings["mode"] == "check"
         if is_check:
             runner.notes += runner.program.unread_names(own_data=runner.data is not None)
-            Inspection(runner, self._buffers, settings["plan"]).run()
+            self._inspect(settings["plan"])
         self._buffers.add_parameters(model, findings.updated, device)
         has_own = runner.program.function("optimizer", optimizers.USAGE) is not None
         owns_updates = not self._volatile or settings.get("localUpdates", False)
@@ -82,6 +82,9 @@ class Training:
         self._transfers = transfers.Transfers(device, lambda message: channel.notify("warn", message))
         self._copied = self._transfers.copied
         self._group = DeviceGroup(self._transfers.pin)
+
+    def _inspect(self, plan: Message) -> None:
+        Inspection(self._runner, self._buffers, plan).run()
 
     def _find_parameters(self) -> Parameters:
         return Parameters(self._runner.model)

@@ -17,6 +17,8 @@ export const specSchema = z.strictObject({
   keep: z.array(z.string().min(1).max(1024)).max(256).optional(),
   loss: z.string().max(256).optional(),
   batch: batch.optional(),
+  shard: z.union([z.int().min(1), z.literal('auto')]).optional(),
+  pipeline: z.int().min(1).optional(),
   topK: z.int().min(1).optional(),
   shareData: z.boolean().optional()
 })

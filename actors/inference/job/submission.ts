@@ -12,6 +12,7 @@ import {
   sampleSize,
   withPreset
 } from '../../../datasets/index.ts'
+import { linkOrCopy } from '../../../disk/index.ts'
 import { MAX_PARTS } from '../../jobs/coordinator/parts.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { startOf } from '../../runtime/index.ts'
@@ -19,7 +20,7 @@ import { checkOwnDataOptions } from '../../training/engines/pytorch/index.ts'
 import { isOwnData, PYTORCH_ENGINE } from '../../training/engines/pytorch/names.ts'
 import { DATA_PRESET_FEATURE, NEW_TABLES_FEATURE } from '../../training/hosting.ts'
 import { feedsOf } from '../feeds.ts'
-import { findPytorchRun, PytorchModel, type PytorchRun, type PytorchSettings } from '../pytorch-model.ts'
+import { findPytorchRun, PARTS_FEATURE, PytorchModel, type PytorchRun, type PytorchSettings } from '../pytorch-model.ts'
 import { interpret, keptColumns, type ScoresInfo } from '../scores.ts'
 import { isCaffeNet, openTrainedModel, recoverDescription, undescribedWarning } from '../trained-model.ts'
 import { CODE_FILE, dataOptions, MODEL_FILE, PLAN_FILE, type Plan, WEIGHTS_FILE } from './plan.ts'
@@ -93,17 +94,17 @@ async function openPytorch(given: Spec, submission: Submission, folders: DataFol
   if (ownData) checkOwnDataOptions(data)
   const description = ownData ? undefined : run.description
   const spec = { ...given, loss }
-  const device = { provider: 'cpu', threads: 1, scratch: join(folder, 'model') }
+  const device = { provider: 'cpu', threads: 1, scratch: join(folder, 'model'), isTrial: true }
   const model = await PytorchModel.open({ python, run: { ...run, description }, spec, ownData, ...device, signal })
   try {
     const dataset =
       model.dataset ?? (await openInBackground(data, { ...folders, ...dataOptions(description, spec), signal, locate: startOf }))
-    submission.requires.push(`engine:${PYTORCH_ENGINE}`)
+    submission.requires.push(`engine:${PYTORCH_ENGINE}`, ...(run.settings.parts === undefined ? [] : [PARTS_FEATURE]))
     return {
       ...{ dataset, data, loss, description, isUndescribed: description === undefined, pytorch: run.settings },
       check: async batch => ({ scores: Object.values((await model.run(batch)).outputs)[0]! }),
       async store() {
-        await Promise.all([copyFile(run.code, join(folder, CODE_FILE)), copyFile(run.weights, join(folder, WEIGHTS_FILE))])
+        await Promise.all([copyFile(run.code, join(folder, CODE_FILE)), linkOrCopy(run.weights, join(folder, WEIGHTS_FILE))])
         return [CODE_FILE, WEIGHTS_FILE]
       },
       close: async () => void (await Promise.all([model.close(), dataset.close()]))
@@ -119,11 +120,13 @@ async function openPytorch(given: Spec, submission: Submission, folders: DataFol
  *
  * @param python - the node's interpreter for PyTorch models, if it has one
  */
-export async function prepareJob(given: Spec, submission: Submission, folders: DataFolders, python?: string) {
+export async function prepareJob(submitted: Spec, submission: Submission, folders: DataFolders, python?: string) {
+  // These two reach the workers through the plan, because release 0.2.0 cannot read a record that has them.
+  const { shard: _shard, pipeline: _pipeline, ...given } = submitted
   const { folder, signal, warnings, workers } = submission
   await mkdir(join(folder, 'model'), { recursive: true })
   if (given.keep !== undefined && given.task !== 'predict') throw new InvalidParametersError('keep applies only to predictions')
-  const run = await findPytorchRun(given.model, given)
+  const run = await findPytorchRun(given.model, submitted)
   const model = await (run === undefined ? openOnnx(given, submission, folders) : openPytorch(given, submission, folders, run, python))
   const { dataset, data, loss, description, pytorch } = model
   try {

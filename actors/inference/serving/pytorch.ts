@@ -45,7 +45,7 @@ export class ServedModule {
   static async inspect(init: Init, name: string, loss: string | undefined): Promise<Signature> {
     const { description, settings } = init.run
     // With a log, an error is one line.
-    const model = await openModel({ ...init, log: () => {} })
+    const model = await openModel({ ...init, log: () => {}, isTrial: true })
     try {
       const own = description === undefined ? await model.ownArguments() : undefined
       const tried = own?.map(argument => inputOf(argument, name)) ?? description!.inputs
@@ -102,6 +102,8 @@ export class ServedModule {
 function openModel(init: Init): Promise<PytorchModel> {
   // The arguments say more about the types than the description of the file's dataset does.
   const settings = { ...init.run.settings, ownInputs: undefined }
+  // Reading weights for each request is slow, so a replica of a split model keeps as many as fit.
+  if (settings.parts !== undefined) settings.parts = 'auto'
   return PytorchModel.open({ ...init, run: { ...init.run, settings }, spec: { task: 'predict' }, ownData: false })
 }
 

@@ -9,6 +9,27 @@ export interface Part {
   count: number
 }
 
+/** How large some parameters are. */
+export interface Size {
+  /** The number of those that are trained, and their bytes in the module's own types. */
+  trained: number
+  trainedBytes: number
+  frozenBytes: number
+}
+
+/** What decides how much memory a model needs. The submitting node measures it without holding the model. */
+export interface ModelSizes {
+  whole: Size
+  /** The number of repeated blocks, the largest of them, and everything outside them. */
+  blocks: number
+  block: Size
+  outside: Size
+  /** The stages, if the job is a pipeline. */
+  stages?: Size[]
+  /** The activations that the backward pass keeps for each sample. */
+  sampleBytes: number
+}
+
 /** Connects the parts of one replica during one generation. Only the engine uses it. */
 export interface ReplicaLink {
   /** An existing folder that no other replica or generation uses. Parts on the same node share it. */

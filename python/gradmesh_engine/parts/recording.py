@@ -124,7 +124,7 @@ class Recorder(TorchDispatchMode):  # type: ignore[misc]
 
     def _run(self, func: Any, args: Any, kwargs: Any) -> Any:
         tensors = [value for value in tree_leaves((args, kwargs)) if isinstance(value, torch.Tensor)]
-        written = _written_tensors(func, args, kwargs)
+        written = written_tensors(func, args, kwargs)
         recorded = {tensor.untyped_storage(): record for tensor in tensors if (record := self._record_of(tensor)) is not None}
         if recorded:
             self._release_others(set(recorded))
@@ -263,7 +263,7 @@ def _reads_no_values(func: Any) -> bool:
     return bool(func.is_view) and not func.has_kernel_for_dispatch_key(torch._C.DispatchKey.CompositeImplicitAutograd)
 
 
-def _written_tensors(func: Any, args: Any, kwargs: Any) -> list[torch.Tensor]:
+def written_tensors(func: Any, args: Any, kwargs: Any) -> list[torch.Tensor]:
     parameters = func._schema.arguments
     values = dict(zip((parameter.name for parameter in parameters), args, strict=False)) | kwargs
     written = [values.get(parameter.name) for parameter in parameters if parameter.alias_info and parameter.alias_info.is_write]

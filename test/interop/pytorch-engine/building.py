@@ -1,8 +1,6 @@
 """Compares modules that are built on the meta device with those that are built in the ordinary way."""
 
 import copy
-import ctypes
-import re
 import sys
 import threading
 import unittest
@@ -12,6 +10,7 @@ import peft
 import torch
 import transformers
 from harness import FOLDER
+from memory import peak_growth
 from safetensors.torch import save_file
 from torch import nn
 
@@ -20,8 +19,6 @@ from gradmesh_engine.errors import UsageError
 from gradmesh_engine.parts.building import build_on_meta, initial_values_of
 from gradmesh_engine.parts.recording import MIN_RECORDED_BYTES
 
-# This sets M_MMAP_THRESHOLD as a trainer of a part does, so that freed tensors leave the process.
-ctypes.CDLL(None).mallopt(-3, 2**17)
 transformers.logging.disable_progress_bar()
 transformers.logging.set_verbosity_error()
 LLAMA = {"vocab_size": 512, "hidden_size": 192, "intermediate_size": 256, "num_hidden_layers": 3, "num_attention_heads": 4}
@@ -51,18 +48,6 @@ class Unusual(nn.Module):
         self.scale = nn.Parameter(torch.randn(()))
         self.register_buffer("table", torch.randn(200, 200).tril())
         self.plain = first.detach() * 2
-
-
-def peak_growth(run):
-    """Returns how far the process's resident memory rises, in bytes."""
-
-    def read(field):
-        return 1024 * int(re.search(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())[1])
-
-    Path("/proc/self/clear_refs").write_text("5")
-    before = read("VmRSS")
-    run()
-    return read("VmHWM") - before
 
 
 class Building(unittest.TestCase):

@@ -17,7 +17,7 @@ import type {
   StepOptions,
   TensorLayout
 } from '../engine.ts'
-import type { ReplicaEngine, ReplicaLink } from '../parts.ts'
+import type { ModelSizes, ReplicaEngine, ReplicaLink } from '../parts.ts'
 import { type GroupReply, pytorchExchange } from './device-exchange.ts'
 import { generationFile } from './generation-file.ts'
 import { deviceOf } from './launch.ts'
@@ -40,6 +40,8 @@ export interface ModuleDescription {
   statistics: Tensors
   /** If the job splits the model: a hash of the whole model's tensors, which is the same for all parts. */
   whole?: string
+  /** The submitting node measures a model that is split. */
+  sizes?: ModelSizes
   buckets: number[]
   /** The trainer's side adds this. */
   choseBuckets?: boolean
@@ -134,8 +136,8 @@ export class PytorchEngine implements Engine {
     this.summary = summary
     this.#ownData = description.data
     this.#upcoming = (data as { upcoming?(): SampleRequest[] }).upcoming
-    // The Python process has tried the file's datasets itself.
-    this.skipTrial = description.data !== undefined
+    // The Python process has tried the file's datasets itself. It cannot take a step with a model that it has only measured.
+    this.skipTrial = description.data !== undefined || description.sizes !== undefined
     if (deviceOf(provider, spec.exchange) !== undefined && !this.ownsLoop) this.copied = { toDevice: 0, fromDevice: 0 }
     if (description.optimizerSize !== null) this.optimizer = this.#fileOptimizer(description.optimizerSize)
     if (this.ownsLoop && context.volatile) {
