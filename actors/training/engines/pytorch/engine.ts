@@ -49,6 +49,8 @@ export interface ModuleDescription {
   frozenSum: number | string
   /** The size of the state of the file's optimizer, if the file has one. */
   optimizerSize: number | null
+  /** The tensors in that state. A script has none. */
+  optimizerTensors?: Engine['optimizerTensors'] | null
   /** The class of that optimizer. */
   optimizerName: string | null
   /** The highest learning rate of that optimizer at the start, unless it chooses its own rates. */
@@ -93,6 +95,7 @@ export class PytorchEngine implements Engine {
   readonly baseRate?: Engine['baseRate']
   readonly metrics?: Engine['metrics']
   readonly optimizer?: Optimizer
+  readonly optimizerTensors: Engine['optimizerTensors']
   readonly resident?: ResidentState
   readonly deviceExchange?: Engine['deviceExchange']
   readonly replica?: ReplicaEngine
@@ -140,6 +143,7 @@ export class PytorchEngine implements Engine {
     this.skipTrial = description.data !== undefined || description.sizes !== undefined
     if (deviceOf(provider, spec.exchange) !== undefined && !this.ownsLoop) this.copied = { toDevice: 0, fromDevice: 0 }
     if (description.optimizerSize !== null) this.optimizer = this.#fileOptimizer(description.optimizerSize)
+    this.optimizerTensors = description.optimizerTensors ?? undefined
     if (this.ownsLoop && context.volatile) {
       this.optimizer = changeAdder(this.optimizer!, this.layout.total)
       // Before the first step, the arena still holds the state that the script starts from.
@@ -197,14 +201,14 @@ export class PytorchEngine implements Engine {
     )
   }
 
-  async export(folder: string, parameters: Float32Array, metadata: Record<string, string>): Promise<string[]> {
+  async export(folder: string, parameters: Float32Array, metadata: Record<string, string>, checkpoint?: string[]): Promise<string[]> {
     const { result } = await this.#inTurn(() =>
       this.#python.call<{ files?: string[] }>({
         type: 'export',
         ...(this.ownsLoop && { stale: this.#takeStale() }),
         path: join(folder, RESULT_FILE),
         metadata,
-        ...this.#hold(parameters, false)
+        ...(checkpoint === undefined ? this.#hold(parameters, false) : { checkpoint })
       })
     )
     return [RESULT_FILE, ...checkOutputFiles(result.files ?? [], folder)]
