@@ -1,8 +1,9 @@
 """Chooses where a model is cut into the stages of a pipeline. The submitting node does this once, so that all trainers agree."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import asdict, dataclass
+from itertools import pairwise
 from typing import Any
 
 from torch import nn
@@ -69,23 +70,36 @@ def decode_plan(fields: dict[str, Any]) -> Plan:
     return Plan(stages, fields["skippable"], fields["written"], fields["divides"])
 
 
-def plan_stages(model: nn.Module, run: Callable[[], object], count: int, cuts: Sequence[str] = (), memory: Sequence[float] = ()) -> Plan:
+def plan_stages(
+    model: nn.Module,
+    run: Callable[[], object],
+    count: int,
+    cuts: Sequence[str] = (),
+    memory: Sequence[float] = (),
+    optimized: Collection[str] | None = None,
+) -> Plan:
     """Cuts a model before the layers `cuts`, or else so that the stages fill their devices evenly.
 
-    `run` computes the loss of a small batch. `memory` has the bytes of the stages' devices, which by default are alike.
+    `run` computes the loss of a small batch. `memory` has the bytes of the stages' devices, which by default are alike. If `optimized`
+    is given, each stage must own one of those parameters.
     """
     names = [_resolve(model, cut) for cut in cuts]
     found = trace(model, run, names)
     segments, state = found.segments, named_state(model)
-    segments[0].tensors |= state.keys() - {name for segment in segments for name in segment.tensors}
+    # A script may use further parameters in its loss.
+    segments[-1].tensors |= state.keys() - {name for segment in segments for name in segment.tensors}
+    first_uses = {name: at for at, segment in reversed(list(enumerate(segments))) for name in segment.tensors}
+    trains = set(range(len(segments))) if optimized is None else {first_uses[name] for name in optimized}
     if names:
         starts = _named_starts(segments, names, count)
     else:
         sizes = {name: _TRAINED_BYTES * tensor.numel() if tensor.requires_grad else tensor.nbytes for name, tensor in state.items()}
-        starts = _balanced_starts(segments, sizes, list(memory) or [1] * count)
+        starts = _balanced_starts(segments, sizes, list(memory) or [1] * count, trains)
     indices = {name: index for index, name in enumerate(state)}
     stages = []
     for start, end in zip(starts, [*starts[1:], len(segments)], strict=True):
+        if trains.isdisjoint(range(start, end)):
+            raise UsageError(f"stage {len(stages) + 1} would train no parameter, which a script's optimizer needs; move the cuts of --cut")
         used = {indices[name] for segment in segments[start:end] for name in segment.tensors if name in indices}
         stages.append(Stage(segments[start].start, segments[start].crossing, sorted(used)))
     divides = not any(isinstance(layer, _BatchNorm) and layer.training for layer in model.modules())
@@ -124,12 +138,15 @@ def _named_starts(segments: list[Segment], names: list[str], count: int) -> list
     return [0, *sorted({positions[name] for name in names})]
 
 
-def _balanced_starts(segments: list[Segment], sizes: dict[str, int], memory: list[float]) -> list[int]:
-    """Minimizes the share of its memory that the fullest device needs. A tied tensor counts in every stage that uses it."""
+def _balanced_starts(segments: list[Segment], sizes: dict[str, int], memory: list[float], trains: set[int]) -> list[int]:
+    """Minimizes the share of its memory that the fullest device needs. A tied tensor counts in every stage that uses it.
+
+    Each stage gets one of the segments in `trains`.
+    """
     edges = [0, *_possible_starts(segments), len(segments)]
-    if len(edges) - 1 < len(memory):
+    if (most := sum(not trains.isdisjoint(range(*pair)) for pair in pairwise(edges))) < len(memory):
         raise UsageError(
-            f"the module can be cut into at most {len(edges) - 1} {'stages' if len(edges) > 2 else 'stage'} at its outer layers, not "
+            f"the module can be cut into at most {most} {'stages' if most > 1 else 'stage'} at its outer layers, not "
             f"{len(memory)}; lower --pipeline, name inner layers with --cut, or use --shard"
         )
     loads: dict[tuple[int, int], int] = {}
@@ -145,7 +162,7 @@ def _balanced_starts(segments: list[Segment], sizes: dict[str, int], memory: lis
     for capacity in memory:
         previous, best = best, {}
         for start, (highest, squares, starts) in previous.items():
-            for end in (edge for edge in edges if edge > start):
+            for end in (edge for edge in edges if not trains.isdisjoint(range(start, edge))):
                 share = loads[start, end] / capacity
                 best[end] = min(best.get(end, (math.inf, 0, [])), (max(highest, share), squares + share**2, [*starts, start]))
     return best[len(segments)][2]

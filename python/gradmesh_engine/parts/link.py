@@ -21,6 +21,7 @@ from .split import Mates
 
 _LENGTH = struct.Struct("<I")
 _PIECE_BYTES = 4 << 20
+_STREAMED_VALUES = 1_000_000
 _BACKEND = "gradmesh"
 
 
@@ -39,8 +40,7 @@ class Link:
 
     def __init__(self, mates: Mates) -> None:
         self._mates = mates
-        # The time that this stage has spent on messages instead of computing.
-        self.waited_seconds = 0.0
+        self._waited_seconds = 0.0
 
     def send(self, stage: int, parcel: Parcel, wait: bool = False) -> None:
         """Queues a message in the trainer. With `wait`, it keeps pace with the receiver instead, which saves the memory for that."""
@@ -73,13 +73,30 @@ class Link:
                     rest, piece = rest[count:], piece[count:]
         return Parcel(head["note"], tensors)
 
+    def stream(self, stage: int, tensor: torch.Tensor | None) -> None:
+        """Sends a tensor of any size at the pace of `streamed`, so that no process holds a second copy of it."""
+        pieces = [] if tensor is None else tensor.detach().flatten().split(_STREAMED_VALUES)
+        self.send(stage, Parcel({"pieces": len(pieces)}))
+        for piece in pieces:
+            self.send(stage, Parcel({}, [piece]), wait=True)
+
+    def streamed(self, stage: int) -> Iterator[tuple[slice, torch.Tensor]]:
+        """Yields the ranges of the flattened tensor with their values."""
+        for index in range(self.receive(stage).note["pieces"]):
+            yield slice(index * _STREAMED_VALUES, (index + 1) * _STREAMED_VALUES), self.receive(stage).tensors[0]
+
+    def take_waited_ms(self) -> float:
+        """Returns the time that this stage has spent on messages instead of computing, since the last call."""
+        waited, self._waited_seconds = self._waited_seconds, 0
+        return 1000 * waited
+
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
         started = time.perf_counter()
         try:
             yield
         finally:
-            self.waited_seconds += time.perf_counter() - started
+            self._waited_seconds += time.perf_counter() - started
 
 
 def _memory_of(tensor: torch.Tensor) -> memoryview:

@@ -53,6 +53,11 @@ class Section:
             # The model's code may ask any parameter for its device.
             if at not in used and isinstance(tensor, nn.Parameter):
                 replace_data(tensor, constant_like(tensor, torch.nan, device))
+        layers = {name: model.get_submodule(name) for name in plan.skippable}
+        own = {id(tensor) for at, tensor in enumerate(named_state(model).values()) if at in used}
+        self._foreign = {name for name, layer in layers.items() if any(id(parameter) not in own for parameter in layer.parameters())}
+        # Whether the layers of other stages may be called, for the shapes of their outputs.
+        self.is_sketching = False
         for name in {*plan.skippable, *(stage.start for stage in plan.stages[1:])}:
             intercept(model.get_submodule(name), name, self._call)
 
@@ -73,6 +78,10 @@ class Section:
 
     def _call(self, name: str, proceed: Callable[[Arguments], Any], arguments: Arguments) -> Any:
         current = self._pass
+        if current is None and name in self._foreign and not self.is_sketching:
+            raise UsageError(
+                f"'{name}' is called outside of the module's forward(), but only one stage has it; with --pipeline, call the module itself"
+            )
         # The backward pass may call layers again, to recompute their activations.
         if current is None or current.is_in_layer:
             return proceed(arguments)

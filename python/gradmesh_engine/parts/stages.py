@@ -118,7 +118,7 @@ class Stages(Split):
         self._schedules.clear()
         self._group.forget_pending()
         self._is_in_step, self._lent_for = False, None
-        self._link.waited_seconds = 0
+        self._link.take_waited_ms()
 
     def step(self, batch: Message, gradients: StepGradients) -> list[Result]:
         def add(name: str, place: slice, values: torch.Tensor) -> None:
@@ -145,8 +145,7 @@ class Stages(Split):
             return super().sum(values)
 
     def report(self) -> Message:
-        waited, self._link.waited_seconds = self._link.waited_seconds, 0
-        return {"waitMs": 1000 * waited}
+        return {"waitMs": self._link.take_waited_ms()}
 
     def _lend(self, purpose: str, is_same: bool) -> None:
         self._tied.lend(have_changed=not is_same or purpose != self._lent_for)

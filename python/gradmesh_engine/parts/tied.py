@@ -4,15 +4,13 @@ The first of those stages owns such a parameter. The others borrow its values be
 owner has optimizer state and exchanges gradients with other replicas, so the stages cannot drift apart, whatever a codec drops.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import torch
 from torch import nn
 
 from .building import replace_data
-from .link import Link, Parcel
-
-_MESSAGE_VALUES = 1_000_000
+from .link import Link
 
 
 class TiedParameters:
@@ -22,8 +20,8 @@ class TiedParameters:
         self._stage, self._link = stage, link
         trained = [(name, parameter, users[name]) for name, parameter in model.named_parameters() if parameter.requires_grad]
         self._tied = [(name, parameter, stages) for name, parameter, stages in trained if len(stages) > 1 and stage in stages]
-        self._borrowed = [parameter for _, parameter, stages in self._tied if stages[0] != stage]
-        for parameter in self._borrowed:
+        self.borrowed = [parameter for _, parameter, stages in self._tied if stages[0] != stage]
+        for parameter in self.borrowed:
             replace_data(parameter, torch.empty(parameter.shape, dtype=parameter.dtype, device=device))
 
     def lend(self, have_changed: bool) -> None:
@@ -31,13 +29,17 @@ class TiedParameters:
         for _, parameter, (owner, *borrowers) in self._tied:
             if self._stage == owner:
                 for borrower in borrowers:
-                    self._send(borrower, parameter if have_changed else None)
+                    self._link.stream(borrower, parameter if have_changed else None)
             else:
-                for place, values in self._receive(owner):
+                for place, values in self._link.streamed(owner):
                     parameter.data.view(-1)[place] = values
 
+    def versions(self) -> list[int]:
+        """Returns numbers that change when PyTorch writes to the parameters."""
+        return [parameter._version for _, parameter, _ in self._tied]
+
     def forget_gradients(self) -> None:
-        for parameter in self._borrowed:
+        for parameter in self.borrowed:
             parameter.grad = None
 
     def return_gradients(self, add: Callable[[str, slice, torch.Tensor], None]) -> None:
@@ -45,18 +47,8 @@ class TiedParameters:
         for name, parameter, (owner, *borrowers) in self._tied:
             if self._stage == owner:
                 for borrower in borrowers:
-                    for place, values in self._receive(borrower):
+                    for place, values in self._link.streamed(borrower):
                         add(name, place, values.to(parameter.device))
             else:
-                self._send(owner, None if parameter.grad is None else parameter.grad.to_dense())
+                self._link.stream(owner, None if parameter.grad is None else parameter.grad.to_dense())
         self.forget_gradients()
-
-    def _send(self, stage: int, tensor: torch.Tensor | None) -> None:
-        pieces = [] if tensor is None else tensor.detach().flatten().split(_MESSAGE_VALUES)
-        self._link.send(stage, Parcel({"pieces": len(pieces)}))
-        for piece in pieces:
-            self._link.send(stage, Parcel({}, [piece]), wait=True)
-
-    def _receive(self, stage: int) -> Iterator[tuple[slice, torch.Tensor]]:
-        for index in range(self._link.receive(stage).note["pieces"]):
-            yield slice(index * _MESSAGE_VALUES, (index + 1) * _MESSAGE_VALUES), self._link.receive(stage).tensors[0]

@@ -90,6 +90,13 @@ def _outer_layers(module: nn.Module, prefix: str, cuts: Collection[str]) -> Iter
             yield name, child
 
 
+class SkippedProducts(TorchFunctionMode):  # type: ignore[misc]
+    """While it is active, a forward pass gives outputs of the right shapes at little cost. Their values mean nothing."""
+
+    def __torch_function__(self, function: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return _compute(function, args, kwargs or {})
+
+
 class _Tracer(TorchFunctionMode):  # type: ignore[misc]
     def __init__(self, model: nn.Module, layers: dict[str, nn.Module]) -> None:
         super().__init__()
@@ -172,6 +179,6 @@ def _compute(function: Any, args: Any, options: dict[str, Any]) -> Any:
         return function(*args, **options)
     first = next(tensors_in([args, options]))
     # Autocast does not apply to the meta device.
-    dtype = torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else first.dtype
+    dtype = torch.get_autocast_dtype(first.device.type) if torch.is_autocast_enabled(first.device.type) else first.dtype
     shapes, named = map_tensors((tuple(args), options), lambda tensor: tensor.to("meta", dtype if tensor.is_floating_point() else None))
     return torch.zeros_like(function(*shapes, **named), device=first.device)

@@ -134,6 +134,9 @@ class Cuts(unittest.TestCase):
 
         self.assertEqual(starts_of(build, vector_loss, 3), ["4", "8"])
         self.assertEqual(starts_of(build, vector_loss, 3, memory=[24e9, 16e9, 8e9]), ["6", "10"])
+        self.assertEqual(starts_of(build, vector_loss, 3, optimized=["9.bias", "10.bias", "11.bias"]), ["10", "11"])
+        with self.assertRaisesRegex(UsageError, "stage 1 would train no parameter"):
+            plan_of(build, vector_loss, 2, cuts=["4"], optimized=["9.bias"])
 
     def test_a_large_tied_embedding_gets_stages_of_its_own(self):
         starts = starts_of(partial(decoder, "gpt2", vocab_size=1000, n_positions=16), language_loss, 3)
