@@ -1,11 +1,10 @@
-// The file of `mesh state export`: a header line, one line of JSON for each actor, and a last line that shows the file to be complete.
+// Writes and reads the file of `mesh state export`.
+import { EXPORT_END, EXPORT_HEADER, exportText } from '../actors/runtime/client.ts'
 import type { ExportedActor } from '../actors/runtime/index.ts'
 import { checkFormatVersion, MalformedError } from '../common/index.ts'
-import { MAX_STATE_LINE_LENGTH, stateFromJson, stateToJson } from '../web/client/index.ts'
+import { MAX_STATE_LINE_LENGTH, stateFromJson } from '../web/client/index.ts'
 import { openRegularFile, writePrivateFile } from './user-files.ts'
 
-const HEADER = { type: 'actor-export', format: 1 }
-const END = { type: 'end' }
 /** A batch ends when it has this many actors or characters. */
 const BATCH_SIZE = 2000
 const BATCH_LENGTH = 1024 * 1024
@@ -17,18 +16,10 @@ export async function writeExport(
   onProgress: (count: number) => void
 ): Promise<number> {
   let count = 0
-  const content = async function* (): AsyncGenerator<string> {
-    let text = `${JSON.stringify(HEADER)}\n`
-    for await (const actor of actors) {
-      text += `${JSON.stringify(stateToJson(actor))}\n`
-      onProgress(++count)
-      if (text.length < BATCH_LENGTH) continue
-      yield text
-      text = ''
-    }
-    yield `${text}${JSON.stringify(END)}\n`
-  }
-  await writePrivateFile(path, content())
+  await writePrivateFile(
+    path,
+    exportText(actors, () => onProgress(++count))
+  )
   return count
 }
 
@@ -52,9 +43,9 @@ export async function* readExport(path: string, check?: (actor: unknown) => unkn
       continue
     }
     try {
-      if (stage === 'ended') throw new Error(`nothing may follow ${JSON.stringify(END)}`)
+      if (stage === 'ended') throw new Error(`nothing may follow ${JSON.stringify(EXPORT_END)}`)
       const value = JSON.parse(line)
-      if (value?.type === END.type) stage = 'ended'
+      if (value?.type === EXPORT_END.type) stage = 'ended'
       else {
         const actor = stateFromJson(value) as ExportedActor
         check?.(actor)
@@ -69,23 +60,25 @@ export async function* readExport(path: string, check?: (actor: unknown) => unkn
     batch = []
     length = 0
   }
-  if (stage !== 'ended') throw new MalformedError(`${path} is incomplete: its last line must be ${JSON.stringify(END)}`)
+  if (stage !== 'ended') throw new MalformedError(`${path} is incomplete: its last line must be ${JSON.stringify(EXPORT_END)}`)
   if (batch.length > 0) yield batch
 }
 
 function checkHeader(path: string, line: string): void {
-  let header: Partial<typeof HEADER> | null = null
+  let header: Partial<typeof EXPORT_HEADER> | null = null
   try {
     header = JSON.parse(line)
   } catch {
     // Text that is not JSON gets the same error as any other first line.
   }
-  if (header?.type !== HEADER.type) throw notAnExport(path)
-  checkFormatVersion(path, header.format, HEADER.format)
+  if (header?.type !== EXPORT_HEADER.type) throw notAnExport(path)
+  checkFormatVersion(path, header.format, EXPORT_HEADER.format)
 }
 
 function notAnExport(path: string): MalformedError {
-  return new MalformedError(`${path} is not a file of mesh state export, which is UTF-8 text that begins with ${JSON.stringify(HEADER)}`)
+  return new MalformedError(
+    `${path} is not a file of mesh state export, which is UTF-8 text that begins with ${JSON.stringify(EXPORT_HEADER)}`
+  )
 }
 
 async function* linesOf(path: string): AsyncGenerator<string> {

@@ -38,12 +38,18 @@ export class Absences {
   }
 
   list(): { peer: string; addresses: string[] }[] {
-    const { authority, membership, connections, records } = this.#init
+    const { membership, connections } = this.#init
     const lost = connections.lost().filter(({ since }) => Date.now() - since < ABSENCE_TTL_MS)
-    const hasLeft = (peer: string): boolean => (records.get(DEPARTURE, peer)?.payload.length ?? 0) > 0
     return [...connections.remembered(), ...lost]
-      .filter(({ peer }) => membership.member(peer) === undefined && authority.revoked(peer) === undefined && !hasLeft(peer))
+      .filter(({ peer }) => membership.member(peer) === undefined && !this.isGone(peer))
       .map(({ peer, addresses }) => ({ peer, addresses }))
+  }
+
+  /** Whether a node has left or has been revoked. */
+  isGone(peer: string): boolean {
+    const { authority, membership, records } = this.#init
+    const hasLeft = membership.member(peer)?.state === 'left' || (records.get(DEPARTURE, peer)?.payload.length ?? 0) > 0
+    return hasLeft || authority.revoked(peer) !== undefined
   }
 
   /** Records that this node leaves. Unlike the leave notice, the record also reaches the members that are down now. */

@@ -137,7 +137,7 @@ function setBounded<Value>(map: Map<string, Value>, key: string, value: Value): 
 }
 
 /** Returns the IP address or DNS name of a multiaddr. */
-function addressOf(multiaddr: string): string | undefined {
+export function addressOf(multiaddr: string): string | undefined {
   const address = /^\/(?:ip[46]|dns[46]?)\/([^/]+)/.exec(multiaddr)?.[1]
   return address === undefined ? undefined : printable(address)
 }

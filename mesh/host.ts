@@ -19,7 +19,14 @@ import {
   UnreachableError,
   VersionError
 } from '../common/index.ts'
-import { AdmissionGate, type Authority, type CertificateChain, type GateLimits, type RefusalListener } from './admission/index.ts'
+import {
+  AdmissionGate,
+  type Authority,
+  type CertificateChain,
+  type GateLimits,
+  type RefusalListener,
+  type RunCheck
+} from './admission/index.ts'
 import { coalescingEncrypter } from './coalescing-encrypter.ts'
 import { dialable, enableParallelDialing } from './dialing.ts'
 import { LocalDiscovery } from './discovery.ts'
@@ -57,6 +64,8 @@ export interface HostInit {
   limits?: Partial<GateLimits>
   /** Inbound connections are not admitted until this resolves, which gives the caller time to register its handlers. */
   hold?: Promise<unknown>
+  /** Checks the runs of other nodes during admission. @default they are not checked */
+  runs?: RunCheck
   /** Offered before yamux with its standard window; both ends of a connection must know them. */
   streamMuxers?: ((components: any) => StreamMuxerFactory)[]
   /** Makes this host relay connections between the peers that it has admitted. @default it does not relay */
@@ -165,6 +174,7 @@ export async function createHost(init: HostInit): Promise<Host> {
     log,
     limits: init.limits,
     hold: init.hold,
+    runs: init.runs,
     onAdmitted: (connection, admitted) => {
       if (admitted.issued !== undefined) adopt(admitted.issued)
       track(connection, admitted.chain)

@@ -36,6 +36,7 @@ export {
   type RequestOptions,
   type StreamHandler
 } from './control/index.ts'
+export type { CatchUp, Source, StoredVotes } from './copies/index.ts'
 export { decodeChecked } from './decode-checked.ts'
 export { createHost, type Host, type HostInit, type Remote } from './host.ts'
 export { hostIdentity } from './host-identity.ts'

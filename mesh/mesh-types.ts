@@ -3,6 +3,7 @@ import type { Agreement } from './agreement/index.ts'
 import type { BlackHole } from './black-holes.ts'
 import type { Capabilities, Device, Fabric } from './capabilities/index.ts'
 import type { Control } from './control/index.ts'
+import type { CatchUp } from './copies/index.ts'
 import type { CredentialsSource } from './credentials.ts'
 import type { Host } from './host.ts'
 import type { Member, MemberChange, Membership, MembershipSettings } from './membership/index.ts'
@@ -29,6 +30,8 @@ export interface MeshInit {
   invite?: string
   /** Path of a shared key file. */
   keyFile?: string
+  /** Vote at once although the state folder is a copy of one that was in use, unless a member shows it to be outdated. @default false */
+  trustState?: boolean
   /** Returns an invite from another node on this machine. It is called before creating a new mesh, if no other option selects a mesh. */
   neighbour?: () => Promise<string | undefined>
   /** Look for nodes on the local network. @default true unless every listening address is loopback */
@@ -73,9 +76,10 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
   readonly membership: Membership
   readonly agreement: Agreement
   readonly records: Records
+  readonly catchUp: CatchUp
   /** Warnings for the user, one line each. The list grows while the node runs. */
   readonly warnings: readonly string[]
-  /** Resolves when this node was removed from the mesh (its id was revoked), with the reason. */
+  /** Resolves with the reason when this node must stop, because it has been revoked or another process has its identity. */
   readonly removed: Promise<Error>
   /** Returns this node's multiaddrs, including its peer id. */
   addresses(): string[]

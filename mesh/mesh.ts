@@ -2,12 +2,13 @@ import { hostname } from 'node:os'
 import { decode, encode } from '@ipld/dag-cbor'
 import { AbortedError, AdmissionError, createRng, GradmeshError, silentLogger, systemClock, UnreachableError } from '../common/index.ts'
 import { Absences } from './absences.ts'
-import { type Authority, CLOCK_TOLERANCE_MS, formatDuration } from './admission/index.ts'
+import { type Authority, CLOCK_TOLERANCE_MS, formatDuration, type RunCheck } from './admission/index.ts'
 import { AGREEMENT_PROTOCOL, createAgreement } from './agreement/index.ts'
 import { BlackHoles } from './black-holes.ts'
 import { type Capabilities, checkFeatures, createCapabilityBoard, MAX_PUBLISHED_TRAINERS } from './capabilities/index.ts'
 import { Connections } from './connections.ts'
 import { createControl } from './control/index.ts'
+import { CatchUpService, Duplicates, Witness } from './copies/index.ts'
 import { detectCrashes } from './crash-detection.ts'
 import { deleteCredentials, resolveCredentials, saveCredentials } from './credentials.ts'
 import { checkAddress } from './host.ts'
@@ -85,6 +86,13 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
   // Until the node is running, it has not found any other member.
   let isWaiting = (): boolean => credentials.source !== 'founded'
   let relaysOf: Mesh['relaysOf'] = () => []
+  if (init.trustState === true && state.history.behind === 'copied') state.history.trust()
+  const witness = new Witness({ state, marks: state.kv(`marks/${authority.mesh}`), logger })
+  const duplicates = new Duplicates({ state, logger, hostName: peer => names.name(peer) })
+  const runs: RunCheck = {
+    introduce: peer => witness.introduce(peer),
+    check: (connection, introduction) => duplicates.admit(connection, witness.meet(connection.remotePeer.toString(), introduction))
+  }
   const hostOn = (listen: string[]) =>
     hostOnLastPort(
       {
@@ -94,6 +102,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
         mdns: init.mdns ?? true,
         logger,
         hold: ready.promise,
+        runs,
         isWaiting: () => isWaiting(),
         ...(init.relay !== false && { relay: init.relay ?? {} }),
         relaysOf: peer => relaysOf(peer)
@@ -124,6 +133,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     }
   })
   try {
+    await duplicates.attach(host)
     if (signal?.aborted) throw new AbortedError('starting the node was aborted')
     if (credentials.source === 'invite') await joinByInvite(host, credentials, peers, signal)
     saveCredentials(membershipKv, authority)
@@ -286,6 +296,30 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
         return fault === undefined ? [] : [storageProblem(peer, fault)]
       })
 
+    const isCertifiedNode = (peer: string) => host.certificate(peer)?.leaf.role === 'node'
+    const connectedNodes = () => host.peers().filter(isCertifiedNode)
+    const remembered = connections.remembered().map(({ peer }) => peer)
+    const catchUp = new CatchUpService({
+      self: identity.peer,
+      state,
+      control,
+      agreement,
+      records,
+      board,
+      clock,
+      logger,
+      reachable: () => [...new Set([...membership.alive(), ...connectedNodes()])].filter(peer => peer !== identity.peer),
+      isGone: peer => absences.isGone(peer),
+      hasHeardFromAll: () => remembered.every(peer => witness.hasHeardFrom(peer)),
+      hostName: peer => names.name(peer)
+    })
+    const onMisled = (peer: string) => void catchUp.setAside(peer)
+    cleanups.push(
+      () => catchUp.stop(),
+      witness.start({ control, clock, peers: connectedNodes, onOutdated: () => catchUp.begin(), onMisled }),
+      duplicates.report(records)
+    )
+
     const behindNat = init.behindNat ?? (init.announce?.length ? false : undefined)
     const reachability = new Reachability({ host, membership, board, clock, logger, behindNat })
     cleanups.push(() => reachability.stop())
@@ -330,7 +364,8 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     }
     if (connections.remembered().length === 0) markMigrated()
     const syncWith = (peer: string) => {
-      if (host.certificate(peer)?.leaf.role !== 'node') return
+      if (!isCertifiedNode(peer)) return
+      witness.tell(peer)
       membership.join([peer])
       records.compare(peer).catch(error => logger.debug(`cannot compare records with ${peer}: ${(error as Error).message}`))
     }
@@ -369,8 +404,9 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       membership,
       agreement,
       records,
+      catchUp,
       warnings,
-      removed: revocations.removed.then(withHostNames),
+      removed: Promise.race([revocations.removed, duplicates.displaced]).then(withHostNames),
       handle: control.handle,
       handleStream: control.handleStream,
       onNotify: control.onNotify,
@@ -394,7 +430,10 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       withHostNames: message => names.rewrite(message),
       knownNodes: () => names.nodes(),
       isWaiting,
-      problems: () => [...storageProblems(), ...refusals.problems(), ...reachability.problems()].map(problem => names.rewrite(problem)),
+      problems() {
+        const folders = [...storageProblems(), ...catchUp.problems(membership.alive()), ...duplicates.problems()]
+        return [...folders, ...refusals.problems(), ...reachability.problems()].map(problem => names.rewrite(problem))
+      },
       publishCapabilities: update => board.publish(update),
       onCapabilities: callback => board.on(callback),
       invite: ({ ttl } = {}) => authority.invite(inviteAddresses(), ttl),
@@ -412,8 +451,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       async leave(options = {}) {
         if (options.signal?.aborted) throw new AbortedError('leaving was aborted')
         // The leave notice only goes to known members, so a node that has just joined waits until it knows the nodes it is connected to.
-        const hasUnknownPeers = () =>
-          host.peers().some(peer => host.certificate(peer)?.leaf.role === 'node' && membership.member(peer) === undefined)
+        const hasUnknownPeers = () => connectedNodes().some(peer => membership.member(peer) === undefined)
         for (let waited = 0; hasUnknownPeers() && waited < LEAVE_TIMEOUT_MS; waited += 20)
           await new Promise(resolve => setTimeout(resolve, 20))
         absences.depart()
@@ -434,6 +472,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     ready.resolve()
     membership.start()
     for (const peer of host.peers()) syncWith(peer)
+    catchUp.start()
     connections.start()
     cleanups.push(() => connections.stop())
     // A member that disappeared while this node was down is forgotten after the same delay as a dead one. An isolated node keeps them
@@ -444,8 +483,10 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     }
     let cancelForgetting = clock.setTimer(forgetAfter, forgetAbsent)
     cleanups.push(() => cancelForgetting())
-    if (credentials.source !== 'founded')
-      await waitForFirstContact(host, [...peers, ...credentials.addresses], connections.remembered().length > 0, signal)
+    if (credentials.source !== 'founded') {
+      const contact = waitForFirstContact(host, [...peers, ...credentials.addresses], connections.remembered().length > 0, signal)
+      await Promise.race([contact, duplicates.displaced.then(error => Promise.reject(error))])
+    }
     // The first membership messages follow the connection by a moment, and the caller should not report that the node is waiting.
     for (let waited = 0; isWaiting() && host.peers().length > 0 && waited < FIRST_SYNC_MS; waited += 10)
       await new Promise(resolve => setTimeout(resolve, 10))

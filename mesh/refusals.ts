@@ -1,5 +1,5 @@
 import { AdmissionError, type Clock, type Logger } from '../common/index.ts'
-import { ClockSkewError, otherMesh, ReleaseError } from './admission/index.ts'
+import { ClockSkewError, DuplicateError, otherMesh, ReleaseError } from './admission/index.ts'
 import type { Host } from './host.ts'
 
 const REPEAT_MS = 60_000
@@ -28,6 +28,8 @@ export class Refusals {
   constructor(init: RefusalsInit) {
     this.#init = init
     init.host.onRefused((peer, error, direction) => {
+      // Duplicates are reported to all members instead.
+      if (error instanceof DuplicateError) return
       if (error instanceof ClockSkewError || error instanceof ReleaseError) this.#incompatible(peer, error)
       else if (direction === 'inbound') this.#refusedInbound(peer, error)
       else this.#refusedOutbound(peer, error)

@@ -4,5 +4,6 @@ export { type Address, address, formatAddress, parseAddress } from './address.ts
 export { type Callable, type CallTarget, createHandle } from './calls/handle.ts'
 export { checkTrace } from './calls/trace.ts'
 export { encodeEntry } from './inventory/entry.ts'
-export { TYPED_ARRAYS } from './value-tags.ts'
+export { EXPORT_END, EXPORT_HEADER, exportText } from './inventory/export-format.ts'
+export { stateFromJson, stateToJson, toPlainJson } from './state-json.ts'
 export { decodeValue, encodeValue } from './values.ts'

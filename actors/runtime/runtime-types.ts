@@ -17,6 +17,7 @@ export type RuntimeMesh = Pick<
   | 'stream'
   | 'notify'
   | 'records'
+  | 'catchUp'
   | 'publishCapabilities'
   | 'onCapabilities'
 > & { readonly agreement: Agreement }

@@ -4,6 +4,7 @@ import { AdmissionError, GradmeshError, UnreachableError } from '../../common/in
 import type { Authority } from './authority.ts'
 import { type CertificateChain, CLOCK_TOLERANCE_MS, MAX_CHAIN_BYTES } from './certificate.ts'
 import { ClockSkewError } from './clock-skew.ts'
+import { DuplicateError } from './duplicate.ts'
 import { Hello, Verdict } from './messages.ts'
 import { checkRelease, RELEASE, ReleaseError, releaseOfSender } from './releases.ts'
 
@@ -20,8 +21,15 @@ export interface Admitted {
   issued?: Uint8Array
 }
 
-/** Called once the other side is accepted, before it is notified, so that its first streams are served. */
-type OnAccepted = (chain: CertificateChain) => void
+/** What a handshake needs from the connection that it runs on. */
+export interface Handshake {
+  /** The description of this node's run. A trainer has none. */
+  run: Uint8Array | undefined
+  /** Checks the run of a node whose certificate has been verified. @throws AdmissionError to refuse it */
+  checkRun(run: Uint8Array): Promise<void>
+  /** Called once the other side is accepted, before it is notified, so that its first streams are served. */
+  accept(chain: CertificateChain): void
+}
 
 /**
  * Runs the dialer's side of the admission handshake: presents this process's credentials and verifies the listener's.
@@ -32,12 +40,12 @@ export async function requestAdmission(
   stream: Stream,
   peer: string,
   authority: Authority,
-  accept: OnAccepted,
+  { run, checkRun, accept }: Handshake,
   signal: AbortSignal
 ): Promise<Admitted> {
   const lp = lpStream(stream, { maxDataLength: MAX_MESSAGE_BYTES, maxBufferSize: 2 * MAX_MESSAGE_BYTES })
   const { mesh, certificate, claim } = authority.credentials()
-  const hello = { mesh, certificate, grant: claim?.grant, proof: claim?.proof, release: RELEASE }
+  const hello = { mesh, certificate, grant: claim?.grant, proof: claim?.proof, release: RELEASE, run }
   await lp.write(Hello.encode({ ...hello, time: Math.round(authority.now()) }), { signal })
   const verdict = await readVerdict(lp, signal)
   if (!verdict.accepted && verdict.time !== undefined) throw new ClockSkewError(peer, verdict.time, authority.now())
@@ -48,6 +56,7 @@ export async function requestAdmission(
     chain = authority.verify(verdict.certificate, peer)
     // Joining fails if the issued certificate is not valid here, for example because the clocks differ.
     if (authority.chain() === undefined) authority.verify(verdict.issued, authority.identity.peer)
+    if (verdict.run !== undefined && chain.leaf.role === 'node') await checkRun(verdict.run)
   } catch (error) {
     await refuse(lp, error, signal)
     throw error
@@ -71,7 +80,7 @@ export async function answerAdmission(
   stream: Stream,
   peer: string,
   authority: Authority,
-  accept: OnAccepted,
+  { run, checkRun, accept }: Handshake,
   signal: AbortSignal
 ): Promise<Admitted> {
   const lp = lpStream(stream, { maxDataLength: MAX_MESSAGE_BYTES, maxBufferSize: 2 * MAX_MESSAGE_BYTES })
@@ -80,12 +89,13 @@ export async function answerAdmission(
   let issued: Uint8Array | undefined
   try {
     ;({ chain, issued } = verifyHello(hello, peer, authority))
+    if (hello.run !== undefined && chain.leaf.role === 'node') await checkRun(hello.run)
   } catch (error) {
     await refuse(lp, error, signal, error instanceof ClockSkewError ? Math.round(authority.now()) : undefined)
     throw error
   }
   const time = Math.round(authority.now())
-  await writeVerdict(lp, { accepted: true, certificate: authority.chain()?.bytes, issued, time, release: RELEASE }, signal)
+  await writeVerdict(lp, { accepted: true, certificate: authority.chain()?.bytes, issued, time, release: RELEASE, run }, signal)
   const answer = await readVerdict(lp, signal)
   if (!answer.accepted) throw refusal(peer, answer)
   accept(chain)
@@ -118,9 +128,10 @@ function verifyHello(hello: Hello, peer: string, authority: Authority): { chain:
 }
 
 /** Converts the other side's refusal to an error. */
-function refusal(peer: string, { reason, later, release }: Verdict): GradmeshError {
+function refusal(peer: string, { reason, later, release, otherStarted }: Verdict): GradmeshError {
   if (release !== undefined) return new ReleaseError(`${peer} refused this node`, sanitize(reason))
   const message = `${peer} refused this node: ${sanitize(reason)}`
+  if (otherStarted !== undefined) return new DuplicateError(message, otherStarted, true)
   return later ? new UnreachableError(message) : new AdmissionError(message)
 }
 
@@ -132,8 +143,9 @@ export function otherMesh(error: Error): string | undefined {
 async function refuse(lp: LengthPrefixedStream<Stream>, error: unknown, signal: AbortSignal, time?: number): Promise<void> {
   const reason = error instanceof GradmeshError ? error.message : 'the certificate is malformed'
   const why = error instanceof ReleaseError ? { reason: error.reason, release: RELEASE } : { reason, time }
+  const otherStarted = error instanceof DuplicateError ? error.otherStarted : undefined
   // If the other side is gone it needs no reason, and the caller throws the refusal anyway.
-  await writeVerdict(lp, { accepted: false, later: error instanceof UnreachableError, ...why }, signal).catch(() => {})
+  await writeVerdict(lp, { accepted: false, later: error instanceof UnreachableError, otherStarted, ...why }, signal).catch(() => {})
 }
 
 async function writeVerdict(lp: LengthPrefixedStream<Stream>, verdict: Partial<Verdict>, signal: AbortSignal): Promise<void> {

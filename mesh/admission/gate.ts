@@ -3,7 +3,7 @@ import { AdmissionError, type Logger, orAborted, UnreachableError } from '../../
 import { scaledByLoad } from '../overload.ts'
 import type { Authority } from './authority.ts'
 import type { CertificateChain } from './certificate.ts'
-import { ADMISSION_PROTOCOL, type Admitted, answerAdmission, requestAdmission } from './exchange.ts'
+import { ADMISSION_PROTOCOL, type Admitted, answerAdmission, type Handshake, requestAdmission } from './exchange.ts'
 
 /** How many bytes a connection may send before it is admitted, including the overhead of Noise and the multiplexer. */
 const MAX_UNADMITTED_BYTES = 96 * 1024
@@ -21,6 +21,14 @@ export interface GateLimits {
 
 /** Called when either side refuses the other. `address` is the remote multiaddr of the connection. */
 export type RefusalListener = (peer: string, error: Error, direction: 'inbound' | 'outbound', address: string) => void
+
+/** Lets a node tell the runs of another node apart, which a certificate does not. */
+export interface RunCheck {
+  /** Returns what this node says about its run to `peer`. */
+  introduce(peer: string): Uint8Array
+  /** Checks what a node with a valid certificate has said. @throws AdmissionError to refuse it */
+  check(connection: Connection, introduction: Uint8Array): Promise<void>
+}
 
 interface Pending {
   inbound: boolean
@@ -45,6 +53,7 @@ export class AdmissionGate {
   readonly #log: Logger
   readonly #limits: GateLimits
   readonly #hold: Promise<unknown> | undefined
+  readonly #runs: RunCheck | undefined
   readonly #pending = new Map<object, Pending>()
   #inbound = 0
   readonly #state = new WeakMap<Connection, AdmissionState>()
@@ -56,6 +65,7 @@ export class AdmissionGate {
     log: Logger
     limits?: Partial<GateLimits>
     hold?: Promise<unknown>
+    runs?: RunCheck
     onAdmitted: (connection: Connection, admitted: Admitted) => void
     onRefused?: RefusalListener
   }) {
@@ -63,6 +73,7 @@ export class AdmissionGate {
     this.#log = init.log
     this.#limits = { bytes: MAX_UNADMITTED_BYTES, time: ADMISSION_TIMEOUT_MS, connections: MAX_UNADMITTED, ...init.limits }
     this.#hold = init.hold
+    this.#runs = init.runs
     this.#onAdmitted = init.onAdmitted
     this.#onRefused = init.onRefused ?? (() => {})
   }
@@ -104,7 +115,7 @@ export class AdmissionGate {
       const peer = connection.remotePeer.toString()
       await this.#run(connection, state, async signal => {
         if (this.#hold !== undefined) await orAborted(this.#hold, 'waiting for this node to start', signal)
-        return await answerAdmission(stream, peer, this.#authority, chain => accept(connection, state, chain), signal)
+        return await answerAdmission(stream, peer, this.#authority, this.#handshake(connection, state), signal)
       })
     }
     await libp2p.handle(ADMISSION_PROTOCOL, handler, { maxInboundStreams: 1, maxOutboundStreams: 1 })
@@ -184,8 +195,16 @@ export class AdmissionGate {
     const peer = connection.remotePeer.toString()
     void this.#run(connection, state, async signal => {
       const stream = await connection.newStream(ADMISSION_PROTOCOL, { signal })
-      return await requestAdmission(stream, peer, this.#authority, chain => accept(connection, state, chain), signal)
+      return await requestAdmission(stream, peer, this.#authority, this.#handshake(connection, state), signal)
     })
+  }
+
+  #handshake(connection: Connection, state: AdmissionState): Handshake {
+    return {
+      run: this.#runs?.introduce(connection.remotePeer.toString()),
+      checkRun: async run => await this.#runs?.check(connection, run),
+      accept: chain => accept(connection, state, chain)
+    }
   }
 
   async #run(connection: Connection, state: AdmissionState, exchange: (signal: AbortSignal) => Promise<Admitted>): Promise<void> {

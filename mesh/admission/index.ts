@@ -24,8 +24,9 @@ export {
   verifyChain
 } from './certificate.ts'
 export { ClockSkewError } from './clock-skew.ts'
+export { DuplicateError } from './duplicate.ts'
 export { ADMISSION_PROTOCOL, otherMesh } from './exchange.ts'
-export { AdmissionGate, type GateLimits, type RefusalListener } from './gate.ts'
+export { AdmissionGate, type GateLimits, type RefusalListener, type RunCheck } from './gate.ts'
 export { parseInvite } from './invite.ts'
 export { newKey, readKeyFile, writeKeyFile } from './key-file.ts'
 export { ReleaseError } from './releases.ts'

@@ -12,7 +12,9 @@ export const Hello = message({
   /** The dialer's wall clock, in milliseconds since 1970. */
   time: optional(5, uint64),
   /** The dialer's release. See releases.ts. */
-  release: optional(6, string)
+  release: optional(6, string),
+  /** A node's description of its run. See copies/witness.ts. */
+  run: optional(7, bytes)
 })
 export type Hello = Decoded<typeof Hello>
 
@@ -27,6 +29,10 @@ export const Verdict = message({
   /** The listener's wall clock. It is sent with an acceptance, and with a refusal only if the clocks differ. */
   time: optional(6, uint64),
   /** The sender's release. It is sent with the listener's acceptance, and with a refusal only if the other release is too old. */
-  release: optional(7, string)
+  release: optional(7, string),
+  /** The listener's description of its run. It is sent with its acceptance. */
+  run: optional(8, bytes),
+  /** In a refusal because another process has the receiver's identity: when that process started. */
+  otherStarted: optional(9, uint64)
 })
 export type Verdict = Decoded<typeof Verdict>

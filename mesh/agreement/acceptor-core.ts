@@ -86,6 +86,25 @@ export function onDecided(s: AgreementState, key: string, decision: Decision, ou
   }
 }
 
+/**
+ * Takes over what is newer in another node's register. That is always safe: a higher promise only refuses more, and any voter could have
+ * accepted a value that was proposed. Nothing is sent, so no proposer counts the promise or the vote.
+ */
+export function onMerge(s: AgreementState, key: string, other: Register, out: AgreementEffect[]): void {
+  if (other.decision !== undefined) {
+    onDecided(s, key, other.decision, out)
+    return
+  }
+  const known = s.registers.get(key)
+  if (known?.decision !== undefined || supersedingDecision(s, key) !== undefined) return
+  const register = open(s, key, other.group)
+  s.held -= heldBy(register)
+  if (compareBallots(other.promised, register.promised) > 0) register.promised = other.promised
+  if (compareBallots(other.vote?.ballot, register.vote?.ballot) > 0) Object.assign(register, { vote: other.vote, group: other.group })
+  s.held += heldBy(register)
+  out.push({ type: 'persist', id: `persist-${s.nextId++}`, key, value: { ...register } })
+}
+
 export function onQuery(s: AgreementState, from: string, key: string, out: AgreementEffect[]): void {
   if (answerIfSuperseded(s, from, key, out)) return
   const decision = s.registers.get(key)?.decision
@@ -121,6 +140,7 @@ function refuses(s: AgreementState, from: string, message: Message<'prepare'> | 
     out.push({ type: 'send', to: from, message: { kind: 'decided', key, ...register.decision } })
     return true
   }
+  if (s.abstains) return true
   const more = message.kind === 'accept' ? message.value.length : 0
   if (register === undefined ? !hasRoom(s, more) : s.held + more > s.maxHeld) {
     out.push({ type: 'send', to: from, message: { kind: 'refuse', key, ballot, reason: 'full' } })

@@ -10,7 +10,8 @@ import {
   oneAtATime,
   silentLogger,
   Timers,
-  TooLargeError
+  TooLargeError,
+  UnreachableError
 } from '../../common/index.ts'
 import { decodeAgreement, decodeRegister, encodeAgreement, encodeRegister } from './codec.ts'
 import { agreementStep, createAgreementState } from './core.ts'
@@ -118,6 +119,34 @@ export class Agreement {
   /** Returns the keys of all registers on this node. */
   keys(): string[] {
     return [...this.#state.registers.keys()]
+  }
+
+  /** Yields the key and the encoded form of each register on this node, for {@link merge} on another one. */
+  *registers(): Generator<[key: string, register: Uint8Array]> {
+    for (const key of this.keys()) {
+      const register = this.#state.registers.get(key)
+      if (register !== undefined) yield [key, encodeRegister(register)]
+    }
+  }
+
+  /**
+   * Takes over what is newer in another node's register, and resolves when that is on disk.
+   *
+   * @throws MalformedError or VersionError if the register cannot be read, UnreachableError if it cannot be stored
+   */
+  async merge(key: string, register: Uint8Array): Promise<void> {
+    this.#step({ type: 'merge', key, register: decodeRegister(key, register) })
+    const merged = this.#state.registers.get(key)
+    // A decision that is known in memory is not written again by itself.
+    if (merged !== undefined && this.#unwritten.has(key)) this.#write(key, () => this.#ports.store.persist(key, encodeRegister(merged)))
+    await this.#writes.get(key)
+    if (merged !== undefined && this.#unwritten.has(key))
+      throw new UnreachableError(`register '${key}' cannot be written to the state folder`)
+  }
+
+  /** Stops or resumes promising and voting. The node still proposes, and still answers with the decisions that it knows. */
+  abstain(abstains: boolean): void {
+    this.#step({ type: 'abstain', abstains })
   }
 
   /**

@@ -1,5 +1,5 @@
 import type { Env } from '../../common/index.ts'
-import { onAccept, onDecided, onForget, onPersisted, onPrepare, onQuery, onReported } from './acceptor-core.ts'
+import { onAccept, onDecided, onForget, onMerge, onPersisted, onPrepare, onQuery, onReported } from './acceptor-core.ts'
 import { onLearn, onQueryTimer, onUndecided } from './learner-core.ts'
 import { MAX_HELD_BYTES, MAX_REGISTERS } from './limits.ts'
 import { onAccepted, onChosen, onPromise, onProposalTimer, onPropose, onRefuse, onView } from './proposer-core.ts'
@@ -33,6 +33,7 @@ export function createAgreementState(init: AgreementInit): AgreementState {
   for (const register of registers.values()) held += heldBy(register)
   return {
     self: init.self,
+    abstains: false,
     registers,
     inSeries: [],
     heads: new Map(),
@@ -101,6 +102,12 @@ function handle(s: AgreementState, event: AgreementEvent, env: Env, out: Agreeme
       break
     case 'forget':
       onForget(s, event.key, out)
+      break
+    case 'abstain':
+      s.abstains = event.abstains
+      break
+    case 'merge':
+      onMerge(s, event.key, event.register, out)
       break
     case 'series':
       s.inSeries.push(event.prefix)

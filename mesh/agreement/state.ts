@@ -59,6 +59,10 @@ export type AgreementEvent =
   /** A write has failed, so the reply that was waiting for it is dropped. */
   | { type: 'unpersisted'; id: string }
   | { type: 'forget'; key: string }
+  /** Stops or resumes promising and voting. A node whose disk has gone back in time must do neither. */
+  | { type: 'abstain'; abstains: boolean }
+  /** Takes over the promise, the vote or the decision of another node's register, as far as they are newer. */
+  | { type: 'merge'; key: string; register: Register }
   /** Keys that have this prefix and end in a number are decided in order. */
   | { type: 'series'; prefix: string }
   /** Delete the registers of a series that are more than `keep` before `key`, whose decision is on disk. */
@@ -142,6 +146,7 @@ export interface Reporting {
 
 export interface AgreementState {
   self: string
+  abstains: boolean
   registers: Map<string, Register>
   proposals: Map<string, Proposal>
   questions: Map<string, Query>

@@ -27,6 +27,8 @@ const header = z.object({ format: z.unknown().optional(), node: text.optional(),
 const schema = z.object({
   trainers: z.array(text).max(MAX_PUBLISHED_TRAINERS).optional(),
   storageFault: text.optional(),
+  catchingUp: text.optional(),
+  setAside: text.optional(),
   relays: z.array(text).max(MAX_RELAYS).optional(),
   features: z.array(z.string().max(MAX_FEATURE_LENGTH)).max(MAX_FEATURES).optional(),
   devices: z

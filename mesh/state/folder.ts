@@ -1,9 +1,10 @@
 import { chmodSync, existsSync, statSync, writeFileSync } from 'node:fs'
 import { homedir } from 'node:os'
 import { basename, isAbsolute, join, resolve } from 'node:path'
-import { InUseError, InvalidParametersError } from '../../common/index.ts'
+import { InUseError, InvalidParametersError, MalformedError } from '../../common/index.ts'
 import { readText } from '../system-files.ts'
-import { DamagedStateError, isEmptyFile, lostStateError, MACHINE_FILE, STATE_FILE, wasUsed } from './damage.ts'
+import { isEmptyFile, lostStateError, MACHINE_FILE, STATE_FILE, wasUsed } from './damage.ts'
+import { History } from './history.ts'
 import { machineIdentity } from './machine.ts'
 import { makeFolder } from './make-folder.ts'
 import { type KeyValue, Store } from './store.ts'
@@ -21,7 +22,11 @@ export interface State {
   name: string
   /** How many times this folder has been opened, including this time. It distinguishes the runs of a node. */
   boot: number
+  /** The folder's runs, by which an old copy of it is recognized. */
+  history: History
   kv(namespace: string): KeyValue
+  /** Returns the number of writes since the folder was opened. */
+  changes(): number
   /** Returns why the folder cannot store data at the moment, such as a full disk, or undefined if it can. */
   fault(): string | undefined
   /** Makes earlier releases refuse the folder. Opening it does not. @throws the database's error if the disk is full */
@@ -130,20 +135,30 @@ function createState(path: string, store: Store, machine: string | undefined): S
     const meta = store.kv('meta')
     const boot = Number(new TextDecoder().decode(meta.get('boot') ?? new Uint8Array([48]))) + 1
     meta.put('boot', new TextEncoder().encode(String(boot)))
+    const history = new History(meta, join(path, STATE_FILE))
     // An empty file names no owner, but still shows that the database has had data.
     writeFileSync(join(path, MACHINE_FILE), machine ?? '', { flag: machine === undefined ? 'a' : 'w' })
     return {
       directory: path,
       name: basename(path),
       boot,
+      history,
       kv: namespace => store.kv(namespace),
+      changes: () => store.changes,
       fault,
       markMigrated: () => store.markMigrated(),
-      close: () => store.close()
+      close() {
+        try {
+          history.close()
+        } catch {
+          // The folder is closed already or cannot be written. In that case the next run takes this one to have crashed, which is safe.
+        }
+        store.close()
+      }
     }
   } catch (error) {
     store.close()
-    if (error instanceof DamagedStateError) throw error
+    if (error instanceof MalformedError) throw error
     throw new InvalidParametersError(`the state folder ${path} cannot be written: ${(error as Error).message}`, { cause: error })
   }
 }

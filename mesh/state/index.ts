@@ -14,6 +14,7 @@
  */
 export { DamagedStateError, HOW_TO_REJOIN, STATE_FILE } from './damage.ts'
 export { type FirstFree, isStateFolder, openFirstFree, openState, type State, stateBase } from './folder.ts'
+export type { Mark } from './history.ts'
 export { inspectState } from './inspect.ts'
 export { makeFolder } from './make-folder.ts'
 export type { KeyValue } from './store.ts'

@@ -56,6 +56,8 @@ const sqlite = loadSqlite()
  * however the process exits.
  */
 export class Store {
+  /** The number of writes since the file was opened. */
+  changes = 0
   readonly #database: DatabaseSync
   readonly #get: StatementSync
   readonly #put: StatementSync
@@ -110,6 +112,11 @@ export class Store {
         )
       }
       this.#put.run(namespace, key, value)
+      this.changes++
+    }
+    const remove = (key: string): void => {
+      this.#delete.run(namespace, key)
+      this.changes++
     }
     const watched =
       <Arguments extends unknown[], Result>(operation: (...args: Arguments) => Result) =>
@@ -123,14 +130,12 @@ export class Store {
     return {
       get: watched(key => this.#get.get(namespace, key)?.['value'] as Uint8Array | undefined),
       put: watched(put),
-      delete: watched(key => {
-        this.#delete.run(namespace, key)
-      }),
+      delete: watched(remove),
       write: watched(changes => {
         this.#database.exec('BEGIN IMMEDIATE')
         try {
           for (const [key, value] of changes) {
-            if (value === undefined) this.#delete.run(namespace, key)
+            if (value === undefined) remove(key)
             else put(key, value)
           }
           this.#database.exec('COMMIT')

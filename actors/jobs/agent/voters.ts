@@ -41,11 +41,12 @@ export class JobVoters {
 
   /** Starts to vote and to learn decisions. Returns functions that unsubscribe. */
   start(): (() => void)[] {
-    const { agreement } = this.#init.mesh
+    const { agreement, catchUp } = this.#init.mesh
     agreement.registerSeries(GENERATION_KEY_PREFIX)
     // Decisions from before this node restarted are not announced again, so they are read from its stored registers.
     for (const key of agreement.keys()) this.#decided(key, agreement.decided(key)?.value)
     return [
+      catchUp.register({ groups: () => [...this.#init.jobs.values()].map(job => this.of(job)) }),
       agreement.registerReporter(GENERATION_KEY_PREFIX, key => this.#report(key)),
       agreement.onDecided((key, decision) => this.#decided(key, decision.value))
     ]

@@ -2,6 +2,7 @@ import { FencedError } from '../../../common/index.ts'
 import type { KeyValue } from '../../../mesh/index.ts'
 import type { Durable, Kind } from '../activation/index.ts'
 import { type Address, formatAddress } from '../address.ts'
+import { ReplicaCatchUp } from './catch-up/catch-up.ts'
 import { checkMessage } from './checks.ts'
 import { EarlyMessages } from './early-messages.ts'
 import { Epochs, type RecoverOptions, type Recovery } from './epochs.ts'
@@ -9,7 +10,7 @@ import { Individuals } from './individuals.ts'
 import { type FencedHost, type Ownership, type OwnershipContext, REPLICAS, type StateChange } from './ownership.ts'
 import { actorOf, isPartition, partitionEpochOf, partitionOf } from './partitions/partition-core.ts'
 import { Partitions } from './partitions/partitions.ts'
-import type { EpochRecord } from './replica-core.ts'
+import type { EpochRecord, ReplicaRequest } from './replica-core.ts'
 import { Replicas } from './replicas.ts'
 import { bodyOf, type ReplicationMessage, SnapshotTransfer } from './snapshot-transfer.ts'
 import { StoredActors } from './stored-actors.ts'
@@ -40,6 +41,7 @@ export class Fenced {
   readonly #ownerships: Ownership[]
   readonly #snapshots: SnapshotTransfer
   readonly #early: EarlyMessages
+  readonly #catchUp: ReplicaCatchUp
   /** Caches `runnable()` for the current tick. */
   readonly #runnable = new Map<string, boolean>()
   #cancel: (() => void) | undefined
@@ -84,6 +86,7 @@ export class Fenced {
       compare: peer => mesh.records.compare(peer),
       deliver: (from, message) => this.#accept(from, message)
     })
+    this.#catchUp = new ReplicaCatchUp({ mesh, epochs: this.#epochs, replicas, partitions: this.#partitions })
     this.#renewed = init.clock.now()
     // The first tick is delayed because it may wake actors, and the runtime is still being constructed.
     this.#cancel = init.clock.setTimer(TICK_INTERVAL_MS, () => this.#tick())
@@ -178,6 +181,7 @@ export class Fenced {
     this.#cancel?.()
     for (const ownership of this.#ownerships) ownership.close()
     this.#snapshots.close()
+    this.#catchUp.close()
     this.#epochs.close()
   }
 
@@ -233,8 +237,14 @@ export class Fenced {
   #dispatch(from: string, message: ReplicationMessage): void {
     if (this.#closed || !this.#checkSender(from, message)) return
     const ownership = this.#forEpoch(bodyOf(message).epoch)
-    if ('request' in message) ownership.request(from, message.request)
-    else ownership.reply(from, message.reply)
+    if ('reply' in message) ownership.reply(from, message.reply)
+    else if (this.#mayAnswer(message.request)) ownership.request(from, message.request)
+  }
+
+  /** A request that is not answered is retransmitted by its owner, or succeeds with the other voters. */
+  #mayAnswer({ kind }: ReplicaRequest): boolean {
+    const { catchUp } = this.#init.mesh
+    return !catchUp.isBehind() && (kind === 'read' || !catchUp.isPreserving())
   }
 
   /** Returns the record that governs a message, and the epoch of that record in which the message was sent. */

@@ -161,6 +161,7 @@ export class Individuals implements Ownership {
   /** Wakes actors for their timers and run loops, replaces lost voters, and cleans up. */
   tick(alive: Set<string>): void {
     const { mesh, clock } = this.#context
+    const mayForget = !mesh.catchUp.isPreserving()
     for (const name of this.#epochs.forget()) this.#replicas.drop(name)
     for (const [name, record] of this.#epochs.entries()) {
       if (isPartition(name)) continue
@@ -173,7 +174,7 @@ export class Individuals implements Ownership {
       if (place >= 0 || record.owner === mesh.peer) this.#wakeIfDue(name, record, alive, Math.max(place, 0))
       this.#repair(name, record, alive, place)
       // The next owner reads only from this epoch's voters or sources, so no other node needs its replica.
-      if (!record.voters.includes(mesh.peer) && !record.sources.includes(mesh.peer)) this.#replicas.forget(name, record.epoch)
+      if (mayForget && !record.voters.includes(mesh.peer) && !record.sources.includes(mesh.peer)) this.#replicas.forget(name, record.epoch)
     }
     if (clock.now() - this.#swept > SWEEP_INTERVAL_MS) this.#sweep()
   }

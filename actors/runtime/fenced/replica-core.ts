@@ -76,6 +76,8 @@ export type ReplicaEvent =
   | { type: 'promise'; id: string; epoch: number }
   /** This node is neither a voter nor a source of the decided `epoch`, so its older state will never be read again. */
   | { type: 'forget'; epoch: number }
+  /** Takes over another voter's fence, and its state if that is newer. Nothing is acknowledged, so it is like a delayed message. */
+  | { type: 'merge'; other: ReplicaState }
   | { type: 'persisted'; id: number }
   /** The write failed. Replies that waited for it are dropped, and the executor reloads the replica from disk. */
   | { type: 'unpersisted'; id: number }
@@ -133,6 +135,13 @@ export function replicaStep(s: ReplicaState, w: ReplicaWaiting, event: ReplicaEv
       if (s.fence > event.epoch || s.held.epoch === 0) return []
       s.fence = event.epoch
       return persist(w, replace(s, { epoch: 0, seq: 0 }, { base: [], log: [] }))
+    case 'merge': {
+      const { other } = event
+      const raised = other.fence > s.fence
+      s.fence = Math.max(s.fence, other.fence)
+      if (laterThan(other.held, s.held)) return persist(w, replace(s, other.held, other))
+      return raised ? persist(w, { type: 'fence', fence: s.fence }) : []
+    }
     case 'request':
       return onRequest(s, w, event.from, event.request)
   }

@@ -4,6 +4,7 @@ import { decodeValue, encodeValue } from '../values.ts'
 import {
   type Block,
   createReplica,
+  laterThan,
   type Position,
   type ReplicaChange,
   type ReplicaEffect,
@@ -93,6 +94,24 @@ export class Replicas {
   /** Returns the snapshot of an actor's state, without the changes in the log. */
   base(name: string): Snapshot {
     return this.#replicas.get(name)?.state.base ?? []
+  }
+
+  get(name: string): Readonly<ReplicaState> | undefined {
+    return this.#replicas.get(name)?.state
+  }
+
+  /** Takes over what is newer in other voters' replicas. It is on disk when the call returns. @throws UnreachableError */
+  merge(others: [name: string, other: ReplicaState][]): void {
+    for (const [name, other] of others) {
+      const replica = this.#replica(name)
+      if (replica !== undefined) this.#step(name, replica, { type: 'merge', other })
+    }
+    this.#write()
+    // A write that fails resets the replicas to what the disk holds.
+    for (const [name, { fence, held }] of others) {
+      const own = this.get(name) ?? createReplica()
+      if (own.fence < fence || laterThan(held, own.held)) throw new UnreachableError(`the replica of ${name} cannot be written`)
+    }
   }
 
   /** Returns when the actor's next timer is due, in milliseconds since 1970. */

@@ -81,6 +81,7 @@ export class StoredActors {
     { epoch, settled }: Omit<PartitionView, 'groups'>,
     range: { prefix: string; after: string; limit: number }
   ): { since: number; rows: RowSummary[] } {
+    if (this.#mesh.catchUp.isBehind()) throw new UnreachableError(`${this.#hosts([this.#mesh.peer])} is catching up`)
     const [view, since] = [this.view(partition), this.#since(partition)]
     if (view?.epoch !== epoch || view.settled !== settled || since === undefined || this.#store.fence(partition) > epoch)
       throw new UnreachableError(`${partition} is changing its owner or its voters`)

@@ -225,6 +225,7 @@ export class Meshes {
       alive: () => this.#alive(peer),
       members: () => [...this.#nodes.keys()].map(p => ({ peer: p, state: this.#alive(peer).includes(p) ? 'alive' : 'dead' }) as Member),
       missing: () => [],
+      catchUp: { isBehind: () => false, isPreserving: () => false, register: () => () => {} },
       onMembers: callback => {
         node.members.add(callback)
         return () => node.members.delete(callback)

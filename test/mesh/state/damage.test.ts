@@ -104,7 +104,7 @@ t.test('every member reports a node whose writes fail, until they succeed again'
   const { exec } = DatabaseSync.prototype
   t.intercept(DatabaseSync.prototype, 'exec', {
     value(this: DatabaseSync, sql: string) {
-      database = this
+      database ??= this
       exec.call(this, sql)
     }
   })

@@ -54,7 +54,7 @@ export class Maintenance {
   tick(alive: Set<string>): void {
     const { context, policy, store } = this.#init
     const unmigrated = new Map<string, string[]>()
-    let deletions = DELETIONS_PER_TICK
+    let deletions = context.mesh.catchUp.isPreserving() ? 0 : DELETIONS_PER_TICK
     policy.count()
     for (const [name, record] of context.epochs.entries()) {
       if (isPartition(name)) {

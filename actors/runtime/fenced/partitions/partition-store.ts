@@ -2,7 +2,15 @@ import { checkFormatVersion } from '../../../../common/index.ts'
 import type { PersistentState } from '../../state/index.ts'
 import { decodeValue, encodeValue } from '../../values.ts'
 import type { Replica } from '../owner-core.ts'
-import { type Position, type ReplicaReply, type ReplicaRequest, type ReplicaWaiting, replicaStep, type Snapshot } from '../replica-core.ts'
+import {
+  type Position,
+  type ReplicaReply,
+  type ReplicaRequest,
+  type ReplicaState,
+  type ReplicaWaiting,
+  replicaStep,
+  type Snapshot
+} from '../replica-core.ts'
 import type { ReplicasInit } from '../replicas.ts'
 import { open } from '../snapshot.ts'
 import { actorOf } from './partition-core.ts'
@@ -144,6 +152,30 @@ export class PartitionStore {
   base(shelf: Shelf, name: string): Snapshot {
     this.flush()
     return this.#row(shelf, name).state.base
+  }
+
+  replica(shelf: Shelf, name: string): ReplicaState {
+    this.flush()
+    return this.#row(shelf, name).state
+  }
+
+  /** Takes over what is newer in other voters' replicas. It is on disk when the call returns. @throws the database's error */
+  merge(shelf: Shelf, others: [name: string, other: ReplicaState][]): void {
+    this.flush()
+    const writes = others.flatMap(([name, other]) => {
+      const row = this.#take(shelf, name)
+      const effects = replicaStep(row.state, { next: 1, after: new Map() }, { type: 'merge', other })
+      for (const effect of effects) if (effect.type === 'persist') row.note(effect.change)
+      return row.writes()
+    })
+    if (writes.length > 0) this.#init.store.write(writes)
+  }
+
+  /** Returns the oldest shelf of a partition that has not been deleted yet, if there is one. */
+  oldestShelf(partition: string): Shelf | undefined {
+    const shelves = `p/${partition}/`
+    const [key] = this.#init.store.keysBetween(shelves, endOf(shelves), 1)
+    return key === undefined ? undefined : { partition, since: Number.parseInt(key.slice(shelves.length), 10) }
   }
 
   position(shelf: Shelf, name: string): Position {

@@ -101,6 +101,7 @@ export class Requests {
   /** Checks that `from` owns the partition's newest epoch, and fences the earlier ones. */
   async #authorize(from: string, partition: string, epoch: number) {
     const { mesh, epochs } = this.#context
+    if (mesh.catchUp.isBehind()) throw new UnreachableError(`${mesh.hostName(mesh.peer)} is catching up`)
     if ((epochs.get(partition)?.epoch ?? 0) < epoch && from !== mesh.peer) await mesh.records.compare(from)
     const record = epochs.get(partition)
     const since = record && storedSince(record, mesh.peer)

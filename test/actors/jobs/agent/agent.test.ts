@@ -62,6 +62,7 @@ function world(
     capabilities: () => undefined,
     handleStream: none,
     onBlackHole: none,
+    catchUp: { register: none },
     records,
     agreement
   }
