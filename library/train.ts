@@ -1,6 +1,6 @@
 import { writeFile } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
-import { causeOf, isFinal, type JobEvent, type JobStatus, type NodeService } from '../actors/training/index.ts'
+import { causeOf, isFinal, type JobEvent, type JobStatus, type NodeService, usableTrainers } from '../actors/training/index.ts'
 import { pluginsOf } from '../actors/training/plugins/references.ts'
 import { GradmeshError, InvalidParametersError } from '../common/index.ts'
 import { throwIfAborted } from '../datasets/pace.ts'
@@ -65,7 +65,7 @@ export async function train(options: TrainOptions & { detach?: boolean }): Promi
     const { spec: asked, folder, resumed } = await prepareRun(context, await flagsOf(session, options))
     try {
       const service = await session.node({
-        trainers: asked.trainers,
+        trainers: usableTrainers(asked),
         threads: asked.threads,
         engines: [...engines, ...engineModule.map(file => resolve(file))],
         allowPlugins: pluginsOf(asked).length > 0,

@@ -93,11 +93,11 @@ export type CoordinatorCalls = {
 /** The calls of a node's own actor. The actor is pinned to the node, and its key is the node's peer id. */
 export type NodeCalls = {
   /**
-   * Starts a trainer of `job` on `device`.
+   * Starts a trainer of `job` on `device`. If the model is split, it holds `part`.
    *
    * @throws OverloadedError if the device is leased, or NotFoundError if this node does not know the job or the device
    */
-  start(request: { job: string; slot: string; device: string }): void
+  start(request: { job: string; slot: string; device: string; part?: number }): void
   /** Stops the trainer in `slot`. With `leaves`, the trainer first hands over the state that no other trainer holds. */
   dismiss(request: { job: string; slot: string; leaves?: boolean }): void
   /** Issues a certificate for a trainer's key. Only the node's own trainers may call this. */

@@ -1,6 +1,6 @@
 import type { Device } from '../../mesh/index.ts'
 import type { ActorType } from '../runtime/index.ts'
-import type { NodeLayout } from './queue/types.ts'
+import type { NodeLayout, ReplicaLayout } from './queue/types.ts'
 import type { AnyJobRecord, Block, Codec, jobRecordFields, Start } from './records.ts'
 import type { WorkerCalls } from './worker.ts'
 
@@ -31,6 +31,8 @@ export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
   requiredFeatures?(spec: R['spec']): string[]
   /** Set it if a job needs whole nodes. Its `trainers` must allow for every number of devices that the layout does. */
   nodeLayout?(spec: R['spec']): NodeLayout
+  /** Set it if a job's model can be split, so that it needs its devices in groups. Such a job must run in generations. */
+  replicaLayout?(spec: R['spec']): ReplicaLayout | undefined
   /** Checks the job's inputs on the submitting node, and returns the kind's own fields of the record. @throws InvalidParametersError */
   prepare(spec: R['spec'], submission: Submission): Promise<Omit<R, keyof typeof jobRecordFields>>
   /** Returns what the queue and the coordinator need to know about a job. The result must be the same on every node. */
@@ -79,6 +81,8 @@ export interface JobOutline {
     algorithm: string
     /** Whether the first generation also waits for nodes that are slow to start their workers. */
     waitForSlowNodes: boolean
+    /** The job's {@link JobKind.replicaLayout}, if it has one. Each worker is then given a part. */
+    replica?: ReplicaLayout | undefined
   }
 }
 

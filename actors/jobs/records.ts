@@ -8,7 +8,7 @@ import { CHECKPOINT_NAME } from './checkpoint-names.ts'
 import { queueOptions } from './options.ts'
 import { progressSchema } from './progress.ts'
 import { DEFAULT_PRIORITY, DEFAULT_SLICE } from './queue/limits.ts'
-import type { CommonSpec } from './types.ts'
+import type { AnyJobStatus, CommonSpec } from './types.ts'
 
 export * from './checkpoint-names.ts'
 export * from './progress.ts'
@@ -101,13 +101,27 @@ export const jobResultSchema = z.object({
 
 export type JobResult = z.infer<typeof jobResultSchema>
 
-const memberSchema = z.object({ trainer: name, node: name, slot: name, endpoints: z.array(z.string().max(512)).max(16) })
+const memberSchema = z.object({
+  trainer: name,
+  node: name,
+  slot: name,
+  endpoints: z.array(z.string().max(512)).max(16),
+  /** If the model is split: the index of the part that the trainer holds. */
+  part: count.optional(),
+  /** In a group with a split model: the index of the trainer's replica. A member without one only hands over its state. */
+  replica: count.optional()
+})
 
 /** The limit on the number of addresses that a trainer publishes. */
 export const MAX_ENDPOINTS = 16
 
 /** One trainer of a group: its peer id, the node that supervises it, the device it holds, and where its bulk endpoint listens. */
 export type GroupMember = z.infer<typeof memberSchema>
+
+/** Describes a member for a job's status. */
+export function memberStatus({ trainer, node, part, replica }: GroupMember): AnyJobStatus['members'][number] {
+  return { trainer, peer: node, ...(part !== undefined && { part }), ...(replica !== undefined && { replica }) }
+}
 
 const groupRecordSchema = z.object({
   job: jobId,
@@ -123,6 +137,10 @@ const groupRecordSchema = z.object({
     hash: z.string().max(64),
     /** The members that hold the state at `step`. If it is empty, the state comes from the checkpoint or from the job's start. */
     from: z.array(name).max(MAX_TRAINERS),
+    /** If the model is split: the generation that applied `step`, or that loads it. It identifies the state in place of `hash`. */
+    origin: positive.optional(),
+    /** If the model is split: the number of steps after `step` that were lost with the last holder of a part. */
+    lostSteps: positive.optional(),
     /** The name of a checkpoint that this job wrote itself. */
     checkpoint: z.string().regex(CHECKPOINT_NAME).optional()
   }),
@@ -134,11 +152,32 @@ const groupRecordSchema = z.object({
 /** One generation of a synchronous job, as decided by its voters. */
 export type GroupRecord = z.infer<typeof groupRecordSchema>
 
-const reportSchema = z.object({
-  trainers: z
-    .array(z.object({ trainer: name, generation: count, initialised: z.boolean(), hash: z.string().max(64), progress: progressSchema }))
-    .max(1024)
+/** Returns the members that train a split model. The others only hand over their state. */
+export function replicaMembers(group: Pick<GroupRecord, 'members'> | undefined): GroupMember[] {
+  return group?.members.filter(member => member.replica !== undefined) ?? []
+}
+
+/** Returns the members of a trainer's replica, including itself, by part. It is empty if the trainer belongs to no replica. */
+export function matesOf(group: Pick<GroupRecord, 'members'>, trainer: string): GroupMember[] {
+  const own = group.members.find(member => member.trainer === trainer)
+  return replicaMembers(group)
+    .filter(member => member.replica === own?.replica)
+    .sort((a, b) => a.part! - b.part!)
+}
+
+const frozenStateSchema = z.object({
+  trainer: name,
+  generation: count,
+  initialised: z.boolean(),
+  hash: z.string().max(64),
+  progress: progressSchema,
+  /** For a part of a split model: the generation that applied or loaded its step. */
+  origin: positive.optional(),
+  /** For a part of a split model: the state that it would have after the step that it has prepared. */
+  prepared: z.object({ origin: positive, progress: progressSchema }).optional()
 })
+
+const reportSchema = z.object({ trainers: z.array(frozenStateSchema).max(1024) })
 
 /** The report that a voter attaches to its Paxos promise: the progress of the trainers that it froze. */
 export type VoterReport = z.infer<typeof reportSchema>
@@ -247,6 +286,8 @@ export const heartbeatSchema = z.object({
   /** Whether a channel of this generation broke. Every heartbeat repeats it, because the coordinator that was notified may be gone. */
   broken: z.boolean().optional(),
   progress: progressSchema,
+  /** For a part of a split model: the generation that applied or loaded its step, if it has a state. */
+  origin: positive.optional(),
   ready: z.boolean(),
   /** Whether the trainer is computing, evaluating, writing a checkpoint or transferring data. */
   busy: z.boolean().optional(),

@@ -19,8 +19,11 @@ export interface AnyJobStatus {
   /** Why the job is waiting, is paused or has failed. */
   message?: string
   generation: number
-  /** The trainers that hold the job's state. For a synchronous job they are the current generation, in rank order. */
-  members: { trainer: string; peer: string }[]
+  /**
+   * The trainers that hold the job's state. For a synchronous job they are the current generation, in rank order. If the model is split,
+   * each has its `part` and, unless it only hands over its state, its `replica`. Both count from 0.
+   */
+  members: { trainer: string; peer: string; part?: number; replica?: number }[]
   step: number
   epoch: number
   /** The samples committed so far, over all epochs. */
@@ -219,5 +222,7 @@ export interface TrainerStatus {
   channels?: Record<string, number>
   /** Where the trainer sums gradients with the others of its node: on the devices through `nccl` or `gloo`, or on the `host`. */
   exchange?: string
+  /** If the model is split: the trainer's part and, while it belongs to one, its replica. `index` and `replica` count from 0. */
+  part?: { split: 'shard' | 'pipeline'; index: number; count: number; replica?: number }
   eventLoopDelay?: EventLoopDelay
 }

@@ -3,13 +3,15 @@
  * Records and calls say `trainer` for a worker of any kind, because all releases share those names.
  */
 import type { Progress, VoterReport } from './records.ts'
-import type { EventLoopDelay, JobEvent } from './types.ts'
+import type { EventLoopDelay, JobEvent, TrainerStatus } from './types.ts'
 
 /** The arguments that every worker process gets. They must be plain data, because they are sent over IPC. */
 export interface WorkerInit {
   /** The encoded job record. */
   job: Uint8Array
   slot: string
+  /** If the job's model is split: the index of the part that the worker holds. */
+  part?: number
   /** The job's folder on this node, where the worker writes its files. */
   folder: string
   /** The number of CPU threads that the worker may compute with. */
@@ -32,6 +34,7 @@ export interface WorkerState {
   channels: Record<string, number>
   /** Where a synchronous trainer sums its gradients. */
   exchange?: string
+  part?: TrainerStatus['part']
   eventLoopDelay: EventLoopDelay
 }
 

@@ -42,10 +42,12 @@ export function statusLines(status: NodeStatus, columns: number): string[] {
   ]
   if (status.trainers.length > 0) {
     const hasExchange = status.trainers.some(trainer => trainer.exchange !== undefined)
+    const hasParts = status.trainers.some(trainer => trainer.part !== undefined)
     const rows = status.trainers.map(trainer => [
       plain(trainer.job),
       // The slot's name begins with the id of this node, which is omitted.
       plain(trainer.slot.slice(trainer.slot.lastIndexOf('/') + 1)),
+      ...(hasParts ? [partOf(trainer)] : []),
       String(trainer.pid),
       plain(trainer.state),
       String(trainer.step),
@@ -55,11 +57,28 @@ export function statusLines(status: NodeStatus, columns: number): string[] {
       ...(hasExchange ? [plain(trainer.exchange ?? '-')] : []),
       trainer.eventLoopDelay === undefined ? '-' : `${trainer.eventLoopDelay.p99.toFixed(1)} ms`
     ])
-    const head = ['TRAINER OF', 'SLOT', 'PROCESS', 'STATE', 'STEP', 'CHANNELS', ...(hasExchange ? ['EXCHANGE'] : []), 'DELAY P99']
+    const head = [
+      'TRAINER OF',
+      'SLOT',
+      ...(hasParts ? ['PART'] : []),
+      'PROCESS',
+      'STATE',
+      'STEP',
+      'CHANNELS',
+      ...(hasExchange ? ['EXCHANGE'] : []),
+      'DELAY P99'
+    ]
     lines.push('', ...table(head, rows, { columns, fold: ['DELAY P99', 'CHANNELS'] }))
   }
   if (status.jobs.length > 0) lines.push('', ...jobTable(status.jobs, columns))
   return lines
+}
+
+/** Describes the part of a split model that a trainer holds, such as `stage 2/4 of replica 1`. */
+function partOf({ part }: NodeStatus['trainers'][number]): string {
+  if (part === undefined) return '-'
+  const name = `${part.split === 'shard' ? 'shard' : 'stage'} ${part.index + 1}/${part.count}`
+  return part.replica === undefined ? name : `${name} of replica ${part.replica + 1}`
 }
 
 function memberTable(members: MemberStatus[], columns: number): string[] {

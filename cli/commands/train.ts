@@ -2,7 +2,15 @@ import { existsSync } from 'node:fs'
 import { join, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { envFlags } from '../../actors/projects/options.ts'
-import { causeOf, isDivergence, type JobSpec, pluginsOf, resumeFlags, withResumeAdvice } from '../../actors/training/service-types.ts'
+import {
+  causeOf,
+  isDivergence,
+  type JobSpec,
+  pluginsOf,
+  resumeFlags,
+  usableTrainers,
+  withResumeAdvice
+} from '../../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError, MAX_SLOTS } from '../../common/index.ts'
 import { percent, quote, significant } from '../../common/text/index.ts'
 import type { JobSource, RunFolder } from '../../library/commands.ts'
@@ -122,7 +130,7 @@ export async function chooseTarget(context: Context, flags: TrainFlags, spec: Jo
     if (flags.detach)
       throw new InvalidParametersError(`--detach needs a running node to keep the job alive; start one with ${context.mesh} join`)
   }
-  const { trainers } = spec
+  const trainers = usableTrainers(spec)
   checkLocalTrainers(trainers)
   const options = {
     engines: flags.engineModule?.map(file => resolve(context.cwd, file)),

@@ -5,7 +5,7 @@ import { readJobRecord } from '../compatibility.ts'
 import { absentHistoryWarning } from '../events/absent-history.ts'
 import { follow } from '../events/follow.ts'
 import { eventWithHostNames } from '../events/host-names.ts'
-import { samplesOf } from '../records.ts'
+import { memberStatus, samplesOf } from '../records.ts'
 import {
   type AnyJobStatus,
   type CallOptions,
@@ -135,10 +135,18 @@ export class JobService<Status extends AnyJobStatus> {
         const status: TrainerStatus = { job, slot, pid: host.pid ?? 0, state: host.phase, step: 0 }
         if (!host.ready) return status
         try {
-          const { phase, progress, channels, exchange, eventLoopDelay } = (await host.call('status', null, this.#node.mesh.peer, {
+          const { phase, progress, channels, exchange, part, eventLoopDelay } = (await host.call('status', null, this.#node.mesh.peer, {
             deadline: 1000
           })) as WorkerState
-          return { ...status, state: phase, step: progress.step, channels, ...(exchange && { exchange }), eventLoopDelay }
+          return {
+            ...status,
+            state: phase,
+            step: progress.step,
+            channels,
+            ...(exchange && { exchange }),
+            ...(part && { part }),
+            eventLoopDelay
+          }
         } catch {
           // A worker that is busy or has just exited is listed with what its node knows.
           return status
@@ -173,7 +181,7 @@ export class JobService<Status extends AnyJobStatus> {
       spec: record.spec,
       state: result?.state ?? (job.stopping ? 'stopping' : 'starting'),
       generation: group?.generation ?? 0,
-      members: group?.members.map(m => ({ trainer: m.trainer, peer: m.node })) ?? [],
+      members: group?.members.map(memberStatus) ?? [],
       step: result?.step ?? group?.resume.step ?? 0,
       epoch: group?.resume.epoch ?? 0,
       samples: result?.samples ?? (group === undefined ? 0 : samplesOf(group.resume, epochSize)),

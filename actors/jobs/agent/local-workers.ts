@@ -31,9 +31,10 @@ export class LocalWorkers {
   /**
    * Starts a worker of `job` on a device.
    *
+   * @param part - the part of a split model that the worker holds, also after a restart
    * @throws OverloadedError if the device is leased, or NotFoundError if the device does not exist or the job has ended
    */
-  async start(job: LocalJob, slot: string, device: string): Promise<void> {
+  async start(job: LocalJob, slot: string, device: string, part?: number): Promise<void> {
     const { mesh, runtime, announce, files, closed } = this.#init
     const { record, kind, folder } = job
     const id = record.job
@@ -48,6 +49,7 @@ export class LocalWorkers {
       const listen = [...new Set(mesh.host.listening().map(anyPort))]
       const threads = this.#threads(job, found)
       const init: WorkerInit = { job: kind.records.encode(record), slot, folder, threads, listen, announce: announce?.map(anyPort) }
+      if (part !== undefined) init.part = part
       const { argument, env } = kind.launch?.(record, found, folder) ?? {}
       const onExit = (reason: string, final: boolean) => this.#exited(job, slot, reason, final)
       const host = runtime.spawn(kind.worker, `${id}/${slot}`, { ...argument, ...init }, { env, onExit })

@@ -28,10 +28,10 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
       return null
     },
     calls: {
-      start: ({ from }, { job, slot, device }) => {
+      start: ({ from }, { job, slot, device, part }) => {
         checkCoordinatorHost(runtime, from, job)
         if (stopping.aborted) throw new UnreachableError('this node is stopping')
-        return workers.start(jobNamed(jobs, job), slot, device)
+        return workers.start(jobNamed(jobs, job), slot, device, part)
       },
       dismiss: ({ from }, { job, slot, leaves }) => {
         checkCoordinatorHost(runtime, from, job)

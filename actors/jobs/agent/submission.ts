@@ -5,9 +5,10 @@ import { Job } from '../actors.ts'
 import { describeOutdated, kindFeatures, kindNamed, releaseOf } from '../compatibility.ts'
 import { oneLossPauses, votersOf } from '../coordinator/group.ts'
 import { type After, readinessOf } from '../queue/after-core.ts'
-import { describeLayout, nodesFor, serves } from '../queue/plan-core.ts'
-import type { QueuedJob, QueueSlot } from '../queue/types.ts'
-import { type AnyJobRecord, DEFAULT_KIND, RECORD_TTL_MS, type Scheduling, schedulingOf } from '../records.ts'
+import { type Demand, demandOf } from '../queue/job-queue.ts'
+import { capacity, describeLayout, describeReplicas, nodesFor, serves } from '../queue/plan-core.ts'
+import type { QueueSlot } from '../queue/types.ts'
+import { type AnyJobRecord, DEFAULT_KIND, RECORD_TTL_MS, type Scheduling } from '../records.ts'
 import { version } from '../version.ts'
 import type { AgentComponents } from './agent.ts'
 import { jobNamed, type LocalJob } from './local-job.ts'
@@ -28,7 +29,7 @@ export async function submitJob(node: AgentComponents, input: unknown, signal?: 
   node.retention.checkRoom()
   if (spec.after !== undefined) spec.after = resolveAfter(spec.after, node.jobs)
   const requires = [...kindFeatures(kind), ...(kind.requiredFeatures?.(spec) ?? [])]
-  const scheduling = { ...schedulingOf(spec), nodes: kind.nodeLayout?.(spec) }
+  const scheduling = demandOf(kind, spec)
   const workers = Math.max(scheduling.min, place(node, scheduling, requires, { wait: spec.wait }).length)
 
   const job = randomBytes(5).toString('hex')
@@ -40,7 +41,7 @@ export async function submitJob(node: AgentComponents, input: unknown, signal?: 
     const prepared = await kind.prepare(spec, { folder: join(node.folder, job), workers, warnings, requires, details, signal, addInputs })
     if (signal?.aborted) throw new AbortedError('the submission of the job was cancelled')
     // The nodes that will probably host the first workers vote on the first generation. Preparing may have added features or taken long.
-    const hosts = place(node, scheduling, requires, { wait: spec.wait, isPrepared: true })
+    const hosts = place(node, demandOf(kind, prepared.spec), requires, { wait: spec.wait, isPrepared: true })
     const outdated = describeOutdated(mesh, requires)
     if (outdated !== undefined) warnings.unshift(outdated)
     const voters = votersOf(job, hosts.length > 0 ? hosts : [{ node: mesh.peer }], node.voters.staying(requires))
@@ -106,13 +107,13 @@ export function checkEnoughDevices(scheduling: Scheduling, slots: readonly Queue
  */
 function place(
   { mesh, queue }: AgentComponents,
-  scheduling: Scheduling & Pick<QueuedJob, 'nodes'>,
+  scheduling: Demand,
   requires: string[],
   { wait, isPrepared }: { wait?: boolean; isPrepared?: boolean }
 ): QueueSlot[] {
   const { slots, all } = queue.forecast(scheduling, requires)
   if (wait) return slots
-  const { min, where, nodes } = scheduling
+  const { min, where, nodes, replica } = scheduling
   const fit = all.filter(slot => serves(slot, { where, requires }))
   const outdated = describeOutdated(mesh, requires)
   if (nodes !== undefined && nodesFor(nodes, fit).length < nodes.min) {
@@ -121,6 +122,11 @@ function place(
     throw new InvalidParametersError(`${causes.join('; ')}; add nodes with mesh join, ask for less, or pass --wait`)
   }
   checkEnoughDevices(scheduling, all, mesh.alive().length)
+  if (replica !== undefined && fit.length >= min && capacity(scheduling, fit) < min) {
+    throw new InvalidParametersError(
+      `the job needs ${min} devices, but ${describeReplicas(replica, fit)}; use --pipeline to split a model across nodes, or pass --wait`
+    )
+  }
   const pytorchOnly = all.filter(slot => !fit.includes(slot) && serves({ ...slot, pytorchOnly: false }, { where, requires })).length
   if (fit.length < min && pytorchOnly > 0 && isPrepared) {
     throw new InvalidParametersError(

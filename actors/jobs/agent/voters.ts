@@ -260,8 +260,10 @@ export class JobVoters {
       alive: () => mesh.alive(),
       choose: answers => {
         const reports = new Map(answers.map(({ peer, report }) => [peer, voterReport.decode(report)]))
-        const { algorithm } = job.outline.generations ?? {}
-        return groupRecord.encode(composeVoterChange({ job: job.record, algorithm, latest, staying, reports, start, forced, reason }))
+        const { algorithm, replica } = job.outline.generations ?? {}
+        return groupRecord.encode(
+          composeVoterChange({ job: job.record, algorithm, replica, latest, staying, reports, start, forced, reason })
+        )
       },
       deadline: PROPOSAL_TIMEOUT_MS,
       signal

@@ -14,6 +14,7 @@ import {
   generationKey,
   groupRecord,
   type Heartbeat,
+  memberStatus,
   type PeerFailureReport,
   type Progress,
   type Start,
@@ -27,6 +28,7 @@ import { awaitsState } from './heartbeats.ts'
 import { holders, training } from './members.ts'
 import { JobMetrics } from './metrics.ts'
 import { type Claim, type ClaimReply, PartClaims } from './parts.ts'
+import { lostStepsMessage } from './replica-state.ts'
 import { Roster } from './roster.ts'
 import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState } from './state.ts'
 import { hasStarted, nextRegister } from './voter-change.ts'
@@ -94,6 +96,7 @@ export class JobCoordinator implements LocalCoordinator {
     const fresh = !job.coordinatedElsewhere && Math.abs(Date.now() - record.submitted) < FRESH_JOB_MS
     this.#state = createCoordinator(record, outline.generations !== undefined, fresh, this.#env())
     this.#state.waitForSlowNodes = outline.generations?.waitForSlowNodes ?? false
+    this.#state.replica = outline.generations?.replica
     this.#state.idles = outline.idles
     this.#state.mayDeadlock = outline.mayDeadlock
     this.#state.group = job.group
@@ -189,7 +192,7 @@ export class JobCoordinator implements LocalCoordinator {
       message: hang ?? s.message,
       ...(overdue.size > 0 && { overdue: [...overdue.keys()] }),
       generation: s.group?.generation ?? (s.initial === undefined ? 0 : 1),
-      members: members.map(m => ({ trainer: m.trainer, peer: m.node })),
+      members: members.map(memberStatus),
       progress,
       ...this.#metrics.of(s.trainers.keys(), samplesOf(progress, this.#job.outline.epochSize))
     }
@@ -288,7 +291,11 @@ export class JobCoordinator implements LocalCoordinator {
       case 'start':
         this.#node.runtime
           .at(Node, effect.node, { node: effect.node })
-          .call('start', { job, slot: effect.slot, device: effect.device }, { deadline: START_TIMEOUT_MS })
+          .call(
+            'start',
+            { job, slot: effect.slot, device: effect.device, ...(effect.part !== undefined && { part: effect.part }) },
+            { deadline: START_TIMEOUT_MS }
+          )
           .then(
             () => this.#step({ type: 'started', slot: effect.slot }),
             error => {
@@ -357,7 +364,7 @@ export class JobCoordinator implements LocalCoordinator {
 
   async #propose(effect: Extract<CoordinatorEffect, { type: 'propose' }>): Promise<void> {
     const { mesh } = this.#node
-    const { record, group: before, trainers, left } = this.#state
+    const { record, group: before, trainers, left, replica, reached } = this.#state
     // The core does not see the changes of voters that were decided before the job started.
     const known = this.#node.voters.latest(this.#job)
     const next = before === undefined && known !== undefined && !hasStarted(known) ? nextRegister(record, known) : effect
@@ -389,6 +396,9 @@ export class JobCoordinator implements LocalCoordinator {
               reason: effect.reason,
               before,
               lost,
+              replica,
+              spare: effect.spare,
+              reached: reached.origin === before?.generation ? reached.step : 0,
               start
             })
           ),
@@ -399,6 +409,7 @@ export class JobCoordinator implements LocalCoordinator {
       if (result.mine) {
         const reason = group.forced ? `${group.reason}; decided without a majority because of --on-split continue` : group.reason
         this.#job.add({ type: 'generation', job: record.job, generation, members: group.members.map(m => m.trainer), reason })
+        if (group.resume.lostSteps !== undefined) this.#warn(lostStepsMessage(group.resume))
       }
       this.#node.voters.learn(group)
       if (!hasStarted(group)) return await this.#propose(effect)

@@ -1,10 +1,22 @@
 import type { Env } from '../../../common/index.ts'
+import { capacity } from '../queue/plan-core.ts'
 import type { AnyJobRecord, GroupMember, GroupRecord } from '../records.ts'
 import { admits, dismiss, end, evict, stays } from './eviction.ts'
-import { allDevicesFailed, recordExit, recordGivenUp, recordProgress } from './failures-core.ts'
+import { allDevicesFailed, hasFailed, recordExit, recordGivenUp, recordProgress } from './failures-core.ts'
 import { renewsVoters } from './group.ts'
 import { HEARTBEAT_TIMEOUT_MS, isListening, LISTEN_MS } from './heartbeats.ts'
-import { allReady, evictionCandidates, holdsState, isAllocated, reportMembers, SETTLE_MS, slotName, training } from './members.ts'
+import {
+  allReady,
+  changeOfRanks,
+  evictionCandidates,
+  type GroupChange,
+  isAllocated,
+  reportMembers,
+  SETTLE_MS,
+  slotName,
+  training
+} from './members.ts'
+import { changeOfReplicas, firstReplicas, partsFor, placeParts } from './replica-slots.ts'
 import { deadlockMessage, stallMessage } from './stall.ts'
 import { type CoordinatorEffect, type CoordinatorEvent, CoordinatorState, type TrainerRecord } from './state.ts'
 
@@ -49,6 +61,7 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
         generation: event.generation,
         fence: event.fence ?? 0,
         progress: event.progress,
+        origin: event.origin,
         ready,
         first: known?.first ?? env.now,
         seen: env.now,
@@ -57,6 +70,9 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
         activeAt: unchanged && event.busy === false ? known.activeAt : env.now,
         leaves: known?.leaves ?? false
       })
+      const { origin = 0, progress } = event
+      const isNewest = origin > s.reached.origin || (origin > 0 && origin === s.reached.origin && progress.step > s.reached.step)
+      if (isNewest) s.reached = { origin, step: progress.step }
       if (event.broken && event.generation === s.group?.generation && s.peerFailure?.generation !== event.generation)
         s.peerFailure = { generation: event.generation, at: env.now }
       return ready && known?.ready !== true ? reconcile(s, env) : []
@@ -111,7 +127,7 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
       const begun = s.share.begun || s.group !== undefined || s.initial !== undefined || s.trainers.size + s.starting.size > 0
       const elsewhere = s.share.begun === true && s.group === undefined && s.initial === undefined
       const never = !begun && s.share.fit.every(slot => s.ineligible.has(slot))
-      return !memberIsDown && (never || allDevicesFailed(s.failures, s.share.fit, elsewhere))
+      return !memberIsDown && (never || allDevicesFailed(s.failures, s.share.fit, elsewhere) || noReplicaIsLeft(s, elsewhere))
         ? [{ type: 'fail', message: event.reason }]
         : []
     }
@@ -128,7 +144,7 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
       s.notBefore = env.now + PROPOSAL_RETRY_MS
       return enter(s, 'paused', event.message, event.missing)
     case 'started':
-      if (s.starting.has(event.slot)) s.starting.set(event.slot, { since: env.now, started: true })
+      if (s.starting.has(event.slot)) s.starting.set(event.slot, { ...s.starting.get(event.slot), since: env.now, started: true })
       return []
     case 'requeued':
       s.requeueing = false
@@ -144,6 +160,14 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
     case 'tick':
       return reconcile(s, env)
   }
+}
+
+/** Whether the devices that have not failed a job with a split model are too few for one replica. */
+function noReplicaIsLeft(s: CoordinatorState, afterFailover: boolean): boolean {
+  const hasTrained = s.share.begun === true || s.group !== undefined
+  const hasGivenUp = (slot: string) => (hasTrained ? hasFailed(s.failures, slot, afterFailover) : s.ineligible.has(slot))
+  const left = s.share.fit.filter(slot => !hasGivenUp(slot)).map(name => ({ name }))
+  return s.replica !== undefined && left.length < s.share.fit.length && capacity(s, left) === 0
 }
 
 function learn(s: CoordinatorState, group: GroupRecord): void {
@@ -200,12 +224,18 @@ function reconcileSlots(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   const missing = slots.filter(slot => s.alive.includes(slot.node) && !used.has(slotName(slot)))
   // The first slots are taken together, so that two large jobs cannot each hold a few and wait for the other's.
   const whole = missing.every(slot => slot.free)
+  const parts = s.replica && partsFor(s, s.replica, missing)
   for (const slot of missing) {
     const name = slotName(slot)
-    if (!slot.free || s.refused.has(name) || (used.size === 0 && !whole)) continue
-    s.starting.set(name, { since: env.now, started: false })
-    effects.push({ type: 'start', node: slot.node, slot: name, device: slot.device })
+    const part = parts?.get(slot)
+    if (!slot.free || s.refused.has(name) || (used.size === 0 && !whole) || (parts !== undefined && part === undefined)) continue
+    const holds = part === undefined ? {} : { part }
+    s.starting.set(name, { since: env.now, started: false, ...holds })
+    effects.push({ type: 'start', node: slot.node, slot: name, device: slot.device, ...holds })
   }
+  // A trainer keeps its part for life, so one whose part is not needed is stopped. The next trainer in its slot gets another.
+  const surplus = s.replica === undefined ? [] : placeParts(s, s.replica).surplus
+  for (const e of surplus) if (env.now - e.first >= SETTLE_MS) effects.push(dismiss(s, e))
   if (s.phase === 'waiting' && s.starting.size > 0) effects.push(...enter(s, 'starting', '', []))
   else if (s.phase !== 'paused' && used.size + s.starting.size === 0 && !whole)
     effects.push(...enter(s, 'waiting', 'the devices that it was given are not free yet', []))
@@ -223,28 +253,15 @@ function reconcileSlots(s: CoordinatorState, env: Env): CoordinatorEffect[] {
 /** Proposes the next generation of a synchronous job if its members differ from the live trainers. */
 function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   if (s.proposing || env.now < s.notBefore) return []
-  const ready = [...s.trainers.values()].filter(e => e.ready)
-  if (s.group === undefined) {
+  const { group, replica } = s
+  if (group === undefined) {
     if (!allReady(s, env)) return []
-    return propose(
-      s,
-      ready.filter(e => isAllocated(s, e.member.slot)).map(e => e.member),
-      s.record.voters,
-      'start'
-    )
+    const ready = [...s.trainers.values()].filter(e => e.ready && isAllocated(s, e.member.slot))
+    const members = replica === undefined ? ready.map(e => e.member) : firstReplicas(s, replica)
+    return replica !== undefined && members.length === 0 ? [] : propose(s, { members }, s.record.voters, 'start')
   }
-  const group = s.group
-  const current = new Set(group.members.map(m => m.trainer))
-  const lost = group.members.filter(m => !s.trainers.has(m.trainer))
-  const given = group.members.filter(m => s.trainers.has(m.trainer) && isAllocated(s, m.slot))
-  // A trainer that has to release its device stays until another one has copied the model state.
-  const kept = given.some(m => holdsState(s, m)) ? given : group.members.filter(m => s.trainers.has(m.trainer))
-  const released = group.members.length - lost.length - kept.length
-  const fresh = ready.filter(e => !current.has(e.member.trainer) && isAllocated(s, e.member.slot))
-  const settled = fresh.length > 0 && fresh.every(e => env.now - e.since >= SETTLE_MS)
-  const joining = kept.length > 0 ? settled : allReady(s, env)
-  const members = [...kept, ...(joining ? fresh.map(e => e.member) : [])]
-  const changed = members.length !== group.members.length || members.length > kept.length
+  const change = replica === undefined ? changeOfRanks(s, group, env) : changeOfReplicas(s, replica, group, env)
+  const { members, lost, released, joined, changed } = change
   // A vote for a generation that was never decided leaves its trainers frozen.
   const frozen = group.members.some(m => (s.trainers.get(m.trainer)?.fence ?? 0) > group.generation)
   const votersLeft = renewsVoters(group.voters, s.alive, s.left)
@@ -254,17 +271,19 @@ function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   if (members.length === 0) {
     // A job that was preempted restarts in the same way as it first started.
     if (s.phase === 'waiting' || s.phase === 'starting') return []
-    return enter(s, 'paused', `every trainer of generation ${group.generation} is gone; waiting for a free device`, [
-      ...new Set(lost.map(m => m.node))
-    ])
+    const message =
+      replica === undefined
+        ? `every trainer of generation ${group.generation} is gone; waiting for a free device`
+        : `no replica of generation ${group.generation} is whole; waiting for trainers to replace the lost parts`
+    return enter(s, 'paused', message, [...new Set(lost.map(m => m.node))])
   }
   const reasons = [
     lost.length > 0 ? `lost ${lost.length}` : '',
     released > 0 ? `released ${released}` : '',
-    members.length > kept.length ? `joined ${members.length - kept.length}` : '',
+    joined > 0 ? `joined ${joined}` : '',
     !changed ? (frozen ? 'an earlier vote was not completed' : votersLeft ? 'a voter left' : 'a channel broke') : ''
   ]
-  return propose(s, members, group.voters, reasons.filter(r => r !== '').join(', '))
+  return propose(s, change, group.voters, reasons.filter(r => r !== '').join(', '))
 }
 
 /** Updates the status of a job whose trainers need no change, or fails it if they are deadlocked. */
@@ -274,9 +293,14 @@ function keepRunning(s: CoordinatorState, members: readonly GroupMember[], env: 
   return message === undefined ? effects : [{ type: 'fail', message }]
 }
 
-function propose(s: CoordinatorState, members: GroupMember[], voters: string[], reason: string): CoordinatorEffect[] {
+function propose(
+  s: CoordinatorState,
+  { members, spare }: Pick<GroupChange, 'members' | 'spare'>,
+  voters: string[],
+  reason: string
+): CoordinatorEffect[] {
   s.proposing = true
-  return [{ type: 'propose', generation: (s.group?.generation ?? 0) + 1, voters, members, reason }]
+  return [{ type: 'propose', generation: (s.group?.generation ?? 0) + 1, voters, members, ...(spare && { spare }), reason }]
 }
 
 /** Starts an asynchronous job once its initial trainers are ready. Later trainers join without a vote. */

@@ -30,7 +30,9 @@ export function chooseEvicted({ members, resume }: EvictionCandidates, { trainer
   // A node's trainers share its network, so they leave together, unless they cannot reach each other.
   const farSide = members.filter(m => missed.includes(m) || (m.node !== reporter.node && nodes.has(m.node)))
   const nearSide = members.filter(m => m.node === reporter.node && !missed.includes(m))
-  const keepsState = (evicted: GroupMember[]) => !members.some(holds) || members.some(m => holds(m) && !evicted.includes(m))
+  // Each part of a split model needs a holder of its own.
+  const holdersByPart = [...Map.groupBy(members.filter(holds), m => m.part).values()]
+  const keepsState = (evicted: GroupMember[]) => holdersByPart.every(holders => holders.some(m => !evicted.includes(m)))
   if (!keepsState(farSide)) return nearSide
   if (!keepsState(nearSide)) return farSide
   if (nodes.has(reporter.node) || members.some(m => reachable.includes(m.trainer) && !nearSide.includes(m))) return farSide

@@ -47,7 +47,12 @@ export function recordGivenUp(f: Failures, slot: string, certain = false): void 
  * @param afterFailover - whether the job has trained under an earlier coordinator
  */
 export function allDevicesFailed(f: Failures, fit: readonly string[], afterFailover: boolean): boolean {
-  const most = EXITS_PER_FAILURE * (afterFailover && f.furthest === 0 ? MAX_FAILURES_AFTER_FAILOVER : MAX_FAILURES)
   const carried = [...f.ends.values()].includes(0)
-  return fit.length > 0 && !carried && fit.every(slot => (f.ends.get(slot) ?? 0) >= most)
+  return fit.length > 0 && !carried && fit.every(slot => hasFailed(f, slot, afterFailover))
+}
+
+/** Whether a slot has failed the job too often. See {@link allDevicesFailed}. */
+export function hasFailed(f: Failures, slot: string, afterFailover: boolean): boolean {
+  const most = EXITS_PER_FAILURE * (afterFailover && f.furthest === 0 ? MAX_FAILURES_AFTER_FAILOVER : MAX_FAILURES)
+  return (f.ends.get(slot) ?? 0) >= most
 }

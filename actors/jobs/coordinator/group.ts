@@ -1,5 +1,7 @@
 import { rendezvousOrder, UnreachableError } from '../../../common/index.ts'
-import type { AnyJobRecord, GroupMember, GroupRecord, Start, VoterReport } from '../records.ts'
+import type { ReplicaLayout } from '../queue/types.ts'
+import { type AnyJobRecord, type GroupMember, type GroupRecord, replicaMembers, type Start, type VoterReport } from '../records.ts'
+import { chooseReplicas, type ReplicaChoice } from './replica-state.ts'
 
 /** Returns the size of a majority of this many voters, including unreachable ones. */
 export function majority(voters: number): number {
@@ -88,14 +90,7 @@ function statesOf(group: GroupRecord, states: readonly State[]): State[] {
   return held.filter(s => isAtStart(s, group) || s.progress.step > group.resume.step)
 }
 
-/**
- * Builds the record of the next generation from the voters' reports. It resumes from the highest step that one of its members has applied.
- * Every member of the old generation has applied each committed step, so no such step is lost while one of them remains.
- *
- * @throws UnreachableError if only voters that did not answer can know the state of the previous generation
- * @throws `start` if that is an error and no member has a state
- */
-export function composeGroup(init: {
+interface Composition extends Pick<ReplicaChoice, 'spare' | 'reached'> {
   job: AnyJobRecord
   /** The name of the workers' protocol. */
   algorithm?: string
@@ -111,7 +106,35 @@ export function composeGroup(init: {
   lost?: readonly GroupMember[]
   /** Where to start if no member has a state, or why that is not known yet. */
   start: Start | Error
-}): GroupRecord {
+  /** It is set if the model is split into parts. */
+  replica?: ReplicaLayout | undefined
+}
+
+/**
+ * Builds the record of the next generation from the voters' reports. It resumes from the highest step that one of its members has applied.
+ * Every member of the old generation has applied each committed step, so no such step is lost while one of them remains.
+ *
+ * @throws UnreachableError if only voters that did not answer can know the state of the previous generation
+ * @throws `start` if that is an error and no member has a state
+ */
+export function composeGroup(init: Composition): GroupRecord {
+  const { job, before, start, replica } = init
+  const { members, resume } = replica === undefined ? chooseRanks(init) : chooseReplicas(replica, init)
+  const worldSize = replica === undefined ? members.length : Math.max(1, replicaMembers({ members }).length / replica.parts)
+  return {
+    job: job.job,
+    generation: init.generation,
+    members,
+    voters: votersOf(job.job, members, init.alive),
+    algorithm: init.algorithm ?? 'none',
+    founders: before?.founders ?? (start instanceof Error ? undefined : start.founders) ?? worldSize,
+    resume,
+    forced: init.forced,
+    reason: init.reason
+  }
+}
+
+function chooseRanks(init: Composition): Pick<GroupRecord, 'members' | 'resume'> {
   const { before, start, lost = [] } = init
   // If a later checkpoint may still arrive, no state that was left behind counts as recent enough.
   const reached = !(start instanceof Error) ? start.step : before === undefined ? 0 : Number.POSITIVE_INFINITY
@@ -139,16 +162,9 @@ export function composeGroup(init: {
   if (best === undefined && start instanceof Error) throw start
   const from = usable.filter(s => s.progress.step === best?.progress.step && s.hash === best.hash).map(s => s.trainer)
   const beginning: Start = start instanceof Error ? best!.progress : start
-  const { founders: initialWorldSize = members.length, ...begin } = beginning
+  const { founders: _, ...begin } = beginning
   return {
-    job: init.job.job,
-    generation: init.generation,
     members,
-    voters: votersOf(init.job.job, members, init.alive),
-    algorithm: init.algorithm ?? 'none',
-    founders: before?.founders ?? initialWorldSize,
-    resume: best === undefined ? { ...begin, hash: '', from: [] } : { ...best.progress, hash: best.hash, from: from.sort() },
-    forced: init.forced,
-    reason: init.reason
+    resume: best === undefined ? { ...begin, hash: '', from: [] } : { ...best.progress, hash: best.hash, from: from.sort() }
   }
 }

@@ -1,5 +1,5 @@
 import type { Env } from '../../../common/index.ts'
-import type { GroupMember } from '../records.ts'
+import type { GroupMember, GroupRecord } from '../records.ts'
 import type { CoordinatorEffect, CoordinatorState } from './state.ts'
 
 /** A job does not wait longer than this for a node that has not yet started its trainer. */
@@ -35,6 +35,33 @@ export function allReady(s: CoordinatorState, env: Env): boolean {
 export function holdsState({ group, trainers }: CoordinatorState, { trainer }: GroupMember): boolean {
   if (group?.resume.from.includes(trainer)) return true
   return (trainers.get(trainer)?.progress.step ?? 0) >= (group?.resume.step ?? 0)
+}
+
+/** The members that the next generation would have, and how they differ from the group's. */
+export interface GroupChange {
+  members: GroupMember[]
+  /** With a split model: the other live trainers. */
+  spare?: GroupMember[]
+  lost: GroupMember[]
+  released: number
+  joined: number
+  changed: boolean
+}
+
+/** Returns the live trainers that should form the next generation of a job whose trainers each hold the whole model. */
+export function changeOfRanks(s: CoordinatorState, group: GroupRecord, env: Env): GroupChange {
+  const current = new Set(group.members.map(m => m.trainer))
+  const lost = group.members.filter(m => !s.trainers.has(m.trainer))
+  const given = group.members.filter(m => s.trainers.has(m.trainer) && isAllocated(s, m.slot))
+  // A trainer that has to release its device stays until another one has copied the model state.
+  const kept = given.some(m => holdsState(s, m)) ? given : group.members.filter(m => s.trainers.has(m.trainer))
+  const released = group.members.length - lost.length - kept.length
+  const fresh = [...s.trainers.values()].filter(e => e.ready && !current.has(e.member.trainer) && isAllocated(s, e.member.slot))
+  const settled = fresh.length > 0 && fresh.every(e => env.now - e.since >= SETTLE_MS)
+  const joining = kept.length > 0 ? settled : allReady(s, env)
+  const members = [...kept, ...(joining ? fresh.map(e => e.member) : [])]
+  const joined = members.length - kept.length
+  return { members, lost, released, joined, changed: members.length !== group.members.length || joined > 0 }
 }
 
 /** Returns the members of a synchronous group that hold the model state. */

@@ -1,5 +1,6 @@
 // The state, events and effects of the coordinator's state machine, which is in core.ts.
 
+import type { ReplicaLayout } from '../queue/types.ts'
 import type { AnyJobRecord, GroupMember, GroupRecord, Heartbeat, Progress } from '../records.ts'
 import { createFailures } from './failures-core.ts'
 
@@ -9,6 +10,8 @@ export interface Slot {
   device: string
   /** Whether its node last reported it as free. The node can still refuse it. */
   free: boolean
+  /** The device's memory in bytes, if it is known. */
+  memory?: number
 }
 
 /** The devices that the job may use now. */
@@ -29,6 +32,8 @@ export interface TrainerRecord {
   /** The trainer is frozen in every generation below this one. */
   fence: number
   progress: Progress
+  /** With a split model: the generation that applied or loaded the trainer's step, if it has a state. */
+  origin?: number | undefined
   ready: boolean
   /** The time of its first heartbeat. */
   first: number
@@ -77,6 +82,10 @@ export class CoordinatorState {
   synchronous: boolean
   /** Whether the first generation also waits for nodes that are slow to start their workers. */
   waitForSlowNodes = false
+  /** It is set if the job's model is split into parts. */
+  replica?: ReplicaLayout | undefined
+  /** With a split model: the newest state that a heartbeat has reported. It tells how many steps are lost with all trainers. */
+  reached = { origin: 0, step: 0 }
   /** Whether the workers wait for requests, so that they may make no steps. */
   idles?: boolean
   /** Names the user's code that is at fault if the trainers wait for each other forever. */
@@ -94,7 +103,7 @@ export class CoordinatorState {
   told: string[] | undefined
   trainers = new Map<string, TrainerRecord>()
   /** The slots in which a trainer is starting. `since` is the time of the request or, once `started`, that of the process's start. */
-  starting = new Map<string, { since: number; started: boolean }>()
+  starting = new Map<string, { since: number; started: boolean; part?: number | undefined }>()
   /** The slots that were refused, each with the time at which it may be tried again. */
   refused = new Map<string, number>()
   /** The refused slots that cannot run the job. */
@@ -132,7 +141,10 @@ export class CoordinatorState {
 
 export type CoordinatorEvent =
   /** A trainer has sent a heartbeat. */
-  | ({ type: 'heartbeat' } & Pick<Heartbeat, 'member' | 'generation' | 'fence' | 'broken' | 'progress' | 'ready' | 'busy' | 'probed'>)
+  | ({ type: 'heartbeat' } & Pick<
+      Heartbeat,
+      'member' | 'generation' | 'fence' | 'broken' | 'progress' | 'origin' | 'ready' | 'busy' | 'probed'
+    >)
   /** A trainer has exited. `reason` is set if it exited by itself and is being restarted. */
   | { type: 'gone'; trainer: string; reason?: string | undefined }
   /** The request to stop a trainer did not reach its node. */
@@ -153,11 +165,12 @@ export type CoordinatorEvent =
   | { type: 'tick' }
 
 export type CoordinatorEffect =
-  | { type: 'start'; node: string; slot: string; device: string }
+  | { type: 'start'; node: string; slot: string; device: string; part?: number }
   | { type: 'dismiss'; node: string; slot: string; trainer: string }
   /** Writes a checkpoint and stops all trainers. The event `requeued` follows. */
   | { type: 'requeue'; waits: string }
-  | { type: 'propose'; generation: number; voters: string[]; members: GroupMember[]; reason: string }
+  /** With a split model, `spare` lists the other live trainers, whose state the members may need. */
+  | { type: 'propose'; generation: number; voters: string[]; members: GroupMember[]; spare?: GroupMember[]; reason: string }
   /** Reports that the trainers of an asynchronous job have changed, which needs no vote. */
   | { type: 'members'; members: string[]; reason: string }
   | { type: 'fail'; message: string }

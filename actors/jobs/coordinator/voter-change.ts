@@ -1,3 +1,4 @@
+import type { ReplicaLayout } from '../queue/types.ts'
 import { type AnyJobRecord, type GroupMember, type GroupRecord, type Start, trainersOf, type VoterReport } from '../records.ts'
 import { composeGroup, votersOf } from './group.ts'
 
@@ -30,6 +31,8 @@ export interface VoterChange {
   job: AnyJobRecord
   /** The name of the workers' protocol. */
   algorithm?: string
+  /** It is set if the model is split into parts. */
+  replica?: ReplicaLayout | undefined
   latest: GroupRecord | undefined
   /** The live nodes that are not about to stop. There must be at least one. */
   staying: readonly string[]
@@ -63,7 +66,7 @@ export function composeVoterChange(change: VoterChange): GroupRecord {
     members: [{ trainer: before === undefined ? NOT_STARTED : NO_TRAINER, node: voters[0]!, slot: NO_TRAINER, endpoints: [] }],
     voters,
     algorithm,
-    founders: before?.founders ?? trainersOf(job.spec).min,
+    founders: before?.founders ?? Math.ceil(trainersOf(job.spec).min / (change.replica?.parts ?? 1)),
     resume: { step: 0, epoch: 0, position: 0, ...before?.resume, hash: '', from: [] },
     forced,
     reason

@@ -8,7 +8,9 @@ import type { JobCompletion } from '../agent/completion.ts'
 import type { AgentContext, LocalCoordinator, LocalJob } from '../agent/local-job.ts'
 import { describeOutdated } from '../compatibility.ts'
 import type { Share } from '../coordinator/state.ts'
-import { checkRecord, decodeOrUndefined, RECORD_FORMAT, RECORD_TTL_MS, type Scheduling } from '../records.ts'
+import type { JobKind } from '../kind.ts'
+import { checkRecord, decodeOrUndefined, RECORD_FORMAT, RECORD_TTL_MS, type Scheduling, schedulingOf } from '../records.ts'
+import type { CommonSpec } from '../types.ts'
 import type { Usage } from './account-core.ts'
 import { cycleFrom, type Readiness, readinessOf } from './after-core.ts'
 import { plan, serves } from './plan-core.ts'
@@ -93,7 +95,7 @@ export class JobQueue {
     return mesh.alive().flatMap(node => {
       const { devices = [], labels = {}, held = {}, features = [] } = mesh.capabilities(node) ?? {}
       if (labels[DRAINING] !== undefined) return []
-      return usable(devices).map(({ id, providers }) => {
+      return usable(devices).map(({ id, providers, memory }) => {
         const name = `${node}/${id}`
         const holder = held[id]
         const job = holder === undefined ? requested.get(name) : holderOf(holder, name)
@@ -103,6 +105,7 @@ export class JobQueue {
           device: id,
           labels: { device: id.slice(0, 3), ...labels },
           features,
+          ...(memory !== undefined && { memory }),
           ...(isPytorchOnly({ providers }) && { pytorchOnly: true }),
           ...(job !== undefined && { holder: job }),
           ...(holder?.startsWith(HOLDER_PREFIX) === false && { aside: true }),
@@ -121,7 +124,7 @@ export class JobQueue {
     const fits = { where: job.scheduling.where, requires: job.record.requires }
     const wait = this.waits(job)
     return {
-      slots: given.map(({ node, device, holder }) => ({ node, device, free: holder === undefined })),
+      slots: given.map(({ node, device, holder, memory }) => ({ node, device, free: holder === undefined, ...(memory && { memory }) })),
       fit: [...slots.values()].filter(slot => serves(slot, fits)).map(slot => slot.name),
       ...(wait === undefined ? {} : { waits: wait }),
       ...(jobs.get(id)?.account.begun && { begun: true })
@@ -129,7 +132,7 @@ export class JobQueue {
   }
 
   /** Returns the slots that the plan would give to a job that has not been submitted yet, and all slots of the mesh. */
-  forecast(scheduling: Scheduling & Pick<QueuedJob, 'nodes'>, requires: readonly string[] = []): { slots: QueueSlot[]; all: QueueSlot[] } {
+  forecast(scheduling: Demand, requires: readonly string[] = []): { slots: QueueSlot[]; all: QueueSlot[] } {
     const { slots, jobs } = this.#currentView()
     const all = [...slots.values()]
     const submitted = Date.now()
@@ -255,6 +258,17 @@ export class JobQueue {
   }
 }
 
+/** The devices that a job asks for. */
+export type Demand = Scheduling & Pick<QueuedJob, 'nodes' | 'replica'>
+
+/** Returns what a job of this kind asks of the queue. The minimum of a job with a split model is a number of whole replicas. */
+export function demandOf(kind: JobKind, spec: CommonSpec): Demand {
+  const scheduling = schedulingOf(spec)
+  const replica = kind.replicaLayout?.(spec)
+  const parts = replica?.parts ?? 1
+  return { ...scheduling, min: Math.ceil(scheduling.min / parts) * parts, nodes: kind.nodeLayout?.(spec), replica }
+}
+
 /** Converts a job to the planner's input. */
 function queued(job: LocalJob, readiness: Readiness): QueuedJob {
   const { job: id, submitted, requires } = job.record
@@ -262,8 +276,7 @@ function queued(job: LocalJob, readiness: Readiness): QueuedJob {
   const usage = job.coordinator?.usage
   const begun = account.begun || job.group !== undefined || usage?.begun === true
   return {
-    ...job.scheduling,
-    nodes: job.kind.nodeLayout?.(job.record.spec),
+    ...demandOf(job.kind, job.record.spec),
     requires,
     job: id,
     submitted,

@@ -1,6 +1,6 @@
 import { rendezvousOrder } from '../../../common/index.ts'
 import { before, floorOf, ranked } from './rank-core.ts'
-import type { NodeLayout, Plan, QueuedJob, QueueSlot } from './types.ts'
+import { domainOf, type NodeLayout, type Plan, type QueuedJob, type QueueSlot, type ReplicaLayout } from './types.ts'
 
 /** A job that needs one of these features runs in its node's Python: a PyTorch model, or a script. */
 const PYTHON_FEATURES = ['engine:pytorch', 'python']
@@ -57,9 +57,10 @@ export function plan(jobs: readonly QueuedJob[], slots: readonly QueueSlot[], no
     const eligible = slotsFor(job, slots)
     const open = eligible.filter(usable)
     // A job that has already trained continues below its minimum if the mesh has lost devices.
-    const need = job.account.begun && job.nodes === undefined ? Math.max(1, Math.min(job.min, open.length)) : job.min
-    const runnable = job.nodes === undefined ? eligible.length >= need : nodesFor(job.nodes, eligible).length >= job.nodes.min
-    const claim = open.length >= need ? claimOf(job, priority, open) : undefined
+    const least = job.replica?.parts ?? 1
+    const need = job.account.begun && job.nodes === undefined ? Math.max(least, Math.min(job.min, capacity(job, open))) : job.min
+    const runnable = job.nodes === undefined ? capacity(job, eligible) >= need : nodesFor(job.nodes, eligible).length >= job.nodes.min
+    const claim = capacity(job, open) >= need ? claimOf(job, priority, open) : undefined
     if (claim !== undefined && fill(claim, need, board, claims)) {
       claims.push(claim)
       out.jobs.set(job.job, { slots: claim.got, runnable })
@@ -81,8 +82,20 @@ export function plan(jobs: readonly QueuedJob[], slots: readonly QueueSlot[], no
 function slotsFor(job: QueuedJob, slots: readonly QueueSlot[]): QueueSlot[] {
   const all = slots.filter(slot => serves(slot, job))
   const gpus = all.filter(slot => isGpu(slot) && slot.aside !== true)
-  const enough = job.nodes === undefined ? gpus.length >= job.min : nodesFor(job.nodes, gpus).length >= job.nodes.min
+  const enough = job.nodes === undefined ? capacity(job, gpus) >= job.min : nodesFor(job.nodes, gpus).length >= job.nodes.min
   return enough ? gpus : all
+}
+
+/** Returns how many of these slots a job could use. A job with a split model uses only those that make up whole replicas. */
+export function capacity({ replica }: Pick<QueuedJob, 'replica'>, slots: readonly Pick<QueueSlot, 'name'>[]): number {
+  if (replica === undefined) return slots.length
+  const domains = [...Map.groupBy(slots, slot => domainOf(replica, slot.name)).values()]
+  return domains.reduce((sum, { length }) => sum + length - (length % replica.parts), 0)
+}
+
+/** Whether a claim gets its slots in groups, so that a single one cannot be exchanged for another. */
+function isGrouped({ job }: Claim): boolean {
+  return (job.nodes ?? job.replica) !== undefined
 }
 
 /** Groups slots by node, and leaves out the nodes that have too few for a layout. */
@@ -97,7 +110,10 @@ function isGpu({ device }: QueueSlot): boolean {
 /** Gives a claim its minimum number of slots, and at least `need`. If that is impossible, it takes them back and returns false. */
 function fill(claim: Claim, need: number, board: Board, claims: readonly Claim[]): boolean {
   const { nodes, job } = claim
-  if (nodes === undefined) {
+  if (job.replica !== undefined) {
+    while (claim.got.length < job.min && take(claim, board, false)) {}
+    if (claim.got.length >= need) return true
+  } else if (nodes === undefined) {
     const goal = Math.min(job.min, claim.order.length)
     while (claim.got.length < goal && place(claim, board, new Set())) {}
     if (claim.got.length >= need) return true
@@ -118,7 +134,7 @@ function place(claim: Claim, board: Board, seen: Set<string>): boolean {
   if (take(claim, board, false)) return true
   for (const slot of claim.order) {
     const other = board.claims.get(slot)
-    if (other === undefined || other === claim || other.nodes !== undefined || seen.has(slot)) continue
+    if (other === undefined || other === claim || isGrouped(other) || seen.has(slot)) continue
     seen.add(slot)
     if (!place(other, board, seen)) continue
     other.got.splice(other.got.indexOf(slot), 1)
@@ -131,10 +147,12 @@ function place(claim: Claim, board: Board, seen: Set<string>): boolean {
 /** Assigns the next free slot to a claim, if there is one. A job that is not running gets reserved slots only with `kept`. */
 function take(claim: Claim, board: Board, kept: boolean): boolean {
   const barred = !kept && claim.job.account.phase !== 'running' ? board.kept : undefined
-  if (claim.nodes !== undefined) return takeNode(claim, board, slot => board.free.has(slot) && !barred?.has(slot))
+  const isAvailable = (slot: string) => board.free.has(slot) && !barred?.has(slot)
+  if (claim.nodes !== undefined) return takeNode(claim, board, isAvailable)
+  if (claim.job.replica !== undefined) return takeReplica(claim, claim.job.replica, board, isAvailable)
   for (; claim.next < claim.order.length; claim.next++) {
     const slot = claim.order[claim.next]!
-    if (!board.free.has(slot) || barred?.has(slot)) continue
+    if (!isAvailable(slot)) continue
     board.free.delete(slot)
     give(claim, slot, board)
     return true
@@ -155,6 +173,21 @@ function takeNode(claim: Claim, board: Board, isAvailable: (slot: string) => boo
     give(claim, slot, board)
   }
   return true
+}
+
+/** Assigns the slots of one more replica to a claim, if enough are available. It prefers the node on which the job holds the most. */
+function takeReplica(claim: Claim, layout: ReplicaLayout, board: Board, isAvailable: (slot: string) => boolean): boolean {
+  if (claim.got.length + layout.parts > claim.job.max) return false
+  const held = new Set(claim.order.slice(0, claim.held))
+  const heldOf = (slots: string[]) => slots.filter(slot => held.has(slot)).length
+  const domains = [...Map.groupBy(claim.order.filter(isAvailable), slot => domainOf(layout, slot)).values()]
+  const choices = domains.filter(slots => slots.length >= layout.parts).map(slots => slots.slice(0, layout.parts))
+  const [chosen = []] = choices.sort((a, b) => heldOf(b) - heldOf(a))
+  for (const slot of chosen) {
+    board.free.delete(slot)
+    give(claim, slot, board)
+  }
+  return chosen.length > 0
 }
 
 function give(claim: Claim, slot: string, board: Board): void {
@@ -179,7 +212,7 @@ function keepHeldSlots(claims: readonly Claim[], board: Board): void {
     const held = new Set(claim.order.slice(0, claim.held))
     for (const own of held) {
       const other = board.claims.get(own)
-      if (other === undefined || other === claim || (claim.nodes ?? other.nodes) !== undefined) continue
+      if (other === undefined || other === claim || isGrouped(claim) || isGrouped(other)) continue
       const instead = claim.got.find(slot => !held.has(slot) && other.order.includes(slot))
       if (instead === undefined) continue
       claim.got[claim.got.indexOf(instead)] = own
@@ -222,9 +255,15 @@ export function serves(slot: QueueSlot, job: Pick<QueuedJob, 'where' | 'requires
 }
 
 function tooFewDevices(job: QueuedJob, eligible: readonly QueueSlot[]): string {
-  const { nodes } = job
+  const { nodes, replica } = job
+  if (replica?.oneNode) return `waits for ${devices(job.min, job)}: ${describeReplicas(replica, eligible)}`
   const wanted = nodes === undefined ? devices(job.min, job) : describeLayout(nodes)
   return `waits for ${wanted}: this mesh has ${(nodes === undefined ? eligible : nodesFor(nodes, eligible)).length} that could run it`
+}
+
+/** Says how many of these slots can form replicas that must each be on one node. */
+export function describeReplicas(replica: ReplicaLayout, slots: readonly QueueSlot[]): string {
+  return `each replica needs ${replica.parts} devices of one node, and this mesh has ${capacity({ replica }, slots)} in such groups`
 }
 
 /** Describes the least that a layout needs, such as `2 nodes with 4 devices each`. */

@@ -38,6 +38,18 @@ export interface NodeLayout {
   devices: number | 'all'
 }
 
+/** Asks for devices in groups, each of which holds one replica of a model that is split into `parts`. */
+export interface ReplicaLayout {
+  parts: number
+  /** Whether the devices of a replica must be on one node and of one kind. */
+  oneNode: boolean
+}
+
+/** Returns a name that is equal for two slots, such as `NODE/gpu:0` and `NODE/gpu:1`, if they may belong to the same replica. */
+export function domainOf({ oneNode }: ReplicaLayout, slot: string): string {
+  return oneNode ? slot.replace(/:\d+$/, '') : ''
+}
+
 /** The planner's view of a job. */
 export interface QueuedJob {
   job: string
@@ -47,6 +59,8 @@ export interface QueuedJob {
   max: number
   /** Set if the job gets its slots node by node. It then never runs on fewer nodes than its minimum. */
   nodes?: NodeLayout | undefined
+  /** Set if the job gets its slots replica by replica. */
+  replica?: ReplicaLayout | undefined
   /** The labels that a node must have. */
   where: Record<string, string>
   /** The features that a node's release must support. */
@@ -69,6 +83,8 @@ export interface QueueSlot {
   node: string
   device: string
   labels: Record<string, string>
+  /** The device's memory in bytes, if it is known. */
+  memory?: number
   /** The features that its node's release supports. */
   features?: readonly string[]
   /** Whether it is a GPU that only PyTorch can use. */

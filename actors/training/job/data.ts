@@ -28,6 +28,7 @@ import { DATA_PRESET_FEATURE, NEW_DATA_FEATURE, NEW_TABLES_FEATURE } from './fea
 import { planTrial } from './prepare/trial.ts'
 import { withScriptLoop } from './script.ts'
 import type { ResolvedSpec } from './spec.ts'
+import { replicasOf } from './split.ts'
 
 const NO_TEST_SPLIT = 'the data has no test split, so the model is not evaluated; pass --test-data or --test-fraction to get one'
 const NO_TEST_DATASET = "the model's file has no test_dataset(), so the model is not evaluated"
@@ -92,7 +93,7 @@ export async function inspectData(
       change,
       isResplit,
       described: describeData(dataset),
-      trial: await planTrial(spec, dataset, submission.workers, strategy)
+      trial: await planTrial(spec, dataset, replicasOf(spec, submission.workers), strategy)
     }
   } finally {
     // Only trainers read more samples.

@@ -16,7 +16,13 @@ import { Trainer, type TrainerInit } from '../trainer/definition.ts'
 import { checkStrategy } from './checks.ts'
 import { requiredFeatures, supportedFeatures } from './features.ts'
 import { checkSpec, type JobRecord, jobRecord } from './records.ts'
+import { splitOf } from './split.ts'
 import { prepareJob } from './submission.ts'
+
+function replicaLayout(spec: JobRecord['spec']) {
+  const split = splitOf(spec)
+  return split && { parts: split.count, oneNode: split.split === 'shard' }
+}
 
 /**
  * Returns the kind of job that trains a model.
@@ -59,6 +65,7 @@ export function trainingKind(
       ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])
     ],
     requiredFeatures,
+    replicaLayout,
     checkpoints: {
       readStart: async path => resumePointOf(await readManifest(path)),
       failureMessage({ job, spec, plugins }, cause, checkpoint) {
@@ -87,7 +94,7 @@ export function trainingKind(
       mayDeadlock: isPlugin(spec.strategy) ? `the strategy ${spec.strategy}` : undefined,
       // With `scaleLr`, the learning rate depends on the initial world size.
       generations: (plugins ?? strategyNamed(spec.strategy)).synchronous
-        ? { algorithm: spec.strategy, waitForSlowNodes: spec.scaleLr }
+        ? { algorithm: spec.strategy, waitForSlowNodes: spec.scaleLr, replica: replicaLayout(spec) }
         : undefined
     }),
     launch(record, device, folder) {

@@ -24,6 +24,7 @@ import { isSnapshot } from './prepare/restore.ts'
 import { type JobRecord, SPEC_VERSION } from './records.ts'
 import { atEpochStart, checkResumePoint, manifestAtEpochStart } from './resume-point.ts'
 import { type ResolvedSpec, samplesPerStep } from './spec.ts'
+import { replicasOf } from './split.ts'
 
 /**
  * Checks a job's plug-ins, data, model and starting checkpoint against each other, and copies the files that travel with the job into its
@@ -36,7 +37,8 @@ export async function prepareJob(
   submission: Submission,
   node: Pick<TrainerInit, 'data' | 'engines' | 'python'>
 ): Promise<Omit<JobRecord, keyof typeof jobRecordFields>> {
-  const { folder, workers, warnings, details, signal } = submission
+  const { folder, warnings, details, signal } = submission
+  const workers = replicasOf(submitted, submission.workers)
   const modelFolder = join(folder, 'model')
   const samples = samplesPerStep(submitted, workers)
 

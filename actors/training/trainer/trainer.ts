@@ -1,4 +1,4 @@
-import { createRng, GradmeshError, type Logger, systemClock } from '../../../common/index.ts'
+import { createRng, GradmeshError, invariant, type Logger, systemClock } from '../../../common/index.ts'
 import { createIdentity } from '../../../mesh/index.ts'
 import { nativeReport } from '../../../native/index.ts'
 import type { HeartbeatReply } from '../../jobs/actors.ts'
@@ -8,8 +8,10 @@ import { RecentDelay } from '../../jobs/worker-process/index.ts'
 import { openEnvironment, warnOfOtherPackages } from '../../projects/index.ts'
 import type { ProcessContext } from '../../runtime/index.ts'
 import { readSavedRun, synchronousManifestFields } from '../checkpoint/saved-run.ts'
+import type { Part } from '../engines/parts.ts'
 import { PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import { type JobRecord, jobRecord } from '../job/records.ts'
+import { splitOf } from '../job/split.ts'
 import { type ExchangeStrategy, strategyNamed } from '../strategies/index.ts'
 import { setMatmulThreads } from '../toolkit/matmul.ts'
 import { Activity } from './activity.ts'
@@ -41,6 +43,8 @@ type Loaded = SynchronousInit & { initialState: InitialState }
 export class Trainer implements CoordinatedTrainer {
   readonly #record: JobRecord
   readonly #strategy: ExchangeStrategy
+  /** It is set if the job splits its model. */
+  readonly #part: Part | undefined
   readonly #node: NodeClient
   readonly #coordinator: CoordinatorClient
   readonly #peers: Peers
@@ -58,6 +62,10 @@ export class Trainer implements CoordinatedTrainer {
   private constructor(context: ProcessContext<TrainerInit>, record: JobRecord, node: NodeClient, peers: Peers, logger: Logger) {
     this.#record = record
     this.#strategy = strategyNamed(record.spec.strategy)
+    const split = splitOf(record.spec)
+    const index = context.argument.part
+    invariant((split === undefined) === (index === undefined), 'a trainer is given a part if and only if its job splits the model')
+    this.#part = split && { ...split, index: index! }
     this.#node = node
     this.#peers = peers
     this.#generations = new Generations(peers.self)
@@ -114,8 +122,8 @@ export class Trainer implements CoordinatedTrainer {
   async frozen(): Promise<FrozenState> {
     const run = this.#loaded?.run
     const { fence } = this.#generations
-    const report = this.#generations.report({ initialised: run?.initialised ?? false, progress: this.#progress() })
-    if (!run?.initialised) return { ...report, hash: '' }
+    const report = this.#generations.report(run?.part ? run : { initialised: run?.initialised ?? false, progress: this.#progress() })
+    if (!run?.initialised || run.part !== undefined) return { ...report, hash: '' }
     // A caller that times out and retries waits for the same computation.
     if (this.#hash?.fence !== fence) this.#hash = { fence, value: run.hash(this.#strategy.rounds) }
     return { ...report, hash: await this.#hash.value }
@@ -154,6 +162,7 @@ export class Trainer implements CoordinatedTrainer {
   }
 
   status(): WorkerState {
+    const rank = this.#generations.current?.rank ?? -1
     return {
       trainer: this.#peers.self,
       phase: this.#phase,
@@ -161,6 +170,7 @@ export class Trainer implements CoordinatedTrainer {
       progress: this.#progress(),
       channels: this.#peers.transportCounts(),
       ...(this.#synchronous && { exchange: this.#loaded?.deviceGroups?.path }),
+      ...(this.#part && { part: { ...this.#part, ...(rank >= 0 && { replica: rank }) } }),
       eventLoopDelay: this.#delay.read()
     }
   }
@@ -180,12 +190,14 @@ export class Trainer implements CoordinatedTrainer {
     // After the last epoch, asynchronous trainers wait for the final evaluation and checkpoint. A synchronous session reports those itself.
     const finishing = this.#phase === 'stopped' || (!this.#strategy.synchronous && progress.epoch >= this.#record.spec.epochs)
     const working = finishing || this.#loaded?.initialState.loading || (this.#synchronous ?? this.#asynchronous)?.busy === true
+    const origin = this.#loaded?.run.initialised ? this.#loaded.run.origin : undefined
     const overdue = this.#loaded?.run.watchdog.overdue
     const bytesReceived = this.#peers.payloadBytesReceived()
     return {
       generation: this.#asynchronous?.holdsState ? GENERATION : this.#strategy.synchronous ? (this.currentGroup()?.generation ?? 0) : 0,
       ...(this.#generations.frozen && this.#phase !== 'stopped' && { fence: this.#generations.fence }),
       progress,
+      ...(origin !== undefined && { origin }),
       ready: this.#loaded !== undefined && this.#phase !== 'failed',
       ...(overdue !== undefined && { overdue }),
       ...latest,
@@ -238,6 +250,7 @@ export class Trainer implements CoordinatedTrainer {
       job: this.#record,
       provider,
       slot: this.#node.slot,
+      part: this.#part,
       threads,
       folder,
       log,

@@ -18,6 +18,11 @@ export class CommittedState {
     return this.#copy?.progress.step
   }
 
+  /** The progress at the last commit. */
+  get progress(): Progress | undefined {
+    return this.#copy?.progress
+  }
+
   /** The committed state, which does not change until the next commit. It is undefined before the first. */
   get arenas(): StateArenas | undefined {
     return this.#copy

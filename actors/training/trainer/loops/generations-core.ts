@@ -9,12 +9,41 @@
  */
 import { AbortedError, invariant } from '../../../../common/index.ts'
 import { type GroupRecord, type Progress, parseProgress } from '../../../jobs/records.ts'
+import type { PreparedStep } from '../run/prepared-step.ts'
 
 /** What the protocol knows of a trainer's copy of the model. */
 export interface ReplicaState {
   /** Whether the arenas hold a complete state of the run. */
   initialised: boolean
   progress: Progress
+  /** For a part of a split model: the generation that applied its last step, or that loaded it. With the step, it identifies the state. */
+  origin?: number | undefined
+  /** For a part of a split model: the step that waits for the other trainers. See commit-core.ts. */
+  prepared?: PreparedStep | undefined
+}
+
+/** Returns the progress without a step that is only prepared. */
+export function committedProgress({ progress, prepared }: ReplicaState): Progress {
+  return prepared?.before ?? progress
+}
+
+/** Applies the prepared step if it is `step`, and discards any other. Returns whether the state is at `step`. */
+export function settleAt(state: ReplicaState, step: number | undefined): boolean {
+  const { prepared } = state
+  state.prepared = undefined
+  if (prepared !== undefined && prepared.after.step === step) {
+    state.origin = prepared.origin
+    prepared.apply()
+  } else prepared?.discard()
+  return state.progress.step === step
+}
+
+/** Returns a record as the holders of one part of a split model see it: they are its only members, in the order of their replicas. */
+function recordOfPart(record: GroupRecord, part: number): GroupRecord {
+  const holders = record.members.filter(member => member.part === part)
+  const members = holders.filter(member => member.replica !== undefined).sort((a, b) => a.replica! - b.replica!)
+  const from = record.resume.from.filter(trainer => holders.some(member => member.trainer === trainer))
+  return { ...record, members, resume: { ...record.resume, from } }
 }
 
 /**
@@ -92,8 +121,16 @@ export class Generations {
    * Returns the trainer's report for a vote, except for the hash. It holds until the trainer enters a generation at or above the fence.
    * Its `generation` is the one that the state belongs to, which may be older than the latest one that the trainer knows.
    */
-  report({ initialised, progress }: ReplicaState) {
-    return { trainer: this.#self, generation: this.#stateGeneration(), initialised, progress }
+  report(state: ReplicaState) {
+    const { initialised, origin, prepared } = state
+    return {
+      trainer: this.#self,
+      generation: this.#stateGeneration(),
+      initialised,
+      progress: committedProgress(state),
+      ...(origin !== undefined && { origin }),
+      ...(prepared && { prepared: { origin: prepared.origin, progress: prepared.after } })
+    }
   }
 
   #stateGeneration(): number {
@@ -103,19 +140,25 @@ export class Generations {
 
 /** One generation on one of its members: whether it has ended, how the member gets the starting state, and to whom it sends that state. */
 export class Generation {
+  /** The record that was decided. */
+  readonly whole: GroupRecord
+  /** The trainers that exchange gradients with this one, and their starting state. It differs from `whole` if the model is split. */
   readonly record: GroupRecord
+  /** This trainer's index in `record.members`. It is −1 if the trainer belongs to no replica and only hands over its part. */
   readonly rank: number
+  readonly self: string
   /** Whether the replica has had this generation's starting state. */
   hasState = false
-  readonly #self: string
   readonly #ended = new AbortController()
   readonly #stateRequests = new Set<string>()
   #sendState: ((to: string) => void) | undefined
 
   constructor(record: GroupRecord, self: string) {
-    this.record = record
-    this.rank = record.members.findIndex(m => m.trainer === self)
-    this.#self = self
+    const part = record.members.find(m => m.trainer === self)?.part
+    this.whole = record
+    this.record = part === undefined ? record : recordOfPart(record, part)
+    this.rank = this.record.members.findIndex(m => m.trainer === self)
+    this.self = self
   }
 
   /** Aborted when the generation ends. A listener must stop the training loop before it returns, because a vote may follow at once. */
@@ -133,7 +176,13 @@ export class Generation {
   }
 
   includes(trainer: string): boolean {
-    return this.record.members.some(m => m.trainer === trainer)
+    return this.whole.members.some(m => m.trainer === trainer)
+  }
+
+  /** Applies the step that an earlier generation has left prepared if this one starts from it, and otherwise discards it. Call it first. */
+  settle(replica: ReplicaState): void {
+    const { origin, step } = this.record.resume
+    settleAt(replica, replica.prepared?.origin === origin ? step : undefined)
   }
 
   /**
@@ -147,6 +196,7 @@ export class Generation {
     const progress = parseProgress(resume)
     invariant(progress !== undefined, 'a group record holds a valid progress')
     this.signal.throwIfAborted()
+    if (resume.origin !== undefined) return yield* this.#acquirePart(replica, progress)
     const sameStep = replica.initialised && replica.progress.step === resume.step
     if (resume.from.length === 0) {
       // No member has a state, so each one loads the checkpoint or the initial weights by itself. A replica at the step of a checkpoint
@@ -157,7 +207,7 @@ export class Generation {
       return
     }
     // This trainer may have the right state even though its node did not vote. It keeps it, because a copy might never arrive.
-    this.hasState = resume.from.includes(this.#self) || (sameStep && (yield* this.#perform({ type: 'hash' })) === resume.hash)
+    this.hasState = resume.from.includes(this.self) || (sameStep && (yield* this.#perform({ type: 'hash' })) === resume.hash)
     if (this.hasState) return
     const donor = resume.from[this.rank % resume.from.length]!
     replica.initialised = false
@@ -169,6 +219,20 @@ export class Generation {
     const hash = yield* this.#perform({ type: 'hash' })
     replica.initialised = hash === resume.hash
     if (!replica.initialised) throw new Error(`the state received from ${donor} has hash ${hash}, but the group agreed on ${resume.hash}`)
+  }
+
+  /** A part is recognized by its origin and step. A hash would have to wait for the device, which may be waiting for another part. */
+  *#acquirePart(replica: ReplicaState, progress: Progress): Generator<StateTask, void, string | undefined> {
+    const { from, origin, checkpoint } = this.record.resume
+    this.hasState = replica.initialised && replica.origin === origin && replica.progress.step === progress.step
+    if (this.hasState || this.rank < 0) return
+    if (from.includes(this.self)) throw new Error(`this trainer no longer has the state of step ${progress.step} that it has reported`)
+    replica.initialised = false
+    replica.origin = origin
+    yield* this.#perform(from.length === 0 ? { type: 'load', checkpoint } : { type: 'fetch', donor: from[this.rank % from.length]! })
+    replica.progress = progress
+    replica.initialised = true
+    this.hasState = true
   }
 
   /** Call it once the replica is at the starting state. `send` is then called once for each member that has requested or requests it. */

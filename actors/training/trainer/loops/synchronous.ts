@@ -1,6 +1,7 @@
+import { AbortedError, CrashedError } from '../../../../common/index.ts'
 import { scaledByLoad } from '../../../../mesh/index.ts'
 import { evaluatorOf } from '../../../jobs/coordinator/group.ts'
-import type { GroupMember } from '../../../jobs/records.ts'
+import { type GroupMember, matesOf, type Progress, replicaMembers } from '../../../jobs/records.ts'
 import { synchronousManifestFields } from '../../checkpoint/saved-run.ts'
 import { NativeBackend, type NativeObserver } from '../../collectives/native/allreduce.ts'
 import { arenaSizes } from '../../collectives/runner.ts'
@@ -13,7 +14,7 @@ import type { TrainerMessage } from '../network/messages.ts'
 import type { BestModel } from '../run/best-model.ts'
 import { evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
 import { type Due, dueAt, evaluatedEpoch } from '../session/step-boundaries.ts'
-import { type Apply, StrategyExecutor, type TrainingLoop } from '../session/strategy-executor.ts'
+import { type Apply, StrategyExecutor, type TrainingLoop, type Update } from '../session/strategy-executor.ts'
 import { Balancer } from './balancer.ts'
 import { BatchSlices } from './batch-slices.ts'
 import { BatchStatistics } from './batch-statistics.ts'
@@ -23,6 +24,7 @@ import type { DeviceGroups } from './devices/device-groups.ts'
 import { DriftCheck, type DriftInit } from './drift.ts'
 import { EpochAnnouncements } from './epoch-announcements.ts'
 import type { Generation } from './generations-core.ts'
+import { Replica } from './replica.ts'
 import { type EpochCount, SampleCounter } from './sample-counter.ts'
 import { acquireState, sendState } from './state-transfer.ts'
 import { StepTimes } from './step-times.ts'
@@ -42,7 +44,17 @@ export interface SynchronousInit extends DriftInit {
   deviceGroups?: DeviceGroups
 }
 
-/** Runs one generation of a synchronous job, such as allreduce or local SGD, on one trainer. `#train` is the training loop. */
+/** The progress after a step or a round, and the epochs that it ends. */
+interface Counted {
+  progress: Progress
+  epochs: EpochCount[]
+}
+
+/**
+ * Runs one generation of a synchronous job, such as allreduce or local SGD, on one trainer. `#train` is the training loop.
+ *
+ * If the model is split, the ranks are the holders of this trainer's part, one in each replica, and `Replica` connects it to the others.
+ */
 export class SynchronousSession implements TrainingLoop, NativeObserver {
   readonly generation: Generation
   /** The state of the strategy's state machine. */
@@ -52,8 +64,16 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   readonly #rounds: boolean
   /** How many ranks a step may leave out. If there are any, steps can be applied while this rank is still computing. */
   readonly #backups: number
-  /** The trainer that reports epochs, evaluates the model and writes checkpoints. */
+  /** The trainer that reports epochs, evaluates the model and writes checkpoints. Of a split model, it holds the first part. */
   readonly #evaluator: string
+  /** Whether this trainer is that one, or holds another part of its replica. */
+  readonly #evaluates: boolean
+  /** It is present if the model is split. */
+  readonly #replica: Replica | undefined
+  /** With a split model: the update that would commit the current step or round. It has to wait for the other parts. */
+  #held: Update | undefined
+  /** With a split model: the norm of all its gradients in the current step, if they are clipped. */
+  #gradientNorm: number | undefined
   readonly #executor: StrategyExecutor
   readonly #slices: BatchSlices
   readonly #times: StepTimes
@@ -87,6 +107,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   constructor(init: SynchronousInit, generation: Generation, before?: SynchronousSession) {
     const { run } = init
     const { spec } = run.job
+    const { self } = generation
     const { count } = run.dataset.train
     const { job, members, algorithm } = generation.record
     this.#init = init
@@ -95,7 +116,10 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.strategyState = before?.strategyState ?? this.#strategy.create(spec.strategyOptions)
     this.#rounds = this.#strategy.rounds ?? false
     this.#backups = this.#strategy.backups?.(this.strategyState) ?? 0
-    this.#evaluator = evaluatorOf(job, this.#trainers())!
+    this.#replica = run.part && new Replica(init, generation)
+    const firstParts = replicaMembers(generation.whole).flatMap(m => (m.part === 0 ? m.trainer : []))
+    this.#evaluator = evaluatorOf(job, run.part ? firstParts : this.#trainers())!
+    this.#evaluates = this.#evaluator === self || matesOf(generation.whole, self).some(m => m.trainer === this.#evaluator)
     this.#executor = new StrategyExecutor(this.#strategy, this.strategyState, {
       ...init,
       arenas: run.arenas,
@@ -128,23 +152,25 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
    * resolves when the loop has started, and rejects if the setup fails or the generation ends first.
    */
   async begin(): Promise<void> {
-    const { run, peers, reporter, deviceGroups } = this.#init
-    const { record, rank, signal } = this.generation
+    const { run, peers, deviceGroups } = this.#init
+    const { whole, record, rank, signal } = this.generation
     const { job, generation, members } = record
-    const others = members.filter(m => m.trainer !== peers.self)
+    this.generation.settle(run)
     await run.device.toHost()
-    await this.#connect(others)
+    await this.#connect(whole.members.filter(m => m.trainer !== peers.self))
+    if (rank < 0) return await this.#handOverState()
     await this.#drift?.begin()
     run.device.updateOnHost = this.#strategy.ownRules === true
     await this.#statistics?.begin()
     if (run.engine.ownsLoop) {
-      run.device.isMain = this.#evaluator === peers.self
+      run.device.isMain = this.#evaluates
       run.device.sumsAfter = this.#statistics?.after.bind(this.#statistics)
     }
-    const buckets = await agreeOnBuckets(run.engine, this.#init.chosenBuckets, this.#trainers().toSpliced(rank, 1), signal)
+    const others = this.#trainers().toSpliced(rank, 1)
+    const buckets = run.part ? [0] : await agreeOnBuckets(run.engine, this.#init.chosenBuckets, others, signal)
     this.#hasBuckets = buckets.length > 1
     const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, buckets, counts: this.#rounds }
-    const triesDevices = deviceGroups !== undefined && (await deviceGroups.applies(this.generation))
+    const triesDevices = deviceGroups !== undefined && run.part === undefined && (await deviceGroups.applies(this.generation))
     if (!triesDevices) await this.#chooseBackend(group)
     await acquireState(this.#init, this.generation)
     // A script that has ended answers no further call.
@@ -153,6 +179,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     run.device.changed()
     // A lone rank's plain allreduce leaves the gradients as they are.
     run.device.localGradients = this.#rounds || (members.length === 1 && this.#native !== undefined)
+    run.memory.replicas = members.length
     this.#catchUp()
     if (this.#rounds) this.#committed.commit()
     this.generation.shareState(to => sendState(this.#init, this.generation, to, this.#committed.arenas ?? run.arenas))
@@ -160,7 +187,22 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     if (triesDevices) await this.#chooseDevices(deviceGroups, group)
     signal.throwIfAborted()
     this.#executor.start(group, run.progress.step, this.#twoLevel ?? this.#native)
-    this.#train().catch(error => signal.aborted || reporter.failed(error))
+    this.#train().catch(error => this.#failed(error))
+  }
+
+  /** A member that belongs to no replica only sends its part to the trainers that lack it. */
+  async #handOverState(): Promise<void> {
+    await acquireState(this.#init, this.generation)
+    if (this.generation.hasState) this.generation.shareState(to => sendState(this.#init, this.generation, to, this.#init.run.arenas))
+  }
+
+  /** An engine notices a lost part before the generation ends. After any other error it cannot join another generation. */
+  #failed(error: Error): void {
+    const { reporter, coordinator } = this.#init
+    const hasEnded = this.generation.signal.aborted
+    if (this.#replica !== undefined && error instanceof AbortedError) {
+      if (!hasEnded) coordinator.reportFault(error)
+    } else if (!hasEnded || (this.#replica !== undefined && error instanceof CrashedError)) reporter.failed(error)
   }
 
   /** The training loop. It returns when the job has finished or the generation has ended. */
@@ -168,6 +210,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const { run } = this.#init
     const { signal, record } = this.generation
     const executor = this.#executor
+    const replica = this.#replica
+    if (replica !== undefined) await replica.join()
     // The strategy asks for a step once the previous one has been applied and no peer reads the gradients any more.
     while ((await executor.nextStep()) !== undefined) {
       this.#times.stepRequested()
@@ -178,7 +222,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
         await this.#checkpointAndEvaluate()
         if (this.#stoppedEarly) return
       }
-      this.#awaitsEnd = run.finished && (this.#evaluator !== this.#init.peers.self || this.#lastBoundary !== run.progress.step)
+      this.#awaitsEnd = run.finished && (!this.#evaluates || this.#lastBoundary !== run.progress.step)
       if (signal.aborted || run.finished) return
       const last = run.isLast(this.#slices.after(run.progress).epoch !== run.progress.epoch)
       if (this.#drift?.isDue(last)) {
@@ -208,11 +252,19 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       const onReady = this.#twoLevel === undefined ? onHost : this.#twoLevel.onReady
       const computing = run.compute(batch, { onReady, signal, allreduce, pieces })
       run.batches.prefetch(this.#slices.following(progress, run.batches.depth).filter(({ epoch }) => epoch < run.job.spec.epochs))
-      const { denominator, computeMs } = await computing
+      const outcome = await computing
+      const { computeMs } = outcome
       this.#statistics?.finish(step.step, run.engine.ownsLoop ? 0 : count)
       this.#times.computeFinished()
       this.#balancer?.computed(step.step, count, this.#workingTime() - started)
-      this.#computed = { trained: count, computeMs }
+      this.#computed = { trained: count / (run.part?.count ?? 1), computeMs }
+      if (replica !== undefined) {
+        // A part's checkpoint is written from the arenas during the pass.
+        await this.#init.reporter.stateReleased()
+        await replica.shareOverflow()
+        if (this.#rounds) this.#gradientNorm = await replica.gradientNorm()
+      }
+      const { denominator } = replica === undefined ? outcome : run.tail()
 
       // Exchange and update. Allreduce sums the gradients over the ranks, and then applies the sum. Periodic averaging applies the local
       // gradients, and every few steps it averages the replicas and commits.
@@ -223,28 +275,66 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
           else this.commit()
         }
       }
+      if (replica !== undefined) await this.#commitWithParts(replica)
     }
   }
 
-  /** Takes the optimizer step, counts its samples and reports it. */
-  apply({ scale, gradients, ranks }: Apply): void {
+  apply(update: Apply): void {
+    if (this.#replica !== undefined && !this.#rounds) this.#held = update
+    else this.#applyStep(update, this.#countStep(update))
+  }
+
+  commit(): void {
+    if (this.#replica !== undefined) this.#held = { type: 'commit' }
+    else this.#commitRound(this.#countRound())
+  }
+
+  /** Carries out the update that was held back, once all parts of all replicas are able to. See commit-core.ts. */
+  async #commitWithParts(replica: Replica): Promise<void> {
+    const held = this.#held
+    this.#held = undefined
+    if (held === undefined || this.generation.signal.aborted) return
+    const before = this.#committed.progress ?? this.#init.run.progress
+    if (held.type === 'apply') this.#gradientNorm = await replica.gradientNorm()
+    const counted = held.type === 'apply' ? this.#countStep(held) : this.#countRound()
+    await replica.commit({
+      before,
+      after: counted.progress,
+      apply: () => (held.type === 'apply' ? this.#applyStep(held, counted) : this.#commitRound(counted)),
+      discard: () => this.#committed.rollBack()
+    })
+  }
+
+  #countStep({ gradients, ranks }: Apply): Counted {
+    const { run } = this.#init
+    const before = run.progress
+    const progress = this.#counter.step(before, { step: before.step + 1, ...this.#slices.after(before, ranks) })
+    // Without rounds every step is committed at once, and the tail is the sum over the ranks whose gradients it applies.
+    return this.#rounds ? { progress, epochs: [] } : this.#counter.commit(progress, [run.tail(gradients).samples])
+  }
+
+  #countRound(): Counted {
+    const { run } = this.#init
+    const counts = this.#strategy.counts?.(this.strategyState)
+    return this.#counter.commit(run.progress, counts ? view(run.arenas, counts) : this.#counter.assigned())
+  }
+
+  /** Takes the optimizer step and reports it. */
+  #applyStep({ scale, gradients, ranks }: Apply, counted: Counted): void {
     const { run, reporter, peers } = this.#init
-    const { rank } = this.generation
+    const { whole, rank } = this.generation
     const before = run.progress
     const { exchangeMs, aheadMs } = this.#times.exchangeFinished()
-    run.apply(this.#lrScale() * scale, gradients)
+    run.apply(this.#lrScale() * scale, gradients, this.#gradientNorm)
     if (run.device.updateOnHost) run.device.changed(['parameters'])
     const { lossSum, denominator, samples } = run.tail(gradients)
-    run.progress = this.#counter.step(before, { step: run.progress.step, ...this.#slices.after(before, ranks) })
-    // Without rounds every step is committed at once, and the tail is the sum over the ranks whose gradients it applied.
-    const counted = this.#rounds ? undefined : this.#counter.commit(run.progress, [samples])
-    run.progress = counted?.progress ?? run.progress
+    run.progress = counted.progress
     this.#drift?.applied()
     const updateMs = this.#times.updateFinished()
     // A local step without samples has no loss to report.
     if (this.#rounds && samples === 0) return
     reporter.applied({
-      rank,
+      rank: run.part === undefined ? rank : rank * run.part.count + run.part.index,
       epoch: before.epoch,
       step: run.progress.step,
       samples: run.samples,
@@ -254,18 +344,15 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       share: this.#balancer?.sharesAt(run.progress.step)[rank],
       staleness: 0,
       aheadMs: this.#backups > 0 ? 0 : aheadMs,
-      bytesSent: peers.bytesSent(this.#trainers()),
+      bytesSent: peers.bytesSent(whole.members.map(m => m.trainer)),
       last: run.progress.epoch !== before.epoch || run.finished
     })
-    this.#endEpochs(counted?.epochs ?? [])
+    this.#endEpochs(counted.epochs)
   }
 
   /** All ranks have averaged their local steps, so these can no longer be undone. */
-  commit(): void {
-    const { run } = this.#init
-    const counts = this.#strategy.counts?.(this.strategyState)
-    const { progress, epochs } = this.#counter.commit(run.progress, counts ? view(run.arenas, counts) : this.#counter.assigned())
-    run.progress = progress
+  #commitRound({ progress, epochs }: Counted): void {
+    this.#init.run.progress = progress
     this.#committed.commit()
     this.#endEpochs(epochs)
   }
@@ -281,7 +368,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const epoch = evaluatedEpoch(progress, this.#endedEpoch)
     this.#lastBoundary = step
     this.#endedEpoch = undefined
-    if (this.#evaluator !== peers.self) return
+    if (!this.#evaluates) return
     if (!run.device.current && (due.checkpoint || due.evaluate || finished)) {
       await run.device.toHost()
       if (this.generation.signal.aborted) return
@@ -295,8 +382,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     if (!due.evaluate && !finished) return
     const parameters = copy ?? run.arenas.parameters
     const evaluation = await reporter.evaluate(parameters, this.generation.signal)
-    reporter.evaluation(epoch, step, evaluation)
-    if (finished) await reporter.finish(parameters, evaluation)
+    if (this.#evaluator === peers.self) reporter.evaluation(epoch, step, evaluation)
+    if (finished) await reporter.finish(parameters, evaluation, run.samples, this.generation.signal)
   }
 
   async #evaluateForBest(best: BestModel, due: Due, epoch: number): Promise<void> {
@@ -319,6 +406,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const { generation } = this
     if (message.type === 'state') generation.stateRequested(from, message.generation)
     else if (message.type === 'statistics') this.#statistics?.receive(from, message)
+    else if (message.type === 'replica') this.#replica?.receive(from, message)
     else if (message.type === 'drift') this.#drift?.requested(from, message)
     else if (message.type === 'strategy' && message.generation === generation.record.generation && generation.includes(from)) {
       this.#executor.event({ type: 'message', from, body: message.body })
@@ -347,11 +435,12 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   /**
    * Runs when the generation ends, which can happen anywhere except within {@link apply}. Afterwards no step is applied, the transfers are
    * cancelled, and the run is at its last committed step. A backward pass in progress may finish, but its gradients are discarded.
+   * A step of a split model that is already prepared stays so, until the next generation settles it.
    */
   #stop(): void {
     this.#executor.freeze()
     this.#native?.stop()
-    this.#committed.rollBack()
+    if (this.#init.run.prepared === undefined) this.#committed.rollBack()
     this.#init.peers.endGeneration(this.generation.record.generation)
   }
 
@@ -410,7 +499,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
   /** Repeats the reports that the previous generation may have missed at its last step. */
   #catchUp(): void {
-    const { from, checkpoint } = this.generation.record.resume
+    const { whole } = this.generation
+    const { from, checkpoint } = whole.resume
     const { step, epoch, position } = this.#init.run.progress
     if (from.length === 0 && checkpoint === undefined) {
       // The job starts here. If it resumes an earlier run, that run has already saved and reported this step.
@@ -418,7 +508,9 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       return
     }
     if (position === 0 && epoch > 0) this.#endedEpoch = epoch - 1
-    if (from.length > 0) this.#epochs.repeatLost(from)
+    const training = this.#replica === undefined ? whole.members : replicaMembers(whole)
+    const survivors = from.filter(trainer => training.some(m => m.trainer === trainer))
+    if (survivors.length > 0) this.#epochs.repeatLost(survivors)
   }
 
   #endEpochs(epochs: EpochCount[]): void {

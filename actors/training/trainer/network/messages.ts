@@ -13,6 +13,14 @@ export type VoteMessage = { type: 'vote'; generation: number; values: Float32Arr
 /** Says that a part of a split model has stopped for good at `step`, and asks the other parts of its replica to do the same. */
 export type HaltMessage = { type: 'halt'; generation: number; step: number }
 
+const REPLICA_TOPICS = ['data', 'term', 'prepared'] as const
+
+/**
+ * A number for another trainer of a job with a split model: the length of the link's next `data`, a `term` of a sum over the replica's
+ * parts, or the step that the sender has `prepared`.
+ */
+export type ReplicaMessage = { type: 'replica'; generation: number; topic: (typeof REPLICA_TOPICS)[number]; value: number }
+
 /** A control message between trainers. Parameters and gradients are sent separately, as transfers. */
 export type TrainerMessage =
   /** A message for the exchange strategy. */
@@ -32,13 +40,14 @@ export type TrainerMessage =
   | StatisticsMessage
   | DriftMessage
   | VoteMessage
+  | ReplicaMessage
   | HaltMessage
 
 /**
  * The first byte of a message is an index into this list. `stop` and `stopped` are sent as `state` with a body, which an asynchronous
  * trainer of 0.2.0 ignores. An unknown kind would make it close the channel.
  */
-const kinds = ['strategy', 'state', 'ledger', 'final', 'weight', 'statistics', 'drift', 'vote', 'halt'] as const
+const kinds = ['strategy', 'state', 'ledger', 'final', 'weight', 'statistics', 'drift', 'vote', 'replica', 'halt'] as const
 
 function bodyOf(message: TrainerMessage): Uint8Array {
   const float64s = (...values: number[]) => new Uint8Array(Float64Array.from(values).buffer)
@@ -47,6 +56,7 @@ function bodyOf(message: TrainerMessage): Uint8Array {
   if (message.type === 'weight') return float64s(message.weight)
   if (message.type === 'statistics') return float64s(message.step, ...message.values)
   if (message.type === 'vote') return float64s(...message.values)
+  if (message.type === 'replica') return float64s(REPLICA_TOPICS.indexOf(message.topic), message.value)
   if (message.type === 'drift') return Buffer.concat([float64s(message.step), Buffer.from(message.hash)])
   return 'body' in message ? message.body : new Uint8Array(0)
 }
@@ -89,6 +99,15 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
     case 'vote':
       if (body.length !== 0 && body.length !== 8 * (2 + TAIL)) throw new MalformedError(`malformed vote message of ${body.length} bytes`)
       return { type, generation: number, values: Float32Array.from(new Float64Array(new Uint8Array(body).buffer)) }
+    case 'replica': {
+      const topic = body.length === 16 ? REPLICA_TOPICS[view.getFloat64(5, true)] : undefined
+      if (topic === undefined) throw new MalformedError(`malformed replica message of ${body.length} bytes`)
+      const value = view.getFloat64(13, true)
+      if (topic !== 'term' && !(Number.isSafeInteger(value) && value >= 0)) {
+        throw new MalformedError(`malformed replica message: ${value} is not a count`)
+      }
+      return { type, generation: number, topic, value }
+    }
     case 'statistics':
     case 'drift': {
       if (body.length < 8 || body.length % 8 !== 0) throw new MalformedError(`malformed ${type} message of ${body.length} bytes`)

@@ -59,7 +59,10 @@ export async function evaluateModel(
   let unchanged = false
   for (loadUpTo(1); loading.length > 0; unchanged = true) {
     signal?.throwIfAborted()
-    const running = engine.forward(await watch('reading a test batch', loading.shift()!), parameters, {
+    const batch = await watch('reading a test batch', loading.shift()!)
+    // The parts of a split model may have joined another generation meanwhile, in which the others do not expect this batch.
+    signal?.throwIfAborted()
+    const running = engine.forward(batch, parameters, {
       unchanged,
       ...(engine.metrics && { collect: unchanged ? 'later' : 'first' })
     })

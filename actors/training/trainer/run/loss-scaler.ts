@@ -104,11 +104,22 @@ export class LossScaler {
     const overflowed = !finiteLoss || (outcome.overflow ?? (!bucketed && firstNonFinite(gradients) >= 0))
     this.#pass = { overflowed, bucketed, onDevice: outcome.overflow !== undefined }
     if (!overflowed || bucketed) return outcome
+    this.discard(gradients, count)
+    return { ...outcome, lossSum: 0, denominator: 0, correct: 0 }
+  }
+
+  /** Whether the last pass has overflowed. */
+  get overflowed(): boolean {
+    return this.#pass.overflowed
+  }
+
+  /** Treats the last pass as one that overflowed. The parts of a split model do so if any of them did. */
+  discard(gradients: Float32Array, count = gradients.at(-1)!): void {
+    this.#pass = { ...this.#pass, overflowed: true }
     // Gradients that stayed on a device have no pages on the host, which writing would allocate.
     const tail = gradients.fill(0, this.#pass.onDevice ? -TAIL : 0).subarray(-TAIL)
     tail[OVERFLOW_MARK] = Number.POSITIVE_INFINITY
     tail[TAIL - 1] = count
-    return { ...outcome, lossSum: 0, denominator: 0, correct: 0 }
   }
 
   /**

@@ -1,11 +1,12 @@
 import { mkdir, readFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
-import { CrashedError, checkFormatVersion } from '../../../../common/index.ts'
+import { CrashedError, checkFormatVersion, InvalidParametersError } from '../../../../common/index.ts'
 import { writeAtomically } from '../../../../disk/index.ts'
 import type { Batch, Outcome, StepOptions } from '../../engines/engine.ts'
 import { isOutOfMemory } from '../../failure-message.ts'
 import { evaluationBatchSize } from '../../job/batch-sizes.ts'
-import type { ResolvedSpec } from '../../job/spec.ts'
+import { type ResolvedSpec, samplesPerTrainer } from '../../job/spec.ts'
+import { splitOf } from '../../job/split.ts'
 
 const FILE_FORMAT = 1
 
@@ -32,10 +33,14 @@ export interface Pass {
 /**
  * Keeps one trainer's batches within the memory of its device. When that runs out, the micro-batch is halved and the step is accumulated
  * from more of them. The trainer's share of the step stays the same, so no other trainer has to know.
+ *
+ * The parts of a split model must all compute the same batches, so they keep the job's sizes, and the job fails if those do not fit.
  */
 export class MemoryLimit {
   /** Receives one message for training and one for evaluation, when a smaller size has worked for the first time. */
   onWarning: ((message: string) => void) | undefined
+  /** The number of replicas of a split model. The training loop sets it for each generation. */
+  replicas = 1
   readonly #init: MemoryLimitInit
   /** The most samples that a micro-batch, and an evaluation batch, may have. */
   #trainingLimit = Number.POSITIVE_INFINITY
@@ -69,6 +74,7 @@ export class MemoryLimit {
   /** The number of samples to evaluate at once. On a GPU it is that of a micro-batch, which is known to fit. */
   get evaluationSize(): number {
     const { spec, provider } = this.#init
+    if (splitOf(spec) !== undefined) return Math.ceil(samplesPerTrainer(spec, this.replicas) / spec.accumulate)
     const microBatch = this.#largest ?? Math.ceil((spec.globalBatch ?? spec.batch) / spec.accumulate)
     const onDevice = provider === 'cpu' ? [] : [microBatch]
     return Math.min(evaluationBatchSize(spec), this.#trainingLimit, this.#evaluationLimit, ...onDevice)
@@ -112,6 +118,7 @@ export class MemoryLimit {
         return outcome
       } catch (error) {
         if (!isOutOfMemory(error)) throw error
+        this.#throwIfSplit(error, size)
         if (size === 1) throw tooSmall(error)
         await this.#lower(Math.ceil(size / 2))
         if (hasSent || readAgain === undefined) {
@@ -133,10 +140,18 @@ export class MemoryLimit {
         return result
       } catch (error) {
         if (!isOutOfMemory(error)) throw error
+        this.#throwIfSplit(error, size)
         if (size === 1) throw tooSmall(error)
         this.#evaluationLimit = Math.min(this.#evaluationLimit, Math.ceil(size / 2))
       }
     }
+  }
+
+  #throwIfSplit(cause: Error, samples: number): void {
+    const split = splitOf(this.#init.spec)
+    if (split === undefined) return
+    const advice = `add --recompute, raise --${split.split}, or lower --batch and raise --accumulate`
+    throw new InvalidParametersError(`${this.#shortage(samples, 'compute its part of')}; ${advice}`, { cause })
   }
 
   get #path(): string | undefined {

@@ -23,6 +23,7 @@ import { DivergenceDetector } from './divergence.ts'
 import { LossScaler } from './loss-scaler.ts'
 import { MemoryLimit } from './memory-limit.ts'
 import { OptimizerStep } from './optimizer-step.ts'
+import type { PreparedStep } from './prepared-step.ts'
 import { Watchdog } from './watchdog.ts'
 
 /** Before a checkpoint is written, its loss is checked on this many samples. */
@@ -82,6 +83,10 @@ export class TrainingRun {
   progress: Progress = { step: 0, epoch: 0, position: 0 }
   /** Whether the arenas hold a complete state of the run. */
   initialised = false
+  /** For a part: the generation that applied its last step, or that loaded it. */
+  origin: number | undefined
+  /** For a part: the step that waits for the other trainers. See loops/commit-core.ts. */
+  prepared: PreparedStep | undefined
   /** The learning rate of the last update that this trainer applied. */
   lastRate: number | undefined
   /** Samples of the first batch whose loss was finite. */
@@ -246,6 +251,8 @@ export class TrainingRun {
     const activity = isOwnData(this.job.spec.data) ? 'reading or computing a batch' : 'computing a step'
     return this.#inTurn(async () => {
       await this.device.idle()
+      // The other parts of a split model would not take part in a step of an ended generation.
+      if (this.part !== undefined) signal?.throwIfAborted()
       this.divergence.throwIfDiverged()
       const options = { ...this.device.stepOptions, onReady, allreduce: sum }
       // An exception ends a script's loop.

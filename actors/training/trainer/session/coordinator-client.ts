@@ -44,7 +44,8 @@ export class CoordinatorClient {
       peers: () => this.#otherTrainers(),
       requestEviction: diagnosis => this.#sendFaultReport(diagnosis)
     })
-    const member = { trainer: peers.self, node: context.self, slot: context.argument.slot }
+    const { slot, part } = context.argument
+    const member = { trainer: peers.self, node: context.self, slot, ...(part !== undefined && { part }) }
     this.heartbeats = new Heartbeats(this.#coordinator, {
       isWaiting: () => trainer.waiting || this.#broken,
       heartbeat: () => ({

@@ -1,0 +1,97 @@
+// Decides which part of a split model the trainer in each slot holds, and which trainers form the next generation.
+import type { Env } from '../../../common/index.ts'
+import { domainOf, type ReplicaLayout } from '../queue/types.ts'
+import { type GroupMember, type GroupRecord, replicaMembers } from '../records.ts'
+import { allReady, type GroupChange, isAllocated, SETTLE_MS, slotName } from './members.ts'
+import { formReplicas } from './replicas.ts'
+import type { CoordinatorState, Slot, TrainerRecord } from './state.ts'
+
+/** The parts that the job's slots have room for, after its trainers have taken theirs. */
+interface Placement {
+  /** The trainers whose part is needed in their slot. */
+  placed: TrainerRecord[]
+  /** The trainers in the job's slots whose part has enough other holders. They must make way for another part. */
+  surplus: TrainerRecord[]
+  /** The parts that have no trainer yet, in ascending order, by `domainOf`. */
+  open: Map<string, number[]>
+}
+
+/** Gives each part an equal number of the job's slots. If a part has too many trainers, those with the newest state stay. */
+export function placeParts(s: CoordinatorState, layout: ReplicaLayout): Placement {
+  const open = new Map<string, number[]>()
+  for (const [domain, slots] of Map.groupBy(s.share.slots, slot => domainOf(layout, slotName(slot)))) {
+    const replicas = Math.floor(slots.length / layout.parts)
+    open.set(
+      domain,
+      Array.from({ length: replicas * layout.parts }, (_, i) => Math.floor(i / replicas))
+    )
+  }
+  const take = (slot: string, part: number | undefined): boolean => {
+    const parts = open.get(domainOf(layout, slot)) ?? []
+    const at = parts.indexOf(part ?? -1)
+    return at >= 0 && parts.splice(at, 1).length > 0
+  }
+  const training = new Set(replicaMembers(s.group).map(member => member.trainer))
+  const rank = ({ member: { trainer } }: TrainerRecord) => Number(training.has(trainer)) + 2 * Number(holdsPart(s, trainer))
+  const trainers = [...s.trainers.values()]
+    .filter(e => isAllocated(s, e.member.slot))
+    .sort((a, b) => rank(b) - rank(a) || a.first - b.first)
+  const placed = trainers.filter(e => take(e.member.slot, e.member.part))
+  for (const [slot, { part }] of s.starting) if (isAllocated(s, slot)) take(slot, part)
+  return { placed, surplus: trainers.filter(e => !placed.includes(e)), open }
+}
+
+/** Whether a trainer has the state that the group began with, or a later one. */
+export function holdsPart({ group, trainers }: CoordinatorState, trainer: string): boolean {
+  if (group === undefined) return false
+  const { origin, progress } = trainers.get(trainer) ?? {}
+  const isAtStart = origin === group.resume.origin && progress?.step === group.resume.step
+  return group.resume.from.includes(trainer) || origin === group.generation || isAtStart
+}
+
+/**
+ * Chooses the parts for slots that have no trainer. Earlier parts get the devices with more memory. Among equal devices, the holders of a
+ * part are spread over the nodes, so that the loss of a node does not take them all.
+ */
+export function partsFor(s: CoordinatorState, layout: ReplicaLayout, slots: readonly Slot[]): Map<Slot, number | undefined> {
+  const { open } = placeParts(s, layout)
+  const byName = slots.toSorted((a, b) => (slotName(a) < slotName(b) ? -1 : 1))
+  const onNode = (slot: Slot) => byName.filter(other => other.node === slot.node).indexOf(slot)
+  const ordered = byName.toSorted((a, b) => (b.memory ?? 0) - (a.memory ?? 0) || onNode(a) - onNode(b))
+  return new Map(ordered.map(slot => [slot, open.get(domainOf(layout, slotName(slot)))?.shift()]))
+}
+
+/** Returns the members for the first generation, which are none until they make up a replica. */
+export function firstReplicas(s: CoordinatorState, layout: ReplicaLayout): GroupMember[] {
+  const ready = placeParts(s, layout).placed.filter(e => e.ready)
+  return formReplicas(layout, membersOf(ready), undefined)
+}
+
+/** Returns the replicas that the live trainers can form, and how they differ from the group's. */
+export function changeOfReplicas(s: CoordinatorState, layout: ReplicaLayout, group: GroupRecord, env: Env): GroupChange {
+  const training = replicaMembers(group)
+  const trains = (trainer: string) => training.some(member => member.trainer === trainer)
+  const alive = training.filter(member => s.trainers.has(member.trainer))
+  const { placed } = placeParts(s, layout)
+  const kept = placed.filter(e => trains(e.member.trainer))
+  const fresh = placed.filter(e => e.ready && !trains(e.member.trainer))
+  const canContinue = formReplicas(layout, membersOf(kept), group).length > 0
+  const settled = fresh.every(e => env.now - e.since >= SETTLE_MS)
+  const joining = canContinue ? settled : kept.length + fresh.length >= s.share.slots.length || allReady(s, env)
+  const wanted = formReplicas(layout, membersOf(joining ? [...kept, ...fresh] : kept), group)
+  // Trainers that have to release their devices go on until others can replace them.
+  const members = wanted.length > 0 ? wanted : formReplicas(layout, alive, group)
+
+  const lost = group.members.filter(member => !s.trainers.has(member.trainer))
+  const staying = members.filter(member => trains(member.trainer)).length
+  const hasStepped = alive.some(({ trainer }) => s.trainers.get(trainer)!.progress.step > group.resume.step && holdsPart(s, trainer))
+  const donors = group.members.filter(member => member.replica === undefined && s.trainers.has(member.trainer))
+  const released = alive.length - staying + (hasStepped ? donors.length : 0)
+  const joined = members.length - staying
+  const spare = membersOf([...s.trainers.values()]).filter(({ trainer }) => members.every(member => member.trainer !== trainer))
+  return { members, spare, lost, released, joined, changed: lost.length + released + joined > 0 || members.length === 0 }
+}
+
+function membersOf(trainers: readonly TrainerRecord[]): GroupMember[] {
+  return trainers.map(e => e.member)
+}
