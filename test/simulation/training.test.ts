@@ -4,9 +4,10 @@ import { coordinatorStep } from '../../actors/jobs/coordinator/core.ts'
 import { composeGroup } from '../../actors/jobs/coordinator/group.ts'
 import { StepsOnce } from './checkers/steps-once.ts'
 import { caught, passes } from './claims.ts'
-import { startIsLost, trainersComeAndGo, votersHandOver } from './scenarios/training.ts'
+import { partsComeAndGo, startIsLost, trainersComeAndGo, votersHandOver } from './scenarios/training.ts'
 
 const STEPS_ONCE = 'no step is committed twice or by two generations'
+const ALL_PARTS = 'a step is applied by all parts or by none'
 const PROGRESS = 'a job goes on once its voters are whole'
 
 t.test('trainers join a job and are replaced, and no step is committed twice', async t => void passes(t, trainersComeAndGo(), 50))
@@ -14,6 +15,23 @@ t.test('trainers join a job and are replaced, and no step is committed twice', a
 t.test('voters give up their votes, and no step is committed twice', async t => void passes(t, votersHandOver(), 40))
 
 t.test('a job continues although a node restarts just after it has started a trainer', async t => void passes(t, startIsLost(), 8))
+
+t.test('the parts of a split model are lost and replaced, and all or none of them apply a step', async t => {
+  passes(t, partsComeAndGo(), 20)
+})
+
+t.test('the checkers catch a part that applies a step without waiting for the others', async t => {
+  caught(t, partsComeAndGo({ appliesAlone: true }), 20, ALL_PARTS)
+})
+
+t.test('the checkers catch a generation that ignores the steps that parts have prepared', async t => {
+  const compose: typeof composeGroup = init =>
+    composeGroup({
+      ...init,
+      reports: init.reports.map(({ trainers }) => ({ trainers: trainers.map(({ prepared: _, ...state }) => state) }))
+    })
+  caught(t, partsComeAndGo({ compose }), 100, ALL_PARTS)
+})
 
 t.test('the checkers catch trainers that continue after their node has reported their state', async t => {
   caught(t, trainersComeAndGo({ unfrozen: true }), 20, STEPS_ONCE)

@@ -1,5 +1,7 @@
-import type { GroupRecord } from '../../../actors/jobs/records.ts'
-import { type Generation, Generations, type ReplicaState } from '../../../actors/training/trainer/loops/generations-core.ts'
+import { type GroupRecord, matesOf } from '../../../actors/jobs/records.ts'
+import { CommitRule } from '../../../actors/training/trainer/loops/commit-core.ts'
+import { type Generation, Generations, type ReplicaState, settleAt } from '../../../actors/training/trainer/loops/generations-core.ts'
+import type { PreparedStep } from '../../../actors/training/trainer/run/prepared-step.ts'
 import type { Host } from '../../../mesh/simulation/index.ts'
 
 export interface TrainerOptions {
@@ -7,10 +9,13 @@ export interface TrainerOptions {
   unfrozen?: boolean
   /** A broken variant, which reports the latest generation that it knows of instead of the one that its state belongs to. */
   reportsLatest?: boolean
+  /** A broken variant, which applies a step of a split model as soon as its own part has the gradients. */
+  appliesAlone?: boolean
 }
 
 export type TrainerMessage = { from: string; generation: number } & (
   | { kind: 'gradient'; step: number }
+  | { kind: 'prepared'; step: number }
   | { kind: 'state request' }
   | { kind: 'state'; applied: number[] }
 )
@@ -35,6 +40,9 @@ interface Session {
   receivers: string[]
   /** The fetch in progress. */
   fetch?: { donor: string; done(): void } | undefined
+  rule: CommitRule
+  /** With a split model: the last step that this trainer has prepared. */
+  prepared?: number
   committed: number
   computing: boolean
   progressAt: number
@@ -46,13 +54,18 @@ interface Session {
  *
  * A step is applied when the gradients of all members have arrived. It counts as committed once all have applied it or a later generation
  * starts from it. The checkers observe `applied`, `committed`, `resumed`, `killed`, and `dropped` when the state is overwritten.
+ *
+ * A trainer with a `part` needs the gradients of its replica and of the other holders of that part. The real `CommitRule` then decides.
  */
 export class SimulatedTrainer implements ReplicaState {
   readonly name: string
+  readonly part: number | undefined
   readonly generations: Generations
   ready = false
   initialised = false
   progress = { step: 0, epoch: 0, position: 0 }
+  origin: number | undefined
+  prepared: PreparedStep | undefined
   readonly #host: Host
   readonly #options: TrainerOptions
   readonly #ports: TrainerPorts
@@ -60,8 +73,9 @@ export class SimulatedTrainer implements ReplicaState {
   #session: Session | undefined
   #killed = false
 
-  constructor(name: string, host: Host, options: TrainerOptions, ports: TrainerPorts) {
+  constructor(name: string, host: Host, options: TrainerOptions, ports: TrainerPorts, part?: number) {
     this.name = name
+    this.part = part
     this.generations = new Generations(name)
     this.#host = host
     this.#options = options
@@ -87,7 +101,7 @@ export class SimulatedTrainer implements ReplicaState {
     if (!this.#options.unfrozen) this.generations.freeze(generation)
     const report = this.generations.report(this)
     if (this.#options.reportsLatest) report.generation = this.generations.latest?.generation ?? 0
-    return { ...report, hash: this.initialised ? this.#hash() : '' }
+    return { ...report, hash: this.initialised && this.part === undefined ? this.#hash() : '' }
   }
 
   adopt(group: GroupRecord): void {
@@ -102,6 +116,9 @@ export class SimulatedTrainer implements ReplicaState {
     if (message.kind === 'gradient') {
       session.heard.set(message.from, Math.max(message.step, session.heard.get(message.from) ?? -1))
       this.#advance(session)
+    } else if (message.kind === 'prepared') {
+      session.rule.heard(message.from, message.step)
+      session.rule.tryCommit()
     } else if (message.kind === 'state' && session.fetch !== undefined) {
       const { done } = session.fetch
       session.fetch = undefined
@@ -117,7 +134,9 @@ export class SimulatedTrainer implements ReplicaState {
     if (session === undefined || session.generation.signal.aborted) return
     if (session.fetch !== undefined) this.#send(session, session.fetch.donor, { kind: 'state request' })
     for (const to of session.receivers) if (!session.heard.has(to)) this.#sendState(session, to)
+    if (session.generation.rank < 0) return
     if (session.generation.started) this.#sendGradient(session)
+    if (session.prepared !== undefined) this.#broadcast(session, { kind: 'prepared', step: session.prepared })
     if (this.#host.now() - session.progressAt > STALL_TIMEOUT_MS) this.#ports.reportPeerFailure(session.generation.record.generation)
   }
 
@@ -132,6 +151,7 @@ export class SimulatedTrainer implements ReplicaState {
       generation,
       heard: new Map(),
       receivers: [],
+      rule: new CommitRule(generation, this),
       committed: 0,
       computing: false,
       progressAt: this.#host.now()
@@ -142,6 +162,7 @@ export class SimulatedTrainer implements ReplicaState {
   /** Performs the tasks of the real state transfer. Each takes a while, so that a freeze can interrupt it at any point. */
   #acquireState(session: Session): void {
     const { generation } = session
+    generation.settle(this)
     const tasks = generation.acquireState(this)
     const soon = (run: () => void) => this.#host.later(100 * this.#host.random.float(), run)
     const resume = (hash?: string): void => {
@@ -176,11 +197,18 @@ export class SimulatedTrainer implements ReplicaState {
 
   #startTraining(session: Session): void {
     const { generation } = session.generation.record
-    this.#host.observe('resumed', { trainer: this.name, generation, state: this.#applied })
+    if (!session.generation.hasState) return
     session.committed = this.progress.step
     session.generation.shareState(to => {
       session.receivers.push(to)
       this.#sendState(session, to)
+    })
+    if (session.generation.rank < 0) return
+    this.#host.observe('resumed', {
+      trainer: this.name,
+      generation,
+      state: this.#applied,
+      ...(this.part !== undefined && { part: this.part })
     })
     this.#sendGradient(session)
     this.#advance(session)
@@ -197,28 +225,49 @@ export class SimulatedTrainer implements ReplicaState {
   #sendGradient(session: Session): void {
     const { step } = this.progress
     session.heard.set(this.name, step)
-    for (const { trainer } of session.generation.record.members) {
-      if (trainer !== this.name) this.#send(session, trainer, { kind: 'gradient', step })
-    }
+    this.#broadcast(session, { kind: 'gradient', step })
+  }
+
+  #broadcast(session: Session, body: { kind: 'gradient' | 'prepared'; step: number }): void {
+    for (const { trainer } of session.generation.whole.members) if (trainer !== this.name) this.#send(session, trainer, body)
   }
 
   #advance(session: Session): void {
-    const { record, signal, started } = session.generation
+    const { whole, record, rank, signal, started } = session.generation
     const { step } = this.progress
-    const least = Math.min(...record.members.map(m => session.heard.get(m.trainer) ?? -1))
-    if (!started || session.computing || least < step) return
+    const least = Math.min(...[...record.members, ...matesOf(whole, this.name)].map(m => session.heard.get(m.trainer) ?? -1))
+    if (!started || rank < 0 || session.computing || least < step) return
     this.#commit(session, least)
     session.computing = true
     this.#host.later(5 + 100 * this.#host.random.float(), () => {
       if (signal.aborted) return
-      session.computing = false
-      session.progressAt = this.#host.now()
-      this.#applied.push(record.generation)
-      this.progress = { ...this.progress, step: step + 1 }
-      this.#host.observe('applied', { trainer: this.name, generation: record.generation, step })
-      this.#sendGradient(session)
-      this.#advance(session)
+      if (this.part === undefined) this.#apply(session)
+      else this.#prepare(session)
     })
+  }
+
+  #prepare(session: Session): void {
+    const before = this.progress
+    const step = before.step + 1
+    session.rule.prepare({ before, after: { ...before, step }, apply: () => this.#apply(session), discard() {} })
+    session.prepared = step
+    this.#broadcast(session, { kind: 'prepared', step })
+    if (this.#options.appliesAlone) settleAt(this, step)
+    else session.rule.tryCommit()
+  }
+
+  /** The next generation may call this for a step that was prepared in the session. */
+  #apply(session: Session): void {
+    const { record, signal } = session.generation
+    const { step } = this.progress
+    session.computing = false
+    session.progressAt = this.#host.now()
+    this.#applied.push(record.generation)
+    this.progress = { ...this.progress, step: step + 1 }
+    this.#host.observe('applied', { trainer: this.name, generation: record.generation, step })
+    if (signal.aborted) return
+    this.#sendGradient(session)
+    this.#advance(session)
   }
 
   /** Records that all members have applied the steps before `until`. */

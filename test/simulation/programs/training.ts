@@ -3,6 +3,7 @@ import { composeGroup } from '../../../actors/jobs/coordinator/group.ts'
 import { isAllocated, slotName } from '../../../actors/jobs/coordinator/members.ts'
 import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState } from '../../../actors/jobs/coordinator/state.ts'
 import { composeVoterChange } from '../../../actors/jobs/coordinator/voter-change.ts'
+import type { ReplicaLayout } from '../../../actors/jobs/queue/types.ts'
 import type { GroupMember, GroupRecord } from '../../../actors/jobs/records.ts'
 import type { JobRecord } from '../../../actors/training/job/records.ts'
 import { rendezvousOwner, UnreachableError } from '../../../common/index.ts'
@@ -11,13 +12,15 @@ import { type AgreementEffect, type AgreementEvent, type AgreementMessage, major
 import type { MembershipMessage } from '../../../mesh/membership/state.ts'
 import type { Boot, Host } from '../../../mesh/simulation/index.ts'
 import { MemberPart } from './member-part.ts'
-import { SimulatedTrainer, type TrainerMessage, type TrainerOptions } from './trainer.ts'
+import { SimulatedTrainer, type TrainerMessage, type TrainerOptions, type TrainerPorts } from './trainer.ts'
 
 export interface TrainingProgramOptions extends TrainerOptions {
   /** A broken variant that replaces the real code, for a checker to catch. */
   compose?: typeof composeGroup
   /** A broken variant of the coordinator's state machine. */
   step?: typeof coordinatorStep
+  /** Splits the model. Each node has one device, so a replica must be allowed to span nodes. */
+  replica?: ReplicaLayout
 }
 
 /** The intervals between the coordinator's checks and between a trainer's heartbeats, in milliseconds. */
@@ -34,6 +37,7 @@ interface HeartbeatMessage {
   member: GroupMember
   generation: number
   step: number
+  origin?: number
   ready: boolean
   /** The trainer's fence, if its generation is frozen. */
   fence?: number
@@ -44,7 +48,8 @@ type Proposal = Extract<CoordinatorEffect, { type: 'propose' }> & { before: Grou
 
 type Message =
   | { kind: 'agreement'; message: AgreementMessage }
-  | { kind: 'begin' }
+  | { kind: 'begin'; part?: number }
+  | { kind: 'dismiss'; trainer: string }
   | { kind: 'begun'; slot: string }
   | { kind: 'gone'; trainer: string }
   | { kind: 'peerFailure'; generation: number }
@@ -111,7 +116,10 @@ class TrainingNode {
       case 'agreement':
         return void this.#agree({ type: 'message', from, message: message.message })
       case 'begin':
-        return void this.#begin(from)
+        return void this.#begin(from, message.part)
+      case 'dismiss':
+        if (this.#trainer?.name === message.trainer) this.#stopTrainer()
+        return
       case 'begun':
         this.#asked.delete(message.slot)
         return void this.#step({ type: 'started', slot: message.slot })
@@ -149,12 +157,22 @@ class TrainingNode {
     if (name === 'hand over') return void this.#handOver()
     const trainer = this.#trainer
     if (trainer === undefined) return
-    trainer.end()
-    this.#trainer = undefined
+    this.#stopTrainer()
     this.#tell(this.#watcher, { kind: 'gone', trainer: trainer.name })
     this.#host.later(200, () => {
-      if (this.#trainer === undefined) this.#start()
+      if (this.#trainer === undefined) this.#start(trainer.part)
     })
+  }
+
+  #stopTrainer(): void {
+    this.#trainer?.end()
+    this.#trainer = undefined
+  }
+
+  /** The request may be lost, so the coordinator listens to the trainer again after the timeout. */
+  #dismiss({ node, trainer }: Pick<GroupMember, 'node' | 'trainer'>): void {
+    this.#tell(node, { kind: 'dismiss', trainer })
+    this.#host.later(ANSWER, () => this.#step({ type: 'stayed', trainer }))
   }
 
   #handOver(): void {
@@ -174,7 +192,8 @@ class TrainingNode {
       const answers = new Map(reports.map(({ peer, report }) => [peer, decode(report)]))
       const change = { job: this.#record, latest: this.#handovers.get(id), staying, reports: answers, forced: false, reason: 'handover' }
       const start = { step: 0, epoch: 0, position: 0 }
-      if (staying.length > 0) event = { type: 'chosen', id, ballot, value: encode(composeVoterChange({ ...change, start })) }
+      const { replica } = this.#options
+      if (staying.length > 0) event = { type: 'chosen', id, ballot, value: encode(composeVoterChange({ ...change, start, replica })) }
     } catch (error) {
       if (!(error instanceof UnreachableError)) throw error
     }
@@ -195,6 +214,7 @@ class TrainingNode {
     if (this.#coordinator === undefined) {
       this.#coordinator = createCoordinator(this.#record, true, false, { now: this.#host.now(), random: this.#host.random })
       this.#coordinator.group = this.#group
+      this.#coordinator.replica = this.#options.replica
       this.#view = ''
       this.#read()
     }
@@ -206,10 +226,14 @@ class TrainingNode {
     const alive = [...this.#members.alive].sort()
     const runsTrainer = (node: string) => [...trainers.values()].some(({ member }) => member.node === node)
     const usable = alive.filter(node => node === this.#host.name || !refused.has(slotName({ node, device: 'cpu0' })) || runsTrainer(node))
-    const view = `${alive}/${usable}`
+    // A split model gets whole replicas, and keeps the devices that it holds.
+    const extra = usable.length % (this.#options.replica?.parts ?? 1)
+    const leftOut = usable.toSorted((a, b) => Number(runsTrainer(a)) - Number(runsTrainer(b))).slice(0, extra)
+    const given = usable.filter(node => !leftOut.includes(node))
+    const view = `${alive}/${given}`
     if (view === this.#view) return void this.#step({ type: 'tick' })
     this.#view = view
-    this.#step({ type: 'view', alive, share: { slots: usable.map(node => ({ node, device: 'cpu0', free: true })), fit: [] } })
+    this.#step({ type: 'view', alive, share: { slots: given.map(node => ({ node, device: 'cpu0', free: true })), fit: [] } })
   }
 
   /** A coordinator that moves to another node abandons its proposals and requests. */
@@ -235,7 +259,13 @@ class TrainingNode {
           this.#asked.delete(slot)
           this.#step({ type: 'refused', slot, reason: 'no answer', ineligible: false })
         })
-        this.#tell(effect.node, { kind: 'begin' })
+        this.#tell(effect.node, { kind: 'begin', ...(effect.part !== undefined && { part: effect.part }) })
+      } else if (effect.type === 'dismiss' && coordinator.replica !== undefined) this.#dismiss(effect)
+      else if (effect.type === 'requeue') {
+        const members = [...coordinator.trainers.values()].map(e => e.member)
+        const slots = [...members.map(member => member.slot), ...coordinator.starting.keys()]
+        for (const member of members) this.#dismiss(member)
+        this.#host.later(0, () => this.#step({ type: 'requeued', slots }))
       } else if (effect.type === 'propose') {
         const id = `p${++this.#sequence}`
         const lost = coordinator.group?.members.filter(m => !coordinator.trainers.has(m.trainer)) ?? []
@@ -248,21 +278,22 @@ class TrainingNode {
     }
   }
 
-  #begin(from: string): void {
+  #begin(from: string, part: number | undefined): void {
     const slot = slotName({ node: this.#host.name, device: 'cpu0' })
     this.#tell(from, { kind: 'begun', slot })
-    if (this.#trainer === undefined) this.#start()
+    if (this.#trainer === undefined) this.#start(part)
   }
 
-  #start(): void {
+  #start(part: number | undefined): void {
     const name = `${this.#host.name}.${this.#host.bootCount}.${++this.#sequence}`
-    const trainer = new SimulatedTrainer(name, this.#host, this.#options, {
+    const ports: TrainerPorts = {
       tell: (to, message) => {
         const node = this.#trainer?.generations.latest?.members.find(m => m.trainer === to)?.node
         if (node !== undefined) this.#tell(node, { kind: 'trainer', to, message })
       },
       reportPeerFailure: generation => this.#tell(this.#watcher, { kind: 'peerFailure', generation })
-    })
+    }
+    const trainer = new SimulatedTrainer(name, this.#host, this.#options, ports, part)
     this.#host.later(50 + 250 * this.#host.random.float(), () => trainer.begin())
     this.#trainer = trainer
   }
@@ -272,16 +303,24 @@ class TrainingNode {
     const trainer = this.#trainer
     if (trainer === undefined) return
     const node = this.#host.name
-    const member = { trainer: trainer.name, node, slot: slotName({ node, device: 'cpu0' }), endpoints: [] }
+    const { part } = trainer
+    const origin = trainer.initialised ? trainer.origin : undefined
+    const member = {
+      trainer: trainer.name,
+      node,
+      slot: slotName({ node, device: 'cpu0' }),
+      endpoints: [],
+      ...(part !== undefined && { part })
+    }
     const { latest, frozen, fence } = trainer.generations
     const state = { generation: latest?.generation ?? 0, step: trainer.progress.step, ready: trainer.ready }
-    this.#tell(this.#watcher, { kind: 'heartbeat', member, ...state, ...(frozen && { fence }) })
+    this.#tell(this.#watcher, { kind: 'heartbeat', member, ...state, ...(origin && { origin }), ...(frozen && { fence }) })
   }
 
-  #onHeartbeat(from: string, { member, generation, step, ready, fence }: HeartbeatMessage): void {
+  #onHeartbeat(from: string, { member, generation, step, origin, ready, fence }: HeartbeatMessage): void {
     const coordinator = this.#coordinator
     if (coordinator === undefined) return
-    this.#step({ type: 'heartbeat', member, generation, progress: { step, epoch: 0, position: 0 }, ready, ...(fence && { fence }) })
+    this.#step({ type: 'heartbeat', member, generation, progress: { step, epoch: 0, position: 0 }, origin, ready, ...(fence && { fence }) })
     if (!isAllocated(coordinator, member.slot)) this.#plan(coordinator)
     if (generation > (coordinator.group?.generation ?? 0)) this.#read()
     else if (coordinator.group !== undefined && coordinator.group.generation > generation)
@@ -303,7 +342,7 @@ class TrainingNode {
     const { generation, voters, members, resume } = group
     // The hash of a simulated state is the state itself.
     const start = JSON.parse(`[${resume.hash}]`)
-    this.#host.observe('generation', { generation, voters, members: members.map(m => m.trainer), start })
+    this.#host.observe('generation', { generation, voters, members: members.map(m => m.trainer), start, step: resume.step })
     this.#step({ type: 'learned', group })
     this.#trainer?.adopt(group)
   }
@@ -352,7 +391,9 @@ class TrainingNode {
               reason: proposal.reason,
               start: { step: 0, epoch: 0, position: 0 },
               before: proposal.before,
-              lost: proposal.lost
+              lost: proposal.lost,
+              spare: proposal.spare,
+              replica: this.#options.replica
             })
           } catch (error) {
             if (!(error instanceof UnreachableError)) throw error

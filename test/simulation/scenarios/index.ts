@@ -5,7 +5,7 @@ import { actorsThatSleep, forcedRecovery, ownersUnderFaults, partitionsThatMove,
 import { busyForLong, healing, oneGoes } from './membership.ts'
 import { actorsOnTheMove } from './placement.ts'
 import { processesThatEnd } from './supervision.ts'
-import { startIsLost, trainersComeAndGo, votersHandOver } from './training.ts'
+import { partsComeAndGo, startIsLost, trainersComeAndGo, votersHandOver } from './training.ts'
 
 /** Every scenario, with its share of the seeds of a run. */
 export const scenarios: { scenario: Scenario; share: number }[] = [
@@ -20,6 +20,7 @@ export const scenarios: { scenario: Scenario; share: number }[] = [
   { scenario: processesThatEnd(), share: 0.05 },
   { scenario: trainersComeAndGo(), share: 0.06 },
   { scenario: votersHandOver(), share: 0.04 },
+  { scenario: partsComeAndGo(), share: 0.03 },
   { scenario: startIsLost(), share: 0.002 },
   { scenario: healing(), share: 0.15 },
   { scenario: oneGoes(), share: 0.19 },

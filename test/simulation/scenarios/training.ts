@@ -1,3 +1,4 @@
+import { AllPartsOrNone } from '../checkers/all-parts-or-none.ts'
 import { StepsOnce } from '../checkers/steps-once.ts'
 import { TrainingProgress } from '../checkers/training-progress.ts'
 import { type TrainingProgramOptions, trainingProgram } from '../programs/training.ts'
@@ -51,6 +52,28 @@ export function votersHandOver(options: TrainingProgramOptions = {}): Scenario {
         world.at(at, () => world.command(node, 'hand over', {}))
       }
     }
+  }
+}
+
+/** The same faults and handovers, while the model is split into two parts, which are on different nodes. */
+export function partsComeAndGo(options: TrainingProgramOptions = {}): Scenario {
+  const replica = { parts: 2, oneNode: false }
+  const until = 9000
+  return {
+    ...trainersComeAndGo({ ...options, replica }),
+    name: 'parts-come-and-go',
+    nodes: [4, 5],
+    until,
+    end: until + 1000,
+    overtime: 50_000,
+    script(world, random, names) {
+      for (let at = 3000; at < until; at += 2000 * random.float()) {
+        const node = names[random.int(names.length)]!
+        const command = random.float() < 0.6 ? 'kill' : 'hand over'
+        world.at(at, () => world.command(node, command, {}))
+      }
+    },
+    checkers: () => [new AllPartsOrNone(replica.parts), new TrainingProgress(until + 500)]
   }
 }
 
