@@ -268,7 +268,7 @@ t.test('a resumed run is one row with one curve, and a test shows its accuracy, 
     await ended(child)
     t.equal(child.exitCode, 0, output())
   }
-  await mesh('train', '--model', 'mlp?hidden=4', '--data', data, '--batch', '8', '--epochs', '1', '--out', out)
+  await mesh('train', '--model', 'mlp?hidden=4', '--data', data, '--test-fraction', '0.2', '--batch', '8', '--epochs', '1', '--out', out)
   await mesh('train', '--resume', out, '--epochs', '2')
   await mesh('test', out)
   const [first, second] = await client.jobs()

@@ -76,7 +76,7 @@ export function JobsPage({ jobs, query, hasNode }: { jobs: JobStatus[]; query: U
   const state: Column<JobStatus> = { title: 'State', sort: job => job.state, cell: job => <Badge state={job.state} /> }
   const submitted = numberColumn<JobStatus>('Submitted', job => job.submitted || undefined, dateTime, 'minor')
   const results = [
-    numberColumn<JobStatus>('Step', job => (isScript(job) ? undefined : job.step), count, 'minor'),
+    numberColumn<JobStatus>('Step', job => (taskOf(job) === 'train' ? job.step : undefined), count, 'minor'),
     numberColumn<JobStatus>('Test loss', job => job.testLoss ?? reports.get(job.job)?.loss, number, 'minor'),
     numberColumn<JobStatus>('Accuracy', job => job.accuracy ?? reports.get(job.job)?.accuracy, percent)
   ]
