@@ -11,7 +11,7 @@ import { readdirSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { parseArgs } from 'node:util'
-import { Cluster, type ClusterNode, spec } from '../test/processes/cluster.ts'
+import { Cluster, type ClusterNode, spec, Watch } from '../test/processes/cluster.ts'
 
 const { values } = parseArgs({ options: { jobs: { type: 'string', default: '2000' }, every: { type: 'string', default: '200' } } })
 const [jobs, every] = [Number(values.jobs), Number(values.every)]
@@ -20,7 +20,7 @@ const SMALL = spec({ data: 'digits?train=16&test=8', epochs: 1, trainers: 1, wai
 async function runJobs({ client }: ClusterNode, count: number): Promise<void> {
   for (let i = 0; i < count; i++) {
     const { job } = await client.submit(SMALL)
-    await Array.fromAsync(client.follow(job))
+    await new Watch(client, job).over
     const { state, message } = await client.job(job)
     if (state !== 'done') throw new Error(`job ${job} is ${state}: ${message}`)
     await buffer(client.file(job, 'model.onnx'))
