@@ -110,7 +110,8 @@ function columnHints(uri: UriParts, description: ModelDescription, keep: string[
     return listed.length === needed.length && listed.some(name => !needed.includes(name)) ? listed : needed
   }
 
-  for (const name of kept) add(name, { isVerbatim: true })
+  const { time, series } = description.preprocessing.windows ?? {}
+  for (const name of [...kept, time, series]) if (name !== undefined) add(name, { isVerbatim: true })
   const { kind, names = [] } = label.settings as LabelSettings
   const hasClassLikeMissing = kind === 'name' && names.some(name => cleaning.missing.includes(name))
   const labels = readsLabels ? namesIn('label', label.fields) : []

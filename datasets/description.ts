@@ -9,7 +9,7 @@ import { printable } from './options.ts'
 import { tableColumns } from './records/plan-cleaning.ts'
 import type { DatasetInfo, ModelDescription, Preprocessing } from './types.ts'
 
-/** Version 2 adds columns of dates and lists of labels. Other descriptions have version 1, so that release 0.2.0 can apply them too. */
+/** Version 2 adds dates, lists of labels and windows. Other descriptions have version 1, so that release 0.2.0 can apply them too. */
 const DESCRIPTION_VERSION = 2
 
 /** The key of the description in an ONNX model's metadata. */
@@ -39,7 +39,8 @@ export function describeDataset(dataset: DatasetInfo, loss?: string): ModelDescr
   }
 }
 
-function needsVersion2({ inputs, label }: Preprocessing): boolean {
+function needsVersion2({ inputs, label, windows }: Preprocessing): boolean {
+  if (windows !== undefined) return true
   return tableColumns(inputs).some(column => column.kind === 'date') || (label.settings as LabelSettings | undefined)?.lists !== undefined
 }
 
@@ -69,6 +70,7 @@ export function parseDescription(json: string, source = "the model's description
     preprocessing:
       Array.isArray(preprocessing?.inputs) &&
       [...preprocessing.inputs, preprocessing.label].every(part => Array.isArray(part?.fields) && part.settings instanceof Object),
+    windows: preprocessing?.windows === undefined || Number.isInteger(preprocessing.windows?.length),
     cleaning: cleaning === undefined || (Array.isArray(cleaning?.missing) && Array.isArray(cleaning.columns))
   }
   const wrong = Object.entries(valid).find(([, isValid]) => !isValid)

@@ -36,6 +36,8 @@ export interface DataBatch {
   skipped?: string[]
   /** The columns that {@link OpenOptions.keep} names. */
   kept?: KeptColumn[]
+  /** For a forecast: the values that repeating each window's last targets would predict, in the layout of `labels`. */
+  baseline?: Float32Array
 }
 
 /** The values of a column for the samples of a batch. A missing value is null. */
@@ -180,6 +182,22 @@ export interface Preprocessing {
   tokenizer?: string
   /** For tables: what their cells mean. Release 0.2.0 did not store it. */
   cleaning?: Cleaning
+  /** For a time series: how rows become samples. The inputs and the label then describe one row. */
+  windows?: Windows
+}
+
+/** Says how the rows of a table become the windows of a time series. */
+export interface Windows {
+  /** The number of consecutive rows that the model sees. */
+  length: number
+  /** The number of following rows whose labels it forecasts. Without it, a window has the label of its last row. */
+  horizon?: number
+  /** The column that orders the rows. @default the order in the data */
+  time?: string
+  /** The column that tells several series apart. */
+  series?: string
+  /** Whether a gap in the times ends a window. @default false */
+  splitsAtGaps?: boolean
 }
 
 /** Says what the cells of a table mean, so that a row gives the same tensor in every format. */

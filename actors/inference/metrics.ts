@@ -3,7 +3,7 @@
  * sums them in a {@link TestTally}. The definitions are those of scikit-learn, with 0 for a precision or recall that is undefined.
  */
 import { InvalidParametersError } from '../../common/index.ts'
-import type { Tensor } from '../../datasets/index.ts'
+import type { DataBatch, Tensor } from '../../datasets/index.ts'
 import { rocOf } from './roc.ts'
 import { argmax, classRows, floatsOf, type Interpretation, logSumExp } from './scores.ts'
 import type { ClassReport, Mistake, OutputTensor, ResultBatch, ResultColumn, TestReport } from './types.ts'
@@ -44,6 +44,11 @@ export function ownLossColumns({ sum, denominator }: { sum: number; denominator:
     values: new Float64Array(count).fill(total / count)
   })
   return [spread('ownLoss', sum), spread('ownDenominator', denominator)]
+}
+
+/** Returns the column with the baseline of a forecast, if the batch has one. */
+export function baselineColumns({ baseline, count }: DataBatch): ResultColumn[] {
+  return baseline === undefined ? [] : [{ name: 'baseline', type: 'float', width: baseline.length / count, values: baseline }]
 }
 
 type Ids = Mistake['id'][] | undefined
@@ -119,6 +124,9 @@ export class TestTally {
   /** For each regression target: its mean and sum of squared deviations by Welford's method, and the sums of the errors. */
   #targets: { mean: number; deviation: number; absolute: number; squared: number }[] = []
 
+  /** For a forecast: the tally of repeating the last value. */
+  #baseline: TestTally | undefined
+
   constructor(interpretation: Interpretation, topK = 5) {
     this.#interpretation = interpretation
     this.#k = topK
@@ -135,6 +143,9 @@ export class TestTally {
     const width = columns[0]!.width!
     if (this.#interpretation.kind === 'classes') this.#addClasses(measured, width, width === 1 ? ids : undefined)
     else this.#addElements(measured, width, ids)
+    if (measured['baseline'] === undefined || this.#interpretation.kind !== 'regression') return
+    this.#baseline ??= new TestTally(this.#interpretation)
+    this.#baseline.#addElements({ output: measured['baseline'], target: measured['target']! }, width, undefined)
   }
 
   /** @throws InvalidParametersError if no sample had a label */
@@ -147,11 +158,13 @@ export class TestTally {
     if (kind === 'regression') {
       const targets = this.#targets
       const r2 = meanOf(targets, ({ deviation, squared }) => (deviation > 0 ? 1 - squared / deviation : Number(squared === 0)))
+      const baseline = this.#baseline?.report()
       return {
         ...basics,
         mae: scale * meanOf(targets, t => t.absolute / n),
         rmse: scale * meanOf(targets, t => Math.sqrt(t.squared / n)),
-        r2
+        r2,
+        ...(baseline && { baseline: { mae: baseline.mae!, rmse: baseline.rmse! } })
       }
     }
     const classes = this.#classes.map(({ support, predicted, correct }, i): ClassReport => {

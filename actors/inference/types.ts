@@ -128,4 +128,6 @@ export interface TestReport {
   mae?: number
   rmse?: number
   r2?: number
+  /** For a forecast: the errors of repeating the last value. */
+  baseline?: { mae: number; rmse: number }
 }

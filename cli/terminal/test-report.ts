@@ -6,7 +6,9 @@ const MAX_LISTED_CLASSES = 30
 
 /** Formats a test's metrics for a terminal of this many columns. */
 export function reportLines(report: TestReport, columns: number): string[] {
-  const { samples, loss, accuracy, topK, auc, perplexity, mae, rmse, r2, classes } = report
+  const { samples, loss, accuracy, topK, auc, perplexity, mae, rmse, r2, baseline, classes } = report
+  const beside = (other: number | undefined) => (value: number) =>
+    other === undefined ? significant(value) : `${significant(value)} (repeating the last value: ${significant(other)})`
   const metrics: [string, number | undefined, (value: number) => string][] = [
     ['samples', samples, count],
     ['loss', loss, significant],
@@ -14,8 +16,8 @@ export function reportLines(report: TestReport, columns: number): string[] {
     ['accuracy', accuracy, percent],
     [`top-${topK?.k} accuracy`, topK?.accuracy, percent],
     ['AUC', auc, fixed],
-    ['MAE', mae, significant],
-    ['RMSE', rmse, significant],
+    ['MAE', mae, beside(baseline?.mae)],
+    ['RMSE', rmse, beside(baseline?.rmse)],
     ['R²', r2, fixed]
   ]
   const lines = metrics.flatMap(([name, value, format]) => (value === undefined ? [] : `${name.padEnd(17)}${format(value)}`))

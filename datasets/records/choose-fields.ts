@@ -52,7 +52,8 @@ export function chooseFields(fields: Field[], source: string, context: IndexCont
   const dropped = options.all('ignore').flatMap(columns)
   const candidates = others.filter(field => !dropped.includes(field))
   const chosen = defaultInputs(candidates, options.has('tokenizer'))
-  if (chosen.some(input => input.fields.length === 0)) {
+  // A forecast takes the past of its labels as input.
+  if (chosen.some(input => input.fields.length === 0) && !options.has('horizon')) {
     throw new InvalidParametersError(
       `${source} has no column for the model's input besides the label; its columns are ${listNames(fields)}`
     )

@@ -7,7 +7,7 @@ import { printable } from '../options.ts'
 import { sampleSize } from '../splits.ts'
 import { looksLikeLabelLists, planLabelLists } from './plan-label-lists.ts'
 import type { SelectedRecords } from './selected-records.ts'
-import { noteTargetRange, targetScaleOption, withTargetScale } from './target-scale.ts'
+import { fitTargetScale, noteTargetRange, targetScaleOption, withTargetScale } from './target-scale.ts'
 
 const MAX_CLASSES = 2 ** 24
 /** The number of distinct labels that are counted individually. */
@@ -56,6 +56,10 @@ export async function planLabels(fields: Field[], splits: SelectedRecords[], con
   const { options, loss } = context
   const name = `'${printable(fields[0]!.name)}'`
   const task = options.choice('task', ['classification', 'regression', 'multi-label'] as const)
+  const isForecast = options.has('horizon')
+  if (isForecast && ((task ?? 'regression') !== 'regression' || fields[0]!.type === 'string')) {
+    throw new InvalidParametersError(`a forecast predicts quantities, but ${name} has classes; omit horizon to classify each window`)
+  }
   const isOpen = loss === 'bce' || (fields[0]!.role === undefined && (loss ?? 'softmax-ce') === 'softmax-ce')
   const mayBeLists = task === undefined && fields.length === 1 && isOpen && (await looksLikeLabelLists(fields[0]!, splits[0]!))
   if (task === 'multi-label' || (mayBeLists && loss === 'bce')) {
@@ -64,7 +68,7 @@ export async function planLabels(fields: Field[], splits: SelectedRecords[], con
     return await planLabelLists(fields, splits, context)
   }
   if (mayBeLists) context.note(`if each value of ${name} lists the classes that a sample belongs to, pass --loss bce`)
-  const scale = targetScaleOption(options)
+  const scale = targetScaleOption(options) ?? (isForecast ? await fitTargetScale(fields, splits[0]!) : undefined)
   const settings = await chooseSettings(fields, splits, task ?? (scale === undefined ? undefined : 'regression'), context)
   if (context.ignored !== undefined) {
     if (settings.kind === 'target') throw new InvalidParametersError(`--ignore-label applies to classes, but ${name} is read as quantities`)

@@ -12,6 +12,9 @@ import { MAX_SAMPLES } from '../order.ts'
 import { planClassicImages } from '../presets/classic.ts'
 import { hasOnlyClassicOptions, isClassicImageFormat, type Preset } from '../presets/preset.ts'
 import { holdOut, holdOutOption, type Selection, selectAll, without } from '../selection.ts'
+import { windowsOf } from '../series/options.ts'
+import type { RowLinks } from '../series/order.ts'
+import { SeriesPlanner } from '../series/plan.ts'
 import { type DataStorage, isRemote } from '../storage/index.ts'
 import type { DataContents, InferenceHints, OpenOptions, Preprocessing } from '../types.ts'
 import { joinUri, type UriParts } from '../uri.ts'
@@ -49,6 +52,8 @@ export interface SplitPlan extends IndexedSplit {
   selection: Selection
   /** The dataset's class for each of this split's class indices, if the split numbers its classes differently. */
   classMap?: number[]
+  /** For a time series: the neighbours of each row. The selection then lists the last input row of each window. */
+  links?: RowLinks
 }
 
 /** Everything that is derived from the files before training. It is plain data, so it can be cached and sent to another thread. */
@@ -128,7 +133,11 @@ export async function planDataset(
   if (count === 0) throw bad.size > 0 ? badRecordsError([...bad], false) : new MalformedError(`${name} contains no samples`)
   if (count > MAX_SAMPLES) throw new TooLargeError(`${name} has ${count} samples; the limit is ${MAX_SAMPLES}`)
   const group = byColumn?.option === 'split-by' ? findSplitColumn(byColumn, fields, name).field : undefined
-  const chosen = describedBy ? matchFields(describedBy, fields, name, labelMode, context) : chooseFields(fields, name, context, group)
+  const windows = windowsOf(fields, name, context, describedBy)
+  const series = windows && new SeriesPlanner(windows, name, context)
+  let chosen = describedBy ? matchFields(describedBy, fields, name, labelMode, context) : chooseFields(fields, name, context, group)
+  if (series !== undefined && describedBy === undefined) chosen = series.adaptFields(chosen)
+  const forecasts = windows?.horizon !== undefined && chosen.labels.length === 0
   if (await isUnlabelled(chosen.labels, found, context)) {
     const problem = `${found.test!.index.files[0]?.displayName} has no labels`
     if (sources.length > 1) {
@@ -138,7 +147,13 @@ export async function planDataset(
     notes.add(`${problem}, so it is not used as the test split`)
     delete found.test
   }
-  const held = byColumn ? await splitByColumn(byColumn, rule, found.train, name, context) : rule && holdOut(count, rule, name)
+  const divide = async (): Promise<{ train: Selection; test: Selection } | undefined> => {
+    if (forecasts) return undefined
+    if (byColumn !== undefined) return await splitByColumn(byColumn, rule, found.train, name, context)
+    if (series === undefined) return rule && holdOut(count, rule, name)
+    return rule !== undefined || (found.test === undefined && !context.newData) ? await series.holdOutLatest(found.train, rule) : undefined
+  }
+  const held = await divide()
   if (found.test !== undefined && splitFlag !== undefined) {
     notes.add(`--${splitFlag} replaces the ${found.test.index.count} test samples that ${name} has`)
   }
@@ -170,7 +185,12 @@ export async function planDataset(
       settings = await planLabels(merged, scanned, context)
     }
     const tokenizer = (train.index.details as TokenizedText | undefined)?.stream?.tokenizer?.json
-    preprocessing = { inputs: [], label: { fields: namesOf(chosen.labels), settings }, ...(tokenizer && { tokenizer }) }
+    preprocessing = {
+      inputs: [],
+      label: { fields: namesOf(chosen.labels), settings },
+      ...(tokenizer && { tokenizer }),
+      ...(windows && { windows })
+    }
     let isTrained = describedBy !== undefined
     for (const [i, input] of chosen.inputs.entries()) {
       if (describedBy !== undefined) {
@@ -205,9 +225,12 @@ export async function planDataset(
       const check: Check = (columns, ids) => encoder.check(mapClasses(columns, preprocessing, split.classMap), ids)
       split.selection = without(split.selection, await findBad(splits[i]!, namesOf(used), check, context))
     }
+    // Ordering the rows reports those without a time, which must be known before the windows are chosen.
+    await series?.order([train, test])
     if (bad.size > 0 && (!skipBad || train.selection.count === 0)) throw badRecordsError([...bad], train.selection.count > 0)
     if (bad.size > 0) notes.add(`skipped ${counted(bad.size, 'sample')} that cannot be read: ${listProblems([...bad], 3)}`)
-    if (describedBy === undefined && !skipsComparison) {
+    if (series !== undefined) await series.selectWindows(train, test, forecasts)
+    else if (describedBy === undefined && !skipsComparison) {
       const remaining = [train, test].map(({ selection }, i) => new SelectedRecords(splits[i]!.source, selection, signal))
       await noteDuplicates(preprocessing, remaining, test.classMap, context)
       const inputColumns = preprocessing.inputs.flatMap(input => (input.encoding === 'table' ? input.fields : []))

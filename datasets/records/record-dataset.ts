@@ -5,6 +5,7 @@ import { IGNORED_LABEL } from '../encodings/labels.ts'
 import type { NdArray } from '../formats/types.ts'
 import { hasOnlyClassicOptions } from '../presets/preset.ts'
 import { selectedBefore, sourceId } from '../selection.ts'
+import { joinRows, labelShapeOf, rowsOfWindows } from '../series/windows.ts'
 import { checkBuffers, checkId, sampleSize } from '../splits.ts'
 import type { DataStorage } from '../storage/index.ts'
 import { createPlaneWriter } from '../transforms/apply.ts'
@@ -43,9 +44,10 @@ export class RecordSplit {
   /** @throws MalformedError for a record that cannot be encoded, unless the URI has the option `skip-bad` */
   async load(given: ArrayLike<number>, { training, signal }: LoadOptions = {}): Promise<DataBatch> {
     const { plan, encoder } = this.#dataset
-    const { selection, classMap } = this.#plan
+    const { selection, classMap, links } = this.#plan
     const ids = new Uint32Array(given.length).map((_, i) => checkId(given[i], this.count))
     const sourceIds = ids.map(id => sourceId(selection, id))
+    if (links !== undefined) return await this.#loadWindows(ids, sourceIds, signal)
     const columns = await this.#source.read(sourceIds, undefined, signal)
     const { inputs, labels, bad } = await encoder.encode(mapClasses(columns, plan.preprocessing, classMap), ids, training)
     const batch: DataBatch = { count: ids.length, ids, inputs, labels }
@@ -59,6 +61,23 @@ export class RecordSplit {
     const size = labels.data.length / ids.length
     for (const { index } of bad) labels.data.fill(IGNORED_LABEL, index * size, (index + 1) * size)
     return { ...batch, skipped }
+  }
+
+  /** @param ends - the last input row of each window */
+  async #loadWindows(ids: Uint32Array, ends: Uint32Array, signal: AbortSignal | undefined): Promise<DataBatch> {
+    const { plan, encoder } = this.#dataset
+    const { windows, label } = plan.preprocessing
+    const { length, horizon = 0 } = windows!
+    const following = label.fields.length > 0 ? horizon : 0
+    const rows = rowsOfWindows(ends, this.#plan.links!, length, following)
+    const columns = await this.#source.read(rows, undefined, signal)
+    const encoded = await encoder.encode(mapClasses(columns, plan.preprocessing, this.#plan.classMap), rows)
+    const bad = new Set(encoded.bad.map(({ index, reason }) => `${this.#source.describe(rows[index]!)}: ${reason}`))
+    if (bad.size > 0) throw badRecordsError([...bad], false)
+    const batch: DataBatch = { count: ids.length, ids, ...joinRows(encoded, length + following, windows!) }
+    if (plan.kept.length === 0) return batch
+    const last = await this.#source.read(ends, undefined, signal)
+    return { ...batch, kept: plan.kept.map(field => keptColumn(field, last)) }
   }
 
   async ids(indices: ArrayLike<number>): Promise<(string | number)[]> {
@@ -147,10 +166,13 @@ function preloadedRead({ preprocessing }: DatasetPlan, split: SplitPlan, source:
 
 function describe(plan: DatasetPlan, classicDigest: string | undefined): DatasetInfo {
   const { uri, preprocessing, notes, train, test } = plan
+  const { windows } = preprocessing
   const inputs = preprocessing.inputs.map(({ encoding, settings, name }) => encodingNamed(encoding).tensors(settings, name))
+  if (windows !== undefined) for (const tensor of inputs.flatMap(input => input.tensors)) tensor.shape = [windows.length, ...tensor.shape]
   const { tensors, limits, scaling } = inputs[0]!
   const shape = limits ?? tensors[0]!.shape
-  const label = labelSettings(plan)
+  const row = labelSettings(plan)
+  const label = windows ? { ...row, shape: labelShapeOf(row.shape, windows), classes: row.classes * (windows.horizon ?? 1) } : row
   const targets = label.kind === 'target'
   const labels: TensorSpec = { name: 'labels', type: targets ? 'float32' : 'int32', shape: label.shape, padding: IGNORED_LABEL }
   const positions = label.shape.includes(-1) ? shape[0]! : sampleSize(label.shape)

@@ -66,52 +66,66 @@ export async function splitByColumn(
       '--split-after COLUMN=VALUE already fixes the size of the test split; omit the value or --test-fraction'
     )
   }
-  const fraction = rule === undefined ? DEFAULT_FRACTION : 'every' in rule ? 1 / rule.every : rule.fraction
+  const fraction = fractionOf(rule)
   const reader = new RecordSource(index, await formatNamed(format).open(index, context.storage), [field.name], true)
   try {
     const records = new SelectedRecords(reader, selectAll(index.count), context.signal)
-    const keysOf = split.option === 'split-by' ? groupKeys : await timeKeys(field, records, context.options)
-    const keys = await readKeys(field.name, keysOf, records, context)
-    // NaN is sorted to the end.
-    const all = keys.toSorted()
-    const sorted = all.subarray(
-      0,
-      firstWhere(all.length, i => Number.isNaN(all[i]))
-    )
+    const keysOf = split.option === 'split-by' ? groupKeys : await timeKeys(field.name, '--split-after', records, context.options)
+    const keys = await readKeys(field.name, 'decides the split', keysOf, records, context)
+    const sorted = sortedKeys(keys)
     const limit = last === undefined ? lastTrainingKey(sorted, fraction) : parseLast(last, field, keysOf)
     const trained = firstWhere(sorted.length, i => sorted[i]! > limit)
     if (trained === 0 || (trained === sorted.length && fraction > 0)) {
       const reason = last === undefined ? 'fewer than two different values' : `${trained === 0 ? 'only' : 'no'} values after ${quote(last)}`
       throw new InvalidParametersError(`column ${column} of ${source} has ${reason}, so --${split.option} would leave one split empty`)
     }
-    const tested = idsWhere(keys, key => key > limit)
-    if (tested.length > 0) {
+    const { train, test } = splitAfter(keys, limit)
+    if (test.count > 0) {
       const firstId = keys.indexOf(sorted[trained]!)
       const first = (await reader.read([firstId], [field.name], context.signal))[field.name]![0]
       const which =
         split.option === 'split-by'
           ? `${countDistinct(sorted.subarray(trained))} of the ${countDistinct(sorted)} groups in ${column}`
           : `the samples with ${column} from ${quote(String(first))} on`
-      context.note(`the test split has ${which}: ${tested.length} of ${counted(sorted.length, 'sample')}`)
+      context.note(`the test split has ${which}: ${test.count} of ${counted(sorted.length, 'sample')}`)
     }
-    return {
-      train: { count: trained, ids: idsWhere(keys, key => !(key <= limit)), except: true },
-      test: { count: tested.length, ids: tested, except: false }
-    }
+    return { train, test }
   } finally {
     await reader.close()
   }
 }
 
+/** Holds out the records with the highest keys, by default a fifth of them. A record whose key is NaN belongs to neither split. */
+export function splitByKeys(keys: Float64Array, rule: HoldOut | undefined): { train: Selection; test: Selection } {
+  return splitAfter(keys, lastTrainingKey(sortedKeys(keys), fractionOf(rule)))
+}
+
+function splitAfter(keys: Float64Array, limit: number): { train: Selection; test: Selection } {
+  const [others, tested] = [idsWhere(keys, key => !(key <= limit)), idsWhere(keys, key => key > limit)]
+  return {
+    train: { count: keys.length - others.length, ids: others, except: true },
+    test: { count: tested.length, ids: tested, except: false }
+  }
+}
+
+function fractionOf(rule: HoldOut | undefined): number {
+  return rule === undefined ? DEFAULT_FRACTION : 'every' in rule ? 1 / rule.every : rule.fraction
+}
+
+function sortedKeys(keys: Float64Array): Float64Array {
+  return keys.filter(key => !Number.isNaN(key)).sort()
+}
+
 /** A group's place depends only on its name, so the split does not depend on the order of the records or on the job's seed. */
-const groupKeys: KeysOf = values => {
+export const groupKeys: KeysOf = values => {
   // A column may be read as numbers for training and as text for a prediction.
   const names = Array.from(values, value => cleanNumber(value, PLAIN_CELLS)).map(name => (isMissing(name) ? '' : cleanText(String(name))))
   const hashes = hashRecords([names], names.length)
   return names.map((name, i) => (name === '' ? Number.NaN : hashes[i]!))
 }
 
-async function timeKeys({ name }: Field, records: SelectedRecords, options: UriOptions): Promise<KeysOf> {
+/** @param option - names the option that needs the times, in an error */
+export async function timeKeys(name: string, option: string, records: SelectedRecords, options: UriOptions): Promise<KeysOf> {
   const sample = Array.from((await records.sample([name], SAMPLED_DATES)).columns[name]!).filter(value => !isMissing(value))
   const rules = cellRules()(name)
   if (sample.every(value => typeof cleanNumber(value, rules) === 'number')) {
@@ -121,19 +135,26 @@ async function timeKeys({ name }: Field, records: SelectedRecords, options: UriO
   const order = dateOrderOption(options) ?? findDateOrder(name, sample)
   const parsed = sample.map(value => parseDate(value, order, rules))
   if (parsed.every(key => typeof key === 'string')) {
-    throw new InvalidParametersError(`--split-after needs a column of numbers or dates, but ${quote(name)} has ${parsed[0]}`)
+    throw new InvalidParametersError(`${option} needs a column of numbers or dates, but ${quote(name)} has ${parsed[0]}`)
   }
   return values => Array.from(values, value => parseDate(value, order, rules))
 }
 
-async function readKeys(name: string, keysOf: KeysOf, records: SelectedRecords, { bad }: IndexContext): Promise<Float64Array> {
+/** Returns the key of each record, and reports those without one as bad. @param purpose - says what the column does, in that report */
+export async function readKeys(
+  name: string,
+  purpose: string,
+  keysOf: KeysOf,
+  records: SelectedRecords,
+  { bad }: IndexContext
+): Promise<Float64Array> {
   const keys = new Float64Array(records.count).fill(Number.NaN)
   for await (const { ids, columns } of records.scan([name])) {
     const found = keysOf(columns[name]!)
     for (const [i, id] of ids.entries()) {
       const key = found[i]!
       if (typeof key === 'number' && !Number.isNaN(key)) keys[id] = key
-      else bad(`${records.describe(id)}: ${quote(name)}, which decides the split, has ${typeof key === 'string' ? key : 'no value'}`)
+      else bad(`${records.describe(id)}: ${quote(name)}, which ${purpose}, has ${typeof key === 'string' ? key : 'no value'}`)
     }
   }
   return keys

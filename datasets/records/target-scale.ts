@@ -26,13 +26,8 @@ export function withTargetScale(flags: string, { squares, values }: { squares: n
   return typical >= FAR && Number.isFinite(typical) ? `${flags} ${scaleFlag(typical)}` : flags
 }
 
-/** Suggests a power of ten for `target-scale` if a sample of the scaled targets is far from 1. */
-export async function noteTargetRange(
-  fields: Field[],
-  { classes, scale = 1 }: LabelSettings,
-  records: SelectedRecords,
-  { note }: IndexContext
-): Promise<void> {
+/** Returns the range and the root mean square of the targets in a sample of the records, and the size of that sample. */
+async function measureTargets(fields: Field[], classes: number, records: SelectedRecords) {
   const names = fields.map(field => field.name)
   const { ids, columns } = await records.sample(names, Math.min(SAMPLE_RECORDS, Math.ceil(SAMPLE_VALUES / classes)))
   let [min, max, squares, count] = [Number.POSITIVE_INFINITY, Number.NEGATIVE_INFINITY, 0, 0]
@@ -46,12 +41,27 @@ export async function noteTargetRange(
       count++
     }
   }
-  const typical = Math.sqrt(squares / count)
+  return { min, max, typical: Math.sqrt(squares / count), sampled: ids.length }
+}
+
+/** Returns the scale that brings the targets near 1. It has one digit, so that it rarely changes when records are added. */
+export async function fitTargetScale(fields: Field[], records: SelectedRecords): Promise<number> {
+  return Number((await measureTargets(fields, fields.length, records)).typical.toPrecision(1)) || 1
+}
+
+/** Suggests a power of ten for `target-scale` if a sample of the scaled targets is far from 1. */
+export async function noteTargetRange(
+  fields: Field[],
+  { classes, scale = 1 }: LabelSettings,
+  records: SelectedRecords,
+  { note }: IndexContext
+): Promise<void> {
+  const { min, max, typical, sampled } = await measureTargets(fields, classes, records)
   const isLarge = typical >= FAR * scale
   const isSmall = typical > 0 && Math.max(-min, max) <= scale / FAR
   if (!isLarge && !isSmall) return
   const [from, to] = [min, max].map(value => Number(value.toPrecision(6)))
-  const scope = ids.length < records.count ? `in ${ids.length} samples, ` : ''
+  const scope = sampled < records.count ? `in ${sampled} samples, ` : ''
   note(
     `${scope}the targets in ${listNames(fields)} range from ${from} to ${to}, so training may ${isLarge ? 'diverge' : 'fit them poorly'}; ` +
       `${scaleFlag(typical)} brings them near 1`

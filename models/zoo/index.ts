@@ -10,6 +10,7 @@ import { cifar10Quick } from './cifar10-quick.ts'
 import { googlenet } from './googlenet.ts'
 import { gptNano } from './gpt-nano.ts'
 import { lenet } from './lenet.ts'
+import { lstm } from './lstm.ts'
 import { type MlpOptions, mlp } from './mlp.ts'
 import { mobilenetV2 } from './mobilenet-v2.ts'
 import { resnet18, resnet20, resnet50 } from './resnet.ts'
@@ -38,7 +39,8 @@ const zoo = {
   resnet50: { describe: resnet50, input: photographs },
   'mobilenet-v2': { describe: mobilenetV2, input: photographs },
   'char-lstm': { describe: charLstm, input: text },
-  'gpt-nano': { describe: gptNano, input: text }
+  'gpt-nano': { describe: gptNano, input: text },
+  lstm: { describe: lstm, input: { shape: [24, 8], classes: 10 } }
 } satisfies Record<string, Entry>
 
 export type ModelName = keyof typeof zoo

@@ -20,6 +20,7 @@ const counts: Record<string, number> = {
   resnet50: 25_557_032,
   'mobilenet-v2': 3_504_872,
   'char-lstm': 240_321,
+  lstm: 4 * 64 * (8 + 64 + 2) + 64 * 10 + 10,
   'gpt-nano': 3 * (12 * 48 * 48 + 13 * 48) + 2 * 48 + 64 * 48 + 2 * 65 * 48
 }
 
@@ -86,7 +87,7 @@ t.test('models accept other sample shapes and numbers of classes', async t => {
     const { shape } = modelInput(name)
     const graph = buildModel(name, { shape, classes: 7 })
     t.strictSame(graph.types.get(graph.outputs[0])?.shape, shape.length === 1 ? ['N', ...shape, 7] : ['N', 7], name)
-    if (shape.length === 1) continue
+    if (shape.length < 3) continue
     const larger = buildModel(name, { shape: [3, 256, 240], classes: 7 })
     t.strictSame(larger.types.get(larger.outputs[0])?.shape, ['N', 7], name)
   }

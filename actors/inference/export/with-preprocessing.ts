@@ -28,6 +28,9 @@ export function withPreprocessing(bytes: Uint8Array, description: ModelDescripti
       'ONNX has no operator that turns text into tokens; omit --with-preprocessing, and take the vocabulary or tokenizer from the description'
     )
   }
+  if (description.preprocessing.windows !== undefined) {
+    throw new InvalidParametersError('the windows of a time series cannot be made in ONNX; omit --with-preprocessing, and use mesh predict')
+  }
   const dataInputs = graph.input.length > 1 && description.loss?.startsWith('output:') ? graph.input.slice(0, -1) : graph.input
   const front = new Front()
   const results = new Map<string, string>()

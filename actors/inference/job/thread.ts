@@ -14,7 +14,7 @@ import { partName } from '../../jobs/coordinator/parts.ts'
 import { startOf } from '../../runtime/index.ts'
 import { isOwnData } from '../../training/engines/pytorch/names.ts'
 import { feedsOf } from '../feeds.ts'
-import { measure, ownLossColumns } from '../metrics.ts'
+import { baselineColumns, measure, ownLossColumns } from '../metrics.ts'
 import { OnnxModel } from '../onnx-model.ts'
 import { Predictor } from '../predictor.ts'
 import { type Computed, PytorchModel, type PytorchModelInit, type PytorchSettings } from '../pytorch-model.ts'
@@ -90,7 +90,13 @@ async function compute({ dataset, run }: Opened, { batch, ids, skipped }: Loaded
   const result = (columns: ResultColumn[]): ResultBatch => ({ count, columns, ...(skipped && { skipped }) })
   const [scores] = Object.values(outputs)
   const id: ResultColumn = { name: 'id', type: typeof ids[0] === 'string' ? 'string' : 'integer', values: ids }
-  if (spec.task === 'test') return result([...measure(scores!, labels, interpretation), ...(loss ? ownLossColumns(loss, count) : []), id])
+  if (spec.task === 'test')
+    return result([
+      ...measure(scores!, labels, interpretation),
+      ...(loss ? ownLossColumns(loss, count) : []),
+      ...baselineColumns(batch),
+      id
+    ])
   if (spec.task === 'predict') return result([...withId(id, keptColumns(batch, spec.keep)), ...predictionsOf(scores!, interpretation)])
   const layers = spec.layers!.map((name): ResultColumn => {
     const values = floatsOf(outputs[name]!)

@@ -28,7 +28,7 @@ interface Cell {
 export function TestResults(props: { report: JobSummary['test']; query: URLSearchParams }): VNode {
   const report = props.report as Partial<TestReport> | undefined
   if (report === undefined) return <Empty title="No results">The results appear when the test has succeeded.</Empty>
-  const { confusion, classes, topK, roc, mistakes } = report
+  const { confusion, classes, topK, roc, mistakes, baseline } = report
   const nameOf = (i: number): string => classes?.[i]?.name ?? String(i)
   return (
     <>
@@ -40,8 +40,8 @@ export function TestResults(props: { report: JobSummary['test']; query: URLSearc
           ['Macro F1', number(report.macro?.f1)],
           ['AUC', number(report.auc)],
           ['Perplexity', number(report.perplexity)],
-          ['MAE', number(report.mae)],
-          ['RMSE', number(report.rmse)],
+          ['MAE', number(report.mae), baseline && `last value: ${number(baseline.mae)}`],
+          ['RMSE', number(report.rmse), baseline && `last value: ${number(baseline.rmse)}`],
           ['R²', number(report.r2)],
           ['Samples', count(report.samples)]
         ]}
