@@ -18,6 +18,13 @@ const LAYOUT_OPERATORS = ['Identity', 'Squeeze', 'Unsqueeze', 'Reshape', 'Flatte
 /** An error lists at most this many layers. */
 const MAX_LISTED_LAYERS = 400
 
+/** A node that uses an input's values as the rows of a table. */
+export interface TableLookup {
+  input: string
+  node: string
+  entries: number
+}
+
 /** An ONNX file as inference sees it. Unlike a model that is trained, it may use any operator and version that ONNX Runtime supports. */
 export class OnnxModel {
   readonly bytes: Uint8Array
@@ -76,6 +83,22 @@ export class OnnxModel {
       if (!name.match(/\.[A-Z]\w*_\d+$/) || output[0] !== name) layers.set(module ?? (name || output[0]!), output[0]!)
     }
     return layers
+  }
+
+  /** Returns the `Gather` nodes that look up the values of one of the model's inputs in a table of weights. */
+  lookups(): TableLookup[] {
+    const sources = new Map(this.inputs.map(({ name }) => [name, name]))
+    const tables = new Map(this.#graph.initializer.map(({ name, dims }) => [name, dims]))
+    const found: TableLookup[] = []
+    for (const { name, opType, input, output, attribute } of this.#graph.node) {
+      const integer = (key: string) => Number(attribute.find(({ name }) => name === key)?.i ?? 0)
+      const keepsIds = LAYOUT_OPERATORS.includes(opType) || (opType === 'Cast' && /^int(32|64)$/.test(typeNames[integer('to')] ?? ''))
+      if (keepsIds && sources.has(input[0]!)) sources.set(output[0]!, sources.get(input[0]!)!)
+      if (opType !== 'Gather') continue
+      const [source, entries] = [sources.get(input[1]!), tables.get(input[0]!)?.at(integer('axis'))]
+      if (source !== undefined && entries !== undefined) found.push({ input: source, node: name || output[0]!, entries: Number(entries) })
+    }
+    return found
   }
 
   /** Returns the value that a layer computes. The name of any value in the graph works too. @throws InvalidParametersError */

@@ -1,6 +1,6 @@
 import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import * as ort from '../training/onnx-runtime.ts'
-import { OnnxModel } from './onnx-model.ts'
+import { OnnxModel, type TableLookup } from './onnx-model.ts'
 import { ARRAY_TYPES, isElementType } from './serving/tensors.ts'
 import type { InputTensor, OutputTensor, TensorInfo } from './types.ts'
 
@@ -32,11 +32,13 @@ export class Predictor {
   readonly #session: ort.InferenceSession
   /** The value in the graph for each name in a result. */
   readonly #fetched: [name: string, value: string][]
+  readonly #lookups: TableLookup[]
 
   private constructor(model: OnnxModel, session: ort.InferenceSession, fetched: [string, string][]) {
     this.model = model
     this.#session = session
     this.#fetched = fetched
+    this.#lookups = model.lookups()
   }
 
   /**
@@ -74,6 +76,7 @@ export class Predictor {
    */
   async run(inputs: Record<string, InputTensor>): Promise<Record<string, OutputTensor>> {
     const feeds = this.model.inputs.map(input => [input.name, converted(input, inputs[input.name])] as const)
+    for (const lookup of this.#lookups) checkIds(this.model.name, lookup, inputs[lookup.input]!)
     const count = feeds[0]![1].dims[0] ?? 1
     const fixed = this.model.inputs[0]!.shape[0] ?? -1
     if (fixed === -1 || fixed === count) return await this.#run(Object.fromEntries(feeds))
@@ -105,6 +108,19 @@ function runtimeError(what: string, cause: unknown, mayBeDevice: boolean): Gradm
   const reason = (cause instanceof Error ? cause.message : String(cause)).replace(/\s+/g, ' ').slice(0, 600)
   const isDevice = mayBeDevice || /alloc|out of memory|CUDA|CUBLAS|CUDNN/i.test(reason)
   return new (isDevice ? GradmeshError : InvalidParametersError)(`${what}: ${reason}`, { cause })
+}
+
+/** ONNX Runtime rejects an id that is out of range only on a CPU. On a GPU it reads zeros or another row, and predicts from that. */
+function checkIds(model: string, { input, node, entries }: TableLookup, { data }: InputTensor): void {
+  for (let i = 0; i < data.length; i++) {
+    // A negative index counts from the end.
+    const id = Math.trunc(Number(data[i]))
+    if (id >= -entries && id < entries) continue
+    throw new InvalidParametersError(
+      `${model} cannot compute this batch: the input '${input}' has the id ${id}, which is out of range for the ${entries} entries of ` +
+        `the table in Gather node '${node}'; use the tokenizer or the vocabulary that the model was trained with`
+    )
+  }
 }
 
 function converted({ name, type, shape: wanted }: TensorInfo, given: InputTensor | undefined): ort.Tensor {

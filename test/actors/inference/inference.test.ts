@@ -136,3 +136,21 @@ t.test('a report covers each pixel of a segmentation, and refuses a class that t
   t.same(reportLines(tally.report(), 80).slice(-2), [' 0 sky  1 0', ' 1 sea  1 1'])
   t.throws(() => measured(0, 1, 2, 0), { exitCode: 2, message: /the class 2, but the model predicts only 2/ })
 })
+
+t.test('a token id beyond the table is refused before the batch reaches a device', async t => {
+  const data = await openDataset('fables?train=4&test=1')
+  const graph = buildModel('gpt-nano', data)
+  const layout = parameterLayout(graph)
+  const predictor = await Predictor.load(exportModel(graph, layout, new Float32Array(layout.total)))
+  t.teardown(() => predictor.close())
+  const run = (id: number) => {
+    const tokens = { data: new Float32Array(data.shape[0]).fill(id, 3, 4), shape: [1, data.shape[0]] }
+    return predictor.run({ [predictor.model.inputs[0].name]: tokens })
+  }
+  const entries = data.classes
+  for (const id of [entries - 1, -entries]) await t.resolves(run(id))
+  for (const id of [entries, -entries - 1]) {
+    const message = new RegExp(`has the id ${id}, which is out of range for the ${entries} entries`)
+    await t.rejects(run(id), { name: 'InvalidParametersError', message })
+  }
+})
