@@ -45,6 +45,13 @@ def total_of(slots: list[Slot]) -> int:
     return slots[-1].end if slots else 0
 
 
+def bucket_firsts(slots: list[Slot], count: int) -> list[int]:
+    """Divides slots into at most `count` buckets. Returns the index of each bucket's first slot, from the last bucket to the first."""
+    total = total_of(slots)
+    firsts = {next((i for i, slot in enumerate(slots) if slot.offset >= total * bucket / count), 0) for bucket in range(count)}
+    return sorted(firsts, reverse=True)
+
+
 def describe_layout(slots: list[Slot]) -> list[Message]:
     return [{"name": slot.name, "shape": list(slot.shape), "offset": slot.offset, "size": slot.shape.numel()} for slot in slots]
 
@@ -122,12 +129,7 @@ class Gradients:
 
     def __init__(self, parameters: Parameters, buckets: int) -> None:
         self._slots = parameters.slots
-        firsts = {
-            next((i for i, slot in enumerate(self._slots) if slot.offset >= parameters.total * bucket / buckets), 0)
-            for bucket in range(buckets)
-        }
-        # The index of each bucket's first parameter, from the last bucket to the first.
-        self._firsts = sorted(firsts, reverse=True)
+        self._firsts = bucket_firsts(self._slots, buckets)
         # A part of a model may have nothing to train.
         self.buckets = [self._slots[first].offset for first in self._firsts] if self._slots else [0]
         self._views: list[torch.Tensor] = []

@@ -81,7 +81,7 @@ class Training:
         self._single_samples = 0
         self._transfers = transfers.Transfers(device, lambda message: channel.notify("warn", message))
         self._copied = self._transfers.copied
-        self._group = DeviceGroup(self._transfers.pin)
+        self._group = DeviceGroup(device, self._transfers, [parameters.total, *self._gradients.buckets], self._summed_arrays)
 
     def _inspect(self, plan: Message) -> None:
         Inspection(self._runner, self._buffers, plan).run()
@@ -189,7 +189,7 @@ class Training:
         with self._transfers.overlapping():
             self._backward(result, batch.count, request, downloads=self._on_device and not keep)
         self._parameters.check_bound()
-        # The finite values of a step are far too small for their sum to overflow.
+        # The finite values of a step are far too small for their sum to overflow. A group's sum in progress leaves no overflow finite.
         overflow = {"overflow": not gradients[:-4].sum().isfinite().item()} if last and keep and "lossScale" in request else {}
         return self._outcome(result, started) | overflow
 
@@ -217,6 +217,8 @@ class Training:
                 self._transfers.download(host[start:end], gradients[start:end], partial(announce, start))
             elif not self._on_device:
                 announce(start)
+            elif self._group.is_open and start > 0:
+                self._transfers.after_kernels(partial(announce, start))
             end = start
 
         if downloads:
@@ -275,10 +277,10 @@ class Training:
 
     def group(self, request: Message) -> Message:
         """Sums gradients with the other trainers of this node."""
-        reply = self._group.handle(request, self._runner.device, self._own["gradients"][:-4], self._host["gradients"][:-4])
-        for direction, count in self._group.copied.items():
-            self._copied[direction] += count
-        return reply | {"copied": self._copied}
+        return self._group.handle(request) | {"copied": self._copied}
+
+    def _summed_arrays(self) -> tuple[torch.Tensor, torch.Tensor]:
+        return self._own["gradients"][:-4], self._host["gradients"][:-4]
 
     def download(self, request: Message) -> Message:
         self._upload(request["stale"])

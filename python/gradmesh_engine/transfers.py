@@ -110,9 +110,15 @@ class Transfers:
         self.copied[direction] += 4 * source.numel()
         return target.copy_(source)
 
+    def to_host(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Copies a tensor at once, into pinned memory that PyTorch reuses. A tensor on the host is returned as it is."""
+        if self._stream is None or tensor.is_cpu or tensor.layout != torch.strided:
+            return tensor.cpu()
+        return torch.empty_like(tensor, device="cpu", pin_memory=True).copy_(tensor)
+
     @contextlib.contextmanager
     def overlapping(self) -> Iterator[None]:
-        """Encloses calls of `download` and `read`. It ends when they have finished, also after an error."""
+        """Encloses calls of `download`, `after_kernels` and `read`. It ends when they have finished, also after an error."""
         try:
             yield
         finally:
@@ -131,6 +137,10 @@ class Transfers:
         """Copies `source` as the kernels launched so far leave it, and calls `then`. Such calls keep their order, in any thread."""
         self.copied["fromDevice"] += 4 * source.numel()
         self._start([(target, source)], then)
+
+    def after_kernels(self, then: Callable[[], None]) -> None:
+        """Like `download`, but copies nothing."""
+        self._start([], then)
 
     def read(self, scalars: Sequence[torch.Tensor], then: Callable[[list[float]], None]) -> None:
         """Like `download`, but passes the values of a few scalars to `then`."""

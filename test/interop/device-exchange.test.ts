@@ -1,4 +1,4 @@
-import { readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { existsSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import t, { type Test } from 'tap'
@@ -8,9 +8,10 @@ import { findPython } from './programs.ts'
 
 const { path: python, skip } = findPython('torch')
 const TIMEOUT_MS = 240_000
+const PACED = fileURLToPath(new URL('pytorch-engine/paced.py', import.meta.url))
 const EPOCHS = 40
 const SAMPLES = 97
-t.setTimeout(8 * TIMEOUT_MS)
+t.setTimeout(12 * TIMEOUT_MS)
 
 /** Starts two nodes with two trainers each, and a third one that only votes, so that the job continues when one of them dies. */
 async function twoNodes(t: Test, flags: string[]) {
@@ -59,7 +60,7 @@ function checkEvents(t: Test, watch: Watch): void {
     Array.from({ length: EPOCHS }, () => ({ committed: SAMPLES, duplicated: 0 }))
   )
   t.equal(watch.events.filter(e => e.type === 'checkpoint').length, 1, 'only the final checkpoint was written')
-  const log = watch.events.flatMap(e => (e.type === 'log' ? e.message : [])).join('\n')
+  const log = logOf(watch)
   t.match(log, '2 trainers sum their gradients through gloo, and each exchanges its slice with the other nodes')
   t.notMatch(log, /resynchronized|through the host/)
 }
@@ -69,13 +70,20 @@ function weightsIn(folder: string): Float32Array {
   return new Float32Array(Uint8Array.from(file.subarray(8 + file.readUInt32LE(0))).buffer)
 }
 
+function checkClose(t: Test, actual: Float32Array, expected: Float32Array, bound = 1e-5): void {
+  t.equal(actual.length, expected.length)
+  const difference = Math.max(...actual.map((value, i) => Math.abs(value - expected[i]!)))
+  t.ok(difference < bound, `the difference is ${difference}`)
+}
+
+const logOf = (watch: Watch) => watch.events.flatMap(e => (e.type === 'log' ? e.message : [])).join('\n')
+
 t.test('two nodes of two trainers exchange on two levels through kills and a join, and end like one process', { skip }, async t => {
   const { cluster, a, b, start, slow, node, submit, fetch } = await twoNodes(t, ['--fabric', 'stream'])
-  const model = `${fileURLToPath(new URL('pytorch-engine/paced.py', import.meta.url))}:build`
-  const settings = ['--model', model, '--data', 'python:train_dataset', '--global-batch', '8', '--epochs', String(EPOCHS)]
+  const settings = ['--model', `${PACED}:build`, '--data', 'python:train_dataset', '--global-batch', '8', '--epochs', String(EPOCHS)]
   settings.push('--optimizer', 'adamw', '--lr', '0.003', '--clip-norm', '1', '--log-every', '1')
   writeFileSync(slow, '')
-  const run = await submit([...settings, '--exchange', 'device', '--trainers', '2..4'])
+  const run = await submit([...settings, '--exchange', 'device', '--stages', '5', '--trainers', '2..4'])
   const { watch } = run
   /** Returns the bytes that one of a's trainers has downloaded in its latest step. */
   const downloaded = () => {
@@ -84,20 +92,21 @@ t.test('two nodes of two trainers exchange on two levels through kills and a joi
     return last!.bytesFromDevice! - before!.bytesFromDevice!
   }
   await trainOn(watch, [a, b])
-  // The model has 405 parameters, 8 running statistics and 6 counts of usage.
-  t.ok([209 * 4, 210 * 4].includes(downloaded()), `a trainer downloads only its half of the gradients, and not ${downloaded()} bytes`)
+  // The model has 494 parameters, 8 running statistics and 8 counts of usage.
+  t.equal(downloaded(), 255 * 4, 'a trainer downloads only its half of the gradients')
   t.match((await mesh(cluster, ['status', ...node])).output, /EXCHANGE[\s\S]*gloo/)
 
   const pidsOn = async ({ client }: ClusterNode) => (await client.status()).trainers.map(trainer => trainer.pid)
   const [onA, onB] = await Promise.all([a, b].map(pidsOn))
   writeFileSync(join(cluster.folder, 'die-b'), '')
-  await until("both of b's trainers to restart", async () => (await pidsOn(b)).every(pid => !onB!.includes(pid)))
+  await until("both of b's trainers to restart", async () => (await pidsOn(b)).every(pid => !onB!.includes(pid)), TIMEOUT_MS)
   await until('a smaller generation', () => watch.generations().at(-1)! < 4)
   await trainOn(watch, [a, b])
 
   await b.kill()
   await trainOn(watch, [a])
   t.equal(downloaded(), 0, 'on one node, no gradient passes through the host')
+  await until('a sum during a backward pass', () => existsSync(join(cluster.folder, 'overlapped-all_reduce')), TIMEOUT_MS)
   await trainOn(watch, [a, await start('c')])
   t.same(await pidsOn(a), onA, 'changes on other nodes restart no trainer')
   rmSync(slow)
@@ -105,9 +114,7 @@ t.test('two nodes of two trainers exchange on two levels through kills and a joi
   checkEvents(t, watch)
 
   const alone = weightsIn(await fetch(await submit([...settings, '--trainers', '1'])))
-  t.equal(trained.length, alone.length)
-  const difference = Math.max(...trained.map((value, i) => Math.abs(value - alone[i]!)))
-  t.ok(difference < 1e-5, `the difference is ${difference}`)
+  checkClose(t, trained, alone)
 })
 
 t.test('a script exchanges on two levels through a kill and a join, and ends like plain Python', { skip }, async t => {
@@ -125,4 +132,40 @@ t.test('a script exchanges on two levels through a kill and a join, and ends lik
   checkEvents(t, run.watch)
   const difference = distance(out, await runAlone(python, join(cluster.folder, 'alone'), [script('plain.py'), ...args]))
   t.ok(difference < 1e-5, `the difference is ${difference}`)
+})
+
+t.test('buckets survive micro-batches, overflows, a full device and a script that takes them back', { skip }, async t => {
+  const { cluster, slow, submit, fetch } = await twoNodes(t, [])
+  const inBuckets = ['--exchange', 'device', '--stages', '5', '--trainers', '4']
+  const marker = join(cluster.folder, 'overlapped-script')
+  const revised = await submit([script('revised.py'), ...inBuckets, '--', marker])
+  const out = await fetch(revised)
+  t.ok(existsSync(marker), "a sum has started during the script's backward pass")
+  t.match(logOf(revised.watch), 'does not overlap the backward pass, because the script changes them')
+  const difference = distance(out, await runAlone(python, join(cluster.folder, 'alone'), [script('revised.py'), marker]))
+  t.ok(difference < 1e-5, `the difference is ${difference}`)
+
+  const settings = ['--model', `${PACED}:without_mean`, '--data', 'python:train_dataset', '--global-batch', '16', '--epochs', '3']
+  settings.push('--accumulate', '2', '--lr', '0.1', '--log-every', '1')
+  writeFileSync(slow, '')
+  const full = await submit([...settings, ...inBuckets])
+  await until('a sum during a backward pass', () => existsSync(join(cluster.folder, 'overlapped-reduce')), TIMEOUT_MS)
+  writeFileSync(join(cluster.folder, 'full'), '')
+  rmSync(slow)
+  const trained = weightsIn(await fetch(full))
+  t.notOk(existsSync(join(cluster.folder, 'full')), 'a backward pass has run out of memory')
+  t.notMatch(logOf(full.watch), 'the exchange on the devices failed')
+  checkClose(t, trained, weightsIn(await fetch(await submit([...settings, '--trainers', '1']))))
+
+  // One sample overflows in float16, so one trainer sends infinities in each epoch.
+  const half = [...settings, '--precision', 'fp16']
+  const runs = []
+  for (const flags of [inBuckets, ['--exchange', 'host', '--trainers', '4']]) {
+    const run = await submit([...half, ...flags])
+    const weights = weightsIn(await fetch(run))
+    runs.push({ weights, skipped: Math.max(...run.watch.events.map(e => (e.type === 'metrics' ? (e.skippedSteps ?? 0) : 0))) })
+  }
+  for (const { skipped } of runs) t.equal(skipped, 3)
+  // Sums in another order can round a weight to the next float16 value.
+  checkClose(t, runs[0]!.weights, runs[1]!.weights, 1e-3)
 })

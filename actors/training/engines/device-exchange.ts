@@ -43,7 +43,8 @@ export interface DeviceExchange {
   /**
    * Set this to have the gradients summed during the backward pass. The buckets cover all floats, in the order in which they are completed,
    * and must be the same on all members. A step with `keepGradients` calls `onReady` with the start of each bucket that is final on the
-   * device, up to the one that starts at 0. It may take them all back by calling `onReady` with the end of the first bucket.
+   * device, up to the one that starts at 0. It may take them all back by calling `onReady` with the end of the first bucket. The trainer reads this only
+   * after `probe`.
    */
   readonly buckets?: Bucket[] | undefined
   /**

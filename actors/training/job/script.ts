@@ -13,7 +13,7 @@ const UNSUPPORTED_FIELDS = [
   ...(['loss', 'labelSmoothing', 'ignoreLabel', 'weights', 'freeze', 'precision', 'syncBatchNorm', 'scaleLr', 'balance'] as const),
   ...(['keepBest', 'earlyStop', 'evaluateEvery', 'restartEpoch'] as const)
 ]
-const UNSUPPORTED_STRATEGY_OPTIONS = ['backup-workers', 'stages', 'aggregate', 'average-optimizer']
+const UNSUPPORTED_STRATEGY_OPTIONS = ['backup-workers', 'aggregate', 'average-optimizer']
 
 /** @throws InvalidParametersError if the job is a script and has a setting that would have no effect or a wrong one */
 export function checkScript(spec: ResolvedSpec): void {
@@ -30,6 +30,9 @@ export function checkScript(spec: ResolvedSpec): void {
   const field = UNSUPPORTED_FIELDS.find(name => spec[name] !== undefined && spec[name] !== false)
   const name = field === undefined ? UNSUPPORTED_STRATEGY_OPTIONS.find(key => key in spec.strategyOptions) : dashed(field)
   if (name !== undefined) throw new InvalidParametersError(`the option ${name} does not apply to a script with its own loop; remove it`)
+  if ('stages' in spec.strategyOptions && spec.exchange !== 'device') {
+    throw new InvalidParametersError('a script sums buckets only on the devices; add --exchange device, or remove --stages')
+  }
 }
 
 /** Returns the specification with the epochs and the batch size that its script has chosen, if it has a script. */

@@ -1,19 +1,25 @@
 """Copies a script's parameters, buffers and gradients to and from the trainer's arenas."""
 
+import contextlib
+from collections.abc import Callable
+from functools import partial
+
 import torch
 
-from ..channel import Message, shared_tensor
+from ..channel import Channel, Message, shared_tensor
 from ..device_group import DeviceGroup
 from ..tensors import Buffers, Slot, total_of
+from ..transfers import Transfers
 from .attached import Attached
+from .buckets import EarlyBuckets, add_weighted
 from .packing import move_into
 
 
 class Replica:
     """The script's tensors may be on any device and in any type. Between two micro-batches they hold the last committed state."""
 
-    def __init__(self, attached: Attached) -> None:
-        self._slots = attached.slots
+    def __init__(self, attached: Attached, settings: Message, channel: Channel) -> None:
+        self._slots, self._channel = attached.slots, channel
         self._buffers = Buffers(attached.model, self._slots[0].tensor.device)
         # The last statistic says which parameters were used. `Engine.tracksUsage` describes it.
         missed = torch.zeros(len(self._slots))
@@ -27,18 +33,23 @@ class Replica:
         # The job's positions that the current step has covered.
         self.count = 0
         self._is_sharing = False
-        self._group = DeviceGroup()
+        self._buckets = EarlyBuckets(self._slots, min(settings["buckets"], max(1, total // settings.get("minBucketFloats", 1))))
 
     def bind(self, request: Message) -> None:
         self.parameters, self._gradients, self.state = (shared_tensor(request[name]) for name in ("parameters", "gradients", "optimizer"))
         # Where a step's gradients are summed: in the arena, or on the device while the node's trainers have a group there.
-        self._sums = self._gradients[: self._usage_range.stop]
+        self._sums = self._arena = self._gradients[: self._usage_range.stop]
+        self._device = self._slots[0].tensor.device
+        self._transfers = Transfers(self._device, partial(self._channel.notify, "warn"))
+        self._group = DeviceGroup(self._device, self._transfers, self._buckets.bounds, lambda: (self._sums, self._arena))
 
     def answer_group(self, request: Message) -> Message:
-        device, arena = self._slots[0].tensor.device, self._gradients[: self._usage_range.stop]
-        reply = self._group.handle(request, device, self._sums, arena)
+        if request.get("restore") and not request["empty"]:
+            self._buckets.restore(self._sums)
+        reply = self._group.handle(request)
         if request["call"] in ("open", "close"):
-            self._sums = torch.zeros_like(arena, device=device) if self._group.is_open and "problem" not in reply else arena
+            is_open = self._group.is_open and "problem" not in reply
+            self._sums = torch.zeros_like(self._arena, device=self._device) if is_open else self._arena
         return reply
 
     def share_parameters(self) -> None:
@@ -67,6 +78,8 @@ class Replica:
 
     def copy_for_step(self) -> None:
         """Starts an asynchronous step. The `gradients` arena remembers the values, as the script's types have rounded them."""
+        self._transfers.pin(self.parameters)
+        self._transfers.pin(self._gradients)
         self.load(self.parameters)
         self.store(self._gradients)
 
@@ -74,7 +87,8 @@ class Replica:
         """Ends an asynchronous step by writing its change to the `gradients` arena."""
         gradients = self._gradients
         for slot in self._slots:
-            torch.sub(slot.tensor.detach().cpu(), slot.view(gradients), out=slot.view(gradients))
+            view = slot.view(gradients)
+            torch.sub(self._transfers.to_host(slot.tensor.detach()), view, out=view)
         self._buffers.check_bound()
         gradients[self._buffer_range] = (self._buffers.read(self._moved) - gradients[self._buffer_range]) * weight
         gradients[self._usage_range] = weight
@@ -84,11 +98,20 @@ class Replica:
         self._buffers.check_bound()
         self._moved.copy_(self._buffers.read(self._committed))
         self._used.clear()
+        self._buckets.release()
+        if self._sums is self._arena:
+            self._transfers.pin(self._gradients)
         self._loss_sum = self._weight = 0.0
         self.count = 0
 
     def begin_micro_batch(self) -> None:
         self._buffers.load(self._moved)
+
+    def last_micro_batch(self, weight: Callable[[], float]) -> contextlib.AbstractContextManager[None]:
+        """Encloses the script's code for the step's last micro-batch, during which a device group starts its sum."""
+        if self._sums is self._arena or len(self._buckets.bounds) == 2:
+            return contextlib.nullcontext()
+        return self._buckets.sending(self._sums, self._used, weight, self._transfers, partial(self._channel.notify, "ready"))
 
     def end_micro_batch(self, loss: float, weight: float) -> float:
         """Adds the weighted gradients to the step's sum, and returns the weighted loss. A batch without labels may have a loss of NaN."""
@@ -99,12 +122,10 @@ class Replica:
             gradient, slot.tensor.grad = slot.tensor.grad, None
             if gradient is None or weight == 0:
                 continue
-            view = slot.view(self._sums)
-            gradient = gradient.to_dense().to(view.device, torch.float32)
-            if index in self._used:
-                view.add_(gradient, alpha=weight)
-            else:
-                torch.mul(gradient, weight, out=view)
+            if not self._buckets.has_added(index):
+                view = slot.view(self._sums)
+                adds = index in self._used
+                add_weighted(view, self._transfers.to_host(gradient) if adds and view.is_cpu else gradient, weight, adds)
             self._used.add(index)
         loss_sum = loss * weight if weight > 0 else 0.0
         self._loss_sum, self._weight = self._loss_sum + loss_sum, self._weight + weight
@@ -123,6 +144,9 @@ class Replica:
     def install_sum(self, denominator: float) -> float:
         """Gives the script the mean gradients and buffers of all trainers, and returns the mean loss."""
         gradients = self._sums
+        self._buckets.release()
+        if gradients is self._arena:
+            self._transfers.pin(self._gradients)
         for slot, usage in zip(self._slots, gradients[self._usage_range].tolist(), strict=True):
             if usage > 0:
                 slot.tensor.grad = torch.div(slot.view(gradients).to(slot.tensor.device), denominator, out=torch.empty_like(slot.tensor))

@@ -1,5 +1,6 @@
 """Makes a script's loops answer the requests of a trainer. docs/internals/attach.md says where the script waits for which request."""
 
+import contextlib
 import copy
 import dataclasses
 import gc
@@ -37,7 +38,7 @@ class TrainerJob(Job):
         self._submitted: Message = {} if self._is_check else json.loads(settings["findings"])
         self._output = os.path.join(os.path.dirname(os.path.dirname(settings["source"])), f".output-{os.getpid()}")
         check_storable(attached.model)
-        self._replica = Replica(attached)
+        self._replica = Replica(attached, settings, requests.channel)
         self._frozen_sums = attached.frozen_sums()
         self._initial = tempfile.TemporaryFile(dir=os.path.dirname(settings["source"]))  # noqa: SIM115
         self._has_begun = self._has_packed = self._has_warned = False
@@ -135,7 +136,9 @@ class TrainerJob(Job):
             loss_sum = weight = 0.0
             for at, key in enumerate(parts):
                 replica.begin_micro_batch()
-                yield from self._micro_batch(step, samples, key, parts[at + 1 :] + later)
+                is_last = at == len(parts) - 1 and request["index"] == request["pieces"] - 1
+                with replica.last_micro_batch(lambda: float(step.weight)) if is_last else contextlib.nullcontext():
+                    yield from self._micro_batch(step, samples, key, parts[at + 1 :] + later)
                 loss_sum += replica.end_micro_batch(step.loss, step.weight)
                 weight += step.weight
             replica.count += len(batch["ids"])

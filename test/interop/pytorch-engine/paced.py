@@ -1,46 +1,80 @@
-"""A model whose result does not depend on how a batch is divided. It trains slowly while the test's folder has a file `slow`."""
+"""Models whose results do not depend on how a batch is divided. They train slowly while the test's folder has a file `slow`."""
 
 import os
 import time
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.utils.data import TensorDataset
 
-FOLDER = os.environ["GRADMESH_TEST_FOLDER"]
-reduce_scatter = dist.reduce_scatter_tensor
+FOLDER, NODE = Path(os.environ["GRADMESH_TEST_FOLDER"]), os.environ["GRADMESH_TEST_NODE"]
+state = {"isInBackward": False}
 
 
-def die_if_asked(*args, **kwargs):
-    """One process of the node that the test names dies inside a collective."""
+def takes(name):
+    """Whether this process is the one that removes a file."""
     try:
-        os.remove(os.path.join(FOLDER, f"die-{os.environ['GRADMESH_TEST_NODE']}"))
+        (FOLDER / name).unlink()
     except FileNotFoundError:
-        return reduce_scatter(*args, **kwargs)
-    os._exit(1)
+        return False
+    return True
 
 
-dist.reduce_scatter_tensor = die_if_asked
+def watched(collective):
+    """Records a collective that starts during a backward pass. One process of the node that the test names dies inside such a one."""
+
+    def run(*args, **kwargs):
+        if state["isInBackward"]:
+            (FOLDER / f"overlapped-{collective.__name__}").touch()
+            if takes(f"die-{NODE}"):
+                os._exit(1)
+        return collective(*args, **kwargs)
+
+    return run
+
+
+dist.reduce, dist.all_reduce = watched(dist.reduce), watched(dist.all_reduce)
+
+
+def before_first_layer(_gradient):
+    state["isInBackward"] = True
+    if (FOLDER / "slow").exists():
+        time.sleep(0.5)
+    state["isInBackward"] = False
+    if takes("full"):
+        raise torch.OutOfMemoryError("CUDA out of memory.")
 
 
 class Paced(nn.Module):
-    def __init__(self):
+    def __init__(self, has_mean):
         super().__init__()
-        self.body = nn.Sequential(nn.Linear(8, 33), nn.Tanh(), nn.Linear(33, 3))
-        self.unused = nn.Linear(2, 2)
-        self.register_buffer("mean", torch.zeros(8))
+        self.first, self.second, self.last = nn.Linear(8, 16), nn.Linear(16, 16), nn.Linear(16, 3)
+        self.rare = nn.Linear(8, 3)
+        # This average depends on the number of micro-batches.
+        self.register_buffer("mean", torch.zeros(8) if has_mean else None)
 
     def forward(self, x):
-        if self.training:
+        hidden = self.first(x).tanh()
+        if self.training and self.mean is not None:
             self.mean.lerp_(x.mean(0), 0.1)
-            if os.path.exists(os.path.join(FOLDER, "slow")):
-                time.sleep(1)
-        return self.body(x)
+        if hidden.requires_grad:
+            hidden.register_hook(before_first_layer)
+        scores = self.last(self.second(hidden).tanh())
+        if scores.dtype == torch.float16 and scores.requires_grad and (x == inputs[0]).all(1).any():
+            scores.register_hook(lambda gradient: gradient * torch.inf)
+        # In many steps, only some trainers use this layer.
+        chosen = x[:, 7:] > -0.5
+        return scores + self.rare(x) * chosen if chosen.any() else scores
 
 
 def build():
-    return Paced()
+    return Paced(True)
+
+
+def without_mean():
+    return Paced(False)
 
 
 # The last batch of an epoch has one sample, so most trainers have none.

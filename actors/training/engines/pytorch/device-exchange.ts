@@ -1,5 +1,8 @@
+import { closeSync, openSync, writeFileSync } from 'node:fs'
+import { Socket } from 'node:net'
+import { createInterface } from 'node:readline'
 import { CrashedError } from '../../../../common/index.ts'
-import type { DeviceExchange } from '../device-exchange.ts'
+import type { Bucket, Contribution, DeviceCall, DeviceExchange } from '../device-exchange.ts'
 import type { Request } from './process.ts'
 
 /** The reply of python/gradmesh_engine/device_group.py. */
@@ -8,19 +11,66 @@ export interface GroupReply {
   problem?: string
 }
 
+/** The known sum, and the paths of the pipes of the thread that sums during a step. */
+type Opened = { sum: number[]; pipes: [requests: string, replies: string] }
+
 /** @param send - sends a request in turn with the engine's others */
 export function pytorchExchange(send: (request: Request) => Promise<GroupReply>): DeviceExchange {
-  async function call<T = void>(call: keyof DeviceExchange, fields: object = {}): Promise<T> {
-    const { value, problem } = await send({ type: 'group', call, ...fields })
+  let buckets: Bucket[] | undefined
+  let thread: SummingThread | undefined
+  async function call<T = void>(call: DeviceCall, fields: object = {}, through = send): Promise<T> {
+    const { value, problem } = await through({ type: 'group', call, ...fields })
     if (problem !== undefined) throw new CrashedError(problem)
     return value as T
   }
+  const sum = (collective: 'allreduce' | 'reduceScatter', contribution: Contribution) =>
+    call(collective, contribution, contribution.isComputing ? request => thread!.send(request) : send)
   return {
-    probe: () => call<string>('probe'),
-    open: group => call<number[]>('open', group),
-    allreduce: contribution => call('allreduce', contribution),
-    reduceScatter: contribution => call('reduceScatter', contribution),
+    get buckets() {
+      return buckets
+    },
+    async probe() {
+      const found = await call<{ library: string; buckets: Bucket[] | null }>('probe')
+      buckets = found.buckets ?? undefined
+      return found.library
+    },
+    async open(group) {
+      const { sum, pipes } = await call<Opened>('open', group)
+      if (buckets !== undefined) thread = new SummingThread(...pipes)
+      return sum
+    },
+    allreduce: contribution => sum('allreduce', contribution),
+    reduceScatter: contribution => sum('reduceScatter', contribution),
     allGather: () => call('allGather'),
-    close: () => call('close')
+    close() {
+      thread?.close()
+      thread = undefined
+      return call('close')
+    }
+  }
+}
+
+/** The connection to the Python thread that sums buckets while the main one computes. Each message is a line of JSON. */
+class SummingThread {
+  readonly #requests: number
+  readonly #replies: Socket
+  readonly #lines: AsyncIterator<string>
+
+  constructor(requests: string, replies: string) {
+    this.#requests = openSync(requests, 'w')
+    this.#replies = new Socket({ fd: openSync(replies, 'r'), readable: true, writable: false }).unref()
+    this.#lines = createInterface({ input: this.#replies })[Symbol.asyncIterator]()
+  }
+
+  /** Calls must not overlap. */
+  async send(request: Request): Promise<GroupReply> {
+    writeFileSync(this.#requests, `${JSON.stringify(request)}\n`)
+    const { done, value } = await this.#lines.next()
+    return done ? { problem: 'the Python process has ended' } : JSON.parse(value)
+  }
+
+  close(): void {
+    closeSync(this.#requests)
+    this.#replies.destroy()
   }
 }
