@@ -10,6 +10,8 @@ import { nodeCommand } from '../options.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 
 const marks = { ok: ['green', '✓'], lacks: ['yellow', '–'], broken: ['red', '✗'] } as const
+/** ONNX Runtime warns of the few numbers that batch normalization uploads. The report has its own line on operators that fell back. */
+const SHAPE_COPIES = /Memcpy nodes are added/
 
 export function doctorCommand(context: Context): Command {
   return nodeCommand('doctor', 'check this machine and suggest a fix for each problem; exits with 1 if it cannot train at all')
@@ -41,7 +43,8 @@ async function checkGpus(context: Context, machine: Machine): Promise<void> {
   const { length: gpus } = (await machine.gpus()).devices
   if (python !== undefined || gpus > 1) {
     await abortable(context, async signal => {
-      const node = await context.startEmbedded({ trainers: 'all', python, signal, logger: nodeLogger(context.output, 'warn') })
+      const logger = nodeLogger(context.output, 'warn', SHAPE_COPIES)
+      const node = await context.startEmbedded({ trainers: 'all', python, signal, logger })
       try {
         for await (const finding of checkGpusTogether(node, { hasPython: python !== undefined, signal })) printFinding(context, finding)
       } finally {

@@ -64,7 +64,8 @@ export async function* checkGpusTogether(
     // A single GPU has already been checked with this engine.
     if (withCuda > 1) {
       const compared = { model: 'gpt-nano', data: 'fables?test=1' }
-      const timed = { ...onnx, data: 'shapes32?train=1000000&test=1' }
+      // So few images are kept in memory. A core would draw new ones more slowly than a GPU trains on them.
+      const timed = { ...onnx, data: `shapes32?train=${onnx.batch * withCuda * stepsPerReport}&test=1` }
       yield* checkEngine(bench, { engine: 'onnx', gpus: withCuda, compared, timed, label: onnx.model })
     }
     if (!hasPython) return
@@ -110,32 +111,37 @@ async function* checkEngine(bench: Bench, jobs: EngineJobs): AsyncGenerator<Find
   // A job without measurements has failed, and the next ones would fail in the same way.
   if (compared.together === undefined) return undefined
   let all: (Speed & FinishedJob) | undefined
+  const time = async (trainers: number, settings: Partial<JobSpec> = {}) => {
+    const steps = REPORTS * stepsPerReport
+    const length = { steps, logEvery: stepsPerReport, checkpointEvery: steps, evaluateEvery: steps }
+    const job = await runJob(node, { ...specOf('gpu', trainers), ...timed, ...length, ...settings }, signal)
+    return { ...job, ...speedOf(job, 2 * stepsPerReport) }
+  }
   yield await attempt(`scaling ${engine}`, 'broken', async () => {
-    const time = async (trainers: number) => {
-      const length = { steps: REPORTS * stepsPerReport, logEvery: stepsPerReport }
-      const job = await runJob(node, { ...specOf('gpu', trainers), ...timed, ...length }, signal)
-      return { ...job, ...speedOf(job, 2 * stepsPerReport) }
-    }
     const one = await time(1)
     all = gpus === 1 ? one : await time(gpus)
     const speedUp = all.samplesPerSecond / one.samplesPerSecond
     const scaled = gpus === 1 ? '' : `, and ${rate(all)} on ${gpus}: ${speedUp.toFixed(2)} times as fast`
     const { samplesPerSecond, computeMs, exchangeMs, dataWaitMs } = all
+    const exchange = gpus === 1 ? '' : ` and ${ms(exchangeMs)} for the sum of the gradients`
     const figures = { samplesPerSecond, samplesPerSecondOnOne: one.samplesPerSecond, speedUp, computeMs, exchangeMs, dataWaitMs }
     return {
       standing: 'ok',
       message: `${label} at ${timed.batch} samples per GPU: ${rate(one)} on one GPU${scaled}`,
-      details: [`a step computes for ${ms(computeMs)} and waits ${ms(dataWaitMs)} for data`],
+      details: [`a step computes for ${ms(computeMs)} and waits ${ms(dataWaitMs)} for data${exchange}`],
       together: { engine, gpus, batch: timed.batch, ...figures }
     }
   })
-  if (gpus > 1 && all?.parameters !== undefined) {
-    const { exchangeMs, log } = all
-    const gradientBytes = 4 * all.parameters
+  const overlapped = all
+  if (gpus === 1 || overlapped?.parameters === undefined) return all
+  const gradientBytes = 4 * overlapped.parameters
+  yield await attempt(`exchange ${engine}`, 'broken', async () => {
+    // PyTorch's buckets hide most of the sum behind the backward pass.
+    const { exchangeMs, log } = engine === PYTORCH_ENGINE ? await time(gpus, { strategyOptions: { stages: 1 } }) : overlapped
     const bytesPerSecond = (1000 * gradientBytes) / exchangeMs
     const message = `${gpus} GPUs sum ${bytes(gradientBytes)} of gradients in ${ms(exchangeMs)}, which is ${bytes(bytesPerSecond)}/s`
-    yield { check: `exchange ${engine}`, standing: 'ok', message, details: log, together: { engine, gpus, gradientBytes, bytesPerSecond } }
-  }
+    return { standing: 'ok', message, details: log, together: { engine, gpus, gradientBytes, bytesPerSecond } }
+  })
   return all
 }
 

@@ -6,12 +6,12 @@ export type Level = 'debug' | 'info' | 'warn' | 'error'
 
 const order: Record<Level, number> = { debug: 0, info: 1, warn: 2, error: 3 }
 
-/** Returns a logger for an in-process node that writes messages of level `least` and above to stderr. */
-export function nodeLogger(output: Output, least: Level, component = ''): Logger {
+/** Returns a logger for an in-process node that writes messages of level `least` and above to stderr, unless they match `omitted`. */
+export function nodeLogger(output: Output, least: Level, omitted?: RegExp, component = ''): Logger {
   const at =
     (level: Level) =>
     (message: string, fields: Record<string, unknown> = {}) => {
-      if (order[level] < order[least]) return
+      if (order[level] < order[least] || omitted?.test(message)) return
       output.log({ level, component, message: plain(message), ...fields })
     }
   return {
@@ -19,6 +19,6 @@ export function nodeLogger(output: Output, least: Level, component = ''): Logger
     info: at('info'),
     warn: at('warn'),
     error: at('error'),
-    child: name => nodeLogger(output, least, component === '' ? name : `${component}:${name}`)
+    child: name => nodeLogger(output, least, omitted, component === '' ? name : `${component}:${name}`)
   }
 }
