@@ -45,6 +45,7 @@ export const modules: Record<string, Module> = {
       'toolkit/api.ts',
       'plugins/index.ts',
       'plugins/references.ts',
+      'engines/default-buckets.ts',
       'engines/pytorch/index.ts',
       'engines/pytorch/names.ts'
     ]

@@ -1,6 +1,11 @@
 // Predictions for nodes whose GPUs sum their gradients on the devices, so that only the node's sum crosses the network.
+import { defaultBucketCount } from '../../actors/training/engines/default-buckets.ts'
 import { InvalidParametersError } from '../../common/index.ts'
+import type { PlannedModel } from './models.ts'
 import { type PlanInit, type PlanRow, plan } from './plan.ts'
+
+/** The share of a step that its backward pass takes. */
+const BACKWARD_SHARE = 2 / 3
 
 /** The GPUs of each node. Speeds are in GB/s for each GPU. */
 export interface GpuNodes {
@@ -22,14 +27,16 @@ export async function planGpuNodes(init: PlanInit, gpus: GpuNodes): Promise<Plan
   const { model } = init
   const rows: PlanRow[] = []
   for (const strategy of init.strategies) {
+    const { stages, ...options } = strategy.options
+    const buckets = stages === undefined ? defaultBucketCount('pytorch', model.parameters) : Number(stages)
     for (const network of init.networks) {
       for (const trainers of init.trainers) {
         const size = Math.min(trainers, gpus.gpusPerNode)
         const nodes = trainers / size
-        const stepMs = model.stepMs + exchangeInNodeMs(4 * model.parameters, size, nodes, gpus)
+        const stepMs = stepInNodeMs(model, buckets, size, nodes, gpus)
         const [ofNodes] = await plan({
           ...init,
-          strategies: [strategy],
+          strategies: [{ ...strategy, options }],
           networks: [network],
           trainers: [nodes],
           model: { ...model, batch: size * model.batch, stepMs },
@@ -46,14 +53,39 @@ export async function planGpuNodes(init: PlanInit, gpus: GpuNodes): Promise<Plan
   return rows
 }
 
-/** A reduce-scatter and an all-gather each send all slices but one. With several nodes, each GPU also downloads and uploads its slice. */
-function exchangeInNodeMs(bytes: number, size: number, nodes: number, { gpuLink, hostLink }: GpuNodes): number {
-  const slice = bytes / size
-  return (2 * (size - 1) * slice) / (gpuLink * 1e6) + (nodes > 1 ? (2 * slice) / (hostLink * 1e6) : 0)
+/**
+ * Returns the time of a step without the network's part. On one node, an allreduce sends all slices but one twice. With several nodes, the
+ * buckets are reduced to the owners of their slices, which download and later upload them, and an all-gather sends all slices but one.
+ */
+function stepInNodeMs(model: PlannedModel, buckets: number, size: number, nodes: number, { gpuLink, hostLink }: GpuNodes): number {
+  const megabytes = (4 * model.parameters) / 1e6
+  const gatherMs = (megabytes * (size - 1)) / size / gpuLink
+  if (nodes === 1) return summedAtMs(model, buckets, 2 * gatherMs)
+  return summedAtMs(model, buckets, size > 1 ? megabytes / gpuLink : 0) + (2 * megabytes) / size / hostLink + gatherMs
+}
+
+/** Returns when a sum that takes `sumMs` in all ends, if each bucket's part starts once that bucket has been computed. */
+function summedAtMs({ stepMs, parameters, embedding }: PlannedModel, buckets: number, sumMs: number): number {
+  const embeddingShare = (embedding?.parameters ?? 0) / parameters
+  const lastShare = Math.max(1 / buckets, embeddingShare)
+  const early = Math.ceil(buckets * (1 - lastShare))
+  // The time of the backward pass is in proportion to the parameters, except that a table is only looked up.
+  const isTied = embedding?.isTied === true
+  const msPerShare = (BACKWARD_SHARE * stepMs) / (isTied ? 1 : 1 - embeddingShare)
+  let computedAt = (1 - BACKWARD_SHARE) * stepMs + (isTied ? embeddingShare * msPerShare : 0)
+  let summedAt = 0
+  for (let bucket = 0; bucket < early; bucket++) {
+    const share = (1 - lastShare) / early
+    computedAt += share * msPerShare
+    summedAt = Math.max(summedAt, computedAt) + share * sumMs
+  }
+  return Math.max(summedAt, stepMs) + lastShare * sumMs
 }
 
 function checkCovered({ strategies, trainers, delay, churn, networks }: PlanInit, { gpusPerNode }: GpuNodes): void {
-  const other = strategies.find(({ name, options }) => name !== 'allreduce' || Object.keys(options).some(key => key !== 'algorithm'))
+  const other = strategies.find(
+    ({ name, options }) => name !== 'allreduce' || Object.keys(options).some(key => key !== 'algorithm' && key !== 'stages')
+  )
   if (other !== undefined) {
     throw new InvalidParametersError(`--gpus-per-node covers only a plain allreduce; omit that flag to simulate ${other.label}`)
   }

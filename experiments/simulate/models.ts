@@ -13,6 +13,8 @@ export interface PlannedModel {
   source: string
   /** The matrices among the parameters, for codecs such as PowerSGD. @default none */
   matrices?: readonly Matrix[]
+  /** A table of tokens, whose gradient is completed last. If the output layer is tied to it, the backward pass also starts with it. */
+  embedding?: { parameters: number; isTied: boolean } | undefined
 }
 
 const gpu = 'an estimate for one V100-class GPU in float32'
@@ -25,8 +27,22 @@ export const plannedModels: readonly PlannedModel[] = [
   { name: 'vgg16', parameters: 138_357_544, batch: 32, stepMs: 140, source: gpu },
   { name: 'alexnet', parameters: 60_965_224, batch: 256, stepMs: 140, source: gpu },
   { name: 'mobilenet-v2', parameters: 3_504_872, batch: 64, stepMs: 80, source: gpu },
-  { name: 'bert-base', parameters: 109_482_240, batch: 32, stepMs: 220, source: `${gpu}; a sample is a sequence of 128 tokens` },
-  { name: 'gpt2', parameters: 124_439_808, batch: 8, stepMs: 500, source: `${gpu}; a sample is a sequence of 1,024 tokens` },
+  {
+    name: 'bert-base',
+    parameters: 109_482_240,
+    batch: 32,
+    stepMs: 220,
+    source: `${gpu}; a sample is a sequence of 128 tokens`,
+    embedding: { parameters: 30_522 * 768, isTied: false }
+  },
+  {
+    name: 'gpt2',
+    parameters: 124_439_808,
+    batch: 8,
+    stepMs: 500,
+    source: `${gpu}; a sample is a sequence of 1,024 tokens`,
+    embedding: { parameters: 50_257 * 768, isTied: true }
+  },
   { name: 'lenet', parameters: 431_080, batch: 64, stepMs: 25.5, source: measured },
   { name: 'mlp', parameters: 1_863_690, batch: 64, stepMs: 15, source: measured },
   { name: 'cifar10-quick', parameters: 145_578, batch: 64, stepMs: 121, source: measured }

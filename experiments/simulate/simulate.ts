@@ -160,6 +160,7 @@ export function modelOf({ model, parameters, batch, stepMs }: SimulationSettings
     parameters: parameters ?? known!.parameters,
     batch: batch ?? known!.batch,
     stepMs: stepMs ?? known!.stepMs,
+    ...(known?.embedding !== undefined && parameters === undefined && { embedding: known.embedding }),
     ...(factored === undefined ? {} : { matrices: plannedMatrices(known!.name) }),
     source:
       stepMs !== undefined

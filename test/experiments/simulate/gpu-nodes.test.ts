@@ -3,10 +3,11 @@ import { simulate } from '../../../experiments/simulate/simulate.ts'
 
 // The gradient has 120 MB.
 const model = { parameters: 30_000_000, batch: 10, stepMs: 100, gpusPerNode: 4, gpuLink: 10, hostLink: 5 }
+const whole = () => [{ strategy: 'allreduce', options: { stages: 1 } }]
 const near = (t, actual, expected, tolerance = 1e-6) => t.ok(Math.abs(actual / expected - 1) < tolerance, `${actual} is ${expected}`)
 
 t.test('the GPUs of one node send nothing over the network, and copy nothing to the host', async t => {
-  const { rows, assumptions } = await simulate({ ...model, trainers: [1, 2, 4], networks: ['wan'] })
+  const { rows, assumptions } = await simulate({ ...model, strategies: whole(), trainers: [1, 2, 4], networks: ['wan'] })
   t.same(
     rows.map(row => [row.strategy, row.trainers, row.bytesPerStep]),
     [1, 2, 4].map(trainers => ['allreduce', trainers, 0])
@@ -18,10 +19,19 @@ t.test('the GPUs of one node send nothing over the network, and copy nothing to 
 })
 
 t.test('each GPU copies and sends only its slice, and the slices share the network card', async t => {
-  const { rows } = await simulate({ ...model, trainers: [8], networks: ['ideal', 'ib'], arithmetic: 1e9 })
-  near(t, rows[0].stepMs, 118 + 12)
+  const { rows } = await simulate({ ...model, strategies: whole(), trainers: [8], networks: ['ideal', 'ib'], arithmetic: 1e9 })
+  near(t, rows[0].stepMs, 100 + 12 + 12 + 9)
   near(t, rows[0].bytesPerStep, 30e6, 1e-3)
-  near(t, rows[1].stepMs, 130 + 120 / 12.5, 1e-3)
+  near(t, rows[1].stepMs, 133 + 120 / 12.5, 1e-3)
+})
+
+t.test('the sum of all buckets but the last is hidden, unless it is slower than the backward pass', async t => {
+  const stepMs = async (settings: object) => (await simulate({ ...model, trainers: [4], ...settings })).rows[0].stepMs
+  near(t, await stepMs({}), 100 + 18 / 4)
+  near(t, await stepMs({ gpuLink: 1 }), 100 / 3 + 200 / 3 / 4 + 180)
+  near(t, await stepMs({ trainers: [8], networks: ['ideal'], arithmetic: 1e9 }), 100 + 12 / 4 + 12 + 9)
+  // GPT-2's table of tokens is one tensor of 154 MB. It is completed together with the last of the 12 other buckets.
+  near(t, await stepMs({ model: 'gpt2', parameters: undefined, gpuLink: 100 }), 100 + (1.5 * (154.39 + 343.37 / 12)) / 100, 1e-5)
 })
 
 t.test('settings that the model does not cover are refused', async t => {
@@ -29,6 +39,7 @@ t.test('settings that the model does not cover are refused', async t => {
     [{ trainers: [6] }, /6 trainers do not fill nodes of 4 GPUs/],
     [{ strategies: ['gossip'] }, /only a plain allreduce; omit that flag to simulate gossip/],
     [{ strategies: [{ strategy: 'allreduce', options: { codec: 'fp16' } }] }, /only a plain allreduce/],
+    [{ strategies: [{ strategy: 'allreduce', options: { stages: 0 } }] }, /stages/],
     [{ delay: 'straggler:2' }, /assumes equal nodes/],
     [{ gpusPerNode: undefined }, /--gpu-link applies only to --gpus-per-node/]
   ] as const) {
