@@ -40,7 +40,8 @@ export async function stayingNodes({ mesh, runtime, clock }: SavingInit): Promis
 }
 
 /**
- * Checkpoints a job before this node stops, unless a node that stays has a healthy trainer of it. Otherwise its state would be lost.
+ * Checkpoints a job before this node stops, unless a node that stays has a healthy trainer of it, or of each part if its model is
+ * split. Otherwise its state would be lost.
  *
  * @param staying - the result of {@link stayingNodes}
  * @returns 'held elsewhere' if a trainer on a node that stays holds the state, so that no checkpoint was needed
@@ -63,7 +64,9 @@ export async function saveBeforeShutdown(
         .at(Coordinator, id)
         .call('status', null, { deadline: QUERY_TIMEOUT_MS, idempotent: true })
         .catch(() => undefined)
-      if (status?.members.some(m => staying.includes(m.peer) && !status.overdue?.includes(m.trainer))) return 'held elsewhere'
+      const holders = status?.members.filter(m => staying.includes(m.peer) && !status.overdue?.includes(m.trainer)) ?? []
+      const parts = job.kind.replicaLayout?.(job.record.spec)?.parts ?? 1
+      if (new Set(holders.map(m => m.part)).size >= parts) return 'held elsewhere'
       stopsAll = status !== undefined
     }
     const { name, step } = (await completion.checkpoint(job, trainers, { timeoutMs: SAVE_TIMEOUT_MS, stopsAll }))!

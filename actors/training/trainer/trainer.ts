@@ -20,8 +20,10 @@ import { holdDevice } from './device-hold.ts'
 import { AsynchronousSession, GENERATION } from './loops/asynchronous.ts'
 import { DeviceGroups } from './loops/devices/device-groups.ts'
 import { Generations } from './loops/generations-core.ts'
+import { PartStop } from './loops/part-stop.ts'
 import { type SynchronousInit, SynchronousSession } from './loops/synchronous.ts'
 import { openEndpoint } from './network/endpoint.ts'
+import type { TrainerMessage } from './network/messages.ts'
 import { NodeClient } from './network/node-client.ts'
 import { Peers } from './network/peers.ts'
 import { loadJobPlugins } from './plugins.ts'
@@ -56,6 +58,9 @@ export class Trainer implements CoordinatedTrainer {
   #loaded: Loaded | undefined
   #synchronous: SynchronousSession | undefined
   #asynchronous: AsynchronousSession | undefined
+  /** For a split model: the stop of the current generation's replica, and its checkpoint once it has begun. */
+  #partStop: PartStop | undefined
+  #lastPartCheckpoint: Promise<LastCheckpoint> | undefined
   /** The hash of the model state, which stays valid until the fence rises. */
   #hash: { fence: number; value: Promise<string> } | undefined
 
@@ -70,7 +75,7 @@ export class Trainer implements CoordinatedTrainer {
     this.#peers = peers
     this.#generations = new Generations(peers.self)
     this.#coordinator = new CoordinatorClient(context, record.job, this, peers, logger)
-    peers.on('message', (from, message) => (this.#synchronous ?? this.#asynchronous)?.message(from, message))
+    peers.on('message', (from, message) => this.#message(from, message, logger))
     peers.on('change', (peer, connected) => (this.#synchronous ?? this.#asynchronous)?.channelChanged(peer, connected))
     peers.on('alone', () => this.#coordinator.reportUnreachable())
     peers.on('stall', peer => this.#coordinator.reportStall(peer))
@@ -140,6 +145,7 @@ export class Trainer implements CoordinatedTrainer {
     if (unlessBlocked && (await this.#loaded?.run.watchdog.isBlocked())) return null
     if (this.#loaded?.run.initialised !== true) throw new GradmeshError('this trainer has no state to write yet')
     const { run, reporter, initialState } = this.#loaded
+    if (run.part !== undefined) return await this.#stopWithReplica(run)
     run.watchdog.stopping()
     const session = this.#asynchronous
     if (stopsAll && session !== undefined) await this.#stopTimeout.after(() => session.stopAll())
@@ -221,6 +227,27 @@ export class Trainer implements CoordinatedTrainer {
     }
   }
 
+  #message(from: string, message: TrainerMessage, logger: Logger): void {
+    const session = this.#synchronous ?? this.#asynchronous
+    if (message.type !== 'halt') session?.message(from, message)
+    else if (this.#partStop?.received(from, message) && this.#lastPartCheckpoint === undefined) {
+      // The part that was asked reports a failure.
+      this.#stopWithReplica(this.#loaded!.run).catch(error => logger.debug(`the last checkpoint was not written: ${error.message}`))
+    }
+  }
+
+  /** Like {@link checkpoint}, for a split model. The other parts of the replica stop too. */
+  async #stopWithReplica(run: TrainingRun): Promise<LastCheckpoint> {
+    if (this.#lastPartCheckpoint !== undefined) return await this.#lastPartCheckpoint
+    const stop = this.#partStop
+    if (!stop?.isPossible) throw new GradmeshError('this trainer has no complete replica whose state it could write')
+    run.watchdog.stopping()
+    this.#generations.freeze(Number.MAX_SAFE_INTEGER)
+    this.#phase = 'stopped'
+    this.#lastPartCheckpoint = this.#stopTimeout.after(async () => ({ ...(await stop.save()), samples: run.samples }))
+    return await this.#lastPartCheckpoint
+  }
+
   #progress(): Progress {
     return this.#asynchronous?.progress() ?? this.#loaded?.run.progress ?? { step: 0, epoch: 0, position: 0 }
   }
@@ -281,6 +308,7 @@ export class Trainer implements CoordinatedTrainer {
     if (this.#loaded === undefined || !this.#generations.enter()) return
     const generation = this.#generations.current
     this.#phase = generation === undefined ? 'ready' : 'training'
+    this.#partStop = generation && this.#part && new PartStop(this.#loaded, generation)
     this.#synchronous = generation && new SynchronousSession(this.#loaded, generation, this.#synchronous)
     this.#synchronous?.begin().catch(error => generation?.signal.aborted || this.#coordinator.reportFault(error))
   }
