@@ -21,7 +21,7 @@ interface SimulateFlags extends Omit<SimulationSettings, 'networks' | 'strategie
 export function simulateCommand(context: Context): Command {
   return nodeCommand('simulate', 'estimate the throughput, scaling efficiency and network traffic of strategies on a simulated cluster')
     .flag('--model <name>', 'the model: resnet50, vgg16, gpt2, lenet and others (docs/reference/simulator.md)', text)
-    .flag('--parameters <n>', "number of parameters (default: the model's)", integer(1, 2 ** 31))
+    .flag('--parameters <n>', "number of parameters (default: the model's)", integer(1, 1e11))
     .flag('--batch <n>', "batch size per trainer (default: the model's)", integer(1, 1_000_000))
     .flag('--step-ms <ms>', "compute time per step, without communication (default: the model's)", number({ above: 0, to: 1e9 }))
     .flag(
@@ -59,8 +59,23 @@ export function simulateCommand(context: Context): Command {
       'put this many trainers on each node, and let them sum their gradients on the GPUs',
       integer(1, MAX_TRAINERS)
     )
-    .flag('--gpu-link <gb/s>', 'with --gpus-per-node, the speed between GPUs in GB/s (default: 15, for PCIe)', number({ above: 0 }))
-    .flag('--host-link <gb/s>', 'with --gpus-per-node, the speed between a GPU and the host in GB/s (default: 12)', number({ above: 0 }))
+    .flag('--shard <k>', 'split the model over this many GPUs of each node; --batch is then that of a replica', integer(2, MAX_TRAINERS))
+    .flag(
+      '--pipeline <k>',
+      'cut the model into this many stages on separate nodes; --batch is then that of a replica',
+      integer(2, MAX_TRAINERS)
+    )
+    .flag('--activations <n>', "with --pipeline, the values of one sample that cross a cut (default: the model's)", integer(1, 2 ** 31))
+    .flag(
+      '--gpu-link <gb/s>',
+      'with --gpus-per-node or --shard, the speed between GPUs in GB/s (default: 15, for PCIe)',
+      number({ above: 0 })
+    )
+    .flag(
+      '--host-link <gb/s>',
+      'with --gpus-per-node or a split, the speed between a GPU and the host in GB/s (default: 12)',
+      number({ above: 0 })
+    )
     .flag('--seed <n>', 'random seed', integer(0), 1)
     .flag('--plot <file>', 'write a plot to this .svg or .png file', text)
     .option('--from-mesh', 'measure the links of the running mesh, and tell whether more nodes would help; --trainers then counts nodes')
@@ -83,6 +98,8 @@ async function simulateAction(
   if (replaced !== undefined) throw new InvalidParametersError(`--from-mesh measures the network; omit --${replaced}`)
   if (fromMesh && (flags.gpusPerNode ?? flags.gpuLink ?? flags.hostLink) !== undefined)
     throw new InvalidParametersError("--from-mesh uses the mesh's own nodes; omit --gpus-per-node, --gpu-link and --host-link")
+  if (fromMesh && (flags.shard ?? flags.pipeline ?? flags.activations) !== undefined)
+    throw new InvalidParametersError('--from-mesh times a model that is not split; omit --shard, --pipeline and --activations')
   const { simulate } = await import('../../experiments/simulate/simulate.ts')
   const { planLines } = await import('../../experiments/simulate/rows.ts')
   const plot = plotFile === undefined ? undefined : resolve(cwd, plotFile)
@@ -106,7 +123,7 @@ async function simulateAction(
     const scaling = fromMesh
       ? await (await import('../simulate-mesh.ts')).simulateMesh(context, { ...settings, ...given }, { ...options, node, data })
       : undefined
-    const prediction = scaling ?? (await simulate({ ...settings, networks, strategies: given.strategies }, options))
+    const prediction = scaling ?? (await simulate({ ...settings, ...given, networks }, options))
     const { rows, assumptions } = prediction
     output.endLive()
     output.record({ type: 'assumptions', assumptions })

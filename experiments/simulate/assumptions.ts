@@ -1,15 +1,20 @@
 import { count } from '../../common/text/index.ts'
 import type { GpuNodes } from './gpu-nodes.ts'
 import type { PlanInit } from './plan.ts'
+import { type PlannedSplit, splitAssumption } from './split.ts'
 
 /** Returns the assumptions behind a plan, one per list item. */
-export function planAssumptions(init: Omit<PlanInit, 'signal'>, delayName: string, gpus?: GpuNodes): string[] {
+export function planAssumptions(init: Omit<PlanInit, 'signal'>, delayName: string, gpus?: GpuNodes, split?: PlannedSplit): string[] {
   const { model, networks, delay, churn, checkpointEvery, arithmetic } = init
+  const placement = split
+    ? splitAssumption(model, split)
+    : 'Every trainer runs on its own node, so a hierarchical allreduce is a ring allreduce.'
+  const computed = split ? 'on each replica, which one device would compute' : 'on each trainer'
   return [
-    `${model.name}: ${model.parameters.toLocaleString('en')} float32 parameters, ${model.batch} samples per step on each trainer in ${Number(model.stepMs.toPrecision(6))} ms (${model.source}).`,
+    `${model.name}: ${model.parameters.toLocaleString('en')} float32 parameters, ${model.batch} samples per step ${computed} in ${Number(model.stepMs.toPrecision(6))} ms (${model.source}).`,
     ...networks.map(
       ({ name, latency: [least, greatest], gbps, framing, links }) =>
-        `Network ${name}: one-way latency ${least === greatest ? least : `${least} to ${greatest}`} ms, ${gbps} Gbit/s per ${gpus === undefined ? 'trainer' : 'node'} in each direction, ${framing ? 'including encryption, TCP and Ethernet overhead' : 'without protocol overhead'}. No switch is oversubscribed.${links === undefined ? '' : ` Links with their own settings: ${count(links.length)}.`}`
+        `Network ${name}: one-way latency ${least === greatest ? least : `${least} to ${greatest}`} ms, ${gbps} Gbit/s per ${(gpus ?? split) === undefined ? 'trainer' : 'node'} in each direction, ${framing ? 'including encryption, TCP and Ethernet overhead' : 'without protocol overhead'}. No switch is oversubscribed.${links === undefined ? '' : ` Links with their own settings: ${count(links.length)}.`}`
     ),
     ...(churn === undefined
       ? []
@@ -18,7 +23,7 @@ export function planAssumptions(init: Omit<PlanInit, 'signal'>, delayName: strin
         ]),
     `Delay model: ${delayName}${delay.model === 'constant' ? ' (all trainers are equally fast)' : ''}. Arrays are summed at ${arithmetic} GB/s, and applying updates takes no time.`,
     gpus === undefined
-      ? 'Every trainer runs on its own node, so a hierarchical allreduce is a ring allreduce.'
+      ? placement
       : `A node has up to ${count(gpus.gpusPerNode)} GPUs, which send to each other at ${gpus.gpuLink} GB/s and copy to and from the host at ${gpus.hostLink} GB/s. These times are computed, and only the exchange between nodes is simulated.`,
     gpus === undefined
       ? 'Communication does not overlap with the backward pass. Reading data and evaluating take no time.'

@@ -15,6 +15,8 @@ export interface PlannedModel {
   matrices?: readonly Matrix[]
   /** A table of tokens, whose gradient is completed last. If the output layer is tied to it, the backward pass also starts with it. */
   embedding?: { parameters: number; isTied: boolean } | undefined
+  /** The number of values of one sample that cross a cut between two blocks. */
+  activations?: number | undefined
 }
 
 const gpu = 'an estimate for one V100-class GPU in float32'
@@ -33,7 +35,8 @@ export const plannedModels: readonly PlannedModel[] = [
     batch: 32,
     stepMs: 220,
     source: `${gpu}; a sample is a sequence of 128 tokens`,
-    embedding: { parameters: 30_522 * 768, isTied: false }
+    embedding: { parameters: 30_522 * 768, isTied: false },
+    activations: 128 * 768
   },
   {
     name: 'gpt2',
@@ -41,7 +44,17 @@ export const plannedModels: readonly PlannedModel[] = [
     batch: 8,
     stepMs: 500,
     source: `${gpu}; a sample is a sequence of 1,024 tokens`,
-    embedding: { parameters: 50_257 * 768, isTied: true }
+    embedding: { parameters: 50_257 * 768, isTied: true },
+    activations: 1024 * 768
+  },
+  {
+    name: 'llama2-7b',
+    parameters: 6_738_415_616,
+    batch: 32,
+    stepMs: 13_250,
+    source: 'an estimate for a GPU that sustains 100 TFLOP/s; a sample is a sequence of 1,024 tokens',
+    embedding: { parameters: 32_000 * 4096, isTied: false },
+    activations: 1024 * 4096
   },
   { name: 'lenet', parameters: 431_080, batch: 64, stepMs: 25.5, source: measured },
   { name: 'mlp', parameters: 1_863_690, batch: 64, stepMs: 15, source: measured },

@@ -31,6 +31,12 @@ const listed: Readonly<Record<string, readonly (readonly [number, number, number
     [768, 768, 12],
     [768, 3072, 12],
     [3072, 768, 12]
+  ],
+  'llama2-7b': [
+    [32_000, 4096, 2],
+    [4096, 4096, 4 * 32],
+    [11_008, 4096, 2 * 32],
+    [4096, 11_008, 32]
   ]
 }
 

@@ -19,6 +19,7 @@ import { type GpuNodes, planGpuNodes } from './gpu-nodes.ts'
 import { type PlannedModel, plannedModel } from './models.ts'
 import { type PlanRow, plan } from './plan.ts'
 import { plannedMatrices } from './shapes.ts'
+import { type PlannedSplit, planSplit } from './split.ts'
 
 /** The cluster and the model to simulate. The settings and their defaults are those of `mesh simulate`. */
 export interface SimulationSettings {
@@ -45,9 +46,15 @@ export interface SimulationSettings {
   arithmetic?: number
   /** The number of trainers on each node, which then sum their gradients on their GPUs. `strategies` defaults to `allreduce` alone. */
   gpusPerNode?: number
-  /** With `gpusPerNode`, the speed at which a GPU sends to another GPU of its node, in GB/s. */
+  /** Splits the model over this many GPUs of each node. `batch` is then that of a replica, and `stepMs` its time on one device. */
+  shard?: number
+  /** Cuts the model into this many stages on separate nodes. `batch` and `stepMs` are as with `shard`. */
+  pipeline?: number
+  /** With `pipeline`, the number of values of one sample that cross a cut. */
+  activations?: number
+  /** With `gpusPerNode` or `shard`, the speed at which a GPU sends to another GPU of its node, in GB/s. */
   gpuLink?: number
-  /** With `gpusPerNode`, the speed of a copy between a GPU and the host, in GB/s. */
+  /** With `gpusPerNode`, `shard` or `pipeline`, the speed of a copy between a GPU and the host, in GB/s. */
   hostLink?: number
   seed?: number
 }
@@ -68,6 +75,9 @@ export interface Prediction {
   /** The assumptions behind the rows, as sentences. */
   assumptions: string[]
 }
+
+/** The default speeds are those of PCIe 4.0 in a server whose GPUs all send at once. */
+const PCIE = { gpuLink: 15, hostLink: 12 }
 
 const strategySchema = z.strictObject({
   strategy: z.string(),
@@ -92,6 +102,9 @@ const settingsSchema = z.strictObject({
   links: z.string().optional(),
   arithmetic: z.number().positive().default(8),
   gpusPerNode: z.int().min(1).max(MAX_TRAINERS).optional(),
+  shard: z.int().min(2).max(MAX_TRAINERS).optional(),
+  pipeline: z.int().min(2).max(MAX_TRAINERS).optional(),
+  activations: z.int().positive().optional(),
   gpuLink: z.number().positive().optional(),
   hostLink: z.number().positive().optional(),
   seed: z.int().min(0).default(1)
@@ -109,8 +122,11 @@ export async function simulate(given: SimulationSettings, options: SimulateOptio
     const { path, message } = error.issues[0]
     throw new InvalidParametersError(`invalid simulation ${path.length > 0 ? `setting ${path.join('.')}` : 'settings'}: ${message}`)
   }
-  const gpus = gpuNodesOf(settings)
-  const choices = settings.strategies ?? ['allreduce', ...(gpus ? [] : ['gossip'])].map(strategy => strategySchema.parse({ strategy }))
+  const split = splitOf(settings)
+  const gpus = split === undefined ? gpuNodesOf(settings) : undefined
+  if (split !== undefined && given.trainers === undefined) settings.trainers = [1, 2, 4, 8].map(replicas => replicas * split.count)
+  const choices =
+    settings.strategies ?? ['allreduce', ...(gpus || split ? [] : ['gossip'])].map(strategy => strategySchema.parse({ strategy }))
   const strategies = choices.map(({ strategy: name, options, label = name }) => ({ name, options, label }))
   for (const choice of choices) loadPlugins(choice, cwd)
   for (const { name, options } of strategies) checkBackupWorkers(name, options, Math.min(...settings.trainers))
@@ -132,23 +148,39 @@ export async function simulate(given: SimulationSettings, options: SimulateOptio
   let done = 0
   const total = strategies.length * networks.length * settings.trainers.length
   const running = { ...init, signal, onRow: (row: PlanRow) => onProgress?.({ row, done: ++done, total }) }
-  const rows = await (gpus === undefined ? plan(running) : planGpuNodes(running, gpus))
-  return { title: `${planned.name}, simulated (${settings.delay})`, rows, assumptions: planAssumptions(init, settings.delay, gpus) }
+  const rows = await (split ? planSplit(running, split) : gpus ? planGpuNodes(running, gpus) : plan(running))
+  return { title: `${planned.name}, simulated (${settings.delay})`, rows, assumptions: planAssumptions(init, settings.delay, gpus, split) }
 }
 
-/** The default speeds are those of PCIe 4.0 in a server whose GPUs all send at once. */
+function splitOf({ shard, pipeline, gpusPerNode, activations, gpuLink, hostLink }: SimulationSettings): PlannedSplit | undefined {
+  if ([shard, pipeline, gpusPerNode].filter(value => value !== undefined).length > 1) {
+    throw new InvalidParametersError('give only one of --shard, --pipeline and --gpus-per-node')
+  }
+  if (pipeline === undefined && activations !== undefined) {
+    throw new InvalidParametersError('--activations applies only to --pipeline; add that flag')
+  }
+  if (pipeline !== undefined && gpuLink !== undefined) {
+    throw new InvalidParametersError('--gpu-link does not apply to --pipeline, whose stages are on separate nodes; omit it')
+  }
+  const count = shard ?? pipeline
+  if (count === undefined) return undefined
+  return { split: shard === undefined ? 'pipeline' : 'shard', count, gpuLink: gpuLink ?? PCIE.gpuLink, hostLink: hostLink ?? PCIE.hostLink }
+}
+
 function gpuNodesOf({ gpusPerNode, gpuLink, hostLink }: SimulationSettings): GpuNodes | undefined {
-  if (gpusPerNode !== undefined) return { gpusPerNode, gpuLink: gpuLink ?? 15, hostLink: hostLink ?? 12 }
+  if (gpusPerNode !== undefined) return { gpusPerNode, gpuLink: gpuLink ?? PCIE.gpuLink, hostLink: hostLink ?? PCIE.hostLink }
   if ((gpuLink ?? hostLink) === undefined) return undefined
   throw new InvalidParametersError(`${gpuLink === undefined ? '--host-link' : '--gpu-link'} applies only to --gpus-per-node; add that flag`)
 }
 
 /** @throws InvalidParametersError if the settings do not describe a model that the strategies can be simulated with */
-export function modelOf({ model, parameters, batch, stepMs }: SimulationSettings, strategies: readonly PlannedStrategy[]): PlannedModel {
+export function modelOf(settings: SimulationSettings, strategies: readonly PlannedStrategy[]): PlannedModel {
+  const { model, parameters, batch, stepMs } = settings
   if (model === undefined && (parameters === undefined || batch === undefined || stepMs === undefined)) {
     throw new InvalidParametersError('--model is missing, for example --model resnet50; or give --parameters, --batch and --step-ms')
   }
   const known = model === undefined ? undefined : plannedModel(model)
+  const activations = settings.activations ?? known?.activations
   const factored = strategies.find(({ name, options }) => isPowerSgd(options['codec']) || strategyNamed(name).needsShapes)
   if (factored !== undefined && (known === undefined || (parameters ?? known.parameters) !== known.parameters)) {
     throw new InvalidParametersError(
@@ -161,6 +193,7 @@ export function modelOf({ model, parameters, batch, stepMs }: SimulationSettings
     batch: batch ?? known!.batch,
     stepMs: stepMs ?? known!.stepMs,
     ...(known?.embedding !== undefined && parameters === undefined && { embedding: known.embedding }),
+    ...(activations !== undefined && { activations }),
     ...(factored === undefined ? {} : { matrices: plannedMatrices(known!.name) }),
     source:
       stepMs !== undefined

@@ -3,10 +3,8 @@ import { InvalidParametersError } from '../../../common/index.ts'
 import { PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import { isPlugin } from '../plugins/references.ts'
 import type { ResolvedSpec } from './spec.ts'
-import { splitOf, usableTrainers } from './split.ts'
+import { SPLIT_STRATEGIES, splitOf, usableTrainers } from './split.ts'
 
-/** These apply a step, or commit a round, as the last thing that they do to the model, so that it can wait for the other parts. */
-const STRATEGIES = ['allreduce', 'local-sgd', 'bmuf', 'slowmo', 'diloco']
 /** These need the norm or the shape of a whole tensor. */
 const WHOLE_TENSOR_OPTIMIZERS = ['lars', 'lamb', 'muon']
 
@@ -41,7 +39,7 @@ export function checkSplit(spec: ResolvedSpec): void {
 
 function conflictOf(spec: ResolvedSpec): string | undefined {
   const { strategy, strategyOptions: options, optimizer } = spec
-  if (!STRATEGIES.includes(strategy)) return `--strategy ${strategy}; choose one of ${STRATEGIES.join(', ')}`
+  if (!SPLIT_STRATEGIES.includes(strategy)) return `--strategy ${strategy}; choose one of ${SPLIT_STRATEGIES.join(', ')}`
   if (Number(options['backup-workers'] ?? 0) > 0) return '--backup-workers, because each part could leave out another replica; remove it'
   if (options['aggregate'] !== undefined) return '--aggregate, because each part could outvote another replica; remove it'
   if (Number(options['stages'] ?? 1) > 1) return '--stages, because a part sends its gradients after its backward pass; remove it'

@@ -5,6 +5,9 @@ import type { JobSpec } from './spec.ts'
 
 type SplitFields = Pick<JobSpec, 'shard' | 'pipeline'>
 
+/** These apply a step, or commit a round, as the last thing that they do to the model, so that it can wait for the other parts. */
+export const SPLIT_STRATEGIES = ['allreduce', 'local-sgd', 'bmuf', 'slowmo', 'diloco']
+
 /** Returns the kind and the number of a job's parts. It is undefined if the model is not split, or if `auto` has not been resolved yet. */
 export function splitOf({ shard = 1, pipeline = 1 }: SplitFields): Omit<Part, 'index'> | undefined {
   if (pipeline > 1) return { split: 'pipeline', count: pipeline }
