@@ -1,12 +1,13 @@
 /**
- * Converts the state of a script's attached objects to another number of shards. python/gradmesh_engine/script/packing.py defines its
- * form: two floats with the size of the text part and the length of the text, one float per byte of JSON, and then the tensors.
+ * Converts the state of a script's attached objects to another split. python/gradmesh_engine/script/packing.py defines its form:
+ * two floats with the size of the text part and the length of the text, one float per byte of JSON, and then the tensors.
  *
  * The text is edited without being parsed, because JavaScript would lose Python's infinities and the types of its numbers.
  */
 import { InvalidParametersError } from '../../../common/index.ts'
 import { isTiedToLayout, type NamedRange, type PlacedRows } from './named-state.ts'
 import type { SavedTensors } from './part-files.ts'
+import { optimizedNames, type Passage, passagesOf } from './script-passages.ts'
 
 const HEAD_FLOATS = 2
 const TEXT_UNIT = 2 ** 16
@@ -25,8 +26,10 @@ interface SavedRows {
 
 /** The trainer whose script gets the state. */
 export interface ScriptTarget {
-  /** It is absent if the model is not split. */
+  /** It is present with `--shard`. */
   shard: { index: number; count: number } | undefined
+  /** Whether the trainer is a stage of a pipeline, whose optimizers have state only for its own `parameters`. */
+  isStage?: boolean
   parameters: readonly PlacedRows[]
   /** The size of the `optimizer` arena. */
   floats: number
@@ -44,20 +47,20 @@ export async function reshardScriptState(
   target: ScriptTarget
 ): Promise<{ head: Float32Array; ranges: NamedRange[] }> {
   const misfit = new InvalidParametersError(
-    `${path}: the state of the script's attached objects cannot be split in this way; resume with the run's script and its --shard`
+    `${path}: the state of the script's attached objects cannot be split in this way; resume with the run's script and its split`
   )
   const names = [...saved.tensors.keys()].filter(name => name.startsWith('@optimizer#') && isTiedToLayout(name))
   const sources = await Promise.all(names.map(name => readText(saved, name, misfit)))
-  const [first] = sources
-  if (first === undefined || sources.some(({ tensors }) => tensors.length !== first.tensors.length)) throw misfit
+  const merged = merge(sources, target)
+  if (merged === undefined) throw misfit
 
   const copies: { from: SavedRows; skipped: number; offset: number; size: number }[] = []
   let [text, copiedTo, size] = ['', 0, 0]
-  for (const [i, match] of first.tensors.entries()) {
+  for (const [i, match] of [...merged.text.matchAll(TENSOR)].entries()) {
     const wasSharded = match[1] !== undefined
     const whole: number[] = JSON.parse(match[1] ?? match[4]!)
-    const pieces = (wasSharded ? sources : [first]).map(source => savedRows(source, source.tensors[i]!))
-    const isSharded = target.shard !== undefined && (wasSharded || followsParameter(first.text, match.index, whole, target.parameters))
+    const pieces = merged.tensors[i]!.slice(0, wasSharded ? undefined : 1)
+    const isSharded = target.shard !== undefined && (wasSharded || followsParameter(merged.text, match.index, whole, target.parameters))
     const total = whole[0] ?? 1
     const [start, end] = isSharded ? rowsOf(total, target.shard!) : [0, total]
     const begin = size
@@ -73,10 +76,10 @@ export async function reshardScriptState(
     if (row < end) throw misfit
     const shape = whole.length === 0 ? [] : [end - start, ...whole.slice(1)]
     const local = `["tensor",${match[3]},${JSON.stringify(shape)},${begin},${size}]`
-    text += first.text.slice(copiedTo, match.index) + (isSharded ? `["rows",${JSON.stringify(whole)},${start},${local}]` : local)
+    text += merged.text.slice(copiedTo, match.index) + (isSharded ? `["rows",${JSON.stringify(whole)},${start},${local}]` : local)
     copiedTo = match.index + match[0].length + Number(wasSharded)
   }
-  text += first.text.slice(copiedTo)
+  text += merged.text.slice(copiedTo)
 
   // With the size that the script will choose itself, its tensors need not move later.
   const preferred = TEXT_UNIT * (Math.floor((4 * text.length) / TEXT_UNIT) + 2)
@@ -93,6 +96,34 @@ export async function reshardScriptState(
 }
 
 type Source = Awaited<ReturnType<typeof readText>>
+
+/** Returns the text that the target's script needs, and for each of its tensors the pieces that the sources have of it. */
+function merge(sources: Source[], { isStage, parameters }: ScriptTarget): { text: string; tensors: SavedRows[][] } | undefined {
+  const copies = new Map<string, (Passage & { source: Source })[]>()
+  for (const source of sources) {
+    for (const passage of passagesOf(source.text)) {
+      const key = `${passage.optimizer} ${passage.parameter}`
+      copies.set(key, [...(copies.get(key) ?? []), { ...passage, source }])
+    }
+  }
+  const order = ([{ optimizer, parameter = -1 }]: Passage[]) => optimizer * 2 ** 32 + parameter
+  const ordered = [...copies.values()].sort((a, b) => order(a) - order(b))
+  const names = optimizedNames(sources[0]?.text ?? '')
+  if (sources.length === 0 || (isStage && names?.length !== ordered.at(-1)![0].optimizer)) return undefined
+  const own = new Set(parameters.map(({ name }) => name))
+  const merged = { text: '', tensors: [] as SavedRows[][] }
+  for (const holders of ordered) {
+    const [{ source, start, end, optimizer, parameter }] = holders
+    if (isStage && parameter !== undefined && !own.has(names![optimizer]![parameter]!)) continue
+    const pieces = holders.map(({ source, start, end }) =>
+      source.tensors.filter(({ index }) => index >= start && index < end).map(match => savedRows(source, match))
+    )
+    if (pieces.some(({ length }) => length !== pieces[0]!.length)) return undefined
+    merged.text += source.text.slice(start, end)
+    merged.tensors.push(...pieces[0]!.map((_, i) => pieces.map(ofSource => ofSource[i]!)))
+  }
+  return merged
+}
 
 async function readText(saved: SavedTensors, name: string, misfit: Error) {
   const read = async (first: number, count: number): Promise<Float32Array> => {

@@ -74,8 +74,9 @@ export async function restoreByName(run: TrainingRun, saved: SavedRun, paths: st
   const wanted = rangesOf(run).filter(({ arena }) => arena !== 'state' || sameStrategy)
   const path = dirname(saved.state)
   const isResharded = (range: NamedRange) => range.arena === 'optimizer' && tensors.problemWith(range) !== undefined
-  const target = { shard: part, parameters: engine.layout.parameters, floats: arenas.optimizer.length }
-  const converts = job.spec.scriptArgs !== undefined && part?.split !== 'pipeline' && wanted.some(isResharded)
+  const isStage = part?.split === 'pipeline'
+  const target = { shard: isStage ? undefined : part, isStage, parameters: engine.layout.parameters, floats: arenas.optimizer.length }
+  const converts = job.spec.scriptArgs !== undefined && wanted.some(isResharded)
   const script = converts ? await reshardScriptState(path, tensors, target) : undefined
   const ranges = loadableRanges(path, tensors, converts ? wanted.filter(range => !isResharded(range)) : wanted)
   signal?.throwIfAborted()

@@ -1,4 +1,4 @@
-// Converts the packed state of a script between numbers of shards.
+// Converts the packed state of a script between splits.
 import { join } from 'node:path'
 import t from 'tap'
 import { namedRanges } from '../../../../actors/training/checkpoint/named-state.ts'
@@ -56,6 +56,56 @@ t.test('each shard gets the arena that its script would have packed itself', asy
         optimizer.set(head)
         await saved.load(ranges, { ...expected, optimizer })
         t.ok(Buffer.from(optimizer.buffer).equals(Buffer.from(expected.optimizer.buffer)), `shard ${index} of ${to} from ${from}`)
+      }
+    }
+  }
+})
+
+/** Returns what a script packs if it has the optimizer's state for some of three parameters, or for some of their rows. */
+function packedStage(own: string[], shard?: { index: number; count: number }) {
+  const names = ['a', 'b]"', 'c']
+  const [row, rows] = shard === undefined ? [0, 2] : [shard.index, 1]
+  const entries = own.map((name, i) => {
+    const local = `["tensor","float32","cpu",[${rows}],${rows * i},${rows * (i + 1)}]`
+    const step = `["scalar","float32","cpu",${names.indexOf(name)}.0]`
+    return `,[${names.indexOf(name)},["dict",["step",${step}],["exp_avg",${shard ? `["rows",[2],${row},${local}]` : local}]]]`
+  })
+  const objects = `["list",["dict",["state",["dict",[0,1]]]],["dict",["state",["dict"${entries.join('')}]],["param_groups",["list"]]]]`
+  const text = `["dict",["objects",${objects}],["optimized",["list",${JSON.stringify(['list', ...names])}]]]`
+  const optimizer = new Float32Array(FLOATS)
+  optimizer.set([TEXT_FLOATS, text.length, ...Buffer.from(text)])
+  optimizer.set(
+    own.flatMap(name => [1, 2].slice(row, row + rows).map(value => 10 * names.indexOf(name) + value)),
+    2 + TEXT_FLOATS
+  )
+  const parameters = own.map((name, i) => ({ name, shape: [rows], offset: rows * i, size: rows, whole: shard && { shape: [2], row } }))
+  const arenas = { parameters: new Float32Array(rows * own.length), optimizer, state: new Float32Array(0) }
+  return { parameters, arenas, shard, isStage: own.length < names.length }
+}
+
+t.test("a stage gets the optimizer's state of its own parameters from any split, and any split gets that of all stages", async t => {
+  const all = ['a', 'b]"', 'c']
+  const splits = {
+    whole: [packedStage(all)],
+    shards: [0, 1].map(index => packedStage(all, { index, count: 2 })),
+    two: [packedStage(['b]"']), packedStage(['a', 'c'])],
+    three: all.map(name => packedStage([name]))
+  }
+  const folder = t.testdir()
+  for (const [from, parts] of Object.entries(splits)) {
+    const paths = parts.map((_, index) => join(folder, `${from}-${index}`))
+    for (const [index, { parameters, arenas }] of parts.entries()) {
+      const layout = { parameters, statistics: [], optimizer: { floats: FLOATS }, strategy: { floats: 0, arrays: 0 } }
+      await writePartFile(paths[index]!, namedRanges(layout), arenas)
+    }
+    const saved = await SavedTensors.open(paths, { parts: parts.length })
+    for (const [to, targets] of Object.entries(splits)) {
+      for (const { arenas: expected, ...target } of targets) {
+        const { head, ranges } = await reshardScriptState('run', saved, { ...target, floats: FLOATS })
+        const optimizer = new Float32Array(FLOATS)
+        optimizer.set(head)
+        await saved.load(ranges, { ...expected, optimizer })
+        t.ok(Buffer.from(optimizer.buffer).equals(Buffer.from(expected.optimizer.buffer)), `from ${from} to ${to}`)
       }
     }
   }
