@@ -14,6 +14,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from .backends import library_for, open_backend
 from .channel import Message
 from .transfers import Transfers
 
@@ -52,7 +53,7 @@ class DeviceGroup:
     def _run(self, request: Message) -> Any:
         call = request["call"]
         if call == "probe":
-            return {"library": _library(self._device), "buckets": self._buckets()}
+            return {"library": library_for(self._device), "buckets": self._buckets()}
         if call == "open":
             return {"sum": self._open(request, self._device), "pipes": self._start_thread()}
         if call == "close":
@@ -99,19 +100,7 @@ class DeviceGroup:
     def _open(self, request: Message, device: torch.device) -> list[float]:
         self._rank, self._size = request["rank"], request["size"]
         timeout = timedelta(milliseconds=request["timeoutMs"])
-        store = dist.FileStore(os.path.join(request["folder"], "store"), self._size)
-        store.set_timeout(timeout)
-        # Neither library encrypts its traffic, so it must stay on this machine.
-        if _library(device) == "nccl":
-            os.environ.update(NCCL_SOCKET_IFNAME="lo", NCCL_IB_DISABLE="1")
-            # NCCL allocates outside of PyTorch's cache, which may hold all of the GPU's memory.
-            torch.cuda.empty_cache()
-            self._group = dist.ProcessGroupNCCL(store, self._rank, self._size, dist.ProcessGroupNCCL.Options())
-        else:
-            options = dist.ProcessGroupGloo._Options()
-            options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
-            options._timeout = timeout
-            self._group = dist.ProcessGroupGloo(store, self._rank, self._size, options)
+        self._group = open_backend(os.path.join(request["folder"], "store"), self._rank, self._size, device, timeout)
         known = torch.tensor(request["known"], dtype=torch.float32, device=device)
         self._reduce_scatter(known, slice(0, len(known)))
         self._all_gather(known)
@@ -148,12 +137,3 @@ class DeviceGroup:
 
 def _overlap(a: slice, b: slice) -> slice:
     return slice(max(a.start, b.start), min(a.stop, b.stop))
-
-
-def _library(device: torch.device) -> str:
-    name = "nccl" if device.type == "cuda" else "gloo"
-    if torch.__version__ < "2.7":
-        raise RuntimeError(f"PyTorch {torch.__version__} cannot abort a process group; install 2.7 or newer")
-    if not (dist.is_available() and dist.is_backend_available(name)):
-        raise RuntimeError(f"PyTorch {torch.__version__} was built without {name}")
-    return name

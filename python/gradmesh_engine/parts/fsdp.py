@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor import DTensor
 
 from ..blocks import repeated_blocks
 from ..errors import UsageError, examples
@@ -15,13 +16,17 @@ from .shard_group import ShardGroup
 from .split import Piece
 
 
+def rows_of(length: int, index: int, count: int) -> slice:
+    """Divides rows as FSDP2 does. The last parts may get fewer, or none."""
+    share = -(-length // count)
+    return slice(min(length, index * share), min(length, (index + 1) * share))
+
+
 def pieces_of(model: nn.Module, index: int, count: int) -> list[Piece]:
-    """Divides the rows of each parameter as FSDP2 does. The last parts may get fewer rows, or none."""
     pieces = []
     for name, parameter in model.named_parameters():
         if parameter.ndim > 0:
-            share = -(-len(parameter) // count)
-            pieces.append(Piece(name, parameter, slice(*(min(len(parameter), part * share) for part in (index, index + 1)))))
+            pieces.append(Piece(name, parameter, rows_of(len(parameter), index, count)))
         elif parameter.requires_grad:
             raise UsageError(f"the parameter '{name}' is a scalar, which FSDP2 cannot shard; give it the shape [1]")
         else:
@@ -54,8 +59,8 @@ class ShardedModule:
         With `keeps_root`, the parameters outside of the blocks stay gathered from the forward pass until the backward pass or `reshard`.
         """
         self.pieces = pieces_of(model, group.rank(), group.size())
-        # Returns the factor of this part's gradients in the sum. With 0, they may be NaN.
-        self.weight: Callable[[], float] = lambda: 1
+        # The factor of this part's gradients in the sum. With 0, they may be NaN.
+        self.weight = 1.0
         self._model, self._group = model, group
         self._states: dict[str, Any] = {}
         self._used: set[str] = set()
@@ -78,6 +83,11 @@ class ShardedModule:
             for piece in pieces:
                 if piece.rows is not None:
                     self.hold(piece.name, read(piece))
+                    layer, key = owners[id(piece.parameter)][0]
+                    if unit is model and layer is not model:
+                        layer.register_forward_pre_hook(partial(_check_gathered, piece.name, key))
+                        if len(owners[id(piece.parameter)]) > 1 and _is_plain_embedding(layer):
+                            layer.register_forward_hook(_add_gradient_in_place, prepend=True)
 
     def _shard(self, unit: nn.Module, number: int, names: dict[tuple[nn.Module, str], str], stays_gathered: bool) -> None:
         scalars = {parameter for parameter in unit.parameters() if parameter.ndim == 0}
@@ -94,6 +104,8 @@ class ShardedModule:
         by_parameter = {id(module._parameters[key]): name for (module, key), name in names.items()}
         states = {by_parameter[id(state.sharded_param)]: state for state in parameters.fsdp_params}
         self._states |= states
+        parameters.wait_for_unshard = _outside_inference_mode(parameters.wait_for_unshard)
+        parameters.unshard = _outside_inference_mode(parameters.unshard)
         parameters.post_backward = partial(self._before_reduction, parameters, states, parameters.post_backward)
 
     def parameter(self, name: str) -> nn.Parameter:
@@ -147,7 +159,7 @@ class ShardedModule:
             for name, parameter in gathered.items():
                 if parameter.requires_grad and name not in used:
                     parameter.grad = torch.zeros_like(parameter)
-        if used and self.weight() > 0:
+        if used and self.weight > 0:
             self._used |= used
         reduce(*unused)
 
@@ -155,12 +167,51 @@ class ShardedModule:
         self._group.gather_into(output, own)
 
     def _reduce(self, own: torch.Tensor, gradients: torch.Tensor) -> None:
-        weight = self.weight()
-        if weight == 0:
+        if self.weight == 0:
             gradients.zero_()
-        elif weight != 1:
-            gradients.mul_(weight)
+        elif self.weight != 1:
+            gradients.mul_(self.weight)
         self._group.sum_into(own, gradients)
+
+
+def _outside_inference_mode(function: Callable[..., None]) -> Callable[..., None]:
+    """FSDP2 keeps the tensors of its first call, which could not be trained if they were created in inference mode."""
+
+    def call(*args: Any, **kwargs: Any) -> None:
+        with torch.inference_mode(False), torch.no_grad():
+            function(*args, **kwargs)
+
+    return call
+
+
+def _check_gathered(name: str, key: str, layer: nn.Module, _inputs: Any) -> None:
+    if isinstance(layer._parameters[key], DTensor):
+        raise UsageError(
+            f"with --shard, '{name}' is available only while the whole module is called; call that, "
+            "or pass the method that you call to torch.distributed.fsdp.register_fsdp_forward_method"
+        )
+
+
+def _is_plain_embedding(layer: nn.Module) -> bool:
+    return type(layer) is nn.Embedding and layer.weight.dtype == torch.float32 and not (layer.scale_grad_by_freq or layer.sparse)
+
+
+def _add_gradient_in_place(layer: nn.Embedding, inputs: tuple[torch.Tensor, ...], output: torch.Tensor) -> torch.Tensor:
+    """Adds a tied embedding's gradient to that of the other layer. Autograd would need two further tensors of the whole size for that."""
+    if not (inputs and output.requires_grad):
+        return output
+    weight, tokens = layer.weight, inputs[0].flatten()
+
+    def add(gradient: torch.Tensor) -> None:
+        rows = gradient.reshape(len(tokens), weight.shape[1])
+        if weight.grad is None:
+            weight.grad = torch.zeros_like(weight)
+        weight.grad.index_add_(0, tokens, rows if layer.padding_idx is None else rows * (tokens != layer.padding_idx)[:, None])
+
+    leaf = output.detach().requires_grad_()
+    leaf.register_hook(add)
+    # The module may change the result in place, which a leaf does not allow.
+    return leaf.clone()
 
 
 class _Collective:

@@ -8,6 +8,7 @@ that the passes end in order, and the computation is reported as aborted afterwa
 import contextlib
 import json
 import os
+import sys
 import threading
 import time
 import uuid
@@ -22,7 +23,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from ..backends import open_backend
 from ..channel import Message
-from ..errors import AbortedError, MateLostError
+from ..errors import AbortedError, IneligibleNodeError, MateLostError
 from .split import Mates
 
 _POLL = timedelta(milliseconds=50)
@@ -35,6 +36,8 @@ class ShardGroup(dist.ProcessGroup):  # type: ignore[misc]
     """It is not PyTorch's default group, so libraries do not take it for a distributed launch."""
 
     def __init__(self, mates: Mates, device: torch.device) -> None:
+        if torch.__version__ < "2.10":
+            raise IneligibleNodeError(f"--shard needs PyTorch 2.10 or newer, but this node has {torch.__version__}; upgrade it")
         super().__init__(mates.index, mates.count)
         self.device = device
         self._mates = mates
@@ -46,7 +49,8 @@ class ShardGroup(dist.ProcessGroup):  # type: ignore[misc]
         self._pids: list[int] = []
         # Whether the end of the generation breaks the group.
         self.is_interruptible = False
-        self._gives_zeros = False
+        # It is called for each collective on a broken group, which gives zeros unless this raises an error.
+        self.when_broken: Callable[[], None] = self.raise_lost
         torch._C._distributed_c10d._register_process_group(self._name, self)
         self.mesh = _Mesh(device.type, list(range(mates.count)), _init_backend=False, _rank=mates.index)
         self.mesh._dim_group_names = [self._name]
@@ -55,6 +59,14 @@ class ShardGroup(dist.ProcessGroup):  # type: ignore[misc]
     @property
     def group_name(self) -> str:
         return self._name
+
+    @property
+    def is_broken(self) -> bool:
+        return self._backend is None
+
+    @staticmethod
+    def raise_lost() -> None:
+        raise MateLostError
 
     def connect(self, request: Message) -> None:
         """Forms the library's group for the request `join`. All parts must call it."""
@@ -78,7 +90,7 @@ class ShardGroup(dist.ProcessGroup):  # type: ignore[misc]
             thread.join(_POLL.total_seconds())
             if self._has_ended() or self._has_lost_mate():
                 raise AbortedError
-        if opening.exception() is not None and (self._has_ended() or self._has_lost_mate()):
+        if (error := opening.exception()) is not None and _report_lost_connection(error):
             raise AbortedError
         self._backend = opening.result()
         self._backend._set_default_timeout(_FOREVER)
@@ -86,8 +98,8 @@ class ShardGroup(dist.ProcessGroup):  # type: ignore[misc]
     @contextlib.contextmanager
     def computing(self) -> Iterator[None]:
         """Encloses work that may be dropped. It raises `AbortedError` at its end if the group is broken by then."""
-        before = self.is_interruptible, self._gives_zeros
-        self.is_interruptible = self._gives_zeros = True
+        before = self.is_interruptible, self.when_broken
+        self.is_interruptible, self.when_broken = True, lambda: None
         try:
             yield
         except Exception:
@@ -99,7 +111,7 @@ class ShardGroup(dist.ProcessGroup):  # type: ignore[misc]
             raise
         finally:
             with self._lock:
-                self.is_interruptible, self._gives_zeros = before
+                self.is_interruptible, self.when_broken = before
         if self._backend is None:
             raise AbortedError
 
@@ -161,15 +173,13 @@ class ShardGroup(dist.ProcessGroup):  # type: ignore[misc]
             for work in [] if backend is None else start(backend):
                 self._wait(work)
         except RuntimeError as error:
-            if self._backend is not None and not _is_connection_error(error):
+            if self._backend is not None and not _report_lost_connection(error):
                 raise
             self._break()
         if backend is not None and self._backend is not None:
             return
         _release(backend)
-        del backend
-        if not self._gives_zeros:
-            raise MateLostError
+        self.when_broken()
         result.zero_()
 
     def _wait(self, work: Any) -> None:
@@ -211,8 +221,12 @@ class _Mesh(DeviceMesh):  # type: ignore[misc]
         return self.get_rank()
 
 
-def _is_connection_error(error: RuntimeError) -> bool:
-    return isinstance(error, dist.DistError) or "gloo/transport" in str(error)
+def _report_lost_connection(error: BaseException) -> bool:
+    """Returns whether the error is one that the death of another part causes. The log gets it, because it may have another cause."""
+    is_lost = isinstance(error, dist.DistError) or "gloo/" in str(error)
+    if is_lost:
+        print(f"the connection to the replica's other trainers has failed: {str(error).strip().splitlines()[0]}", file=sys.stderr)
+    return is_lost
 
 
 def _release(backend: Any) -> None:

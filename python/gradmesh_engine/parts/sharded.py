@@ -46,7 +46,7 @@ class Sharded(Split):
         self._group.check()
         with self._group.computing():
             result, counts = self._compute(batch, training=True)
-            module.weight = lambda: float(counts)
+            module.weight = float(counts)
             loss, self._output = self._loss_of(result), None
             # The scores of a language model are among the largest tensors of a step.
             result.scores = None
