@@ -116,7 +116,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         """The job derives the random state from its seed and the samples."""
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        if self.job.is_main:
+        """The job has checkpoints of its own, and no trainer of a split model has the whole state for one of the Trainer's."""
+        if self.job.is_main and not self.job.is_split:
             super()._save_checkpoint(*args, **kwargs)
 
     @staticmethod

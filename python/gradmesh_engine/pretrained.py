@@ -113,7 +113,7 @@ def is_adapted(model: Any) -> bool:
 
 
 def _name_of(model: Any) -> str:
-    return type(model.get_base_model() if hasattr(type(model), "get_base_model") else model).__name__
+    return type(model.get_base_model() if hasattr(type(model), "get_base_model") else model).__name__.removeprefix("FSDP")
 
 
 def _changed_layers(model: Any) -> list[str]:

@@ -140,7 +140,7 @@ export class Replica {
   }
 
   #open(context: Pick<EngineContext, 'mode' | 'plan' | 'part'>): Promise<Engine> | Engine {
-    const common = { data: UNKNOWN_DATA, spec: this.#spec, folder: this.#folder, provider: 'cpu', threads: 1 }
+    const common = { data: { ...UNKNOWN_DATA, upcoming: () => [] }, spec: this.#spec, folder: this.#folder, provider: 'cpu', threads: 1 }
     const log = context.mode === 'check' ? undefined : (_: string, lines: string[]) => void this.log.push(...lines)
     return pytorchEngine(this.#python).open({ ...common, ...context, log })
   }

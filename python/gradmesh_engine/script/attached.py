@@ -31,7 +31,7 @@ class Attached:
             if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
                 raise UsageError(f"attach() takes objects with state_dict() and load_state_dict(), which a {type(value).__name__} lacks")
         self.optimizers = [value for value in objects if isinstance(value, Optimizer)]
-        optimized = {id(p) for optimizer in self.optimizers for group in optimizer.param_groups for p in group["params"] if p.requires_grad}
+        optimized = self._optimized()
         if not optimized:
             raise UsageError("attach() needs the model and an optimizer with parameters to train, as in attach(model, optimizer)")
         modules = [value for value in objects if isinstance(value, nn.Module) and any(id(p) in optimized for p in value.parameters())]
@@ -39,7 +39,8 @@ class Attached:
         # torch.compile wraps a module in one that adds a part to all names.
         modules = [getattr(module, "_orig_mod", module) for module in modules]
         self.model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
-        named = list(self.model.named_parameters())
+        self._prepare(modules)
+        named, optimized = list(self.model.named_parameters()), self._optimized()
         self.slots = lay_out([(name, p) for name, p in named if id(p) in optimized])
         if len(self.slots) < len(optimized):
             raise UsageError("an optimizer has parameters that belong to no attached module; pass their module to attach() too")
@@ -58,6 +59,12 @@ class Attached:
         self._has_stepped = False
         for optimizer in self.optimizers:
             optimizer.register_step_post_hook(self._stepped)
+
+    def _optimized(self) -> set[int]:
+        return {id(p) for optimizer in self.optimizers for group in optimizer.param_groups for p in group["params"] if p.requires_grad}
+
+    def _prepare(self, trained: list[nn.Module]) -> None:
+        """A subclass may replace the parameters of the trained modules here, and those in the optimizers."""
 
     def pretrained(self) -> Pretrained:
         return Pretrained(self.model, [slot.tensor for slot in self.slots], self.processors)
@@ -80,9 +87,12 @@ class Attached:
 
     def check_gradients_were_used(self) -> None:
         """The next step starts from empty gradients. A loss scaler skips the optimizer on purpose if they are not finite."""
-        gradients = [] if self._has_stepped else [slot.tensor.grad for slot in self.slots if slot.tensor.grad is not None]
+        gradients = [] if self._has_stepped else self._gradients()
         if gradients and all(gradient.isfinite().all() for gradient in gradients):
             raise UsageError("no optimizer used the gradients of a step; to accumulate them, raise the batch size and set micro_batch_size")
+
+    def _gradients(self) -> list[torch.Tensor]:
+        return [slot.tensor.grad for slot in self.slots if slot.tensor.grad is not None]
 
     def optimizer_tensors(self) -> list[torch.Tensor]:
         return list(tensors_in([list(optimizer.state.values()) for optimizer in self.optimizers]))

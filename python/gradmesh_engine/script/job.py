@@ -59,6 +59,8 @@ class Job:
     def __init__(self, attached: Attached, seed: int = _DEFAULT_SEED) -> None:
         self.is_main = True
         """Whether this trainer is the one that should print and write files. That can change from one step to the next."""
+        self.is_split = False
+        """Whether each trainer holds only a part of the model, as with `--shard`."""
         self._attached = attached
         self._seed = seed
         self._position = Position()

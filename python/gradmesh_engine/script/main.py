@@ -10,16 +10,19 @@ import torch
 
 from ..channel import Channel, Message
 from ..errors import UsageError
+from ..parts import building
 from ..program import seed_generators
 from .asynchronous import AsynchronousJob
 from .attached import Attached
 from .job import Job
+from .placement import DeferredMoves
 from .requests import Requests
 from .trainer import TrainerJob
 
 # These are set only in the process of a trainer.
 _requests: Requests | None = None
 _job: TrainerJob | None = None
+_moves: DeferredMoves | None = None
 
 
 def attach(objects: Sequence[Any]) -> Job:
@@ -30,8 +33,21 @@ def attach(objects: Sequence[Any]) -> Job:
         return Job(Attached(objects))
     if _job is not None:
         raise UsageError("attach() is called twice; pass all objects to one call")
-    _job = (AsynchronousJob if _requests.settings["volatile"] else TrainerJob)(Attached(objects), _requests)
+    _job = _open_job(objects, _requests)
+    if _requests.settings.get("recompute"):
+        _job.recompute_activations()
     return _job
+
+
+def _open_job(objects: Sequence[Any], requests: Requests) -> TrainerJob:
+    if _moves is None:
+        return (AsynchronousJob if requests.settings["volatile"] else TrainerJob)(Attached(objects), requests)
+    if requests.settings["split"]["split"] != "shard":
+        raise UsageError("a script cannot be cut into stages; use --shard, or define the model in a file with build()")
+    # FSDP2 takes a second to import.
+    from .sharded import ShardedJob
+
+    return ShardedJob(objects, requests, _moves)
 
 
 def run_script(channel: Channel, received: list[Message]) -> NoReturn:
@@ -48,7 +64,7 @@ def run_script(channel: Channel, received: list[Message]) -> NoReturn:
         requests.next()
         requests.restart_script()
     except BaseException as error:
-        requests.fail_forever(error)
+        requests.fail_forever(error if _job is None else _job.explain(error))
 
 
 def _run(settings: Message) -> None:
@@ -57,6 +73,8 @@ def _run(settings: Message) -> None:
         torch.use_deterministic_algorithms(True)
     if torch.distributed.is_available():
         torch.distributed.init_process_group = _refuse_process_group
+    if "split" in settings:
+        _prepare_split(settings)
     path = os.path.join(settings["source"], settings["file"])
     sys.path[:0] = dict.fromkeys([os.path.dirname(path), settings["source"]])
     sys.argv = [path, *settings["scriptArgs"]]
@@ -67,6 +85,16 @@ def _run(settings: Message) -> None:
     except SystemExit as ending:
         if ending.code not in (None, 0):
             raise
+
+
+def _prepare_split(settings: Message) -> None:
+    global _moves
+    _moves = DeferredMoves()
+    building.defers_in_script = True
+    if settings.get("part", {}).get("index", 0) > 0:
+        # All parts of a replica print the same lines. Errors and warnings still appear.
+        with open(os.devnull, "wb") as null:
+            os.dup2(null.fileno(), 1)
 
 
 def _refuse_process_group(*_args: Any, **_kwargs: Any) -> NoReturn:

@@ -2,12 +2,14 @@
 
 The arena holds the size of its text part, the length of the text, the text as one float per byte of JSON, and then the tensors to which
 the text refers. A tensor with at most 32 bits of floating point is stored as its values, and any other as one float per byte.
+Under `--shard`, a part stores its own rows of a sharded tensor, with the whole shape and the first row.
 """
 
 import ctypes
 import json
 import mmap
 from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -23,6 +25,8 @@ _FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 # Schedulers keep their milestones in a Counter. A defaultdict is loaded as a plain dictionary.
 _MAPPINGS: dict[str, Any] = {"dict": dict, "OrderedDict": OrderedDict, "Counter": Counter}
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple}
+# Makes a `DTensor` of a part's rows and the whole shape. Without a shape, every part has all values.
+_Distribute = Callable[[torch.Tensor, list[int] | None], torch.Tensor]
 
 
 def sizes_for(state: Any) -> dict[str, int]:
@@ -83,12 +87,12 @@ def _values_of(tensor: torch.Tensor) -> torch.Tensor:
     return flat if tensor.dtype in _FLOAT_TYPES else flat.view(torch.uint8)
 
 
-def unpack(arena: torch.Tensor) -> Any:
+def unpack(arena: torch.Tensor, distribute: _Distribute = lambda local, _shape: local) -> Any:
     """Returns None for an arena of zeros, with which a job starts. The float32 tensors on a CPU use the arena's memory."""
     text_size, length = (int(value) for value in arena[:_HEAD])
     if length == 0:
         return None
-    return _decode(json.loads(bytes(arena[_HEAD : _HEAD + length].to(torch.uint8).tolist())), arena[_HEAD + text_size :])
+    return _decode(json.loads(bytes(arena[_HEAD : _HEAD + length].to(torch.uint8).tolist())), arena[_HEAD + text_size :], distribute)
 
 
 class _Encoder:
@@ -105,6 +109,8 @@ class _Encoder:
         kind = "dict" if type(value) is defaultdict else type(value).__name__
         if value is None or isinstance(value, bool | int | float | str):
             return value
+        if kind == "DTensor":
+            return self._distributed(value, name)
         if isinstance(value, torch.Tensor) and value.layout == torch.strided:
             return self._tensor(value)
         if isinstance(value, dict) and kind in _MAPPINGS:
@@ -114,6 +120,15 @@ class _Encoder:
         if type(value).__module__ == "numpy":
             return value.item() if value.ndim == 0 else ["array", self._tensor(torch.as_tensor(value.copy()))]
         raise UsageError(f"'{name}' in an attached object's state_dict() is a {kind}; use only tensors, numbers, strings, lists and dicts")
+
+    def _distributed(self, tensor: Any, name: object) -> list[Any]:
+        mesh, (placement,) = tensor.device_mesh, tensor.placements
+        if placement.is_replicate():
+            return ["replicated", self._tensor(tensor._local_tensor)]
+        if not placement.is_shard(0):
+            raise UsageError(f"'{name}' in an attached object's state_dict() is a DTensor with {placement}; call full_tensor() on it")
+        row = min(len(tensor), -(-len(tensor) // mesh.size()) * mesh.get_rank())
+        return ["rows", list(tensor.shape), row, self._tensor(tensor._local_tensor)]
 
     def _tensor(self, tensor: torch.Tensor) -> list[Any]:
         head = [str(tensor.dtype).removeprefix("torch."), tensor.device.type]
@@ -126,16 +141,18 @@ class _Encoder:
         return ["tensor", *head, list(tensor.shape), start, self.size]
 
 
-def _decode(value: Any, tensors: torch.Tensor) -> Any:
+def _decode(value: Any, tensors: torch.Tensor, distribute: _Distribute) -> Any:
     if not isinstance(value, list):
         return value
     kind, *parts = value
     if kind in _MAPPINGS:
-        return _MAPPINGS[kind]({_decode(key, tensors): _decode(item, tensors) for key, item in parts})
+        return _MAPPINGS[kind]({_decode(key, tensors, distribute): _decode(item, tensors, distribute) for key, item in parts})
     if kind in _SEQUENCES:
-        return _SEQUENCES[kind](_decode(item, tensors) for item in parts)
+        return _SEQUENCES[kind](_decode(item, tensors, distribute) for item in parts)
+    if kind in ("rows", "replicated"):
+        return distribute(_decode(parts[-1], tensors, distribute), parts[0] if kind == "rows" else None)
     if kind == "array":
-        return _decode(parts[0], tensors).numpy()
+        return _decode(parts[0], tensors, distribute).numpy()
     dtype = getattr(torch, parts[0])
     device = "cuda" if parts[1] == "cuda" and torch.cuda.is_available() else "cpu"
     if kind == "scalar":

@@ -15,10 +15,12 @@ RESTART_VARIABLE = "GRADMESH_RESTARTED_SCRIPT"
 
 class Requests:
     def __init__(self, channel: Channel, received: list[Message]) -> None:
-        """`received` is the request `open`. After a restart it is followed by `start`, and by the request that is still to be answered."""
+        """`received` is the request `open`. After a restart, `start`, any latest `join` and the request to be answered follow it."""
         self.channel = channel
         self.settings, *self._replayed = received
         self._start: Message = {}
+        # For a part of a model: the latest request `join`.
+        self.joined: Message = {}
         # The request that has not been answered yet, or an empty one.
         self.pending: Message = {} if self._replayed else self.settings
 
@@ -27,6 +29,8 @@ class Requests:
             self.pending = self._replayed.pop(0) if self._replayed else self.channel.receive_request()
         if self.pending["type"] == "start":
             self._start = self.pending
+        if self.pending["type"] == "join":
+            self.joined = self.pending
         return self.pending
 
     def reply(self, result: Message) -> None:
@@ -34,6 +38,10 @@ class Requests:
         # The process before the restart has answered all replayed requests but the last.
         if not self._replayed:
             self.channel.reply(request, result)
+
+    def fail(self, error: BaseException) -> None:
+        self.channel.fail(self.next(), error, self.settings["source"])
+        self.pending = {}
 
     def opened(self, describe: Callable[[], Message]) -> None:
         if self.pending is self.settings:
@@ -44,12 +52,11 @@ class Requests:
         if self._replayed:
             self.pending, self._replayed = self._replayed[-1], []
         while True:
-            self.channel.fail(self.next(), error, self.settings["source"])
-            self.pending = {}
+            self.fail(error)
 
     def restart_script(self) -> NoReturn:
         """Replaces this process with one that runs the script from the top, loads the arenas and answers the pending request."""
-        received = [self.settings, self._start, {**self.pending, "stale": ["parameters", "optimizer"]}]
+        received = [self.settings, self._start, *filter(None, [self.joined]), {**self.pending, "stale": ["parameters", "optimizer"]}]
         with tempfile.TemporaryFile("w", dir=os.path.dirname(self.settings["source"])) as file:
             json.dump(received, file)
             descriptor = os.dup(file.fileno())

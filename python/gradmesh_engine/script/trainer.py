@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 
 import torch
 
+from ..blocks import recompute_activations
 from ..channel import Message, shared_tensor
 from ..errors import IneligibleNodeError, UsageError, examples
 from ..runner import encode_number
@@ -38,14 +39,25 @@ class TrainerJob(Job):
         self._submitted: Message = {} if self._is_check else json.loads(settings["findings"])
         self._output = os.path.join(os.path.dirname(os.path.dirname(settings["source"])), f".output-{os.getpid()}")
         check_storable(attached.model)
-        self._replica = Replica(attached, settings, requests.channel)
+        self._replica = self._open_replica()
         self._frozen_sums = attached.frozen_sums()
         self._initial = tempfile.TemporaryFile(dir=os.path.dirname(settings["source"]))  # noqa: SIM115
         self._has_begun = self._has_packed = self._has_warned = False
         self._pretrained_files: list[str] = []
+        self._summary: list[str] = []
         self._is_asynchronous: bool = settings["volatile"]
         # Whether the state that the script started from already includes the effects of the code before the epoch's first step.
         self._loads_again = False
+
+    def _open_replica(self) -> Replica:
+        return Replica(self._attached, self._requests.settings, self._requests.channel)
+
+    def recompute_activations(self) -> None:
+        self._summary.append(recompute_activations(self._attached.model))
+
+    def explain(self, error: BaseException) -> BaseException:
+        """Returns the error to report when the script has raised this one."""
+        return error
 
     def finish(self) -> None:
         """Writes the results once the script has ended."""
@@ -165,9 +177,12 @@ class TrainerJob(Job):
         # The code at the end of an epoch may have changed the model if the job has a limit of steps.
         request = self._requests.pending
         self._replica.load(shared_tensor(request["parameters"]))
+        self._save_result(request)
+        self._is_stopped = self.is_main = True
+
+    def _save_result(self, request: Message) -> None:
         save_weights(self._attached.model, request["path"], request["metadata"])
         self._pretrained_files = self._attached.pretrained().save(os.path.dirname(request["path"]), request["metadata"])
-        self._is_stopped = self.is_main = True
 
     def _wait_for_export(self) -> None:
         kind = self._wait()
@@ -203,9 +218,12 @@ class TrainerJob(Job):
             if kind in ("step", "update", "export"):
                 self.is_main = request.get("isMain", kind == "export")
                 return kind
-            if kind == "download":
-                self._download(request["arena"])
-            requests.reply(self._replica.answer_group(request) if kind == "group" else {})
+            requests.reply(self._answer(request))
+
+    def _answer(self, request: Message) -> Message:
+        if request["type"] == "download":
+            self._download(request["arena"])
+        return self._replica.answer_group(request) if request["type"] == "group" else {}
 
     def _download(self, arena: str) -> None:
         if arena == "parameters":
@@ -229,7 +247,7 @@ class TrainerJob(Job):
     def _load(self, arenas: list[str]) -> None:
         """Takes over the arenas that have changed on the host. A script that is running cannot move to another step, so it restarts."""
         if "optimizer" in arenas:
-            state = packing.unpack(self._replica.state)
+            state = self._unpack()
             if state is not None and state["isAsynchronous"] != self._is_asynchronous:
                 raise UsageError("a script cannot change between a synchronous and an asynchronous strategy when it resumes")
             position = Position() if state is None else Position(**state["position"])
@@ -247,8 +265,11 @@ class TrainerJob(Job):
         if "parameters" in arenas:
             self._replica.load(self._replica.parameters)
 
-    def _restart(self) -> NoReturn:
-        print("restarting the script, because the job continues from another step than this trainer's")
+    def _unpack(self) -> Any:
+        return packing.unpack(self._replica.state)
+
+    def _restart(self, reason: str = "the job continues from another step than this trainer's") -> NoReturn:
+        print(f"restarting the script, because {reason}")
         if self._samples is not None:
             self._samples.stop()
         self._requests.restart_script()
@@ -265,10 +286,10 @@ class TrainerJob(Job):
             f"attached: {', '.join(type(value).__name__ for value in [attached.model, *attached.others])}",
             f"loop: {self._epochs} epochs in batches of {samples.batch_size}; losses are weighted by {unit} unless step.weight is set",
             *samples.summary,
+            *self._summary,
         ]
         # An optimizer allocates its state in its first step.
-        for slot in attached.slots:
-            slot.tensor.grad = torch.ones_like(slot.tensor)
+        self._set_trial_gradients()
         for optimizer in attached.optimizers:
             if isinstance(optimizer, torch.optim.LBFGS | torch.optim.SparseAdam):
                 raise UsageError(f"{type(optimizer).__name__} cannot take a step with the mean of dense gradients; use another optimizer")
@@ -279,6 +300,10 @@ class TrainerJob(Job):
         self._requests.opened(lambda: self._describe(summary) | {"notes": pretrained.warnings()})
         self._requests.next()
         raise AssertionError("a script that is only inspected gets no further request")
+
+    def _set_trial_gradients(self) -> None:
+        for slot in self._attached.slots:
+            slot.tensor.grad = torch.ones_like(slot.tensor)
 
     def _describe(self, summary: list[str]) -> Message:
         """Returns a `ModuleDescription` of actors/training/engines/pytorch/engine.ts."""

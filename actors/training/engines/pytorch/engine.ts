@@ -107,6 +107,7 @@ export class PytorchEngine implements Engine {
   readonly #ownData: OwnDataInfo | undefined
   readonly #upcoming: (() => SampleRequest[]) | undefined
   readonly #initial: number
+  readonly #partIndex: number
   readonly #inTurn = pLimit(1)
   readonly #staging = { batch: new Staging(), evaluated: new Staging(), gradients: new Staging() }
   /** The arenas that have changed on the host since the last request. */
@@ -121,6 +122,7 @@ export class PytorchEngine implements Engine {
   constructor(python: PythonProcess, description: ModuleDescription, context: EngineContext & { spec: JobSpec }, summary: string[]) {
     const { spec, data, provider } = context
     this.#python = python
+    this.#partIndex = context.part?.index ?? 0
     this.layout = layoutOf(description.parameters)
     this.statistics = layoutOf(description.statistics)
     this.ownsLoop = spec.scriptArgs !== undefined
@@ -167,7 +169,7 @@ export class PytorchEngine implements Engine {
       }
       if (context.part === undefined) this.deviceExchange = pytorchExchange(request => this.#inGroup(request))
     }
-    if (context.part !== undefined) this.replica = this.#replicaEngine(context.part.index)
+    if (context.part !== undefined) this.replica = this.#replicaEngine()
     if (!this.ownsLoop) python.connect(description.pid, description.pipes)
     this.#initial = openSync(`/proc/${description.pid}/fd/${description.initial}`, 'r')
   }
@@ -203,14 +205,19 @@ export class PytorchEngine implements Engine {
 
   async export(folder: string, parameters: Float32Array, metadata: Record<string, string>, checkpoint?: string[]): Promise<string[]> {
     const { result } = await this.#inTurn(() =>
-      this.#python.call<{ files?: string[] }>({
-        type: 'export',
-        ...(this.ownsLoop && { stale: this.#takeStale() }),
-        path: join(folder, RESULT_FILE),
-        metadata,
-        ...(checkpoint === undefined ? this.#hold(parameters, false) : { checkpoint })
-      })
+      this.#python.call<{ files?: string[] }>(
+        {
+          type: 'export',
+          ...(this.ownsLoop && { stale: this.#takeStale() }),
+          path: join(folder, RESULT_FILE),
+          metadata,
+          ...(checkpoint === undefined ? this.#hold(parameters, false) : { checkpoint })
+        },
+        { link: this.#link }
+      )
     )
+    // All parts of a replica run the end of a script, and the first one has its files.
+    if (this.ownsLoop && this.#partIndex > 0) return []
     return [RESULT_FILE, ...checkOutputFiles(result.files ?? [], folder)]
   }
 
@@ -224,11 +231,11 @@ export class PytorchEngine implements Engine {
     })
   }
 
-  #replicaEngine(index: number): ReplicaEngine {
+  #replicaEngine(): ReplicaEngine {
     return {
       join: async link => {
         this.#link = link
-        const request = { type: 'join', folder: link.folder, generationFile: generationFile(link, index) }
+        const request = { type: 'join', folder: link.folder, generationFile: generationFile(link, this.#partIndex) }
         await this.#inTurn(() => this.#python.call(request, { link }))
       },
       gradientSquares: async gradients => {
