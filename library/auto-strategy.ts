@@ -26,6 +26,9 @@ export function withChoice(spec: JobSpec, choice?: Pick<StrategyChoice, 'strateg
  * @throws InvalidParametersError if no candidate accepts the job's settings, or if no link can be measured
  */
 export async function chooseStrategy(service: NodeService, spec: JobSpec, options: MeasureOptions): Promise<StrategyChoice> {
+  if ((spec.shard ?? spec.pipeline) !== undefined) {
+    throw new InvalidParametersError('--strategy auto cannot measure a split model; name a strategy, such as allreduce or diloco')
+  }
   const { signal } = options
   const { choose } = await import('../experiments/simulate/measured.ts')
   const [plainest] = await candidatesFor(spec)

@@ -156,7 +156,11 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const { whole, record, rank, signal } = this.generation
     const { job, generation, members } = record
     this.generation.settle(run)
-    await run.device.toHost()
+    await run.device.toHost().catch(error => {
+      // Any other trainer is restarted when it cannot hash its state for the next vote, but a part is not hashed.
+      if (run.part !== undefined) this.#init.reporter.failed(error)
+      throw error
+    })
     await this.#connect(whole.members.filter(m => m.trainer !== peers.self))
     if (rank < 0) return await this.#handOverState()
     await this.#drift?.begin()
