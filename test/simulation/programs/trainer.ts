@@ -264,8 +264,9 @@ export class SimulatedTrainer implements ReplicaState {
     session.progressAt = this.#host.now()
     this.#applied.push(record.generation)
     this.progress = { ...this.progress, step: step + 1 }
-    this.#host.observe('applied', { trainer: this.name, generation: record.generation, step })
+    // The checkers see a step that a later generation has chosen in the state that the trainer resumes with.
     if (signal.aborted) return
+    this.#host.observe('applied', { trainer: this.name, generation: record.generation, step })
     this.#sendGradient(session)
     this.#advance(session)
   }

@@ -161,6 +161,15 @@ for (const strategy of [{ strategy: 'allreduce' }, { strategy: 'diloco', strateg
   })
 }
 
+t.test('the holders of a part stay equal with a codec, also if another part has no weights', async t => {
+  const spec: Spec = { pipeline: 3, strategyOptions: { codec: 'int8' } }
+  const trainers = await Promise.all(['a', 'b'].flatMap(node => [0, 1, 2].map(index => openTrainer(t, spec, node, index))))
+  await regroup(undefined, trainers)
+  t.ok((await finish(t, trainers)).get('w1')! > 1, 'it approaches 3')
+  const hashes = await Promise.all(trainers.map(({ run }) => run.hash(true)))
+  t.same(hashes.slice(0, 3), hashes.slice(3))
+})
+
 t.test('a trainer whose replica is gone hands over its part, and without it the job starts again', async t => {
   const spec: Spec = { shard: 2, optimizer: { name: 'adam' } }
   const expected = await unsplit(t, spec, 1)

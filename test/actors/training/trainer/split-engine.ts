@@ -12,7 +12,8 @@ const MAX_LOSS_SCALE = 2 ** 14
 const split: EngineDefinition = {
   name: 'split',
   open({ part = { index: 0, count: 1 } }) {
-    const own = Array.from({ length: WEIGHTS }, (_, weight) => weight).filter(weight => weight % part.count === part.index)
+    // A third part has no weights, like a stage whose layers are all frozen.
+    const own = Array.from({ length: WEIGHTS }, (_, weight) => weight).filter(weight => weight % Math.min(2, part.count) === part.index)
     const mates = Array.from({ length: part.count }, (_, index) => index).filter(index => index !== part.index)
     const feature = (id: number, weight: number) => Math.sin((id + 1) * (weight + 1))
     const stepMs = Number(process.env['SPLIT_ENGINE_STEP_MS'] ?? 0)
