@@ -81,10 +81,13 @@ export type {
   TensorLayout
 } from './actors/training/index.ts'
 export {
+  type AccessService,
+  type AuditEntry,
   type BackupCounts,
   type BackupItem,
   type BackupOptions,
   type BackupPart,
+  type Caller,
   type EmbeddedNode,
   type FileOptions,
   type JobEvent,
@@ -104,10 +107,15 @@ export {
   type RetentionSettings,
   type RetentionStatus,
   type Revocation,
+  type Role,
   type RunningNode,
   type StartEmbeddedOptions,
   type StartNodeOptions,
+  type StopOptions,
+  type SubmitOptions,
   strategies,
+  type TokenInfo,
+  type TokenOptions,
   version
 } from './actors/training/index.ts'
 export * from './actors/training/toolkit/api.ts'
@@ -148,6 +156,7 @@ export {
   type HttpOptions,
   type HttpServer,
   serveHttp,
-  serveRuns
+  serveRuns,
+  type TlsOptions
 } from './web/index.ts'
 export { type ModelServer, type ReplicaOptions, type ServeOptions, serveModel } from './web/serving/index.ts'

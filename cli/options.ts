@@ -70,7 +70,7 @@ export function checkEmbedded({ embedded, detach, node }: { embedded?: boolean; 
 /** Creates a subcommand that talks to a running node. */
 export function nodeCommand(name: string, description: string): Subcommand {
   return subcommand(name, description).option(
-    '--node <name|folder>',
-    'the local node to use, by name or state folder (default: the first running node, or the first that knows the given job)'
+    '--node <name|folder|url>',
+    'the node to use, by name, state folder or URL (default: the first local node, or the first that knows the given job, or that of mesh login)'
   )
 }

@@ -4,6 +4,7 @@ import { AbortedError, GradmeshError, InvalidParametersError } from '../common/i
 import { stateBase } from '../mesh/state/index.ts'
 import { calledAs } from './called-as.ts'
 import { actorsCommand } from './commands/actors.ts'
+import { auditCommand } from './commands/audit.ts'
 import { backupCommand, restoreCommand } from './commands/backup.ts'
 import { callCommand } from './commands/call.ts'
 import { compareCommand } from './commands/compare.ts'
@@ -23,6 +24,7 @@ import { joinCommand } from './commands/join.ts'
 import { keyCommand } from './commands/key.ts'
 import { killCommand } from './commands/kill.ts'
 import { leaveCommand } from './commands/leave.ts'
+import { loginCommand, logoutCommand } from './commands/login.ts'
 import { logsCommand } from './commands/logs.ts'
 import { modelCommand } from './commands/model.ts'
 import { pinCommand, unpinCommand } from './commands/pin.ts'
@@ -74,6 +76,9 @@ const commands = [
   devCommand,
   callCommand,
   tokenCommand,
+  loginCommand,
+  logoutCommand,
+  auditCommand,
   actorsCommand,
   psCommand,
   topCommand,

@@ -3,7 +3,8 @@ import { InvalidParametersError, UnreachableError } from '../common/index.ts'
 import { RunFolder } from '../library/commands.ts'
 import { EMBEDDED } from '../web/client/index.ts'
 import type { Context } from './context.ts'
-import { runningNodes } from './control/discover.ts'
+import { findNode, runningNodes } from './control/discover.ts'
+import { readLogins } from './control/logins.ts'
 import { abortable } from './interrupt.ts'
 
 /**
@@ -11,11 +12,14 @@ import { abortable } from './interrupt.ts'
  * the checkpoints that the folder lacks. If it is still running, resuming is refused, because two jobs would write to one folder.
  *
  * @param node - the node named by `--node`; all other nodes on this machine are asked too
+ * @param embedded - whether the job will run inside this command, which then uses no login
  * @throws InvalidParametersError if the job is still running
  */
-export async function readyToResume(context: Context, job: string, path: string, node?: string): Promise<void> {
+export async function readyToResume(context: Context, job: string, path: string, node?: string, embedded = false): Promise<void> {
   const { stateBase, mesh, output } = context
-  for await (const { name, client } of runningNodes({ base: stateBase, node })) {
+  // Without a local node, the job goes to the node of the latest login.
+  const selected = node ?? (embedded ? undefined : await loggedInNode(stateBase))
+  for await (const { name, client } of runningNodes({ base: stateBase, node: selected })) {
     let jobs: JobStatus[]
     try {
       jobs = await client.jobs()
@@ -34,4 +38,10 @@ export async function readyToResume(context: Context, job: string, path: string,
       `job ${job}, which writes to ${path}, is still running; follow it: ${mesh} logs ${job}${at}; or stop it before resuming: ${mesh} stop ${job}${at}`
     )
   }
+}
+
+async function loggedInNode(base: string): Promise<string | undefined> {
+  if (readLogins(base).length === 0) return undefined
+  const found = await findNode({ base, embedded: false })
+  return found?.client.isRemote ? found.name : undefined
 }

@@ -8,7 +8,7 @@ export type DataFlags = OptionValues<typeof readingOptions>
 export const DATA_FLAGS = Object.keys(readingOptions) as (keyof DataFlags)[]
 
 /** The options whose values are paths. */
-const PATH_OPTIONS = ['test-data', 'tokenizer', 'root', 'test-root']
+export const PATH_OPTIONS = ['test-data', 'tokenizer', 'root', 'test-root']
 
 /**
  * Returns the dataset URI with the flags as its options. Paths become absolute, because the node that opens it has another working

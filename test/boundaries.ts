@@ -64,6 +64,7 @@ export const modules: Record<string, Module> = {
       'actors/projects',
       'actors/scripts',
       'common',
+      'common/text',
       'native',
       'mesh',
       'actors/runtime',

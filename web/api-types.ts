@@ -1,7 +1,7 @@
 // The types of the HTTP API's requests and responses. docs/reference/http-api.md lists the routes.
 // This file has only types, so a browser can use it.
 // JSON has no NaN, so every metric that is not finite arrives as null, including the `loss` of a JobStatus.
-import type { JobState } from '../actors/training/service-types.ts'
+import type { JobState, Role } from '../actors/training/service-types.ts'
 
 export type { ActorStatus, DeploymentStatus, LogLine, ProcessStatus } from '../actors/runtime/index.ts'
 export type {
@@ -27,6 +27,9 @@ export interface ServerInfo {
   version: string
   /** In `runs` mode the server reads run folders. It has no mesh, actors or commands, and it cannot stop jobs. */
   mode: 'node' | 'runs'
+  /** The name and the role of the request's token, if that is a named one. */
+  user?: string
+  role?: Role
 }
 
 /** The metrics that each trainer reports. `loss` is the training loss, and the times are means per step. */

@@ -2,10 +2,11 @@ import { randomBytes } from 'node:crypto'
 import { once } from 'node:events'
 import { chmod, rm, writeFile } from 'node:fs/promises'
 import type { Hono } from 'hono'
-import type { NodeService } from '../actors/training/service-types.ts'
-import { AdmissionError, NotFoundError, VersionError } from '../common/index.ts'
+import { type Caller, type NodeService, ROLES } from '../actors/training/service-types.ts'
+import { AdmissionError, InvalidParametersError, NotFoundError, VersionError } from '../common/index.ts'
+import { logActions } from './callers.ts'
 import { closeServer, createApp, createHttpServer, type Env, errorStatus, isSecret, type RequestContext } from './http.ts'
-import { API, socketPath, tokenPath } from './protocol.ts'
+import { API, CALLER_HEADER, OWNER_VARIABLE, socketPath, tokenPath } from './protocol.ts'
 import { callRoutes } from './routes/calls.ts'
 import { nodeRoutes } from './routes/node.ts'
 
@@ -33,7 +34,8 @@ export async function serveControl({ folder, service }: ControlServerInit): Prom
   const token = randomBytes(32).toString('hex')
   await writeFile(tokenPath(folder), token, { mode: 0o600 })
   const closing = new AbortController()
-  const server = createHttpServer(controlApp(service, token, closing.signal), { requestTimeout: 60_000 })
+  // An upload that `mesh ui` passes on may take any time.
+  const server = createHttpServer(controlApp(service, token, closing.signal), { requestTimeout: 0, headersTimeout: 60_000 })
   // The folder already has mode 0700. The umask also makes the socket itself private from the moment it is created.
   const mask = process.umask(0o177)
   try {
@@ -70,7 +72,17 @@ function controlApp(service: NodeService, token: string, closing: AbortSignal): 
     decodeURIComponent(pathOf(c))
     if (c.env.incoming.method === 'HEAD') notFound(c)
     c.set('node', service)
+    c.set('caller', parseCaller(c.req.header(CALLER_HEADER)))
     await next()
   })
+  app.use(logActions)
   return app.route(API, nodeRoutes()).route(API, callRoutes()).all('*', notFound)
+}
+
+/** Whoever can use the socket can do everything, so the header is believed. @throws InvalidParametersError */
+function parseCaller(header: string | undefined): Caller | undefined {
+  if (header === undefined) return undefined
+  const { name, role, token } = JSON.parse(decodeURIComponent(header))
+  if (typeof name === 'string' && /^\P{Cc}{1,64}$/u.test(name) && ROLES.includes(role)) return { name, role, token }
+  throw new InvalidParametersError(`the name of a job's owner must have 1 to 64 characters; check ${OWNER_VARIABLE}`)
 }

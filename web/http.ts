@@ -1,14 +1,16 @@
 // What the control socket and the TCP server have in common: the context of a request, bodies, streams, errors and shutdown.
 import { createHash, timingSafeEqual } from 'node:crypto'
 import { createServer, type Server, type ServerOptions } from 'node:http'
+import { createServer as createSecureServer } from 'node:https'
 import { pipeline } from 'node:stream/promises'
 import { getRequestListener, type HttpBindings } from '@hono/node-server'
 import { RESPONSE_ALREADY_SENT } from '@hono/node-server/utils/response'
 import { type Context, Hono } from 'hono'
 import type { ContentfulStatusCode } from 'hono/utils/http-status'
-import type { NodeService } from '../actors/training/service-types.ts'
+import type { Caller, NodeService } from '../actors/training/service-types.ts'
 import {
   ActorError,
+  AdmissionError,
   GradmeshError,
   InvalidParametersError,
   NotFoundError,
@@ -16,7 +18,7 @@ import {
   toWireError,
   UnreachableError
 } from '../common/index.ts'
-import { type ActorGrant, JSON_LINES, MAX_CONNECTIONS, MAX_REQUEST_BYTES } from './protocol.ts'
+import { type ActorGrant, EVENT_STREAM, JSON_LINES, MAX_CONNECTIONS, MAX_REQUEST_BYTES } from './protocol.ts'
 
 export interface Env {
   Bindings: HttpBindings
@@ -27,6 +29,10 @@ export interface Env {
     node: NodeService
     /** The limits of the request's token, unless it is the server's own. */
     grant?: ActorGrant
+    /** The person behind the request. It is absent for the server's own token, and for the node's user on the control socket. */
+    caller?: Caller
+    /** What the log of administrative actions should say besides the route. */
+    detail?: string
   }
 }
 
@@ -34,6 +40,9 @@ export type RequestContext = Context<Env>
 
 /** Open connections are closed by force this long after their streams were aborted. */
 const CLOSE_TIMEOUT_MS = 1000
+const KEEP_ALIVE_INTERVAL_MS = 15_000
+/** A server cannot close while a client is in its TLS handshake. */
+const HANDSHAKE_TIMEOUT_MS = 10_000
 
 /**
  * Creates an app whose requests have a `signal` and whose errors are sent as JSON.
@@ -59,7 +68,8 @@ export function createApp(closing: AbortSignal, statusOf: (error: unknown) => Co
     // The errors of an actor's own code are the user's text and are not changed.
     if (error instanceof GradmeshError && !(error instanceof ActorError))
       wire.message = c.var.node?.withHostNames?.(wire.message) ?? wire.message
-    return c.json({ error: wire }, statusOf(error))
+    const isForbidden = error instanceof AdmissionError && c.var.caller?.token !== undefined
+    return c.json({ error: wire }, isForbidden ? 403 : statusOf(error))
   })
   return app
 }
@@ -71,10 +81,14 @@ export function errorStatus(error: unknown): ContentfulStatusCode {
 }
 
 /** Creates a server for an app. It does not listen yet. */
-export function createHttpServer(app: Hono<Env>, options: ServerOptions): Server {
+export function createHttpServer(app: Hono<Env>, options: ServerOptions, tls?: { cert: string; key: string }): Server {
   // By default the adapter replaces the global Request and Response, which a library must not do to its host program.
   const listener = getRequestListener(app.fetch, { overrideGlobalObjects: false, hostname: 'node' })
-  const server = createServer({ maxHeaderSize: 16 * 1024, ...options }, listener)
+  const settings = { maxHeaderSize: 16 * 1024, ...options }
+  const server =
+    tls === undefined
+      ? createServer(settings, listener)
+      : createSecureServer({ ...settings, ...tls, handshakeTimeout: HANDSHAKE_TIMEOUT_MS }, listener)
   server.maxConnections = MAX_CONNECTIONS
   // A failed accept affects only that client, which reports its own error, and must not crash the process.
   server.once('listening', () => server.on('error', () => {}))
@@ -146,6 +160,28 @@ export async function sendLines(c: RequestContext, items: AsyncIterable<unknown>
   }
   c.env.outgoing.writeHead(200, { 'content-type': JSON_LINES }).flushHeaders()
   await pipeline(lines(), c.env.outgoing)
+  return RESPONSE_ALREADY_SENT
+}
+
+/** Streams items as server-sent events, each with one line of JSON. A failure is sent as an event of the type `error`. */
+export async function sendEventStream(c: RequestContext, items: AsyncIterable<object>): Promise<Response> {
+  const { outgoing } = c.env
+  // Proxies close a connection that stays silent.
+  const keepAlive = setInterval(() => outgoing.writableNeedDrain || outgoing.write(':\n\n'), KEEP_ALIVE_INTERVAL_MS)
+  const errorEvent = (error: unknown) => `event: error\ndata: ${JSON.stringify({ error })}\n\n`
+  const events = async function* (): AsyncGenerator<string> {
+    try {
+      for await (const item of items) yield 'error' in item ? errorEvent(item.error) : `data: ${JSON.stringify(item)}\n\n`
+      // A browser would otherwise take the end for a lost connection, and connect again.
+      if (!c.var.signal.aborted) yield 'event: end\ndata: {}\n\n'
+    } catch (error) {
+      yield errorEvent(toWireError(c.var.signal.aborted ? closingError() : error))
+    } finally {
+      clearInterval(keepAlive)
+    }
+  }
+  outgoing.writeHead(200, { 'content-type': EVENT_STREAM, 'x-accel-buffering': 'no' }).flushHeaders()
+  await pipeline(events(), outgoing).finally(() => clearInterval(keepAlive))
   return RESPONSE_ALREADY_SENT
 }
 

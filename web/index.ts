@@ -9,6 +9,7 @@
  */
 export { type ActorTokenOptions, createActorToken } from './actor-tokens.ts'
 export type * from './api-types.ts'
+export type { TlsOptions } from './certificate.ts'
 export { type Connection, type ConnectOptions, connect } from './client/connect.ts'
 export type { HttpOptions } from './listen.ts'
 export { type HttpServer, serveHttp, serveRuns } from './server.ts'

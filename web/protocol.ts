@@ -53,7 +53,13 @@ export function socketPath(folder: string): string {
 /** The TCP port of `mesh ui`. */
 export const DEFAULT_HTTP_PORT = 8470
 
+/** On the control socket, this header names the person for whom a server or a command acts, as a `Caller` in percent-encoded JSON. */
+export const CALLER_HEADER = 'gradmesh-caller'
+/** Names the owner of the jobs that a command submits through a control socket. */
+export const OWNER_VARIABLE = 'GRADMESH_OWNER'
+
 export const CBOR = 'application/cbor'
+export const EVENT_STREAM = 'text/event-stream'
 export const JSON_LINES = 'application/x-ndjson'
 
 /** What a token from `mesh token` permits. */
@@ -62,6 +68,9 @@ export interface ActorGrant {
   id: string
   /** Names and addresses. */
   actors: string[]
+  /** The methods and the events that it permits. They are absent if it permits all. */
+  methods?: string[]
+  events?: string[]
   /** Milliseconds since 1970. */
   expires: number
   /** Requests per second. */

@@ -1,16 +1,17 @@
-import { mkdtemp, rm } from 'node:fs/promises'
+import { mkdir, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { Hono } from 'hono'
 import { version } from '../actors/jobs/version.ts'
-import type { NodeService, RunningNode } from '../actors/training/service-types.ts'
+import type { Caller, NodeService, RunningNode } from '../actors/training/service-types.ts'
 import { NotFoundError } from '../common/index.ts'
-import { checkHostAndOrigin, isLoopback, requireToken } from './access.ts'
+import { checkHostAndOrigin, isLoopback, requireToken, type TokenChecks } from './access.ts'
 import type { ServerInfo } from './api-types.ts'
+import { logActions } from './callers.ts'
 import { type ControlServer, serveControl } from './control-socket.ts'
 import { Histories, meshFeed } from './history/histories.ts'
-import { closeServer, closingError, createApp, createHttpServer, type Env } from './http.ts'
-import { accessOf, type HttpOptions, listen, statusOf } from './listen.ts'
+import { closeServer, closingError, createApp, type Env, type RequestContext } from './http.ts'
+import { accessOf, createServerFor, type HttpOptions, listen, statusOf } from './listen.ts'
 import { API } from './protocol.ts'
 import { assetRoutes } from './routes/assets.ts'
 import { callRoutes } from './routes/calls.ts'
@@ -26,6 +27,8 @@ export interface HttpServer {
   /** The base URL, such as `http://127.0.0.1:8470`. */
   url: string
   token: string
+  /** With `tls`: the SHA-256 fingerprint of the certificate that the server started with. */
+  fingerprint?: string
   /** The URL to open in a browser. It contains the token. */
   dashboard: string
   /** Ends the requests in flight and refuses new ones. `/healthz` keeps succeeding, and `/readyz` answers 503 until {@link close}. */
@@ -34,10 +37,10 @@ export interface HttpServer {
   close(): Promise<void>
 }
 
-/** Only a node in this process answers the readiness probe itself. */
-type ProbedNode = NodeService & Partial<Pick<RunningNode, 'isDraining' | 'storageFault'>>
+/** Only a node in this process answers the readiness probe itself. The client of any other node must tell it who is calling. */
+type ProbedNode = NodeService & Partial<Pick<RunningNode, 'isDraining' | 'storageFault'>> & { onBehalfOf?(caller: Caller): NodeService }
 
-/** Returns the node for the next request, and the folder of its control socket if it has one. @throws UnreachableError */
+/** Returns the node for the next request, and what selects it in `--node` if commands can reach it. @throws UnreachableError */
 export type NodeConnector = () => Promise<{ service: ProbedNode; folder?: string }>
 
 /** Adds a server's routes, and returns a function that releases what they hold. */
@@ -60,7 +63,14 @@ export function serveNode(connect: NodeConnector, options: HttpOptions): Promise
       ({ service }) => readinessOf(service),
       () => 'no node'
     )
-  return serve('node', options, readiness, app => {
+  // The node that has checked a token must also answer the request, because one of release 0.2.0 would ignore the token's role.
+  const chosen = new WeakMap<RequestContext, ProbedNode>()
+  const nodeFor = async (c: RequestContext): Promise<ProbedNode> => {
+    if (!chosen.has(c)) chosen.set(c, (await connect()).service)
+    return chosen.get(c)!
+  }
+  const accessFor = async (c: RequestContext) => (await nodeFor(c)).access
+  return serve('node', { ...options, accessFor }, readiness, app => {
     const feed = meshFeed(async () => (await connect()).service)
     const histories = new Histories(feed, options.logger)
     let scratch: Promise<string> | undefined
@@ -70,16 +80,20 @@ export function serveNode(connect: NodeConnector, options: HttpOptions): Promise
     const socketFolder = async () => {
       const { service, folder } = await connect()
       if (folder !== undefined) return folder
-      control ??= scratchFolder().then(folder => serveControl({ folder, service }))
+      // The uploads must not be next to the socket's token, because jobs cannot read a folder that has one.
+      const own = join(await scratchFolder(), 'node')
+      control ??= mkdir(own).then(() => serveControl({ folder: own, service }))
       await control
-      return await scratchFolder()
+      return own
     }
     app.route(API, folderRoutes(scratchFolder))
     app.route(API, commandRoutes(socketFolder))
     app.use(async (c, next) => {
-      c.set('node', (await connect()).service)
+      const [node, { caller }] = [await nodeFor(c), c.var]
+      c.set('node', (caller && node.onBehalfOf?.(caller)) ?? node)
       await next()
     })
+    app.use(logActions)
     app.route(API, nodeRoutes())
     const calls = callRoutes()
     app.route(API, calls).route('/', calls)
@@ -124,7 +138,7 @@ export async function serveRuns(paths: string[], options: HttpOptions = {}): Pro
 
 async function serve(
   mode: ServerInfo['mode'],
-  options: HttpOptions,
+  options: HttpOptions & Pick<TokenChecks, 'accessFor'>,
   readiness: () => Promise<Readiness>,
   addRoutes: Routes
 ): Promise<HttpServer> {
@@ -134,26 +148,28 @@ async function serve(
   // The probes come before the check of the host, because a kubelet or a load balancer may send any Host header.
   const probe = async () => (closing.signal.aborted ? 'draining' : await readiness())
   app.route('/', healthRoutes(probe))
-  checkHostAndOrigin(app, host, allowedHosts)
+  checkHostAndOrigin(app, host, allowedHosts, options.allowedOrigins)
   app.route('/', assetRoutes())
-  requireToken(app, token, metricsToken)
+  requireToken(app, token, { metricsToken, accessFor: options.accessFor })
   app.use(async (_, next) => {
     if (closing.signal.aborted) throw closingError()
     await next()
   })
-  app.get(`${API}/server`, c => c.json({ version, mode } satisfies ServerInfo))
+  app.get(`${API}/server`, c => c.json({ version, mode, user: c.var.caller?.name, role: c.var.caller?.role } satisfies ServerInfo))
   const release = addRoutes(app)
   app.all('*', c => {
     const server = mode === 'runs' ? 'a server of run folders' : 'this server'
     throw new NotFoundError(`${server} has no ${c.req.method} ${c.req.path.slice(0, 200)}; docs/reference/http-api.md lists the routes`)
   })
   // An upload may take any time.
-  const server = createHttpServer(app, { requestTimeout: 0, headersTimeout: 60_000 })
+  const server = createServerFor(app, { requestTimeout: 0, headersTimeout: 60_000 }, options)
   const url = await listen(server, host, options.port)
-  if (!isLoopback(host)) options.logger?.warn(`the HTTP server on ${host} is not encrypted, and its token permits running code here`)
+  if (!isLoopback(host) && options.tls === undefined)
+    options.logger?.warn(`the HTTP server on ${host} is not encrypted, and its token permits running code here; pass --tls`)
   return {
     url,
     token,
+    ...(server.fingerprint !== undefined && { fingerprint: server.fingerprint }),
     dashboard: `${url}/#token=${encodeURIComponent(token)}`,
     drain: () => closing.abort(),
     async close() {

@@ -11,6 +11,9 @@ import type { JobKind } from './kind.ts'
 import { type AnyJobRecord, anyJobRecord, DEFAULT_KIND, requirementsOf } from './records.ts'
 import { version } from './version.ts'
 
+/** The feature of the nodes that know the owners of jobs, and that confine the jobs of people who are no admins. */
+export const OWNERS_FEATURE = 'owners'
+
 /** A message names at most this many hosts. */
 const MAX_NAMED_HOSTS = 3
 
@@ -34,7 +37,7 @@ export function kindFeatures({ name }: JobKind): string[] {
 
 /** Returns the features that a node with these kinds of jobs publishes. */
 export function featuresOf(kinds: readonly JobKind[]): string[] {
-  return [...new Set(kinds.flatMap(kind => [...kindFeatures(kind), ...(kind.features ?? [])]))]
+  return [...new Set([...kinds.flatMap(kind => [...kindFeatures(kind), ...(kind.features ?? [])]), OWNERS_FEATURE])]
 }
 
 /** @throws InvalidParametersError if no kind has this name */

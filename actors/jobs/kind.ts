@@ -29,6 +29,11 @@ export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
   parseSpec(input: unknown): R['spec']
   /** Returns those of {@link features} that a job needs. */
   requiredFeatures?(spec: R['spec']): string[]
+  /**
+   * Returns every path that the submitting node reads for a job, except for its data. A person who is no admin may name only files that
+   * they have uploaded, and cannot submit a kind that lacks this method.
+   */
+  filesOf?(spec: R['spec']): (string | undefined)[]
   /** Set it if a job needs whole nodes. Its `trainers` must allow for every number of devices that the layout does. */
   nodeLayout?(spec: R['spec']): NodeLayout
   /** Set it if a job's model can be split, so that it needs its devices in groups. Such a job must run in generations. */
@@ -54,6 +59,10 @@ export interface Submission {
   /** Further fields of the submission's result. The kind may add plain data to it. */
   readonly details: Record<string, unknown>
   readonly signal?: AbortSignal
+  /** Whether the job may read data only from its upload and from the node's data roots, even if the node has none. */
+  readonly confined?: boolean
+  /** Whether the job's owner has uploaded files. */
+  readonly hasUpload?: boolean
   /** Registers files in {@link folder} as inputs of the job, and returns their descriptions for the record. */
   addInputs(names: string[]): Promise<Block[]>
 }

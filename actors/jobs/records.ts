@@ -71,6 +71,12 @@ export const jobRecordFields = {
   /** Milliseconds since 1970 by the submitter's clock. */
   submitted: count,
   submitter: name,
+  /** The person who submitted the job. Releases up to 0.2.0 neither write nor read it, nor the next two fields. */
+  owner: name.optional(),
+  /** Set if the owner is no admin. Even a node without data roots then keeps the job from reading its files. */
+  confined: z.literal(true).optional(),
+  /** The folder on the submitting node that holds what the owner has uploaded, and the size of that. */
+  upload: z.object({ folder: z.string().max(4096), bytes: count }).optional(),
   /** The nodes that vote on generation 1. */
   voters: z.array(name).min(1).max(MAX_TRAINERS),
   /** The features that a node must support to run the job (see compatibility.ts). It is absent if every release can run it. */
@@ -95,6 +101,7 @@ export const jobResultSchema = z.object({
   dataWaitMs: z.number().optional(),
   /** The name of the checkpoint from which a stopped or failed job can be resumed. */
   checkpoint: z.string().max(256).optional(),
+  stoppedBy: name.optional(),
   /** Milliseconds since 1970. */
   finished: z.number()
 })

@@ -1,6 +1,10 @@
 import type { SpecFields } from '../../common/options/index.ts'
+import type { Caller } from './access-types.ts'
 import type { queueOptions } from './options.ts'
-// The public types that all kinds of jobs share. This file imports nothing, so that commands which only talk to a node start quickly.
+
+// The public types that all kinds of jobs share. This file loads nothing heavy, so that commands which only talk to a node start quickly.
+
+export * from './access-types.ts'
 
 /** The part of a job's specification that the queue and the coordinator read. Each kind of job adds its own fields. */
 export interface CommonSpec extends SpecFields<typeof queueOptions> {
@@ -45,6 +49,10 @@ export interface AnyJobStatus {
   /** When the job was submitted, in milliseconds since 1970 by the clock of the submitting node. */
   submitted: number
   finished?: number
+  /** Who submitted the job: the name of their token, or their user name on a member. Releases up to 0.2.0 record no owner. */
+  owner?: string
+  /** Who stopped the job, if a person did. */
+  stoppedBy?: string
   /** Once the job is done: the total time that the worker which finished it spent waiting for data. */
   dataWaitMs?: number
   /** The checkpoint that the job wrote when it was stopped, or the last good one of a job that failed. */
@@ -147,6 +155,22 @@ export function isFinal(state: JobState): boolean {
 
 export interface CallOptions {
   signal?: AbortSignal
+}
+
+export interface StopOptions extends CallOptions {
+  /** The person who stops the job. @default the user that runs the node */
+  caller?: Caller | undefined
+}
+
+export interface SubmitOptions extends CallOptions {
+  /** The job's owner. Unless that is an admin, the job reads only its upload and the nodes' data roots. @default the user that runs the node */
+  caller?: Caller | undefined
+  /**
+   * An archive of the client's files, which the specification names with `UPLOAD_PREFIX`.
+   *
+   * @internal
+   */
+  upload?: AsyncIterable<Uint8Array> | undefined
 }
 
 export interface FollowOptions extends CallOptions {

@@ -13,17 +13,21 @@ import type {
   NodeStatus,
   RestoreOptions,
   RestoreResult,
-  Revocation
+  Revocation,
+  SubmitOptions
 } from '../training/service-types.ts'
+import type { Access } from './access/access.ts'
 import { Backups } from './backup.ts'
 import { memberNamed } from './member-named.ts'
+import type { Uploads } from './uploads.ts'
 
 export type ServiceInit = NodeAgent['components'] &
-  LinkTesterInit & { actors: ActorService; deployments: Deployments; node: string; delay: RecentDelay }
+  LinkTesterInit & { actors: ActorService; access: Access; uploads: Uploads; deployments: Deployments; node: string; delay: RecentDelay }
 
 /** Implements the API that a node offers to the `mesh` command and to programs on the same machine. */
 export class Service extends JobService<JobStatus> implements Omit<NodeService, 'leave' | 'close'> {
   readonly actors: ActorService
+  readonly access: Access
   readonly #init: ServiceInit
   readonly #links: LinkTester
   readonly #backups: Backups
@@ -32,8 +36,13 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
     super(init)
     this.#init = init
     this.actors = init.actors
+    this.access = init.access
     this.#links = new LinkTester(init)
     this.#backups = new Backups(init, init.deployments.backup)
+  }
+
+  override submit(spec: unknown, options: SubmitOptions = {}): Promise<{ job: string; warnings: string[] }> {
+    return this.#init.uploads.submit(spec, options)
   }
 
   async status(): Promise<NodeStatus> {
@@ -83,7 +92,7 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
     }
     const left = await deployments.takeOver({ peer, rollBack, isRevoked, revoke })
     const unfinished = [...jobs.values()].filter(({ record, result }) => record.submitter === peer && result === undefined)
-    const warnings = left.warnings.map(mesh.withHostNames)
+    const warnings = [...left.warnings.map(mesh.withHostNames), ...this.access.leftBy(peer, rollBack)]
     return { peer, rolledBack: rollBack, ...left, jobs: unfinished.map(({ record }) => record.job), warnings }
   }
 

@@ -50,8 +50,10 @@ import {
 } from '../training/hosting.ts'
 import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions } from '../training/service-types.ts'
 import { holdDeviceNow } from '../training/trainer/device-hold.ts'
+import { Access } from './access/access.ts'
 import { embeddedDevices } from './embedded-devices.ts'
 import { Service } from './service.ts'
+import { Uploads } from './uploads.ts'
 
 /** The name prefix of the state folders of embedded meshes. They are created next to the state folders of this user's nodes. */
 const EMBEDDED_PREFIX = `embedded-mesh-${hostname()}-`
@@ -194,7 +196,7 @@ async function run(
   ]
   const { listen, announce, peers, invite, keyFile, labels, mdns, signal } = options
   const service = Promise.withResolvers<Service>()
-  let prepared: { runtime: Runtime; agent: NodeAgent; actors: Actors; deployments: Deployments } | undefined
+  let prepared: ReturnType<typeof prepare> | undefined
   const mesh = await startMesh(
     {
       state,
@@ -225,7 +227,7 @@ async function run(
     { signal }
   )
   invariant(prepared !== undefined, 'startMesh has called prepare')
-  const { runtime, agent, actors, deployments } = prepared
+  const { runtime, agent, actors, access, deployments } = prepared
   delay.reset()
 
   const closed = Promise.withResolvers<void>()
@@ -248,7 +250,8 @@ async function run(
     })().then(() => (removal === undefined ? closed.resolve() : closed.reject(removal)), closed.reject)
     return ending
   }
-  const node = new Service({ ...agent.components, actors, deployments, node: state.name, delay, bulkPorts })
+  const uploads = new Uploads(agent.components, { maxBytes: options.maxUpload, allowsLinks: options.python !== undefined })
+  const node = new Service({ ...agent.components, actors, access, uploads, deployments, node: state.name, delay, bulkPorts })
   service.resolve(node)
   return Object.assign(node, {
     leave: () => end(true),
@@ -294,5 +297,6 @@ function prepare(mesh: Mesh, state: State, plainLogger: Logger, kinds: JobKind[]
   const agent = new NodeAgent({ mesh, runtime, clock: systemClock, logger, kinds, folder: join(state.directory, 'jobs'), announce })
   agent.start()
   deployments.attach(runtime)
-  return { runtime, agent, deployments, actors: new Actors(mesh, runtime, deployments) }
+  const access = new Access({ ...agent.components, kv: state.kv(`tokens/${mesh.name}`), stateDir: state.directory })
+  return { runtime, agent, access, deployments, actors: new Actors(mesh, runtime, deployments) }
 }

@@ -10,6 +10,7 @@ import { checkFormatVersion, MalformedError } from '../../common/index.ts'
 const ARCHIVE_VERSION = 1
 /** The limit that the safetensors format sets on the size of a header. */
 const MAX_HEADER_BYTES = 100_000_000
+const MAX_PATH_LENGTH = 4096
 
 /** A file, a folder or a symbolic link. Its path is relative to the archived folder. */
 export interface Entry {
@@ -51,12 +52,22 @@ export function archiveOfFolder(folder: string, entries: readonly Entry[]): Asyn
   return archiveOf(entries, ({ path }) => createReadStream(join(folder, path)))
 }
 
+export interface ExtractOptions {
+  /** Is called before anything is written, and throws to refuse the archive. */
+  check?(entries: Entry[]): void
+  maxHeaderBytes?: number
+}
+
 /**
  * Writes the content of an archive into a folder, which must be empty or absent.
  *
  * @throws MalformedError if the archive is damaged, or if an entry would be outside the folder
  */
-export async function extractArchive(archive: AsyncIterable<Uint8Array>, folder: string): Promise<Entry[]> {
+export async function extractArchive(
+  archive: AsyncIterable<Uint8Array>,
+  folder: string,
+  { check, maxHeaderBytes = MAX_HEADER_BYTES }: ExtractOptions = {}
+): Promise<Entry[]> {
   const source = archive[Symbol.asyncIterator]()
   let rest: Uint8Array = new Uint8Array()
   async function* take(bytes: number): AsyncGenerator<Uint8Array> {
@@ -76,7 +87,8 @@ export async function extractArchive(archive: AsyncIterable<Uint8Array>, folder:
   }
   try {
     const headerBytes = Number((await read(8)).readBigUInt64LE())
-    const entries = parseEntries(headerBytes > MAX_HEADER_BYTES ? '' : String(await read(headerBytes)))
+    const entries = parseEntries(headerBytes > maxHeaderBytes ? '' : String(await read(headerBytes)))
+    check?.(entries)
     await mkdir(folder, { recursive: true })
     for (const { path, type, bytes, executable, target = '' } of entries) {
       const absolute = join(folder, path)
@@ -113,9 +125,11 @@ function parseEntries(header: string): Entry[] {
   checkFormatVersion('the archive of a folder', version, ARCHIVE_VERSION)
   const links = new Set(entries.filter(entry => entry?.type === 'link').map(entry => entry.path))
   for (const entry of entries) {
-    const parts = typeof entry?.path === 'string' ? entry.path.split('/') : ['']
-    const leavesFolder = parts.some((part, i) => ['', '.', '..'].includes(part) || links.has(parts.slice(0, i).join('/')))
-    if (leavesFolder || !Number.isSafeInteger(entry.bytes) || !Number.isFinite(entry.modified)) {
+    const parts = typeof entry?.path === 'string' && entry.path.length <= MAX_PATH_LENGTH ? entry.path.split('/') : ['']
+    const leavesFolder = parts.some(
+      (part, i) => ['', '.', '..'].includes(part) || (links.size > 0 && links.has(parts.slice(0, i).join('/')))
+    )
+    if (leavesFolder || !Number.isSafeInteger(entry.bytes) || entry.bytes < 0 || !Number.isFinite(entry.modified)) {
       throw new MalformedError(`the archive of a folder has an invalid entry: ${JSON.stringify(entry).slice(0, 200)}`)
     }
   }

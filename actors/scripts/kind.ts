@@ -50,6 +50,7 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
       return { ...spec, trainers: min === max ? min : min === 1 && max === MAX_TRAINERS ? 'all' : { min, max } }
     },
     requiredFeatures: ({ requirements }) => (requirements === undefined ? [PYTHON_FEATURE] : [PYTHON_FEATURE, REQUIREMENTS_FEATURE]),
+    filesOf: ({ project, resume, requirements }) => [project, resume, requirements],
     nodeLayout: ({ nnodes, nprocPerNode }) => ({ ...nnodes, devices: nprocPerNode === 'auto' ? 'all' : nprocPerNode }),
     prepare: (spec, submission) => prepareJob(spec, submission, interpreter(spec)),
     describe: ({ inputs }) => ({ epochSize: 0, inputs, idles: true, generations: { algorithm: SCRIPT_KIND, waitForSlowNodes: true } }),

@@ -7,6 +7,7 @@ import type { DataSummary } from '../../datasets/index.ts'
 import type { LinkReport, MeasureLinksOptions } from '../../mesh/index.ts'
 import type { JobKind } from '../jobs/index.ts'
 import type {
+  AccessService,
   AnyJobStatus,
   CallOptions,
   CommonSpec,
@@ -18,6 +19,8 @@ import type {
   JobRecovery,
   RetentionSettings,
   RetentionStatus,
+  StopOptions,
+  SubmitOptions,
   TrainerStatus
 } from '../jobs/types.ts'
 import type {
@@ -176,6 +179,8 @@ export interface RestoreResult {
 export interface NodeService {
   /** Deploys code and manages the actors of all nodes. */
   readonly actors: ActorService
+  /** Manages named tokens, and reads the log of administrative actions. Every node of gradmesh's own has it. */
+  readonly access?: AccessService
   status(options?: CallOptions): Promise<NodeStatus>
   /** Tests the links between pairs of members, as `mesh doctor --mesh` does. It fills each link for a moment. */
   measureLinks(options?: MeasureLinksOptions): Promise<LinkReport>
@@ -189,7 +194,7 @@ export interface NodeService {
    */
   submit(
     spec: JobSpec | OtherJobSpec,
-    options?: CallOptions
+    options?: SubmitOptions
   ): Promise<{ job: string; warnings: string[]; data?: DataSummary; model?: string[]; parameters?: number }>
   /** Returns all jobs that this node knows, oldest first. */
   jobs(options?: CallOptions): Promise<JobStatus[]>
@@ -201,7 +206,7 @@ export interface NodeService {
    */
   follow(id: string, options?: FollowOptions): AsyncIterable<JobEvent>
   /** Checkpoints the job and stops it. It resolves once the job has stopped. */
-  stop(id: string, options?: CallOptions): Promise<void>
+  stop(id: string, options?: StopOptions): Promise<void>
   /** Lists the job's files on all nodes. */
   files(id: string, options?: CallOptions): Promise<JobFile[]>
   /** Yields the content of one of the job's files, from whichever node holds it. @throws NotFoundError */
@@ -312,6 +317,8 @@ export interface StartNodeOptions extends CallOptions {
   dataRoots?: string[]
   /** The most disk space for cached blocks of remote and shared data, in bytes. @default GRADMESH_CACHE_SIZE, or 10 GB */
   cacheSize?: number
+  /** The most bytes that one person's unfinished jobs may have uploaded to this node. @default 20 GB */
+  maxUpload?: number
   /** The first and last TCP port for gradient traffic. Each trainer needs two ports. */
   bulkPorts?: [number, number]
   /** The transports that gradients may use besides encrypted streams, such as shared memory and RDMA. @default all */
@@ -341,6 +348,7 @@ export interface StartEmbeddedOptions
 
 /** A node in this process. */
 export interface RunningNode extends NodeService {
+  readonly access: AccessService
   /** Returns whether the node has begun to close or to leave its mesh. */
   isDraining(): boolean
   /** Returns why the node cannot write to its state folder, or undefined if it can. */

@@ -17,9 +17,11 @@ export function jobsCommand(context: Context): Command {
 }
 
 export function jobTable(jobs: JobStatus[], columns: number): string[] {
+  const owners = new Set(jobs.map(job => job.owner))
   const rows = jobs.map(job => [
     plain(job.job),
     plain(job.spec.name ?? defaultName(job)),
+    ...(owners.size > 1 ? [plain(job.owner ?? '-')] : []),
     job.state,
     ...progress(job),
     job.loss === undefined ? '-' : significant(job.loss),
@@ -28,9 +30,23 @@ export function jobTable(jobs: JobStatus[], columns: number): string[] {
     `${job.members.length}/${trainers(job.spec)}`,
     String(job.spec.priority ?? DEFAULT_PRIORITY),
     `${count(job.deviceSeconds)} s`,
-    plain(job.message ?? '')
+    plain((job.message ?? '').replace(/^stopped/, said => (owners.size > 1 && job.stoppedBy ? `${said} by ${job.stoppedBy}` : said)))
   ])
-  const head = ['JOB', 'NAME', 'STATE', 'EPOCH', 'STEP', 'LOSS', 'ACCURACY', 'SAMPLES/S', 'TRAINERS', 'PRIORITY', 'DEVICE TIME', '']
+  const head = [
+    'JOB',
+    'NAME',
+    ...(owners.size > 1 ? ['OWNER'] : []),
+    'STATE',
+    'EPOCH',
+    'STEP',
+    'LOSS',
+    'ACCURACY',
+    'SAMPLES/S',
+    'TRAINERS',
+    'PRIORITY',
+    'DEVICE TIME',
+    ''
+  ]
   return table(head, rows, { columns, fold: ['', 'DEVICE TIME', 'PRIORITY', 'TRAINERS', 'EPOCH', 'LOSS'] })
 }
 

@@ -11,10 +11,19 @@ import { applyConfiguration } from '../configuration.ts'
 import type { Context, LocalNode } from '../context.ts'
 import { runningNodes } from '../control/discover.ts'
 import { serveControl } from '../control/server.ts'
-import { allowHostOption, announceHttp, httpOptions } from '../http-options.ts'
+import {
+  addTlsOptions,
+  allowHostOption,
+  allowOriginOption,
+  announceHttp,
+  checkTlsFlags,
+  httpOptions,
+  type TlsFlags,
+  tlsOptions
+} from '../http-options.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { subcommand, text } from '../options.ts'
-import { fabrics, multiaddr, portRange } from '../parse.ts'
+import { fabrics, multiaddr, portRange, sizeWithUnit } from '../parse.ts'
 import { peerAddress } from '../peer-address.ts'
 import { hostOf } from '../terminal/hosts.ts'
 import { type Level, nodeLogger } from '../terminal/logger.ts'
@@ -29,7 +38,8 @@ const MAX_POLL_MS = 3000
 type StartFlags = Pick<StartNodeOptions, 'gpus' | 'cpus' | 'threads' | 'python' | 'allowPlugins' | 'allowRequirements' | 'stateDir'> &
   Pick<StartNodeOptions, 'invite' | 'listen' | 'announce' | 'behindNat' | 'bulkPorts' | 'mdns'>
 
-interface JoinFlags extends StartFlags {
+interface JoinFlags extends StartFlags, TlsFlags {
+  maxUpload?: number
   key?: string
   peer?: string[]
   relay: boolean
@@ -43,13 +53,14 @@ interface JoinFlags extends StartFlags {
   http?: number
   httpHost?: string
   allowHost?: string[]
+  allowOrigin?: string[]
   slurm: boolean
   slurmJob?: string
   logLevel: Level
 }
 
 export function joinCommand(context: Context): Command {
-  return subcommand(
+  const command = subcommand(
     'join',
     'start a node and join a mesh, using an invite, the saved membership, a shared key or another node on this machine; with none of these, create a new mesh'
   )
@@ -100,8 +111,11 @@ export function joinCommand(context: Context): Command {
       'serve the dashboard and the HTTP API (docs/reference/http-api.md) on this port, or 0 for any',
       integer(0, 65_535)
     )
-    .flag('--http-host <address>', 'the address for --http; the connection is not encrypted (default: 127.0.0.1)', text)
+    .flag('--http-host <address>', 'the address for --http; use --tls if other machines can reach it (default: 127.0.0.1)', text)
     .addOption(allowHostOption())
+    .addOption(allowOriginOption())
+  return addTlsOptions(command)
+    .flag('--max-upload <size>', "the most that one person's unfinished jobs may have uploaded to this node (default: 20GB)", sizeWithUnit)
     .option('--no-mdns', 'do not look for peers on the local network')
     .flag('--slurm-job <id>', 'join the nodes of this running Slurm job, which use the same --key (docs/deploy/slurm.md)', slurmJobId)
     .option('--no-slurm', 'do not take peers, devices and a state folder from the Slurm job in which this command runs')
@@ -136,6 +150,9 @@ async function join(context: Context, flags: JoinFlags): Promise<void> {
   if (flags.http === undefined && (flags.httpHost !== undefined || flags.allowHost !== undefined)) {
     throw new InvalidParametersError('--http-host and --allow-host apply only with --http PORT')
   }
+  if (flags.http === undefined && (flags.tls || flags.tlsCert !== undefined || flags.allowOrigin !== undefined))
+    throw new InvalidParametersError('--tls, --tls-cert and --allow-origin apply only with --http PORT')
+  checkTlsFlags(flags)
   if (flags.slurmJob !== undefined && (flags.key === undefined || !flags.slurm)) {
     throw new InvalidParametersError("--slurm-job needs the key file of that job's nodes in --key, and cannot be combined with --no-slurm")
   }
@@ -196,11 +213,15 @@ function withSingleSigterm(context: Context): Pick<Context, 'onInterrupt'> {
   }
 }
 
-async function startHttp(context: Context, node: LocalNode, { http, httpHost, allowHost }: JoinFlags): Promise<HttpServer | undefined> {
+async function startHttp(context: Context, node: LocalNode, flags: JoinFlags): Promise<HttpServer | undefined> {
+  const { http, httpHost, allowHost, allowOrigin } = flags
   if (http === undefined) return undefined
   const { serveNode } = await import('../../web/server.ts')
-  const options = httpOptions(context, { port: http, host: httpHost, allowHost })
-  return await serveNode(async () => ({ service: node, folder: node.stateDir }), options)
+  const options = httpOptions(context, { port: http, host: httpHost, allowHost, allowOrigin })
+  return await serveNode(async () => ({ service: node, folder: node.stateDir }), {
+    ...options,
+    tls: tlsOptions(context, flags, node.stateDir)
+  })
 }
 
 /** Gets an invite from another node on this machine, waiting up to `timeoutMs` for one to start. */
@@ -234,6 +255,7 @@ function options(context: Context, flags: JoinFlags): StartNodeOptions {
     peers: flags.peer,
     relay: flags.relay && { connections: flags.relayConnections, bytesPerSecond: flags.relayBandwidth && flags.relayBandwidth * 125_000 },
     labels: flags.label,
+    ...(flags.maxUpload !== undefined && { maxUpload: flags.maxUpload }),
     dataRoots: dataRoots(flags.dataRoot, context.cwd),
     engines: flags.engineModule?.map(path),
     fabrics: flags.fabric,

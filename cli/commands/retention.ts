@@ -1,11 +1,10 @@
 import type { Command } from 'commander'
 import type { KeepReason, RetentionStatus } from '../../actors/training/service-types.ts'
-import { InvalidParametersError } from '../../common/index.ts'
 import { duration, integer } from '../../common/options/index.ts'
 import { bytes, plain, table, time } from '../../common/text/index.ts'
-import { parseSize } from '../../datasets/index.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
+import { sizeWithUnit } from '../parse.ts'
 
 const REASONS: Record<KeepReason, string> = {
   pinned: 'pinned',
@@ -13,13 +12,6 @@ const REASONS: Record<KeepReason, string> = {
   loaded: 'loaded by actors',
   serving: 'used by a running job',
   awaited: 'awaited by another job'
-}
-
-/** A forgotten unit would delete nearly every job. */
-function sizeWithUnit(name: string, text: string): number {
-  const size = parseSize(name, text)
-  if (size > 0 && !/[a-z]/i.test(text)) throw new InvalidParametersError(`${name} needs a unit, as in ${text.trim()}GB`)
-  return size
 }
 
 export function retentionCommand(context: Context): Command {

@@ -71,7 +71,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
   if (flags.detach && flags.minAccuracy !== undefined) {
     context.output.warn('--min-accuracy has no effect with --detach, because this command ends before the accuracy is known')
   }
-  const catchUp = (job: string, path: string) => readyToResume(context, job, path, flags.node)
+  const catchUp = (job: string, path: string) => readyToResume(context, job, path, flags.node, flags.embedded)
   const { spec: asked, folder, resumed } = await prepareRun({ ...runContext(context), env: context.env, readyToResume: catchUp }, flags)
   let begun = false
   // The action of the first Ctrl-C. Until the job has started there is nothing to save, so it simply aborts.

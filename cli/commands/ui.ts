@@ -8,11 +8,21 @@ import type { Context } from '../context.ts'
 import { findNode } from '../control/discover.ts'
 import { embed } from '../control/embedded.ts'
 import { withFailover } from '../control/failover.ts'
-import { allowHostOption, announceHttp, type HttpFlags, httpOptions } from '../http-options.ts'
+import {
+  addTlsOptions,
+  allowHostOption,
+  allowOriginOption,
+  announceHttp,
+  checkTlsFlags,
+  type HttpFlags,
+  httpOptions,
+  type TlsFlags,
+  tlsOptions
+} from '../http-options.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { nodeCommand, text } from '../options.ts'
 
-interface UiFlags extends HttpFlags {
+interface UiFlags extends HttpFlags, TlsFlags {
   node?: string
   embedded?: boolean
   trainers?: number
@@ -21,14 +31,16 @@ interface UiFlags extends HttpFlags {
 }
 
 export function uiCommand(context: Context): Command {
-  return nodeCommand(
+  const command = nodeCommand(
     'ui',
     'serve the dashboard and the HTTP API (docs/reference/http-api.md) for the mesh of a running node, or for run folders'
   )
     .argument('[run...]', 'run folders to show instead of a mesh, or folders that contain them')
     .flag('--port <n>', `the TCP port, or 0 for any (default: ${DEFAULT_HTTP_PORT}, or any if that is taken)`, integer(0, 65_535))
-    .flag('--host <address>', 'the address to listen on; the connection is not encrypted (default: 127.0.0.1)', text)
+    .flag('--host <address>', 'the address to listen on; use --tls if other machines can reach it (default: 127.0.0.1)', text)
     .addOption(allowHostOption())
+    .addOption(allowOriginOption())
+  return addTlsOptions(command)
     .option('--embedded', 'start a private node that ends with this command')
     .flag('--trainers <n>', 'the number of devices of the private node (default: all GPUs, or all cores)', integer(1, MAX_SLOTS))
     .flag('--python <path>', 'the Python interpreter with which the private node runs PyTorch models', text)
@@ -41,11 +53,13 @@ async function ui(context: Context, runs: string[], flags: UiFlags): Promise<voi
     throw new InvalidParametersError('run folders, --embedded and --node each select what to show: give only one of them')
   if (flags.trainers !== undefined && !flags.embedded) throw new InvalidParametersError('--trainers applies only with --embedded')
   if (flags.python !== undefined && !flags.embedded) throw new InvalidParametersError('--python applies only with --embedded')
+  checkTlsFlags(flags)
   const { promise: stopped, resolve: stop } = Promise.withResolvers<void>()
   let isServing = false
+  let remote: string | undefined
   const serve = async (server: HttpServer, ...ends: Promise<void>[]) => {
     isServing = true
-    announceHttp(context, server)
+    announceHttp(context, server, remote)
     await Promise.race([stopped, ...ends]).finally(() => server.close())
   }
   if (flags.untilStdinCloses) process.stdin.once('end', stop).once('error', stop).resume()
@@ -58,16 +72,25 @@ async function ui(context: Context, runs: string[], flags: UiFlags): Promise<voi
     },
     async signal => {
       const { serveNode, serveRuns } = await import('../../web/server.ts')
-      const options = httpOptions(context, flags)
+      const optionsWith = (stateDir?: string) => {
+        if (flags.tls && flags.tlsCert === undefined && stateDir === undefined)
+          throw new InvalidParametersError('--tls keeps its certificate in the folder of a node from mesh join; pass --tls-cert instead')
+        return { ...httpOptions(context, flags), tls: tlsOptions(context, flags, stateDir ?? '') }
+      }
       const folders = runs.map(run => resolve(context.cwd, run))
-      if (folders.length > 0) return await serve(await serveRuns(folders, options))
+      if (folders.length > 0) return await serve(await serveRuns(folders, optionsWith()))
       if (!flags.embedded) {
         const found = await findNode({ base: context.stateBase, node: flags.node, signal })
-        if (found !== undefined) return await serve(await serveNode(await withFailover(context, found), options))
+        if (found?.client.isRemote) {
+          remote = found.folder
+          return await serve(await serveNode(async () => ({ service: found.client, folder: found.folder }), optionsWith()))
+        }
+        if (found !== undefined) return await serve(await serveNode(await withFailover(context, found), optionsWith(found.folder)))
         const { mesh } = context
         throw new NotFoundError(`no node runs on this machine; start one with ${mesh} join, or show finished runs with ${mesh} ui runs`)
       }
       const { trainers = 'all', python } = flags
+      const options = optionsWith()
       const { node, control, close } = await embed(context, { trainers, python, signal }, 'other commands will not find this node')
       try {
         await serve(await serveNode(async () => ({ service: node, folder: control && dirname(control.path) }), options), node.closed)

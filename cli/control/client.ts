@@ -1,11 +1,14 @@
 import type { ActorService } from '../../actors/runtime/index.ts'
 import type {
+  AccessService,
   BackupItem,
   BackupOptions,
   BackupPart,
+  Caller,
   CallOptions,
   FileOptions,
   JobEvent,
+  JobSpec,
   JobStatus,
   NodeService,
   NodeStatus,
@@ -13,21 +16,35 @@ import type {
   Revocation
 } from '../../actors/training/service-types.ts'
 import { restoreNaN } from '../../actors/training/service-types.ts'
-import { NotFoundError, VersionError } from '../../common/index.ts'
-import { MAX_STATE_LINE_LENGTH, Transport } from '../../web/client/index.ts'
+import { GradmeshError, NotFoundError, VersionError } from '../../common/index.ts'
+import { type Endpoint, MAX_STATE_LINE_LENGTH, OWNER_VARIABLE, Transport } from '../../web/client/index.ts'
+import { accessClient } from './access-client.ts'
 import { actorClient, explainMissingRoute } from './actor-client.ts'
 
 const jobPath = (id: string): string => `/jobs/${encodeURIComponent(id)}`
 
-/** Implements the node service by calling the control socket of a node in another process. */
+/** Implements the node service by calling the control socket or the HTTP server of a node in another process. */
 export class ControlClient implements NodeService {
   readonly actors: ActorService
+  readonly access: AccessService
+  readonly #endpoint: Endpoint
   readonly #node: Transport
 
-  /** @param socket - path of the control socket */
-  constructor(socket: string) {
-    this.#node = new Transport(socket)
+  /** @param endpoint - the path of a control socket, or the address and the token of a server */
+  constructor(endpoint: Endpoint, caller = callerOfProcess()) {
+    this.#endpoint = endpoint
+    this.#node = new Transport(endpoint, caller)
     this.actors = actorClient(this.#node)
+    this.access = accessClient(this.#node)
+  }
+
+  get isRemote(): boolean {
+    return this.#node.isRemote
+  }
+
+  /** Returns a client whose calls the node attributes to a person, and limits to that person's role. */
+  onBehalfOf(caller: Caller): ControlClient {
+    return new ControlClient(this.#endpoint, caller)
   }
 
   /** @throws UnreachableError if nothing responds on the socket */
@@ -41,7 +58,17 @@ export class ControlClient implements NodeService {
   }
 
   measureLinks: NodeService['measureLinks'] = ({ signal, ...body } = {}) => this.#post('/links', { body, signal })
-  submit: NodeService['submit'] = (spec, options) => this.#post('/jobs', { body: spec, ...options })
+  submit: NodeService['submit'] = async (spec, { upload, signal } = {}) => {
+    if (!this.isRemote || upload !== undefined) return await this.#submit(spec, upload, signal)
+    const { withUpload } = await import('../upload/job.ts')
+    const packed = await withUpload(spec as JobSpec, signal)
+    return await this.#submit(packed.spec, packed.upload, signal).catch(error => {
+      const isAboutData = error instanceof GradmeshError && /outside this node's data roots|there is no file or folder/.test(error.message)
+      if (isAboutData && !spec.shareData) error.message += '; to upload data from this machine, pass --share-data'
+      throw error
+    })
+  }
+
   jobs: NodeService['jobs'] = async options => (await this.#get<JobStatus[]>('/jobs', options)).map(restoreNaN)
   job: NodeService['job'] = async (id, options) => restoreNaN(await this.#get<JobStatus>(jobPath(id), options))
   stop: NodeService['stop'] = async (id, options) => void (await this.#post(`${jobPath(id)}/stop`, options))
@@ -94,6 +121,16 @@ export class ControlClient implements NodeService {
   /** Does nothing, because every call has its own connection. */
   async close(): Promise<void> {}
 
+  #submit(spec: object, upload: AsyncIterable<Uint8Array> | undefined, signal: AbortSignal | undefined): ReturnType<NodeService['submit']> {
+    if (upload === undefined) return this.#post('/jobs', { body: spec, signal })
+    async function* stream(archive: AsyncIterable<Uint8Array>): AsyncGenerator<Uint8Array> {
+      yield Buffer.from(`${JSON.stringify(spec)}\n`)
+      yield* archive
+    }
+    const call = { method: 'POST', path: '/submissions', stream: stream(upload), signal } as const
+    return this.#node.json<Awaited<ReturnType<NodeService['submit']>>>(call).catch(explainMissingRoute)
+  }
+
   #get<T>(path: string, options?: CallOptions): Promise<T> {
     return this.#node.json({ method: 'GET', path, ...options })
   }
@@ -101,6 +138,11 @@ export class ControlClient implements NodeService {
   #post<T>(path: string, options?: CallOptions & { body?: unknown }): Promise<T> {
     return this.#node.json({ method: 'POST', path, ...options })
   }
+}
+
+function callerOfProcess(): Caller | undefined {
+  const name = process.env[OWNER_VARIABLE]
+  return name ? { name, role: 'admin' } : undefined
 }
 
 /** Waits for a call about retention. @throws VersionError if the node's release does not have the route */

@@ -4,10 +4,11 @@ import { InvalidParametersError, NotFoundError, UnreachableError } from '../../c
 import { EMBEDDED, SOCKET, socketPath } from '../../web/client/index.ts'
 import type { Output } from '../terminal/output.ts'
 import { ControlClient } from './client.ts'
+import { isUrl, loginFor, readLogins } from './logins.ts'
 
-/** A running node of this user on this machine. */
+/** A running node of this user on this machine, or one that is reached by its URL. */
 export interface FoundNode {
-  /** The base name of its state folder. */
+  /** The base name of its state folder. Like `folder`, it is the URL of a node on another machine. */
   name: string
   folder: string
   client: ControlClient
@@ -16,7 +17,7 @@ export interface FoundNode {
 export interface DiscoverOptions {
   /** The folder that contains the state folders: `$XDG_STATE_HOME/gradmesh`. */
   base: string
-  /** The name of a node or the path of its state folder. By default, the first node that responds is used. */
+  /** The name of a node, the path of its state folder or its URL. By default, the first node that responds is used. */
   node?: string
   /** Unless a node is named, prefer the first node that knows this job. */
   job?: string
@@ -30,9 +31,10 @@ export interface DiscoverOptions {
 }
 
 /**
- * Finds the node that a command talks to: the named one, or else the first by name that responds. Stale sockets are skipped.
+ * Finds the node that a command talks to: the named one, or else the first by name that responds, or else that of the latest
+ * login. Stale sockets are skipped.
  *
- * @returns undefined if no node is named and none is running
+ * @returns undefined if no node is named, none is running, and there is no login
  * @throws NotFoundError if the named node is not running, or UnreachableError if a node is running but does not respond
  */
 export async function findNode(options: DiscoverOptions): Promise<FoundNode | undefined> {
@@ -42,7 +44,8 @@ export async function findNode(options: DiscoverOptions): Promise<FoundNode | un
     if (node !== undefined || job === undefined || (await knows(found.client, job, signal))) return found
     first ??= found
   }
-  return first
+  const login = first === undefined ? readLogins(options.base)[0] : undefined
+  return login === undefined ? first : await remote(login.url, options)
 }
 
 /** Returns whether a node has a job with this name or id prefix, matching it as the node itself would. */
@@ -101,6 +104,7 @@ export async function otherNode(
 
 async function named(node: string, options: DiscoverOptions): Promise<FoundNode> {
   if (node === '') throw new InvalidParametersError('--node takes the name of a node or the path of its state folder')
+  if (isUrl(node)) return await remote(node, options)
   const { base } = options
   // A bare name is first looked up among this user's nodes, and then as a state folder in the current directory.
   const isPath = isAbsolute(node) || node.includes('/') || (!existsSync(join(base, node)) && existsSync(resolve(node)))
@@ -111,6 +115,14 @@ async function named(node: string, options: DiscoverOptions): Promise<FoundNode>
   const known = candidates(base, true)
   const others = known.length === 0 ? '' : ` (state folders with a socket: ${known.join(', ')})`
   throw new NotFoundError(`no node called '${node.slice(0, 200)}' runs on this machine${isPath ? '' : others}`)
+}
+
+/** @throws UnreachableError, or AdmissionError if the server's certificate or the token is refused */
+async function remote(address: string, { base, timeoutMs = 15_000, signal }: DiscoverOptions): Promise<FoundNode> {
+  const { url, ...credentials } = loginFor(base, address)
+  const client = new ControlClient({ url: new URL(url), ...credentials })
+  await client.ping({ timeout: timeoutMs, signal })
+  return { name: url, folder: url, client }
 }
 
 /** Pings the node in `folder`. @returns undefined if no process listens there @throws UnreachableError if one does but is unresponsive */

@@ -1,15 +1,20 @@
-import { realpathSync } from 'node:fs'
+import { existsSync, realpathSync } from 'node:fs'
 import path from 'node:path'
 import { contains, InvalidParametersError } from '../../common/index.ts'
 import { printable } from '../options.ts'
 import { refuseCredentials } from './credentials.ts'
 import { decodePart, isHttp, isRemote, splitUrl } from './location.ts'
 
-/** Confines paths and URLs to a node's data roots. Without roots, every location is allowed. */
+/** Remembering more folders than this would take too much memory. */
+const MAX_CHECKED_FOLDERS = 10_000
+
+/** Confines paths and URLs to a node's data roots, less the state folders in them. Without roots, every location is allowed. */
 export class DataRoots {
   private readonly roots: string[] | undefined
   private realRoots: string[] | undefined
   private readonly urlPrefixes: string[]
+  /** The real paths of folders that are known to hold no secrets of gradmesh. */
+  private readonly harmless = new Set<string>()
 
   constructor(dataRoots: string[] | undefined) {
     dataRoots?.forEach(refuseCredentials)
@@ -39,15 +44,28 @@ export class DataRoots {
    * Resolves all symbolic links in the absolute path `at`.
    *
    * @returns undefined if the path does not exist
-   * @throws InvalidParametersError if the result is outside the roots
+   * @throws InvalidParametersError if the result is outside the roots, or in a state folder
    */
   realPath(at: string, displayName: string): string | undefined {
     const real = realPathIfExists(at, displayName)
     if (real === undefined || this.roots === undefined) return real
     // A root may have been created or mounted since the last call.
-    const inside = (roots: string[] = []): boolean => roots.some(root => contains(root, real))
+    const inside = (roots: string[] = []): boolean => roots.some(root => contains(root, real) && !this.hasSecretsBetween(root, real))
     if (inside(this.realRoots) || inside(this.resolveRoots())) return real
-    throw outsideRootsError(displayName)
+    if (!this.realRoots?.some(root => contains(root, real))) throw outsideRootsError(displayName)
+    throw new InvalidParametersError(`'${displayName}' is in a state folder of gradmesh, which no job may read; keep the data elsewhere`)
+  }
+
+  /** Whether a path is below a folder with secrets that is `root` or lies in it. */
+  private hasSecretsBetween(root: string, real: string): boolean {
+    for (let at = real; at !== root; ) {
+      at = path.dirname(at)
+      if (this.harmless.has(at)) continue
+      if (holdsSecrets(at)) return true
+      if (this.harmless.size >= MAX_CHECKED_FOLDERS) this.harmless.clear()
+      this.harmless.add(at)
+    }
+    return false
   }
 
   allowsUrl(url: string): boolean {
@@ -67,6 +85,12 @@ export class DataRoots {
     this.realRoots = (this.roots ?? []).flatMap(root => realPathIfExists(root, root) ?? [])
     return this.realRoots
   }
+}
+
+/** Whether a folder has a node's keys, the token of a control socket, or the tokens that `mesh login` has stored. */
+function holdsSecrets(folder: string): boolean {
+  const has = (name: string): boolean => existsSync(path.join(folder, name))
+  return has('control.token') || has('mesh-logins.json') || (has('state.sqlite') && has('machine'))
 }
 
 /** Returns a form of the URL that ends with a slash, or undefined if a server could resolve it to a place outside its own prefix. */

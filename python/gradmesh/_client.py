@@ -24,6 +24,7 @@ Model: TypeAlias = "Run | Location"
 Job: TypeAlias = "Run | JobStatus | str"
 
 _POLL_INTERVAL_S = 0.25
+_NAMED_TOKEN_PREFIX = "user1."
 
 
 class _Closeable(Protocol):
@@ -42,31 +43,50 @@ def start(trainers: int | None = None, *, python: "Location | None" = None, prog
     return Client(Http(server.url, server.token), server, progress)
 
 
-def connect(url: str | None = None, token: str | None = None, *, progress: bool | None = None) -> "Client":
-    """Connects to the server at `url`, or without it to the node that runs on this machine.
+def connect(url: str | None = None, token: str | None = None, *, fingerprint: str | None = None, progress: bool | None = None) -> "Client":
+    """Connects to the server at `url`, or without it to the node that runs on this machine or to that of `mesh login`.
 
-    The token defaults to the one in the dashboard's link, if `url` is that link, and otherwise to GRADMESH_HTTP_TOKEN.
+    The token defaults to the one in the dashboard's link, if `url` is that link, and otherwise to GRADMESH_TOKEN, GRADMESH_HTTP_TOKEN or
+    the one that `mesh login` has stored. `fingerprint` is that of a node's own certificate.
+
+    With a named token, a login or a fingerprint, the `mesh` command on this machine does the work. Models and results are then files of
+    this machine.
     """
     if url is None:
         server = Server([])
-        return Client(Http(server.url, server.token), server, progress)
-    token = token or parse_qs(url.partition("#")[2]).get("token", [""])[0] or os.environ.get("GRADMESH_HTTP_TOKEN")
-    if not token:
-        raise InvalidParametersError("a token is required; pass the one that mesh ui prints, or set GRADMESH_HTTP_TOKEN")
+        return Client(Http(server.url, server.token), server, progress, is_remote=server.remote is not None)
+    token = token or parse_qs(url.partition("#")[2]).get("token", [""])[0]
+    token = token or os.environ.get("GRADMESH_TOKEN") or os.environ.get("GRADMESH_HTTP_TOKEN")
+    if not token and not _has_logins():
+        raise InvalidParametersError("a token is required; pass the one that mesh ui prints, run mesh login, or set GRADMESH_HTTP_TOKEN")
+    if not token or token.strip().startswith(_NAMED_TOKEN_PREFIX) or fingerprint is not None:
+        # The token stays out of the command line, which other users can see.
+        variables = {"GRADMESH_TOKEN": token, "GRADMESH_FINGERPRINT": fingerprint}
+        server = Server([f"--node={Http(url, '').url}"], {name: value for name, value in variables.items() if value})
+        return Client(Http(server.url, server.token), server, progress, is_remote=True)
     http = Http(url, token.strip())
     http.json("GET", "server")
     return Client(http, None, progress)
+
+
+def _has_logins() -> bool:
+    """Whether `mesh login` has stored any tokens. The command itself reads them."""
+    state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return os.path.exists(f"{state}/gradmesh/logins/mesh-logins.json")
 
 
 class Client:
     """Runs jobs on a mesh. Create one with `start` or `connect`.
 
     Keyword options are the flags of the command of the same name, with underscores: `global_batch=256` is `--global-batch 256`. Paths
-    are those of the server's machine. Errors are subclasses of `GradmeshError`, and warnings have the category `GradmeshWarning`.
+    are those of the server's machine, or with a named token those of this one. Errors are subclasses of `GradmeshError`, and warnings
+    have the category `GradmeshWarning`.
     """
 
-    def __init__(self, http: Http, server: _Closeable | None, progress: bool | None) -> None:
+    def __init__(self, http: Http, server: _Closeable | None, progress: bool | None, *, is_remote: bool = False) -> None:
         self._http = http
+        self._is_remote = is_remote
+        self._runs_with_uploads: set[str] = set()
         self._server = server
         self._training_uploads = ExitStack()
         self.progress = is_interactive() if progress is None else progress
@@ -109,6 +129,8 @@ class Client:
         # The uploads are kept, because `test` and `resume` read the run's data again.
         options = self._with_data(self._training_uploads, {**options, "model": model}, data=data, test_data=test_data)
         result = self._command("train", [], options, on_event)["result"]
+        if self._is_remote and options.get("share_data"):
+            self._runs_with_uploads.add(result["out"])
         return Run(result["job"], result["out"], result["model"], result["step"], result["accuracy"])
 
     def submit(
@@ -247,7 +269,7 @@ class Client:
                 options.setdefault("label", labels)
             if "share_data" not in options:
                 # Other machines can get an upload only from the server's node.
-                options["share_data"] = len(self._http.json("GET", "status")["members"]) > 1
+                options["share_data"] = self._is_remote or len(self._http.json("GET", "status")["members"]) > 1
         return options
 
     def _folder(self, folders: ExitStack) -> Record:
@@ -269,6 +291,10 @@ class Client:
         self, name: str, arguments: list[str], options: Record, on_event: Callable[[Record], object] | None = None
     ) -> dict[str, Record]:
         """Runs a command to its end, and returns its last record of each type."""
+        # The node has deleted the run's data when its job ended, so it is uploaded again.
+        run = arguments[0] if arguments else options.get("resume")
+        if isinstance(run, str) and run in self._runs_with_uploads and options.get("data") is None:
+            options = {"share_data": True, **options}
         # Only a server that this client started is known to share its file system.
         request = {"arguments": arguments, "options": options, **({"cwd": os.getcwd()} if self._server is not None else {})}
         last: dict[str, Record] = {}

@@ -49,6 +49,7 @@ class GradmeshWarning(UserWarning):
 
 
 _BY_NAME: dict[str, type[GradmeshError]] = {
+    "AdmissionError": AuthenticationError,
     "InvalidParametersError": InvalidParametersError,
     "MalformedError": InvalidParametersError,
     "NotFoundError": NotFoundError,

@@ -52,6 +52,11 @@ class JobStatus:
         return cls(**required, message=record.get("message"), loss=record.get("loss"), accuracy=record.get("accuracy"), raw=record)
 
     @property
+    def owner(self) -> str | None:
+        """Who submitted the job."""
+        return self.raw.get("owner")
+
+    @property
     def finished(self) -> bool:
         """Whether the job has ended, successfully or not."""
         return self.state in ("done", "failed", "stopped", "skipped")

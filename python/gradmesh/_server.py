@@ -8,7 +8,7 @@ import subprocess
 import tempfile
 import warnings
 import weakref
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
@@ -23,13 +23,16 @@ _ADVICE = "install the npm package gradmesh, or set GRADMESH_COMMAND to the comm
 class Server:
     """A server that ends with `close`, or else with this process, even if this process is killed."""
 
-    def __init__(self, flags: Sequence[str]) -> None:
+    def __init__(self, flags: Sequence[str], variables: Mapping[str, str] | None = None) -> None:
         command = [*find_command(), "ui", "--json", "--port=0", "--until-stdin-closes", *flags]
+        env = {**os.environ, **(variables or {})}
         # A pipe that nobody reads would block the node once it is full.
         with tempfile.TemporaryFile("a+", errors="replace") as log:
             try:
                 # Its own session keeps Ctrl-C and a notebook's interrupt from ending the node along with the current call.
-                process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, start_new_session=True)
+                process = subprocess.Popen(
+                    command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, env=env, start_new_session=True
+                )
             except OSError as error:
                 raise NotFoundError(f"cannot run {command[0]}: {error.strerror}; {_ADVICE}") from None
             self.close = weakref.finalize(self, _end, process, os.getpid())
@@ -52,6 +55,8 @@ class Server:
                 raise
         self.url: str = ready["url"]
         self.token: str = ready["token"]
+        self.remote: str | None = ready.get("remote")
+        """The URL of the server's node, if that is on another machine."""
 
 
 def _end(process: "subprocess.Popen[bytes]", owner: int) -> None:

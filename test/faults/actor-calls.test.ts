@@ -45,7 +45,7 @@ const options = { listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, cpus: 1 }
 const a = await join({ ...options, stateDir: path(folder, 'a') })
 const b = await join({ ...options, stateDir: path(folder, 'b'), invite: await a.invite({ ttl: 600_000 }) })
 const control = await serveControl({ folder, service: a })
-const server = await serveHttp(b, { port: 0 })
+const server = await serveHttp(b, { port: 0, allowedOrigins: ['https://app.example'] })
 t.teardown(async () => {
   await Promise.all([server.close(), control.close()])
   await Promise.all([a.close(), b.close()])
@@ -187,4 +187,42 @@ t.test('a deployed actor runs the model of a job, without grants', async t => {
   await t.rejects(run(job, { [inputs[0].name]: { data: 'text', shape: [4] } }), { name: 'InvalidParametersError', message: /typed array/ })
   await t.rejects(run(folder, batch), { name: 'NotFoundError' }, 'a path is not a job')
   t.strictSame((await run(job, batch))[outputs[0].name].shape, [2, 10], 'the model survives bad input')
+})
+
+t.test('a token that names methods or events permits only those', async t => {
+  const [echo, listener] = [withToken({ methods: ['echo'] }), withToken({ events: ['put'] })]
+  t.same((await post(echo, 'box/a/echo', 1)).json, { value: 1 })
+  t.match(await post(echo, 'box/a/all'), { status: 403, json: { error: { message: /does not permit the method 'all'/ } } })
+  t.equal((await call(echo, '/actors/box/a/events/put')).status, 403)
+  t.equal((await post(listener, 'box/a/put', ['x', 1])).status, 403)
+  t.equal((await post({ ...echo, token: echo.token.replace('actors2', 'actors1') }, 'box/a/echo', 1)).status, 401)
+  t.throws(() => withToken({ methods: [] }), /would permit nothing/)
+  t.throws(() => withToken({ methods: ['echo,all'] }), /not the name of one method/)
+})
+
+t.test('streams are also sent as server-sent events, and only a token for actors may be in the URL', async t => {
+  const accept = { accept: 'text/event-stream' }
+  const counted = await post(withToken({}), 'box/a/count', 1, accept)
+  t.match(counted, { headers: { 'content-type': 'text/event-stream' }, text: /^data: \{"value":.*\}\n\nevent: end\ndata: \{\}\n\n$/ })
+  t.match((await post(withToken({}), 'box/a/count', 3, accept)).text, /\nevent: error\ndata: \{"error":\{.*too many.*\n\n$/)
+  const subscribe = (token: string) => fetch(`${server.url}/actors/box/sse/events/put?token=${token}`, { headers: accept })
+  const reader = (await subscribe(withToken({ events: ['put'] }).token)).body!.pipeThrough(new TextDecoderStream()).getReader()
+  await post(server, 'box/sse/put', ['x', 7])
+  t.match((await reader.read()).value, /data: \{"value":7/)
+  await reader.cancel()
+  const { token: named } = await b.access.createToken({ name: 'carol', role: 'admin' })
+  for (const token of [server.token, named]) t.equal((await subscribe(token)).status, 401)
+})
+
+t.test('an allowed origin may call actors, and use no other route', async t => {
+  const origin = 'https://app.example'
+  const allowed = { 'access-control-allow-origin': origin }
+  const preflight = await call(server, '/actors/box/a/echo', { method: 'OPTIONS', headers: { origin, authorization: '' } })
+  t.match(preflight, { status: 204, headers: { ...allowed, 'access-control-allow-headers': /authorization/ } })
+  t.match(await post(withToken({}), 'box/a/echo', 1, { origin }), { status: 200, headers: allowed })
+  t.match(await post(server, 'box/a/echo', 1, { origin, authorization: '' }), { status: 401, headers: allowed })
+  t.equal((await post(server, 'box/a/echo', 1, { origin: 'https://other.example' })).status, 403)
+  t.equal((await call(server, '/v1/status', { headers: { origin } })).status, 403)
+  for (const invalid of ['*', 'app.example', `${origin}/page`])
+    await t.rejects(serveHttp(b, { port: 0, allowedOrigins: [invalid] }), /an allowed origin must look like/)
 })

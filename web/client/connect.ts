@@ -2,6 +2,7 @@ import { createHandle } from '../../actors/runtime/client.ts'
 import type { ActorService } from '../../actors/runtime/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { HttpCalls } from './actor-calls.ts'
+import { parseFingerprint } from './tls.ts'
 import { Transport } from './transport.ts'
 
 const TIMEOUT_MS = 10_000
@@ -9,6 +10,8 @@ const TIMEOUT_MS = 10_000
 export interface ConnectOptions {
   /** The server's token, or one from `mesh token`. @default GRADMESH_HTTP_TOKEN */
   token?: string
+  /** For a server with its own certificate: the fingerprint that it prints at its start. */
+  fingerprint?: string
   signal?: AbortSignal
 }
 
@@ -39,7 +42,8 @@ export async function connect(url: string | URL, options: ConnectOptions = {}): 
   }
   if (!/^[\x21-\x7e]+$/.test(token))
     throw new InvalidParametersError('connect() needs a token without spaces, or GRADMESH_HTTP_TOKEN if `token` is left out')
-  const node = new Transport({ url: parsed, token })
+  const fingerprint = options.fingerprint === undefined ? undefined : parseFingerprint('the fingerprint', options.fingerprint)
+  const node = new Transport({ url: parsed, token, fingerprint })
   await node.json({ method: 'GET', path: '/server', signal, timeout: TIMEOUT_MS })
   const closed = new AbortController()
   const calls = new HttpCalls(node, closed.signal)

@@ -1,9 +1,13 @@
 import { readFileSync } from 'node:fs'
 import { type ClientRequest, type IncomingMessage, request } from 'node:http'
+import type { Socket } from 'node:net'
 import { dirname } from 'node:path'
+import { Readable } from 'node:stream'
 import { urlToHttpOptions } from 'node:url'
+import type { Caller } from '../../actors/training/service-types.ts'
 import {
   AbortedError,
+  AdmissionError,
   fromWireError,
   MalformedError,
   OutcomeUnknownError,
@@ -11,13 +15,16 @@ import {
   UnreachableError,
   type WireError
 } from '../../common/index.ts'
-import { API, MAX_EVENT_LENGTH, MAX_RESPONSE_BYTES, tokenPath } from '../protocol.ts'
+import { API, CALLER_HEADER, MAX_EVENT_LENGTH, MAX_RESPONSE_BYTES, tokenPath } from '../protocol.ts'
+import { connectTls } from './tls.ts'
 
 export interface Call {
   method: 'GET' | 'POST'
   path: string
   /** A Uint8Array is sent unchanged, and any other value as JSON. */
   body?: unknown
+  /** A body of any size, instead of `body`. */
+  stream?: AsyncIterable<Uint8Array>
   headers?: Record<string, string>
   /** The limit on one line of the response, in characters. */
   maxLine?: number
@@ -27,17 +34,25 @@ export interface Call {
 }
 
 /** The path of a control socket, whose token is read from the same folder, or the address and token of a TCP server. */
-export type Endpoint = string | { url: URL; token: string }
+export type Endpoint = string | { url: URL; token: string; fingerprint?: string | undefined }
 
 /** Sends HTTP requests to a node. */
 export class Transport {
   readonly #endpoint: Endpoint
   /** Names the node in errors. */
   readonly #where: string
+  readonly #caller: Caller | undefined
 
-  constructor(endpoint: Endpoint) {
+  /** @param caller - the person for whom requests to a control socket are made */
+  constructor(endpoint: Endpoint, caller?: Caller) {
     this.#endpoint = endpoint
     this.#where = typeof endpoint === 'string' ? endpoint : endpoint.url.origin
+    this.#caller = this.isRemote ? undefined : caller
+  }
+
+  /** Whether the node is reached over TCP, and therefore may not see this machine's files. */
+  get isRemote(): boolean {
+    return typeof this.#endpoint !== 'string'
   }
 
   async body(call: Call): Promise<Buffer> {
@@ -68,28 +83,32 @@ export class Transport {
     }
   }
 
-  async #exchange({ method, path, body, headers, signal, timeout }: Call): Promise<IncomingMessage> {
+  async #exchange({ method, path, body, stream, headers, signal, timeout }: Call): Promise<IncomingMessage> {
     const url = typeof this.#endpoint === 'string' ? undefined : this.#endpoint.url
-    const send = url?.protocol === 'https:' ? (await import('node:https')).request : request
+    const secure = await this.#secureSocket(signal)
     // Each request has its own connection. On a reused one, a failure would not tell whether the node has seen the request.
-    const target = url === undefined ? { socketPath: this.#where } : { ...urlToHttpOptions(url), auth: undefined }
+    const target = url === undefined ? { socketPath: this.#where } : { ...urlToHttpOptions(url), auth: undefined, protocol: 'http:' }
     return await new Promise((resolve, reject) => {
       if (signal?.aborted) {
+        secure?.destroy()
         reject(new AbortedError(`${method} ${path} was aborted`))
         return
       }
-      let connected = false
-      const outgoing: ClientRequest = send(
+      let connected = secure !== undefined
+      const outgoing: ClientRequest = request(
         {
-          agent: false,
+          ...(secure === undefined ? { agent: false } : { createConnection: () => secure }),
           ...target,
           method,
           path: (url?.pathname.replace(/\/$/, '') ?? '') + API + path,
           signal,
           headers: {
-            'content-type': body instanceof Uint8Array ? 'application/octet-stream' : 'application/json',
+            'content-type': body instanceof Uint8Array || stream !== undefined ? 'application/octet-stream' : 'application/json',
             authorization: `Bearer ${this.#token()}`,
             host: url?.host ?? 'node',
+            // A server that closed the connection right after refusing a body would lose its answer among the unread bytes.
+            ...(stream !== undefined && { connection: 'keep-alive' }),
+            ...(this.#caller !== undefined && { [CALLER_HEADER]: encodeURIComponent(JSON.stringify(this.#caller)) }),
             ...headers
           }
         },
@@ -100,8 +119,17 @@ export class Transport {
         outgoing.setTimeout(timeout, () => outgoing.destroy(new Error(`no answer within ${timeout} ms`)))
         outgoing.once('response', () => outgoing.setTimeout(0))
       }
-      outgoing.once('error', error => reject(failure(error, this.#where, connected && method === 'POST', signal)))
-      outgoing.end(body === undefined || body instanceof Uint8Array ? body : JSON.stringify(body))
+      outgoing.on('error', error => reject(failure(error, this.#where, connected && method === 'POST', signal)))
+      if (stream === undefined) outgoing.end(body === undefined || body instanceof Uint8Array ? body : JSON.stringify(body))
+      else sendStream(stream, outgoing, reject)
+    })
+  }
+
+  /** Returns a connection to an HTTPS server whose certificate has been checked, or undefined for any other endpoint. */
+  async #secureSocket(signal: AbortSignal | undefined): Promise<Socket | undefined> {
+    if (typeof this.#endpoint === 'string' || this.#endpoint.url.protocol !== 'https:') return undefined
+    return await connectTls(this.#endpoint.url, this.#endpoint.fingerprint, signal).catch(error => {
+      throw error instanceof AdmissionError ? error : failure(error, this.#where, false, signal)
     })
   }
 
@@ -135,10 +163,27 @@ export class Transport {
   }
 }
 
+/** Sends a body until it ends or the node answers. @param onFailure - receives the error if the body cannot be read */
+function sendStream(stream: AsyncIterable<Uint8Array>, outgoing: ClientRequest, onFailure: (error: Error) => void): void {
+  const source = Readable.from(stream, { objectMode: false })
+  source.once('error', error => {
+    onFailure(error)
+    outgoing.destroy()
+  })
+  outgoing.once('close', () => source.destroy())
+  outgoing.once('response', response => {
+    source.unpipe(outgoing)
+    response.once('close', () => outgoing.destroy())
+  })
+  source.pipe(outgoing)
+}
+
 /** @param sent - whether the node may have acted on the request */
 function failure(error: Error, where: string, sent: boolean, signal?: AbortSignal): Error {
   if (signal?.aborted) return new AbortedError('the call was aborted', { cause: error })
   if (sent) return new OutcomeUnknownError(`the node at ${where} went away before it answered: ${error.message}`, { cause: error })
+  if ((error as NodeJS.ErrnoException).code?.startsWith('ERR_SSL_'))
+    return new UnreachableError(`${where} does not speak TLS; start the node with --tls, or use http://`, { cause: error })
   const command = /^https?:/.test(where) ? 'mesh join --http PORT' : 'mesh join'
   return new UnreachableError(`no node answers at ${where} (${error.message}); start one with ${command}`, { cause: error })
 }

@@ -76,6 +76,10 @@ export function actorRoutes(): Hono<Env> {
   })
   app.get('/processes', c => sendResult(c, c.var.node.actors.processes({ signal: c.var.signal })))
   app.get('/policy', c => sendResult(c, c.var.node.actors.policy(undefined, { signal: c.var.signal })))
-  app.post('/policy', async c => sendResult(c, c.var.node.actors.policy(await jsonBody<Partial<Policy>>(c), { signal: c.var.signal })))
+  app.post('/policy', async c => {
+    const change = await jsonBody<Partial<Policy>>(c)
+    c.set('detail', JSON.stringify(change))
+    return sendResult(c, c.var.node.actors.policy(change, { signal: c.var.signal }))
+  })
   return app
 }

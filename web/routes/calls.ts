@@ -5,8 +5,8 @@ import type { Emitted, Handle } from '../../actors/runtime/index.ts'
 import { AdmissionError, InvalidParametersError, OverloadedError, toWireError } from '../../common/index.ts'
 import { stateFromJson, stateToJson } from '../actor-state-json.ts'
 import { refusalOf } from '../actor-tokens.ts'
-import { closingError, type Env, type RequestContext, rawBody, sendLines, started } from '../http.ts'
-import { CBOR, JSON_LINES, MAX_CALL_BYTES } from '../protocol.ts'
+import { closingError, type Env, type RequestContext, rawBody, sendEventStream, sendLines, started } from '../http.ts'
+import { CBOR, EVENT_STREAM, JSON_LINES, MAX_CALL_BYTES } from '../protocol.ts'
 import { RateLimiter } from '../rate-limiter.ts'
 
 const MAX_DEADLINE_MS = 86_400_000
@@ -20,7 +20,7 @@ export function callRoutes(): Hono<Env> {
     .post('/actors/:name/:key/:method', limits, c => call(c, publicName(c.req.param('method'))))
     .get('/actors/:name/:key/events/:event', limits, async c => {
       const events = await handleOf(c).subscribe(publicName(c.req.param('event')), { signal: c.var.signal })
-      return await sendLines(c, lines(c, events.withTrace()))
+      return await sendStream(c, events.withTrace())
     })
 }
 
@@ -28,7 +28,7 @@ function enforceGrant(limiter: RateLimiter): MiddlewareHandler<Env> {
   return async (c, next) => {
     const { grant } = c.var
     if (grant === undefined) return await next()
-    const refusal = refusalOf(grant, address(c.req.param('name') ?? '', c.req.param('key') ?? ''))
+    const refusal = refusalOf(grant, address(c.req.param('name') ?? '', c.req.param('key') ?? ''), c.req.param())
     if (refusal !== undefined) return c.json({ error: toWireError(refusal) }, 403)
     const admitted = limiter.admit(grant)
     if (typeof admitted !== 'function') {
@@ -59,12 +59,12 @@ async function call(c: RequestContext, method: string): Promise<Response> {
   }
   const argument = await argumentOf(c)
   const accept = c.req.header('accept') ?? ''
-  if (accept.includes(JSON_LINES)) {
+  if (accept.includes(JSON_LINES) || accept.includes(EVENT_STREAM)) {
     const values = await started<unknown>(handle.stream(method as never, argument as never, options as never))
     const items = async function* (): AsyncGenerator<Emitted> {
       for await (const value of values) yield { value }
     }
-    return await sendLines(c, lines(c, items()))
+    return await sendStream(c, items())
   }
   const idempotent = c.req.query('idempotent') === 'true'
   const value: unknown = await handle.call(method as never, argument as never, { ...options, idempotent } as never)
@@ -103,6 +103,11 @@ async function argumentOf(c: RequestContext): Promise<unknown> {
 
 function jsonOf({ value, trace }: Emitted): object {
   return { value: value === undefined ? undefined : stateToJson(value), trace }
+}
+
+function sendStream(c: RequestContext, items: AsyncIterable<Emitted>): Promise<Response> {
+  const send = c.req.header('accept')?.includes(EVENT_STREAM) ? sendEventStream : sendLines
+  return send(c, lines(c, items))
 }
 
 async function* lines(c: RequestContext, items: AsyncIterable<Emitted>): AsyncGenerator<object> {

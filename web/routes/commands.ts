@@ -1,6 +1,6 @@
 // Runs `mesh` commands for HTTP clients, which thereby get exactly the command's flags, defaults and messages. Each command is a child
 // process, so that checking a model or writing results never blocks the event loop of a node.
-import { spawn } from 'node:child_process'
+import { type SpawnOptions, spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { statSync } from 'node:fs'
 import { createRequire } from 'node:module'
@@ -11,6 +11,7 @@ import { Hono } from 'hono'
 import { fromWireError, GradmeshError, InvalidParametersError, NotFoundError, OverloadedError, type WireError } from '../../common/index.ts'
 import type { CommandName, CommandRequest } from '../api-types.ts'
 import { type Env, jsonBody, sendLines, started } from '../http.ts'
+import { OWNER_VARIABLE } from '../protocol.ts'
 
 const COMMANDS: CommandName[] = ['train', 'test', 'predict', 'features', 'fetch', 'export']
 /** Flags that choose the node or the output format, which the server does itself. A configuration file could set them too. */
@@ -37,7 +38,9 @@ export function commandRoutes(socketFolder: () => Promise<string>): Hono<Env> {
     running++
     try {
       const node = name === 'export' ? [] : [`--node=${await socketFolder()}`]
-      return await sendLines(c, await started(runCommand([name, '--json', ...node, ...args], cwd, c.var.signal)))
+      const { caller, signal } = c.var
+      const env = { ...process.env, ...(caller !== undefined && { [OWNER_VARIABLE]: caller.name }) }
+      return await sendLines(c, await started(runCommand([name, '--json', ...node, ...args], { cwd, env, signal })))
     } finally {
       running--
     }
@@ -71,9 +74,9 @@ export function commandLine({ arguments: positional = [], options = {}, cwd: _, 
 }
 
 /** Yields a command's records and then its exit code. @throws the command's error if it fails before it prints a result */
-async function* runCommand(args: string[], cwd: string | undefined, signal: AbortSignal): AsyncGenerator<CommandRecord> {
+async function* runCommand(args: string[], options: Pick<SpawnOptions, 'cwd' | 'env' | 'signal'>): AsyncGenerator<CommandRecord> {
   const launcher = join(dirname(createRequire(import.meta.url).resolve('gradmesh/package.json')), 'cli', 'launcher.mjs')
-  const child = spawn(process.execPath, [launcher, ...args], { cwd, stdio: ['ignore', 'pipe', 'pipe'], signal, killSignal: 'SIGINT' })
+  const child = spawn(process.execPath, [launcher, ...args], { ...options, stdio: ['ignore', 'pipe', 'pipe'], killSignal: 'SIGINT' })
   const lines = new PassThrough({ objectMode: true })
   const forward = (input: Readable, isStdout: boolean) => createInterface({ input }).on('line', line => lines.write({ line, isStdout }))
   forward(child.stdout, true)

@@ -1,9 +1,12 @@
 import { Hono } from 'hono'
-import { isFinal, type JobEvent, type JobSpec, type NodeService } from '../../actors/training/service-types.ts'
+import { isFinal, type JobEvent, type NodeService } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
+import { managedJob, mayManage } from '../callers.ts'
 import { closingError, type Env, jsonBody, type RequestContext, sendDownload, sendLines, sendResult } from '../http.ts'
 import { actorRoutes } from './actors.ts'
 import { backupRoutes } from './backup.ts'
+import { submissionRoutes } from './submissions.ts'
+import { tokenRoutes } from './tokens.ts'
 
 // A name may be empty, so that the node explains the mistake instead of the router reporting an unknown route.
 const JOB = '/jobs/:job{[^/]*}'
@@ -22,11 +25,14 @@ export function jobRoutes(readerOf: (c: RequestContext) => JobReader): Hono<Env>
     .get(JOB, c => sendResult(c, readerOf(c).job(c.req.param('job'), { signal: c.var.signal })))
     .get(`${JOB}/events`, c => sendEvents(c, readerOf(c), c.req.param('job')))
     .get(`${JOB}/files`, c => sendResult(c, readerOf(c).files(c.req.param('job'), { signal: c.var.signal })))
-    .get(`${JOB}/files/:name{[^/]*}`, c => {
+    .get(`${JOB}/files/:name{[^/]*}`, async c => {
       const { job, name } = c.req.param()
       const purpose = PURPOSES.find(known => known === (c.req.query('purpose') ?? 'keep'))
       if (purpose === undefined) throw new InvalidParametersError(`the parameter "purpose" must be one of ${PURPOSES.join(', ')}`)
-      return sendDownload(c, name, readerOf(c).file(job, name, { signal: c.var.signal, purpose }))
+      const { caller, signal } = c.var
+      // The purpose decides how long a job is kept, so it counts only for those who may delete the job.
+      const counts = mayManage(caller, {}) || mayManage(caller, await readerOf(c).job(job, { signal }))
+      return sendDownload(c, name, readerOf(c).file(job, name, { signal, purpose: counts ? purpose : 'temporary' }))
     })
 }
 
@@ -36,19 +42,21 @@ export function nodeRoutes(): Hono<Env> {
   app.route('/', jobRoutes(nodeOf))
   app.route('/', actorRoutes())
   app.route('/', backupRoutes())
+  app.route('/', submissionRoutes())
+  app.route('/', tokenRoutes())
+  const managed = (c: RequestContext) => managedJob(c, c.req.param('job') ?? '')
   app.get('/ping', c => c.json({ pid: process.pid }))
   app.get('/status', c => sendResult(c, c.var.node.status({ signal: c.var.signal })))
   app.post('/links', async c => sendResult(c, c.var.node.measureLinks({ ...(await jsonBody(c)), signal: c.var.signal })))
-  app.post('/jobs', async c => sendResult(c, c.var.node.submit(await jsonBody<JobSpec>(c), { signal: c.var.signal })))
-  app.post(`${JOB}/stop`, c => sendResult(c, c.var.node.stop(c.req.param('job'), { signal: c.var.signal })))
+  app.post(`${JOB}/stop`, async c => sendResult(c, c.var.node.stop(await managed(c), { caller: c.var.caller, signal: c.var.signal })))
   app.post(`${JOB}/recover`, async c =>
     sendResult(c, c.var.node.recoverJob(c.req.param('job'), { force: (await jsonBody(c)).force === true, signal: c.var.signal }))
   )
-  app.post(`${JOB}/pin`, c => sendResult(c, c.var.node.pin(c.req.param('job'), { signal: c.var.signal })))
-  app.post(`${JOB}/unpin`, c => sendResult(c, c.var.node.unpin(c.req.param('job'), { signal: c.var.signal })))
-  app.post(`${JOB}/fetched`, c => sendResult(c, c.var.node.markFetched(c.req.param('job'), { signal: c.var.signal })))
+  app.post(`${JOB}/pin`, async c => sendResult(c, c.var.node.pin(await managed(c), { signal: c.var.signal })))
+  app.post(`${JOB}/unpin`, async c => sendResult(c, c.var.node.unpin(await managed(c), { signal: c.var.signal })))
+  app.post(`${JOB}/fetched`, async c => sendResult(c, c.var.node.markFetched(await managed(c), { signal: c.var.signal })))
   app.post(`${JOB}/remove`, async c =>
-    sendResult(c, c.var.node.removeJob(c.req.param('job'), { force: (await jsonBody(c)).force === true, signal: c.var.signal }))
+    sendResult(c, c.var.node.removeJob(await managed(c), { force: (await jsonBody(c)).force === true, signal: c.var.signal }))
   )
   app.get('/retention', c => sendResult(c, c.var.node.retention(undefined, { signal: c.var.signal })))
   app.post('/retention', async c => sendResult(c, c.var.node.retention(await jsonBody(c), { signal: c.var.signal })))

@@ -1,8 +1,8 @@
 import { Hono } from 'hono'
 import { MalformedError } from '../../common/index.ts'
 import { checkHostAndOrigin, isLoopback, requireToken } from '../access.ts'
-import { closeServer, createHttpServer, type Env } from '../http.ts'
-import { accessOf, type HttpOptions, listen, statusOf } from '../listen.ts'
+import { closeServer, type Env } from '../http.ts'
+import { accessOf, createServerFor, type HttpOptions, listen, statusOf } from '../listen.ts'
 import { addHealthRoutes, addModelRoutes, type ServedByRoutes } from './routes.ts'
 
 /** The usual port of the Open Inference Protocol. */
@@ -31,8 +31,9 @@ export async function listenFor(
   addHealthRoutes(app, model)
   requireToken(app, token)
   addModelRoutes(app, model)
-  const server = createHttpServer(app, {})
+  const server = createServerFor(app, {}, options)
   const url = await listen(server, host, options.port, DEFAULT_PORT)
-  if (!isLoopback(host)) options.logger?.warn(`the server on ${host} is not encrypted; put a proxy with TLS in front of it`)
+  if (!isLoopback(host) && options.tls === undefined)
+    options.logger?.warn(`the server on ${host} is not encrypted; put a proxy with TLS in front of it`)
   return { url, token, close: () => closeServer(server) }
 }

@@ -36,7 +36,8 @@ export function inferenceKind(data: Pick<SharedData, 'forSubmission' | 'forTrain
       if (clash !== undefined) throw new InvalidParametersError(`the output would have two columns called '${clash}'; name each layer once`)
       return spec
     },
-    prepare: (spec, submission) => prepareJob(spec, submission, data.forSubmission(spec, submission.folder), python),
+    filesOf: ({ model, weights }) => [model, weights],
+    prepare: (spec, submission) => prepareJob(spec, submission, data.forSubmission(spec, submission), python),
     describe: ({ spec, samples, partSize, inputs }) => ({
       epochSize: samples,
       parts: Math.ceil(samples / partSize),

@@ -45,6 +45,7 @@ export function servingKind(python?: string): JobKind<ServingRecord> {
     otherFiles: /^model\/(model\.(onnx|safetensors)|code\.json|signature\.json)$/,
     features: [PYTORCH_SERVING_FEATURE],
     parseSpec: input => parseSpec(specSchema, input),
+    filesOf: ({ model, weights }) => [model, weights],
     async prepare(spec, submission) {
       const { folder, requires, addInputs } = submission
       const run = await findPytorchRun(spec.model, spec)

@@ -2,7 +2,7 @@ import { encode } from 'cborg'
 import { Coordinator, Job, Node } from '../actors.ts'
 import { evaluatorsOf } from '../coordinator/group.ts'
 import { completeCheckpoints, offersOf } from '../files/offers.ts'
-import { FRESH_START, type GroupMember, type JobResult, RECORD_FORMAT, RECORD_TTL_MS, samplesOf } from '../records.ts'
+import { decodeOrUndefined, FRESH_START, type GroupMember, type JobResult, RECORD_FORMAT, RECORD_TTL_MS, samplesOf } from '../records.ts'
 import type { LastCheckpoint } from '../worker.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
 
@@ -31,8 +31,15 @@ export class JobCompletion {
   }
 
   /** Publishes a request to stop a job. The node that hosts the job's coordinator carries it out. */
-  requestStop(job: string): void {
-    this.#publish(`${job}/stop`, { at: Date.now() })
+  requestStop(job: string, by: string): void {
+    this.#publish(`${job}/stop`, { at: Date.now(), by: this.stoppedBy(job) ?? by })
+  }
+
+  /** Returns who first asked to stop a job, as long as the mesh has that request. */
+  stoppedBy(job: string): string | undefined {
+    const request = this.#init.mesh.records.get('job-control', `${job}/stop`)
+    const by = request && (decodeOrUndefined(request.payload) as { by?: unknown } | undefined)?.by
+    return typeof by === 'string' && by !== '' ? by.slice(0, 64) : undefined
   }
 
   /** Ends a job that was asked to stop, after one of its trainers has written a checkpoint. */
@@ -48,7 +55,8 @@ export class JobCompletion {
     const reached = await this.#progress(job)
     // The checkpoint counts: the last heartbeats are older, and may include local steps that were rolled back.
     const last = written && { step: written.step, samples: written.samples, checkpoint: written.name }
-    await this.conclude(job, { ...ended('stopped', message), ...reached, ...last })
+    const stoppedBy = this.stoppedBy(job.record.job)
+    await this.conclude(job, { ...ended('stopped', message), ...reached, ...last, ...(stoppedBy !== undefined && { stoppedBy }) })
   }
 
   /** Ends a job that can never start, because its `--after` condition can no longer be met. */

@@ -5,6 +5,7 @@ import { readJobRecord } from '../compatibility.ts'
 import { absentHistoryWarning } from '../events/absent-history.ts'
 import { follow } from '../events/follow.ts'
 import { eventWithHostNames } from '../events/host-names.ts'
+import { withReplaced } from '../files/upload-folder.ts'
 import { memberStatus, samplesOf } from '../records.ts'
 import {
   type AnyJobStatus,
@@ -17,11 +18,14 @@ import {
   type JobRecovery,
   type RetentionSettings,
   type RetentionStatus,
+  type StopOptions,
+  type SubmitOptions,
   type TrainerStatus
 } from '../types.ts'
 import type { WorkerState } from '../worker.ts'
 import type { AgentComponents } from './agent.ts'
 import { jobNamed, type LocalJob } from './local-job.ts'
+import { localCaller } from './owners.ts'
 import { submitJob } from './submission.ts'
 
 /** Implements the part of a node's API that is about jobs. `NodeService` documents the methods. */
@@ -32,8 +36,8 @@ export class JobService<Status extends AnyJobStatus> {
     this.#node = node
   }
 
-  submit(spec: unknown, options: CallOptions = {}): Promise<{ job: string; warnings: string[] }> {
-    return submitJob(this.#node, spec, options.signal)
+  submit(spec: unknown, { signal, caller }: SubmitOptions = {}): Promise<{ job: string; warnings: string[] }> {
+    return submitJob(this.#node, spec, signal, { caller })
   }
 
   async jobs(): Promise<Status[]> {
@@ -73,10 +77,10 @@ export class JobService<Status extends AnyJobStatus> {
     }
   }
 
-  async stop(id: string, options: CallOptions = {}): Promise<void> {
+  async stop(id: string, options: StopOptions = {}): Promise<void> {
     const job = await this.#find(id)
     if (job.result !== undefined) return
-    this.#node.completion.requestStop(job.record.job)
+    this.#node.completion.requestStop(job.record.job, (options.caller ?? localCaller()).name)
     const { closed: closing } = this.#node
     await waitForResult(job, options.signal === undefined ? closing : AbortSignal.any([options.signal, closing]))
     if (closing.aborted && job.result === undefined)
@@ -178,7 +182,8 @@ export class JobService<Status extends AnyJobStatus> {
     const status = {
       job: record.job,
       ...(record.kind !== undefined && { kind: record.kind }),
-      spec: record.spec,
+      // The owner knows the uploaded files by the paths that they have on the owner's machine.
+      spec: record.upload === undefined ? record.spec : withReplaced(record.spec, record.upload.folder, ''),
       state: result?.state ?? (job.stopping ? 'stopping' : 'starting'),
       generation: group?.generation ?? 0,
       members: group?.members.map(memberStatus) ?? [],
@@ -189,8 +194,12 @@ export class JobService<Status extends AnyJobStatus> {
       deviceSeconds: Math.round((job.usage?.account.used ?? 0) / 1000),
       preempted: job.usage?.account.preempted ?? 0,
       ...(resumes && { resumes }),
-      submitted: record.submitted
+      submitted: record.submitted,
+      ...(record.owner !== undefined && { owner: record.owner })
     } as Status
+    const isStopped = status.state === 'stopping' || status.state === 'stopped'
+    const stoppedBy = isStopped ? (result?.stoppedBy ?? this.#node.completion.stoppedBy(record.job)) : undefined
+    if (stoppedBy !== undefined) status.stoppedBy = stoppedBy
     if (result !== undefined) {
       if (result.message !== '') status.message = mesh.withHostNames(result.message)
       if (result.loss !== undefined) status.loss = result.loss

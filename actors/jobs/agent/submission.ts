@@ -2,26 +2,47 @@ import { randomBytes } from 'node:crypto'
 import { join } from 'node:path'
 import { AbortedError, InvalidParametersError, markAlsoInvalid, NotFoundError } from '../../../common/index.ts'
 import { Job } from '../actors.ts'
-import { describeOutdated, kindFeatures, kindNamed, releaseOf } from '../compatibility.ts'
+import { describeOutdated, kindFeatures, kindNamed, OWNERS_FEATURE, releaseOf } from '../compatibility.ts'
 import { oneLossPauses, votersOf } from '../coordinator/group.ts'
+import { uploadFolderOf } from '../files/upload-folder.ts'
 import { type After, readinessOf } from '../queue/after-core.ts'
 import { type Demand, demandOf } from '../queue/job-queue.ts'
 import { capacity, describeLayout, describeReplicas, nodesFor, serves } from '../queue/plan-core.ts'
 import type { QueueSlot } from '../queue/types.ts'
 import { type AnyJobRecord, DEFAULT_KIND, RECORD_TTL_MS, type Scheduling } from '../records.ts'
+import type { Caller } from '../types.ts'
 import { version } from '../version.ts'
 import type { AgentComponents } from './agent.ts'
 import { jobNamed, type LocalJob } from './local-job.ts'
+import { checkConfinedFiles, checkConfinedJob, localCaller } from './owners.ts'
 
 /** How long a submission waits for the job's actor to store the record. */
 const STORE_TIMEOUT_MS = 10_000
+
+/** Where a job comes from. */
+export interface JobOrigin {
+  caller?: Caller | undefined
+  /** The job's id, if the specification already names its upload folder. */
+  job?: string
+  /** Stores the job's upload and returns its size. It is called only once the specification has passed its checks. */
+  receive?(): Promise<number>
+}
+
+export function newJobId(): string {
+  return randomBytes(5).toString('hex')
+}
 
 /**
  * Checks a job, has its kind prepare its inputs, publishes its record to the mesh, and stores the record in the job's actor.
  *
  * @throws AbortedError if `signal` was aborted; a job that was already published is then stopped, because the caller never learns its id
  */
-export async function submitJob(node: AgentComponents, input: unknown, signal?: AbortSignal): Promise<{ job: string; warnings: string[] }> {
+export async function submitJob(
+  node: AgentComponents,
+  input: unknown,
+  signal?: AbortSignal,
+  { caller = localCaller(), job = newJobId(), receive }: JobOrigin = {}
+): Promise<{ job: string; warnings: string[] }> {
   const { mesh, runtime, files } = node
   const { kind: name, ...fields } = (input ?? {}) as { kind?: unknown }
   const kind = kindNamed(node.kinds, name)
@@ -29,23 +50,33 @@ export async function submitJob(node: AgentComponents, input: unknown, signal?: 
   node.retention.checkRoom()
   if (spec.after !== undefined) spec.after = resolveAfter(spec.after, node.jobs)
   const requires = [...kindFeatures(kind), ...(kind.requiredFeatures?.(spec) ?? [])]
+  const folder = join(node.folder, job)
+  const confined = caller.role !== 'admin'
+  if (confined) {
+    checkConfinedJob(spec, caller.name, node.jobs)
+    checkConfinedFiles(kind, spec, uploadFolderOf(folder))
+    requires.push(OWNERS_FEATURE)
+  }
   const scheduling = demandOf(kind, spec)
   const workers = Math.max(scheduling.min, place(node, scheduling, requires, { wait: spec.wait }).length)
 
-  const job = randomBytes(5).toString('hex')
   const warnings: string[] = []
   const details = {}
   let bytes: Uint8Array
   try {
     const addInputs = (names: string[]) => files.adopt(job, names)
-    const prepared = await kind.prepare(spec, { folder: join(node.folder, job), workers, warnings, requires, details, signal, addInputs })
+    const upload = receive && { folder: uploadFolderOf(folder), bytes: await receive() }
+    const access = { confined, hasUpload: upload !== undefined }
+    const prepared = await kind.prepare(spec, { folder, workers, warnings, requires, details, signal, addInputs, ...access })
     if (signal?.aborted) throw new AbortedError('the submission of the job was cancelled')
     // The nodes that will probably host the first workers vote on the first generation. Preparing may have added features or taken long.
     const hosts = place(node, demandOf(kind, prepared.spec), requires, { wait: spec.wait, isPrepared: true })
     const outdated = describeOutdated(mesh, requires)
     if (outdated !== undefined) warnings.unshift(outdated)
     const voters = votersOf(job, hosts.length > 0 ? hosts : [{ node: mesh.peer }], node.voters.staying(requires))
-    const record: AnyJobRecord = { ...prepared, job, submitted: Date.now(), submitter: mesh.peer, voters }
+    const record: AnyJobRecord = { ...prepared, job, submitted: Date.now(), submitter: mesh.peer, owner: caller.name, voters }
+    if (confined) record.confined = true
+    if (upload !== undefined) record.upload = upload
     if (kind.name !== DEFAULT_KIND) record.kind = kind.name
     if (requires.length > 0) record.requires = requires
     if (kind.describe(record).generations && spec.onSplit !== 'continue' && voters.length > 1 && oneLossPauses(voters.length)) {
@@ -70,7 +101,7 @@ export async function submitJob(node: AgentComponents, input: unknown, signal?: 
   warnings.push(...(await node.retention.warnings()))
   if (signal?.aborted !== true)
     return { ...details, job, warnings: [...warnings.map(warning => mesh.withHostNames(warning)), ...mesh.problems()] }
-  node.completion.requestStop(job)
+  node.completion.requestStop(job, caller.name)
   throw new AbortedError(`the submission of job ${job} was cancelled`)
 }
 

@@ -1,4 +1,5 @@
 import { z } from 'zod'
+import { USAGE_HALF_LIFE_MS } from './limits.ts'
 import { type Account, accountSchema } from './types.ts'
 
 const count = z.number().nonnegative().max(Number.MAX_SAFE_INTEGER)
@@ -45,6 +46,7 @@ export function book(before: Ledgered, usage: Usage, now: number): Ledgered {
       granted: usage.phase === 'running' ? (changed ? usage.granted : account.granted) : 0,
       tag: tag + spent,
       used: account.used + spent,
+      recent: { used: recentUsage(account, now) + spent, at: now },
       turns: account.turns + (changed && usage.phase === 'running' ? 1 : 0),
       preempted: account.preempted + (changed && account.phase === 'running' && usage.phase === 'waiting' ? 1 : 0),
       begun: account.begun || usage.begun,
@@ -52,4 +54,9 @@ export function book(before: Ledgered, usage: Usage, now: number): Ledgered {
     },
     last: { crew: usage.crew, counted: Math.max(usage.counted, last.crew === usage.crew ? last.counted : 0) }
   }
+}
+
+/** Returns the device-milliseconds that a job has used, of which older ones count less. */
+export function recentUsage({ recent }: Pick<Account, 'recent'>, now: number): number {
+  return recent === undefined ? 0 : recent.used * 2 ** (-Math.max(0, now - recent.at) / USAGE_HALF_LIFE_MS)
 }

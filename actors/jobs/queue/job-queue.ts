@@ -6,12 +6,12 @@ import { DRAINING } from '../../runtime/index.ts'
 import { Job, type JobSummary } from '../actors.ts'
 import type { JobCompletion } from '../agent/completion.ts'
 import type { AgentContext, LocalCoordinator, LocalJob } from '../agent/local-job.ts'
-import { describeOutdated } from '../compatibility.ts'
+import { describeOutdated, OWNERS_FEATURE, supports } from '../compatibility.ts'
 import type { Share } from '../coordinator/state.ts'
 import type { JobKind } from '../kind.ts'
 import { checkRecord, decodeOrUndefined, RECORD_FORMAT, RECORD_TTL_MS, type Scheduling, schedulingOf } from '../records.ts'
 import type { CommonSpec } from '../types.ts'
-import type { Usage } from './account-core.ts'
+import { recentUsage, type Usage } from './account-core.ts'
 import { cycleFrom, type Readiness, readinessOf } from './after-core.ts'
 import { plan, serves } from './plan-core.ts'
 import { priorityOf } from './rank-core.ts'
@@ -165,11 +165,12 @@ export class JobQueue {
     const slots = this.slots()
     const waits = new Map<string, string>()
     const jobs: QueuedJob[] = []
+    const owners = this.#owners()
     for (const job of this.#init.jobs.values()) {
       if (job.result !== undefined) continue
       const readiness = this.#readiness(job)
       if (readiness.state === 'blocked') waits.set(job.record.job, readiness.waits)
-      jobs.push(queued(job, readiness))
+      jobs.push({ ...queued(job, readiness), owner: owners.get(job.record.owner) })
     }
     this.#view = {
       at: now,
@@ -179,6 +180,19 @@ export class JobQueue {
       waits
     }
     return this.#view
+  }
+
+  /** Returns each person's recent usage. All nodes must compute the same plan, so owners are ignored while one of them knows none. */
+  #owners(): Map<string | undefined, QueuedJob['owner']> {
+    const { mesh, jobs } = this.#init
+    const owners = new Map<string | undefined, QueuedJob['owner']>()
+    if (!mesh.alive().every(peer => mesh.capabilities(peer) === undefined || supports(mesh, peer, [OWNERS_FEATURE]))) return owners
+    const now = Date.now()
+    for (const { record, usage } of jobs.values()) {
+      const before = owners.get(record.owner)?.usage ?? 0
+      owners.set(record.owner, { name: record.owner ?? '', usage: before + recentUsage(usage?.account ?? {}, now) })
+    }
+    return owners
   }
 
   #readiness(job: LocalJob): Readiness {

@@ -5,3 +5,5 @@ export const DEFAULT_PRIORITY = 5
 export const AGING_INTERVAL_MS = 600_000
 /** The default time slice in milliseconds: how long a job keeps its devices against jobs of equal priority. */
 export const DEFAULT_SLICE = 60_000
+/** When people share devices, the usage of each counts half after this long. */
+export const USAGE_HALF_LIFE_MS = 600_000

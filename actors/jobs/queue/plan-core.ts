@@ -35,7 +35,7 @@ interface Board {
  * node has the last word.
  *
  * First, each job in rank order gets its minimum or nothing. A job whose time slice has expired yields to one that has used less; it writes
- * a checkpoint and resumes later. Then the remaining slots are handed out one at a time, by priority and then to the job with the fewest.
+ * a checkpoint and resumes later. Then the remaining slots are handed out one at a time, by priority and then to the person and the job with the fewest.
  * If a job has waited a whole time slice for more slots than are free, slots are reserved for it as they become free. A job gets no CPU
  * slots if the mesh has enough GPUs for it.
  */
@@ -200,8 +200,10 @@ function spread(claims: readonly Claim[], board: Board): void {
   for (const claim of claims) claim.next = 0
   let open = claims.filter(c => c.got.length < c.job.max)
   while (open.length > 0 && board.free.size > 0) {
+    const owned = new Map<string | undefined, number>()
+    for (const { job, got } of claims) owned.set(job.owner?.name, (owned.get(job.owner?.name) ?? 0) + got.length)
     let best = open[0]!
-    for (const claim of open) if (compare(claim, best) < 0) best = claim
+    for (const claim of open) if (compare(claim, best, owned) < 0) best = claim
     if (!take(best, board, true) || best.got.length >= best.job.max) open = open.filter(c => c !== best)
   }
 }
@@ -223,9 +225,10 @@ function keepHeldSlots(claims: readonly Claim[], board: Board): void {
 }
 
 /** Orders claims for the next slot by higher priority, fewer slots and less usage. A leftover slot changes hands once per time slice. */
-function compare(a: Claim, b: Claim): number {
+function compare(a: Claim, b: Claim, owned: ReadonlyMap<string | undefined, number>): number {
+  const byOwner = owned.get(a.job.owner?.name)! - owned.get(b.job.owner?.name)!
   const used = ({ job, held, got }: Claim) => job.account.tag - (held > got.length ? job.slice : 0)
-  return b.priority - a.priority || a.got.length - b.got.length || used(a) - used(b) || before(a.job, b.job)
+  return b.priority - a.priority || byOwner || a.got.length - b.got.length || used(a) - used(b) || before(a.job, b.job)
 }
 
 /**

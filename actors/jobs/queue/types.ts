@@ -19,6 +19,8 @@ export const accountSchema = z.object({
   tag: time,
   /** The total device-milliseconds that the job has used. */
   used: time,
+  /** The device-milliseconds used, fading with a half-life, as of the time `at`. Releases up to 0.2.0 drop it. */
+  recent: z.object({ used: time, at: time }).optional(),
   /** How often the job was given devices. */
   turns: time,
   /** How often the job had to release all of its devices. */
@@ -69,6 +71,8 @@ export interface QueuedJob {
   submitted: number
   /** The job's time slice in milliseconds. */
   slice: number
+  /** The job's owner, and the recent usage of all of that person's jobs. Jobs without one count as those of one person. */
+  owner?: { name: string; usage: number } | undefined
   /** The slots that cannot run the job at the moment. */
   ineligible?: readonly string[]
   account: Omit<Account, 'unfit'>

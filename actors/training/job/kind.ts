@@ -9,6 +9,7 @@ import { PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import { OUTPUT_FILE } from '../engines/pytorch/script.ts'
 import { pythonIn } from '../engines/registry.ts'
 import { resumeFlags, withResumeAdvice } from '../failure-message.ts'
+import { sourceOf } from '../model/index.ts'
 import { isPlugin, PLUGINS_FEATURE, pluginsOf } from '../plugins/references.ts'
 import type { SharedData } from '../shared-data/shared-data.ts'
 import { strategyNamed } from '../strategies/index.ts'
@@ -65,6 +66,11 @@ export function trainingKind(
       ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])
     ],
     requiredFeatures,
+    filesOf(spec) {
+      const isBuiltIn = spec.engine === undefined && sourceOf(spec.model) === undefined
+      const plugins = pluginsOf(spec).map(({ reference }) => reference)
+      return [isBuiltIn ? undefined : spec.model, spec.weights, spec.resume, spec.project, spec.requirements, ...plugins]
+    },
     replicaLayout,
     checkpoints: {
       readStart: async path => resumePointOf(await readManifest(path)),
@@ -85,7 +91,7 @@ export function trainingKind(
       throw new InvalidParametersError(`this node has no engine '${spec.engine}'${loaded}; start the nodes with --engine-module FILE`)
     },
     prepare: (spec, submission) =>
-      prepareJob(spec, submission, { ...node, data: node.shared?.forSubmission(spec, submission.folder) ?? node.data }),
+      prepareJob(spec, submission, { ...node, data: node.shared?.forSubmission(spec, submission) ?? node.data }),
     describe: ({ spec, fingerprint, resumes, model = [], resume = [], environment = [], plugins }) => ({
       epochSize: fingerprint.count,
       inputs: [...model, ...resume, ...environment, ...(plugins?.files ?? [])],

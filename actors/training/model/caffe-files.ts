@@ -1,7 +1,8 @@
 import { readFile, stat } from 'node:fs/promises'
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
-import { AbortedError, decodeText, InvalidParametersError, NotFoundError, TooLargeError } from '../../../common/index.ts'
+import { AbortedError, contains, decodeText, InvalidParametersError, NotFoundError, TooLargeError } from '../../../common/index.ts'
 import { type CaffeNet, type CaffeSolver, isSolver, type NetReference, parseNet, parseSolver } from '../../../models/index.ts'
+import { UPLOAD_PREFIX } from '../../jobs/types.ts'
 import { modelFileName } from './file-name.ts'
 
 /** The size limit for a net or solver file. */
@@ -80,7 +81,11 @@ export async function find(file: string, solver: string, inside = ''): Promise<s
   for (let at = dirname(resolve(solver)), up = 0; !isAbsolute(file) && up < MAX_SEARCH_DEPTH; at = dirname(at), up++)
     candidates.push(join(at, file))
   candidates.push(join(dirname(solver), basename(file)))
+  // A file that somebody has uploaded must not lead to the node's own files.
+  const uploadEnd = resolve(solver).indexOf(`${UPLOAD_PREFIX}/`)
+  const root = uploadEnd < 0 ? undefined : resolve(solver).slice(0, uploadEnd + UPLOAD_PREFIX.length)
   for (const candidate of candidates) {
+    if (root !== undefined && !contains(root, resolve(candidate))) continue
     const found = await stat(join(candidate, inside)).catch(() => undefined)
     if (found?.isFile() === true) return candidate
   }

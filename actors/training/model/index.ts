@@ -7,6 +7,7 @@
  * const { graph, training } = await openModel(context, folder)
  */
 
+export { filesOfCaffeModel } from './caffe-companions.ts'
 export { checkModel } from './check.ts'
 export { modelFileName } from './file-name.ts'
 export { describeData } from './inputs.ts'

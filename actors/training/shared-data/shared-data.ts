@@ -17,7 +17,15 @@ import {
   sharedKey
 } from '../../../datasets/storage/shared/index.ts'
 import { writeAtomically } from '../../../disk/index.ts'
-import { type AgentContext, type LocalJob, nodesSupporting } from '../../jobs/index.ts'
+import {
+  type AgentContext,
+  type AnyJobRecord,
+  type LocalJob,
+  nodesSupporting,
+  type Submission,
+  uploadFolderOf,
+  uploadsFolderOf
+} from '../../jobs/index.ts'
 import { decodeOrUndefined } from '../../jobs/records.ts'
 import { sharedFetch } from '../../runtime/index.ts'
 import { BLOCK_PROTOCOL, BlockFetcher, type BlockRequest, dataOf, HAVE_PROTOCOL, requestSchema, signBlock } from './block-fetcher.ts'
@@ -29,7 +37,7 @@ const FETCHED_MANIFEST = 'shared-data-copy.jsonl'
 const MANIFEST_LINE = 0
 const MAX_REMEMBERED_FILES = 1024
 
-type Node = Pick<AgentContext, 'mesh' | 'logger' | 'jobs' | 'closed'>
+type Node = Pick<AgentContext, 'mesh' | 'logger' | 'jobs' | 'closed' | 'folder'>
 
 /**
  * Provides the data of jobs that were submitted with `shareData`.
@@ -41,26 +49,26 @@ type Node = Pick<AgentContext, 'mesh' | 'logger' | 'jobs' | 'closed'>
 export class SharedData implements SharedDataProvider {
   readonly #options: StorageOptions & { cache: string }
   readonly #cache: BlockCache
-  readonly #local: LocalStorage
   /** The blocks and manifests that are being fetched, by key and by job. */
   readonly #blocks = new Map<string, Promise<Uint8Array>>()
   readonly #manifests = new Map<string, Promise<void>>()
   /** The files that were requested recently, by job and line. */
   readonly #files = new Map<string, FileEntry>()
-  #started: { node: Node; fetcher: BlockFetcher } | undefined
+  #started: { node: Node; fetcher: BlockFetcher; local: LocalStorage } | undefined
   #server: ReturnType<typeof serveTrainers> | undefined
 
   /** @throws InvalidParametersError if the size of the cache is invalid */
   constructor(options: StorageOptions & { cache: string }) {
     this.#options = options
     this.#cache = new BlockCache(options.cache, cacheSizeOf(options))
-    this.#local = new LocalStorage(options.dataRoots, false)
   }
 
   /** Registers the protocols. They are served until the node closes. */
   start(node: Node): void {
     const { mesh, logger, closed } = node
-    this.#started = { node, fetcher: new BlockFetcher(mesh, logger, closed) }
+    const { dataRoots } = this.#options
+    const local = new LocalStorage(dataRoots && [...dataRoots, uploadsFolderOf(node.folder)], false)
+    this.#started = { node, fetcher: new BlockFetcher(mesh, logger, closed), local }
     const handlers = [
       mesh.handleStream(BLOCK_PROTOCOL, request => this.#serve(parseRequest(request))),
       mesh.handle(HAVE_PROTOCOL, async request => Uint8Array.of(Number(await this.#has(parseRequest(request)))))
@@ -68,20 +76,37 @@ export class SharedData implements SharedDataProvider {
     closed.addEventListener('abort', () => {
       for (const remove of handlers) remove()
       this.#server?.close()
-      void this.#local.close()
+      void local.close()
     })
   }
 
-  /** Returns the options with which a submission opens its dataset. @param folder - the job's folder */
-  forSubmission(spec: { shareData?: boolean }, folder: string): StorageOptions {
-    return spec.shareData ? { ...this.#options, manifest: join(folder, OWN_MANIFEST) } : this.#options
+  /** Returns the options with which a submission opens its dataset. */
+  forSubmission(
+    spec: { shareData?: boolean },
+    { folder, confined, hasUpload }: Pick<Submission, 'folder' | 'confined' | 'hasUpload'>
+  ): StorageOptions {
+    const options = this.#optionsOfJob(confined, hasUpload ? uploadFolderOf(folder) : undefined)
+    return spec.shareData ? { ...options, manifest: join(folder, OWN_MANIFEST) } : options
   }
 
   /** Returns the options with which a job's trainers on this node open its dataset. */
-  forTrainer({ job, spec }: { job: string; spec: { shareData?: boolean } }): StorageOptions {
-    if (!spec.shareData) return this.#options
+  forTrainer({
+    job,
+    spec,
+    confined,
+    upload
+  }: Pick<AnyJobRecord, 'job' | 'confined' | 'upload'> & { spec: { shareData?: boolean } }): StorageOptions {
+    // The folder in the record is not believed, because another node may have written it.
+    const options = this.#optionsOfJob(confined, upload && uploadFolderOf(join(this.#running.node.folder, job)))
+    if (!spec.shareData) return options
     this.#server ??= serveTrainers(this, join(this.#options.cache, 'socket'), this.#running.node.logger)
-    return { ...this.#options, shared: { socket: this.#server.socket, job } }
+    return { ...options, shared: { socket: this.#server.socket, job } }
+  }
+
+  /** Returns the node's options with the data roots of one job. */
+  #optionsOfJob(confined: boolean | undefined, upload: string | undefined): StorageOptions {
+    const roots = this.#options.dataRoots ?? (confined ? [] : undefined)
+    return roots === undefined ? this.#options : { ...this.#options, dataRoots: upload === undefined ? roots : [...roots, upload] }
   }
 
   async job(id: string): Promise<SharedJob> {
@@ -116,21 +141,21 @@ export class SharedData implements SharedDataProvider {
     return dataOf(signed)
   }
 
-  get #running(): { node: Node; fetcher: BlockFetcher } {
+  get #running(): { node: Node; fetcher: BlockFetcher; local: LocalStorage } {
     invariant(this.#started !== undefined, 'shared data is started before a job runs')
     return this.#started
   }
 
   async *#serve(request: BlockRequest): AsyncGenerator<Uint8Array> {
     const { job, key, file } = await this.#resolve(request)
-    const { node, fetcher } = this.#running
+    const { node, fetcher, local } = this.#running
     if (this.#isOwn(job)) {
       const offset = request.block * BLOCK_BYTES
       if (offset > (file?.size ?? offset) || !existsSync(this.#manifestOf(job)))
         throw new NotFoundError(`this node shares no block ${request.block} for job ${request.job}`)
       const data = await (file === undefined
         ? buffer(createReadStream(this.#manifestOf(job), { start: offset, end: offset + BLOCK_BYTES - 1 }))
-        : this.#local.read(file, offset, Math.min(BLOCK_BYTES, file.size - offset)))
+        : local.read(file, offset, Math.min(BLOCK_BYTES, file.size - offset)))
       yield signBlock(node.mesh, key, data)
       return
     }

@@ -27,7 +27,7 @@ async function startNodes(t: Test, count: number) {
     const cache = join(directory, 'cache')
     const shared = new SharedData({ cache, ...(index > 0 && { dataRoots: [] }) })
     const closing = new AbortController()
-    const state = { mesh, logger: recorder(), jobs: new Map<string, LocalJob>(), closed: closing.signal }
+    const state = { mesh, logger: recorder(), jobs: new Map<string, LocalJob>(), closed: closing.signal, folder: directory }
     shared.start(state)
     t.teardown(() => closing.abort())
     /** The peers that this node has requested blocks from. */
@@ -43,7 +43,7 @@ async function startNodes(t: Test, count: number) {
   const submit = () => {
     const record = { job: `job${nodes[0].jobs.size}`, submitter: nodes[0].mesh.peer, spec: { shareData: true } }
     for (const { jobs, directory } of nodes) jobs.set(record.job, { record, folder: join(directory, record.job) } as unknown as LocalJob)
-    const submission = nodes[0].shared.forSubmission(record.spec, join(nodes[0].directory, record.job))
+    const submission = nodes[0].shared.forSubmission(record.spec, { folder: join(nodes[0].directory, record.job) })
     return { job: record.job, submission, trainer: (index: number) => nodes[index].shared.forTrainer(record) }
   }
   return { nodes, submit }

@@ -127,6 +127,12 @@ export async function packScript(script: string, project = dirname(resolve(scrip
   return files(Buffer.from(JSON.stringify(code)), await buffer(archiveOfFolder(project, entries)).catch(forbidden))
 }
 
+/** Returns the paths of the files that {@link packSource} reads for `FILE.py:FUNCTION`. */
+export async function sourceFilesOf(model: string): Promise<string[]> {
+  const { origin, files } = parseSource(model, new TextDecoder().decode(await packSource(model)))
+  return files.map(([path]) => join(origin, path))
+}
+
 /** Returns the lines that tell the user what packed code holds. */
 export async function describeSource(path: string): Promise<string[]> {
   const { project } = parseSource(path, String(await read(path)))

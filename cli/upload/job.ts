@@ -1,0 +1,58 @@
+// Prepares a job for a node on another machine. Its model, code and checkpoint are uploaded, and with `shareData` its data too.
+import { existsSync } from 'node:fs'
+import { basename, dirname, isAbsolute, join } from 'node:path'
+import { buffer } from 'node:stream/consumers'
+import { listFolder, listProject, packRequirements, REQUIREMENTS_FILE } from '../../actors/projects/index.ts'
+import { SCRIPT_KIND } from '../../actors/scripts/types.ts'
+import { parseModuleName } from '../../actors/training/engines/pytorch/names.ts'
+import { bundlePlugin } from '../../actors/training/plugins/index.ts'
+import { parseReference, pluginsOf, withPluginPaths } from '../../actors/training/plugins/references.ts'
+import type { JobSpec } from '../../actors/training/service-types.ts'
+import { UploadArchive, uploaded } from './archive.ts'
+import { addData } from './data.ts'
+import { addFiles, addModel, addTrainedModel, dataOfRun } from './model.ts'
+
+/** The kinds of jobs name their files with the same fields. */
+type Spec = Partial<JobSpec> & { kind?: string }
+
+/** Returns the specification that the node gets, and the archive of the files that it names, if there are any. */
+export async function withUpload(given: Spec, signal?: AbortSignal): Promise<{ spec: Spec; upload?: AsyncIterable<Uint8Array> }> {
+  const archive = new UploadArchive()
+  const { kind, model, weights, resume, requirements, shareData } = given
+  const spec = withPluginPaths({ ...given }, uploaded)
+  for (const plugin of pluginsOf(given)) archive.addContent(parseReference(plugin.reference).path, Buffer.from(bundlePlugin(plugin).code))
+
+  const isScript = given.scriptArgs !== undefined && model !== undefined && parseModuleName(model) !== undefined
+  const project = isScript ? (given.project ?? dirname(model)) : kind === SCRIPT_KIND ? given.project : undefined
+  if (project !== undefined) {
+    archive.addFolder(project, await listProject(project))
+    spec.project = uploaded(project)
+  } else if (given.project !== undefined) {
+    // A resumed script has its project in the run folder.
+    spec.project = uploaded(given.project)
+  }
+  // Any other name is that of a built-in model.
+  if (model !== undefined && isAbsolute(model)) {
+    if (!isScript) await (kind === undefined ? addModel : addTrainedModel)(archive, model, signal)
+    spec.model = uploaded(model)
+  }
+  if (weights !== undefined) {
+    await archive.addFile(weights)
+    spec.weights = uploaded(weights)
+  }
+  if (resume !== undefined) {
+    if (kind === SCRIPT_KIND && existsSync(resume)) archive.addFolder(resume, await listFolder(resume))
+    else if (resume.endsWith('.solverstate')) await addModel(archive, resume, signal)
+    else await addFiles(archive, resume)
+    spec.resume = uploaded(resume)
+  }
+  if (requirements !== undefined) {
+    // A node takes a file of this name for requirements that have been packed with the files that they name.
+    const packed = basename(requirements) === REQUIREMENTS_FILE ? requirements : join(`${requirements}.packed`, REQUIREMENTS_FILE)
+    archive.addContent(packed, await buffer(await packRequirements(requirements)))
+    spec.requirements = uploaded(packed)
+  }
+  const data = given.data ?? (shareData && model !== undefined ? await dataOfRun(model) : undefined)
+  if (shareData && data !== undefined) spec.data = await addData(archive, data)
+  return archive.isEmpty ? { spec } : { spec, upload: archive.bytes() }
+}
