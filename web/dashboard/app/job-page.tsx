@@ -91,7 +91,9 @@ export function JobPage({ job, jobs, tab, query, hasNode, hostName }: Props): VN
             {jobName(job)} <Badge state={job.state} />
           </h1>
           <small>
-            {[describeJob(job), jobName(job) !== job.job && job.job, job.submitted && dateTime(job.submitted)].filter(Boolean).join(' · ')}
+            {[describeJob(job), jobName(job) !== job.job && job.job, job.owner, job.submitted && dateTime(job.submitted)]
+              .filter(Boolean)
+              .join(' · ')}
             {earlier.length > 0 && <> · continues {links(earlier)}</>}
             {later.length > 0 && <> · resumed as {links(later)}</>}
           </small>

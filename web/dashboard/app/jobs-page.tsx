@@ -38,7 +38,9 @@ export function JobsPage({ jobs, query, hasNode }: { jobs: JobStatus[]; query: U
   const reports = useTestReports(jobs)
   const settings = (job: JobStatus): string => differences.get(job.job)?.join(' ') ?? ''
   const ids = (job: JobStatus): string[] => [...earlierJobs(job, jobs), job].map(({ job }) => job)
-  const found = runs.filter(job => search === '' || matches(search, ...ids(job), jobName(job), describeJob(job), settings(job), job.state))
+  const found = runs.filter(
+    job => search === '' || matches(search, ...ids(job), jobName(job), describeJob(job), settings(job), job.state, job.owner ?? '')
+  )
   const priority = (job: JobStatus): number => job.spec.priority ?? DEFAULT_PRIORITY
   const queued = found.filter(job => job.state === 'waiting').sort((a, b) => priority(b) - priority(a))
   const running = found.filter(job => job.state !== 'waiting' && !isFinished(job)).reverse()
@@ -74,6 +76,8 @@ export function JobsPage({ jobs, query, hasNode }: { jobs: JobStatus[]; query: U
     )
   }
   const state: Column<JobStatus> = { title: 'State', sort: job => job.state, cell: job => <Badge state={job.state} /> }
+  const owner: Column<JobStatus> = { title: 'Owner', class: 'minor', sort: job => job.owner ?? '', cell: job => job.owner }
+  const first = jobs.some(job => job.owner !== undefined) ? [select, name, owner, state] : [select, name, state]
   const submitted = numberColumn<JobStatus>('Submitted', job => job.submitted || undefined, dateTime, 'minor')
   const results = [
     numberColumn<JobStatus>('Step', job => (taskOf(job) === 'train' ? job.step : undefined), count, 'minor'),
@@ -83,7 +87,7 @@ export function JobsPage({ jobs, query, hasNode }: { jobs: JobStatus[]; query: U
   const section = (title: string, rows: JobStatus[], columns: Column<JobStatus>[]) =>
     rows.length > 0 && (
       <Card title={title} aside={<small>{count(rows.length)}</small>}>
-        <Table rows={rows} rowKey={job => job.job} columns={[select, name, state, ...columns]} />
+        <Table rows={rows} rowKey={job => job.job} columns={[...first, ...columns]} />
       </Card>
     )
 

@@ -52,6 +52,8 @@ export function remainingOf(job: JobStatus): number | undefined {
 }
 
 /** Says why a job ended before it was done. */
-export function reasonOf({ state, message }: JobStatus): string | undefined {
-  return state === 'stopped' && message === state ? 'It was asked to stop.' : message
+export function reasonOf({ state, message, stoppedBy }: JobStatus): string | undefined {
+  if (state !== 'stopped') return message
+  if (stoppedBy === undefined) return message === state ? 'It was asked to stop.' : message
+  return message === undefined || message === state ? `It was stopped by ${stoppedBy}.` : `${message} (by ${stoppedBy})`
 }
