@@ -132,3 +132,9 @@ t.test("a revocation ends the token's cookie and its open streams", async t => {
   await t.rejects(once(stream.resume(), 'end'), { code: 'ECONNRESET' })
   t.equal(await withCookie(`${JOB}/files/model.onnx`), 401)
 })
+
+t.test('the log names the variables that an admin sets, and not their values', async t => {
+  const { server, logged } = await serveWithTokens(t)
+  await call(server, '/v1/policy', { body: { memory: 512, env: [{ name: 'counter', variable: 'KEY', value: 'hidden', secret: true }] } })
+  t.equal(logged[0].detail, '{"memory":512,"env":["counter:KEY"]}')
+})

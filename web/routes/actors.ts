@@ -78,8 +78,10 @@ export function actorRoutes(): Hono<Env> {
   app.get('/policy', c => sendResult(c, c.var.node.actors.policy(undefined, { signal: c.var.signal })))
   app.post('/policy', async c => {
     const change = await jsonBody<Partial<Policy>>(c)
-    c.set('detail', JSON.stringify(change))
-    return sendResult(c, c.var.node.actors.policy(change, { signal: c.var.signal }))
+    const policy = await c.var.node.actors.policy(change, { signal: c.var.signal })
+    // The values of variables may be secrets.
+    c.set('detail', JSON.stringify({ ...change, env: change.env?.map(({ name, variable }) => `${name}:${variable}`) }))
+    return sendResult(c, policy)
   })
   return app
 }
