@@ -2,12 +2,13 @@ import { once } from 'node:events'
 import type { Command } from 'commander'
 import { endingOf } from '../../actors/inference/serving/index.ts'
 import { jobOptions, type NodeService } from '../../actors/training/service-types.ts'
-import { GradmeshError, InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
+import { AdmissionError, GradmeshError, InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import { integer, pick } from '../../common/options/index.ts'
 import { plain } from '../../common/text/index.ts'
 import { localOptions } from '../../library/commands.ts'
 import type { ModelServer, ReplicaOptions } from '../../web/serving/index.ts'
 import type { Context } from '../context.ts'
+import { ControlClient } from '../control/client.ts'
 import { otherNode } from '../control/discover.ts'
 import type { HttpFlags } from '../http-options.ts'
 import { type InferenceFlags, withModelPaths, withNode } from '../inference-run.ts'
@@ -55,6 +56,10 @@ async function serve(context: Context, given: string, flags: ServeFlags): Promis
         output.record({ type: 'submitted', job })
         return output.line(`job ${job} is queued; open an entry point on any node: ${mesh} serve ${job}${atNode(flags.node)}`)
       }
+      if (service instanceof ControlClient && (await service.role({ signal })) !== 'admin')
+        throw new AdmissionError(
+          'only an admin may open an entry point; start the replicas with --detach, and ask an admin to serve that job'
+        )
       let server: ModelServer | undefined
       server = await serveModel(service, model, {
         ...options,

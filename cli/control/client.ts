@@ -13,7 +13,8 @@ import type {
   NodeService,
   NodeStatus,
   RestoreResult,
-  Revocation
+  Revocation,
+  Role
 } from '../../actors/training/service-types.ts'
 import { restoreNaN } from '../../actors/training/service-types.ts'
 import { GradmeshError, NotFoundError, VersionError } from '../../common/index.ts'
@@ -40,6 +41,11 @@ export class ControlClient implements NodeService {
 
   get isRemote(): boolean {
     return this.#node.isRemote
+  }
+
+  /** Returns what this client may do. */
+  async role(options?: CallOptions): Promise<Role> {
+    return (this.isRemote ? (await this.#get<{ role?: Role }>('/server', options)).role : undefined) ?? 'admin'
   }
 
   /** Returns a client whose calls the node attributes to a person, and limits to that person's role. */

@@ -36,6 +36,7 @@ t.test("a login pins the node's own certificate, and no request goes to a server
 
   for (const node of [[], ['--node', url]]) t.match(await mesh('jobs', ...node), { code: 0, text: /job-1/ })
   t.match(await mesh('token', 'list'), { code: 2, text: /needs the role admin/ })
+  t.match(await mesh('serve', 'job-1'), { code: 2, text: /only an admin may open an entry point/ })
   t.match(await mesh('leave'), { code: 2, text: /no node runs on this machine; to make the node at/ })
   tokens.revoke('alice')
   t.match(await mesh('jobs'), { code: 2, text: /the token was revoked/ })
