@@ -18,6 +18,8 @@ const CHECKPOINTS = 'checkpoints'
 const MANIFEST = 'manifest.json'
 /** Matches the main file of the trained model. Its extension depends on the engine. */
 const MODEL = /^model\.\w+$/
+/** Matches the files with the weights of a Hugging Face model. */
+const PRETRAINED_WEIGHTS = /^pretrained\/(.*\/)?model(-\d+-of-\d+)?\.safetensors(\.index\.json)?$/
 /** The metrics are read in chunks, because those of a long run exceed the maximum length of a string. */
 const READ_CHUNK_BYTES = 2 ** 20
 /** How many times to list the files of an ended job again, half a second apart, while waiting for its model or its last checkpoint. */
@@ -170,7 +172,10 @@ export class RunFolder {
     for (let left = FINISH_ATTEMPTS; ; left--) {
       const files = await this.sync(service, job, options)
       const awaitsCheckpoint = stepOf(this.checkpoint) < this.#announced && left > FINISH_ATTEMPTS - CHECKPOINT_ATTEMPTS
-      if (done && this.model !== undefined) await this.#describeModel()
+      if (done && this.model !== undefined) {
+        this.#removeEarlierWeights()
+        await this.#describeModel()
+      }
       if (done ? this.model !== undefined : !awaitsCheckpoint) return files
       if (left === 0)
         throw new NotFoundError(`job ${job} is done, but no live node has its model: fetch it when the node that wrote it is back`)
@@ -218,6 +223,15 @@ export class RunFolder {
     for (let at = this.path; readdirSync(at).length === 0; at = dirname(at)) {
       rmdirSync(at)
       if (at === this.#made) return
+    }
+  }
+
+  /** A resumed run replaces its result. The earlier job may have stored the weights in other files, which a loader could then prefer. */
+  #removeEarlierWeights(): void {
+    const own = [...this.#fetched.keys()].filter(name => PRETRAINED_WEIGHTS.test(name))
+    for (const folder of new Set(own.map(name => dirname(name)))) {
+      const present = readdirSync(join(this.path, folder)).map(name => `${folder}/${name}`)
+      for (const name of present) if (PRETRAINED_WEIGHTS.test(name) && !own.includes(name)) rmSync(join(this.path, name))
     }
   }
 

@@ -106,6 +106,16 @@ t.test('a checkpoint that no live node holds whole is left out and told of once,
   t.ok(existsSync(join(folder.path, 'model.onnx')))
 })
 
+t.test('the shards of a resumed run replace the weights that its earlier job wrote in one file', async t => {
+  const folder = RunFolder.create(join(base(t), 'out'))
+  t.teardown(() => folder.close())
+  mkdirSync(join(folder.path, 'pretrained'))
+  for (const name of ['model.safetensors', 'notes.txt']) writeFileSync(join(folder.path, 'pretrained', name), '')
+  const shards = ['model-00001-of-00001.safetensors', 'model.safetensors.index.json']
+  await folder.finish(node(base(t), [...goodFiles, ...shards.map(name => ({ name: `pretrained/${name}`, text: name }))]), 'job-1', true)
+  t.same(readdirSync(join(folder.path, 'pretrained')).sort(), [...shards, 'notes.txt'])
+})
+
 t.test('a job whose model does not come is not taken for done', async t => {
   const folder = RunFolder.create(join(base(t), 'out'))
   t.teardown(() => folder.close())
