@@ -96,7 +96,7 @@ def plan_stages(
         sizes = {name: _TRAINED_BYTES * tensor.numel() if tensor.requires_grad else tensor.nbytes for name, tensor in state.items()}
         starts = _balanced_starts(segments, sizes, list(memory) or [1] * count, trains)
     indices = {name: index for index, name in enumerate(state)}
-    stages = []
+    stages: list[Stage] = []
     for start, end in zip(starts, [*starts[1:], len(segments)], strict=True):
         if trains.isdisjoint(range(start, end)):
             raise UsageError(f"stage {len(stages) + 1} would train no parameter, which a script's optimizer needs; move the cuts of --cut")

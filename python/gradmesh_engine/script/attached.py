@@ -94,6 +94,11 @@ class Attached:
     def _gradients(self) -> list[torch.Tensor]:
         return [slot.tensor.grad for slot in self.slots if slot.tensor.grad is not None]
 
+    def optimized_names(self) -> list[list[str]]:
+        """Returns the names of each optimizer's parameters, by which a checkpoint's state finds its stage of a pipeline."""
+        names = {id(parameter): name for name, parameter in self.model.named_parameters()}
+        return [[names.get(id(p), "") for group in optimizer.param_groups for p in group["params"]] for optimizer in self.optimizers]
+
     def optimizer_tensors(self) -> list[torch.Tensor]:
         return list(tensors_in([list(optimizer.state.values()) for optimizer in self.optimizers]))
 

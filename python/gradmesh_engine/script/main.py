@@ -42,8 +42,10 @@ def attach(objects: Sequence[Any]) -> Job:
 def _open_job(objects: Sequence[Any], requests: Requests) -> TrainerJob:
     if _moves is None:
         return (AsynchronousJob if requests.settings["volatile"] else TrainerJob)(Attached(objects), requests)
-    if requests.settings["split"]["split"] != "shard":
-        raise UsageError("a script cannot be cut into stages; use --shard, or define the model in a file with build()")
+    if requests.settings["split"]["split"] == "pipeline":
+        from .staged import StagedJob
+
+        return StagedJob(objects, requests, _moves)
     # FSDP2 takes a second to import.
     from .sharded import ShardedJob
 
@@ -91,8 +93,9 @@ def _prepare_split(settings: Message) -> None:
     global _moves
     _moves = DeferredMoves()
     building.defers_in_script = True
-    if settings.get("part", {}).get("index", 0) > 0:
-        # All parts of a replica print the same lines. Errors and warnings still appear.
+    part = settings.get("part")
+    if part is not None and part["index"] != (part["count"] - 1 if part["split"] == "pipeline" else 0):
+        # All parts of a replica print the same lines, but only the last stage knows the losses. Errors and warnings still appear.
         with open(os.devnull, "wb") as null:
             os.dup2(null.fileno(), 1)
 

@@ -8,6 +8,7 @@ import torch
 
 from ..channel import Channel, Message, shared_tensor
 from ..device_group import DeviceGroup
+from ..parts.split import sum_of_squares
 from ..tensors import Buffers, Slot, total_of
 from ..transfers import Transfers
 from .attached import Attached
@@ -118,6 +119,13 @@ class Replica:
         self._buffers.check_bound()
         self._buffers.read(self._moved)
         self._buffers.load(self._committed)
+        self.add_gradients(weight)
+        loss_sum = loss * weight if weight > 0 else 0.0
+        self._loss_sum, self._weight = self._loss_sum + loss_sum, self._weight + weight
+        return loss_sum
+
+    def add_gradients(self, weight: float) -> None:
+        """Moves the parameters' gradients into the step's sum."""
         for index, slot in enumerate(self._slots):
             gradient, slot.tensor.grad = slot.tensor.grad, None
             if gradient is None or weight == 0:
@@ -127,9 +135,13 @@ class Replica:
                 adds = index in self._used
                 add_weighted(view, self._transfers.to_host(gradient) if adds and view.is_cpu else gradient, weight, adds)
             self._used.add(index)
-        loss_sum = loss * weight if weight > 0 else 0.0
-        self._loss_sum, self._weight = self._loss_sum + loss_sum, self._weight + weight
-        return loss_sum
+
+    def drop_step(self) -> None:
+        self._buffers.check_bound()
+        self._buffers.load(self._committed)
+
+    def gradient_squares(self) -> float:
+        return sum_of_squares([slot.view(self._sums) for slot in self._slots])
 
     def complete_gradients(self) -> None:
         """Fills in the rest of the step's sum after the last micro-batch."""

@@ -2,25 +2,23 @@
 
 import contextlib
 import math
-import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 import torch
 
 from ..channel import Channel, Message
-from ..errors import AbortedError, MateLostError, UsageError
-from ..parts.split import Mates, describe_pieces, sum_of_squares
-from ..runner import encode_number
+from ..errors import MateLostError, UsageError
+from ..parts.split import describe_pieces
 from ..tensors import describe_layout
 from . import collectives, packing
 from .job import Step
+from .part_job import PartJob, mates_of
 from .placement import DeferredMoves
 from .replica import Replica
 from .requests import Requests
 from .samples import Key, Samples
 from .sharded_objects import ShardedAttached
-from .trainer import TrainerJob
 
 
 class _Borrowed(NamedTuple):
@@ -53,35 +51,23 @@ class _ShardedReplica(Replica):
             changes = self._buffers.read(torch.empty_like(self._moved)) - self._moved
             self._buffers.load(self._moved + self._attached.group.sum(changes * share if share > 0 else changes.zero_()))
 
-    def drop_step(self) -> None:
-        self._buffers.check_bound()
-        self._buffers.load(self._committed)
-        self._attached.clear_gradients()
-
     def install_sum(self, denominator: float) -> float:
         loss = super().install_sum(denominator)
         self._attached.give_gradients()
         return loss
 
-    def gradient_squares(self) -> float:
-        return sum_of_squares([slot.view(self._sums) for slot in self._slots])
 
-
-class ShardedJob(TrainerJob):
+class ShardedJob(PartJob):
     _attached: ShardedAttached
     _replica: _ShardedReplica
 
     def __init__(self, objects: Sequence[Any], requests: Requests, moves: DeferredMoves) -> None:
-        settings = requests.settings
-        # The submitting node plays the first part, which is the largest.
-        self._mates = Mates(requests.channel, settings.get("part") or {"index": 0, "count": settings["split"]["count"]})
-        super().__init__(ShardedAttached(objects, settings, self._mates, moves), requests)
-        self.is_split = True
+        # The first part, which the submitting node plays, is the largest.
+        mates = mates_of(requests)
+        super().__init__(ShardedAttached(objects, requests.settings, mates, moves), requests, mates)
         self._shards = self._attached.group
         self._shards.when_broken = _refuse_early_call
-        # The request `join` or `export` for which the parts have last connected.
-        self._connected: Message | None = None
-        self._is_in_step = self._is_borrowing = False
+        self._is_borrowing = False
 
     def log(self, values: Mapping[str, Any]) -> None:
         """The values may be sharded, so all parts read them."""
@@ -101,55 +87,21 @@ class ShardedJob(TrainerJob):
             self._shards.when_broken = lambda: None
         super()._begin()
 
-    def _wait(self) -> str:
-        """The parts connect only now, because a part that has been given another state may have had to restart its script."""
-        while True:
-            # Between two requests, the group must stay open for an update, which may come after its generation has ended.
-            self._shards.is_interruptible, self._shards.when_broken = False, self._shards.raise_lost
-            kind = super()._wait()
-            if kind == "update" and "ranks" not in self._requests.pending:
-                # This is a local step of a round. The end of the generation undoes it, so the other parts may never get to it.
-                self._shards.is_interruptible, self._shards.when_broken = True, lambda: None
-            if kind == "update" or (kind == "export" and self._is_in_step):
-                return kind
-            try:
-                self._connect(self._requests.pending if kind == "export" else self._requests.joined)
-                if kind == "step":
-                    self._shards.check()
-                    self._shards.is_interruptible = True
-                return kind
-            except AbortedError as error:
-                if kind == "export":
-                    raise MateLostError from None
-                self._requests.fail(error)
+    def _before_request(self) -> None:
+        # Between two requests, the group must stay open for an update, which may come after its generation has ended.
+        self._shards.is_interruptible, self._shards.when_broken = False, self._shards.raise_lost
 
-    def _connect(self, occasion: Message) -> None:
-        if occasion is self._connected:
-            return
-        # A new part runs the script from the top. The code on the way may call the model, so the others have to run it too.
-        while len(set(self._mates.gather(bytes([self._has_begun])))) > 1:
-            if self._has_begun:
-                if not self._is_stopped:
-                    self._download("parameters")
-                    self._pack()
-                self._restart("another trainer of its replica starts it")
+    def _before_update(self) -> None:
+        if "ranks" not in self._requests.pending:
+            # This is a local step of a round. The end of the generation undoes it, so the other parts may never get to it.
+            self._shards.is_interruptible, self._shards.when_broken = True, lambda: None
+
+    def _join(self) -> None:
         self._shards.connect(self._requests.joined)
-        self._connected = occasion
 
-    def _answer(self, request: Message) -> Message:
-        if request["type"] == "squares":
-            return {"squares": encode_number(self._replica.gradient_squares())}
-        return super()._answer(request)
-
-    def _exchange(self, step: Step, samples: Samples) -> Iterator[Any]:
-        self._is_in_step = True
-        while self._is_in_step:
-            try:
-                yield from super()._exchange(step, samples)
-                self._is_in_step = False
-            except AbortedError as error:
-                self._replica.drop_step()
-                self._requests.fail(error)
+    def _before_step(self) -> None:
+        self._shards.check()
+        self._shards.is_interruptible = True
 
     def _parts(self, keys: list[Key]) -> list[Key]:
         """All parts get the same number of micro-batches."""
@@ -229,11 +181,6 @@ class ShardedJob(TrainerJob):
             for name in attached.exporter.names:
                 attached.whole(tensors[name])
         attached.gathers_state = True
-
-    def _move_output(self, folder: str) -> list[str]:
-        if self._mates.index > 0:
-            shutil.rmtree(self._output, ignore_errors=True)
-        return super()._move_output(folder)
 
     def _set_trial_gradients(self) -> None:
         super()._set_trial_gradients()

@@ -157,7 +157,7 @@ class TrainerJob(Job):
             if request["index"] == request["pieces"] - 1:
                 replica.complete_gradients()
             outcome = {"lossSum": encode_number(loss_sum), "denominator": weight, "correct": None, "rate": self._attached.rate()}
-            requests.reply({**outcome, "computeMs": 1000 * (time.perf_counter() - started)})
+            requests.reply({**outcome, "computeMs": 1000 * (time.perf_counter() - started), **self._step_report()})
         if kind == "export":
             # The job ends at a step that this script has already entered, and it must not run the code after that step.
             self._restart()
@@ -166,6 +166,10 @@ class TrainerJob(Job):
             # The optimizer is about to allocate its state.
             packing.release_if_empty(replica.state)
         step.loss = replica.install_sum(requests.pending["denominator"])
+
+    def _step_report(self) -> Message:
+        """Returns further fields for the reply to a request `step`."""
+        return {}
 
     def _end(self) -> None:
         if not self._is_stopped:
@@ -242,7 +246,7 @@ class TrainerJob(Job):
     def _state(self) -> Message:
         objects = [value.state_dict() for value in self._attached.others]
         flags = {"isInEpoch": self._epoch is not None, "isAsynchronous": self._is_asynchronous}
-        return {"position": dataclasses.asdict(self._position), **flags, "objects": objects}
+        return {"position": dataclasses.asdict(self._position), **flags, "objects": objects, "optimized": self._attached.optimized_names()}
 
     def _load(self, arenas: list[str]) -> None:
         """Takes over the arenas that have changed on the host. A script that is running cannot move to another step, so it restarts."""

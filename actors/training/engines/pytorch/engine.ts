@@ -76,7 +76,7 @@ export interface ModuleDescription {
 type Copied = NonNullable<Engine['copied']>
 /** What the replies to steps and updates report besides. Only a script has a `rate`. */
 type Counters = { copied?: Copied; rate?: number | null }
-type Computed = Omit<Outcome, 'lossSum' | 'correct'> & { lossSum: number | string; correct: number | null } & Counters
+type Computed = Omit<Outcome, 'lossSum' | 'correct'> & { lossSum: number | string; correct: number | null; waitMs?: number } & Counters
 
 /** The trainer's side of a module that a Python process has built. python/gradmesh_engine/training.py is the other side. */
 export class PytorchEngine implements Engine {
@@ -101,6 +101,7 @@ export class PytorchEngine implements Engine {
   readonly replica?: ReplicaEngine
   readonly storeOptimizer?: Engine['storeOptimizer']
   copied?: Copied
+  stageWaitMs?: number
   /** This is known only once a batch has been computed. */
   classifies = false
   readonly #python: PythonProcess
@@ -163,7 +164,10 @@ export class PytorchEngine implements Engine {
       this.optimizer ??= createOptimizer(spec.optimizer, this.layout)
       this.resident = {
         update: ({ ranks, ...update }) =>
-          this.#onDevice({ type: 'update', ...update, ranks: ranks?.count }, { allreduce: withoutInterruptions(ranks?.allreduce) }),
+          this.#onDevice(
+            { type: 'update', ...update, ranks: ranks?.count },
+            { allreduce: withoutInterruptions(ranks?.allreduce), link: linkForUpdate(this.#link) }
+          ),
         download: arena => this.#onDevice({ type: 'download', arena }),
         invalidate: arena => void this.#stale.add(arena)
       }
@@ -271,8 +275,9 @@ export class PytorchEngine implements Engine {
   }
 
   async #compute(request: Request, callbacks?: StepCallbacks): Promise<Outcome> {
-    const { lossSum, correct, copied, rate, ...rest } = (await this.#python.call<Computed>(request, callbacks)).result
+    const { lossSum, correct, copied, rate, waitMs, ...rest } = (await this.#python.call<Computed>(request, callbacks)).result
     this.classifies ||= correct !== null
+    if (waitMs !== undefined && request.type === 'step') this.stageWaitMs = (this.stageWaitMs ?? 0) + waitMs
     this.#count({ copied, rate })
     return { ...rest, lossSum: Number(lossSum), correct: correct ?? 0 }
   }
@@ -325,6 +330,13 @@ export class PytorchEngine implements Engine {
     await this.#python.call({ type: 'release' })
     this.#staging.evaluated.close()
   }
+}
+
+/** A script in stages may call its model between two steps. Its update counts even if the generation ends before its last data arrives. */
+function linkForUpdate(link: ReplicaLink | undefined): ReplicaLink | undefined {
+  if (link === undefined) return undefined
+  const { folder, signal } = link
+  return { folder, signal, send: (part, data) => link.send(part, data).catch(() => {}), receive: part => link.receive(part) }
 }
 
 function layoutOf(tensors: Tensors): TensorLayout {

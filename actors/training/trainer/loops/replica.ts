@@ -75,7 +75,9 @@ export class Replica {
   /** Returns the norm of the whole model's gradients, if the job clips them. Call it when they are final. */
   async gradientNorm(): Promise<number | undefined> {
     const { run } = this.#init
-    if (run.job.spec.optimizer.clipNorm === undefined) return undefined
+    // A script may clip after the generation has ended, when its stages can no longer reach each other.
+    const mayClip = run.job.spec.optimizer.clipNorm !== undefined || (run.engine.ownsLoop && run.part?.split === 'pipeline')
+    if (!mayClip) return undefined
     const place = run.device.stepOptions.keepGradients ? 'device' : 'host'
     const squares = run.tail().denominator === 0 ? 0 : await this.#engine.gradientSquares(place)
     return Math.sqrt(await this.#sum(squares))

@@ -1,0 +1,214 @@
+"""Makes a script's calls of its model pass through the stages of a pipeline.
+
+Within a micro-batch, only the last stage gets the model's output. The other stages get placeholders at once, so their scripts move on to
+the next micro-batch, and their backward passes follow in the order of the 1F1B schedule. Any other call gives all stages the real output.
+"""
+
+import contextlib
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves, tree_unflatten
+
+from ..errors import AbortedError, MateLostError, UsageError
+from ..parts.calls import Arguments, constant_like
+from ..parts.cuts import Plan
+from ..parts.link import Link, Parcel
+from ..parts.section import Section
+from ..parts.split import Mates
+from ..parts.tied import TiedParameters
+from ..parts.trace import SkippedProducts
+
+# The number of shapes of inputs for which the form of the output is remembered.
+_MAX_SKETCHES = 4096
+_PLAIN = (bool, int, float, str, type(None))
+
+
+@dataclass
+class _Pass:
+    """The activations that a forward pass has received and sent. The first stage receives none, and the last one sends none."""
+
+    received: torch.Tensor | None
+    sent: torch.Tensor | None
+
+
+class StagedCalls:
+    def __init__(self, model: nn.Module, plan: Plan, mates: Mates, link: Link, device: torch.device) -> None:
+        self._model, self._link, self._device = model, link, device
+        self._index, self._last = mates.index, mates.count - 1
+        self._section = Section(model, plan, mates.index, device)
+        self.tied = TiedParameters(model, plan.users(model), mates.index, link, device)
+        # What the tied parameters were last lent for. Whoever changes them in a way that PyTorch does not count resets it.
+        self.lent_for: object = None
+        self._borrowed_sums: dict[nn.Parameter, torch.Tensor] = {}
+        self._sketches: OrderedDict[str, tuple[list[Any], TreeSpec]] = OrderedDict()
+        # The passes of the micro-batch that the script is computing, and those of the ones that wait for their backward pass.
+        self._passes: list[_Pass] | None = None
+        self._unfinished: deque[list[_Pass]] = deque()
+        # The mean loss and the weight of each micro-batch that has been finished since the last one ended.
+        self._finished: list[tuple[float, float]] = []
+        # Whether the generation has ended during the current micro-batch, which the script then finishes with placeholders.
+        self.is_interrupted = False
+
+    def call(self, proceed: Callable[[Arguments], Any], arguments: Arguments) -> Any:
+        if any(type(leaf).__name__.endswith("Cache") for leaf in tree_leaves(arguments)):
+            raise UsageError("with --pipeline, no stage has the whole cache of keys and values; pass use_cache=False to generate()")
+        is_training = self._passes is not None and torch.is_grad_enabled()
+        try:
+            if not self.is_interrupted:
+                output = self._forward(proceed, arguments, is_training)
+                if not is_training:
+                    return self._share(output, proceed, arguments)
+                if self._index == self._last:
+                    return output
+        except AbortedError:
+            if self._passes is None:
+                raise MateLostError from None
+            self.is_interrupted = True
+        leaves, structure = self._sketch(proceed, arguments)
+        return tree_unflatten([_placeholder(leaf, self._device, is_training) for leaf in leaves], structure)
+
+    def begin_micro_batch(self, add_gradients: Callable[[float], None]) -> None:
+        """`add_gradients` takes the gradients of one micro-batch from this stage's parameters, and gets that micro-batch's weight."""
+        self._passes, self._add_gradients = [], add_gradients
+
+    def end_micro_batch(self, loss: float, weight: float, is_last: bool) -> list[tuple[float, float]]:
+        """Returns the loss and the weight of the micro-batches that this stage has finished. With `is_last`, none remains unfinished."""
+        passes, self._passes = self._passes, None
+        assert passes is not None
+        if self.is_interrupted:
+            raise AbortedError
+        if self._index == self._last:
+            self._finish(passes, loss, weight)
+        else:
+            self._unfinished.append(passes)
+            self._backward(remaining=0 if is_last else self._last - self._index)
+        finished, self._finished = self._finished, []
+        return finished
+
+    def return_tied_gradients(self, add: Callable[[str, slice, torch.Tensor], None]) -> None:
+        for parameter in self.tied.borrowed:
+            total = self._borrowed_sums.pop(parameter, None)
+            parameter.grad = None if total is None else total.to(parameter.dtype)
+        self.tied.return_gradients(add)
+
+    def reset(self) -> None:
+        """Forgets the current step, and what other stages have been sent."""
+        self._passes, self.is_interrupted, self.lent_for = None, False, None
+        for collection in (self._unfinished, self._finished, self._borrowed_sums):
+            collection.clear()
+        self.tied.forget_gradients()
+
+    def _forward(self, proceed: Callable[[Arguments], Any], arguments: Arguments, is_training: bool) -> Any:
+        versions = self.tied.versions()
+        self.tied.lend(have_changed=versions != self.lent_for)
+        self.lent_for = versions
+        received, checksum = None, _checksum(arguments)
+        if self._index > 0:
+            parcel = self._link.receive(self._index - 1)
+            if parcel.note["checksum"] != checksum:
+                raise UsageError(
+                    "the stages call the model with different inputs; with --pipeline, only the last stage gets its output within a "
+                    "micro-batch, unless the call is under torch.no_grad()"
+                )
+            received = parcel.tensors[0].to(self._device).requires_grad_(parcel.note["needsGradient"])
+            received.parcel = Parcel(parcel.note, parcel.tensors[1:])
+        with torch.set_grad_enabled(is_training):
+            output = self._section.run(lambda: proceed(arguments), received)
+        sent = None if self._index == self._last else output
+        if sent is not None:
+            self._link.send(self._index + 1, Parcel(sent.parcel.note | {"checksum": checksum}, [sent, *sent.parcel.tensors]))
+        if is_training and self._passes is not None:
+            self._passes.append(_Pass(received, sent))
+        return output
+
+    def _backward(self, remaining: int) -> None:
+        while len(self._unfinished) > remaining:
+            passes, parcel = self._unfinished.popleft(), self._link.receive(self._index + 1)
+            if len(parcel.note["hasGradient"]) != len(passes):
+                raise UsageError("the stages call the model a different number of times; with --pipeline, that cannot depend on its output")
+            outputs = [one.sent for one, has_gradient in zip(passes, parcel.note["hasGradient"], strict=True) if has_gradient]
+            with torch.autocast(self._device.type, enabled=False):
+                torch.autograd.backward(outputs, [gradient.to(self._device) for gradient in parcel.tensors])
+            self._finish(passes, parcel.note["loss"], parcel.note["weight"])
+
+    def _finish(self, passes: list[_Pass], loss: float, weight: float) -> None:
+        """Follows this stage's backward pass of a micro-batch. One without labels may have gradients of NaN."""
+        if self._index > 0:
+            gradients = [one.received.grad if one.received is not None and weight > 0 else None for one in passes]
+            note = {"loss": loss, "weight": weight, "hasGradient": [gradient is not None for gradient in gradients]}
+            self._link.send(self._index - 1, Parcel(note, [gradient for gradient in gradients if gradient is not None]))
+        self._add_gradients(weight)
+        for parameter in self.tied.borrowed:
+            gradient, parameter.grad = parameter.grad, None
+            if gradient is not None and weight > 0 and parameter in self._borrowed_sums:
+                self._borrowed_sums[parameter].add_(gradient, alpha=weight)
+            elif gradient is not None and weight > 0:
+                self._borrowed_sums[parameter] = gradient.to_dense().float().mul_(weight)
+        self._finished.append((loss, weight))
+
+    def _share(self, output: Any, proceed: Callable[[Arguments], Any], arguments: Arguments) -> Any:
+        """Gives all stages the last one's output and random state. Objects such as a cache become None, because it has only a part."""
+        if self._index == self._last:
+            leaves, structure = tree_flatten(output)
+            tensors = [leaf for leaf in leaves if isinstance(leaf, torch.Tensor)]
+            note = {"leaves": [{} if isinstance(leaf, torch.Tensor) else _plain(leaf) for leaf in leaves]}
+            for stage in range(self._last):
+                self._link.send(stage, Parcel(note, [torch.get_rng_state(), *tensors]))
+        else:
+            # The gradients of earlier micro-batches may be ahead of the output.
+            self._backward(remaining=0)
+            structure, parcel = self._sketch(proceed, arguments)[1], self._link.receive(self._last)
+            note, tensors = parcel.note, [tensor.to(self._device) for tensor in parcel.tensors[1:]]
+            torch.set_rng_state(parcel.tensors[0])
+        remaining = iter(tensors)
+        return tree_unflatten([next(remaining) if leaf == {} else leaf for leaf in note["leaves"]], structure)
+
+    def _sketch(self, proceed: Callable[[Arguments], Any], arguments: Arguments) -> tuple[list[Any], TreeSpec]:
+        """Returns the form of the model's output without asking another stage. Its tensors are on the meta device."""
+        inputs = [(leaf.shape, leaf.dtype) if isinstance(leaf, torch.Tensor) else _plain(leaf) for leaf in tree_leaves(arguments)]
+        key = repr((list(arguments), inputs, self._model.training, torch.is_autocast_enabled(self._device.type)))
+        if key not in self._sketches:
+            with self._sketching():
+                leaves, structure = tree_flatten(proceed(arguments))
+            if structure.is_leaf() and not isinstance(leaves[0], torch.Tensor):
+                raise UsageError(f"the model returns a {type(leaves[0]).__name__}; with --pipeline, return tensors in a tuple or a dict")
+            self._sketches[key] = [leaf.to("meta") if isinstance(leaf, torch.Tensor) else _plain(leaf) for leaf in leaves], structure
+            if len(self._sketches) > _MAX_SKETCHES:
+                self._sketches.popitem(last=False)
+        return self._sketches[key]
+
+    @contextlib.contextmanager
+    def _sketching(self) -> Iterator[None]:
+        buffers = {name: buffer.clone() for name, buffer in self._model.named_buffers()}
+        self._section.is_sketching = True
+        try:
+            with torch.random.fork_rng([self._device] if self._device.type == "cuda" else []), torch.no_grad(), SkippedProducts():
+                yield
+        finally:
+            self._section.is_sketching = False
+            for name, buffer in self._model.named_buffers():
+                if name in buffers and buffers[name].shape == buffer.shape:
+                    buffer.data.copy_(buffers[name])
+
+
+def _plain(leaf: Any) -> Any:
+    return leaf if isinstance(leaf, _PLAIN) else None
+
+
+def _placeholder(leaf: Any, device: torch.device, requires_grad: bool) -> Any:
+    if not isinstance(leaf, torch.Tensor):
+        return torch.nan if isinstance(leaf, float) else leaf
+    if leaf.is_floating_point():
+        return torch.full((), torch.nan, dtype=leaf.dtype, device=device, requires_grad=requires_grad).expand(leaf.shape).clone()
+    return constant_like(leaf, 0, device).clone()
+
+
+def _checksum(arguments: Arguments) -> int:
+    """Floats may differ slightly between machines, and one that is computed from a placeholder gives a loss of NaN."""
+    tensors = [leaf for leaf in tree_leaves(arguments) if isinstance(leaf, torch.Tensor)]
+    return sum(int(tensor.sum()) for tensor in tensors if not (tensor.is_floating_point() or tensor.is_complex()))
