@@ -14,19 +14,28 @@ interface Usage {
   shared: number
 }
 
+/** Returns the processes that a process's main thread has started. One that has ended has none. */
+export function childrenOf(pid: number): number[] {
+  try {
+    return (readFileSync(`/proc/${pid}/task/${pid}/children`, 'utf8').match(/\d+/g) ?? []).map(Number)
+  } catch {
+    return []
+  }
+}
+
 /** Returns the memory of a process and its descendants, in bytes. */
-function usageOf(root: number): Usage {
+export function usageOf(root: number): Usage {
   const processes: number[] = []
   const arenas = new Map<number, number>()
   let files = 0
-  const pids = [String(root)]
+  const pids = [root]
   for (const pid of pids) {
     try {
       const status = readFileSync(`/proc/${pid}/status`, 'utf8')
       const bytes = (key: string) => 1024 * Number(new RegExp(`^${key}:\\s+(\\d+)`, 'm').exec(status)?.[1] ?? 0)
       processes.push(bytes('RssAnon'))
       files = Math.max(files, bytes('RssFile'))
-      pids.push(...(readFileSync(`/proc/${pid}/task/${pid}/children`, 'utf8').match(/\d+/g) ?? []))
+      pids.push(...childrenOf(pid))
       for (const descriptor of readdirSync(`/proc/${pid}/fd`).map(name => `/proc/${pid}/fd/${name}`)) {
         if (!readlinkSync(descriptor).startsWith('/memfd:')) continue
         const { ino, blocks } = statSync(descriptor)

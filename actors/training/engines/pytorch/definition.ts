@@ -17,7 +17,7 @@ import { checkSignature, readSignature, writeSignature } from './signature.ts'
 import { describeSource, packScript, packSource, read } from './source.ts'
 
 /** glibc keeps freed memory below these sizes for itself, which would hide all that a part saves on a CPU. */
-const SPLIT_ENVIRONMENT = {
+export const SPLIT_ENVIRONMENT = {
   MALLOC_MMAP_THRESHOLD_: process.env['MALLOC_MMAP_THRESHOLD_'] ?? String(2 ** 20),
   MALLOC_TRIM_THRESHOLD_: process.env['MALLOC_TRIM_THRESHOLD_'] ?? String(2 ** 24)
 }
