@@ -94,6 +94,9 @@ export type JobEvent =
       updateMs?: number
       /** The mean time per step that the trainer spent waiting for data. */
       dataWaitMs?: number
+      /** With `pipeline`: the trainer's stage, counted from 0, and the part of `computeMs` for which it waited for other stages. */
+      stage?: number
+      stageWaitMs?: number
       /** How long the exchange overlapped with the backward pass. It is absent if the exchange starts after the backward pass. */
       aheadMs?: number
       /** With `balance`: how many of the `globalBatch` samples of a step this trainer trains on. */

@@ -9,6 +9,8 @@ const PROGRESS_INTERVAL_MS = 2000
 /** The progress line lists the shares of at most this many trainers. */
 const MAX_LISTED_SHARES = 8
 
+type StageTimes = { waitMs: number; computeMs: number }
+
 /** The state of a job, built up from its events for display. */
 export interface JobView {
   job: string
@@ -24,6 +26,8 @@ export interface JobView {
   trainers: Map<string, Metrics>
   /** The bytes that each trainer on a GPU, also of an earlier generation, has copied to and from it. */
   copied: Map<string, { to: number; from: number }>
+  /** For each stage of a pipeline: the sums over its reports so far. */
+  stages: StageTimes[]
   /** The number of trainers in the current generation, or 0 before the first one. */
   size: number
   accuracy?: number
@@ -44,6 +48,7 @@ export function createView(init: { job: string; epochs: number; steps?: number; 
     step: 0,
     trainers: new Map(),
     copied: new Map(),
+    stages: [],
     size: 0,
     printedAt: Number.NEGATIVE_INFINITY
   }
@@ -88,7 +93,8 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
       view.state = event.state
       view.message = event.message
       if (known) return []
-      return always(event.message === undefined || event.message === event.state ? event.state : `${event.state}: ${plain(event.message)}`)
+      const line = event.message === undefined || event.message === event.state ? event.state : `${event.state}: ${plain(event.message)}`
+      return [...(event.state === 'done' ? stageLines(view.stages) : []), line].flatMap(always)
     }
     case 'log':
       return event.level === 'debug' ? [] : always(`${plain(event.host ?? shortPeerId(event.node))}: ${plain(event.message)}`)
@@ -99,6 +105,7 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
 
 function observeMetrics(view: JobView, event: Metrics): { text: string; live: boolean }[] {
   view.trainers.set(event.trainer, event)
+  addStageTimes(view.stages, event)
   if (event.bytesToDevice !== undefined) view.copied.set(event.trainer, { to: event.bytesToDevice, from: event.bytesFromDevice ?? 0 })
   const starting = view.state === 'starting' || view.state === 'waiting'
   if (starting || (view.state === 'running' && event.step > view.step)) view.message = undefined
@@ -138,11 +145,34 @@ export function progressLine(view: JobView, columns = Number.POSITIVE_INFINITY):
       ...(left === undefined ? [] : [`${time(long || left < 60_000 ? left : Math.ceil(left / 60_000) * 60_000)} left`]),
       long ? counted(size, 'trainer') : `${size} tr`,
       long ? `${percent(exchange, 0)} in exchange` : `${Math.round(100 * exchange)}% exch`,
-      ...(long ? [...shares(metrics), ...lossScaling(metrics)] : [])
+      ...(long ? [...stageWaits(metrics), ...shares(metrics), ...lossScaling(metrics)] : [])
     ]
   }
   const line = fields(true).join('  ')
   return line.length <= columns ? line : fields(false).join(' ')
+}
+
+function addStageTimes(stages: StageTimes[], { stage, stageWaitMs = 0, computeMs }: Metrics): void {
+  if (stage === undefined) return
+  stages[stage] ??= { waitMs: 0, computeMs: 0 }
+  stages[stage].waitMs += stageWaitMs
+  stages[stage].computeMs += computeMs
+}
+
+const waitShare = ({ waitMs, computeMs }: StageTimes): number => (computeMs > 0 ? Math.min(1, waitMs / computeMs) : 0)
+
+/** Describes for how much of a step's computation the stages of a pipeline wait for each other: each stage's share, or their range. */
+function stageWaits(metrics: Metrics[]): string[] {
+  const stages: StageTimes[] = []
+  for (const event of metrics) addStageTimes(stages, event)
+  const all = stages.flatMap(times => Math.round(100 * waitShare(times)))
+  if (all.length === 0) return []
+  return [`stages wait ${all.length > MAX_LISTED_SHARES ? `${Math.min(...all)} to ${Math.max(...all)}` : all.join('/')} %`]
+}
+
+function stageLines(stages: StageTimes[]): string[] {
+  const all = stages.flatMap((times, index) => `stage ${index + 1} ${percent(waitShare(times), 0)}`)
+  return all.length === 0 ? [] : [`waited for other stages: ${all.join(', ')}`]
 }
 
 /** Describes how a balanced job splits a step: the samples of each rank, or their range if there are many ranks. */

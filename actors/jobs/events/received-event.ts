@@ -37,6 +37,8 @@ const eventSchema = z.discriminatedUnion('type', [
     exchangeMs: metric,
     updateMs: metric.optional(),
     dataWaitMs: metric.optional(),
+    stage: count.optional(),
+    stageWaitMs: metric.optional(),
     aheadMs: metric.optional(),
     share: count.optional(),
     lossScale: metric.optional(),

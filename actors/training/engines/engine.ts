@@ -172,6 +172,8 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
   readonly accumulates?: boolean
   /** The bytes that the engine has copied to and from its device so far. It is absent if the engine computes in host memory. */
   readonly copied?: { toDevice: number; fromDevice: number }
+  /** For a stage of a pipeline: how long its steps have waited for the other stages so far. */
+  readonly stageWaitMs?: number
   /** Writes the initial values of the parameters or the running statistics. They must depend only on the model and the seed. */
   initialize(part: 'layout' | 'statistics', seed: number | string, into: Float32Array): void
   /** Acquires the device. It is called once, before the first computation. An engine that is only inspected is closed without it. */

@@ -31,9 +31,9 @@ export interface AppliedStep
   last: boolean
 }
 
-/** @param waitedMs - how long the trainer has waited for data so far */
-function emptyWindow(waitedMs: number) {
-  return { trained: 0, computeMs: 0, exchangeMs: 0, updateMs: 0, aheadMs: 0, steps: 0, since: performance.now(), waitedMs }
+/** The arguments are how long the trainer has waited so far for data, and for the other stages of a pipeline. */
+function emptyWindow(waitedMs: number, stageWaitMs = 0) {
+  return { trained: 0, computeMs: 0, exchangeMs: 0, updateMs: 0, aheadMs: 0, steps: 0, since: performance.now(), waitedMs, stageWaitMs }
 }
 
 /** Reports a trainer's metrics, results and failures to its node, and writes its checkpoints and final model. Events are batched. */
@@ -107,7 +107,7 @@ export class Reporter {
     const elapsed = Math.max(performance.now() - w.since, 1e-3)
     const work = { samples: step.samples, loss: step.loss, samplesPerSecond: (w.trained / elapsed) * 1000 }
     this.latest.work = work
-    const { copied } = this.#run.engine
+    const { copied, stageWaitMs } = this.#run.engine
     const links = this.#peers.transports()
     const linksJson = JSON.stringify(links)
     this.event({
@@ -130,12 +130,13 @@ export class Reporter {
       computeMs: w.computeMs / w.steps,
       exchangeMs: w.exchangeMs / w.steps,
       dataWaitMs: (this.#run.batches.waitMs - w.waitedMs) / w.steps,
+      ...(stageWaitMs === undefined ? {} : { stage: this.#run.part!.index, stageWaitMs: (stageWaitMs - w.stageWaitMs) / w.steps }),
       ...(w.updateMs > 0 ? { updateMs: w.updateMs / w.steps } : {}),
       ...(w.aheadMs > 0 ? { aheadMs: w.aheadMs / w.steps } : {}),
       time: Date.now()
     })
     this.#reportedLinks = linksJson
-    this.#window = emptyWindow(this.#run.batches.waitMs)
+    this.#window = emptyWindow(this.#run.batches.waitMs, stageWaitMs)
   }
 
   epoch(epoch: number, committed: number, duplicated: number): void {
