@@ -282,7 +282,7 @@ export class PytorchEngine implements Engine {
     return { ...rest, lossSum: Number(lossSum), correct: correct ?? 0 }
   }
 
-  async #onDevice(request: Request, callbacks?: StepOptions): Promise<void> {
+  async #onDevice(request: Request, callbacks?: StepCallbacks): Promise<void> {
     const stale = this.#takeStale()
     this.#count((await this.#inTurn(() => this.#python.call<Counters>({ ...request, stale }, callbacks))).result)
   }
