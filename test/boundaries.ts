@@ -40,6 +40,7 @@ export const modules: Record<string, Module> = {
     entries: ['hosting.ts', 'simulation.ts'],
     light: [
       'service-types.ts',
+      'job/split.ts',
       'trainer/device-hold.ts',
       'strategies/index.ts',
       'toolkit/api.ts',
