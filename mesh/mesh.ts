@@ -298,7 +298,6 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
 
     const isCertifiedNode = (peer: string) => host.certificate(peer)?.leaf.role === 'node'
     const connectedNodes = () => host.peers().filter(isCertifiedNode)
-    const remembered = connections.remembered().map(({ peer }) => peer)
     const catchUp = new CatchUpService({
       self: identity.peer,
       state,
@@ -310,13 +309,19 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       logger,
       reachable: () => [...new Set([...membership.alive(), ...connectedNodes()])].filter(peer => peer !== identity.peer),
       isGone: peer => absences.isGone(peer),
-      hasHeardFromAll: () => remembered.every(peer => witness.hasHeardFrom(peer)),
+      expectsNotices: () => witness.expectsNotices(),
       hostName: peer => names.name(peer)
     })
-    const onMisled = (peer: string) => void catchUp.setAside(peer)
     cleanups.push(
       () => catchUp.stop(),
-      witness.start({ control, clock, peers: connectedNodes, onOutdated: () => catchUp.begin(), onMisled }),
+      witness.start({
+        control,
+        clock,
+        peers: connectedNodes,
+        members: () => connections.remembered().flatMap(({ peer }) => (absences.isGone(peer) ? [] : [peer])),
+        onOutdated: () => catchUp.begin(),
+        onMisled: peer => void catchUp.setAside(peer)
+      }),
       duplicates.report(records)
     )
 
@@ -365,7 +370,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     if (connections.remembered().length === 0) markMigrated()
     const syncWith = (peer: string) => {
       if (!isCertifiedNode(peer)) return
-      witness.tell(peer)
+      witness.greet(peer)
       membership.join([peer])
       records.compare(peer).catch(error => logger.debug(`cannot compare records with ${peer}: ${(error as Error).message}`))
     }

@@ -212,6 +212,7 @@ async function run(
       peers,
       invite,
       keyFile,
+      trustState: options.trustState,
       labels,
       mdns,
       ...(options.stateDir === undefined && { neighbour: async () => options.neighbour?.(taken.length > 0) }),
@@ -225,7 +226,10 @@ async function run(
       }
     },
     { signal }
-  )
+  ).catch(async error => {
+    await prepared?.agent.close()
+    throw error
+  })
   invariant(prepared !== undefined, 'startMesh has called prepare')
   const { runtime, agent, actors, access, deployments } = prepared
   delay.reset()

@@ -293,6 +293,8 @@ export interface StartNodeOptions extends CallOptions {
   allowRequirements?: boolean
   /** An invite from a member of the mesh to join. */
   invite?: string
+  /** Vote at once although the state folder is a copy of one that was in use, as after a crash and a move to another disk. @default false */
+  trustState?: boolean
   /** The path of a shared key file. */
   keyFile?: string
   /**

@@ -36,7 +36,7 @@ const MAX_POLL_MS = 3000
 
 /** The flags that are options of the node under the same name. */
 type StartFlags = Pick<StartNodeOptions, 'gpus' | 'cpus' | 'threads' | 'python' | 'allowPlugins' | 'allowRequirements' | 'stateDir'> &
-  Pick<StartNodeOptions, 'invite' | 'listen' | 'announce' | 'behindNat' | 'bulkPorts' | 'mdns'>
+  Pick<StartNodeOptions, 'invite' | 'listen' | 'announce' | 'behindNat' | 'bulkPorts' | 'mdns' | 'trustState'>
 
 interface JoinFlags extends StartFlags, TlsFlags {
   maxUpload?: number
@@ -100,6 +100,7 @@ export function joinCommand(context: Context): Command {
       "take part in jobs that bring their own strategy, codec or optimizer; that code runs with the node's privileges (docs/research/plugins.md)"
     )
     .option('--state-dir <dir>', "the node's state folder (default: the first free one under $XDG_STATE_HOME/gradmesh)")
+    .option('--trust-state', 'vote at once with a state folder that was moved to another disk after a crash (docs/reference/nodes.md)')
     .flag('--bulk-ports <first-last>', 'TCP port range for gradient traffic; each trainer needs two ports', portRange)
     .flag(
       '--fabric <names>',
@@ -252,6 +253,7 @@ function options(context: Context, flags: JoinFlags): StartNodeOptions {
     ...{ gpus, cpus, threads, python, allowPlugins, allowRequirements, invite, listen, announce, behindNat, bulkPorts, mdns },
     stateDir: flags.stateDir === undefined ? undefined : path(flags.stateDir),
     keyFile: flags.key === undefined ? undefined : path(flags.key),
+    trustState: flags.trustState,
     peers: flags.peer,
     relay: flags.relay && { connections: flags.relayConnections, bytesPerSecond: flags.relayBandwidth && flags.relayBandwidth * 125_000 },
     labels: flags.label,

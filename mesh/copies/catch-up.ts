@@ -19,9 +19,9 @@ const STANDING_PROTOCOL = '/gradmesh/standing/1.0.0'
 const REGISTERS_PROTOCOL = '/gradmesh/registers/1.0.0'
 const STANDING_TIMEOUT_MS = 5000
 const REGISTERS_TIMEOUT_MS = 300_000
+/** The delay between attempts. It doubles with each one that ends in an error. */
 const RETRY_MS = 500
-/** For this long, a node that has started changes no replica unless all members have said that they voted with current folders. */
-const START_GRACE_MS = 1000
+const MAX_RETRY_MS = 30_000
 const SET_ASIDE_ATTEMPTS = 3
 /** The folder in the state folder that has the state which the mesh has passed over. */
 const SET_ASIDE_FOLDER = 'set-aside'
@@ -62,8 +62,8 @@ export interface CatchUpInit {
   reachable(): string[]
   /** Whether a node has left or has been revoked. */
   isGone(peer: string): boolean
-  /** Whether each remembered member has compared its folder with what this node has seen of it. */
-  hasHeardFromAll(): boolean
+  /** Whether a member may be about to tell this node that it has voted with an outdated folder. */
+  expectsNotices(): boolean
   hostName(peer: string): string
 }
 
@@ -73,7 +73,7 @@ export class CatchUpService implements CatchUp {
   readonly #parts = new Set<StoredVotes>()
   readonly #stopping = new AbortController()
   readonly #cleanups: (() => void)[]
-  #started: number | undefined
+  #isStarted = false
   #isCopying = false
   #settingAside = 0
 
@@ -94,9 +94,7 @@ export class CatchUpService implements CatchUp {
   }
 
   isPreserving(): boolean {
-    const { clock, hasHeardFromAll } = this.#init
-    const isStarting = this.#started === undefined || clock.now() - this.#started < START_GRACE_MS
-    return this.#settingAside > 0 || (isStarting && !hasHeardFromAll())
+    return this.#settingAside > 0 || this.#init.expectsNotices()
   }
 
   register(votes: StoredVotes): () => void {
@@ -107,7 +105,7 @@ export class CatchUpService implements CatchUp {
   /** Call it once all parts have been registered. */
   start(): void {
     const { clock, board, self, state, logger } = this.#init
-    this.#started = clock.now()
+    this.#isStarted = true
     if (state.history.behind === 'copied') logger.warn(`${state.directory} is a copy of a state folder that was in use`)
     this.begin()
     this.#publishSetAside()
@@ -123,7 +121,7 @@ export class CatchUpService implements CatchUp {
   /** Stops voting and catches up, if the folder is behind. */
   begin(): void {
     this.#init.agreement.abstain(this.isBehind())
-    if (!this.isBehind() || this.#isCopying || this.#started === undefined) return
+    if (!this.isBehind() || this.#isCopying || !this.#isStarted) return
     this.#isCopying = true
     // It only fails when the node stops.
     this.#catchUp().catch(() => {})
@@ -168,17 +166,19 @@ export class CatchUpService implements CatchUp {
     const { state, agreement, board, clock, logger } = this.#init
     const { signal } = this.#stopping
     this.#publish('it is looking for the other members')
-    for (;;) {
+    for (let delay = RETRY_MS; ; ) {
       try {
         const awaited = await this.#attempt(signal)
         signal.throwIfAborted()
         if (awaited === undefined) break
         this.#publish(`it waits for ${awaited}`)
+        delay = RETRY_MS
       } catch (error) {
         signal.throwIfAborted()
         this.#publish(`it will try again to catch up after this error: ${(error as Error).message}`)
+        delay = Math.min(MAX_RETRY_MS, 2 * delay)
       }
-      await pause(clock, RETRY_MS, signal)
+      await pause(clock, delay, signal)
     }
     this.#isCopying = false
     agreement.abstain(this.isBehind())

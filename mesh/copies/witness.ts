@@ -8,6 +8,8 @@ import type { KeyValue, Mark, State } from '../state/index.ts'
 const MARK_PROTOCOL = '/gradmesh/mark/1.0.0'
 /** How often a node that writes to its folder gives the others a new mark, and stores theirs. */
 const MARK_INTERVAL_MS = 1000
+/** A node that returns to its mesh expects the notices of the other members for this long after its first connection. */
+const NOTICE_TIMEOUT_MS = 1000
 /** The number of nodes whose marks are stored. Those that started longest ago are dropped first. */
 const MAX_WITNESSED = 4096
 
@@ -29,6 +31,8 @@ export interface WitnessPorts {
   clock: Clock
   /** Returns the nodes that are connected. */
   peers(): string[]
+  /** Returns the members that this node remembers, including those that are down. */
+  members(): string[]
   /** Called when a member has shown that this node's folder is outdated. */
   onOutdated(): void
   /** Called when a member has voted with an outdated folder while this node was down or cut off. */
@@ -44,6 +48,7 @@ export class Witness {
   readonly #misled = new Set<string>()
   /** The nodes that have sent a notice since this node was last without any connection. */
   readonly #heard = new Set<string>()
+  #expected: { peers: string[]; until: number } = { peers: [], until: 0 }
   #ports: WitnessPorts | undefined
   /** The folder's number of changes after the last write of this class. */
   #changes = 0
@@ -83,9 +88,22 @@ export class Witness {
     return own
   }
 
-  /** Whether `peer` has compared its folder with this node's memory, and has told the result. */
-  hasHeardFrom(peer: string): boolean {
-    return this.#heard.has(peer)
+  /** Whether this node has just returned to its mesh, and some member has yet to compare its folder with what this node has seen. */
+  expectsNotices(): boolean {
+    const { peers, until } = this.#expected
+    return peers.length > 0 && (this.#ports?.clock.now() ?? 0) < until && peers.some(peer => !this.#heard.has(peer))
+  }
+
+  /** Call it when a node has connected. */
+  greet(peer: string): void {
+    const ports = this.#ports
+    if (ports?.peers().length === 1) {
+      this.#heard.clear()
+      // A node of which no mark is known cannot be shown to be outdated.
+      const peers = ports.members().filter(member => this.#seen.has(member))
+      this.#expected = { peers, until: ports.clock.now() + NOTICE_TIMEOUT_MS }
+    }
+    this.#tell(peer)
   }
 
   /** Starts to exchange marks. @returns a function that stops it */
@@ -100,8 +118,7 @@ export class Witness {
     }
   }
 
-  /** Sends the current mark to a node. Call it when the node has connected. */
-  tell(peer: string): void {
+  #tell(peer: string): void {
     const { history } = this.#init.state
     // A node that is behind may be a clone. Its marks would make the original look outdated.
     const isCurrent = history.behind === undefined
@@ -127,12 +144,11 @@ export class Witness {
   #update(): void {
     const { state } = this.#init
     const peers = this.#ports?.peers() ?? []
-    if (peers.length === 0) this.#heard.clear()
     // An idle node writes nothing.
     if (state.changes() !== this.#changes && state.history.behind === undefined && peers.length > 0) {
       this.#changes = state.changes()
       this.#write(() => state.history.advance())
-      for (const peer of peers) this.tell(peer)
+      for (const peer of peers) this.#tell(peer)
     }
     this.#store()
   }
