@@ -6,6 +6,8 @@ import type { Control } from './control/index.ts'
 import type { CatchUp } from './copies/index.ts'
 import type { CredentialsSource } from './credentials.ts'
 import type { Host } from './host.ts'
+import type { Invites } from './invites.ts'
+import type { KeyRotation } from './key-rotation.ts'
 import type { Member, MemberChange, Membership, MembershipSettings } from './membership/index.ts'
 import type { Records } from './records/index.ts'
 import type { RelayLimits } from './relay/circuits.ts'
@@ -77,6 +79,8 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
   readonly agreement: Agreement
   readonly records: Records
   readonly catchUp: CatchUp
+  readonly invites: Pick<Invites, 'list' | 'withdraw'>
+  readonly key: Pick<KeyRotation, 'rotate'>
   /** Warnings for the user, one line each. The list grows while the node runs. */
   readonly warnings: readonly string[]
   /** Resolves with the reason when this node must stop, because it has been revoked or another process has its identity. */
@@ -118,8 +122,13 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
   publishCapabilities(update: Partial<Omit<Capabilities, 'peer'>>): void
   /** @returns a function that unsubscribes */
   onCapabilities(callback: (capabilities: Capabilities) => void): () => void
-  /** Creates a token with which a node can join through any member. @param options.ttl - the lifetime in ms, one day by default */
-  invite(options?: { ttl?: number }): string
+  /**
+   * Creates a token with which a node can join through any member.
+   *
+   * @param options.ttl - the lifetime in ms, one day by default
+   * @param options.once - admit only one node, and only through this one
+   */
+  invite(options?: { ttl?: number; once?: boolean }): string
   /** Issues a certificate for a trainer process of this node. Pass it to `savedAuthority` together with the mesh's name. */
   certifyTrainer(peer: string): Uint8Array
   /** Signs `bytes` and attaches this node's certificate. */

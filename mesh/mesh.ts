@@ -14,7 +14,9 @@ import { deleteCredentials, resolveCredentials, saveCredentials } from './creden
 import { checkAddress } from './host.ts'
 import { HostNames, rewritingLogger } from './host-names.ts'
 import { loadIdentity, verifySignature } from './identity/index.ts'
+import { Invites, WITHDRAWAL } from './invites.ts'
 import { announced, joinByInvite, waitForFirstContact } from './joining.ts'
+import { KeyRotation, ROTATION } from './key-rotation.ts'
 import { hostOnLastPort } from './last-port.ts'
 import { MemberLog } from './member-log.ts'
 import { signAsMember, verifyMember } from './member-signature.ts'
@@ -28,6 +30,7 @@ import { Reachability } from './relay/reachability.ts'
 import { createRevocations } from './revocation.ts'
 import type { KeyValue } from './state/index.ts'
 import { storageProblem, watchStorage } from './storage-health.ts'
+import { serveSurveys } from './survey.ts'
 
 /** How often the node polls its own addresses. There is no event for a new cable or a new DHCP lease. */
 const ADDRESS_POLL_INTERVAL_MS = 2000
@@ -268,10 +271,21 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     records.define('actor-policy', { owner: 'any', kept: true })
     // Without the extra capacity, a node that has filled the store could not be revoked.
     records.define('actor-policy-history', { owner: 'any', kept: true, room: 3 })
-    const revocations = createRevocations({ records, authority, host, clock, wallClock })
+    const revocations = createRevocations({ records, authority, host, clock, wallClock, lasting: [WITHDRAWAL, ROTATION] })
     cleanups.push(() => revocations.stop())
     const absences = new Absences({ authority, membership, connections, records, logger })
     cleanups.push(() => absences.stop())
+    const others = () => {
+      const alive = membership.alive()
+      const all = [...membership.members(), ...absences.list()].map(({ peer }) => ({ peer, isAlive: alive.includes(peer) }))
+      return all.filter(({ peer }) => peer !== identity.peer && !absences.isGone(peer))
+    }
+    const survey = serveSurveys({ control, records, others, knownNodes: () => names.nodes() })
+    const invites = new Invites({ authority, records, state, logger, survey })
+    const key = new KeyRotation({ authority, records, host, logger, survey })
+    cleanups.push(() => key.stop())
+    if (credentials.source === 'key' && authority.retired(authority.chain()!.leaf.issuer) !== undefined)
+      warn(`the key in ${init.keyFile} has been replaced by mesh key rotate, and admits no new nodes; give this node the new key file`)
 
     const board = createCapabilityBoard({
       records,
@@ -410,6 +424,8 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       agreement,
       records,
       catchUp,
+      invites,
+      key,
       warnings,
       removed: Promise.race([revocations.removed, duplicates.displaced]).then(withHostNames),
       handle: control.handle,
@@ -441,7 +457,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       },
       publishCapabilities: update => board.publish(update),
       onCapabilities: callback => board.on(callback),
-      invite: ({ ttl } = {}) => authority.invite(inviteAddresses(), ttl),
+      invite: (options = {}) => invites.create(inviteAddresses(options.once === true), options),
       certifyTrainer(peer) {
         const certificate = authority.certifyTrainer(peer)
         const { trainers = [], devices } = board.get(identity.peer) as Capabilities
@@ -498,9 +514,9 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     return mesh
 
     /** Returns this node's addresses and one address each of some other members, so that the invite still works if this node is gone. */
-    function inviteAddresses(): string[] {
+    function inviteAddresses(onlyOwn: boolean): string[] {
       const own = announced(host)
-      const others = membership.members().filter(m => m.peer !== identity.peer && m.state === 'alive' && m.addresses.length > 0)
+      const others = membership.members().filter(m => !onlyOwn && m.peer !== identity.peer && m.state === 'alive' && m.addresses.length > 0)
       // A joining node tries the addresses in order, and most cannot dial a node behind NAT.
       const relays = relaysOf(identity.peer).flatMap(relay => relay.addresses.slice(0, 1))
       return [...new Set([...relays, ...own.slice(0, 4), ...others.map(m => m.addresses[0]!)])].slice(0, INVITE_ADDRESSES)

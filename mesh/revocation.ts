@@ -25,6 +25,8 @@ export function createRevocations(init: {
   host: Host
   clock: Clock
   wallClock: () => number
+  /** The kinds of records that keep somebody out of the mesh, and must therefore outlive their author. */
+  lasting: string[]
 }): Revocations {
   const { records, authority, host, clock, wallClock } = init
   const removed = Promise.withResolvers<Error>()
@@ -57,6 +59,9 @@ export function createRevocations(init: {
       // Every node drops the records of a revoked peer. Rewrite its revocations, or the nodes that it revoked would be members again.
       for (const { key, author, payload } of records.list(REVOCATION)) {
         if (author === peer && key !== host.peer) records.put(REVOCATION, key, payload, { ttl: REVOCATION_TTL_MS })
+      }
+      for (const { kind, key, author, payload, expiry } of init.lasting.flatMap(kind => records.list(kind))) {
+        if (author === peer) records.put(kind, key, payload, { ttl: expiry - wallClock() })
       }
       // Drop the peer's records first, because they may have filled the store.
       if (peer !== host.peer) records.forgetAuthor(peer)

@@ -17,7 +17,7 @@ const LONG_RUNS = [
 
 /** Peers in one process that move bulk data over real sockets, or wait for real timeouts. */
 const NETWORKS = [
-  /^test\/mesh\/(bulk\/|control\/|(mesh|clocks|connections|copies|own-addresses|records\/records|admission\/gate)\.test)/,
+  /^test\/mesh\/(bulk\/|control\/|(mesh|clocks|connections|copies|admission\/changes|own-addresses|records\/records|admission\/gate)\.test)/,
   /\/(runtime\/fenced|storage\/shared|collectives\/contract|native\/tcp-allreduce)\.test/
 ]
 

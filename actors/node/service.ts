@@ -7,6 +7,7 @@ import type {
   BackupItem,
   BackupOptions,
   CallOptions,
+  InviteInfo,
   JobStatus,
   MemberStatus,
   NodeService,
@@ -73,8 +74,25 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
     return this.#init.mesh.withHostNames(message)
   }
 
-  async invite(options: CallOptions & { ttl: number }): Promise<string> {
-    return this.#init.mesh.invite({ ttl: options.ttl })
+  async invite({ ttl, once }: CallOptions & { ttl: number; once?: boolean }): Promise<string> {
+    return this.#init.mesh.invite({ ttl, once })
+  }
+
+  async invites(): Promise<InviteInfo[]> {
+    return this.#init.mesh.invites.list()
+  }
+
+  async withdrawInvite(invite: string, { signal }: CallOptions = {}): Promise<{ id: string; warnings: string[] }> {
+    const { mesh } = this.#init
+    const { id, warnings } = await mesh.invites.withdraw(invite, signal)
+    return { id, warnings: warnings.map(mesh.withHostNames) }
+  }
+
+  async rotateKey(key: string, { signal }: CallOptions = {}): Promise<{ certificate: string; warnings: string[] }> {
+    const { mesh, deployments } = this.#init
+    const signers = deployments.names.list().flatMap(({ versions }) => versions.map(({ by }) => by))
+    const { certificate, warnings } = await mesh.key.rotate(key, { signers, signal })
+    return { certificate: Buffer.from(certificate).toString('base64'), warnings: warnings.map(mesh.withHostNames) }
   }
 
   async revoke(member: string): Promise<string> {

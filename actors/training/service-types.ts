@@ -4,7 +4,7 @@
  */
 import type { Logger } from '../../common/index.ts'
 import type { DataSummary } from '../../datasets/index.ts'
-import type { LinkReport, MeasureLinksOptions } from '../../mesh/index.ts'
+import type { InviteInfo, LinkReport, MeasureLinksOptions } from '../../mesh/index.ts'
 import type { JobKind } from '../jobs/index.ts'
 import type {
   AccessService,
@@ -40,7 +40,7 @@ import type {
 } from '../runtime/index.ts'
 import type { JobSpec } from './job/spec.ts'
 
-export type { Link, LinkNode, LinkProblem, LinkReport, MeasureLinksOptions } from '../../mesh/index.ts'
+export type { InviteInfo, Link, LinkNode, LinkProblem, LinkReport, MeasureLinksOptions } from '../../mesh/index.ts'
 export { DEFAULT_PRIORITY, DEFAULT_SLICE, MAX_PRIORITY } from '../jobs/queue/limits.ts'
 export * from '../jobs/types.ts'
 export { causeOf, isDivergence, resumeFlags, withResumeAdvice } from './failure-message.ts'
@@ -230,8 +230,25 @@ export interface NodeService {
   removeJob(id: string, options?: CallOptions & { force?: boolean }): Promise<{ job: string; warnings: string[] }>
   /** Returns the rules by which the mesh deletes ended jobs, and the jobs that it keeps. `change` sets rules for all nodes first. */
   retention(change?: Partial<RetentionSettings>, options?: CallOptions): Promise<RetentionStatus>
-  /** Creates an invite with which other nodes can join the mesh. It is valid for `ttl` milliseconds. */
-  invite(options: CallOptions & { ttl: number }): Promise<string>
+  /** Creates an invite with which other nodes can join the mesh. It is valid for `ttl` milliseconds, and with `once` for one node. */
+  invite(options: CallOptions & { ttl: number; once?: boolean }): Promise<string>
+  /** Returns the invites of all members that have not expired, oldest first. */
+  invites(options?: CallOptions): Promise<InviteInfo[]>
+  /**
+   * Makes all members refuse an invite. The warnings name the members that still accept it.
+   *
+   * @param invite - its id, or the whole token
+   * @throws NotFoundError
+   */
+  withdrawInvite(invite: string, options?: CallOptions): Promise<{ id: string; warnings: string[] }>
+  /**
+   * Certifies a new shared key, and makes the earlier ones admit no new nodes. `mesh key rotate` creates the key and writes its file.
+   *
+   * @param key - the peer id of the new key
+   * @returns the key's certificate in base64
+   * @throws VersionError if a running member has an earlier release
+   */
+  rotateKey(key: string, options?: CallOptions): Promise<{ certificate: string; warnings: string[] }>
   /**
    * Removes a member from the mesh permanently.
    *

@@ -7,6 +7,7 @@ import type {
   Caller,
   CallOptions,
   FileOptions,
+  InviteInfo,
   JobEvent,
   JobSpec,
   JobStatus,
@@ -99,8 +100,16 @@ export class ControlClient implements NodeService {
   retention: NodeService['retention'] = (body, options) =>
     withRetention(body === undefined ? this.#get('/retention', options) : this.#post('/retention', { body, ...options }))
 
-  invite: NodeService['invite'] = async ({ ttl, signal }) =>
-    (await this.#post<{ invite: string }>('/invite', { body: { ttl }, signal })).invite
+  invite: NodeService['invite'] = async ({ ttl, once, signal }) => {
+    const created = await this.#post<{ invite: string; once?: true }>('/invite', { body: { ttl, once }, signal })
+    if (!once || created.once) return created.invite
+    throw new VersionError('the node runs a release that cannot limit an invite to one node; restart it with this release')
+  }
+  invites: NodeService['invites'] = options => this.#get<InviteInfo[]>('/invites', options).catch(explainMissingRoute)
+  withdrawInvite: NodeService['withdrawInvite'] = (invite, options) =>
+    this.#post<{ id: string; warnings: string[] }>('/invites/withdraw', { body: { invite }, ...options }).catch(explainMissingRoute)
+  rotateKey: NodeService['rotateKey'] = (key, options) =>
+    this.#post<{ certificate: string; warnings: string[] }>('/key/rotate', { body: { key }, ...options }).catch(explainMissingRoute)
   revoke: NodeService['revoke'] = async (member, options) => (await this.revokeMember(member, options)).peer
   revokeMember: NodeService['revokeMember'] = async (member, { rollBack = false, signal } = {}) => {
     const path = `/members/${encodeURIComponent(member)}/revoke${rollBack ? '?rollBack=true' : ''}`

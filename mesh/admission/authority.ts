@@ -3,13 +3,17 @@ import { createIdentity, type Identity } from '../identity/index.ts'
 import {
   type Certificate,
   type CertificateChain,
+  decodeChain,
   issueCertificate,
+  MAX_CHAIN,
   meshName,
+  type Retired,
   type Role,
   type Verification,
   verifyChain
 } from './certificate.ts'
-import { claimInvite, createInvite, type Invite, verifyClaim } from './invite.ts'
+import { claimInvite, createInvite, type Invite, type InviteTerms, verifyClaim } from './invite.ts'
+import type { SharedKey } from './key-file.ts'
 
 /**
  * The lifetime of a node's certificate, and also of a revocation. No certificate outlives its issuer's, and the founding key is discarded.
@@ -43,14 +47,21 @@ export interface Authority {
   verify(bytes: Uint8Array, peer: string): CertificateChain
   /** Verifies an invite and issues a node certificate to `peer`. @throws AdmissionError */
   admit(grant: Uint8Array, proof: Uint8Array, peer: string): CertificateChain
+  /** Lets `check` refuse a valid invite by throwing. It is the last step of {@link admit}, so the node is admitted otherwise. */
+  checkInvitesWith(check: (terms: InviteTerms, peer: string) => void): void
   /** Reissues a verified member's certificate with a shorter chain, if possible. A node whose chain is at the limit cannot admit nodes. */
   shorten(chain: CertificateChain): Uint8Array | undefined
   certifyTrainer(peer: string): Uint8Array
+  /** Issues the certificate with which a new shared key can certify nodes. @param key - its peer id */
+  certifyKey(key: string): Uint8Array
   /** Creates a token like `gm1…`. @param ttl - the lifetime in ms, one day by default */
-  invite(addresses: string[], ttl?: number): string
+  invite(addresses: string[], ttl?: number, once?: boolean): string
   revoked(peer: string): number | undefined
   /** Revokes `peer` from the time `at`, in milliseconds since 1970. */
   revoke(peer: string, at: number): void
+  retired: Retired
+  /** Stops accepting a shared key, except for the nodes for which `stays` holds. */
+  retire(key: string, stays: (peer: string) => boolean): void
 }
 
 /** Options of {@link createAuthority}. */
@@ -68,10 +79,13 @@ export function createAuthority(init: AuthorityInit): Authority {
   const { identity, mesh, invite } = init
   const wallClock = init.wallClock ?? Date.now
   const revocations = new Map<string, number>()
+  const retirements = new Map<string, (peer: string) => boolean>()
   let chain = init.chain
+  let checkInvite: Parameters<Authority['checkInvitesWith']>[0] = () => {}
 
   const revoked = (peer: string) => revocations.get(peer)
-  const check = (): Verification => ({ mesh, now: wallClock(), revoked })
+  const retired: Retired = key => retirements.get(key)
+  const check = (): Verification => ({ mesh, now: wallClock(), revoked, retired })
   const issue = (peer: string, role: Role, lifetime: number): CertificateChain => {
     if (chain === undefined) throw new AdmissionError('this node is still joining and cannot admit others yet; try again in a moment')
     const now = wallClock()
@@ -93,8 +107,13 @@ export function createAuthority(init: AuthorityInit): Authority {
     verify: (bytes, peer) => verifyFor(bytes, peer, check()),
     admit(grant, proof, peer) {
       if (revoked(peer) !== undefined) throw new AdmissionError(`${peer} was revoked`)
-      verifyClaim(grant, proof, peer, check())
-      return issue(peer, 'node', NODE_LIFETIME_MS)
+      const terms = verifyClaim(grant, proof, peer, check())
+      const issued = issue(peer, 'node', NODE_LIFETIME_MS)
+      checkInvite(terms, peer)
+      return issued
+    },
+    checkInvitesWith(check) {
+      checkInvite = check
     },
     shorten({ leaf, links }) {
       if (leaf.role !== 'node' || chain === undefined || chain.links.length + 1 >= links.length || chain.leaf.expiry < leaf.expiry)
@@ -103,13 +122,25 @@ export function createAuthority(init: AuthorityInit): Authority {
       return issueCertificate(identity, chain, leaf).bytes
     },
     certifyTrainer: peer => issue(peer, 'trainer', TRAINER_LIFETIME_MS).bytes,
-    invite(addresses, ttl = DEFAULT_INVITE_TTL_MS) {
+    certifyKey(key) {
+      if (chain === undefined) throw new AdmissionError('this node is still joining and cannot certify a key yet; try again in a moment')
+      if (chain.links.length + 2 > MAX_CHAIN)
+        throw new AdmissionError(`this node's certificate chain is too long to certify a key; run the command on an older member`)
+      return issueCertificate(identity, chain, timelessLeaf(mesh, key, wallClock())).bytes
+    },
+    invite(addresses, ttl = DEFAULT_INVITE_TTL_MS, once = false) {
       if (chain === undefined) throw new AdmissionError('this node is still joining and cannot create invites yet; try again in a moment')
-      return createInvite(identity, chain, addresses, wallClock(), Math.max(MIN_INVITE_TTL_MS, ttl))
+      return createInvite(identity, chain, addresses, wallClock(), Math.max(MIN_INVITE_TTL_MS, ttl), once)
     },
     revoked,
     revoke(peer, at) {
       revocations.set(peer, Math.min(at, revocations.get(peer) ?? at))
+    },
+    retired,
+    retire(key, stays) {
+      // Two members may have replaced the key at the same time.
+      const before = retirements.get(key)
+      retirements.set(key, before === undefined ? stays : peer => before(peer) && stays(peer))
     }
   }
 }
@@ -120,20 +151,29 @@ export function createMesh(identity: Identity, wallClock: () => number = Date.no
 }
 
 /** Creates an authority from a shared key file (see `readKeyFile`). Every node that has the key certifies itself. */
-export function keyAuthority(identity: Identity, founding: Identity, wallClock: () => number = Date.now): Authority {
-  const mesh = meshName(founding.privateKey.publicKey.raw)
-  const now = wallClock()
-  // The issue time only matters if the issuer is revoked, which the founding key cannot be. Using 0 keeps the certificate valid if the
-  // clock is corrected later.
-  const leaf: Omit<Certificate, 'issuer'> = {
+export function keyAuthority(identity: Identity, key: SharedKey, wallClock: () => number = Date.now): Authority {
+  const parent = key.certificate === undefined ? undefined : chainOfKey(key.certificate, key.peer)
+  const mesh = parent?.leaf.mesh ?? meshName(key.privateKey.publicKey.raw)
+  return createAuthority({
+    identity,
     mesh,
-    peer: identity.peer,
-    role: 'node',
-    issued: 0,
-    expiry: now + NODE_LIFETIME_MS,
-    delegate: true
-  }
-  return createAuthority({ identity, mesh, chain: issueCertificate(founding, undefined, leaf), wallClock })
+    chain: issueCertificate(key, parent, timelessLeaf(mesh, identity.peer, wallClock())),
+    wallClock
+  })
+}
+
+/** Verifies the certificate of a shared key regardless of this machine's clock, which the members check. @throws AdmissionError */
+function chainOfKey(certificate: Uint8Array, key: string): CertificateChain {
+  const { mesh, expiry } = decodeChain(certificate).at(-1)!
+  return verifyFor(certificate, key, { mesh, now: expiry })
+}
+
+/**
+ * Returns a certificate for a shared key or by one. Its issue time of 0 keeps it valid if a clock is corrected later, or if the member
+ * that has certified the key is revoked.
+ */
+function timelessLeaf(mesh: string, peer: string, now: number): Omit<Certificate, 'issuer'> {
+  return { mesh, peer, role: 'node', issued: 0, expiry: now + NODE_LIFETIME_MS, delegate: true }
 }
 
 /**

@@ -32,10 +32,14 @@ export interface Verification {
   /** The current time in milliseconds since 1970. */
   now: number
   revoked?: Revoked
+  retired?: Retired
 }
 
 /** Returns when `peer` was revoked, in milliseconds since 1970, or undefined if it was not. */
 export type Revoked = (peer: string) => number | undefined
+
+/** For a shared key that has been replaced, returns a test for the nodes that stay members. Returns undefined for any other peer id. */
+export type Retired = (key: string) => ((peer: string) => boolean) | undefined
 
 /** The maximum difference between the clocks of two members. */
 export const CLOCK_TOLERANCE_MS = 600_000
@@ -105,7 +109,27 @@ export function verifyChain(bytes: Uint8Array, check: Verification): Certificate
   }
   const leaf = links.at(-1)!
   if (check.revoked?.(leaf.peer) !== undefined) throw new AdmissionError(`${leaf.peer} was revoked`)
+  if (check.retired !== undefined && hasRetiredKey(links, check.retired)) {
+    throw new AdmissionError(`the shared key that has admitted ${leaf.peer} has been replaced; join with the new key or with an invite`)
+  }
   return { leaf, links, bytes }
+}
+
+/**
+ * Whether a chain depends on a key that has been replaced. Whoever has that key can write any time into a certificate, so times do not
+ * count. The key's certificate is valid only if it leads to a node that was a member when the key was replaced.
+ */
+export function hasRetiredKey(links: readonly Certificate[], retired: Retired): boolean {
+  if (retired(links.at(-1)!.peer) !== undefined) return true
+  return links.some(({ issuer }, i) => {
+    const stays = retired(issuer)
+    return stays !== undefined && !links.slice(i).some(({ peer }) => stays(peer))
+  })
+}
+
+/** Decodes a chain without verifying it. @throws AdmissionError if it is malformed */
+export function decodeChain(bytes: Uint8Array): Certificate[] {
+  return split(bytes).map(([payload]) => decodeLink(payload))
 }
 
 function checkTimes(link: Certificate, parent: Certificate | undefined, check: Verification): void {
@@ -180,10 +204,10 @@ export function decodeArray(bytes: Uint8Array, length?: number): unknown[] {
 /** A certificate, an invite or a key file has a format version that this release does not read. */
 export class UnsupportedVersionError extends AdmissionError {}
 
-/** @throws UnsupportedVersionError unless `found` is 1, the only version of certificates, invites and key files so far */
-export function checkVersion(what: string, found: unknown): void {
+/** @throws UnsupportedVersionError if `found` is no version, or is newer than `supported` */
+export function checkVersion(what: string, found: unknown, supported = 1): void {
   try {
-    checkFormatVersion(what, found, 1)
+    checkFormatVersion(what, found, supported)
   } catch (error) {
     throw new UnsupportedVersionError((error as Error).message, { cause: error })
   }
@@ -193,12 +217,13 @@ export function checkVersion(what: string, found: unknown): void {
  * Decodes an array that begins with its format version and returns the other items. The version is checked before the length, which a
  * later version may change.
  *
+ * @param lengths - the length of the array in each version, beginning with version 1
  * @throws AdmissionError
  */
-export function decodeVersioned(what: string, bytes: Uint8Array, length: number): unknown[] {
+export function decodeVersioned(what: string, bytes: Uint8Array, ...lengths: number[]): unknown[] {
   const items = decodeArray(bytes)
-  if (typeof items[0] === 'number') checkVersion(what, items[0])
-  if (items[0] !== 1 || items.length !== length) throw new AdmissionError(`${what} is malformed`)
+  if (typeof items[0] === 'number') checkVersion(what, items[0], lengths.length)
+  if (typeof items[0] !== 'number' || items.length !== lengths[items[0] - 1]) throw new AdmissionError(`${what} is malformed`)
   return items.slice(1)
 }
 

@@ -18,7 +18,9 @@ export { type Authority, createAuthority, createMesh, keyAuthority, savedAuthori
 export {
   type CertificateChain,
   CLOCK_TOLERANCE_MS,
+  decodeChain,
   formatDuration,
+  hasRetiredKey,
   meshName,
   UnsupportedVersionError,
   verifyChain
@@ -27,6 +29,6 @@ export { ClockSkewError } from './clock-skew.ts'
 export { DuplicateError } from './duplicate.ts'
 export { ADMISSION_PROTOCOL, otherMesh } from './exchange.ts'
 export { AdmissionGate, type GateLimits, type RefusalListener, type RunCheck } from './gate.ts'
-export { parseInvite } from './invite.ts'
-export { newKey, readKeyFile, writeKeyFile } from './key-file.ts'
+export { type InviteTerms, parseInvite } from './invite.ts'
+export { newKey, readKeyFile, writeCertifiedKeyFile, writeKeyFile } from './key-file.ts'
 export { ReleaseError } from './releases.ts'

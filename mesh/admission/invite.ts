@@ -1,4 +1,4 @@
-import { randomBytes } from 'node:crypto'
+import { createHash, randomBytes } from 'node:crypto'
 import { encode } from '@ipld/dag-cbor'
 import { AdmissionError } from '../../common/index.ts'
 import { type Identity, identityFromSeed, peerFromKey, publicKeyOf, verifySignature } from '../identity/index.ts'
@@ -15,15 +15,23 @@ import {
   verifyChain
 } from './certificate.ts'
 
+/** What the issuer of an invite has signed. Times are in milliseconds since 1970. */
+export interface InviteTerms {
+  /** Names the invite without revealing its secret. */
+  id: string
+  mesh: string
+  issuer: string
+  issued: number
+  expiry: number
+  /** Whether it admits only one node. */
+  once: boolean
+}
+
 /**
  * The contents of a token like `gm1…`. The secret is the seed of a key that the invite names. A joining node proves that it has the secret
  * by signing its own peer id with that key, so the secret never leaves its machine.
  */
-export interface Invite {
-  mesh: string
-  /** In milliseconds since 1970. */
-  expiry: number
-  issuer: string
+export interface Invite extends InviteTerms {
   /** The multiaddrs of some members, including their peer ids. */
   addresses: string[]
   /** The signed public part, which a joining node presents. */
@@ -34,16 +42,26 @@ export interface Invite {
 const TOKEN_PREFIX = 'gm1'
 const MAX_TOKEN_LENGTH = 36 * 1024
 const MAX_ADDRESSES = 16
+const ID_LENGTH = 12
 const MAX_GRANT_BYTES = MAX_CHAIN_BYTES + 1024
 const GRANT_CONTEXT = new TextEncoder().encode('gradmesh invite 1\n')
 const CLAIM_CONTEXT = new TextEncoder().encode('gradmesh claim 1\n')
 
 /** Creates an invite that is signed by a member. @param ttl - the lifetime in ms */
-export function createInvite(issuer: Identity, chain: CertificateChain, addresses: string[], now: number, ttl: number): string {
+export function createInvite(
+  issuer: Identity,
+  chain: CertificateChain,
+  addresses: string[],
+  now: number,
+  ttl: number,
+  once = false
+): string {
   if (!chain.leaf.delegate) throw new AdmissionError(`${issuer.peer} may not invite others`)
   const secret = randomBytes(32)
   const expiry = Math.min(now + ttl, chain.leaf.expiry)
-  const payload = encode([1, chain.leaf.mesh, publicKeyOf(identityFromSeed(secret).peer), publicKeyOf(issuer.peer), now, expiry])
+  const fields = [chain.leaf.mesh, publicKeyOf(identityFromSeed(secret).peer), publicKeyOf(issuer.peer), now, expiry]
+  // Earlier releases must refuse an invite whose limit they would ignore, and must accept all others.
+  const payload = encode(once ? [2, ...fields, once] : [1, ...fields])
   const grant = encode([payload, issuer.sign(Buffer.concat([GRANT_CONTEXT, payload])), chain.bytes])
   return TOKEN_PREFIX + Buffer.from(encode([grant, secret, addresses.slice(0, MAX_ADDRESSES)])).toString('base64url')
 }
@@ -68,10 +86,10 @@ export function parseInvite(token: string, now: number): Invite {
       addresses.length <= MAX_ADDRESSES &&
       addresses.every(a => typeof a === 'string' && a.length <= 512)
     if (!valid) throw new AdmissionError('its fields are invalid')
-    const { mesh, issuer, expiry, key } = decodeGrant(grant)
+    const { terms, key } = decodeGrant(grant)
     if (identityFromSeed(secret).peer !== key) throw new AdmissionError('its secret does not match its key')
-    checkExpiry(expiry, now)
-    return { mesh, issuer, expiry, addresses, grant, secret }
+    checkExpiry(terms.expiry, now)
+    return { ...terms, addresses, grant, secret }
   } catch (error) {
     if (error instanceof UnsupportedVersionError) throw error
     if (error instanceof AdmissionError && error.message.startsWith('the invite expired')) throw error
@@ -85,10 +103,11 @@ export function claimInvite(invite: Invite, joiner: string): { grant: Uint8Array
 }
 
 /** Verifies the result of {@link claimInvite}. @throws AdmissionError that says what is wrong */
-export function verifyClaim(grant: Uint8Array, proof: Uint8Array, joiner: string, check: Verification): void {
+export function verifyClaim(grant: Uint8Array, proof: Uint8Array, joiner: string, check: Verification): InviteTerms {
   if (grant.byteLength > MAX_GRANT_BYTES)
     throw new AdmissionError(`the invite has ${grant.byteLength} bytes; the limit is ${MAX_GRANT_BYTES}`)
-  const { mesh, key, issuer, issued, expiry, payload, signature, chain } = decodeGrant(grant)
+  const { terms, key, payload, signature, chain } = decodeGrant(grant)
+  const { mesh, issuer, issued, expiry } = terms
   if (mesh !== check.mesh) throw new AdmissionError(`the invite is for mesh ${mesh}, this one is ${check.mesh}`)
   checkExpiry(expiry, check.now)
   const verified = verifyChain(chain, check)
@@ -99,6 +118,7 @@ export function verifyClaim(grant: Uint8Array, proof: Uint8Array, joiner: string
   if (issued > check.now + CLOCK_TOLERANCE_MS) throw new AdmissionError('the invite is from the future; set the clocks of both machines')
   if (!verifySignature(key, claimOf(joiner, grant), proof))
     throw new AdmissionError('the joining node does not hold the secret of its invite')
+  return terms
 }
 
 function checkExpiry(expiry: number, now: number): void {
@@ -114,7 +134,7 @@ function decodeGrant(grant: Uint8Array) {
   const [payload, signature, chain] = decodeArray(grant, 3)
   if (!(payload instanceof Uint8Array && signature instanceof Uint8Array && chain instanceof Uint8Array))
     throw new AdmissionError('the invite is malformed')
-  const [mesh, key, issuer, issued, expiry] = decodeVersioned('the invite', payload, 6)
+  const [mesh, key, issuer, issued, expiry, once = false] = decodeVersioned('the invite', payload, 6, 7)
   const valid =
     typeof mesh === 'string' &&
     key instanceof Uint8Array &&
@@ -122,16 +142,10 @@ function decodeGrant(grant: Uint8Array) {
     issuer instanceof Uint8Array &&
     issuer.byteLength === 32 &&
     Number.isSafeInteger(issued) &&
-    Number.isSafeInteger(expiry)
+    Number.isSafeInteger(expiry) &&
+    typeof once === 'boolean'
   if (!valid) throw new AdmissionError('the invite is malformed')
-  return {
-    mesh,
-    key: peerFromKey(key),
-    issuer: peerFromKey(issuer),
-    issued: issued as number,
-    expiry: expiry as number,
-    payload,
-    signature,
-    chain
-  }
+  const id = createHash('sha256').update(key).digest('hex').slice(0, ID_LENGTH)
+  const terms: InviteTerms = { id, mesh, issuer: peerFromKey(issuer), issued: issued as number, expiry: expiry as number, once }
+  return { terms, key: peerFromKey(key), payload, signature, chain }
 }

@@ -13,6 +13,6 @@
  *   records.put('motto', 'today', new TextEncoder().encode('no driver'), { ttl: 60_000 })
  * }
  */
-export type { MeshRecord } from './record.ts'
+export { MAX_TTL_MS, type MeshRecord } from './record.ts'
 export { Records, type RecordsInit } from './records.ts'
 export type { KindRule, Ownership } from './store.ts'

@@ -75,6 +75,10 @@ export function toWire(record: SignedRecord): Wire {
 export class CertificateCache {
   readonly #verified = new Map<string, { bytes: Uint8Array; until: number }>()
 
+  clear(): void {
+    this.#verified.clear()
+  }
+
   /** @throws AdmissionError if `bytes` is not a valid certificate of `author`, MalformedError if the author is not a node */
   verify(bytes: Uint8Array, author: string, authority: Authority, now: number): void {
     const known = this.#verified.get(author)

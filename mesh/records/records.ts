@@ -1,5 +1,5 @@
 import { AbortedError, type Clock, type Logger, MalformedError, type Rng, shuffle, silentLogger } from '../../common/index.ts'
-import { type Authority, CLOCK_TOLERANCE_MS } from '../admission/index.ts'
+import { type Authority, CLOCK_TOLERANCE_MS, decodeChain, hasRetiredKey } from '../admission/index.ts'
 import type { Control } from '../control/index.ts'
 import type { KeyValue } from '../state/index.ts'
 import { BUCKETS, Difference, Digest, type Entry, MAX_BATCH, Records as RecordsMessage, Wanted, Record as Wire } from './messages.ts'
@@ -129,12 +129,23 @@ export class Records {
 
   /** Deletes the records of a node that is no longer a member. */
   forgetAuthor(author: string): void {
-    const gone = this.#store.forgetAuthor(author)
-    try {
-      this.#init.kv?.write(gone.map(({ kind, key }) => [`${kind}\n${key}`, undefined]))
-    } catch (error) {
-      this.#log.error(`the records of ${author} cannot be deleted from the state folder: ${(error as Error).message}`)
-    }
+    this.#delete(author, record => record.author === author)
+  }
+
+  /** Deletes the records whose certificates depend on a shared key that has been replaced, and stops accepting such records. */
+  forgetRetired(): void {
+    const verdicts = new Map<string, boolean>()
+    this.#certificates.clear()
+    this.#delete('the nodes with a replaced key', ({ certificate }) => {
+      const id = Buffer.from(certificate).toString('latin1')
+      if (!verdicts.has(id)) verdicts.set(id, hasRetiredKey(decodeChain(certificate), this.#init.authority.retired))
+      return verdicts.get(id)!
+    })
+  }
+
+  /** Returns the nodes that have written any of the records. */
+  authors(): string[] {
+    return this.#store.authors()
   }
 
   /** Compares all records with `peer` and exchanges what differs. */
@@ -165,6 +176,15 @@ export class Records {
     this.#stopped = true
     this.#cancelTimer()
     for (const cleanup of this.#cleanups) cleanup()
+  }
+
+  #delete(whose: string, isGone: (record: SignedRecord) => boolean): void {
+    const gone = this.#store.removeWhere(isGone)
+    try {
+      this.#init.kv?.write(gone.map(({ kind, key }) => [`${kind}\n${key}`, undefined]))
+    } catch (error) {
+      this.#log.error(`the records of ${whose} cannot be deleted from the state folder: ${(error as Error).message}`)
+    }
   }
 
   #now(): number {

@@ -109,9 +109,13 @@ export class RecordStore {
     this.#bytes -= sizeOf(record)
   }
 
-  /** Removes and returns the records of `author`. */
-  forgetAuthor(author: string): SignedRecord[] {
-    const gone = Array.from(this.#records.values()).filter(record => record.author === author)
+  authors(): string[] {
+    return [...new Set(Array.from(this.#records.values(), record => record.author))]
+  }
+
+  /** Removes and returns the records for which `isGone` holds. */
+  removeWhere(isGone: (record: SignedRecord) => boolean): SignedRecord[] {
+    const gone = Array.from(this.#records.values()).filter(isGone)
     for (const record of gone) this.remove(record)
     return gone
   }

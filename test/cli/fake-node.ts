@@ -202,6 +202,18 @@ export class FakeNode implements LocalNode {
     return `invite-${ttl}`
   }
 
+  async invites() {
+    return [{ id: '0a1b', issuer: '12D3KooWSelf', issued: 0, expiry: 1, once: true, state: 'used' as const, usedBy: '12D3KooWOther' }]
+  }
+
+  async withdrawInvite(id: string) {
+    return { id, warnings: [] }
+  }
+
+  async rotateKey() {
+    return { certificate: 'AQI=', warnings: [] }
+  }
+
   async revoke(member: string): Promise<string> {
     return `12D3KooW${member}`
   }

@@ -63,17 +63,18 @@ t.test('a newer state folder is refused and left as it is', async t => {
 
 t.test('newer key files, invites and certificates are refused, even if they have more fields', async t => {
   const path = join(folder(t), 'key')
-  writeFileSync(path, newKey().replace('-1:', '-2:'))
-  t.throws(() => readKeyFile(path), newer)
+  writeFileSync(path, newKey().replace('-1:', '-3:'))
+  const third = { exitCode: 2, message: /has format version 3, but this release reads up to version 2; upgrade gradmesh/ }
+  t.throws(() => readKeyFile(path), third)
 
-  const raised = (payload: Uint8Array) => encode([2, ...decode<unknown[]>(payload).slice(1), 'a new field'])
+  const raised = (payload: Uint8Array, version = 2) => encode([version, ...decode<unknown[]>(payload).slice(1), 'a new field'])
   const authority = newAuthority()
   const token = authority.invite([])
   t.throws(() => parseInvite(token.replace('gm1', 'gm2'), Date.now()), newer)
   const [grant, ...rest] = decode<Uint8Array[]>(Buffer.from(token.slice(3), 'base64url'))
   const [payload, ...signed] = decode<Uint8Array[]>(grant!)
-  const edited = `gm1${Buffer.from(encode([encode([raised(payload!), ...signed]), ...rest])).toString('base64url')}`
-  t.throws(() => parseInvite(edited, Date.now()), newer)
+  const edited = `gm1${Buffer.from(encode([encode([raised(payload!, 3), ...signed]), ...rest])).toString('base64url')}`
+  t.throws(() => parseInvite(edited, Date.now()), third)
 
   const [[link, signature]] = decode<[Uint8Array[]]>(authority.chain()!.bytes)
   t.throws(() => authority.verify(encode([[raised(link!), signature]]), authority.identity.peer), newer)

@@ -61,9 +61,24 @@ export function nodeRoutes(): Hono<Env> {
   app.get('/retention', c => sendResult(c, c.var.node.retention(undefined, { signal: c.var.signal })))
   app.post('/retention', async c => sendResult(c, c.var.node.retention(await jsonBody(c), { signal: c.var.signal })))
   app.post('/invite', async c => {
-    const { ttl } = await jsonBody(c)
+    const { ttl, once = false } = await jsonBody(c)
     if (typeof ttl !== 'number' || !(ttl > 0)) throw new InvalidParametersError('an invite requires a positive ttl in milliseconds')
-    return c.json({ invite: await c.var.node.invite({ ttl, signal: c.var.signal }) })
+    if (typeof once !== 'boolean') throw new InvalidParametersError('"once" must be true or false')
+    return c.json({ invite: await c.var.node.invite({ ttl, once, signal: c.var.signal }), ...(once && { once }) })
+  })
+  app.get('/invites', c => sendResult(c, c.var.node.invites({ signal: c.var.signal })))
+  // The invite may be a whole token, which must not appear in a URL and so in logs.
+  app.post('/invites/withdraw', async c => {
+    const { invite } = await jsonBody(c)
+    if (typeof invite !== 'string') throw new InvalidParametersError('"invite" must be the id of an invite, or the invite itself')
+    const withdrawn = await c.var.node.withdrawInvite(invite, { signal: c.var.signal })
+    c.set('detail', `the invite ${withdrawn.id}`)
+    return c.json(withdrawn)
+  })
+  app.post('/key/rotate', async c => {
+    const { key } = await jsonBody(c)
+    if (typeof key !== 'string') throw new InvalidParametersError('"key" must be the peer id of the new key')
+    return sendResult(c, c.var.node.rotateKey(key, { signal: c.var.signal }))
   })
   app.post(`${MEMBER}/revoke`, c => {
     const rollBack = c.req.query('rollBack') ?? 'false'

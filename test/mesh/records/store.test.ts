@@ -163,6 +163,6 @@ t.test('a node that has filled the mesh with records can still be revoked', asyn
     put: (kind: string, key: string) => log.push(`put ${kind} ${key}`)
   } as unknown as Records
   const host = { peer: 'a' } as Host
-  createRevocations({ records, authority: newAuthority(), host, clock: systemClock, wallClock: Date.now }).revoke('b')
+  createRevocations({ records, authority: newAuthority(), host, clock: systemClock, wallClock: Date.now, lasting: [] }).revoke('b')
   t.same(log, ['revocation 3', 'forget b', 'put revocation b'])
 })
