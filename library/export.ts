@@ -3,7 +3,7 @@ import { basename, dirname, extname, join, resolve } from 'node:path'
 import { openTrainedModel, recoverDescription, stateDict, withPreprocessing, writeFileAt } from '../actors/inference/export/index.ts'
 import { encodeSafetensors } from '../actors/training/index.ts'
 import { modelFileName } from '../actors/training/service-types.ts'
-import { InvalidParametersError } from '../common/index.ts'
+import { InvalidParametersError, TooLargeError } from '../common/index.ts'
 import { isRemote } from '../datasets/locations.ts'
 import { throwIfAborted } from '../datasets/pace.ts'
 import { packOnnx } from '../models/index.ts'
@@ -42,7 +42,8 @@ export async function exportRun(run: string, options: ExportRunOptions): Promise
     throw new InvalidParametersError('a safetensors file holds only weights; omit --with-preprocessing, or export to ONNX')
   }
   const model = await openTrainedModel(run, { signal })
-  const { bytes, name: path, metadata } = model.onnx
+  const { bytes, data, name: path, metadata } = model.onnx
+  if (data !== undefined) throw new TooLargeError(`${path} is too large to be exported as one file; copy it together with its data file`)
   // A file that does not exist yet has no real path.
   if ((await realpath(out).catch(() => out)) === (await realpath(path))) {
     throw new InvalidParametersError(`${options.out} is the trained model itself; choose another --out`)

@@ -36,7 +36,7 @@ async function writeModel(folder: string): Promise<void> {
 }
 
 t.setTimeout(1_800_000)
-t.test('a model of more than 2 GiB travels with its job, trains and is exported', { timeout: 1_800_000 }, async t => {
+t.test('a model of more than 2 GiB travels with its job, trains, is exported and is tested', { timeout: 1_800_000 }, async t => {
   const cluster = await Cluster.create(t, { fullSpeed: true })
   await writeModel(cluster.folder)
   await cluster.join('submitter', ['--cpus', '0'])
@@ -54,4 +54,8 @@ t.test('a model of more than 2 GiB travels with its job, trains and is exported'
     const changed = filler.type === 'given' && filler.values.some(value => value !== 0 && value !== 1)
     t.ok(changed, `${name} was trained`)
   }
+
+  const tested = cluster.command(['test', out, '--node', join(cluster.folder, 'submitter')])
+  await ended(tested.child)
+  t.match([tested.child.exitCode, tested.output()], [0, /accuracy/], 'another node tests the result')
 })

@@ -1,11 +1,13 @@
+import { writeFile } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
 import { create, toBinary } from '@bufbuild/protobuf'
 import { InvalidParametersError, MalformedError } from '../../common/index.ts'
 import {
+  bundleOnnx,
   type GraphProto,
   type ModelProto,
   ModelProtoSchema,
   type NodeProto,
-  packOnnx,
   parse,
   typeNames,
   type ValueInfoProto,
@@ -25,9 +27,16 @@ export interface TableLookup {
   entries: number
 }
 
+/** The name of the file with the weights of a model that is too large for one file. */
+export const DATA_FILE = 'model.onnx.data'
+/** The feature of a job whose model has that file. */
+export const DATA_FILE_FEATURE = 'inference:onnx-data'
+
 /** An ONNX file as inference sees it. Unlike a model that is trained, it may use any operator and version that ONNX Runtime supports. */
 export class OnnxModel {
   readonly bytes: Uint8Array
+  /** The weights that `bytes` refers to as the file `model.onnx.data`. Only a model of 2 GiB or more has them. */
+  readonly data: Uint8Array | undefined
   /** The model's name in messages. */
   readonly name: string
   readonly inputs: TensorInfo[]
@@ -39,11 +48,12 @@ export class OnnxModel {
 
   /** Reads a file and its external data. @throws InvalidParametersError or MalformedError that names the file */
   static async read(path: string, options: { signal?: AbortSignal; name?: string } = {}): Promise<OnnxModel> {
-    return new OnnxModel(await packOnnx(path, options), options.name ?? path)
+    const { model, data } = await bundleOnnx(path, { location: DATA_FILE, signal: options.signal })
+    return new OnnxModel(model, options.name ?? path, data)
   }
 
   /** @throws MalformedError if `bytes` is not an ONNX model */
-  constructor(bytes: Uint8Array, name = 'the model') {
+  constructor(bytes: Uint8Array, name = 'the model', data?: Uint8Array) {
     try {
       this.#proto = parse(bytes)
     } catch (cause) {
@@ -53,6 +63,7 @@ export class OnnxModel {
     this.#graph = this.#proto.graph
     const weights = new Set(this.#graph.initializer.map(tensor => tensor.name))
     this.bytes = bytes
+    this.data = data
     this.name = name
     this.inputs = this.#graph.input.filter(input => !weights.has(input.name)).flatMap(infoOf)
     this.outputs = this.#graph.output.flatMap(infoOf)
@@ -68,6 +79,15 @@ export class OnnxModel {
   /** The operator with which the model itself turns its scores into probabilities, if it does. */
   get activation(): 'Softmax' | 'Sigmoid' | undefined {
     return this.#activationNode()?.opType as 'Softmax' | 'Sigmoid' | undefined
+  }
+
+  /** Writes the model to `name` in a folder, with any data file next to it. Returns the names of the files. */
+  async write(folder: string, name: string): Promise<string[]> {
+    await writeFile(join(folder, name), this.bytes)
+    if (this.data === undefined) return [name]
+    const dataName = join(dirname(name), DATA_FILE)
+    await writeFile(join(folder, dataName), this.data)
+    return [name, dataName]
   }
 
   /** Returns the name of the value that each layer computes, in the order of the graph. Values that do not depend on the input are omitted. */

@@ -1,6 +1,6 @@
 import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import * as ort from '../training/onnx-runtime.ts'
-import { OnnxModel, type TableLookup } from './onnx-model.ts'
+import { DATA_FILE, OnnxModel, type TableLookup } from './onnx-model.ts'
 import { ARRAY_TYPES, isElementType } from './serving/tensors.ts'
 import type { InputTensor, OutputTensor, TensorInfo } from './types.ts'
 
@@ -60,6 +60,7 @@ export class Predictor {
         executionProviders: [provider],
         intraOpNumThreads: races ? 1 : threads,
         interOpNumThreads: 1,
+        ...(model.data && { externalData: [{ path: DATA_FILE, data: model.data }] }),
         // Errors are thrown, so ONNX Runtime does not need to print them too.
         logSeverityLevel: 4
       })

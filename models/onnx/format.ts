@@ -1,7 +1,7 @@
 /** Reads and writes any ONNX file, also one that cannot be trained. This entry point loads neither the importers nor the model zoo. */
 export { typeNames, typeNumbers } from './constants.ts'
 export { decodeTensor, decodeValue } from './decode.ts'
-export { packOnnx } from './file.ts'
+export { bundleOnnx, packOnnx } from './file.ts'
 export { parse } from './load.ts'
 export {
   type GraphProto,

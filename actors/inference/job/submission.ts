@@ -20,6 +20,7 @@ import { checkOwnDataOptions } from '../../training/engines/pytorch/index.ts'
 import { isOwnData, PYTORCH_ENGINE } from '../../training/engines/pytorch/names.ts'
 import { DATA_PRESET_FEATURE, NEW_TABLES_FEATURE } from '../../training/hosting.ts'
 import { feedsOf } from '../feeds.ts'
+import { DATA_FILE_FEATURE } from '../onnx-model.ts'
 import { findPytorchRun, PARTS_FEATURE, PytorchModel, type PytorchRun, type PytorchSettings } from '../pytorch-model.ts'
 import { interpret, keptColumns, type ScoresInfo } from '../scores.ts'
 import { isCaffeNet, openTrainedModel, recoverDescription, undescribedWarning } from '../trained-model.ts'
@@ -52,7 +53,7 @@ interface Opened {
   close(): Promise<void>
 }
 
-async function openOnnx(given: Spec, { folder, signal, warnings }: Submission, folders: DataFolders): Promise<Opened> {
+async function openOnnx(given: Spec, { folder, signal, warnings, requires }: Submission, folders: DataFolders): Promise<Opened> {
   const open = (input?: Dataset) => openTrainedModel(given.model, { weights: given.weights, signal, input })
   // A Caffe net is converted for the shape and the scaling of the data.
   const trained = isCaffeNet(given.model) ? undefined : await open()
@@ -68,6 +69,7 @@ async function openOnnx(given: Spec, { folder, signal, warnings }: Submission, f
   const dataset = await openInBackground(data, { ...folders, ...dataOptions(description, { ...given, loss }), signal, locate: startOf })
   try {
     const { onnx } = trained ?? (await open(dataset))
+    if (onnx.data !== undefined) requires.push(DATA_FILE_FEATURE)
     for (const layer of given.layers ?? []) onnx.layerValue(layer)
     return {
       ...{ dataset, data, loss, description, isUndescribed: trained !== undefined && description === undefined },
@@ -75,10 +77,7 @@ async function openOnnx(given: Spec, { folder, signal, warnings }: Submission, f
         feedsOf(onnx, dataset, batch)
         return onnx
       },
-      async store() {
-        await writeFile(join(folder, MODEL_FILE), onnx.bytes)
-        return [MODEL_FILE]
-      },
+      store: () => onnx.write(folder, MODEL_FILE),
       close: () => dataset.close()
     }
   } catch (error) {

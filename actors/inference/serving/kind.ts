@@ -1,4 +1,4 @@
-import { copyFile, mkdir, writeFile } from 'node:fs/promises'
+import { constants, copyFile, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { type JobKind, parseSpec, type Submission, type WorkerCalls } from '../../jobs/index.ts'
@@ -7,7 +7,8 @@ import { PYTORCH_ENGINE } from '../../training/engines/pytorch/names.ts'
 import { NEW_TABLES_FEATURE, pinnedTo } from '../../training/hosting.ts'
 import { CODE_FILE, WEIGHTS_FILE } from '../job/plan.ts'
 import { jobOfModelFolder } from '../job-model-folder.ts'
-import { findPytorchRun, type PytorchRun } from '../pytorch-model.ts'
+import { DATA_FILE_FEATURE } from '../onnx-model.ts'
+import { findPytorchRun, PARTS_FEATURE, type PytorchRun } from '../pytorch-model.ts'
 import { interpret } from '../scores.ts'
 import { openTrainedModel } from '../trained-model.ts'
 import { ServedModule } from './pytorch.ts'
@@ -42,8 +43,8 @@ export function servingKind(python?: string): JobKind<ServingRecord> {
     records: servingRecord,
     worker: Replica,
     resultFiles: /(?!)/,
-    otherFiles: /^model\/(model\.(onnx|safetensors)|code\.json|signature\.json)$/,
-    features: [PYTORCH_SERVING_FEATURE],
+    otherFiles: /^model\/(model\.(onnx|onnx\.data|safetensors)|code\.json|signature\.json)$/,
+    features: [DATA_FILE_FEATURE, PYTORCH_SERVING_FEATURE],
     parseSpec: input => parseSpec(specSchema, input),
     filesOf: ({ model, weights }) => [model, weights],
     async prepare(spec, submission) {
@@ -69,7 +70,7 @@ export function servingKind(python?: string): JobKind<ServingRecord> {
   }
 }
 
-async function storeOnnx(spec: Spec, { folder, signal, warnings }: Submission): Promise<Stored> {
+async function storeOnnx(spec: Spec, { folder, signal, warnings, requires }: Submission): Promise<Stored> {
   const { onnx, description, loss } = await openTrainedModel(spec.model, { weights: spec.weights, signal })
   const unsupported = [...onnx.inputs, onnx.scores].find(({ type }) => !isElementType(type))
   if (unsupported !== undefined) {
@@ -80,10 +81,10 @@ async function storeOnnx(spec: Spec, { folder, signal, warnings }: Submission): 
   for (const { name, type } of onnx.outputs) if (!isElementType(type)) warnings.push(`the ${type} output '${name}' is not served`)
   const interpretation = interpret(onnx, description ?? {}, loss)
   const { inputs, scores } = onnx
-  await writeFile(join(folder, MODEL_FILE), onnx.bytes)
+  if (onnx.data !== undefined) requires.push(DATA_FILE_FEATURE)
   return {
     signature: { version: SIGNATURE_VERSION, inputs, outputs, scores: scores.name, interpretation, description },
-    files: [MODEL_FILE]
+    files: await onnx.write(folder, MODEL_FILE)
   }
 }
 
@@ -91,6 +92,9 @@ async function storePytorch(spec: Spec, { folder, signal, requires }: Submission
   const device = { provider: 'cpu', threads: 1, scratch: join(folder, 'model') }
   const signature = await ServedModule.inspect({ python, run, ...device, signal }, spec.model, run.loss)
   requires.push(`engine:${PYTORCH_ENGINE}`, PYTORCH_SERVING_FEATURE)
-  await Promise.all([copyFile(run.code, join(folder, CODE_FILE)), copyFile(run.weights, join(folder, WEIGHTS_FILE))])
+  if (run.settings.parts !== undefined) requires.push(PARTS_FEATURE)
+  await copyFile(run.code, join(folder, CODE_FILE))
+  // A hard link would let a rewritten run change a model that is being served.
+  await copyFile(run.weights, join(folder, WEIGHTS_FILE), constants.COPYFILE_FICLONE)
   return { signature, files: [CODE_FILE, WEIGHTS_FILE] }
 }
