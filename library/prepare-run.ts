@@ -1,6 +1,7 @@
 import { existsSync } from 'node:fs'
 import { basename, join, parse, resolve } from 'node:path'
 import { envFlags, environmentSpec, projectFolder, REQUIREMENTS_FILE } from '../actors/projects/options.ts'
+import { PYTORCH_ENGINE, WEIGHTS_FILE } from '../actors/training/engines/pytorch/names.ts'
 import { bundleFileName, pluginsOf, withPluginPaths } from '../actors/training/plugins/references.ts'
 import { type JobSpec, jobOptions, parseModelReference, resolveSpec, weightsFileName } from '../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError } from '../common/index.ts'
@@ -101,7 +102,8 @@ async function resumedRun(context: RunContext, flags: RunFlags, resume: string):
   // A solver that is given on resume starts the next stage of training, so its settings override those of the run.
   const settings = { ...stored, ...(await settingsFromFile(context, flags.solver, flags.data ?? stored.data)) }
   settings.model = copyOr(stored.model, parseModelReference(stored.model, stored.engine).storedName)
-  if (settings.weights !== undefined) settings.weights = copyOr(settings.weights, weightsFileName(settings.weights))
+  if (settings.weights !== undefined)
+    settings.weights = copyOr(settings.weights, stored.engine === PYTORCH_ENGINE ? WEIGHTS_FILE : weightsFileName(settings.weights))
   if (settings.requirements !== undefined) settings.requirements = copyOr(settings.requirements, REQUIREMENTS_FILE)
   return { settings, checkpoint, path: inPlace ? path : undefined }
 }

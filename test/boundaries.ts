@@ -36,7 +36,18 @@ export const modules: Record<string, Module> = {
   },
   'actors/projects': { imports: ['common', 'common/options', 'common/text'], light: ['options.ts'] },
   'actors/training': {
-    imports: ['actors/projects', 'common/options', 'common', 'native', 'mesh', 'actors/runtime', 'actors/jobs', 'models', 'datasets'],
+    imports: [
+      'actors/projects',
+      'common/options',
+      'common',
+      'common/text',
+      'native',
+      'mesh',
+      'actors/runtime',
+      'actors/jobs',
+      'models',
+      'datasets'
+    ],
     entries: ['hosting.ts', 'simulation.ts'],
     light: [
       'service-types.ts',

@@ -46,12 +46,22 @@ export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
   launch?(record: R, device: Device, folder: string): { argument?: object; env?: Record<string, string> }
 }
 
+/** A device that could run a job, whether or not it is free. */
+export interface EligibleDevice {
+  node: string
+  kind: Device['kind']
+  /** Its memory in bytes, if that is known. The CPU slots of a node all have the node's memory. */
+  memory?: number | undefined
+}
+
 /** A job that is being submitted. If the submission fails, its folder is deleted. */
 export interface Submission {
   /** The job's folder on this node. It does not exist yet. */
   readonly folder: string
   /** The number of workers that the job will probably start with. */
   readonly workers: number
+  /** The devices of the mesh that could run the job. */
+  readonly devices?: readonly EligibleDevice[]
   /** One-line warnings for the user. The kind may add to them. */
   readonly warnings: string[]
   /** The features that the job needs. The kind may add those that depend on the job's inputs. */

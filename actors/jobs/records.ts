@@ -50,8 +50,8 @@ export function schedulingOf(spec: CommonSpec): Scheduling {
   return { ...trainersOf(spec), priority, slice, where, after }
 }
 
-/** The largest file that is accepted from a peer. It fits the largest checkpoint. */
-export const MAX_FILE_BYTES = 64 * 2 ** 30
+/** The largest file that is accepted from a peer. It fits the result of the largest split model. Release 0.2.0 accepts 64 GiB. */
+export const MAX_FILE_BYTES = 4 * 2 ** 40
 
 export const blockSchema = z.object({ name, cid: name, bytes: count })
 

@@ -1,6 +1,6 @@
 import { createHash } from 'node:crypto'
-import { createReadStream, statSync } from 'node:fs'
-import { isAbsolute } from 'node:path'
+import { createReadStream, readdirSync, statSync } from 'node:fs'
+import { isAbsolute, join } from 'node:path'
 import { bundlePlugin } from '../../actors/training/plugins/bundle.ts'
 import { type PluginReference, pluginsOf } from '../../actors/training/plugins/references.ts'
 import { type JobSpec, parseModelReference } from '../../actors/training/service-types.ts'
@@ -45,7 +45,9 @@ function digestOf(plugin: PluginReference): string {
 }
 
 function filesOf({ model, engine, weights }: JobSpec): string[] {
-  const names = [parseModelReference(model, engine).file, weights]
+  const isFolder = weights !== undefined && statSync(weights, { throwIfNoEntry: false })?.isDirectory()
+  const shards = isFolder ? readdirSync(weights).filter(name => name.endsWith('.safetensors')) : []
+  const names = [parseModelReference(model, engine).file, weights, ...shards.sort().map(name => join(weights!, name))]
   return names.filter(name => typeof name === 'string').filter(name => isAbsolute(name) && versionOf(name) !== '')
 }
 

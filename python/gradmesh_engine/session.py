@@ -1,11 +1,13 @@
 """Dispatches the node's requests."""
 
+import contextlib
 import gc
 import os
 import threading
 
 from .channel import Channel, Message
 from .parts.checking import SplitCheck
+from .parts.sizes import LargeModuleError, limiting_parameters
 from .parts.streaming import stream_for_inference
 from .parts.training import PartTraining
 from .runner import Runner
@@ -29,7 +31,12 @@ class Session:
 
     def _open(self, settings: Message) -> Message:
         self.source = settings["source"]
-        self._runner = runner = Runner(settings)
+        limit = settings.get("plan", {}).get("maxParameters")
+        try:
+            with contextlib.nullcontext() if limit is None else limiting_parameters(limit):
+                self._runner = runner = Runner(settings)
+        except LargeModuleError:
+            return {"isLarge": True}
         if settings["mode"] == "infer":
             if runner.initial is not None:
                 self._streaming = stream_for_inference(runner.model, runner.initial, runner.device, settings)

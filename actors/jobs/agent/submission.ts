@@ -5,6 +5,7 @@ import { Job } from '../actors.ts'
 import { describeOutdated, kindFeatures, kindNamed, OWNERS_FEATURE, releaseOf } from '../compatibility.ts'
 import { oneLossPauses, votersOf } from '../coordinator/group.ts'
 import { uploadFolderOf } from '../files/upload-folder.ts'
+import type { EligibleDevice } from '../kind.ts'
 import { type After, readinessOf } from '../queue/after-core.ts'
 import { type Demand, demandOf } from '../queue/job-queue.ts'
 import { capacity, describeLayout, describeReplicas, nodesFor, serves } from '../queue/plan-core.ts'
@@ -67,7 +68,11 @@ export async function submitJob(
     const addInputs = (names: string[]) => files.adopt(job, names)
     const upload = receive && { folder: uploadFolderOf(folder), bytes: await receive() }
     const access = { confined, hasUpload: upload !== undefined }
-    const prepared = await kind.prepare(spec, { folder, workers, warnings, requires, details, signal, addInputs, ...access })
+    const devices = node.queue
+      .slots()
+      .filter(slot => serves(slot, { where: scheduling.where, requires }))
+      .map(({ node, device, memory }): EligibleDevice => ({ node, kind: device.startsWith('gpu:') ? 'gpu' : 'cpu', memory }))
+    const prepared = await kind.prepare(spec, { folder, workers, devices, warnings, requires, details, signal, addInputs, ...access })
     if (signal?.aborted) throw new AbortedError('the submission of the job was cancelled')
     // The nodes that will probably host the first workers vote on the first generation. Preparing may have added features or taken long.
     const hosts = place(node, demandOf(kind, prepared.spec), requires, { wait: spec.wait, isPrepared: true })

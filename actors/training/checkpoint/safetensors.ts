@@ -30,11 +30,20 @@ export async function writeSafetensors(path: string, tensors: Iterable<TypedTens
 /** Returns the parts of a safetensors file, which refer to the tensors' memory. */
 export function encodeSafetensors(tensors: Iterable<TypedTensor>, metadata: Record<string, string>): Uint8Array[] {
   const list = [...tensors]
+  const header = encodeHeader(
+    list.map(tensor => ({ ...tensor, bytes: tensor.data.byteLength })),
+    metadata
+  )
+  return [...header, ...list.map(({ data }) => new Uint8Array(data.buffer, data.byteOffset, data.byteLength))]
+}
+
+/** Returns the parts of a safetensors file that precede the data of its tensors. */
+export function encodeHeader(list: (Omit<TypedTensor, 'data'> & { bytes: number })[], metadata: Record<string, string> = {}): Uint8Array[] {
   const header: Record<string, unknown> = { __metadata__: metadata }
   let offset = 0
-  for (const { name, shape, data, dtype = 'F32' } of list) {
-    header[name] = { dtype, shape, data_offsets: [offset, offset + data.byteLength] }
-    offset += data.byteLength
+  for (const { name, shape, bytes, dtype = 'F32' } of list) {
+    header[name] = { dtype, shape, data_offsets: [offset, offset + bytes] }
+    offset += bytes
   }
   let json = JSON.stringify(header)
   // Pad the header so that the data starts at a multiple of 8 bytes.
@@ -42,7 +51,7 @@ export function encodeSafetensors(tensors: Iterable<TypedTensor>, metadata: Reco
   const head = Buffer.from(json)
   const length = Buffer.alloc(8)
   length.writeBigUInt64LE(BigInt(head.length))
-  return [length, head, ...list.map(({ data }) => new Uint8Array(data.buffer, data.byteOffset, data.byteLength))]
+  return [length, head]
 }
 
 /** Reading in chunks lets other work use the thread pool during a large tensor, and a single call cannot read 2 GiB. */
@@ -125,6 +134,11 @@ export async function readAnySafetensors(path: string): Promise<Map<string, { sh
     }
     return tensors
   })
+}
+
+/** Returns the types, shapes and byte ranges of a file's tensors without reading them. @throws MalformedError */
+export function listSafetensors(path: string): Promise<Map<string, Entry>> {
+  return withFile(path, async (_, { entries }) => entries)
 }
 
 /** Checks a file's header without reading its tensors. @throws MalformedError */

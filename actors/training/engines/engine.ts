@@ -5,7 +5,7 @@ import type { ModelContext, ModelFile, OpenedModel } from '../model/source.ts'
 import type { Optimizer, SchedulePosition } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import type { DeviceExchange } from './device-exchange.ts'
-import type { Part, ReplicaEngine } from './parts.ts'
+import type { ModelSizes, Part, ReplicaEngine } from './parts.ts'
 
 /** A batch of named tensors. An engine may transfer their buffers to another thread, so a batch is used only once. */
 export interface Batch extends DataBatch {
@@ -187,6 +187,8 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
    * @param options.collect - set if the batch is the first or a later one of an evaluation, whose {@link Engine.metrics} will be asked for
    */
   forward(batch: Batch, parameters: Float32Array, options?: ForwardOptions): Promise<Outcome>
+  /** With `check`, for a split model: its sizes, and whether a GPU would hold the optimizer's state. */
+  readonly measured?: { sizes: ModelSizes; isResident: boolean } | undefined
   /** Returns further metrics of the batches that were collected, by name. */
   metrics?(): Promise<Record<string, number> | undefined>
   /**
@@ -211,7 +213,17 @@ export interface EngineContext {
    */
   mode: 'train' | 'check' | 'simulate'
   /** With `check`: the samples of a step over all trainers, and the size and first samples of the training split if they are known. */
-  plan?: { stepSamples: number; count?: number; batch?: Batch }
+  plan?: {
+    stepSamples: number
+    count?: number
+    batch?: Batch
+    /** Asks for {@link Engine.measured}, even though the model is not split. */
+    measures?: boolean
+    /** Asks for a `TooLargeError` as soon as the model turns out to have more parameters than this. */
+    maxParameters?: number
+    /** The bytes of the devices that will probably run the stages of a pipeline. */
+    stageMemory?: number[] | undefined
+  }
   /** With `train`: the part of the model to hold, if the job splits it. Opening the engine must not wait for the other parts. */
   part?: Part | undefined
   /** The kind of device: `cpu`, `cuda` or `webgpu`. */
@@ -246,6 +258,8 @@ export interface EngineDefinition {
   name: string
   /** Reads the model's files on the submitting node, so that they travel with the job. `name` is the name to give the main file. */
   collect?(spec: EngineContext['spec'], name: string): Promise<ModelFile[]>
+  /** Copies further files into the existing `folder`, which are too large for {@link collect}. It returns their names. */
+  copyFiles?(spec: EngineContext['spec'], folder: string): Promise<string[]>
   /** @throws InvalidParametersError if the model does not fit the job's data or loss */
   open(context: EngineContext): Engine | Promise<Engine>
 }

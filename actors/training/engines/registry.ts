@@ -45,7 +45,8 @@ async function importEngine(url: string): Promise<EngineDefinition> {
   })
   if (typeof engine?.name === 'string' && typeof engine.open === 'function') {
     const definition = withOwnErrors<EngineDefinition>(engine)
-    return { name: engine.name, collect: definition.collect, open: async context => withOwnErrors(await definition.open(context)) }
+    const { collect, copyFiles } = definition
+    return { name: engine.name, collect, copyFiles, open: async context => withOwnErrors(await definition.open(context)) }
   }
   throw new InvalidParametersError(`${url} does not define an engine; its default export needs a name and an open() function`)
 }

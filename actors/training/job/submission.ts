@@ -13,10 +13,11 @@ import { modelFileName, sourceOf } from '../model/index.ts'
 import { FIXED_BATCH_MARKER } from '../model/onnx-batch.ts'
 import { READER_MARKER } from '../model/onnx-reader.ts'
 import { bundleFileName, pluginsOf, withPluginPaths } from '../plugins/references.ts'
-import { traitsOf } from '../strategies/index.ts'
+import { type StrategyTraits, traitsOf } from '../strategies/index.ts'
 import type { TrainerInit } from '../trainer/definition.ts'
 import { inspectData, usesOwnData } from './data.ts'
 import { FIXED_BATCH_FEATURE, NEW_ONNX_FEATURE, PYTORCH_FINDINGS_FEATURE, SPLIT_CHECKPOINT_FEATURE } from './features.ts'
+import { prepareToFit, resolveShards } from './fit-model.ts'
 import { checkBatch, withEpochs, zeroLrWarning } from './length.ts'
 import { inspectPlugins } from './prepare/inspect.ts'
 import { type PrepareData, type PrepareOptions, prepareModel } from './prepare/prepare.ts'
@@ -53,17 +54,31 @@ export async function prepareJob(
   const from = manifest !== undefined && restartEpoch ? atEpochStart(manifest) : manifest
   const python = given.engine === PYTORCH_ENGINE ? node.python : undefined
   const environment = python && (await packEnvironment(submitted, python, { folder, subfolder: 'model', signal }))
+  const preparing = { signal, engines: node.engines, python: environment?.python }
+  if (given.shard === 'auto') {
+    const measure = (context: PrepareData['context']) => prepareModel(context, modelFolder, preparing)
+    const { shard, workers, summary } = await resolveShards(
+      given,
+      await contextFor(given, strategy, submission, node.data),
+      submission,
+      measure
+    )
+    const record = await prepareJob(
+      { ...submitted, restartEpoch, shard: shard === 1 ? undefined : shard },
+      { ...submission, workers },
+      node
+    )
+    details['model'] = [...(details['model'] as string[]), summary]
+    return record
+  }
   const prepare = async (context: PrepareData['context'], options?: PrepareOptions): Promise<string[]> => {
     const isSplit = (given.shard ?? given.pipeline) !== undefined
     const resumed =
       checkpoint === undefined ? undefined : { folder: checkpoint, optimizer, hasWeights: given.weights !== undefined, isSplit }
-    const prepared = await prepareModel(context, modelFolder, {
-      signal,
-      engines: node.engines,
-      python: environment?.python,
-      checkpoint: resumed,
-      ...options
-    })
+    const read = (context: PrepareData['context']) =>
+      prepareModel(context, modelFolder, { ...preparing, ...(!context.plan?.measures && { checkpoint: resumed, ...options }) })
+    const buildsModule = given.engine === PYTORCH_ENGINE && given.scriptArgs === undefined
+    const prepared = await (buildsModule ? prepareToFit(given, context, submission, read) : read(context))
     warnings.push(...prepared.notes)
     details['parameters'] = prepared.parameters
     if (prepared.summary?.length) details['model'] = prepared.summary
@@ -119,6 +134,14 @@ export async function prepareJob(
     ...(manifest?.job !== undefined && { resumes: { job: manifest.job, step: manifest.progress.step } }),
     plugins: pluginFiles && { files: pluginFiles, synchronous: strategy.synchronous }
   }
+}
+
+/** Returns what a model needs to be measured. The data is inspected again once the job's split is known, and only that is reported. */
+async function contextFor(spec: ResolvedSpec, strategy: StrategyTraits, submission: Submission, folders: TrainerInit['data']) {
+  const plan = { stepSamples: samplesPerStep(spec, submission.workers) }
+  if (usesOwnData(spec)) return { spec, data: UNKNOWN_DATA, plan }
+  const data = await inspectData(spec, strategy, { ...submission, warnings: [], requires: [], details: {} }, folders)
+  return { spec: data.spec, data: data.described, plan: { ...plan, count: data.fingerprint.count, batch: data.trial.train.batch } }
 }
 
 /** Returns the newest checkpoint in a run's folder, or the folder itself if it is a checkpoint. */

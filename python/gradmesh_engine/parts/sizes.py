@@ -13,8 +13,8 @@ from ..blocks import repeated_blocks
 from ..channel import Message
 
 
-class LargeModuleError(Exception):
-    """The module must be measured before it is built in the ordinary way."""
+class LargeModuleError(BaseException):
+    """The module must be measured before it is built in the ordinary way. It is no `Exception`, so the model's code does not catch it."""
 
 
 @contextlib.contextmanager

@@ -1,7 +1,7 @@
 /** The engine that trains a `torch.nn.Module` in a Python process. See docs/train/pytorch.md. */
 import { createHash } from 'node:crypto'
 import { basename, join } from 'node:path'
-import { InvalidParametersError } from '../../../../common/index.ts'
+import { InvalidParametersError, TooLargeError } from '../../../../common/index.ts'
 import { parseLoss } from '../../../../models/index.ts'
 import { splitOf } from '../../job/split.ts'
 import type { OptimizerSpec } from '../../optimizers/index.ts'
@@ -14,7 +14,8 @@ import { deviceOf, launch } from './launch.ts'
 import { codeFileName, isOwnData, PYTORCH_ENGINE, WEIGHTS_FILE } from './names.ts'
 import { Staging } from './shared-memory.ts'
 import { checkSignature, readSignature, writeSignature } from './signature.ts'
-import { describeSource, packScript, packSource, read } from './source.ts'
+import { describeSource, packScript, packSource } from './source.ts'
+import { storeWeights } from './weights-file.ts'
 
 /** glibc keeps freed memory below these sizes for itself, which would hide all that a part saves on a CPU. */
 export const SPLIT_ENVIRONMENT = {
@@ -27,11 +28,14 @@ export function pytorchEngine(python: string): EngineDefinition {
   return {
     name: PYTORCH_ENGINE,
     async collect(spec) {
-      const { model, weights, loss, scriptArgs, project } = spec as JobSpec
+      const { model, loss, scriptArgs, project } = spec as JobSpec
       if (loss !== undefined) parseLoss(loss)
-      const code =
-        scriptArgs === undefined ? [{ name: codeFileName(model), content: await packSource(model) }] : await packScript(model, project)
-      return weights === undefined ? code : [...code, { name: WEIGHTS_FILE, content: await read(weights) }]
+      return scriptArgs === undefined ? [{ name: codeFileName(model), content: await packSource(model) }] : await packScript(model, project)
+    },
+    async copyFiles({ weights }, folder) {
+      if (weights === undefined) return []
+      await storeWeights(weights, join(folder, WEIGHTS_FILE))
+      return [WEIGHTS_FILE]
     },
     open: context => open(python, context)
   }
@@ -44,14 +48,14 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   const { seed, lr, optimizer, loss, freeze, ignoreLabel, labelSmoothing, syncBatchNorm, deterministic, weights } = spec
   const { exchange, recompute } = spec
   const { part } = context
-  const split = splitOf(spec)
+  const split = context.plan?.measures ? { split: 'shard', count: 1 } : splitOf(spec)
   const ownData = isOwnData(spec.data)
   const code = join(folder, codeFileName(spec.model))
   const submitted = mode === 'check' ? undefined : await readSignature(folder)
   const choseBuckets = context.mayChooseBuckets === true && part === undefined && deviceOf(provider, exchange) !== undefined
   const env = split === undefined ? context.python?.env : { ...SPLIT_ENVIRONMENT, ...context.python?.env }
   const staging = new Staging()
-  const { python, description, file } = await launch<ModuleDescription>(
+  const { python, description, file } = await launch<ModuleDescription & { isLarge?: true }>(
     { python: interpreter, ...context.python, env, code, provider, exchange, threads, deterministic, log, logValues, signal },
     {
       ...{ mode, seed, lr, optimizer, loss, freeze, ignoreLabel, labelSmoothing, syncBatchNorm, ownData, volatile, buckets },
@@ -72,6 +76,8 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
     }
   ).finally(() => staging.close())
   try {
+    // Python stops building such a module, and describes nothing else.
+    if (description.isLarge) throw new TooLargeError(`${file} has more than ${context.plan?.maxParameters} parameters`)
     const { parameters, statistics, optimizerSize, frozenSum, resident, findings } = description
     const layout = createHash('sha256').update(JSON.stringify(description.whole ?? [parameters, statistics, optimizerSize]))
     const signature = { layout: layout.digest('hex'), frozenSum: Number(frozenSum), data: description.data, findings }
@@ -87,7 +93,9 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
     }
     const summary = summaryOf(description, spec, file)
     if (mode === 'check') summary.unshift(...(await describeSource(code)))
-    return new PytorchEngine(python, { ...description, choseBuckets }, { ...context, spec }, summary)
+    const engine = new PytorchEngine(python, { ...description, choseBuckets }, { ...context, spec }, summary)
+    const { sizes } = description
+    return Object.assign(engine, sizes && { measured: { sizes, isResident: optimizerSize !== null || hasDeviceRule(optimizer) } })
   } catch (error) {
     await python.close()
     throw error

@@ -184,14 +184,14 @@ function parseSource(path: string, text: string): z.infer<typeof sourceSchema> {
   return data
 }
 
-export function read(path: string): Promise<Buffer> {
+function read(path: string): Promise<Buffer> {
   return readFile(path).catch(error => unreadable(path, error))
 }
 
-function unreadable(path: string, cause: NodeJS.ErrnoException): never {
+export function unreadable(path: string, cause: NodeJS.ErrnoException): never {
   const reasons: Record<string, string> = {
     ENOENT: 'there is no such file; check the path',
-    ERR_FS_FILE_TOO_LARGE: 'it has 2 GiB or more; load such weights in the function that builds the module'
+    ERR_FS_FILE_TOO_LARGE: 'it has 2 GiB or more'
   }
   throw new InvalidParametersError(`${path} cannot be read: ${reasons[cause.code ?? ''] ?? cause.message}`, { cause })
 }

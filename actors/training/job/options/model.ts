@@ -25,7 +25,7 @@ export const modelOptions = group('Model', {
     type: string(0, 4096),
     value: '<file>',
     to: 'spec',
-    help: "initial weights: a .safetensors file, which is matched by name, or a Caffe net's .caffemodel"
+    help: "initial weights: a .safetensors file, which is matched by name, a folder of them for a PyTorch model, or a Caffe net's .caffemodel"
   },
   loss: {
     type: string(1, 256),

@@ -26,8 +26,9 @@ async function prepare(request: PrepareData): Promise<PreparedModel> {
   const name = modelFileName(model)
   const definition = await engineNamed(context.spec.engine, engines)
   const files = (await definition.collect?.(context.spec, name)) ?? []
-  if (files.length > 0) await mkdir(folder, { recursive: true })
+  if (files.length > 0 || definition.copyFiles !== undefined) await mkdir(folder, { recursive: true })
   for (const { name, content } of files) await writeFile(join(folder, name), content, { flush: true })
+  const names = [...files.map(file => file.name), ...((await definition.copyFiles?.(context.spec, folder)) ?? [])]
   try {
     const opened = await definition.open({
       ...context,
@@ -42,7 +43,12 @@ async function prepare(request: PrepareData): Promise<PreparedModel> {
     if (snapshot !== undefined) await writeRestored(snapshot, opened)
     const notes = [...(opened.notes ?? []), ...(checkpoint === undefined ? [] : await checkCheckpoint(checkpoint, opened))]
     prepared = { request, engine: opened }
-    return { names: files.map(file => file.name), notes, summary: opened.summary, parameters: opened.layout.total }
+    const { summary, layout } = opened
+    const measured = opened.measured && {
+      ...opened.measured,
+      optimizerFloats: (opened.optimizer ?? createOptimizer(optimizer, layout)).stateFloats / layout.total
+    }
+    return { names, notes, summary, parameters: layout.total, measured }
   } catch (error) {
     // The user knows the file by the path that was given.
     if (error instanceof GradmeshError)

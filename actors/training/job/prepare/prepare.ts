@@ -1,7 +1,7 @@
 import { InvalidParametersError } from '../../../../common/index.ts'
 import { ForkedProcess } from '../../../../ipc/index.ts'
 import { moduleUrl, startOf } from '../../../runtime/index.ts'
-import type { EngineContext } from '../../engines/engine.ts'
+import type { Engine, EngineContext } from '../../engines/engine.ts'
 import type { CheckpointRequest } from './check-checkpoint.ts'
 import type { SnapshotRequest } from './restore.ts'
 import type { Trial } from './trial.ts'
@@ -39,6 +39,8 @@ export interface PreparedModel {
   summary?: string[]
   /** The number of trainable parameters. */
   parameters: number
+  /** What the engine has measured, and the floats of optimizer state for each trainable parameter. */
+  measured?: (NonNullable<Engine['measured']> & { optimizerFloats: number }) | undefined
 }
 
 /** What the process that reads a model offers. */
