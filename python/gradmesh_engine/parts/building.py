@@ -49,13 +49,6 @@ class InitialValues:
             return source.read(rows).to(dtype)
         return (source if rows is None else source[rows]).detach().to("cpu", dtype, copy=True, memory_format=torch.contiguous_format)
 
-    def materialize(self, module: nn.Module) -> None:
-        """Gives the meta parameters of the module, or of one of its layers, their values on the CPU. They remain the same objects."""
-        names = {id(parameter): name for name, parameter in self.parameters.items()}
-        for parameter in module.parameters():
-            if parameter.is_meta:
-                replace_data(parameter, self.read(names[id(parameter)]))
-
     def load(self, model: nn.Module, path: str, label: str, strict: bool) -> list[str]:
         """Does what `load_weights` does, but only notes where the parameters are in the file."""
         stored, notes = match_weights(model, stored_tensors(path, label), label, strict)

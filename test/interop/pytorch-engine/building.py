@@ -16,7 +16,7 @@ from torch import nn
 
 # harness has put the engine on the path.
 from gradmesh_engine.errors import UsageError
-from gradmesh_engine.parts.building import build_on_meta, initial_values_of
+from gradmesh_engine.parts.building import build_on_meta, initial_values_of, replace_data
 from gradmesh_engine.parts.recording import MIN_RECORDED_BYTES
 
 transformers.logging.disable_progress_bar()
@@ -72,7 +72,8 @@ class Building(unittest.TestCase):
     def test_unusual_initializations_give_the_same_bits(self):
         model, initial, expected = self.compare(Unusual, recorded=False)
         self.assertTrue(torch.equal(model.plain, expected.plain))
-        initial.materialize(model)
+        for name, parameter in initial.parameters.items():
+            replace_data(parameter, initial.read(name))
         self.assertIs(model.tied.weight, model.layers[1].weight)
         x = torch.randn(2, 160)
         self.assertTrue(torch.equal(model.recurrent(x)[0], expected.recurrent(x)[0]))
