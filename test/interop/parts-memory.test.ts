@@ -23,7 +23,7 @@ t.test('a small node refuses a large model, shards a smaller one by itself, and 
   await t.rejects(train({ ...settings, model: `${model}:large`, out: join(folder, 'large') }), {
     name: 'InvalidParametersError',
     message:
-      /needs about 3\.3\d GB of memory for a trainer, but the largest node has 1.85 GB; .* add nodes of that size and pass .*--pipeline 4/
+      /needs about 3\.4 GB of memory for a trainer, but the largest node has 1\.9 GB; .* add nodes of that size and pass --pipeline 4/
   })
 
   const run = await train({ ...settings, model, shard: 'auto', out: join(folder, 'run') })
