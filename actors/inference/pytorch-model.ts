@@ -24,7 +24,7 @@ import {
   samplesOf
 } from '../training/engines/pytorch/index.ts'
 import { codeFileName, isOwnData, PYTORCH_ENGINE, RESULT_FILE } from '../training/engines/pytorch/names.ts'
-import { type JobSpec, splitOf } from '../training/service-types.ts'
+import type { JobSpec } from '../training/service-types.ts'
 import type { InferenceSpec, OutputTensor } from './types.ts'
 
 /** The settings of a training job that decide what its file builds, what it takes and which labels count. */
@@ -100,7 +100,7 @@ export async function findPytorchRun(path: string, options: RunOptions = {}): Pr
   }) as [string, string, string]
   const description = parseDescription(await readFile(described, 'utf8'), described)
   const { data, loss } = description
-  const parts = shard ?? pipeline ?? splitOf(spec)?.count ?? 1
+  const parts = shard ?? pipeline ?? spec.shard ?? spec.pipeline ?? 1
   const settings = {
     ...{ seed: spec.seed, ignoreLabel: spec.ignoreLabel },
     ...(isOwnData(data) && { ownInputs: description.inputs }),

@@ -4,8 +4,8 @@ import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import t from 'tap'
 import { startEmbedded } from '../../actors/node/index.ts'
+import type { JobSpec } from '../../actors/training/index.ts'
 import { predict, test, train } from '../../library/index.ts'
-import { readConfig } from '../../library/run-folder.ts'
 import { findPython } from './programs.ts'
 
 const { path: python, skip } = findPython('torch')
@@ -27,7 +27,7 @@ t.test('a small node refuses a large model, shards a smaller one by itself, and 
   })
 
   const run = await train({ ...settings, model, shard: 'auto', out: join(folder, 'run') })
-  t.equal((await readConfig(run.out))?.spec.shard, 2)
+  t.equal(((await node.job(run.job)).spec as JobSpec).shard, 2)
   t.equal(run.step, 2, 'the two trainers are one replica')
 
   const report = await test(run, { node, trainers: 1 })
