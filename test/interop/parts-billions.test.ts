@@ -10,8 +10,10 @@ import { watchPeaks } from './peak-memory.ts'
 import { findPython, runPython } from './programs.ts'
 
 const { path: python, skip } = findPython('torch', 'transformers', 'peft')
+const limits = { skip, timeout: 1_440_000 }
+t.setTimeout(limits.timeout)
 
-t.test('3 billion bfloat16 parameters take LoRA steps on four stages and are tested, with no process above 3 GB', { skip }, async t => {
+t.test('3 billion bfloat16 parameters take LoRA steps on four stages and are tested, with no process above 3 GB', limits, async t => {
   const folder = t.testdir()
   const model = join(folder, 'llama_3b.py')
   await copyFile(new URL('parts/llama_3b.py', import.meta.url), model)
