@@ -16,6 +16,8 @@ export interface WorkerInit {
   folder: string
   /** The number of CPU threads that the worker may compute with. */
   threads: number
+  /** The number of the node's GPUs that run CUDA. */
+  cudaGpus?: number
   /** The multiaddrs that the worker may listen on, with port 0. */
   listen: string[]
   /** The multiaddrs at which others reach this machine, with port 0 as a placeholder for the worker's port. */

@@ -18,7 +18,7 @@ import { type Counts, ownCounts, subtract } from './stand-in.ts'
 const BATCH = 4
 
 /** Opens a run of a network with three hidden layers of `width` units. */
-async function openRun(width: number, given: Partial<JobRecord['spec']>) {
+async function openRun(width: number, given: Partial<JobRecord['spec']>, cudaGpus = 1) {
   const network = layers('wide', [1, 28, 28])
     .innerProduct('first', { outputs: width })
     .innerProduct('second', { outputs: width })
@@ -29,7 +29,7 @@ async function openRun(width: number, given: Partial<JobRecord['spec']>) {
   const spec = resolveSpec({ ...defaults, model: 'wide.yaml', batch: BATCH, optimizer: { name: 'adamw' }, ...given })
   const { fingerprint } = await openDataset(spec.data)
   const job: JobRecord = { job: '0123456789', spec, submitted: 0, submitter: 'n', voters: ['n'], fingerprint }
-  return await TrainingRun.open({ job, provider: 'cuda', threads: 1, folder: '.' })
+  return await TrainingRun.open({ job, provider: 'cuda', cudaGpus, threads: 1, folder: '.' })
 }
 
 function allocatedBytes({ buffer }: Float32Array): number {
@@ -89,11 +89,11 @@ export async function memoryOfRun() {
   const width = 2500
   const without = { one: { exchange: 'host' }, nccl: { trainers: 2 } } as const
   for (const [name, spec] of Object.entries(without)) {
-    const run = await openRun(width, spec)
+    const run = await openRun(width, spec, 2)
     buckets[name] = run.sizes.buckets.length
     await run.close()
   }
-  const run = await openRun(width, { trainers: { min: 1, max: 2 }, exchange: 'host' })
+  const run = await openRun(width, { trainers: 2 })
   buckets['several'] = run.sizes.buckets.length
   const read = () => run.batches.read({ epoch: 0, start: 0, end: BATCH })
   run.device.localGradients = true

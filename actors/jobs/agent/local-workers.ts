@@ -39,7 +39,8 @@ export class LocalWorkers {
     const { record, kind, folder } = job
     const id = record.job
     if (job.workers.has(slot)) return
-    const found = mesh.capabilities(mesh.peer)?.devices.find(d => d.id === device)
+    const devices = mesh.capabilities(mesh.peer)?.devices ?? []
+    const found = devices.find(d => d.id === device)
     if (found === undefined || slotName({ node: mesh.peer, device }) !== slot) throw new NotFoundError(`this node has no device ${device}`)
     const lease = runtime.leases.lease(device, holderOf(id), { itself: true })
     try {
@@ -50,6 +51,7 @@ export class LocalWorkers {
       const threads = this.#threads(job, found)
       const init: WorkerInit = { job: kind.records.encode(record), slot, folder, threads, listen, announce: announce?.map(anyPort) }
       if (part !== undefined) init.part = part
+      if (found.kind === 'gpu') init.cudaGpus = devices.filter(({ providers }) => providers.includes('cuda')).length
       const { argument, env } = kind.launch?.(record, found, folder) ?? {}
       const onExit = (reason: string, final: boolean) => this.#exited(job, slot, reason, final)
       const host = runtime.spawn(kind.worker, `${id}/${slot}`, { ...argument, ...init }, { env, onExit })

@@ -5,9 +5,8 @@ import { writeModel } from '../checkpoint/write-model.ts'
 import { collectModel } from '../model/check.ts'
 import { openModel, sourceOf } from '../model/open.ts'
 import { needsHost } from '../optimizers/index.ts'
-import type { JobSpec } from '../service-types.ts'
 import { channelBlockSize } from './channel-block.ts'
-import { MAX_DEFAULT_BUCKETS, MIN_BUCKET_FLOATS } from './default-buckets.ts'
+import { defaultBucketCount } from './default-buckets.ts'
 import type { Engine, EngineDefinition } from './engine.ts'
 import { feedsOf } from './feeds.ts'
 import { inMicroBatches } from './fixed-batch.ts'
@@ -26,12 +25,8 @@ export const onnxEngine: EngineDefinition = {
     const block = mode === 'train' ? await channelBlockSize(provider) : 1
     const nativeOperators = () => mode === 'train' && sessionsAvailable() && operatorLibrary() !== undefined
     const cpu = provider === 'cpu' ? { threads, nativeOperators: nativeOperators() } : undefined
-    // Stages take more device memory and synchronizations, and gain nothing if NCCL turns out to sum the gradients.
-    const mayUseNccl = provider === 'cuda' && (spec as JobSpec).exchange !== 'host'
-    const choseBuckets = mayChooseBuckets === true && usesDevice(provider) && !mayUseNccl
-    const stages = choseBuckets
-      ? (floats: number) => Math.min(MAX_DEFAULT_BUCKETS.onnx, Math.floor(floats / MIN_BUCKET_FLOATS) || 1)
-      : buckets
+    const choseBuckets = mayChooseBuckets === true && usesDevice(provider)
+    const stages = choseBuckets ? (floats: number) => defaultBucketCount('onnx', floats) : buckets
     const model = await openModel({ spec, data, block, cpu, portable: provider !== 'cpu', cuda: provider === 'cuda', stages }, folder, {
       signal,
       verify: mode === 'check'

@@ -277,6 +277,7 @@ export class Trainer implements CoordinatedTrainer {
       job: this.#record,
       provider,
       slot: this.#node.slot,
+      cudaGpus: init.cudaGpus,
       part: this.#part,
       threads,
       folder,

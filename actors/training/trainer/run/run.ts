@@ -3,7 +3,7 @@ import { isDeepStrictEqual } from 'node:util'
 import pLimit from 'p-limit'
 import { InvalidParametersError, MalformedError, systemClock } from '../../../../common/index.ts'
 import { type DataFolders, type Dataset, type Loader, openLoader, preprocessingDigests } from '../../../../datasets/index.ts'
-import { type Progress, samplesOf, trainersOf } from '../../../jobs/records.ts'
+import { type Progress, samplesOf } from '../../../jobs/records.ts'
 import { startOf } from '../../../runtime/index.ts'
 import { accumulate } from '../../engines/accumulate.ts'
 import { createArenas, initializeParameters, stateHash, TAIL, type TrainerArenas, tensorsOf } from '../../engines/arenas.ts'
@@ -18,6 +18,7 @@ import { pretrainedInputsOf } from '../../model/pretrained-inputs.ts'
 import { matricesOf, strategyNamed } from '../../strategies/index.ts'
 import { BatchReader } from './batch-reader.ts'
 import { BestModel } from './best-model.ts'
+import { wantsBuckets } from './chosen-buckets.ts'
 import { DeviceSync } from './device-sync.ts'
 import { DivergenceDetector } from './divergence.ts'
 import { LossScaler } from './loss-scaler.ts'
@@ -34,6 +35,8 @@ export interface RunInit extends DataFolders {
   provider: string
   /** The trainer's node and device, as `NODE/DEVICE`. */
   slot?: string
+  /** The number of the node's GPUs that run CUDA. @default 1 */
+  cudaGpus?: number | undefined
   threads: number
   /** The part of the model that the trainer holds, if the job splits it. */
   part?: Part | undefined
@@ -176,7 +179,7 @@ export class TrainingRun {
       // Unless all ranks step together, parameters from other trainers can arrive during a computation.
       volatile: !strategy.synchronous || (strategy.backups?.(state) ?? 0) > 0,
       localUpdates: strategy.localUpdates,
-      mayChooseBuckets: init.part === undefined && trainersOf(spec).max > 1 && strategy.acceptsBuckets?.(state)
+      mayChooseBuckets: init.part === undefined && wantsBuckets(init.job, init.provider, init.cudaGpus) && strategy.acceptsBuckets?.(state)
     })
     const run = new TrainingRun(init, loader, engine)
     await run.memory.restore()
