@@ -1,6 +1,6 @@
 import { decode, encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
-import { AbortedError, InvalidParametersError, MalformedError, NotFoundError, orAborted, VersionError } from '../../../common/index.ts'
+import { AbortedError, InvalidParametersError, MalformedError, NotFoundError, orAborted } from '../../../common/index.ts'
 import { type Address, parseAddress } from '../address.ts'
 import type { SetStateOptions, SetStateResult, StoredState } from '../administration.ts'
 import { Queue } from '../calls/index.ts'
@@ -16,7 +16,7 @@ import {
 import type { Runtime } from '../runtime.ts'
 import { type Line, logNamesOf } from './actor-logs.ts'
 import type { Deployments, DeploymentsMesh } from './deployments.ts'
-import { mergeEnvironment, withoutSecrets } from './environment.ts'
+import { checkReleases, mergeEnvironment, withoutSecrets } from './environment.ts'
 import { type Policy, readPolicy, writePolicy } from './policy.ts'
 import type {
   ActorCallOptions,
@@ -239,7 +239,7 @@ export class Actors implements ActorService {
     try {
       const { env: changes, ...settings } = change
       const env = changes === undefined ? undefined : mergeEnvironment(readPolicy(records).env, changes)
-      if (env?.length) this.#checkReleases()
+      if (env?.length) checkReleases(this.#mesh)
       const policy = writePolicy(records, { ...settings, ...(env && { env }) })
       await orAborted(this.#deployments.spreadPolicy(), 'sending the policy to the other members', signal)
       return withoutSecrets(policy)
@@ -248,13 +248,6 @@ export class Actors implements ActorService {
       const [issue] = error.issues
       throw new InvalidParametersError(`invalid policy, ${issue?.path.join('.')}: ${issue?.message}`)
     }
-  }
-
-  /** A node that cannot read the policy runs no deployed actors at all. */
-  #checkReleases(): void {
-    const old = this.#mesh.alive().find(node => /^0\.[12]\./.test(this.#mesh.capabilities(node)?.release ?? '0.1.0'))
-    if (old === undefined) return
-    throw new VersionError(`${this.#mesh.hostName(old)} runs a release without environment variables for actors; upgrade it`)
   }
 
   async #status(): Promise<NodeStatus> {

@@ -33,14 +33,16 @@ t.test('passivated states, snapshots and replicas', async t => {
 t.test('the policy and deployment records, which are never overwritten when they are newer', async t => {
   const { mesh } = (await Meshes.of(t, ['a'])).node('a')
   const { records } = mesh
-  const raise = (kind: string, key: string) => {
+  const raise = (kind: string, key: string, format = 2) => {
     const record = decode(records.get(kind, key)!.payload) as object
     t.notOk('format' in record, 'version 1 has no such key')
-    records.put(kind, key, encode({ ...record, format: 2 }))
+    records.put(kind, key, encode({ ...record, format }))
   }
   writePolicy(records, { memory: 512 })
-  raise('actor-policy', 'mesh')
-  for (const use of [() => readPolicy(records), () => policyOf(records, ['x']), () => writePolicy(records, {})]) t.throws(use, newer)
+  raise('actor-policy', 'mesh', 3)
+  for (const use of [() => readPolicy(records), () => policyOf(records, ['x']), () => writePolicy(records, {})]) {
+    t.throws(use, { ...newer, message: /format version 3/ })
+  }
   records.put('actor-policy', 'mesh', new Uint8Array([1, 2]))
   t.throws(() => readPolicy(records), { message: /damaged/ })
   t.equal(writePolicy(records, { memory: 300 }).memory, 300)
