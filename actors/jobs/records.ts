@@ -12,6 +12,7 @@ import type { AnyJobStatus, CommonSpec } from './types.ts'
 
 export * from './checkpoint-names.ts'
 export * from './progress.ts'
+export * from './replica-members.ts'
 
 const name = z.string().min(1).max(256)
 /** How long the mesh keeps the records of a job and its result, in milliseconds. */
@@ -158,19 +159,6 @@ const groupRecordSchema = z.object({
 
 /** One generation of a synchronous job, as decided by its voters. */
 export type GroupRecord = z.infer<typeof groupRecordSchema>
-
-/** Returns the members that train a split model. The others only hand over their state. */
-export function replicaMembers(group: Pick<GroupRecord, 'members'> | undefined): GroupMember[] {
-  return group?.members.filter(member => member.replica !== undefined) ?? []
-}
-
-/** Returns the members of a trainer's replica, including itself, by part. It is empty if the trainer belongs to no replica. */
-export function matesOf(group: Pick<GroupRecord, 'members'>, trainer: string): GroupMember[] {
-  const own = group.members.find(member => member.trainer === trainer)
-  return replicaMembers(group)
-    .filter(member => member.replica === own?.replica)
-    .sort((a, b) => a.part! - b.part!)
-}
 
 const frozenStateSchema = z.object({
   trainer: name,
