@@ -192,10 +192,11 @@ class Inspection:
         findings.denominator = verdict.denominator or findings.denominator
         if verdict.error != 0:
             advice = f"if the loss divides by something else than the job assumes, {_STATE_DENOMINATOR}; " if is_custom else ""
+            if_split = "" if runner.initial is None else ", or one replica of --pipeline with pipeline_micro_batches = 1 in the file"
             runner.notes.append(
                 f"the result depends on how batches are divided among trainers and micro-batches: the gradient of {len(self._ids)} samples "
                 f"differs by {100 * verdict.error:.1f} % when they are computed in two parts; {advice}"
-                "if the samples of a batch interact, only one trainer without --accumulate gives the result of a plain loop"
+                f"if the samples of a batch interact, only one trainer without --accumulate gives the result of a plain loop{if_split}"
             )
         elif findings.is_sum:
             runner.summary.append("loss: a sum over the batch")
