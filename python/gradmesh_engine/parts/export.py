@@ -11,6 +11,7 @@ import re
 import struct
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import Any, BinaryIO
 
 import torch
@@ -29,6 +30,7 @@ _BLOCK_BYTES = 2**24
 # A Hugging Face model is cut into files of this size, or into larger ones if there would be too many for a job's result.
 SHARD_BYTES = 4 * 10**9
 _MAX_SHARDS = 40
+_INDEX_FILE = "model.safetensors.index.json"
 
 
 class Exporter:
@@ -143,7 +145,7 @@ class _ResultFile:
                     _copy_bytes(self._file, self._positions[id(tensor)], tensor.nbytes, file)
                 _flush(file)
             weight_map |= dict.fromkeys(shard, name)
-        with open(os.path.join(folder, "model.safetensors.index.json"), "w") as index:
+        with open(os.path.join(folder, _INDEX_FILE), "w") as index:
             json.dump({"metadata": {"total_size": total}, "weight_map": weight_map}, index, indent=2, sort_keys=True)
 
 
@@ -156,6 +158,9 @@ def _save_configuration(model: Any, folder: str) -> None:
 
         custom_object_save(model, folder, config=model.config)
     model.config.save_pretrained(folder)
+    # from_pretrained would prefer a model.safetensors that an earlier job of the run has left in remote storage, where nothing is deleted.
+    config = Path(folder, "config.json")
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"transformers_weights": _INDEX_FILE}, indent=2, sort_keys=True) + "\n")
     if model.can_generate():
         model.generation_config.save_pretrained(folder)
 
