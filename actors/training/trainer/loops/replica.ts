@@ -53,6 +53,7 @@ export class Replica {
         Promise.all([channel.send(id, new Uint8Array(1), { signal }), channel.receive(id, new Uint8Array(1), { signal })])
       )
     await Promise.all(this.#others.map(greet)).catch(() => signal.throwIfAborted())
+    await this.#shareLossScale()
     await mkdir(this.#link.folder, { recursive: true })
     signal.throwIfAborted()
     await run.watchdog.watch('connecting to the other parts of its replica', this.#engine.join(this.#link))
@@ -94,6 +95,13 @@ export class Replica {
     const { engine, job } = this.#init.run
     if (engine.replica !== undefined) return engine.replica
     throw new InvalidParametersError(`the ${job.spec.engine} engine cannot split a model; remove --shard and --pipeline`)
+  }
+
+  /** With local steps each replica has a loss scale of its own, and this one's parts may come from several. They must use the same. */
+  async #shareLossScale(): Promise<void> {
+    const { scaler, part } = this.#init.run
+    if (scaler === undefined) return
+    for (const [i, value] of scaler.state.entries()) scaler.state[i] = await this.#sum(part!.index === 0 ? value : 0)
   }
 
   /** Adds one number of each part in the order of the parts, so that all get the same bits. */

@@ -170,6 +170,18 @@ t.test('the holders of a part stay equal with a codec, also if another part has 
   t.same(hashes.slice(0, 3), hashes.slice(3))
 })
 
+t.test('parts that come from replicas with different loss scales continue with the same one', async t => {
+  const spec: Spec = { pipeline: 2, precision: 'fp16', strategy: 'local-sgd', strategyOptions: { h: 4 } }
+  const trainers = await openReplica(t, spec, 'a')
+  trainers[1]!.missesStep = 4
+  const first = await regroup(undefined, trainers)
+  await until(() => trainers[1]!.run.prepared !== undefined && trainers[0]!.run.progress.step >= 4)
+  trainers[1]!.run.scaler!.restore({ scale: 4, goodSteps: 0, skippedSteps: 0 })
+  await regroup(first, trainers)
+  await finish(t, trainers)
+  for (const { run } of trainers) t.match(run.scaler!.save(), { scale: 2 ** 14, skippedSteps: 2 })
+})
+
 t.test('a trainer whose replica is gone hands over its part, and without it the job starts again', async t => {
   const spec: Spec = { shard: 2, optimizer: { name: 'adam' } }
   const expected = await unsplit(t, spec, 1)
