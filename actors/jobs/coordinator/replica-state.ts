@@ -57,7 +57,9 @@ export function chooseReplicas(layout: ReplicaLayout, choice: ReplicaChoice): Pi
   const steps = [...reports.values()].flatMap(state =>
     state.initialised && state.origin === before?.generation ? state.progress.step : []
   )
-  const lostSteps = Math.max(before?.resume.step ?? 0, choice.reached ?? 0, ...steps) - progress.step
+  // Heartbeats include the local steps of an open round, which every change of generation repeats.
+  const reached = chosen === undefined ? (choice.reached ?? 0) : 0
+  const lostSteps = Math.max(before?.resume.step ?? 0, reached, ...steps) - progress.step
   const from = donors.map(donor => donor.trainer).sort()
   return {
     members,

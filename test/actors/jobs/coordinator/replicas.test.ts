@@ -46,6 +46,11 @@ t.test('a prepared step counts if every part has it', async t => {
   t.match(resume(state('a0', 1, 7, true), state('b1', 1, 7)), { step: 7, from: ['a0', 'b1'] })
 })
 
+t.test('the local steps of an open round are not reported as lost', async t => {
+  const { resume } = compose(['b0', 'b1'], [state('b0', 1, 8), state('b1', 1, 8)], { before: first, reached: 11 })
+  t.same([resume.step, resume.lostSteps], [8, undefined])
+})
+
 t.test('a job returns to its checkpoint only if no trainer can have the missing part', async t => {
   const survivors = [state('a0', 1, 8), state('a1x')]
   const given = { before: first, start: saved }
