@@ -1,4 +1,4 @@
-import { createRng, GradmeshError, invariant, type Logger, systemClock } from '../../../common/index.ts'
+import { createRng, GradmeshError, invariant, type Logger, pause, systemClock } from '../../../common/index.ts'
 import { createIdentity } from '../../../mesh/index.ts'
 import { nativeReport } from '../../../native/index.ts'
 import type { HeartbeatReply } from '../../jobs/actors.ts'
@@ -33,6 +33,10 @@ import { type CoordinatedTrainer, CoordinatorClient, type TrainingReport } from 
 import { InitialState } from './session/initial-state.ts'
 import { Reporter } from './session/reporter.ts'
 import { StopTimeout } from './stop-timeout.ts'
+
+/** How long a request to stop a split model waits for a generation that is beginning, and how often it looks. */
+const BEGIN_TIMEOUT_MS = 20_000
+const BEGIN_POLL_MS = 50
 
 type Network = Awaited<ReturnType<typeof openEndpoint>>
 /** The parts of a trainer that exist once the data and the model have loaded. */
@@ -145,7 +149,10 @@ export class Trainer implements CoordinatedTrainer {
     if (unlessBlocked && (await this.#loaded?.run.watchdog.isBlocked())) return null
     if (this.#loaded?.run.initialised !== true) throw new GradmeshError('this trainer has no state to write yet')
     const { run, reporter, initialState } = this.#loaded
-    if (run.part !== undefined) return await this.#stopWithReplica(run)
+    if (run.part !== undefined) {
+      await this.#generationBegun()
+      return await this.#stopWithReplica(run)
+    }
     run.watchdog.stopping()
     const session = this.#asynchronous
     if (stopsAll && session !== undefined) await this.#stopTimeout.after(() => session.stopAll())
@@ -234,6 +241,13 @@ export class Trainer implements CoordinatedTrainer {
       // The part that was asked reports a failure.
       this.#stopWithReplica(this.#loaded!.run).catch(error => logger.debug(`the last checkpoint was not written: ${error.message}`))
     }
+  }
+
+  /** Waits for a limited time while this trainer's replica is still connecting or copying its state, because it cannot stop before. */
+  async #generationBegun(): Promise<void> {
+    const until = systemClock.now() + BEGIN_TIMEOUT_MS
+    const isBeginning = ({ current } = this.#generations) => current && current.rank >= 0 && !current.started && !current.signal.aborted
+    while (isBeginning() && systemClock.now() < until) await pause(systemClock, BEGIN_POLL_MS, this.#node.failed)
   }
 
   /** Like {@link checkpoint}, for a split model. The other parts of the replica stop too. */
