@@ -14,6 +14,7 @@ import {
   GradmeshError,
   InvalidParametersError,
   NotFoundError,
+  OutcomeUnknownError,
   TooLargeError,
   toWireError,
   UnreachableError
@@ -63,7 +64,7 @@ export function createApp(closing: AbortSignal, statusOf: (error: unknown) => Co
       outgoing.destroy()
       return RESPONSE_ALREADY_SENT
     }
-    const error = closing.aborted ? closingError() : thrown
+    const error = closing.aborted ? errorAtClose(c.req.method, thrown) : thrown
     const wire = toWireError(error)
     // The errors of an actor's own code are the user's text and are not changed.
     if (error instanceof GradmeshError && !(error instanceof ActorError))
@@ -209,6 +210,12 @@ export async function started<T>(items: AsyncIterable<T>): Promise<AsyncIterable
       await iterator.return?.()
     }
   })()
+}
+
+/** An UnreachableError promises that nothing was executed, which is not known of a change that was in progress. */
+function errorAtClose(method: string, thrown: unknown): GradmeshError {
+  if (method !== 'POST' || thrown instanceof UnreachableError) return closingError()
+  return new OutcomeUnknownError('the node is closing, and may or may not have carried out the request')
 }
 
 /** Returns the error for a call that was aborted because the node is shutting down. */

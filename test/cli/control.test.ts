@@ -265,6 +265,17 @@ t.test('a mesh inside a command is found beside the nodes, and cleans up after t
   t.same(readdirSync(base).sort(), [alive, elsewhere, 'node'].sort())
 })
 
+t.test('a change that is in progress when the node closes has an unknown outcome', async t => {
+  const { node, server, client } = await serve(t)
+  const invite = ({ signal }: { signal: AbortSignal }) =>
+    new Promise((_, reject) => {
+      signal.addEventListener('abort', () => reject(signal.reason))
+      void server.close()
+    })
+  Object.assign(node, { invite })
+  await t.rejects(client.invite({ ttl: 1000 }), { name: 'OutcomeUnknownError', message: /the node is closing/ })
+})
+
 t.test('a stale socket is replaced, and closing removes it', async t => {
   const stateDir = folder(t)
   writeFileSync(join(stateDir, 'control.sock'), '')
