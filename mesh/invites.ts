@@ -87,7 +87,7 @@ export class Invites {
     const { tooOld, silent } = await survey(signal)
     const warnings = [
       ...tooOld.map(peer => `${peer} runs an earlier release and accepts the invite until it expires; upgrade that node`),
-      ...silent.map(peer => `${peer} is not reachable, and accepts the invite until it has contact with another member`)
+      ...silent.map(peer => `${peer} is not reachable, and accepts the invite until it meets another member while running this release`)
     ]
     return { id: found.id, warnings: found.once ? [] : warnings }
   }

@@ -78,7 +78,9 @@ export class KeyRotation {
     records.put(ROTATION, key, encode({ format: FORMAT_VERSION, retired, kept: Buffer.concat(kept.map(digestOf)) }), { ttl: MAX_TTL_MS })
     // The caller needs the certificate now that the old key is retired, so this is not aborted.
     const { silent } = await survey()
-    const warnings = silent.map(peer => `${peer} is not reachable, and accepts the old key until it has contact with another member`)
+    const warnings = silent.map(
+      peer => `${peer} is not reachable, and accepts the old key until it meets another member while running this release`
+    )
     return { certificate, warnings }
   }
 

@@ -1,5 +1,6 @@
 import { resolve } from 'node:path'
 import { Command } from 'commander'
+import { OutcomeUnknownError } from '../../common/index.ts'
 import { quote } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand, subcommand } from '../options.ts'
@@ -27,7 +28,10 @@ function rotateCommand(context: Context): Command {
       const { writeCertifiedKeyFile } = await import('../../mesh/admission/index.ts')
       const warnings: string[] = []
       await writeCertifiedKeyFile(path, async key => {
-        const rotated = await client.rotateKey(key)
+        const rotated = await client.rotateKey(key).catch(error => {
+          if (error instanceof OutcomeUnknownError) error.message += '; the old key may already be retired, so run the command again'
+          throw error
+        })
         warnings.push(...rotated.warnings)
         return Buffer.from(rotated.certificate, 'base64')
       })
