@@ -58,6 +58,12 @@ export async function runFaults(testbed: Testbed, { seed, minutes }: { seed: str
   testbed.record({ stepsPerSecond: rate, goodput, longestStallSeconds })
 
   await fleet.converged()
+  for (const { host, client } of fleet.nodes)
+    await until(
+      `all nodes to vote, as ${host.name} sees it`,
+      async () => !/does not vote/.test(`${(await client.status()).problems}`),
+      TIMEOUT_MS
+    )
   await monitor.trainsOnAll()
   await until('every node to write to every counter', () => writers.blockedSince(end).length === 0, TIMEOUT_MS).catch(error => {
     throw new Error(`${error.message}: ${writers.blockedSince(end).join(', ')}`)
@@ -66,13 +72,24 @@ export async function runFaults(testbed: Testbed, { seed, minutes }: { seed: str
 
   const [violations, { samples, step }] = await Promise.all([writers.check(), monitor.stop()])
   const { weights } = await readApplied(fleet.client, job, join(testbed.out, 'run'))
-  violations.push(...checkSamples(weights, samples))
+  violations.push(...checkSamples(weights, samples), ...fleet.nodes.flatMap(checkCopies))
   if (samples !== step * GLOBAL_BATCH) violations.push(`the job reports ${samples} samples for ${step} steps of ${GLOBAL_BATCH}`)
   if (step < monitor.progress.step) violations.push(`the job stopped at step ${step}, but had reached step ${monitor.progress.step}`)
   const counted = weights.reduce((sum, weight) => sum + weight, 0)
   testbed.log(`samples: ${samples} reported, ${counted} counted in the model's weights`)
   testbed.record({ samples: { reported: samples, counted } })
   return violations
+}
+
+/** A node must notice that its folder was restored, and must take nothing else for a copy. */
+function checkCopies(node: FleetNode): string[] {
+  const { name } = node.host
+  const noticed = node.timesLogged('does not vote until it has caught up') > 0
+  return [
+    ...(node.restores > 0 && !noticed ? [`${name} did not notice that its folder was restored`] : []),
+    ...(node.restores === 0 && noticed ? [`${name} took its own folder for a copy`] : []),
+    ...(node.timesLogged('a second node with the identity') > 0 ? [`${name} took a restart for a second node with one identity`] : [])
+  ]
 }
 
 /** Applies a fault, and resolves when it has been removed again. */
@@ -86,6 +103,19 @@ async function inject(testbed: Testbed, fleet: Fleet, fault: Fault, victims: Fle
       await node.kill()
       await duration
       return await node.start()
+    case 'renumber':
+      await node.kill()
+      testbed.renumber(host)
+      await duration
+      return await node.start()
+    case 'restore':
+    case 'snapshot': {
+      const copy = node.copyFolder()
+      await duration
+      await node.kill()
+      node.restoreFolder(copy, fault.kind === 'snapshot')
+      return await node.start()
+    }
     case 'terminate':
       await node.terminate()
       node.erase()

@@ -1,9 +1,10 @@
 // One `mesh join` process on each host of a testbed.
 import { type ChildProcess, execFileSync } from 'node:child_process'
-import { renameSync, rmSync, writeFileSync } from 'node:fs'
+import { copyFileSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { ControlClient } from '../../cli/control/client.ts'
+import { STATE_FILE } from '../../mesh/state/index.ts'
 import type { Host } from '../faults/network.ts'
 import { until } from '../processes/cluster.ts'
 import type { Testbed } from './testbed.ts'
@@ -31,10 +32,12 @@ export class FleetNode {
   readonly client: ControlClient
   /** Whether a fault is being applied to it. The run observes the job through other nodes. */
   faulty = false
+  /** How often its folder has been replaced with an old copy. */
+  restores = 0
   readonly #testbed: Testbed
   readonly #conditionsFile: string
   readonly #conditions: Conditions = { clockOffsetMs: 0, sampleMs: 0 }
-  #flags: string[] = []
+  #flags = (): string[] => []
   #process: ChildProcess | undefined
 
   constructor(testbed: Testbed, name: string) {
@@ -58,7 +61,7 @@ export class FleetNode {
     this.#flags = flags
     const own = ['--state-dir', this.stateDir, '--listen', `/ip4/${address}/tcp/4001`]
     const env = { NODE_OPTIONS: `--import=${PRELOAD}`, GRADMESH_TEST_CONDITIONS: this.#conditionsFile, GRADMESH_INVITE: '' }
-    const child = this.#testbed.spawn(this.host, [process.execPath, LAUNCHER, 'join', ...own, ...flags], env)
+    const child = this.#testbed.spawn(this.host, [process.execPath, LAUNCHER, 'join', ...own, ...flags()], env)
     this.#process = child
     child.once('exit', (code, signal) => {
       if (this.#process === child) this.#testbed.fail(new Error(`the node on ${name} ended by itself with ${signal ?? code}`))
@@ -85,6 +88,41 @@ export class FleetNode {
   async terminate(): Promise<void> {
     const status = await this.#end(child => child.kill('SIGTERM'))
     if (status !== 0) throw new Error(`the node on ${this.host.name} ended with ${status} after SIGTERM, and not with 0`)
+  }
+
+  /** Copies the state folder of the running node at one moment, and returns the copy. */
+  copyFolder(): string {
+    const copy = join(this.#testbed.scratch, `${this.host.name}-copy`)
+    this.#testbed.signal(this.host, 'SIGSTOP')
+    try {
+      execFileSync('cp', ['-a', this.stateDir, copy])
+    } finally {
+      this.#testbed.signal(this.host, 'SIGCONT')
+    }
+    return copy
+  }
+
+  /**
+   * Replaces the state folder of the stopped node with a copy.
+   *
+   * @param inPlace - keep the database's file and replace its content, as a disk snapshot does. Only other nodes can then notice.
+   */
+  restoreFolder(copy: string, inPlace: boolean): void {
+    if (inPlace) {
+      copyFileSync(join(copy, STATE_FILE), join(this.stateDir, STATE_FILE))
+      rmSync(join(copy, STATE_FILE))
+    }
+    for (const name of readdirSync(this.stateDir)) {
+      if (!inPlace || name !== STATE_FILE) rmSync(join(this.stateDir, name), { recursive: true, maxRetries: 10 })
+    }
+    execFileSync('cp', ['-a', `${copy}/.`, this.stateDir])
+    rmSync(copy, { recursive: true })
+    this.restores++
+  }
+
+  /** Returns how often the host's nodes have logged a message. */
+  timesLogged(message: string): number {
+    return readFileSync(join(this.#testbed.out, `${this.host.name}.log`), 'utf8').split(message).length - 1
   }
 
   /** Deletes the state folder, so that the next start creates a node with a new identity. */
@@ -121,7 +159,7 @@ export class Fleet {
     const flags = ['--key', this.#key, '--cpus', '1', '--fabric', 'stream', '--no-mdns', ...moreFlags]
     const seeds = this.nodes.slice(0, SEED_HOSTS)
     const peers = (node: FleetNode) => seeds.filter(seed => seed !== node).flatMap(seed => ['--peer', `/ip4/${seed.host.address}/tcp/4001`])
-    await Promise.all(this.nodes.map(node => node.start([...flags, ...peers(node)])))
+    await Promise.all(this.nodes.map(node => node.start(() => [...flags, ...peers(node)])))
   }
 
   /** Waits until every node sees all nodes alive, with their devices. */

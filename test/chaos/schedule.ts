@@ -1,10 +1,14 @@
 // The schedules of the chaos runs. They depend only on their arguments, so a seed names the same faults on every machine.
 import { createRng, shuffle } from '../../common/index.ts'
 
-export const FAULT_KINDS = ['kill', 'terminate', 'freeze', 'partition', 'one-way', 'mtu', 'full-disk', 'clock'] as const
+/** Each round has one of these kinds, and sometimes two. */
+const MAIN_KINDS = ['kill', 'terminate', 'freeze', 'partition', 'one-way', 'mtu', 'full-disk', 'clock'] as const
+/** These kinds join the faults of some round. */
+const ADDED_KINDS = ['restore', 'snapshot', 'renumber'] as const
+export const FAULT_KINDS = [...MAIN_KINDS, ...ADDED_KINDS] as const
 export type FaultKind = (typeof FAULT_KINDS)[number]
 
-/** Each round starts one or two faults, and ends them before the next round. The mesh may still be recovering by then. */
+/** Each round starts up to three faults, and ends them before the next round. The mesh may still be recovering by then. */
 export const ROUND_SECONDS = 18
 /** Nodes tolerate 10 minutes, so half of these jumps cut a node off and the others do not. */
 const CLOCK_JUMPS_MINUTES = [-180, -5, 5, 180]
@@ -20,12 +24,33 @@ export interface Fault {
   jumpMinutes?: number
 }
 
-/** Returns the faults of each round. Every eight rounds contain all kinds, and no host has two faults in one round. */
+/** Returns the faults of each round. Eight rounds contain all kinds unless many of them replace a node. No host has two faults in one round. */
 export function faultSchedule(seed: string, rounds: number, hostCount: number): Fault[][] {
+  const schedule = mainFaults(seed, rounds, hostCount)
+  const rng = createRng(`${seed}/added`)
+  // A restored node waits for the other voters of its actors, so none of those may have left for good just before.
+  const isSafe = (round: number) => ![round - 1, round].some(i => schedule[i]?.some(fault => fault.kind === 'terminate'))
+  for (let first = 0; first < rounds; first += MAIN_KINDS.length) {
+    const block = shuffle([...schedule.keys()].slice(first, first + MAIN_KINDS.length), rng)
+    for (const kind of ADDED_KINDS) {
+      const [round] = block.filter(i => kind === 'renumber' || isSafe(i)).sort((a, b) => schedule[a]!.length - schedule[b]!.length)
+      if (round === undefined) continue
+      const faults = schedule[round]!
+      const free = [...Array(hostCount).keys()].filter(host => !faults.some(fault => fault.hosts.includes(host)))
+      // One host stays without a fault, so that the run can observe the job.
+      if (free.length < 2) continue
+      faults.push({ kind, at: round * ROUND_SECONDS + rng.int(4), seconds: 6 + rng.int(9), hosts: [free[rng.int(free.length)]!] })
+      faults.sort((a, b) => a.at - b.at)
+    }
+  }
+  return schedule
+}
+
+function mainFaults(seed: string, rounds: number, hostCount: number): Fault[][] {
   const rng = createRng(seed)
   let kinds: FaultKind[] = []
   return Array.from({ length: rounds }, (_, round) => {
-    if (kinds.length === 0) kinds = shuffle([...FAULT_KINDS], rng)
+    if (kinds.length === 0) kinds = shuffle([...MAIN_KINDS], rng)
     const free = shuffle([...Array(hostCount).keys()], rng)
     const draw = (kind: FaultKind): Fault => ({
       kind,
@@ -38,7 +63,7 @@ export function faultSchedule(seed: string, rounds: number, hostCount: number): 
     const first = draw(kinds.pop()!)
     if (rng.int(3) > 0) return [first]
     // Two nodes that leave for good at once may take a majority of an actor's voters with them, which only `mesh recover` repairs.
-    const others = FAULT_KINDS.filter(kind => kind !== first.kind)
+    const others = MAIN_KINDS.filter(kind => kind !== first.kind)
     return [first, draw(others[rng.int(others.length)]!)].sort((a, b) => a.at - b.at)
   })
 }
@@ -59,7 +84,10 @@ export function describeFault({ kind, seconds, hosts, direction, jumpMinutes }: 
     'one-way': `${names} loses all ${direction} packets for ${seconds} s`,
     mtu: `${names} loses packets over 1400 bytes for ${seconds} s`,
     'full-disk': `${names} has a full disk for ${seconds} s`,
-    clock: `${names} has a clock that is off by ${jumpMinutes} minutes for ${seconds} s`
+    clock: `${names} has a clock that is off by ${jumpMinutes} minutes for ${seconds} s`,
+    restore: `${names} is killed after ${seconds} s, and restarts with a copy of its folder from now`,
+    snapshot: `${names} is killed after ${seconds} s, and restarts with its files rolled back to now`,
+    renumber: `${names} is killed, and restarts at another address after ${seconds} s`
   }
   return descriptions[kind]
 }

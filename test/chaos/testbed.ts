@@ -30,10 +30,16 @@ export class Testbed {
 
   addHost(name: string): Host {
     const host = this.network.addHost(name)
-    // Without a default route, a DNS query fails at once and does not wait for a server that the network lacks.
-    execFileSync('ip', ['-n', host.namespace, 'route', 'delete', 'default'])
+    deleteDefaultRoute(host)
     this.teardown(() => this.signal(host, 'SIGKILL'))
     return host
+  }
+
+  /** Moves a host to its other address, which differs by 100 in the last part. */
+  renumber(host: Host): void {
+    const address = host.address.replace(/\d+$/, last => String((Number(last) + 100) % 200))
+    this.network.renumber(host, address)
+    deleteDefaultRoute(host)
   }
 
   /** Mounts a small disk of its own, and returns its folder. */
@@ -120,4 +126,9 @@ export class Testbed {
       }
     }
   }
+}
+
+/** Without a default route, a DNS query fails at once and does not wait for a server that the network lacks. */
+function deleteDefaultRoute(host: Host): void {
+  execFileSync('ip', ['-n', host.namespace, 'route', 'delete', 'default'])
 }
