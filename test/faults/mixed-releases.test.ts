@@ -1,6 +1,6 @@
 // starts processes
 // Runs nodes of different releases in one mesh, as during a rolling upgrade.
-import { writeFileSync } from 'node:fs'
+import { existsSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
 import { Cluster, type ClusterNode, ended, type Machine, spec, trainersOf, until, Watch } from '../processes/cluster.ts'
@@ -46,7 +46,8 @@ t.test('a job with a new field runs on the nodes that know the field, or is refu
 
 t.test('a node of the previous release works with one of this release', { skip }, async t => {
   const cluster = await Cluster.create(t)
-  const old = await cluster.join('old', [], machineOfRelease(cluster, '0.2.0'))
+  const previous = machineOfRelease(cluster, '0.2.0')
+  const old = await cluster.join('old', [], previous)
   const current = await cluster.join('current')
   await cluster.members(2)
   const { members, version } = await old.client.status()
@@ -66,6 +67,17 @@ t.test('a node of the previous release works with one of this release', { skip }
     }
   }
 
+  await t.test('what the old node would ignore is refused or comes with a warning', async t => {
+    const key = join(cluster.folder, 'new.key')
+    const rotate = cluster.command(['key', 'rotate', key, '--node', join(cluster.folder, 'current')])
+    await ended(rotate.child)
+    t.match(rotate.output(), /would still accept the old one; upgrade all nodes first/)
+    t.notOk(existsSync(key))
+    await t.rejects(old.client.invite({ ttl: 600_000, once: true }), { name: 'VersionError' })
+    const { warnings } = await current.client.withdrawInvite(await old.client.invite({ ttl: 600_000 }))
+    t.match(warnings, [/runs an earlier release and accepts the invite/])
+  })
+
   await t.test('both call and host actors, which keep their state when the old node is upgraded', async t => {
     writeFileSync(join(cluster.folder, 'counter.ts'), COUNTER)
     const deploy = cluster.command(['deploy', join(cluster.folder, 'counter.ts'), '--node', join(cluster.folder, 'current')])
@@ -80,6 +92,14 @@ t.test('a node of the previous release works with one of this release', { skip }
     await old.kill()
     const upgraded = await cluster.join('old')
     t.same(await addOne(upgraded), new Set([3]))
+
+    await upgraded.kill()
+    const flags = ['--state-dir', join(cluster.folder, 'old'), '--listen', '/ip4/127.0.0.1/tcp/0', '--cpus', '1']
+    const downgraded = cluster.command(['join', ...flags], previous.env, [], previous.launcher)
+    await until('the old release to refuse the folder', () => downgraded.child.exitCode !== null && downgraded.output().includes('\n'))
+    t.equal(downgraded.child.exitCode, 2)
+    t.match(downgraded.output(), /state\.sqlite has format version 2, but this release reads up to version 1/)
+    t.same(await addOne(await cluster.join('old')), new Set([4]), 'the refused folder is unharmed')
   })
 })
 
