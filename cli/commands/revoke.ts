@@ -10,9 +10,15 @@ import { HostLookup } from '../terminal/hosts.ts'
 const VERSION_CHARACTERS = 12
 
 export function revokeCommand(context: Context): Command {
-  return nodeCommand('revoke', 'permanently remove a node from the mesh, for example one that was lost or stolen')
+  return nodeCommand(
+    'revoke',
+    'permanently remove a node from the mesh, for example one that was lost or stolen; the code that it has deployed keeps running unless you pass --roll-back'
+  )
     .argument('<peer>', "the node's host as shown by mesh status, its hostname or address, or a unique prefix or suffix of its peer id")
-    .option('--roll-back', 'also undo the deployments and the policy changes that the node made; works after it has been revoked, too')
+    .option(
+      '--roll-back',
+      'also stop the code that the node deployed, by going back to the earlier versions, and undo its policy changes; works after it has been revoked, too'
+    )
     .action(async (name: string, { node, rollBack = false }: { node?: string; rollBack?: boolean }) => {
       const { output, mesh } = context
       const { client } = await context.node(node)
@@ -22,13 +28,18 @@ export function revokeCommand(context: Context): Command {
       const host = await new HostLookup(client).name(peer)
       output.line(`${host} is no longer a member; anyone with a valid invite or the shared key can still join as a new node`)
       if (deployments.length + policy.length > 0) {
-        output.line(rollBack ? 'its changes have been rolled back:' : 'its changes stay in effect:')
+        output.line(heading(rollBack, deployments.length > 0))
         output.lines(changeLines(revocation, rollBack))
         if (!rollBack) output.line(`to roll them back: ${mesh} revoke ${peer} --roll-back${atNode(node)}`)
       } else if (rollBack) output.line('no deployment or policy of it is in effect, so nothing was rolled back')
       for (const job of jobs) output.line(`its job ${plain(job)} has not ended; to stop it: ${mesh} stop ${plain(job)}${atNode(node)}`)
       for (const warning of warnings) output.warn(warning)
     })
+}
+
+function heading(rolledBack: boolean, hasDeployed: boolean): string {
+  if (rolledBack) return `its changes have been rolled back${hasDeployed ? ', which stops the code that it deployed' : ''}:`
+  return `its changes stay in effect${hasDeployed ? ', and the code that it deployed keeps running and answering calls' : ''}:`
 }
 
 function changeLines({ deployments, policy }: Revocation, rolledBack: boolean): string[] {

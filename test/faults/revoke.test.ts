@@ -39,7 +39,10 @@ t.test('revoking a node keeps its deployments and policy, lists them, and rolls 
   const [second, only] = [await deploy(laptop, 'shared', 'laptop'), await deploy(laptop, 'own', 'laptop')]
   await laptop.actors.policy({ memory: 512 })
 
+  t.equal(await ask(a, 'shared/active'), 'laptop')
   const listed = await revoke()
+  t.match(listed, 'the code that it deployed keeps running and answering calls:')
+  t.equal(await ask(a, 'shared/active'), 'laptop')
   t.match(listed, `deployment shared: version ${second.slice(-12)} (before: version ${first.slice(-12)})`)
   t.match(listed, `deployment own: version ${only.slice(-12)} (before: not deployed)`)
   t.match(listed, /\n {2}policy memory: 512 \(before: 256\)\nto roll them back: .* revoke \w+ --roll-back/)
@@ -62,6 +65,7 @@ t.test('revoking a node keeps its deployments and policy, lists them, and rolls 
     }
   ])
   await until('the active actor to run the earlier code', async () => (await ask(restarted, 'shared/x')) === 'a')
+  await until('the actor from before the revocation to do so too', async () => (await ask(a, 'shared/active')) === 'a')
   await t.rejects(ask(a, 'own/x'), { name: 'NotFoundError' })
   t.match(await a.actors.policy(), { memory: 256, stall: 20 })
   const again = await a.revokeMember(laptop.peer, { rollBack: true })
