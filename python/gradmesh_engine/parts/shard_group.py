@@ -79,7 +79,10 @@ class ShardGroup(dist.ProcessGroup):  # type: ignore[misc]
 
         def open_group() -> None:
             try:
-                opening.set_result(open_backend(path, self.rank(), self.size(), self.device, _CONNECTING))
+                backend = open_backend(path, self.rank(), self.size(), self.device, _CONNECTING)
+                # NCCL connects only in its first collective, which cannot be aborted.
+                backend.allreduce([torch.zeros(1, device=self.device)]).wait()
+                opening.set_result(backend)
             except BaseException as error:
                 opening.set_exception(error)
 
