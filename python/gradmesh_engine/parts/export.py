@@ -44,7 +44,8 @@ class Exporter:
             raise UsageError(f"a module can be split only if copy.deepcopy() works on it, which fails: {error}") from error
         self._processors = processors
         # With the larger types first, every tensor is aligned.
-        self._tensors = dict(sorted(self._model.state_dict(keep_vars=True).items(), key=lambda item: -item[1].element_size()))
+        tensors: dict[str, torch.Tensor] = self._model.state_dict(keep_vars=True)
+        self._tensors = dict(sorted(tensors.items(), key=lambda item: -item[1].element_size()))
         # A tied tensor is known by its first name.
         self._names = {id(tensor): name for name, tensor in [*self._model.named_parameters(), *self._model.named_buffers()]}
         # The parameters and buffers that `write` asks for, in that order.
