@@ -20,7 +20,8 @@ export function callRoutes(): Hono<Env> {
     .post('/actors/:name/:key/:method', limits, c => call(c, publicName(c.req.param('method'))))
     .get('/actors/:name/:key/events/:event', limits, async c => {
       const events = await handleOf(c).subscribe(publicName(c.req.param('event')), { signal: c.var.signal })
-      return await sendStream(c, events.withTrace())
+      const items = lines(c, events.withTrace())
+      return await (wantsEventStream(c) ? sendEventStream(c, items) : sendLines(c, items))
     })
 }
 
@@ -59,12 +60,12 @@ async function call(c: RequestContext, method: string): Promise<Response> {
   }
   const argument = await argumentOf(c)
   const accept = c.req.header('accept') ?? ''
-  if (accept.includes(JSON_LINES) || accept.includes(EVENT_STREAM)) {
+  if (accept.includes(JSON_LINES) || wantsEventStream(c)) {
     const values = await started<unknown>(handle.stream(method as never, argument as never, options as never))
     const items = async function* (): AsyncGenerator<Emitted> {
       for await (const value of values) yield { value }
     }
-    return await sendStream(c, items())
+    return await (wantsEventStream(c) ? sendEventStream : sendLines)(c, lines(c, items()))
   }
   const idempotent = c.req.query('idempotent') === 'true'
   const value: unknown = await handle.call(method as never, argument as never, { ...options, idempotent } as never)
@@ -105,9 +106,8 @@ function jsonOf({ value, trace }: Emitted): object {
   return { value: value === undefined ? undefined : stateToJson(value), trace }
 }
 
-function sendStream(c: RequestContext, items: AsyncIterable<Emitted>): Promise<Response> {
-  const send = c.req.header('accept')?.includes(EVENT_STREAM) ? sendEventStream : sendLines
-  return send(c, lines(c, items))
+function wantsEventStream(c: RequestContext): boolean {
+  return c.req.header('accept')?.includes(EVENT_STREAM) === true
 }
 
 async function* lines(c: RequestContext, items: AsyncIterable<Emitted>): AsyncGenerator<object> {
