@@ -45,7 +45,7 @@ class Exporter:
         self._processors = processors
         # With the larger types first, every tensor is aligned.
         tensors: dict[str, torch.Tensor] = self._model.state_dict(keep_vars=True)
-        self._tensors = dict(sorted(tensors.items(), key=lambda item: -item[1].element_size()))
+        self._tensors = {name: tensors[name] for name in sorted(tensors, key=lambda name: -tensors[name].element_size())}
         # A tied tensor is known by its first name.
         self._names = {id(tensor): name for name, tensor in [*self._model.named_parameters(), *self._model.named_buffers()]}
         # The parameters and buffers that `write` asks for, in that order.
