@@ -142,6 +142,8 @@ export class RunFolder {
     for (const file of files.toSorted((a, b) => (key(a) < key(b) ? -1 : 1))) {
       const folder = dirname(file.name)
       if (left.has(folder) || this.#fetched.get(file.name) === file.cid) continue
+      // The checkpoint that the job started from would be a second copy, or older than one that the folder has.
+      if (folder === 'resume' && this.checkpoint !== undefined) continue
       try {
         await this.#fetch(service, job, file, options)
       } catch (error) {
