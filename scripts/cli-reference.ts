@@ -16,7 +16,7 @@ const COMMON_OPTIONS = ['--json', '--node']
 /** Returns the text of docs/reference/cli.md. */
 export function cliReference(): string {
   // The context is used only when a command runs.
-  const commands = [...allCommands(program({} as Context))].filter(command => command.commands.length === 0)
+  const commands = [...allCommands(program({} as Context))].filter(isRunnable)
   const common = COMMON_OPTIONS.flatMap(long => commands.flatMap(command => command.options).find(option => option.long === long) ?? [])
   const blocks = [
     `<!-- This page is generated from cli/commands/. To update it, run: ${REGENERATE} -->`,
@@ -31,6 +31,11 @@ export function cliReference(): string {
     ...commands.flatMap(section)
   ]
   return `${blocks.map(block => [block].flat().join('\n')).join('\n\n')}\n`
+}
+
+/** A command with subcommands runs by itself too if it has options of its own, as `mesh token` does. */
+function isRunnable({ commands, options, parent }: Command): boolean {
+  return commands.length === 0 || (parent !== null && options.some(option => !COMMON_OPTIONS.includes(option.long ?? '')))
 }
 
 /** Returns the Markdown blocks that describe one command. */

@@ -31,7 +31,7 @@ export const largeModelOptions = group('Large PyTorch models', {
   cut: {
     type: listOf(string(1, 1024), { min: 1, max: MAX_MODEL_PARTS - 1 }),
     value: '<module>',
-    defaultHelp: 'automatic for Hugging Face decoder models',
+    defaultHelp: "automatic, between the model's repeated layers",
     to: 'spec',
     storedAs: 'cuts',
     help: 'with --pipeline, begin a new stage at this submodule; repeat it for each stage after the first'
