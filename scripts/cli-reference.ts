@@ -34,7 +34,7 @@ export function cliReference(): string {
 }
 
 /** A command with subcommands runs by itself too if it has options of its own, as `mesh token` does. */
-function isRunnable({ commands, options, parent }: Command): boolean {
+export function isRunnable({ commands, options, parent }: Command): boolean {
   return commands.length === 0 || (parent !== null && options.some(option => !COMMON_OPTIONS.includes(option.long ?? '')))
 }
 

@@ -6,6 +6,7 @@ import t from 'tap'
 import ts from 'typescript'
 import type { Context } from '../../cli/context.ts'
 import { allCommands, program } from '../../cli/program.ts'
+import { isRunnable } from '../../scripts/cli-reference.ts'
 import { packageEntries } from '../../scripts/entries.ts'
 import { root } from '../../scripts/steps.ts'
 import { findPython } from '../interop/programs.ts'
@@ -74,7 +75,7 @@ function usageErrors(args: string[]): string[] {
   const silent = { write: () => true }
   const mesh = program({ stdout: silent, stderr: silent } as unknown as Context)
   for (const command of allCommands(mesh)) {
-    if (command.commands.length === 0) command.action(() => {})
+    if (isRunnable(command)) command.action(() => {})
     for (const input of [...command.options, ...command.registeredArguments]) {
       const parse = input.parseArg
       if (parse !== undefined) input.argParser((text, before) => (PLACEHOLDER.test(text) ? before : parse.call(input, text, before)))
