@@ -18,7 +18,8 @@ export class Omissions {
   add(result: Pick<ImportResult, Reason>): void {
     for (const reason of Object.keys(EXPLANATIONS) as Reason[]) {
       this.counts[reason] += result[reason].length
-      this.#examples[reason] = [...this.#examples[reason], ...result[reason]].slice(0, MAX_EXAMPLES)
+      // The addresses arrive in the order in which their nodes have answered.
+      this.#examples[reason] = [...this.#examples[reason], ...result[reason]].sort().slice(0, MAX_EXAMPLES)
     }
   }
 
