@@ -102,6 +102,13 @@ export function sessionIsIdle(s: CallerState, session: string): boolean {
   return (s.sessions.get(session)?.calls.size ?? 0) === 0
 }
 
+/** Whether an attempt of this pending call is in flight, or was lost after it had been sent. */
+export function mayHaveRun(s: CallerState, id: number): boolean {
+  const name = s.sessionNames.get(id)
+  const call = name === undefined ? undefined : s.sessions.get(name)?.calls.get(id)
+  return call !== undefined && (call.phase === 'sent' || call.again)
+}
+
 /**
  * Delivers calls to actors that may move and to nodes that may fail. It follows redirects and resends undelivered calls. A call that may
  * have been executed is resent if the same activation can deduplicate it, or if it is idempotent. Otherwise its outcome is unknown.

@@ -15,7 +15,7 @@ import {
 import { address, formatAddress } from '../address.ts'
 import { decodeValue, encodeValue, isolate } from '../values.ts'
 import { callerName, localCall, type OutgoingCall, remaining, remoteCall, sessionName } from './build-call.ts'
-import { type CallerEffect, callerStep, createCallers, MAX_CALLS, MAX_SESSION_CALLS, sessionIsIdle } from './caller-core.ts'
+import { type CallerEffect, callerStep, createCallers, MAX_CALLS, MAX_SESSION_CALLS, mayHaveRun, sessionIsIdle } from './caller-core.ts'
 import { type Callable, type CallOptions, type CallTarget, DEFAULT_DEADLINE, type StreamOptions } from './handle.ts'
 import { ActorCall } from './messages.ts'
 import type { RouterInit } from './router-init.ts'
@@ -81,7 +81,11 @@ export class Router implements Callable {
   close(): void {
     this.#closed = true
     this.#timers.clear()
-    for (const call of this.#calls.values()) call.reject(new UnreachableError('this node is stopping'))
+    for (const { id, to, method, options, reject } of this.#calls.values()) {
+      // Callers take UnreachableError as permission to call again.
+      if (options.idempotent === true || !mayHaveRun(this.#state, id)) reject(new UnreachableError('this node is stopping'))
+      else reject(new OutcomeUnknownError(`this node stopped before ${formatAddress(to)} answered ${method}: it may have been executed`))
+    }
     this.#calls.clear()
   }
 

@@ -112,6 +112,22 @@ t.test(
   }
 )
 
+t.test('when the caller’s node stops, a call that was sent has an unknown outcome, unless it is safe to repeat', async t => {
+  const meshes = await Meshes.of(t, ['a', 'b'])
+  const [a] = meshes.runtimes
+  const { type, executed, gates } = tally()
+  for (const r of meshes.runtimes) r.register(type)
+  const handle = a!.at(type, keyOn(a!, 'tally', 'b'))
+  gates.set('held', Promise.withResolvers())
+  const sent = t.rejects(handle.call('note', 'held'), OutcomeUnknownError)
+  const repeatable = t.rejects(handle.call('note', 'held', { idempotent: true }), UnreachableError)
+  await until('the calls to be executed', () => executed.length === 2)
+  await a!.close()
+  await Promise.all([sent, repeatable, t.rejects(handle.call('note', 'late'), UnreachableError)])
+  t.equal(executed.length, 2)
+  gates.get('held')!.resolve()
+})
+
 t.test('the limit on pending calls applies to the whole node, regardless of their targets', async t => {
   const env = { now: 0, random: createRng('calls') }
   const callers = createCallers()
