@@ -2,7 +2,7 @@ import { readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
 import { Cluster, until, Watch } from '../processes/cluster.ts'
-import { distance, mesh, runAlone, script } from './attach/helpers.ts'
+import { distance, errorOfLine, mesh, runAlone, script } from './attach/helpers.ts'
 import { findPython } from './programs.ts'
 
 const { path: python, skip } = findPython('torch')
@@ -24,10 +24,6 @@ t.test('scripts on two nodes', { skip, timeout: 1_200_000 }, async t => {
     writeFileSync(at('pace.py'), readFileSync(script('pace.py')))
     writeFileSync(at('variant.py'), readFileSync(script(file), 'utf8').replace(from, to))
     return at('variant.py')
-  }
-  const errorOfLine = (run: string) => {
-    const values: number[] = JSON.parse(readFileSync(join(run, 'output/values.json'), 'utf8'))
-    return Math.max(...[2, -3, 1].map((value, i) => Math.abs(value - values[i]!)))
   }
 
   await t.test('a contrastive loss on unequal batches ends like an ordinary loop, and its logged values are stored', async t => {

@@ -27,3 +27,9 @@ export function distance(first: string, second: string): number {
   const [a, b] = [first, second].map((folder): number[] => JSON.parse(readFileSync(join(folder, 'output/values.json'), 'utf8')))
   return a!.length === b!.length ? Math.max(...a!.map((value, i) => Math.abs(value - b![i]!))) : Number.POSITIVE_INFINITY
 }
+
+/** Returns how far the result of one_cycle.py is from the line that its data follows. */
+export function errorOfLine(run: string): number {
+  const values: number[] = JSON.parse(readFileSync(join(run, 'output/values.json'), 'utf8'))
+  return Math.max(...[2, -3, 1].map((value, i) => Math.abs(value - values[i]!)))
+}
