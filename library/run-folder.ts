@@ -1,10 +1,11 @@
 import { closeSync, existsSync, openSync, readdirSync, readFileSync, readSync, rmdirSync, rmSync, statSync, writeFileSync } from 'node:fs'
 import { basename, dirname, join } from 'node:path'
 import { StringDecoder } from 'node:string_decoder'
+import { setTimeout as sleep } from 'node:timers/promises'
 import { version } from '../actors/jobs/version.ts'
 import { withoutSecrets } from '../actors/projects/options.ts'
 import type { CallOptions, JobEvent, JobFile, JobSpec, NodeService } from '../actors/training/service-types.ts'
-import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError, pause, systemClock } from '../common/index.ts'
+import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError } from '../common/index.ts'
 import { quote } from '../common/text/index.ts'
 import { writeAtomically, writeAtomicallySync } from '../disk/index.ts'
 import { makeFolder } from '../mesh/state/index.ts'
@@ -179,9 +180,15 @@ export class RunFolder {
         await this.#describeModel()
       }
       if (done ? this.model !== undefined : !awaitsCheckpoint) return files
-      if (left === 0)
-        throw new NotFoundError(`job ${job} is done, but no live node has its model: fetch it when the node that wrote it is back`)
-      await pause(systemClock, 500, options.signal ?? new AbortController().signal)
+      if (left === 0) {
+        throw new NotFoundError(
+          `job ${job} is done, but no live node has its model: fetch it when the node that wrote it is back; ` +
+            'a job from a backup has files only if it was pinned and the backup was made with --results'
+        )
+      }
+      // This timer must keep the process alive, because a command has no open connection between two requests.
+      await sleep(500)
+      options.signal?.throwIfAborted()
     }
   }
 
