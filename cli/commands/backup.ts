@@ -1,7 +1,7 @@
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
 import type { BackupCounts, BackupPart } from '../../actors/training/service-types.ts'
-import { percent } from '../../common/text/index.ts'
+import { percent, quote } from '../../common/text/index.ts'
 import { type BackupSummary, readBackup, writeBackup } from '../backup-file.ts'
 import type { Context } from '../context.ts'
 import { abortable } from '../interrupt.ts'
@@ -59,6 +59,10 @@ export function restoreCommand(context: Context): Command {
       })
       output.endLive()
       const warnings = omissions.warnings()
+      for (const { name, variable, missing } of (await client.actors.policy()).env ?? []) {
+        if (missing)
+          warnings.push(`a backup holds no secrets, so ${variable} is not set; run: mesh env ${quote(name)} --secret ${variable}`)
+      }
       for (const warning of warnings) output.warn(warning)
       output.record({ type: 'restored', file: path, ...summary, ...omissions.counts })
       output.line(`restored ${describe(summary)}${warnings.length > 0 ? ', except as the warnings say' : ''}`)

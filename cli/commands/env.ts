@@ -30,9 +30,9 @@ export function envCommand(context: Context): Command {
       const absent = unset.find(variable => !before.some(known => known.variable === variable))
       if (absent !== undefined) throw new NotFoundError(`${name} has no variable ${absent}; run mesh env ${name} to list its variables`)
       const after = changes.length === 0 ? before : await variables(changes)
-      for (const { variable, value, secret = false } of after) {
-        context.output.record({ type: 'variable', name, variable, value, secret })
-        context.output.line(secret ? `${variable} (secret)` : plain(`${variable}=${value ?? ''}`))
+      for (const { variable, value, secret = false, missing } of after) {
+        context.output.record({ type: 'variable', name, variable, value, secret, missing })
+        context.output.line(secret ? `${variable} (secret${missing ? ', not set' : ''})` : plain(`${variable}=${value ?? ''}`))
       }
       if (after.length === 0) context.output.line(`${plain(name)} has no variables`)
     })

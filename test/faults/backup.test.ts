@@ -73,7 +73,7 @@ t.test('a mesh is backed up under load, destroyed and restored', { timeout: TIME
     await writeFile(join(folder, 'actors.mjs'), source(edition))
     await mesh(old, 'deploy', join(folder, 'actors.mjs'))
   }
-  await client.actors.policy({ memory: 777 })
+  await client.actors.policy({ memory: 777, env: [{ name: 'cache', variable: 'KEY', value: 'xyzzy', secret: true }] })
   await client.retention({ maxJobs: 123 })
 
   /** The last acknowledged value of each actor. The counters are in partitions, and the accounts have records of their own. */
@@ -124,7 +124,7 @@ t.test('a mesh is backed up under load, destroyed and restored', { timeout: TIME
   const interrupted = fresh.command(['restore', file, '--node', join(fresh.folder, 'a')])
   await until('the restore to begin', async () => (await restored.actors.list({ limit: 1 })).actors.length > 0)
   interrupted.child.kill('SIGKILL')
-  t.match(await mesh(fresh, 'restore', file), [{ type: 'restored', actors: written.actors, kept: 0, withoutCode: 0 }])
+  t.match((await mesh(fresh, 'restore', file)).at(-1), { type: 'restored', actors: written.actors, kept: 0, withoutCode: 0 })
   reportMemory(t, fresh)
 
   await t.test('every write that was acknowledged before the backup is restored and replicated', { timeout: TIMEOUT_MS }, async t => {
@@ -165,6 +165,7 @@ t.test('a mesh is backed up under load, destroyed and restored', { timeout: TIME
     const { child, output } = fresh.command(['restore', file, '--node', join(fresh.folder, 'c')])
     t.same(await once(child, 'close'), [0, null])
     t.match(output(), /warning: account\/1, counter\/1, the deployment counter already existed with other content/)
+    t.match(output(), /KEY is not set; run: mesh env cache --secret KEY/)
     t.equal(await restored.actors.call('counter/1', 'add', 0), value)
   })
 })

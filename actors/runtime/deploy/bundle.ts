@@ -89,7 +89,10 @@ async function optionsFor(path: string): Promise<BuildOptions> {
 }
 
 function bundlingError(path: string, { text, location }: Pick<Message, 'text'> & Partial<Message>): InvalidParametersError {
-  return new InvalidParametersError(`${path} cannot be bundled: ${location ? `${location.file}:${location.line}: ` : ''}${text}`)
+  const place = location ? `${location.file}:${location.line}: ` : ''
+  const missingPackage = /^Could not resolve "((?:@[\w.-]+\/)?\w[\w.-]*)[/"]/.exec(text)?.[1]
+  const advice = missingPackage === undefined ? '' : `; run npm install ${missingPackage} in the module's project`
+  return new InvalidParametersError(`${path} cannot be bundled: ${place}${text}${advice}`)
 }
 
 function codeOf(path: string, result: BuildResult): Uint8Array {

@@ -12,6 +12,8 @@ export interface ActorVariable {
   value?: string | null
   /** Whether the value is hidden from clients, logs and backups. @default false */
   secret?: boolean
+  /** It is true for a secret that has no value, because it comes from a backup. A change ignores it. */
+  missing?: boolean
 }
 
 /** The sandbox sets these variables itself. */
@@ -32,7 +34,8 @@ const variableSchema = z.strictObject({
     .refine(value => !value.includes('\0'), 'a value cannot contain a null character')
     .nullable()
     .optional(),
-  secret: z.boolean().optional()
+  secret: z.boolean().optional(),
+  missing: z.boolean().optional()
 })
 
 export const environmentSchema = z
@@ -65,6 +68,12 @@ export function checkReleases(mesh: Pick<Mesh, 'alive' | 'capabilities' | 'hostN
 export function withoutSecrets<T extends { env?: ActorVariable[] }>(policy: T): T {
   if (policy.env === undefined) return policy
   return { ...policy, env: policy.env.map(({ value, ...rest }) => (rest.secret || value === undefined ? rest : { ...rest, value })) }
+}
+
+/** Returns the policy as clients see it: without the values of the secrets, but with a mark on those that have none. */
+export function visiblePolicy<T extends { env?: ActorVariable[] }>(policy: T): T {
+  const env = policy.env?.map(variable => (variable.value === undefined ? { ...variable, missing: true } : variable))
+  return withoutSecrets({ ...policy, ...(env && { env }) })
 }
 
 /** Returns the variables of the process that these actors share. @param warn - called for each variable that is left out */

@@ -16,7 +16,7 @@ import {
 import type { Runtime } from '../runtime.ts'
 import { type Line, logNamesOf } from './actor-logs.ts'
 import type { Deployments, DeploymentsMesh } from './deployments.ts'
-import { checkReleases, mergeEnvironment, withoutSecrets } from './environment.ts'
+import { checkReleases, mergeEnvironment, visiblePolicy } from './environment.ts'
 import { type Policy, readPolicy, writePolicy } from './policy.ts'
 import type {
   ActorCallOptions,
@@ -235,14 +235,14 @@ export class Actors implements ActorService {
   async policy(change?: Partial<Policy>, { signal }: { signal?: AbortSignal } = {}): Promise<Policy> {
     throwIfAborted(signal)
     const { records } = this.#mesh
-    if (change === undefined) return withoutSecrets(readPolicy(records))
+    if (change === undefined) return visiblePolicy(readPolicy(records))
     try {
       const { env: changes, ...settings } = change
       const env = changes === undefined ? undefined : mergeEnvironment(readPolicy(records).env, changes)
       if (env?.length) checkReleases(this.#mesh)
       const policy = writePolicy(records, { ...settings, ...(env && { env }) })
       await orAborted(this.#deployments.spreadPolicy(), 'sending the policy to the other members', signal)
-      return withoutSecrets(policy)
+      return visiblePolicy(policy)
     } catch (error) {
       if (!(error instanceof z.ZodError)) throw error
       const [issue] = error.issues

@@ -9,7 +9,7 @@ import { bundleModule } from '../../../actors/runtime/deploy/bundle.ts'
 import { CodeStore } from '../../../actors/runtime/deploy/code-store.ts'
 import { Delivery } from '../../../actors/runtime/deploy/delivery.ts'
 import { Deployments } from '../../../actors/runtime/deploy/deployments.ts'
-import { environmentOf, mergeEnvironment, withoutSecrets } from '../../../actors/runtime/deploy/environment.ts'
+import { environmentOf, mergeEnvironment, visiblePolicy, withoutSecrets } from '../../../actors/runtime/deploy/environment.ts'
 import { checkCode, type Manifest, openManifest, RUNTIME_API, sealManifest } from '../../../actors/runtime/deploy/manifest.ts'
 import { Names } from '../../../actors/runtime/deploy/names.ts'
 import { policyOf, readPolicy, writePolicy } from '../../../actors/runtime/deploy/policy.ts'
@@ -322,6 +322,9 @@ t.test(
     const variablesOf = (...names: string[]) => environmentOf(env, names, why => warnings.push(why))
     t.same([variablesOf('b'), variablesOf('a', 'b')], [{ REGION: 'b' }, {}])
     t.match(warnings, [/KEY has no value.*mesh env a --secret KEY/, /REGION is not set, because a and b share a process/])
+    const shown = visiblePolicy({ env }).env
+    t.same(shown, [{ ...saved[0], missing: true }, ...regions])
+    t.same(mergeEnvironment(env, shown), env, 'the mark is not stored')
     t.same(mergeEnvironment(env, [{ name: 'a', variable: 'KEY', value: 'new' }])[0], { ...saved[0], value: 'new' }, 'a secret stays one')
     const { records } = (await Meshes.of(t, ['a'])).node('a').mesh
     const formatWith = (env: typeof regions) => {
@@ -429,4 +432,10 @@ t.test('messages on the pipe are reassembled from any chunks, and invalid ones a
 t.test("the package pins the bundler's version, because bundles are named by its output", async t => {
   const { dependencies } = JSON.parse(readFileSync(new URL('../../../package.json', import.meta.url), 'utf8'))
   t.match(dependencies.esbuild, /^\d/)
+})
+
+t.test('a module that imports a missing package is told how to install it', async t => {
+  const folder = t.testdir({ 'package.ts': "import '@absent/package/part'", 'file.ts': "import './absent.ts'" })
+  await t.rejects(bundleModule(join(folder, 'package.ts')), { exitCode: 2, message: /; run npm install @absent\/package in/ })
+  await t.rejects(bundleModule(join(folder, 'file.ts')), { exitCode: 2, message: /Could not resolve ".\/absent.ts"$/ })
 })
