@@ -105,7 +105,9 @@ class Http:
         try:
             yield
         except (OSError, HTTPException) as error:
-            raise UnreachableError(f"the connection to {self.url} failed: {error}; check that mesh ui is running") from None
+            may_need_tls = isinstance(error, ConnectionResetError) and self._connection_class is HTTPConnection
+            advice = "check that mesh ui is running" + (", and use https:// if it has --tls" if may_need_tls else "")
+            raise UnreachableError(f"the connection to {self.url} failed: {error}; {advice}") from None
 
 
 def _encode(body: Record) -> bytes:

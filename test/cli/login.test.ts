@@ -29,6 +29,7 @@ t.test("a login pins the node's own certificate, and no request goes to a server
   t.match(await mesh('login', url), { code: 2, text: new RegExp(`is not trusted.*mesh login ${url} --fingerprint ${fingerprint}`) })
   t.match(await mesh('login', url, '--fingerprint', '0'.repeat(64)), { code: 2, text: /is not the pinned one/ })
   t.match(await mesh('login', url, '--fingerprint', 'ab'), { code: 2, text: /must be the SHA-256 fingerprint/ })
+  t.match(await mesh('login', url.replace('https', 'http')), { code: 1, text: /if the node has --tls, use https:/ })
   t.same(lookups(), [], 'the token has not been sent')
   t.match(await mesh('login', `${url}/`, '--fingerprint', fingerprint.toLowerCase()), { code: 0, text: /as alice, with the role submit/ })
   t.same([statSync(logins).mode & 0o777, statSync(cert).mode & 0o777], [0o600, 0o600])
@@ -43,6 +44,18 @@ t.test("a login pins the node's own certificate, and no request goes to a server
   t.match(await mesh('logout'), { code: 0 })
   t.match(await mesh('jobs'), { text: /no node runs on this machine/ })
   t.match(await mesh('jobs', '--node', url), { code: 2, text: /there is no token for/ })
+})
+
+t.test('a command that follows a job says so when its token is revoked', async t => {
+  const { server, person, tokens, node } = await serveWithTokens(t, { events: [] })
+  const { mesh } = laptop(t, person('bob', 'read').token)
+  const follow = node.follow.bind(node)
+  node.follow = (...args) => {
+    tokens.revoke('bob')
+    return follow(...args)
+  }
+  await mesh('login', server.url)
+  t.match(await mesh('logs', 'job-1'), { code: 2, text: /the token was revoked/ })
 })
 
 t.test("the server's own token can log in and manage tokens, and a server without TLS is named as such", async t => {

@@ -18,6 +18,8 @@ import {
 import { API, CALLER_HEADER, MAX_EVENT_LENGTH, MAX_RESPONSE_BYTES, tokenPath } from '../protocol.ts'
 import { connectTls } from './tls.ts'
 
+const RECHECK_TIMEOUT_MS = 5000
+
 export interface Call {
   method: 'GET' | 'POST'
   path: string
@@ -140,16 +142,32 @@ export class Transport {
 
   /** Like {@link lines}, for a response from {@link send}. */
   async *linesOf<T>(response: IncomingMessage, call: Call): AsyncGenerator<T> {
-    for await (const line of lines(response, this.#where, call)) {
-      const item = parse(line, this.#where)
-      const { type, error } = item as { type?: string; error?: WireError }
-      if (type === 'error' && error !== undefined) throw fromWireError(error)
-      yield item as Awaited<T>
+    try {
+      for await (const line of lines(response, this.#where, call)) {
+        const item = parse(line, this.#where)
+        const { type, error } = item as { type?: string; error?: WireError }
+        if (type === 'error' && error !== undefined) throw fromWireError(error)
+        yield item as Awaited<T>
+      }
+    } catch (error) {
+      throw await this.#causeOf(error, call)
     }
   }
 
   async *bytes(call: Call): AsyncGenerator<Uint8Array> {
-    yield* chunks(await this.send(call), this.#where, call.signal)
+    const response = await this.send(call)
+    try {
+      yield* chunks(response, this.#where, call.signal)
+    } catch (error) {
+      throw await this.#causeOf(error, call)
+    }
+  }
+
+  /** A server cuts the streams of a token that is revoked or expires, which looks like its death until it is asked again. */
+  async #causeOf(error: unknown, { signal }: Call): Promise<unknown> {
+    if (!this.isRemote || !(error instanceof UnreachableError)) return error
+    const answer = await this.body({ method: 'GET', path: '/server', signal, timeout: RECHECK_TIMEOUT_MS }).catch(refusal => refusal)
+    return answer instanceof AdmissionError ? answer : error
   }
 
   /** Returns an empty string if the token cannot be read, so that the node reports the problem. */
@@ -184,6 +202,8 @@ function failure(error: Error, where: string, sent: boolean, signal?: AbortSigna
   if (sent) return new OutcomeUnknownError(`the node at ${where} went away before it answered: ${error.message}`, { cause: error })
   if ((error as NodeJS.ErrnoException).code?.startsWith('ERR_SSL_'))
     return new UnreachableError(`${where} does not speak TLS; start the node with --tls, or use http://`, { cause: error })
+  if ((error as NodeJS.ErrnoException).code === 'ECONNRESET' && where.startsWith('http:'))
+    return new UnreachableError(`${where} closed the connection without an answer; if the node has --tls, use https://`, { cause: error })
   const command = /^https?:/.test(where) ? 'mesh join --http PORT' : 'mesh join'
   return new UnreachableError(`no node answers at ${where} (${error.message}); start one with ${command}`, { cause: error })
 }
