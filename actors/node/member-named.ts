@@ -29,9 +29,9 @@ export function memberNamed(nodes: readonly string[], name: string, hostName: (p
     return peerFromKey(publicKeyOf(part))
   } catch (error) {
     if (!(error instanceof GradmeshError)) throw error
-    throw new NotFoundError(
-      `no member of this mesh is called '${name.slice(0, 100)}'; give a host that mesh status lists, or a whole peer id`
-    )
+    const similar = nodes.map(peer => aliases(hostName(peer))[1] as string).find(label => label.endsWith(`/${name}`))
+    const advice = `give a host that mesh status lists${similar === undefined ? '' : `, such as ${similar}`}, or a whole peer id`
+    throw new NotFoundError(`no member of this mesh is called '${name.slice(0, 100)}'; ${advice}`)
   }
 }
 

@@ -16,7 +16,9 @@ export function actorRoutes(): Hono<Env> {
   app.post('/deployments', async c => {
     const { name, now, api } = c.req.query()
     const options = { name, now: now === 'true', api: api === undefined ? undefined : Number(api), signal: c.var.signal }
-    return sendResult(c, c.var.node.actors.deploy(await rawBody(c, MAX_BUNDLE_BYTES), options))
+    const deployed = await c.var.node.actors.deploy(await rawBody(c, MAX_BUNDLE_BYTES), options)
+    c.set('detail', `version ${deployed.version} of ${deployed.names.join(', ')}`)
+    return sendResult(c, deployed)
   })
   app.post(`${DEPLOYMENT}/rollback`, async c => {
     const { to, now } = await jsonBody<{ to?: string; now?: boolean }>(c)
@@ -69,6 +71,7 @@ export function actorRoutes(): Hono<Env> {
   app.post('/stored-actors/import', async c => {
     const { actors, replace } = await jsonBody(c, MAX_STATE_LINE_LENGTH)
     if (!Array.isArray(actors)) throw new InvalidParametersError('the request must have a list of actors under the key "actors"')
+    c.set('detail', `${actors.length} actors`)
     return sendResult(
       c,
       c.var.node.actors.import(stateFromJson(actors) as ExportedActor[], { replace: replace === true, signal: c.var.signal })

@@ -24,6 +24,7 @@ t.test('a member is named by its host as the tables show it, by its hostname or 
   t.equal(named('gpu2/node'), 'gpu2/node (10.0.0.2)')
   for (const name of ['gpu2', '10.0.0.2']) t.throws(() => named(name), { ...wrong, message: /2 nodes match .* for gpu2\/node-1 / }, name)
   t.throws(() => named('gpu'), { name: 'NotFoundError' })
+  t.throws(() => named('node-1'), { name: 'NotFoundError', message: /such as gpu2\/node-1,/ })
 })
 
 t.test('an empty name matches no job, although it is a prefix of every id', async t => {
