@@ -8,7 +8,7 @@ import { dieWithRelauncher } from '../cli/relaunch.mjs'
 import { Repeated } from './repeated.ts'
 import { fail, parseCommandLine, root } from './steps.ts'
 import { startsProcesses } from './test-files.ts'
-import { runNode } from './test-runner.ts'
+import { PROCESS_TIMEOUT_MINUTES, runNode } from './test-runner.ts'
 
 const usage = `usage: npm run test:repeat -- [--times N] [--process-times N] [--jobs N] [--keep-going] [--anew] [--list] [PATTERN …]
   PATTERN            run only the files whose path contains a pattern, in the order of the patterns
@@ -118,7 +118,9 @@ async function idleShare(running: Iterable<Promise<unknown>>): Promise<number> {
 /** Runs a file `times` times in one process. Returns its output if it failed, and otherwise undefined. */
 async function run(file: string, times: number): Promise<string | undefined> {
   const lines: string[] = []
-  const problem = await runNode(times === 1 ? [file] : ['scripts/again.ts', file, String(times)], line => lines.push(line), times)
+  const problem = await runNode(times === 1 ? [file] : ['scripts/again.ts', file, String(times)], times * PROCESS_TIMEOUT_MINUTES, line =>
+    lines.push(line)
+  )
   return problem === undefined ? undefined : [...lines, problem].join('\n')
 }
 

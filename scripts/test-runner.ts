@@ -12,6 +12,8 @@ import { startsProcesses } from './test-files.ts'
 export interface RunOptions {
   /** The number of processes that run at the same time. */
   jobs: number
+  /** The time after which a process is killed. */
+  minutes: number
   /** Whether a file that failed runs once more, by itself, after all others. */
   retry: boolean
   allowSkips: boolean
@@ -31,7 +33,7 @@ const LONGEST = [
   ...['embedded-command', 'counter', 'leave', 'early-stop', 'discovery', 'equivalence', 'model-file', 'fashion-mnist', 'python']
 ]
 /** tap ends a test that hangs. This limit is for a process whose event loop is blocked. */
-const PROCESS_TIMEOUT_MS = 25 * 60_000
+export const PROCESS_TIMEOUT_MINUTES = 25
 /** A process that a test left behind can keep the output pipe open forever. */
 const OUTPUT_DRAIN_MS = 2000
 /** The tests allocate many short-lived objects, and V8's default size makes them spend more time in garbage collection. */
@@ -45,7 +47,7 @@ const SHARING_HINT = 'Unit test files share processes. If one passes by itself, 
  * A file that starts processes gets a process of its own. The others are dealt out to `jobs` shared processes, which load each module
  * once. The assignment depends only on the list of files, so running the same command repeats it.
  */
-export async function runTests(files: string[], { jobs, retry, allowSkips }: RunOptions): Promise<boolean> {
+export async function runTests(files: string[], { jobs, minutes, retry, allowSkips }: RunOptions): Promise<boolean> {
   const results = new Map<string, Result>()
   const record = (result: Result): void => {
     const judged = { ...result, ok: result.ok && (allowSkips || skipsIn(result.output).length === 0) }
@@ -62,13 +64,13 @@ export async function runTests(files: string[], { jobs, retry, allowSkips }: Run
     ...Array.from({ length: Math.min(jobs, shared.length) }, (_, group) => shared.filter((_, i) => i % jobs === group)),
     ...separate.filter(file => !longest.includes(file)).map(file => [file])
   ]
-  await pLimit(jobs).map(groups, group => (group.length === 1 ? runAlone(group[0], record) : runTogether(group, record)))
+  await pLimit(jobs).map(groups, group => (group.length === 1 ? runAlone(group[0], minutes, record) : runTogether(group, minutes, record)))
 
   const retried = retry ? failures() : []
   for (const failure of retried) {
     printFailure(failure)
     console.log(`\nrunning ${failure.file} once more`)
-    await runAlone(failure.file, record)
+    await runAlone(failure.file, minutes, record)
   }
   for (const failure of failures()) printFailure(failure)
   console.log()
@@ -79,15 +81,15 @@ export async function runTests(files: string[], { jobs, retry, allowSkips }: Run
   return failures().length === 0
 }
 
-async function runAlone(file: string, record: (result: Result) => void): Promise<void> {
+async function runAlone(file: string, minutes: number, record: (result: Result) => void): Promise<void> {
   const started = performance.now()
   const lines: string[] = []
-  const problem = await runNode([file], line => lines.push(line))
+  const problem = await runNode([file], minutes, line => lines.push(line))
   record({ file, ok: problem === undefined, seconds: (performance.now() - started) / 1000, output: [...lines, problem ?? ''].join('\n') })
 }
 
 /** Runs files in one process. If it dies, the file that was running fails, and the remaining files get a new process. */
-async function runTogether(files: string[], record: (result: Result) => void): Promise<void> {
+async function runTogether(files: string[], minutes: number, record: (result: Result) => void): Promise<void> {
   const results: Result[] = []
   let lines: string[] = []
   let started = performance.now()
@@ -98,7 +100,7 @@ async function runTogether(files: string[], record: (result: Result) => void): P
     lines = []
     started = performance.now()
   }
-  const problem = await runNode([LARGE_YOUNG_GENERATION, 'scripts/test-together.ts', ...files], line => {
+  const problem = await runNode([LARGE_YOUNG_GENERATION, 'scripts/test-together.ts', ...files], minutes, line => {
     lines.push(line)
     const [, verdict, file] = /^(ok|not ok) \d+ - (\S+)/.exec(line) ?? []
     if (file !== undefined && file === files[results.length]) finishFile(verdict === 'ok')
@@ -106,21 +108,21 @@ async function runTogether(files: string[], record: (result: Result) => void): P
   lines.push(problem ?? '')
   if (results.length < files.length) {
     finishFile(false)
-    if (results.length < files.length) await runTogether(files.slice(results.length), record)
+    if (results.length < files.length) await runTogether(files.slice(results.length), minutes, record)
   } else if (problem !== undefined && results.every(result => result.ok)) {
     // Some file left an error or an open handle behind. Separate processes show which one.
     console.log(`a shared process failed after its last file, so its files run again one by one:\n${lines.join('\n')}`)
-    for (const file of files) await runAlone(file, record)
+    for (const file of files) await runAlone(file, minutes, record)
   }
 }
 
-/** Runs Node.js and passes on each line of its output. Returns how it failed, or undefined if it succeeded. It may take `runs` time limits. */
-export async function runNode(args: string[], onLine: (line: string) => void, runs = 1): Promise<string | undefined> {
+/** Runs Node.js and passes on each line of its output. Returns how it failed, or undefined if it succeeded. */
+export async function runNode(args: string[], minutes: number, onLine: (line: string) => void): Promise<string | undefined> {
   const child = spawn(process.execPath, args, {
     cwd: root,
     env: { TAP_TIMEOUT: '600', ...process.env },
     stdio: ['ignore', 'pipe', 'pipe'],
-    timeout: Math.min(runs * PROCESS_TIMEOUT_MS, 2 ** 31 - 1),
+    timeout: Math.min(minutes * 60_000, 2 ** 31 - 1),
     killSignal: 'SIGKILL'
   })
   for (const stream of [child.stdout, child.stderr]) {

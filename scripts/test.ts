@@ -4,11 +4,12 @@ import { relative, resolve } from 'node:path'
 import { dieWithRelauncher } from '../cli/relaunch.mjs'
 import { biome, fail, parseCommandLine, root, step, tsc } from './steps.ts'
 import { isUnitTest } from './test-files.ts'
-import { runTests } from './test-runner.ts'
+import { PROCESS_TIMEOUT_MINUTES, runTests } from './test-runner.ts'
 
-const USAGE = `usage: npm run SUITE -- [--jobs N] [--retry] [--no-skips] [--except FILE] [PREFIX …]
+const USAGE = `usage: npm run SUITE -- [--jobs N] [--minutes M] [--retry] [--no-skips] [--except FILE] [PREFIX …]
   PREFIX      run only the files whose path starts with this, such as test/mesh
   --jobs N    the number of test processes that run at the same time
+  --minutes M the time after which a test process is killed; the default is ${PROCESS_TIMEOUT_MINUTES}
   --retry     give a file that failed one more attempt at the end, and name it in the summary
   --no-skips  count a skipped test as a failure
   --except F  leave out this test file; may be repeated`
@@ -33,6 +34,7 @@ const suites: Record<string, { jobs: number; includes(file: string): boolean }> 
 dieWithRelauncher()
 const { values, positionals } = parseCommandLine(USAGE, {
   jobs: { type: 'string' },
+  minutes: { type: 'string', default: String(PROCESS_TIMEOUT_MINUTES) },
   except: { type: 'string', multiple: true, default: [] as string[] },
   retry: { type: 'boolean', default: false },
   'no-skips': { type: 'boolean', default: false }
@@ -41,6 +43,8 @@ const [name = 'default', ...paths] = positionals
 const suite = suites[name] ?? fail(`there is no suite named '${name}'; choose one of ${Object.keys(suites).join(', ')}`)
 const jobs = Number(values.jobs ?? suite.jobs)
 if (!Number.isInteger(jobs) || jobs < 1) fail(`--jobs must be a positive integer, not '${values.jobs}'`)
+const minutes = Number(values.minutes)
+if (!Number.isInteger(minutes) || minutes < 1) fail(`--minutes must be a positive integer, not '${values.minutes}'`)
 
 const all = globSync('test/**/*.test.ts', { cwd: root }).sort()
 const chosen = paths.length === 0 ? all.filter(suite.includes) : [...new Set(paths.flatMap(filesUnder))]
@@ -50,7 +54,7 @@ if (name === 'default' && paths.length === 0) {
   step(biome, ['check', '--error-on-warnings', '.'])
   for (const project of ['tsconfig.json', 'web/dashboard/app/tsconfig.json']) step(tsc, ['--noEmit', '-p', project])
 }
-process.exitCode = (await runTests(files, { jobs, retry: values.retry, allowSkips: !values['no-skips'] })) ? 0 : 1
+process.exitCode = (await runTests(files, { jobs, minutes, retry: values.retry, allowSkips: !values['no-skips'] })) ? 0 : 1
 
 /** A file that is named in full runs whichever suite it belongs to. */
 function filesUnder(path: string): string[] {
