@@ -8,6 +8,7 @@ import {
   NoQuorumError,
   OverloadedError,
   oneAtATime,
+  ownCopy,
   silentLogger,
   Timers,
   TooLargeError,
@@ -347,7 +348,7 @@ export class Agreement {
       if (value.length > MAX_VALUE_BYTES) {
         throw new TooLargeError(`the value for register '${call.key}' has ${value.length} bytes; the limit is ${MAX_VALUE_BYTES}`)
       }
-      this.#step({ type: 'chosen', id: effect.id, ballot: effect.ballot, value: value.slice() })
+      this.#step({ type: 'chosen', id: effect.id, ballot: effect.ballot, value: ownCopy(value) })
     } catch (error) {
       this.#abandon(effect.id, error)
     }

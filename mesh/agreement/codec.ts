@@ -1,4 +1,4 @@
-import { MalformedError, VersionError } from '../../common/index.ts'
+import { MalformedError, ownCopy, VersionError } from '../../common/index.ts'
 import { type Ballot, MAX_ROUND } from './ballot.ts'
 import { MAX_AGREEMENT_MESSAGE, MAX_KEY_BYTES, MAX_REPORT_BYTES, MAX_VALUE_BYTES } from './limits.ts'
 import { StoredRegister, AgreementMessage as Wire, type Ballot as WireBallot } from './messages.ts'
@@ -131,8 +131,8 @@ function text(given: string, min: number, max: number, what: string): string {
   return given
 }
 
-/** Checks the size of `bytes` and copies them, because a view would keep the whole received frame in memory. */
+/** Checks the size of `bytes` and copies them. */
 function copyBytes(bytes: Uint8Array, max: number, what: string): Uint8Array {
   if (bytes.length > max) throw new MalformedError(`consensus ${what} has ${bytes.length} bytes; the limit is ${max}`)
-  return bytes.slice()
+  return ownCopy(bytes)
 }

@@ -1,4 +1,4 @@
-import { MalformedError, TooLargeError } from '../../common/index.ts'
+import { MalformedError, ownCopy, TooLargeError } from '../../common/index.ts'
 import { MembershipMessage as Wire, type MemberRecord as WireRecord } from './messages.ts'
 import {
   MAX_ADDRESS_BYTES,
@@ -106,8 +106,8 @@ function addresses(texts: string[]): string[] {
   return texts
 }
 
-/** Checks the size of `bytes` and copies them, because a view would keep the whole received frame in memory. */
+/** Checks the size of `bytes` and copies them. */
 function copyBytes(bytes: Uint8Array, max: number, what: string): Uint8Array {
   if (bytes.length > max) throw new MalformedError(`membership ${what} has ${bytes.length} bytes; the limit is ${max}`)
-  return bytes.slice()
+  return ownCopy(bytes)
 }

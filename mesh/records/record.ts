@@ -1,5 +1,5 @@
 import { encode } from '@ipld/dag-cbor'
-import { checkFormatVersion, MAX_RECORD_BYTES, MalformedError, TooLargeError } from '../../common/index.ts'
+import { checkFormatVersion, MAX_RECORD_BYTES, MalformedError, ownCopy, TooLargeError } from '../../common/index.ts'
 import { type Authority, CLOCK_TOLERANCE_MS, formatDuration } from '../admission/index.ts'
 import { verifySignature } from '../identity/index.ts'
 import type { Record as Wire } from './messages.ts'
@@ -36,7 +36,7 @@ const CONTEXT = new TextEncoder().encode('gradmesh record 1\n')
 export function signRecord(record: MeshRecord, authority: Authority): SignedRecord {
   const certificate = authority.chain()?.bytes
   if (certificate === undefined) throw new MalformedError('this node is still joining and cannot write records yet')
-  const signed = { ...record, signature: authority.identity.sign(signedBytes(record)), certificate }
+  const signed = { ...record, payload: ownCopy(record.payload), signature: authority.identity.sign(signedBytes(record)), certificate }
   checkForm(signed)
   return signed
 }
@@ -61,8 +61,7 @@ export function verifyRecord(wire: Wire, authority: Authority, now: number, know
     throw new MalformedError(`record ${wire.kind}/${wire.key} of ${wire.author} has a wrong signature`)
   }
   const { kind, key, author, sequence, expiry } = wire
-  // A view would keep the whole received frame in memory.
-  const [payload, signature, certificate] = [wire.payload, wire.signature, wire.certificate].map(bytes => bytes.slice())
+  const [payload, signature, certificate] = [wire.payload, wire.signature, wire.certificate].map(ownCopy)
   return { kind, key, author, sequence, expiry, payload, signature, certificate }
 }
 
@@ -88,7 +87,7 @@ export class CertificateCache {
     if (chain.leaf.role !== 'node') throw new MalformedError(`${author} is a ${chain.leaf.role} and may not write records`)
     if (this.#verified.size >= 4096) this.#verified.clear()
     // Entries expire after a minute, so that the revocation of an issuer is noticed.
-    this.#verified.set(author, { bytes: bytes.slice(), until: now + 60_000 })
+    this.#verified.set(author, { bytes: ownCopy(bytes), until: now + 60_000 })
   }
 }
 

@@ -1,3 +1,5 @@
+import { ownCopy } from '../../../common/index.ts'
+
 /** The ownership record of a fenced actor or a partition for one epoch (ownership term). It is decided in that epoch's consensus register. */
 export interface EpochRecord {
   epoch: number
@@ -170,7 +172,7 @@ function onRequest(s: ReplicaState, w: ReplicaWaiting, from: string, request: Re
         const gap = reply({ kind: 'gap' })
         return raised ? persist(w, { type: 'fence', fence: s.fence }, gap) : [gap]
       }
-      const fresh = entries.slice(s.held.seq - after.seq)
+      const fresh = entries.slice(s.held.seq - after.seq).map(ownCopy)
       if (fresh.length === 0 && s.held.epoch === epoch) return persist(w, undefined, reply({ kind: 'stored', seq: s.held.seq }))
       s.log.push(...fresh)
       s.held = { epoch, seq: s.held.seq + fresh.length }
@@ -193,7 +195,7 @@ function onRequest(s: ReplicaState, w: ReplicaWaiting, from: string, request: Re
 
 function replace(s: ReplicaState, held: Position, { base, log }: Pick<ReplicaState, 'base' | 'log'>): ReplicaChange {
   s.base = base
-  s.log = [...log]
+  s.log = log.map(ownCopy)
   s.held = { ...held }
   return { type: 'install', fence: s.fence, held: { ...held }, base, log: [...log] }
 }

@@ -55,6 +55,13 @@ t.test('a record and its next version reach every node', async t => {
   t.same(all[2]!.records.list('motto').length, 1)
 })
 
+t.test('a stored record keeps no larger buffer in memory', async t => {
+  const all = await sides(t, 2)
+  all[0]!.records.put('motto', 'today', Buffer.alloc(10_000).subarray(0, 3))
+  await until(() => all.every(s => s.records.get('motto', 'today') !== undefined), 'all have the record')
+  for (const { records } of all) t.equal(records.get('motto', 'today')!.payload.buffer.byteLength, 3)
+})
+
 t.test('nodes that were disconnected exchange their missing records when they synchronize', async t => {
   const [a, b] = (await sides(t, 2)) as [Side, Side]
   a.peers.clear()
