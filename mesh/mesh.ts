@@ -251,6 +251,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       authority,
       control,
       peers: () => host.peers().filter(isNode),
+      allMembersUp: () => allMembersUp(),
       clock,
       random: random.fork('records'),
       wallClock,
@@ -280,6 +281,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       const all = [...membership.members(), ...absences.list()].map(({ peer }) => ({ peer, isAlive: alive.includes(peer) }))
       return all.filter(({ peer }) => peer !== identity.peer && !absences.isGone(peer))
     }
+    const allMembersUp = (): boolean => others().every(({ isAlive }) => isAlive)
     const survey = serveSurveys({ control, records, others, knownNodes: () => names.nodes() })
     const invites = new Invites({ authority, records, state, logger, survey })
     const key = new KeyRotation({ authority, records, host, logger, survey })
@@ -441,6 +443,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       members: () => membership.members(),
       missing: () => (clock.now() - started > forgetAfter ? [] : absent()),
       absent: () => absences.list(),
+      allMembersUp,
       alive: () => membership.alive(),
       connected: () => host.peers().filter(isNode),
       relaysOf,

@@ -14,7 +14,7 @@ import {
   toWire,
   verifyRecord
 } from './record.ts'
-import { type KindRule, RecordStore } from './store.ts'
+import { type KindRule, RecordStore, SHORT_EXPIRED_RETENTION_MS } from './store.ts'
 
 const PUSH_PROTOCOL = '/gradmesh/records/1.0.0'
 const DIGEST_PROTOCOL = '/gradmesh/records-digest/1.0.0'
@@ -44,6 +44,8 @@ export interface RecordsInit {
   control: Control
   /** Returns the other members that are currently reachable. */
   peers(): string[]
+  /** Whether every member of the mesh is up. */
+  allMembersUp?(): boolean
   clock: Clock
   random: Rng
   /** Returns the time in milliseconds since 1970. @default Date.now */
@@ -195,7 +197,8 @@ export class Records {
     const delay = COMPARE_INTERVAL_MS * (0.75 + 0.5 * this.#init.random.float())
     this.#cancelTimer = this.#init.clock.setTimer(delay, () => {
       if (this.#stopped) return
-      for (const { kind, key } of this.#store.forget(this.#now())) this.#persist(`${kind}\n${key}`, undefined)
+      const retention = this.#init.allMembersUp?.() ? SHORT_EXPIRED_RETENTION_MS : undefined
+      for (const { kind, key } of this.#store.forget(this.#now(), retention)) this.#persist(`${kind}\n${key}`, undefined)
       const peers = this.#init.peers()
       const peer = peers[peers.length > 0 ? this.#init.random.int(peers.length) : 0]
       if (peer !== undefined) {

@@ -18,6 +18,8 @@ export interface KindRule {
 const MAX_TOTAL_BYTES = 128 * 1024 * 1024
 /** How long an expired record is retained, so that an older version with a later expiry is not accepted as new. */
 const EXPIRED_RETENTION_MS = 3_600_000
+/** The same, if every member is up and so has had the last version. */
+export const SHORT_EXPIRED_RETENTION_MS = 60_000
 
 /** The newest version of every record. Expired ones count as absent. */
 export class RecordStore {

@@ -7,7 +7,7 @@ import { z } from 'zod'
 import { MalformedError, NotFoundError, orAborted, pause, rendezvousOrder, systemClock } from '../../../common/index.ts'
 import { download, fromAnyHolder } from '../../runtime/index.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'
-import { FORGOTTEN_RECORD_TTL_MS } from '../agent/record-expiry.ts'
+import { lastRecordTtl } from '../agent/record-expiry.ts'
 import { checkpointFiles, checkpointOf, isSplitCheckpoint } from '../checkpoint-names.ts'
 import { nodesSupporting, supports } from '../compatibility.ts'
 import { type Block, decodeOrUndefined, FRESH_START, RECORD_TTL_MS, type Start } from '../records.ts'
@@ -284,7 +284,7 @@ export class Files {
     const blocks = [...job.files.values()].filter(b => !isOld(job, b.name))
     const { mesh } = this.#init
     mesh.records.put('job-files', `${job.record.job}/${mesh.peer}`, encode(blocks), {
-      ttl: blocks.length === 0 ? FORGOTTEN_RECORD_TTL_MS : RECORD_TTL_MS,
+      ttl: blocks.length === 0 ? lastRecordTtl(mesh) : RECORD_TTL_MS,
       durable: true
     })
   }

@@ -3,7 +3,7 @@ import { encode } from 'cborg'
 import { z } from 'zod'
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { Mesh, MeshRecord } from '../../../mesh/index.ts'
-import { FORGOTTEN_RECORD_TTL_MS } from '../agent/record-expiry.ts'
+import { FORGOTTEN_RECORD_TTL_MS, lastRecordTtl } from '../agent/record-expiry.ts'
 import { checkRecord, decodeOrUndefined, jobResultSchema, RECORD_FORMAT } from '../records.ts'
 import type { RetentionSettings } from '../types.ts'
 import { DEFAULT_RETENTION, MAX_KEPT_JOBS } from './rules.ts'
@@ -36,12 +36,14 @@ const expiresSoon = ({ expiry }: MeshRecord) => expiry <= Date.now() + FORGOTTEN
 
 /** Reads and writes the marks of jobs and the retention settings. */
 export class RetentionRecords {
+  readonly #mesh: Pick<Mesh, 'allMembersUp'>
   readonly #records: Mesh['records']
   /** The last version of each record. The mesh drops the records of a node that leaves, and its pins must not go with it. */
   readonly #seen = new Map<string, MeshRecord>()
 
-  constructor(records: Mesh['records']) {
-    this.#records = records
+  constructor(mesh: Pick<Mesh, 'records' | 'allMembersUp'>) {
+    this.#mesh = mesh
+    this.#records = mesh.records
   }
 
   /** Calls back for each mark that exists, and then for each new one. Returns a function that unsubscribes. */
@@ -88,14 +90,15 @@ export class RetentionRecords {
       const record = this.#record(`${job}/${mark}`)
       // Writing over an unpinned job's mark could undo a pin that has not arrived yet.
       if (record === undefined || expiresSoon(record) || (mark === 'pin' && this.get(job, 'pin')?.pinned === false)) continue
-      this.#records.put(KIND, record.key, new Uint8Array(), { ttl: FORGOTTEN_RECORD_TTL_MS })
+      this.#records.put(KIND, record.key, new Uint8Array(), { ttl: lastRecordTtl(this.#mesh) })
     }
   }
 
   /** Lets the mark of a deleted job expire soon, to make room for other records. */
   expireDeletion(job: string): void {
     const record = this.#record(`${job}/deleted`)
-    if (record !== undefined && !expiresSoon(record)) this.#records.put(KIND, record.key, record.payload, { ttl: FORGOTTEN_RECORD_TTL_MS })
+    if (record !== undefined && !expiresSoon(record))
+      this.#records.put(KIND, record.key, record.payload, { ttl: lastRecordTtl(this.#mesh) })
   }
 
   /** @throws MalformedError if the settings are damaged or of a newer release */

@@ -9,6 +9,7 @@ import { statfs } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { InUseError, InvalidParametersError, OverloadedError, repeat } from '../../../common/index.ts'
 import { bytes } from '../../../common/text/index.ts'
+import { Job } from '../actors.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'
 import { expireJobRecords } from '../agent/record-expiry.ts'
 import { checkpointFiles } from '../checkpoint-names.ts'
@@ -23,6 +24,8 @@ import { type EndedJob, HOW_TO_MAKE_ROOM, MAX_KEPT_JOBS, planDeletions, spaceWar
 const SWEEP_INTERVAL_MS = 60_000
 /** Only this many of the newest ended jobs keep the records that release 0.2.0 reads, and their events in memory. */
 const RECENT_JOBS = 50
+/** Only the actor of a job this young is erased with it. An older job may be known to a node that has been down too long to be listed. */
+const MAX_ERASED_AGE_MS = 86_400_000
 
 const PROTECTIONS: Partial<Record<KeepReason, string>> = {
   pinned: 'is pinned',
@@ -41,7 +44,7 @@ export class Retention {
 
   constructor(init: AgentContext & { files: Files }) {
     this.#init = init
-    this.marks = new RetentionRecords(init.mesh.records)
+    this.marks = new RetentionRecords(init.mesh)
   }
 
   /** Starts to apply the rules periodically. Returns a function that ends that. */
@@ -238,10 +241,22 @@ export class Retention {
       await files.forget(job)
       logger.info(`deleted job ${id}${spec.name === undefined ? '' : ` (${spec.name})`} and its ${bytes(size)} on this node: ${reason}`)
       expireJobRecords(mesh, id)
-      if (this.isDeleted(id)) this.marks.withdraw(id)
+      if (!this.isDeleted(id)) return
+      this.marks.withdraw(id)
+      this.#eraseActor(job)
     }
     if (!this.#deleting.has(job)) this.#deleting.set(job, run())
     return this.#deleting.get(job)!
+  }
+
+  /** The job's actor keeps its result for two weeks, in case a node returns that takes the job for unfinished. Often there is none. */
+  #eraseActor({ record: { job: id, submitted } }: LocalJob): void {
+    const { mesh, runtime, logger } = this.#init
+    const mayReturn = !mesh.allMembersUp() || mesh.records.get('job', id) !== undefined || Date.now() - submitted > MAX_ERASED_AGE_MS
+    if (mayReturn || runtime.owner(Job.name, id) !== mesh.peer) return
+    runtime.administration
+      .erase({ actor: Job.name, key: id })
+      .catch(error => logger.debug(`the actor of job ${id} stays until it erases itself: ${error.message}`))
   }
 
   #hasResults(job: LocalJob): boolean {

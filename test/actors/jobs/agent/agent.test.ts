@@ -58,6 +58,7 @@ function world(
     alive: () => ['a'],
     members: () => [],
     missing: (): string[] => [],
+    allMembersUp: () => false,
     hostName: (peer: string) => peer,
     capabilities: () => undefined,
     handleStream: none,
@@ -158,6 +159,33 @@ t.test('a fetched job is deleted by age and logged, unless another job waits for
   const lasting = records.list('job-retention').filter(record => record.expiry > now + 4_000_000)
   t.same(lasting.map(record => record.key).sort(), ['next/ended', 'settings'], 'the records of deleted jobs make room')
 })
+
+for (const allUp of [true, false]) {
+  t.test(`a deleted job leaves ${allUp ? 'nothing within minutes' : 'its actor and its records while a node is down'}`, async t => {
+    let now = Date.now()
+    t.intercept(Date, 'now', { value: () => now })
+    const { clock, retention, records, fakeMesh, runtime, end } = started(t, [])
+    const erased: string[] = []
+    Object.assign(runtime, { owner: () => 'a', administration: { erase: async ({ key }: { key: string }) => erased.push(key) } })
+    fakeMesh.allMembersUp = () => allUp
+    for (const [i, job] of names(51).entries()) {
+      records.put('job', job, jobRecord.encode({ ...jobOf(), job, submitted: now }))
+      end(job, now + i)
+    }
+    const pass = async (minutes: number) => {
+      for (let i = 0; i < minutes; i++) {
+        now += 60_000
+        await clock.advance(60_000)
+      }
+    }
+    await pass(4)
+    retention.marks.set('job0', 'fetched', { at: now })
+    await retention.changeSettings({ maxJobs: 0 })
+    await pass(4)
+    const left = ['job', 'job-control', 'job-retention'].flatMap(records.list).filter(({ key }) => key.split('/')[0] === 'job0')
+    t.same([erased, left.length], allUp ? [['job0'], 0] : [[], 5])
+  })
+}
 
 t.test('a pin wins against a node that deletes by rule, and outlives the node that set it', async t => {
   const { clock, retention, jobs, known } = started(t, ['pinned'])
