@@ -19,7 +19,8 @@ t.test('a sharded script gives the results of one process, also after an interru
   await Promise.all([runAlone(python, folder, [model, 'alone.json']), replica.start()])
   const batch = (step: number) => ({ ...samples([[0, 1, 2, 3, 4], [5, 6, 7, 8, 9], [10]][step % 3]!), epoch: Math.floor(step / 3) })
   const alone = () => replica.members[0]!.engine.forwardBackward(batch(replica.steps))
-  await replica.step(batch(0))
+  // The script has just validated the model when the next step is interrupted.
+  for (const step of [0, 1, 2]) await replica.step(batch(step))
 
   const interrupted = t.rejects(alone(), { name: 'AbortedError' }, 'a part whose mate never starts the step')
   await replica.members[1]!.engine.replica!.gradientSquares('host')
@@ -27,7 +28,7 @@ t.test('a sharded script gives the results of one process, also after an interru
   // A trainer has its engine load the arenas in every generation.
   await replica.download()
   for (const { engine } of replica.members) for (const arena of ['parameters', 'optimizer'] as const) engine.resident!.invalidate(arena)
-  for (const step of [1, 2, 3]) await replica.step(batch(step))
+  await replica.step(batch(3))
   t.notMatch(replica.log.join('\n'), 'restarting', 'a new generation alone restarts no script')
 
   await replica.download()

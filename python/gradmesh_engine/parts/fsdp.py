@@ -63,6 +63,7 @@ class ShardedModule:
         self.weight = 1.0
         self._model, self._group = model, group
         self._states: dict[str, Any] = {}
+        self._parameter_groups: list[Any] = []
         self._used: set[str] = set()
         self._order = 0
         owners: dict[int, list[tuple[nn.Module, str]]] = {}
@@ -104,6 +105,7 @@ class ShardedModule:
         by_parameter = {id(module._parameters[key]): name for (module, key), name in names.items()}
         states = {by_parameter[id(state.sharded_param)]: state for state in parameters.fsdp_params}
         self._states |= states
+        self._parameter_groups.append(parameters)
         parameters.wait_for_unshard = _outside_inference_mode(parameters.wait_for_unshard)
         parameters.unshard = _outside_inference_mode(parameters.unshard)
         parameters.post_backward = partial(self._before_reduction, parameters, states, parameters.post_backward)
@@ -129,6 +131,14 @@ class ShardedModule:
 
     def reshard(self) -> None:
         self._model.reshard()
+
+    def forget_calls(self) -> None:
+        """Makes the parts agree again after an interrupted step, which only some of them may have begun."""
+        self._used, self._order = set(), 0
+        for parameters in self._parameter_groups:
+            # The earlier forward passes decide what FSDP2 gathers ahead in a backward pass. It has no such list before the first one.
+            getattr(parameters.comm_ctx, "post_forward_order", []).clear()
+            parameters._post_forward_indices.clear()
 
     def take_usage(self) -> torch.Tensor:
         """Returns what this part has done since the last call, as a vector that `used_by_any` reads once it is summed over the parts."""

@@ -37,6 +37,8 @@ class Sharded(Split):
                 self._module.parameter(piece.name).register_post_accumulate_grad_hook(partial(self._collect, piece.name))
 
     def join(self, request: Message) -> None:
+        if self._module is not None:
+            self._module.forget_calls()
         self._group.connect(request)
 
     def step(self, batch: Message, gradients: StepGradients) -> list[Result]:

@@ -97,6 +97,8 @@ class ShardedJob(PartJob):
             self._shards.is_interruptible, self._shards.when_broken = True, lambda: None
 
     def _join(self) -> None:
+        for module in self._attached.modules:
+            module.forget_calls()
         self._shards.connect(self._requests.joined)
 
     def _before_step(self) -> None:
