@@ -1,7 +1,6 @@
 import { closeSync, existsSync, openSync, readdirSync, readFileSync, readSync, rmdirSync, rmSync, statSync, writeFileSync } from 'node:fs'
 import { basename, dirname, join } from 'node:path'
 import { StringDecoder } from 'node:string_decoder'
-import { setTimeout as sleep } from 'node:timers/promises'
 import { version } from '../actors/jobs/version.ts'
 import { withoutSecrets } from '../actors/projects/options.ts'
 import type { CallOptions, JobEvent, JobFile, JobSpec, NodeService } from '../actors/training/service-types.ts'
@@ -187,7 +186,7 @@ export class RunFolder {
         )
       }
       // This timer must keep the process alive, because a command has no open connection between two requests.
-      await sleep(500)
+      await new Promise(resolve => setTimeout(resolve, 500))
       options.signal?.throwIfAborted()
     }
   }

@@ -93,7 +93,7 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
   missing(): string[]
   /** Returns the members that are down and that {@link members} does not have, because it has forgotten them or this node has restarted. */
   absent(): { peer: string; addresses: string[] }[]
-  /** Whether every member is believed to be alive, except those that have left or have been revoked. @internal */
+  /** Whether every node that has neither left nor been revoked is connected, and has about the same time as this one. @internal */
   allMembersUp(): boolean
   /** Returns the sorted ids of the members that are believed to be alive, including this node. */
   alive(): string[]

@@ -5,7 +5,7 @@ import { Absences } from './absences.ts'
 import { type Authority, CLOCK_TOLERANCE_MS, formatDuration, type RunCheck } from './admission/index.ts'
 import { AGREEMENT_PROTOCOL, createAgreement } from './agreement/index.ts'
 import { BlackHoles } from './black-holes.ts'
-import { type Capabilities, checkFeatures, createCapabilityBoard, MAX_PUBLISHED_TRAINERS } from './capabilities/index.ts'
+import { type Capabilities, checkFeatures, createCapabilityBoard, MAX_PUBLISHED_TRAINERS, nodesOutOfStep } from './capabilities/index.ts'
 import { Connections } from './connections.ts'
 import { createControl } from './control/index.ts'
 import { CatchUpService, Duplicates, Witness } from './copies/index.ts'
@@ -281,7 +281,10 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       const all = [...membership.members(), ...absences.list()].map(({ peer }) => ({ peer, isAlive: alive.includes(peer) }))
       return all.filter(({ peer }) => peer !== identity.peer && !absences.isGone(peer))
     }
-    const allMembersUp = (): boolean => others().every(({ isAlive }) => isAlive)
+    // A node that has joined since another one died knows it only by its records.
+    const allMembersUp = (): boolean =>
+      others().every(({ peer }) => isNode(peer) && membership.member(peer)?.state === 'alive') &&
+      nodesOutOfStep(records, wallClock()).every(peer => absences.isGone(peer))
     const survey = serveSurveys({ control, records, others, knownNodes: () => names.nodes() })
     const invites = new Invites({ authority, records, state, logger, survey })
     const key = new KeyRotation({ authority, records, host, logger, survey })

@@ -21,7 +21,7 @@ export {
 export { type FindDevicesOptions, findDevices } from './devices.ts'
 export { findFabrics } from './fabrics.ts'
 export { findGpus, type GpuQuery, parseNvidiaSmi } from './nvidia.ts'
-export { CAPABILITIES, type CapabilityBoard, createCapabilityBoard } from './publish.ts'
+export { CAPABILITIES, type CapabilityBoard, createCapabilityBoard, nodesOutOfStep } from './publish.ts'
 export { threadsOf } from './threads.ts'
 export { type Capabilities, type Device, type Fabric, isPytorchOnly, PYTORCH_PROVIDER, usable } from './types.ts'
 export { onlyVisible, ROCM_PREFIX } from './visible-gpus.ts'

@@ -11,6 +11,16 @@ const RECORD_TTL_MS = 86_400_000
 /** How often the record is republished. This bounds how long a node stays invisible after its wrong clock has been corrected. */
 const REFRESH_INTERVAL_MS = 40_000
 
+/** A running node's record is younger than this, unless its clock is behind. */
+const MAX_CURRENT_AGE_MS = 60_000
+const MAX_CURRENT_LEAD_MS = 10_000
+
+/** Returns the nodes that have run within the last day, but have stopped publishing or have a clock that differs by about a minute. */
+export function nodesOutOfStep(records: Records, now: number): string[] {
+  const isCurrent = (age: number): boolean => age < MAX_CURRENT_AGE_MS && age > -MAX_CURRENT_LEAD_MS
+  return records.list(CAPABILITIES).flatMap(({ key, sequence }) => (isCurrent(now - sequence) ? [] : [key]))
+}
+
 /** The capabilities of all members, including this node. */
 export interface CapabilityBoard {
   get(peer: string): Capabilities | undefined

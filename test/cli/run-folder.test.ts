@@ -3,7 +3,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import type { JobEvent } from '../../actors/training/service-types.ts'
-import { NotFoundError, systemClock } from '../../common/index.ts'
+import { NotFoundError } from '../../common/index.ts'
 import { jobSpec } from '../../library/job-spec.ts'
 import { earlierRun, RunFolder, readConfig } from '../../library/run-folder.ts'
 import { type FakeFile, FakeNode, goodFiles, goodRun } from './fake-node.ts'
@@ -119,12 +119,8 @@ t.test('the shards of a resumed run replace the weights that its earlier job wro
 t.test('a job whose model does not come is not taken for done', async t => {
   const folder = RunFolder.create(join(base(t), 'out'))
   t.teardown(() => folder.close())
-  t.intercept(systemClock, 'setTimer', {
-    value: (_delay: number, callback: () => void) => {
-      setImmediate(callback)
-      return () => {}
-    }
-  })
+  const wait = setTimeout
+  t.intercept(globalThis, 'setTimeout', { value: (callback: () => void, delay: number) => wait(callback, delay === 500 ? 0 : delay) })
   const finished = folder.finish(node(base(t), goodFiles.slice(0, 2)), 'job-1', true)
   await t.rejects(finished, { name: 'NotFoundError', message: /no live node has its model/ })
 })

@@ -42,3 +42,19 @@ t.test('a member that left while a node was down is not listed there, and can jo
   await until(() => again.mesh.records.get('departure', mesh.peer)?.payload.length === 0, 'the departure is withdrawn')
   t.equal(mesh.peer, leaver.mesh.peer)
 })
+
+t.test('all members count as up only if none is down or has another time', async t => {
+  const first = await node(t)
+  const down = await node(t, { invite: first.mesh.invite() })
+  await together(first, down)
+  await until(() => first.mesh.capabilities(down.mesh.peer) !== undefined && first.mesh.allMembersUp(), 'all are up')
+  await down.end()
+  await until(() => !first.mesh.allMembersUp(), 'the loss is noticed')
+  first.mesh.revoke(down.mesh.peer)
+  t.ok(first.mesh.allMembersUp())
+
+  const ahead = await node(t, { invite: first.mesh.invite(), wallClock: () => Date.now() + 180_000 })
+  await together(first, ahead)
+  await until(() => first.mesh.capabilities(ahead.mesh.peer) && ahead.mesh.capabilities(first.mesh.peer), 'they know each other')
+  t.same([first.mesh.allMembersUp(), ahead.mesh.allMembersUp()], [false, false])
+})

@@ -3,15 +3,13 @@ import { encode } from 'cborg'
 import { z } from 'zod'
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { Mesh, MeshRecord } from '../../../mesh/index.ts'
-import { FORGOTTEN_RECORD_TTL_MS, lastRecordTtl } from '../agent/record-expiry.ts'
+import { FORGOTTEN_RECORD_TTL_MS, lastRecordTtl, type MemberView } from '../agent/record-expiry.ts'
 import { checkRecord, decodeOrUndefined, jobResultSchema, RECORD_FORMAT } from '../records.ts'
 import type { RetentionSettings } from '../types.ts'
 import { DEFAULT_RETENTION, MAX_KEPT_JOBS } from './rules.ts'
 
 const KIND = 'job-retention'
 const SETTINGS_KEY = 'settings'
-/** The feature of the nodes that obey these records. */
-export const RETENTION_FEATURE = 'retention'
 const PERMANENT_TTL_MS = 10 * 365 * 86_400_000
 /** A node that was down when a job was deleted learns of that if it returns within this time. */
 const DELETION_TTL_MS = 90 * 86_400_000
@@ -36,12 +34,12 @@ const expiresSoon = ({ expiry }: MeshRecord) => expiry <= Date.now() + FORGOTTEN
 
 /** Reads and writes the marks of jobs and the retention settings. */
 export class RetentionRecords {
-  readonly #mesh: Pick<Mesh, 'allMembersUp'>
+  readonly #mesh: MemberView
   readonly #records: Mesh['records']
   /** The last version of each record. The mesh drops the records of a node that leaves, and its pins must not go with it. */
   readonly #seen = new Map<string, MeshRecord>()
 
-  constructor(mesh: Pick<Mesh, 'records' | 'allMembersUp'>) {
+  constructor(mesh: MemberView & Pick<Mesh, 'records'>) {
     this.#mesh = mesh
     this.#records = mesh.records
   }

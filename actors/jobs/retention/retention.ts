@@ -11,13 +11,13 @@ import { InUseError, InvalidParametersError, OverloadedError, repeat } from '../
 import { bytes } from '../../../common/text/index.ts'
 import { Job } from '../actors.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'
-import { expireJobRecords } from '../agent/record-expiry.ts'
+import { allForgetTogether, expireJobRecords, RETENTION_FEATURE } from '../agent/record-expiry.ts'
 import { checkpointFiles } from '../checkpoint-names.ts'
 import { releaseOf, supports } from '../compatibility.ts'
 import type { Files } from '../files/file-exchange.ts'
 import { completeCheckpoints } from '../files/offers.ts'
 import type { KeepReason, RetentionSettings, RetentionStatus } from '../types.ts'
-import { RETENTION_FEATURE, RetentionRecords } from './records.ts'
+import { RetentionRecords } from './records.ts'
 import { type EndedJob, HOW_TO_MAKE_ROOM, MAX_KEPT_JOBS, planDeletions, spaceWarnings, totalBytes } from './rules.ts'
 
 /** How often the rules are applied. The first time is this long after the start, when the node has caught up with the mesh's records. */
@@ -40,6 +40,8 @@ export class Retention {
   readonly #downloads = new WeakMap<LocalJob, Set<string>>()
   readonly #deleting = new WeakMap<LocalJob, Promise<void>>()
   readonly #retired = new WeakSet<LocalJob>()
+  /** The deleted jobs whose actors may still exist, with the times of their submission. */
+  readonly #actorsToErase = new Map<string, number>()
   #logged = new Set<string>()
 
   constructor(init: AgentContext & { files: Files }) {
@@ -174,6 +176,7 @@ export class Retention {
       }
     }
     this.#tidyRecords()
+    this.#eraseActors()
     const warnings = spaceWarnings(this.#endedJobs(), this.marks.settings(), await this.#freeBytes())
     for (const [limit, warning] of warnings) if (!this.#logged.has(limit)) logger.warn(warning)
     this.#logged = new Set(warnings.keys())
@@ -243,20 +246,26 @@ export class Retention {
       expireJobRecords(mesh, id)
       if (!this.isDeleted(id)) return
       this.marks.withdraw(id)
-      this.#eraseActor(job)
+      this.#actorsToErase.set(id, job.record.submitted)
     }
     if (!this.#deleting.has(job)) this.#deleting.set(job, run())
     return this.#deleting.get(job)!
   }
 
-  /** The job's actor keeps its result for two weeks, in case a node returns that takes the job for unfinished. Often there is none. */
-  #eraseActor({ record: { job: id, submitted } }: LocalJob): void {
+  /** A job's actor keeps the result for two weeks, in case a node returns that takes the job for unfinished. Often there is none. */
+  #eraseActors(): void {
     const { mesh, runtime, logger } = this.#init
-    const mayReturn = !mesh.allMembersUp() || mesh.records.get('job', id) !== undefined || Date.now() - submitted > MAX_ERASED_AGE_MS
-    if (mayReturn || runtime.owner(Job.name, id) !== mesh.peer) return
-    runtime.administration
-      .erase({ actor: Job.name, key: id })
-      .catch(error => logger.debug(`the actor of job ${id} stays until it erases itself: ${error.message}`))
+    const isSafe = allForgetTogether(mesh)
+    for (const [id, submitted] of this.#actorsToErase) {
+      const isYoung = Date.now() - submitted < MAX_ERASED_AGE_MS
+      // A call could create the actor again from the job's record.
+      if (isYoung && !(isSafe && mesh.records.get('job', id) === undefined)) continue
+      this.#actorsToErase.delete(id)
+      if (!isYoung || runtime.owner(Job.name, id) !== mesh.peer) continue
+      runtime.administration
+        .erase({ actor: Job.name, key: id })
+        .catch(error => logger.debug(`the actor of job ${id} stays until it erases itself: ${error.message}`))
+    }
   }
 
   #hasResults(job: LocalJob): boolean {

@@ -160,14 +160,15 @@ t.test('a fetched job is deleted by age and logged, unless another job waits for
   t.same(lasting.map(record => record.key).sort(), ['next/ended', 'settings'], 'the records of deleted jobs make room')
 })
 
-for (const allUp of [true, false]) {
-  t.test(`a deleted job leaves ${allUp ? 'nothing within minutes' : 'its actor and its records while a node is down'}`, async t => {
+for (const obstacle of [undefined, 'is down', 'has release 0.2.0']) {
+  t.test(`a deleted job leaves ${obstacle ? `its actor and its records while a node ${obstacle}` : 'nothing within minutes'}`, async t => {
     let now = Date.now()
     t.intercept(Date, 'now', { value: () => now })
     const { clock, retention, records, fakeMesh, runtime, end } = started(t, [])
     const erased: string[] = []
     Object.assign(runtime, { owner: () => 'a', administration: { erase: async ({ key }: { key: string }) => erased.push(key) } })
-    fakeMesh.allMembersUp = () => allUp
+    const features = obstacle === 'has release 0.2.0' ? [] : ['retention']
+    Object.assign(fakeMesh, { allMembersUp: () => obstacle !== 'is down', capabilities: () => ({ features, devices: [] }) })
     for (const [i, job] of names(51).entries()) {
       records.put('job', job, jobRecord.encode({ ...jobOf(), job, submitted: now }))
       end(job, now + i)
@@ -183,7 +184,7 @@ for (const allUp of [true, false]) {
     await retention.changeSettings({ maxJobs: 0 })
     await pass(4)
     const left = ['job', 'job-control', 'job-retention'].flatMap(records.list).filter(({ key }) => key.split('/')[0] === 'job0')
-    t.same([erased, left.length], allUp ? [['job0'], 0] : [[], 5])
+    t.same([erased, left.length], obstacle ? [[], 5] : [['job0'], 0])
   })
 }
 
