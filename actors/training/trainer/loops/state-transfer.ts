@@ -18,8 +18,12 @@ export async function acquireState(init: SessionInit, generation: Generation): P
   const tasks = generation.acquireState(run)
   for (let next = tasks.next(); !next.done; ) {
     const task = next.value
-    if (task.type === 'load') await initialState.load(task.checkpoint, generation.signal)
-    if (task.type === 'fetch') await fetchState(init, generation, task.donor)
+    try {
+      if (task.type === 'load') await initialState.load(task.checkpoint, generation.signal)
+      if (task.type === 'fetch') await fetchState(init, generation, task.donor)
+    } finally {
+      if (task.type === 'load' || task.type === 'fetch') run.device.changed()
+    }
     next = tasks.next(task.type === 'hash' ? await run.hash(strategyNamed(generation.record.algorithm).rounds) : undefined)
   }
 }

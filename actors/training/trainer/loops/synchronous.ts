@@ -180,7 +180,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     // A script that has ended answers no further call.
     if (deviceGroups !== undefined && !run.finished) await deviceGroups.leave()
     signal.throwIfAborted()
-    run.device.changed()
+    // A script may already have run the first lines of the next step, and loading an unchanged state would undo them.
+    if (!run.engine.ownsLoop) run.device.changed()
     // A lone rank's plain allreduce leaves the gradients as they are.
     run.device.localGradients = this.#rounds || (members.length === 1 && this.#native !== undefined)
     run.memory.replicas = members.length
