@@ -174,7 +174,8 @@ class Objective:
             reason = "the samples have no labels, and " if target is None else ""
             raise UsageError(f"{reason}the module's output has no tensor '{name}'; return it, or define loss(output, target) in the file")
         if scores is not None and scores.ndim == 3 and _are_classes(scores, target):
-            if self.shift is None and self._measured_shift is None and loss.ndim == 0 and loss.isfinite():
+            # An interrupted step of a sharded model may have computed with zeros, which fit every shift.
+            if self.shift is None and self._measured_shift is None and loss.ndim == 0 and loss.isfinite() and scores.any():
                 self._measured_shift = find_shift(loss.item(), scores.detach().float(), batch.target)
             if self.shift == 1 and not batch.named_target and input_with_labels(batch.on_host) is None and (target >= 0).any():
                 raise UsageError("the module shifts the labels by one token, but the data has done that already; omit --loss")

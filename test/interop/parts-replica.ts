@@ -89,21 +89,32 @@ export class Replica {
     const member = await this.#member(index)
     member.arenas.parameters.set(arenas.parameters)
     member.arenas.optimizer.set(arenas.optimizer)
+    member.arenas.gradients.set(arenas.gradients)
     this.members[index] = member
   }
 
   /** Computes one step from its micro-batches and applies it. Returns each member's outcome of the last micro-batch. */
   async step(...batches: Batch[]): Promise<Outcome[]> {
+    const outcomes = await this.compute(...batches)
+    await this.update()
+    return outcomes
+  }
+
+  async compute(...batches: Batch[]): Promise<Outcome[]> {
     let outcomes: Outcome[] = []
     for (const [index, batch] of batches.entries()) {
       const options = { microBatch: { index, count: batches.length }, isMain: true }
       outcomes = await Promise.all(this.members.map(({ engine }) => engine.forwardBackward(batch, options)))
     }
+    return outcomes
+  }
+
+  /** Applies the gradients in the arenas. */
+  async update(): Promise<void> {
     const squares = await Promise.all(this.members.map(({ engine }) => engine.replica?.gradientSquares('host')))
     const gradientNorm = squares[0] === undefined ? undefined : Math.sqrt(squares.reduce((a, b) => a! + b!)!)
     await Promise.all(this.members.map(member => this.#update(member, gradientNorm)))
     this.steps++
-    return outcomes
   }
 
   evaluate(batch: Batch): Promise<Outcome[]> {

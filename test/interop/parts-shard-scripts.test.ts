@@ -35,7 +35,14 @@ t.test('a sharded script gives the results of one process, also after an interru
   const widowed = t.rejects(alone(), { name: 'AbortedError' }, 'a part whose mate dies')
   await Promise.all([replica.replace(1), widowed])
   await replica.join()
-  for (const step of [4, 5]) await replica.step(batch(step))
+
+  // A replica that gets no samples in the first step of a generation only applies the gradients of the others.
+  await replica.compute(batch(4))
+  await replica.download()
+  await replica.replace(1)
+  await replica.join()
+  await replica.update()
+  await replica.step(batch(5))
 
   await replica.download()
   const out = join(folder, 'out')

@@ -1,5 +1,6 @@
 """What a script does with the other parts of its replica under either split. All of them run the script in step."""
 
+import contextlib
 import shutil
 from collections.abc import Iterator
 from typing import Any
@@ -36,6 +37,9 @@ class PartJob(TrainerJob):
             self._before_request()
             kind = super()._wait()
             if kind == "update":
+                # A replica without samples has had no request `step`. An update must also go on if its generation has ended.
+                with contextlib.suppress(AbortedError):
+                    self._connect(self._requests.joined)
                 self._before_update()
             if kind == "update" or (kind == "export" and self._is_in_step):
                 return kind

@@ -165,7 +165,8 @@ class ShardedJob(PartJob):
 
         def over_all_trainers(values: torch.Tensor) -> torch.Tensor:
             values = torch.zeros_like(values) if is_computing and self._is_borrowing else values
-            return self._shards.sum(values if allreduce is None else allreduce(values))
+            sums = self._shards.sum(values if allreduce is None else allreduce(values))
+            return sums.fill_(math.nan) if self._shards.is_broken else sums
 
         return over_all_trainers, None if is_computing else (replicas or 1) * self._mates.count
 
