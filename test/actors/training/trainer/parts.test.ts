@@ -146,9 +146,9 @@ for (const strategy of [{ strategy: 'allreduce' }, { strategy: 'diloco', strateg
     const [[a0, a1], [b0, b1]] = [await openReplica(t, spec, 'a'), await openReplica(t, spec, 'b')] as Trainer[][]
     b1!.missesStep = 4
     const first = await regroup(undefined, [a0!, a1!, b0!, b1!])
-    await until(
-      () => a0!.run.origin === 1 && a0!.run.progress.step >= 4 && a0!.run.prepared === undefined && b1!.run.prepared?.after.step === 4
-    )
+    // A local step counts before its round is committed, so only the next one shows that.
+    const reached = strategy.strategy === 'diloco' ? 5 : 4
+    await until(() => a0!.run.progress.step >= reached && b1!.run.prepared?.after.step === 4)
     for (const { generations } of [a1!, b0!]) generations.current!.end()
 
     const [newA1, newB0] = [await openTrainer(t, spec, 'a', 1), await openTrainer(t, spec, 'b', 0)]
