@@ -55,10 +55,22 @@ export function holdsPart({ group, trainers }: CoordinatorState, trainer: string
  */
 export function partsFor(s: CoordinatorState, layout: ReplicaLayout, slots: readonly Slot[]): Map<Slot, number | undefined> {
   const { open } = placeParts(s, layout)
-  const byName = slots.toSorted((a, b) => (slotName(a) < slotName(b) ? -1 : 1))
-  const onNode = (slot: Slot) => byName.filter(other => other.node === slot.node).indexOf(slot)
-  const ordered = byName.toSorted((a, b) => (b.memory ?? 0) - (a.memory ?? 0) || onNode(a) - onNode(b))
-  return new Map(ordered.map(slot => [slot, open.get(domainOf(layout, slotName(slot)))?.shift()]))
+  const ordered = slots.toSorted((a, b) => (b.memory ?? 0) - (a.memory ?? 0) || (slotName(a) < slotName(b) ? -1 : 1))
+  const chosen = new Map<Slot, number | undefined>()
+  for (const [domain, inDomain] of Map.groupBy(ordered, slot => domainOf(layout, slotName(slot)))) {
+    for (const equal of Map.groupBy(inDomain, slot => slot.memory ?? 0).values()) {
+      // A node's slots are adjacent, so they get different parts.
+      const parts = inRotation(open.get(domain)?.splice(0, equal.length) ?? [])
+      for (const [i, slot] of equal.entries()) chosen.set(slot, parts[i])
+    }
+  }
+  return chosen
+}
+
+/** Reorders sorted parts such as 0, 0, 1, 1 into 0, 1, 0, 1. */
+function inRotation(parts: readonly number[]): number[] {
+  const turns = parts.map((part, i) => ({ part, turn: i - parts.indexOf(part) }))
+  return turns.sort((a, b) => a.turn - b.turn).map(({ part }) => part)
 }
 
 /** Returns the members for the first generation, which are none until they make up a replica. */

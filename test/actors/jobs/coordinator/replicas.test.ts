@@ -1,8 +1,9 @@
 import t from 'tap'
 import { coordinatorStep, createCoordinator } from '../../../../actors/jobs/coordinator/core.ts'
 import { composeGroup } from '../../../../actors/jobs/coordinator/group.ts'
+import { partsFor } from '../../../../actors/jobs/coordinator/replica-slots.ts'
 import { lostStepsMessage } from '../../../../actors/jobs/coordinator/replica-state.ts'
-import type { CoordinatorEffect, CoordinatorEvent } from '../../../../actors/jobs/coordinator/state.ts'
+import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState, Slot } from '../../../../actors/jobs/coordinator/state.ts'
 import { FRESH_START, type GroupMember, type GroupRecord, groupRecord, type VoterReport } from '../../../../actors/jobs/records.ts'
 import { createRng } from '../../../../common/index.ts'
 import { jobOf } from '../../training/job/jobs.ts'
@@ -121,4 +122,25 @@ t.test('a job fails when the devices that can run it are too few for a replica',
   const refuse = (slot: string) => step({ type: 'refused', slot, reason: 'too small', ineligible: true })
   t.same(refuse('a/cpu:0'), [])
   t.same(refuse('b/cpu:0'), [{ type: 'fail', message: 'too small' }])
+})
+
+t.test('a node with two devices holds different stages, wherever its name sorts, and earlier stages get more memory', async t => {
+  const partsOf = (slots: Slot[]) => {
+    const state = { share: { slots }, trainers: new Map(), starting: new Map() } as unknown as CoordinatorState
+    const chosen = partsFor(state, PIPELINE, slots)
+    return slots.map(slot => chosen.get(slot))
+  }
+  for (const large of 'abc') {
+    const slots = [{ node: large, device: 'cpu:1' }, ...[...'abc'].map(node => ({ node, device: 'cpu:0' }))]
+    const parts = partsOf(slots)
+    t.same(
+      [parts.toSorted(), parts.filter((_, i) => slots[i]!.node === large).sort()],
+      [
+        [0, 0, 1, 1],
+        [0, 1]
+      ],
+      large
+    )
+  }
+  t.same(partsOf([1, 9, 1, 9].map((memory, i) => ({ node: `n${i}`, device: 'cuda:0', memory }))), [1, 0, 1, 0])
 })
