@@ -3,15 +3,19 @@ import { isKerasFile, PYTORCH_ENGINE } from '../actors/training/engines/pytorch/
 import { withPluginPaths } from '../actors/training/plugins/references.ts'
 import {
   COMPILED_SETTINGS,
+  checkFlagsApply,
   DEFAULT_BATCH,
   EXPLICIT_FIELDS,
   type JobSpec,
   jobOptions,
-  MAX_EPOCHS
+  kindOf,
+  MAX_EPOCHS,
+  withoutInapplicable
 } from '../actors/training/service-types.ts'
 import { InvalidParametersError } from '../common/index.ts'
 import { dashed, type OptionValues, optionsFor, valuesFor, withoutImplied } from '../common/options/index.ts'
 import { dataUri } from './data-uri.ts'
+import { trainOptions } from './run-options.ts'
 import { isSameAlgorithm, optimizerOf, scheduleOf } from './update-settings.ts'
 
 /** The flags of `mesh train` that describe the job. */
@@ -25,7 +29,7 @@ const defaults = { ...Object.fromEntries(EXPLICIT_FIELDS.map(name => [name, jobO
  *
  * @param cwd - the base of relative paths in `data`, `weights` and plug-ins
  * @param earlier - the job that is resumed, or the settings in the model file; it supplies every flag that is not given
- * @throws InvalidParametersError if a flag is missing or contradicts another
+ * @throws InvalidParametersError if a flag is missing, contradicts another or does not apply to this kind of job
  */
 export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>): JobSpec {
   if (flags.batch !== undefined && flags.globalBatch !== undefined && !(flags.balance ?? earlier?.balance)) {
@@ -38,6 +42,10 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
   const data = flags.data ?? earlier?.data
   if (model === undefined) throw new InvalidParametersError('--model is missing; for example --model lenet')
   if (data === undefined) throw new InvalidParametersError('--data is missing; for example --data digits')
+  const kind = kindOf({ model, engine: flags.engine ?? earlier?.engine, scriptArgs: flags.scriptArgs ?? earlier?.scriptArgs })
+  checkFlagsApply(trainOptions, flags, kind)
+  // Release 0.3.0 stored some options that had no effect.
+  earlier &&= withoutInapplicable(earlier, kind)
   const spec = withoutImplied(jobOptions, {
     ...defaults,
     ...inherited(flags, earlier),
@@ -48,11 +56,11 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
     schedule: scheduleOf(flags, earlier?.schedule)
   } as JobSpec)
   if (flags.scriptArgs !== undefined) spec.scriptArgs = flags.scriptArgs
-  if (spec.scriptArgs !== undefined) checkScriptFlags(flags)
+  if (kind === 'script') chooseScriptSeed(spec, flags, earlier)
   if (spec.engine === PYTORCH_ENGINE && isKerasFile(model)) spec.compiled = compiledSettings(flags, earlier)
   else delete spec.compiled
   if (flags.weights !== undefined) spec.weights = resolve(cwd, flags.weights)
-  if (flags.steps !== undefined && flags.epochs === undefined) spec.epochs = MAX_EPOCHS
+  if (flags.steps !== undefined && flags.epochs === undefined && kind !== 'script') spec.epochs = MAX_EPOCHS
   // If the learning rate decayed until the old last step, it now decays until the new one.
   const { schedule } = spec
   if (flags.steps !== undefined && flags.maxSteps === undefined && 'maxSteps' in schedule && schedule.maxSteps === earlier?.steps)
@@ -79,16 +87,16 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
   return withPluginPaths(spec, path => resolve(cwd, path))
 }
 
-/** These flags have defaults, so only the submitter knows whether they were given. @throws InvalidParametersError */
-function checkScriptFlags(flags: JobFlags): void {
-  const updates = (['optimizer', 'schedule'] as const).flatMap(to => optionsFor(jobOptions, to).map(({ name }) => name))
-  const name = ['epochs', 'batch', 'globalBatch', 'lr', 'optimizer', 'schedule', ...updates].find(
-    name => flags[name as keyof JobFlags] !== undefined
-  )
-  if (name === undefined) return
-  throw new InvalidParametersError(
-    `--${dashed(name)} does not apply to a script, which sets that itself; put the script's own arguments after --`
-  )
+/**
+ * Removes the default seed from a script's specification, which tells the node that the script's own seed counts.
+ *
+ * @throws InvalidParametersError if `--seed` is given for a resumed run that has used the script's own
+ */
+function chooseScriptSeed(spec: Partial<JobSpec>, { seed }: JobFlags, earlier: Partial<JobSpec> = {}): void {
+  const hasOwnSeed = earlier.ownSeed || earlier.seed === undefined
+  if (seed === undefined && hasOwnSeed) delete spec.seed
+  if (seed === undefined || !hasOwnSeed || earlier.model === undefined) return
+  throw new InvalidParametersError("the run was trained with the script's own seed; omit --seed, or start a new run")
 }
 
 /**

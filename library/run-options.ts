@@ -1,7 +1,7 @@
 // The options of the commands and functions that run jobs. Those that describe a training job are in actors/training/job/options.
 import { projectOptions } from '../actors/projects/options.ts'
 import { DATA_HELP, jobOptions, readingOptions } from '../actors/training/service-types.ts'
-import { boolean, group, integer, listOf, number, oneOf, pick, string } from '../common/options/index.ts'
+import { boolean, group, integer, listOf, NOT_SCRIPTS, number, oneOf, pick, string } from '../common/options/index.ts'
 
 export const resultOptions = group('Results and resuming', {
   out: {
@@ -17,14 +17,26 @@ export const resultOptions = group('Results and resuming', {
     common: true,
     help: 'resume a run from its newest checkpoint, or start a new run from DIR/checkpoints/STEP; other flags override its settings, and the prefix no- turns a switch off, as in --no-balance'
   },
-  snapshot: { type: string(), value: '<file>', help: 'resume from a Caffe .solverstate file and the weights that it refers to' },
+  snapshot: {
+    type: string(),
+    value: '<file>',
+    appliesTo: ['caffe', 'engine'],
+    instead: { onnx: 'a Caffe snapshot requires its net, so pass --solver or --model net.prototxt' },
+    help: 'resume from a Caffe .solverstate file and the weights that it refers to'
+  },
   allowPlugins: { type: boolean, help: 'run the plug-ins that a resumed run or a model file names (docs/research/plugins.md)' },
   mlflow: {
     type: string(),
     value: '<url>',
     help: 'log the parameters, metrics and model to this MLflow tracking server (docs/train/tracking.md)'
   },
-  minAccuracy: { type: number({ from: 0, to: 1 }), value: '<a>', help: 'fail if the final test accuracy is below this value, from 0 to 1' },
+  minAccuracy: {
+    type: number({ from: 0, to: 1 }),
+    value: '<a>',
+    appliesTo: NOT_SCRIPTS,
+    instead: { script: 'let the script check its own result and exit with an error' },
+    help: 'fail if the final test accuracy is below this value, from 0 to 1'
+  },
   detach: { type: boolean, help: 'submit the job and exit; mesh fetch gets its results (requires a running node)' }
 })
 

@@ -11,7 +11,7 @@ import {
   TSConfigReader,
   type TypeParameterReflection
 } from 'typedoc'
-import { type Declarations, optionsFor } from '../common/options/index.ts'
+import { type Declarations, optionsFor, withKindsInHelp } from '../common/options/index.ts'
 import { wrap } from '../common/text/index.ts'
 import { inferenceOptions, trainOptions } from '../library/run-options.ts'
 import { packageEntries } from './entries.ts'
@@ -31,13 +31,13 @@ const SECTIONS: [title: string, includes: (item: DeclarationReflection) => boole
 ]
 
 /** The fields of a specification, which has some options under other names and folds others into its objects. */
-const specFields = Object.fromEntries(optionsFor(trainOptions, 'spec').map(option => [option.key, option]))
+const specFields = Object.fromEntries(optionsFor(withKindsInHelp(trainOptions), 'spec').map(option => [option.key, option]))
 
 /** The types that are derived from declarations of options. A member without a comment is described by its declaration. */
 const DECLARED: Record<string, Declarations | undefined> = {
   CommonSpec: specFields,
   JobSpec: specFields,
-  TrainOptions: trainOptions,
+  TrainOptions: withKindsInHelp(trainOptions),
   InferenceOptions: inferenceOptions
 }
 

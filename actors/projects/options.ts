@@ -12,16 +12,19 @@ export const projectOptions = group('Python projects', {
     type: string(),
     value: '<dir>',
     defaultHelp: "the working directory if the script is in it, and otherwise the script's folder",
+    appliesTo: ['script'],
     help: 'the folder that travels with a script (docs/train/projects.md)'
   },
   env: {
     type: listOf(string()),
     value: '<name[=value]>',
+    appliesTo: ['module', 'keras', 'script'],
     help: "pass an environment variable to the job's Python code, without storing its value; may be repeated"
   },
   requirements: {
     type: string(),
     value: '<file>',
+    appliesTo: ['module', 'keras', 'script'],
     help: 'install the packages in this pip requirements file into a cached virtual environment on each node'
   }
 })

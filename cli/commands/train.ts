@@ -12,6 +12,7 @@ import {
   withResumeAdvice
 } from '../../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError, MAX_SLOTS } from '../../common/index.ts'
+import { withKindsInHelp } from '../../common/options/index.ts'
 import { percent, quote, significant } from '../../common/text/index.ts'
 import type { JobSource, RunFolder } from '../../library/commands.ts'
 import { checkAccuracy, dataRoots, prepareRun, type RunFlags, RunRecorder, trainOptions } from '../../library/commands.ts'
@@ -46,7 +47,7 @@ export function trainCommand(context: Context): Command {
     .argument('[script]', 'a Python script that calls gradmesh.attach(), instead of --model and --data (docs/train/attach.md)')
     .argument('[args...]', "the script's own arguments, after --")
     .flag('--config <file>', 'read flags from this YAML file; those on the command line take precedence', text)
-  addNegations(addFlags(command, trainOptions), trainOptions)
+  addNegations(addFlags(command, withKindsInHelp(trainOptions)), trainOptions)
   return command.action(async (script: string | undefined, args: string[]) => {
     await applyConfigurationFile(command, context.cwd)
     await withRemoteFiles(context, withScript(command.opts<TrainFlags>(), script, args), (local, remote) => train(context, local, remote))

@@ -1,6 +1,9 @@
 import type { z } from 'zod'
 import type { ValueType, Zod } from './values.ts'
 
+/** The kinds of training jobs. A `module` is a Python file with a function that builds the model, and an `engine` is one that nodes load. */
+export type ModelKind = 'onnx' | 'caffe' | 'module' | 'keras' | 'script' | 'engine'
+
 /** Declares one option. Its name is its key in camel case, such as `logEvery` for `--log-every`. */
 export interface Declaration<T = any> {
   type: ValueType<T>
@@ -22,6 +25,10 @@ export interface Declaration<T = any> {
   storedAs?: string
   /** A resumed run inherits the value, and may change it unless it is `fixed`. With `reset` it does not inherit the value. */
   onResume?: 'fixed' | 'reset'
+  /** The kinds of training jobs on which the option has an effect. It is refused for the others. @default all */
+  appliesTo?: readonly ModelKind[]
+  /** What the refusal advises the user to do instead, for some of the other kinds. */
+  instead?: Partial<Record<ModelKind, string>>
   /** Whether the help lists the option first. */
   common?: true
   /** The heading under which the help lists the option. */

@@ -11,4 +11,5 @@
  * console.log(defaultsOf(options), options.logEvery.type('--log-every', '5'))
  */
 export * from './declarations.ts'
+export * from './kinds.ts'
 export * from './values.ts'

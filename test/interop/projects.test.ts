@@ -59,7 +59,7 @@ t.test('a project', { skip }, async t => {
     }
     t.match(await mesh(['train', '--model', 'lenet', '--data', 'digits', '--env', 'TOKEN']), {
       code: 2,
-      output: /apply only to Python code/
+      output: /does not apply to a built-in.*only for PyTorch modules, Keras models and scripts/
     })
     writeFileSync(join(root, 'constraints.txt'), 'greeting==2\n')
     const { code, output } = await mesh(['run', ...requirements, '--nnodes', '2', 'src/greet.py'])

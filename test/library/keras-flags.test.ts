@@ -26,7 +26,7 @@ t.test('flags that cannot apply to a Keras model are refused', async t => {
   t.throws(() => specOf({ momentum: 0.9 }), /--momentum does not change the optimizer of a Keras model/)
   t.throws(() => specOf({ data: undefined }), /--data is missing/)
   t.throws(() => withCompiledSettings(specOf({ optimizer: 'adam' }), { ...file, lr: null }), /schedule .* needs its own optimizer/)
-  t.throws(() => checkSpec(specOf({ shard: 2 })), /--shard does not work with a Keras model/)
+  t.throws(() => checkSpec(specOf({ shard: 2 })), /--shard does not apply to a Keras model/)
 })
 
 t.test('a Keras job needs a feature that release 0.2.0 lacks, even if it takes nothing from compile()', async t => {

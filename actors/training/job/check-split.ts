@@ -1,6 +1,5 @@
 // Refuses the options that would compute something else if the model is split over trainers.
 import { InvalidParametersError } from '../../../common/index.ts'
-import { isKerasFile, PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import { isPlugin } from '../plugins/references.ts'
 import type { ResolvedSpec } from './spec.ts'
 import { SPLIT_STRATEGIES, splitOf, usableTrainers } from './split.ts'
@@ -8,18 +7,12 @@ import { SPLIT_STRATEGIES, splitOf, usableTrainers } from './split.ts'
 /** These need the norm or the shape of a whole tensor. */
 const WHOLE_TENSOR_OPTIMIZERS = ['lars', 'lamb', 'muon']
 
-/** @throws InvalidParametersError if the job has an option for large models that its engine or another of its options rules out */
+/** @throws InvalidParametersError if the job has an option for large models that another of its options rules out */
 export function checkSplit(spec: ResolvedSpec): void {
-  const { shard, pipeline, cuts, recompute } = spec
+  const { shard, pipeline, cuts } = spec
   if (cuts !== undefined && pipeline === undefined) throw new InvalidParametersError('--cut needs --pipeline K, the number of stages')
-  if (shard === undefined && pipeline === undefined && !recompute) return
-  const flag = shard !== undefined ? '--shard' : pipeline !== undefined ? '--pipeline' : '--recompute'
-  if (spec.engine === undefined || spec.engine === 'onnx' || (recompute && spec.engine !== PYTORCH_ENGINE)) {
-    throw new InvalidParametersError(`${flag} needs a PyTorch model or script, such as --model FILE.py:FUNCTION (docs/train/pytorch.md)`)
-  }
-  if (spec.engine === PYTORCH_ENGINE && isKerasFile(spec.model))
-    throw new InvalidParametersError(`${flag} does not work with a Keras model; remove the flag`)
-  if (flag === '--recompute') return
+  if (shard === undefined && pipeline === undefined) return
+  const flag = shard !== undefined ? '--shard' : '--pipeline'
   if (shard !== undefined && pipeline !== undefined) {
     throw new InvalidParametersError('--shard cannot be combined with --pipeline; use --shard within a node, or --pipeline across nodes')
   }

@@ -6,11 +6,12 @@ import { specDefaults, specShape } from '../../../common/options/index.ts'
 import { withOptions } from '../../../datasets/locations.ts'
 import { blockSchema, type Codec, jobRecordCodec, jobRecordFields, parseSpec } from '../../jobs/records.ts'
 import { environmentShape } from '../../projects/options.ts'
-import { PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
+import { OWN_DATA } from '../engines/pytorch/names.ts'
 import { parseModelReference } from '../model/reference.ts'
-import { parseOptimizer, parseSchedule } from '../optimizers/index.ts'
+import { defaultOptimizer, parseOptimizer, parseSchedule } from '../optimizers/index.ts'
+import { checkFieldsApply } from './applicable.ts'
 import { checkSplit } from './check-split.ts'
-import { jobOptions } from './options/index.ts'
+import { DEFAULT_BATCH, jobOptions } from './options/index.ts'
 import { MAX_MODEL_PARTS } from './options/large-models.ts'
 import { checkScript } from './script.ts'
 import { COMPILED_SETTINGS, EXPLICIT_FIELDS, type JobSpec, type ResolvedSpec, resolveSpec } from './spec.ts'
@@ -44,25 +45,35 @@ export const jobSpecSchema = z.strictObject({
   evaluateSamples: positive.optional(),
   resume: z.string().max(4096).optional(),
   scriptArgs: z.array(z.string().max(4096)).max(1024).optional(),
+  ownSeed: z.literal(true).optional(),
   project: z.string().min(1).max(4096).optional(),
   compiled: z.array(z.enum(COMPILED_SETTINGS)).max(COMPILED_SETTINGS.length).optional(),
   ...environmentShape(z)
 })
 
+/** A script needs none of the fields that it decides itself. Without a seed, it uses its own. */
+function withScriptDefaults(input: unknown): unknown {
+  const given = input as Partial<JobSpec> | null | undefined
+  if (given?.scriptArgs === undefined) return input
+  return {
+    data: OWN_DATA,
+    optimizer: defaultOptimizer('sgd'),
+    schedule: { policy: 'fixed' },
+    ...(given.globalBatch === undefined && { batch: DEFAULT_BATCH }),
+    ...given,
+    ...(given.seed === undefined && { ownSeed: true })
+  }
+}
+
 /** Validates a job specification and fills in its defaults. @throws InvalidParametersError that names the first invalid field */
 export function checkSpec(input: unknown): ResolvedSpec {
-  const given = parseSpec(jobSpecSchema, input)
+  const given = parseSpec(jobSpecSchema, withScriptDefaults(input))
   const spec = resolveSpec({ ...given, engine: given.engine ?? parseModelReference(given.model).implied?.engine })
+  checkFieldsApply(spec)
   if (spec.lora === undefined && (spec.loraAlpha ?? spec.loraTargets) !== undefined) {
     throw new InvalidParametersError('--lora-alpha and --lora-target need --lora RANK')
   }
-  if ((spec.engine ?? 'onnx') !== 'onnx' && (spec.replaceHead ?? spec.lora) !== undefined) {
-    const [flag, what] = spec.replaceHead ? ['--replace-head', 'replace the last layer'] : ['--lora', 'add the adapters']
-    throw new InvalidParametersError(`${flag} does not work with the ${spec.engine} engine; ${what} in the model's own code`)
-  }
-  if (spec.engine !== PYTORCH_ENGINE && (spec.env ?? spec.requirements) !== undefined) {
-    throw new InvalidParametersError('--env and --requirements apply only to Python code, which this job does not have; remove them')
-  }
+  if (spec.ownSeed && spec.scriptArgs === undefined) throw new InvalidParametersError('ownSeed applies only to a script; remove it')
   checkScript(spec)
   checkSplit(spec)
   // The readers of the data apply the label to ignore.

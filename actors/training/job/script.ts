@@ -1,6 +1,5 @@
 // Resolves a job whose model is a script with its own loop.
 import { InvalidParametersError } from '../../../common/index.ts'
-import { dashed } from '../../../common/options/index.ts'
 import { isOwnData, PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import type { OwnDataInfo } from '../engines/pytorch/own-data.ts'
 import { strategyNamed } from '../strategies/index.ts'
@@ -9,11 +8,6 @@ import type { ResolvedSpec } from './spec.ts'
 
 /** These only sum gradients or combine parameters, and leave each step to the script's optimizer. */
 const STRATEGIES = ['allreduce', 'local-sgd', 'bmuf', 'diloco', 'gossip', 'gosgd', 'ad-psgd', 'd-psgd']
-const UNSUPPORTED_FIELDS = [
-  ...(['loss', 'labelSmoothing', 'ignoreLabel', 'weights', 'freeze', 'precision', 'syncBatchNorm', 'scaleLr', 'balance'] as const),
-  ...(['keepBest', 'earlyStop', 'evaluateEvery', 'restartEpoch'] as const)
-]
-const UNSUPPORTED_STRATEGY_OPTIONS = ['backup-workers', 'aggregate', 'average-optimizer']
 
 /** @throws InvalidParametersError if the job is a script and has a setting that would have no effect or a wrong one */
 export function checkScript(spec: ResolvedSpec): void {
@@ -27,9 +21,9 @@ export function checkScript(spec: ResolvedSpec): void {
         `gradients or parameters; choose one of ${STRATEGIES.join(', ')}`
     )
   }
-  const field = UNSUPPORTED_FIELDS.find(name => spec[name] !== undefined && spec[name] !== false)
-  const name = field === undefined ? UNSUPPORTED_STRATEGY_OPTIONS.find(key => key in spec.strategyOptions) : dashed(field)
-  if (name !== undefined) throw new InvalidParametersError(`the option ${name} does not apply to a script with its own loop; remove it`)
+  if ('average-optimizer' in spec.strategyOptions) {
+    throw new InvalidParametersError('the option average-optimizer does not apply to a script, whose optimizer is its own; remove it')
+  }
   if ('stages' in spec.strategyOptions && spec.exchange !== 'device') {
     throw new InvalidParametersError('a script sums buckets only on the devices; add --exchange device, or remove --stages')
   }

@@ -40,6 +40,8 @@ export interface JobSpec
   resume?: string
   /** The arguments of a script that calls `gradmesh.attach`. If this is set, `model` is that script, which also sets the epochs and the batch. */
   scriptArgs?: string[]
+  /** Whether that script's own seed decides its random numbers instead of `seed`. A node sets this if the script is submitted without one. */
+  ownSeed?: true
   /** The absolute path of the folder that travels with that script. @default the script's folder */
   project?: string
   /** The settings that are taken from a Keras model, if it was compiled, instead of the fields of these names. @default none */

@@ -17,6 +17,7 @@ import { READER_MARKER } from '../model/onnx-reader.ts'
 import { bundleFileName, pluginsOf, withPluginPaths } from '../plugins/references.ts'
 import { type StrategyTraits, traitsOf } from '../strategies/index.ts'
 import type { TrainerInit } from '../trainer/definition.ts'
+import { checkFieldsApply } from './applicable.ts'
 import { inspectData, usesOwnData } from './data.ts'
 import { FIXED_BATCH_FEATURE, NEW_ONNX_FEATURE, PYTORCH_FINDINGS_FEATURE, SPLIT_CHECKPOINT_FEATURE } from './features.ts'
 import { prepareToFit, resolveShards } from './fit-model.ts'
@@ -75,6 +76,7 @@ export async function prepareJob(
     details['model'] = [...(details['model'] as string[]), summary]
     return record
   }
+  warnings.push(...checkFieldsApply(submitted))
   const prepare = async (context: PrepareData['context'], options?: PrepareOptions): Promise<string[]> => {
     const isSplit = (given.shard ?? given.pipeline) !== undefined
     const resumed =

@@ -126,12 +126,6 @@ function trainable(model: CaffeModel, context: ModelContext) {
 
 /** Rejects the job's options that a Caffe net expresses in its own way. */
 function checkOptions({ train, test }: CaffeModel, spec: ModelContext['spec']): void {
-  if (spec.replaceHead) {
-    throw new InvalidParametersError('--replace-head does not apply to a Caffe net; rename its last layer and set its num_output instead')
-  }
-  if (spec.lora !== undefined) {
-    throw new InvalidParametersError('--lora does not apply to a Caffe net; convert it with mesh model convert NET net.onnx --weights FILE')
-  }
   if (spec.loss !== undefined) checkLabelOptions(spec, spec.loss)
   else checkLabelOptions({ ...spec, ignoreLabel: undefined }, "the net's own")
   if (spec.loss !== undefined || spec.ignoreLabel === undefined) return

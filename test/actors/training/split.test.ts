@@ -27,8 +27,8 @@ t.test('trainers count in whole replicas', async t => {
 
 t.test('options that cannot be right for a split model are refused in one line', async t => {
   const refused: [Flags, RegExp][] = [
-    [{ shard: 2, model: 'lenet' }, /^--shard needs a PyTorch model.*docs\/train/],
-    [{ recompute: true, model: 'lenet' }, /^--recompute needs a PyTorch model/],
+    [{ shard: 2, model: 'lenet' }, /^--shard does not apply to a built-in.*only for PyTorch modules/],
+    [{ recompute: true, model: 'lenet' }, /^--recompute does not apply to a built-in/],
     [{ shard: 2, pipeline: 2 }, /^--shard cannot be combined with --pipeline/],
     [{ cut: ['a'] }, /^--cut needs --pipeline/],
     [{ pipeline: 3, cut: ['a'] }, /one --cut for each stage after the first, but the job has 1/],

@@ -19,6 +19,7 @@ export const largeModelOptions = group('Large PyTorch models', {
     value: '<k|auto>',
     implied: 1,
     to: 'spec',
+    appliesTo: ['module', 'script', 'engine'],
     help: 'split the parameters, gradients and optimizer state over k devices of one node, or with auto over the fewest that fit'
   },
   pipeline: {
@@ -26,6 +27,7 @@ export const largeModelOptions = group('Large PyTorch models', {
     value: '<k>',
     implied: 1,
     to: 'spec',
+    appliesTo: ['module', 'script', 'engine'],
     help: 'cut the model into k stages, which may be on different nodes'
   },
   cut: {
@@ -34,12 +36,14 @@ export const largeModelOptions = group('Large PyTorch models', {
     defaultHelp: "automatic, between the model's repeated layers",
     to: 'spec',
     storedAs: 'cuts',
+    appliesTo: ['module', 'script', 'engine'],
     help: 'with --pipeline, begin a new stage at this submodule; repeat it for each stage after the first'
   },
   recompute: {
     type: boolean,
     implied: false,
     to: 'spec',
+    appliesTo: ['module', 'script'],
     help: 'save memory by computing activations again in the backward pass'
   }
 })

@@ -1,6 +1,11 @@
-import { boolean, group, integer, listOf, number, string } from '../../../../common/options/index.ts'
+import { boolean, group, integer, listOf, NOT_SCRIPTS, number, string } from '../../../../common/options/index.ts'
 
 const pattern = string(1, 1024)
+
+function inOwnCode(change: string) {
+  const advice = `${change} in the model's own code`
+  return { module: advice, keras: advice, script: advice, engine: advice }
+}
 
 export const modelOptions = group('Model', {
   model: {
@@ -13,6 +18,8 @@ export const modelOptions = group('Model', {
   solver: {
     type: string(),
     value: '<file>',
+    appliesTo: ['caffe', 'engine'],
+    instead: { onnx: 'a solver is a .prototxt file' },
     help: 'a Caffe solver, which sets the net, learning rate, iterations, tests and snapshots (docs/train/caffe.md)'
   },
   engine: {
@@ -25,6 +32,7 @@ export const modelOptions = group('Model', {
     type: string(0, 4096),
     value: '<file>',
     to: 'spec',
+    appliesTo: NOT_SCRIPTS,
     help: "initial weights: a .safetensors file, which is matched by name, a folder of them for a PyTorch model, or a Caffe net's .caffemodel"
   },
   loss: {
@@ -32,6 +40,7 @@ export const modelOptions = group('Model', {
     value: '<name>',
     defaultHelp: 'softmax-ce, or mse for regression targets',
     to: 'spec',
+    appliesTo: NOT_SCRIPTS,
     help: 'the loss: softmax-ce, soft-ce, bce, mse, l1, huber, or output:NAME for a model output'
   },
   labelSmoothing: {
@@ -39,6 +48,7 @@ export const modelOptions = group('Model', {
     value: '<share>',
     implied: 0,
     to: 'spec',
+    appliesTo: NOT_SCRIPTS,
     help: 'spread this share of each label over all classes'
   }
 })
@@ -48,12 +58,15 @@ export const fineTuningOptions = group('Fine-tuning', {
     type: boolean,
     implied: false,
     to: 'spec',
+    appliesTo: ['onnx'],
+    instead: { ...inOwnCode('replace the last layer'), caffe: 'rename its last layer and set its num_output instead' },
     help: "replace the model's last layer with one for the classes of the data (docs/train/fine-tuning.md)"
   },
   freeze: {
     type: listOf(pattern, { max: 64 }),
     value: '<glob>',
     to: 'spec',
+    appliesTo: NOT_SCRIPTS,
     help: 'do not train parameters whose names match this pattern, with * and ?; may be repeated'
   },
   lora: {
@@ -61,6 +74,8 @@ export const fineTuningOptions = group('Fine-tuning', {
     value: '<rank>',
     to: 'spec',
     onResume: 'fixed',
+    appliesTo: ['onnx'],
+    instead: { ...inOwnCode('add the adapters'), caffe: 'convert it with mesh model convert NET net.onnx --weights FILE' },
     help: 'train only low-rank adapters of this rank, and merge them into the exported model'
   },
   loraAlpha: {
@@ -69,6 +84,7 @@ export const fineTuningOptions = group('Fine-tuning', {
     defaultHelp: 'the rank',
     to: 'spec',
     onResume: 'fixed',
+    appliesTo: ['onnx'],
     help: 'scale the adapters by alpha / rank'
   },
   loraTarget: {
@@ -77,6 +93,7 @@ export const fineTuningOptions = group('Fine-tuning', {
     defaultHelp: 'all linear and convolution layers',
     to: 'spec',
     storedAs: 'loraTargets',
+    appliesTo: ['onnx'],
     help: 'adapt only weights whose names match this pattern; may be repeated'
   }
 })

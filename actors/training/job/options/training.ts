@@ -1,5 +1,16 @@
 import { MAX_TRAINERS } from '../../../../common/index.ts'
-import { boolean, duration, group, integer, oneOf, settings, string, valueType } from '../../../../common/options/index.ts'
+import {
+  allKindsExcept,
+  boolean,
+  duration,
+  group,
+  integer,
+  NOT_SCRIPTS,
+  oneOf,
+  settings,
+  string,
+  valueType
+} from '../../../../common/options/index.ts'
 
 export const MAX_EPOCHS = 1_000_000
 /** The batch size of each trainer in a job that gives neither `batch` nor `globalBatch`. */
@@ -12,7 +23,15 @@ const timeout = valueType(
 )
 
 export const lengthOptions = group('Length and batches', {
-  epochs: { type: integer(1, MAX_EPOCHS), value: '<n>', default: 3, to: 'spec', common: true, help: 'number of passes over the data' },
+  epochs: {
+    type: integer(1, MAX_EPOCHS),
+    value: '<n>',
+    default: 3,
+    to: 'spec',
+    common: true,
+    appliesTo: NOT_SCRIPTS,
+    help: 'number of passes over the data'
+  },
   steps: {
     type: integer(1),
     value: '<n>',
@@ -25,13 +44,23 @@ export const lengthOptions = group('Length and batches', {
     defaultHelp: `${DEFAULT_BATCH}`,
     to: 'spec',
     common: true,
+    appliesTo: NOT_SCRIPTS,
     help: 'batch size per trainer, or per replica of a split model; with --balance, the most samples that a trainer computes at once'
   },
   globalBatch: {
     type: integer(1, 100_000_000),
     value: '<n>',
     to: 'spec',
+    appliesTo: NOT_SCRIPTS,
     help: 'total batch size, which stays constant as trainers join and leave'
+  },
+  ranks: {
+    type: integer(1, 65_536),
+    value: '<n>',
+    to: 'spec',
+    onResume: 'fixed',
+    appliesTo: ['script'],
+    help: "make a step n whole batches of the script's loader, as under torchrun with n processes, on any number of trainers"
   },
   accumulate: {
     type: integer(1, 65_536),
@@ -44,6 +73,7 @@ export const lengthOptions = group('Length and batches', {
     type: boolean,
     implied: false,
     to: 'spec',
+    appliesTo: NOT_SCRIPTS,
     help: 'split --global-batch in proportion to the measured speed of the trainers (docs/train/balance.md)'
   }
 })
@@ -54,14 +84,16 @@ export const computeOptions = group('Computation', {
     value: '<type>',
     implied: 'fp32',
     to: 'spec',
+    appliesTo: NOT_SCRIPTS,
     help: 'compute in fp32, or in mixed precision with fp16 or bf16'
   },
-  seed: { type: integer(0), value: '<n>', default: 1, to: 'spec', help: 'random seed' },
+  seed: { type: integer(0), value: '<n>', default: 1, defaultHelp: "1, or a script's own", to: 'spec', help: 'random seed' },
   deterministic: { type: boolean, implied: false, to: 'spec', help: 'use only algorithms that give the same result in every run' },
   syncBatchNorm: {
     type: boolean,
     implied: false,
     to: 'spec',
+    appliesTo: allKindsExcept('keras', 'script'),
     help: 'compute batch normalization statistics over the batches of all trainers'
   },
   threads: {
@@ -107,6 +139,7 @@ export const strategyOptions = group('Exchange between trainers', {
     type: string(),
     value: '<name>',
     to: 'strategy',
+    appliesTo: NOT_SCRIPTS,
     help: 'combine updates with a robust rule instead of the mean: median, trimmed-mean, centered-clipping or krum'
   },
   backupWorkers: {
@@ -114,6 +147,7 @@ export const strategyOptions = group('Exchange between trainers', {
     value: '<b>',
     defaultHelp: '0',
     to: 'strategy',
+    appliesTo: NOT_SCRIPTS,
     help: 'finish each allreduce step without the slowest b trainers'
   },
   stages: {
@@ -138,18 +172,21 @@ export const progressOptions = group('Evaluation, checkpoints and metrics', {
     value: '<steps>',
     defaultHelp: 'after each epoch',
     to: 'spec',
+    appliesTo: NOT_SCRIPTS,
     help: 'evaluate on the test set at this interval'
   },
   keepBest: {
     type: oneOf('loss', 'accuracy'),
     value: '<metric>',
     to: 'spec',
+    appliesTo: NOT_SCRIPTS,
     help: 'export the model with the best test loss or accuracy, not the last one'
   },
   earlyStop: {
     type: integer(1),
     value: '<evaluations>',
     to: 'spec',
+    appliesTo: NOT_SCRIPTS,
     help: 'end after this many evaluations without improvement, and export the best model, by default by its loss'
   },
   checkpointEvery: {
@@ -164,6 +201,7 @@ export const progressOptions = group('Evaluation, checkpoints and metrics', {
     implied: false,
     to: 'spec',
     onResume: 'reset',
+    appliesTo: NOT_SCRIPTS,
     help: 'with --resume, begin the unfinished epoch again, so that the data or the seed may change'
   },
   logEvery: { type: integer(1), value: '<steps>', default: 10, to: 'spec', help: 'report metrics at this interval' }

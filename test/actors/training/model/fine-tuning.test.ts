@@ -226,7 +226,6 @@ t.test("a checkpoint's tensors start a built-in model, a Caffe net, or a model w
     t.strictSame([...(await start(t, { ...spec, weights })).parameters], [...first.parameters])
     if ('lora' in spec) await t.rejects(start(t, { model: mixed, replaceHead: true, weights }), { exitCode: 2, message: /has adapters/ })
   }
-  await t.rejects(start(t, { model: net, lora: 1 }), { exitCode: 2, message: /--lora does not apply to a Caffe net/ })
 })
 
 t.test('a file of weights that cannot be right is rejected', async t => {
@@ -279,5 +278,5 @@ t.test('only jobs that use the new settings need their features, and impossible 
   t.strictSame(requiredFeatures(specOf({ weights: 'a.safetensors', lora: 2 })), ['field:lora', 'field:loraAlpha', 'weights:safetensors'])
   t.equal(checkSpec({ ...specOf({}), ignoreLabel: -100 }).data, 'digits?ignore-label=-100')
   t.throws(() => specOf({ loraAlpha: 2 }), { exitCode: 2, message: /need --lora RANK/ })
-  t.throws(() => specOf({ lora: 2, engine: 'other' }), { exitCode: 2, message: /--lora does not work with the other engine/ })
+  t.throws(() => specOf({ lora: 2, engine: 'other' }), { exitCode: 2, message: /--lora does not apply to a model of another engine/ })
 })

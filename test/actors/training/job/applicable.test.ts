@@ -1,0 +1,99 @@
+import t from 'tap'
+import { checkFieldsApply } from '../../../../actors/training/job/applicable.ts'
+import { requiredFeatures, supportedFeatures } from '../../../../actors/training/job/features.ts'
+import { checkSpec } from '../../../../actors/training/job/records.ts'
+import type { JobSpec } from '../../../../actors/training/job/spec.ts'
+import { trainCommand } from '../../../../cli/commands/train.ts'
+import type { Context } from '../../../../cli/context.ts'
+import { dashed } from '../../../../common/options/index.ts'
+import { jobSpec } from '../../../../library/job-spec.ts'
+import { type RunFlags, withModelDefaults } from '../../../../library/prepare-run.ts'
+import { trainOptions } from '../../../../library/run-options.ts'
+
+const JOBS = {
+  onnx: { model: 'lenet', data: 'digits' },
+  caffe: { model: 'net.prototxt', data: 'digits' },
+  module: { model: 'net.py', data: 'digits' },
+  keras: { model: 'net.keras', data: 'digits' },
+  script: { model: 'train.py', scriptArgs: [] },
+  engine: { model: 'linear', engine: 'softmax', data: 'digits' }
+} satisfies Record<string, RunFlags>
+type Kind = keyof typeof JOBS
+
+const specOf = (kind: Kind, flags: RunFlags = {}) => jobSpec(withModelDefaults({ ...JOBS[kind], ...flags }, '/'), '/', {})
+const refusal = (name: string) => ({ exitCode: 2, message: new RegExp(`^--${dashed(name)} does not apply to a `) })
+
+t.test('a script takes only the options that have an effect on it', async t => {
+  const accepted = `model engine steps ranks accumulate strategy strategyOption codec stages exchange seed deterministic threads stepTimeout
+    shard pipeline cut recompute checkpointEvery logEvery trainers priority slice where after wait onSplit name project env requirements out
+    resume allowPlugins mlflow detach embedded python dataRoot engineModule`.split(/\s+/)
+  const others = Object.keys(trainOptions).filter(name => !accepted.includes(name) && name !== 'solver')
+  for (const name of others) t.throws(() => specOf('script', { [name]: 'given' }), refusal(name), name)
+  t.throws(() => specOf('script', { epochs: 3 }), refusal('epochs'), 'a flag is refused even if it has its default value')
+  t.doesNotThrow(() => checkSpec(specOf('script', { steps: 5, accumulate: 2, scaleLr: false, balance: false, freeze: [] })))
+})
+
+t.test('flags and specifications are refused for the same kinds of jobs', async t => {
+  const cases: [RunFlags, Partial<JobSpec>, Kind[]][] = [
+    [{ ranks: 4 }, { ranks: 4 }, ['script']],
+    [{ lora: 2 }, { lora: 2 }, ['onnx']],
+    [{ replaceHead: true }, { replaceHead: true }, ['onnx']],
+    [{ shard: 2 }, { shard: 2 }, ['module', 'script', 'engine']],
+    [{ recompute: true }, { recompute: true }, ['module', 'script']],
+    [{ env: ['A=1'] }, { env: { A: '1' } }, ['module', 'keras', 'script']],
+    [{ project: '/' }, { project: '/' }, ['script']],
+    [{ syncBatchNorm: true }, { syncBatchNorm: true }, ['onnx', 'caffe', 'module', 'engine']],
+    [{ warmUp: 9 }, { schedule: { policy: 'fixed', warmUp: { steps: 9 } } }, ['onnx', 'caffe', 'module', 'keras', 'engine']],
+    [{ clipNorm: 1 }, { optimizer: { name: 'sgd', clipNorm: 1 } }, ['onnx', 'caffe', 'module', 'keras', 'engine']],
+    [{ aggregate: 'median' }, { strategyOptions: { aggregate: 'median' } }, ['onnx', 'caffe', 'module', 'keras', 'engine']]
+  ]
+  for (const [flags, fields, kinds] of cases) {
+    const [name] = Object.keys(flags)
+    for (const kind of Object.keys(JOBS) as Kind[]) {
+      for (const submit of [() => specOf(kind, flags), () => checkSpec({ ...specOf(kind), ...fields })]) {
+        if (kinds.includes(kind)) t.doesNotThrow(submit, `${name} applies to ${kind}`)
+        else t.throws(submit, refusal(name), `${name} is refused for ${kind}`)
+      }
+    }
+  }
+})
+
+t.test('a script needs none of the fields that it decides, and gets a warning for those that release 0.3.0 required', async t => {
+  t.same(checkFieldsApply(checkSpec(JOBS.script)), [])
+  t.same(checkFieldsApply(checkSpec(specOf('script', { steps: 5 }))), [])
+  const spec = checkSpec({ ...JOBS.script, epochs: 1, batch: 8, lr: 0.1, optimizer: { name: 'adamw' } })
+  t.match(checkFieldsApply(spec), [/no effect: epochs, batch, optimizer, lr$/])
+})
+
+t.test('a run of release 0.3.0 resumes although it has options that were ignored', async t => {
+  const ignored = { optimizer: { name: 'sgd', momentum: 0.9, weightDecay: 0.5 }, schedule: { policy: 'fixed', warmUp: { steps: 1000 } } }
+  const stored = [
+    { ...specOf('script'), seed: 1, ...ignored },
+    { ...specOf('keras'), syncBatchNorm: true }
+  ] as JobSpec[]
+  for (const spec of stored) {
+    t.same(checkFieldsApply(checkSpec(jobSpec({}, '/', spec))), [], 'the command leaves them out')
+    t.match(checkFieldsApply(checkSpec({ ...spec, resume: '/run' })), [/have no effect/], 'a node warns about them')
+  }
+})
+
+t.test("a script's own seed counts unless --seed is given, and a resumed run keeps that choice", async t => {
+  const resumed = (spec: JobSpec, flags: RunFlags = {}) => checkSpec(jobSpec(flags, '/', spec))
+  const own = specOf('script')
+  for (const spec of [checkSpec(own), resumed(own), resumed(checkSpec(own))]) t.has(spec, { ownSeed: true, seed: 1 })
+  for (const spec of [own, checkSpec(own)]) t.throws(() => resumed(spec, { seed: 1 }), /trained with the script's own seed/)
+  const given = specOf('script', { seed: 1 })
+  for (const spec of [checkSpec(given), resumed(given), checkSpec(specOf('module'))]) t.equal(spec.ownSeed, undefined)
+})
+
+t.test("--ranks and a script's own seed keep older nodes out", async t => {
+  const required = requiredFeatures(checkSpec(specOf('script', { ranks: 2 })))
+  for (const feature of ['field:ranks', 'field:ownSeed']) t.ok(required.includes(feature) && supportedFeatures().includes(feature), feature)
+})
+
+t.test('the help says which kinds of jobs an option applies to', async t => {
+  const help = (flag: string) => trainCommand({} as Context).options.find(option => option.long === flag)?.description
+  t.equal(help('--lr'), 'learning rate; not for scripts (default: 0.01)')
+  t.match(help('--ranks'), /; only for scripts$/)
+  t.match(help('--project'), /a script; only for scripts \(default: .*; docs\/train\/projects.md\)$/)
+})
