@@ -19,6 +19,8 @@ export async function echo(connection: Connection, bytes: number, signal: AbortS
     if (received >= bytes) resolve()
   })
   stream.addEventListener('close', ({ error }) => reject(error ?? new UnreachableError('the peer closed the stream before it answered')))
+  // If sending throws, the abort below rejects the promise although nothing awaits it.
+  promise.catch(() => {})
   try {
     stream.send(new Uint8Array(bytes))
     await orAborted(promise, 'waiting for an echo', signal)
