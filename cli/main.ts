@@ -4,6 +4,7 @@ import { INTERRUPTED } from './interrupt.ts'
 import { run } from './program.ts'
 import { isRelaunched } from './relaunch.mjs'
 import { handleStdoutErrors } from './stdout-errors.ts'
+import { surviveStrayErrors } from './stray-errors.ts'
 
 /** Signals that ask a process to end. */
 const SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const
@@ -42,6 +43,9 @@ function world(): World {
     async startNode(options) {
       const { startNode } = await import('../actors/node/index.ts')
       const { simulationKind } = await import('../experiments/compare/mesh/simulation-kind.ts')
+      const { delegateMemoryController } = await import('../native/index.ts')
+      if (options.python !== undefined) delegateMemoryController()
+      if (options.logger !== undefined) surviveStrayErrors(process, options.logger)
       return await startNode({ ...options, kinds: [simulationKind(options)] })
     },
     startEmbedded: async options => (await import('../actors/node/index.ts')).startEmbedded(options)

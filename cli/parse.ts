@@ -1,7 +1,5 @@
 import type { FabricChoice } from '../actors/training/service-types.ts'
-import { InvalidParametersError } from '../common/index.ts'
 import { wrongValue } from '../common/options/index.ts'
-import { parseSize } from '../datasets/index.ts'
 
 /** Parses `first-last` or a single port. */
 export function portRange(flag: string, text: string): [number, number] {
@@ -25,11 +23,4 @@ export function fabrics(flag: string, text: string): FabricChoice[] {
 export function multiaddr(flag: string, text: string): string {
   if (!/^(\/[\w.:%+-]+){2,32}$/.test(text) || text.length > 512) throw wrongValue(flag, 'a multiaddr such as /ip4/192.0.2.1/tcp/4001', text)
   return text
-}
-
-/** Parses a size such as `20GB`. A bare number other than 0 is refused, because it is rarely meant as bytes. */
-export function sizeWithUnit(name: string, text: string): number {
-  const size = parseSize(name, text)
-  if (size > 0 && !/[a-z]/i.test(text)) throw new InvalidParametersError(`${name} needs a unit, as in ${text.trim()}GB`)
-  return size
 }

@@ -1,7 +1,7 @@
 /**
  * @packageDocumentation
  *
- * Atomic writes. A file or a folder is made under a temporary name and then renamed, so that no reader sees it incomplete.
+ * Atomic writes and disk usage. A file or a folder is made under a temporary name and then renamed, so that no reader sees it incomplete.
  *
  * @example
  * await writeAtomically(join(folder, 'manifest.json'), JSON.stringify(manifest))
@@ -10,6 +10,8 @@ import { randomBytes } from 'node:crypto'
 import { closeSync, constants, existsSync, fsyncSync, openSync, renameSync, rmSync, writeFileSync } from 'node:fs'
 import { copyFile, link, mkdir, realpath, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { dirname } from 'node:path'
+
+export { diskUsage, temporaryFolderOf } from './usage.ts'
 
 export interface WriteOptions {
   mode?: number

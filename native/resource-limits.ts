@@ -16,7 +16,7 @@ export interface CgroupLimits {
 }
 
 /** The folder of one cgroup. */
-interface Cgroup {
+export interface Cgroup {
   version: 1 | 2
   path: string
 }
@@ -50,16 +50,16 @@ export function cgroupLimits(root: string = '/'): CgroupLimits {
   }
 }
 
-/** Lists the process's cgroup for one controller, with all ancestors that are visible here. */
-function cgroupsOf(controller: 'memory' | 'cpu', root: string): Cgroup[] {
+/** Lists the process's cgroup for one controller, after all ancestors that are visible here. */
+export function cgroupsOf(controller: 'memory' | 'cpu', root: string): Cgroup[] {
   // A line is "id:controllers:path". Version 2 names no controllers, and has those that no version 1 hierarchy has.
-  const memberships = [...read(root, 'proc/self/cgroup').matchAll(/^\d+:([^:\n]*):(.*)$/gm)]
+  const memberships = [...readOrEmpty(root, 'proc/self/cgroup').matchAll(/^\d+:([^:\n]*):(.*)$/gm)]
   const legacy = memberships.find(([, controllers = '']) => controllers.split(',').includes(controller))
   const own = (legacy ?? memberships.find(([, controllers]) => controllers === ''))?.[2]
   if (own === undefined) return []
   const version = legacy === undefined ? 2 : 1
   const ownNames = namesIn(own)
-  const mounts = read(root, 'proc/self/mountinfo').matchAll(/^\S+ \S+ \S+ (\S+) (\S+) .* - (cgroup2?) \S+ (\S+)$/gm)
+  const mounts = readOrEmpty(root, 'proc/self/mountinfo').matchAll(/^\S+ \S+ \S+ (\S+) (\S+) .* - (cgroup2?) \S+ (\S+)$/gm)
   return [...mounts].flatMap(([, subtree = '', mountPoint = '', type, options = '']): Cgroup[] => {
     if (version === 2 ? type !== 'cgroup2' : !options.split(',').includes(controller)) return []
     // A container often has only its own subtree of the hierarchy mounted.
@@ -73,22 +73,24 @@ function cgroupsOf(controller: 'memory' | 'cpu', root: string): Cgroup[] {
 
 /** Returns one cgroup's limit and the memory in it that the kernel cannot reclaim, in bytes. Shared memory is not reclaimable. */
 function memoryOf({ version, path }: Cgroup): { limit: number; used: number } {
-  const statistics = read(path, 'memory.stat')
+  const statistics = readOrEmpty(path, 'memory.stat')
   const statistic = (name: string): string | undefined => new RegExp(`^${name} (\\d+)$`, 'm').exec(statistics)?.[1]
   // Above memory.high the kernel throttles a process almost to a halt. The hierarchical limit includes ancestors that are not visible.
   const limits =
     version === 2
-      ? [read(path, 'memory.max'), read(path, 'memory.high')]
-      : [read(path, 'memory.limit_in_bytes'), statistic('hierarchical_memory_limit')]
+      ? [readOrEmpty(path, 'memory.max'), readOrEmpty(path, 'memory.high')]
+      : [readOrEmpty(path, 'memory.limit_in_bytes'), statistic('hierarchical_memory_limit')]
   const caches = version === 2 ? ['active_file', 'inactive_file', 'slab_reclaimable'] : ['total_active_file', 'total_inactive_file']
   const reclaimable = caches.reduce((sum, name) => sum + Number(statistic(name) ?? 0), 0)
-  const usage = Number(read(path, version === 2 ? 'memory.current' : 'memory.usage_in_bytes')) || 0
+  const usage = Number(readOrEmpty(path, version === 2 ? 'memory.current' : 'memory.usage_in_bytes')) || 0
   return { limit: Math.min(...limits.map(parseLimit)), used: Math.max(0, usage - reclaimable) }
 }
 
 function cpuQuotaOf({ version, path }: Cgroup): number {
   const [quota, period] =
-    version === 2 ? read(path, 'cpu.max').split(' ') : [read(path, 'cpu.cfs_quota_us'), read(path, 'cpu.cfs_period_us')]
+    version === 2
+      ? readOrEmpty(path, 'cpu.max').split(' ')
+      : [readOrEmpty(path, 'cpu.cfs_quota_us'), readOrEmpty(path, 'cpu.cfs_period_us')]
   return Number(period) > 0 ? parseLimit(quota) / Number(period) : Infinity
 }
 
@@ -106,7 +108,7 @@ function unescapeMountPath(path: string): string {
   return path.replace(/\\([0-7]{3})/g, (_, octal: string) => String.fromCharCode(Number.parseInt(octal, 8)))
 }
 
-function read(folder: string, name: string): string {
+export function readOrEmpty(folder: string, name: string): string {
   try {
     return readFileSync(join(folder, name), 'utf8').trim()
   } catch {

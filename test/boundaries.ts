@@ -34,7 +34,7 @@ export const modules: Record<string, Module> = {
     entries: ['worker-process/index.ts'],
     light: ['types.ts', 'version.ts', 'records.ts', 'actors.ts', 'coordinator/parts.ts', 'ledger/index.ts']
   },
-  'actors/projects': { imports: ['common', 'common/options', 'common/text'], light: ['options.ts'] },
+  'actors/projects': { imports: ['common', 'common/options', 'common/text', 'native'], light: ['options.ts'] },
   'actors/training': {
     imports: [
       'actors/projects',

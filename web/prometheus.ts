@@ -52,6 +52,10 @@ export async function prometheusMetrics(status: NodeStatus): Promise<{ type: str
     ['loss', 'The latest training loss, or the test loss of a job that is done.', job => job.loss],
     ['accuracy_ratio', 'The latest test accuracy.', job => job.accuracy],
     ['samples_per_second', 'The throughput of all trainers.', job => job.samplesPerSecond],
+    ['memory_bytes', "The host memory of the job's processes on all nodes.", job => job.resources?.memoryBytes],
+    ['disk_bytes', "The size of the job's folders on the nodes that run it.", job => job.resources?.diskBytes],
+    ['gpu_memory_bytes', "The memory in use on the job's GPUs.", job => job.resources?.gpuMemoryBytes],
+    ['gpu_utilization_ratio', "The mean share of the time in which the job's GPUs compute.", job => job.resources?.gpuUtilization],
     ['samples_total', 'The samples that the job has processed.', job => job.samples],
     ['device_seconds_total', 'The device time that the job has used.', job => job.deviceSeconds],
     ['preemptions_total', 'How often the job had to release its devices.', job => job.preempted]

@@ -118,6 +118,8 @@ export type NodeCalls = {
   checkpoints(request: { job: string }): string[]
   /** Returns false if this node is shutting down. Nodes that shut down use it to find out which nodes remain. */
   stays(argument: null): boolean
+  /** Returns what the jobs that have workers on this node use. Any node may call this, and checks the answer. */
+  resources(argument: null): unknown
   /** Delivers a notice from one of the node's own trainers. */
   notice(request: { job: string; slot: string; trainer: string; notice: WorkerNotice }): void
 }

@@ -20,6 +20,7 @@ export { featuresOf, nodesSupporting, OWNERS_FEATURE, releaseOf } from './compat
 export { uploadFolderOf, uploadsFolderOf, withReplaced } from './files/upload-folder.ts'
 export type * from './kind.ts'
 export { type AnyJobRecord, blockSchema, commonSpecFields, jobRecordCodec, jobRecordFields, parseSpec } from './records.ts'
+export { RESOURCES_FEATURE } from './resources.ts'
 export { filePieceSchema, JobBackup, savedJobSchema } from './retention/backup.ts'
 export * from './types.ts'
 export { version } from './version.ts'

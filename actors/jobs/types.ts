@@ -44,6 +44,8 @@ export interface AnyJobStatus {
   samplesPerSecond?: number
   /** The device time that the job has used, summed over its devices. */
   deviceSeconds: number
+  /** What the job uses on its nodes, which measure it every few seconds. It is absent unless the job has workers. */
+  resources?: JobResources
   /** How often the job had to release all of its devices to other jobs. */
   preempted: number
   /** When the job was submitted, in milliseconds since 1970 by the clock of the submitting node. */
@@ -59,6 +61,18 @@ export interface AnyJobStatus {
   checkpoint?: string
   /** The job that wrote the checkpoint from which this one resumes, and that checkpoint's step. */
   resumes?: { job: string; step: number }
+}
+
+/** What a job uses, summed over the nodes that run its workers. */
+export interface JobResources {
+  /** The host memory of its processes, without the files that the kernel caches for them. Only Linux reports it. */
+  memoryBytes?: number
+  /** The size of its folders and its temporary folders. */
+  diskBytes: number
+  /** The memory in use on its NVIDIA GPUs. */
+  gpuMemoryBytes?: number
+  /** The mean share of the time in which those GPUs were computing, in [0, 1]. */
+  gpuUtilization?: number
 }
 
 /** An event in a job's log. Epochs are numbered from 0 in all events. */
@@ -217,6 +231,8 @@ export interface RetentionStatus extends RetentionSettings {
   freeBytes?: number
   /** The ended jobs, oldest first. A job's age counts from `since`, in milliseconds since 1970, and `bytes` is its size on this node. */
   jobs: { job: string; name?: string; since: number; bytes: number; kept: readonly KeepReason[] }[]
+  /** The jobs that have not ended and have files on this node. Releases up to 0.3.0 do not list them. */
+  unfinished?: { job: string; name?: string; bytes: number }[]
   warnings: string[]
 }
 

@@ -83,7 +83,8 @@ export async function openEnvironment(
   node: NodePython,
   { folder, subfolder = '', ...options }: EnvironmentFolder & { log?: Log; signal?: AbortSignal | undefined }
 ): Promise<JobPython> {
-  const base = { python: node.python, env: spec.env === undefined ? {} : await readValues(join(folder, VARIABLES_FILE)) }
+  const env = spec.env === undefined ? {} : await readValues(join(folder, VARIABLES_FILE))
+  const base = { python: node.python, env, folder, memory: spec.memory }
   const cache = environmentsFor(spec, node)
   return cache === undefined ? base : await withRequirements(base, join(folder, subfolder, REQUIREMENTS_FILE), cache, options)
 }

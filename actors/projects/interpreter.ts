@@ -10,6 +10,7 @@ import { AbortedError, CrashedError, InvalidParametersError } from '../../common
 import { extractOnce } from './copy.ts'
 import type { Packages } from './packages-core.ts'
 import { MAIN_FILE } from './requirements.ts'
+import { jobEnvironment, SecretMask } from './secrets.ts'
 import type { Log } from './warnings.ts'
 
 /** The end of pip's output that is searched for the cause of a failure, and the part of it that goes into the log. */
@@ -21,6 +22,10 @@ export interface JobPython {
   python: string
   /** The variables to add to those of the node. */
   env: Record<string, string>
+  /** The job's folder on this node. The processes of one folder share a temporary folder. @default the process gets its own */
+  folder?: string | undefined
+  /** The job's option of that name. */
+  memory?: number | undefined
 }
 
 interface Reply {
@@ -62,7 +67,7 @@ export async function withRequirements(
   // The programs of the node's own environment stay available, after those of the new one.
   const folders = [python, base.python].filter(isAbsolute).map(dirname)
   const PATH = [...folders, base.env['PATH'] ?? process.env['PATH']].filter(Boolean).join(delimiter)
-  return { python, env: { ...base.env, PATH } }
+  return { ...base, python, env: { ...base.env, PATH } }
 }
 
 async function runHelper(
@@ -75,7 +80,7 @@ async function runHelper(
   // The helper gets a process group of its own. It kills that group when its standard input closes, however this process ends.
   const child = spawn(python, [join(root, 'python/gradmesh_engine/environment.py'), ...args], {
     cwd: '/',
-    env: { ...process.env, ...env },
+    env: jobEnvironment(env),
     detached: true
   })
   const reply: Reply = {}
@@ -93,7 +98,13 @@ async function runHelper(
   const [, killedBy] = await once(child, 'close').finally(() => signal?.removeEventListener('abort', abort))
   if (signal?.aborted) throw new AbortedError("preparing the job's Python was aborted")
   if (killedBy !== null) throw new CrashedError(`the process that prepares the job's Python was killed (${killedBy})`)
-  return { ...reply, errors: errors.split(/[\r\n]+/).filter(line => line.trim() !== '') }
+  return {
+    ...reply,
+    errors: new SecretMask(process.env, env)
+      .text(errors)
+      .split(/[\r\n]+/)
+      .filter(line => line.trim() !== '')
+  }
 }
 
 /** Returns pip's first error, because the later ones only sum it up, or else the last line. */

@@ -1,7 +1,7 @@
 // The options that say what travels with a job. Commands import this file, so it loads nothing heavy.
 import { dirname, relative, resolve } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
-import { group, listOf, string, type Zod } from '../../common/options/index.ts'
+import { group, listOf, size, string, type Zod } from '../../common/options/index.ts'
 
 /** The names under which a job stores its project and its requirements. */
 export const PROJECT_FILE = 'project.safetensors'
@@ -29,12 +29,29 @@ export const projectOptions = group('Python projects', {
   }
 })
 
+/** Python itself needs about 10 MB. */
+const MIN_MEMORY_BYTES = 20e6
+
+/** The options that limit a job's Python code. */
+export const boundaryOptions = group('Python projects', {
+  memory: {
+    type: size(MIN_MEMORY_BYTES),
+    value: '<size>',
+    defaultHelp: 'no limit',
+    to: 'spec',
+    appliesTo: ['module', 'keras', 'script'],
+    help: "the most host memory that the job's Python code may use for each device, such as 16GB; code that uses more is killed"
+  }
+})
+
 /** The fields of a specification that describe the environment of a job's Python code. */
 export interface EnvironmentSpec {
   /** Further environment variables. The job's record and status have only their names, with empty values. */
   env?: Record<string, string>
   /** The absolute path of a pip requirements file. Only nodes that were started with `allowRequirements` take part in the job. */
   requirements?: string
+  /** The most bytes of host memory that the code may use for each device, with the processes that it starts. @default no limit */
+  memory?: number
 }
 
 /** Returns the schemas of the fields of an {@link EnvironmentSpec}. */

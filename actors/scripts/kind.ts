@@ -12,6 +12,8 @@ import { type ScriptInit, ScriptWorker } from './worker/calls.ts'
 
 /** The feature of a node that was started with `--python`. */
 const PYTHON_FEATURE = 'python'
+/** The feature of a node that applies `--memory` to a script, which release 0.3.0 does not. */
+const MEMORY_FEATURE = 'script:memory'
 
 /**
  * Returns the kind of job that runs a Python script as torchrun does.
@@ -35,7 +37,7 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
     resultFiles: /^checkpoints\/\d{16}\/(state\.safetensors|manifest\.json)$/,
     otherFiles: /^((project|resume|requirements)\.safetensors|(environment|packages)\.json)$/,
     secretFiles: [VARIABLES_FILE],
-    features: python === undefined ? [] : [PYTHON_FEATURE, ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])],
+    features: python === undefined ? [] : [PYTHON_FEATURE, MEMORY_FEATURE, ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])],
     checkpoints: {
       readStart: async () => FRESH_START,
       failureMessage: ({ job }, cause) => `${cause}; to get what it has saved, run: mesh fetch ${job} --out DIR`
@@ -49,7 +51,11 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
       const [min, max] = [nnodes.min * least, nnodes.max * most].map(count => Math.min(count, MAX_TRAINERS)) as [number, number]
       return { ...spec, trainers: min === max ? min : min === 1 && max === MAX_TRAINERS ? 'all' : { min, max } }
     },
-    requiredFeatures: ({ requirements }) => (requirements === undefined ? [PYTHON_FEATURE] : [PYTHON_FEATURE, REQUIREMENTS_FEATURE]),
+    requiredFeatures: ({ requirements, memory }) => [
+      PYTHON_FEATURE,
+      ...(requirements === undefined ? [] : [REQUIREMENTS_FEATURE]),
+      ...(memory === undefined ? [] : [MEMORY_FEATURE])
+    ],
     filesOf: ({ project, resume, requirements }) => [project, resume, requirements],
     nodeLayout: ({ nnodes, nprocPerNode }) => ({ ...nnodes, devices: nprocPerNode === 'auto' ? 'all' : nprocPerNode }),
     prepare: (spec, submission) => prepareJob(spec, submission, interpreter(spec)),

@@ -2,7 +2,7 @@
 import { MAX_SLOTS, MAX_TRAINERS } from '../../common/index.ts'
 import { boolean, integer, type SpecFields, string, valueType, wrongValue } from '../../common/options/index.ts'
 import type { AnyJobStatus, CommonSpec } from '../jobs/types.ts'
-import type { EnvironmentSpec } from '../projects/options.ts'
+import { boundaryOptions, type EnvironmentSpec } from '../projects/options.ts'
 
 export const SCRIPT_KIND = 'script'
 
@@ -60,7 +60,8 @@ export const scriptOptions = {
     help: 'how often to restart the script after it fails; restarts because nodes come or go do not count'
   },
   module: { type: boolean, to: 'spec', help: 'run SCRIPT as a module, like python -m' },
-  resume: { type: string(1, 4096), value: '<dir>', to: 'spec', help: `start with a copy of this folder in ${CHECKPOINT_VARIABLE}` }
+  resume: { type: string(1, 4096), value: '<dir>', to: 'spec', help: `start with a copy of this folder in ${CHECKPOINT_VARIABLE}` },
+  ...boundaryOptions
 } as const
 
 /** A job that runs a Python script once on each of its devices, as torchrun does. Its paths are those of the submitting node. */

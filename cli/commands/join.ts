@@ -3,7 +3,7 @@ import { setTimeout } from 'node:timers/promises'
 import type { Command } from 'commander'
 import type { FabricChoice, NodeStatus, StartNodeOptions } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
-import { integer, label, number, oneOf, wrongValue } from '../../common/options/index.ts'
+import { integer, label, number, oneOf, size, wrongValue } from '../../common/options/index.ts'
 import { plain } from '../../common/text/index.ts'
 import { dataRoots } from '../../library/commands.ts'
 import type { HttpServer } from '../../web/index.ts'
@@ -23,7 +23,7 @@ import {
 } from '../http-options.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { subcommand, text } from '../options.ts'
-import { fabrics, multiaddr, portRange, sizeWithUnit } from '../parse.ts'
+import { fabrics, multiaddr, portRange } from '../parse.ts'
 import { peerAddress } from '../peer-address.ts'
 import { hostOf } from '../terminal/hosts.ts'
 import { type Level, nodeLogger } from '../terminal/logger.ts'
@@ -116,7 +116,7 @@ export function joinCommand(context: Context): Command {
     .addOption(allowHostOption())
     .addOption(allowOriginOption())
   return addTlsOptions(command)
-    .flag('--max-upload <size>', "the most that one person's unfinished jobs may have uploaded to this node (default: 20GB)", sizeWithUnit)
+    .flag('--max-upload <size>', "the most that one person's unfinished jobs may have uploaded to this node (default: 20GB)", size())
     .option('--no-mdns', 'do not look for peers on the local network')
     .flag('--slurm-job <id>', 'join the nodes of this running Slurm job, which use the same --key (docs/deploy/slurm.md)', slurmJobId)
     .option('--no-slurm', 'do not take peers, devices and a state folder from the Slurm job in which this command runs')

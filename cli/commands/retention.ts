@@ -1,10 +1,9 @@
 import type { Command } from 'commander'
 import type { KeepReason, RetentionStatus } from '../../actors/training/service-types.ts'
-import { duration, integer } from '../../common/options/index.ts'
+import { duration, integer, size } from '../../common/options/index.ts'
 import { bytes, plain, table, time } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import { nodeCommand } from '../options.ts'
-import { sizeWithUnit } from '../parse.ts'
 
 const REASONS: Record<KeepReason, string> = {
   pinned: 'pinned',
@@ -17,7 +16,7 @@ const REASONS: Record<KeepReason, string> = {
 export function retentionCommand(context: Context): Command {
   return nodeCommand('retention', 'show or change how long the mesh keeps ended jobs; unfetched, pinned and used ones are always kept')
     .flag('--max-age <time>', 'delete a job this long after it was fetched, such as 30d', duration(1000, Number.MAX_SAFE_INTEGER))
-    .flag('--max-size <size>', 'delete the oldest jobs while ended jobs take more than this on a node, such as 20GB', sizeWithUnit)
+    .flag('--max-size <size>', 'delete the oldest jobs while ended jobs take more than this on a node, such as 20GB', size())
     .flag('--max-jobs <n>', 'delete the oldest jobs while more than this many could be deleted', integer(0))
     .action(async ({ node, maxAge: maxAgeMs, maxSize: maxBytes, maxJobs }) => {
       const { client } = await context.node(node)
@@ -31,6 +30,7 @@ export function retentionCommand(context: Context): Command {
 
 function retentionLines(status: RetentionStatus, now: number, columns: number): string[] {
   const free = status.freeBytes === undefined ? '' : `, ${bytes(status.freeBytes)} free`
+  const unfinished = (status.unfinished ?? []).map(job => [plain(job.job), plain(job.name ?? ''), bytes(job.bytes), 'not ended'])
   const rows = status.jobs.map(job => [
     plain(job.job),
     plain(job.name ?? ''),
@@ -42,6 +42,7 @@ function retentionLines(status: RetentionStatus, now: number, columns: number): 
     `maximum size: ${bytes(status.maxBytes)} on each node (this node: ${bytes(status.bytes)} used${free})`,
     `maximum number of jobs: ${status.maxJobs}`,
     '',
-    ...(rows.length === 0 ? ['no ended jobs'] : table(['JOB', 'NAME', 'SIZE HERE', 'KEPT'], rows, { columns }))
+    ...(rows.length + unfinished.length === 0 ? [] : table(['JOB', 'NAME', 'SIZE HERE', 'KEPT'], [...rows, ...unfinished], { columns })),
+    ...(rows.length === 0 ? ['no ended jobs'] : [])
   ]
 }

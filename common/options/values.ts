@@ -1,6 +1,6 @@
 // The types of options' values. Each parses the text of a flag, and describes the same values as a schema.
 import type { z } from 'zod'
-import { InvalidParametersError } from '../index.ts'
+import { InvalidParametersError, parseSize } from '../index.ts'
 
 /** Parses the value of one flag. `before` is its earlier value, if it is repeated. @throws InvalidParametersError that names the flag and the value */
 export type Parser<T> = (flag: string, text: string, before?: T) => T
@@ -87,6 +87,19 @@ export function duration(min: number, max: number): ValueType<number> {
       return value
     },
     z => z.int().min(min, `it is in milliseconds and must be at least ${min}`).max(max)
+  )
+}
+
+/** A number of bytes, which a flag gives as `20GB`. A bare number other than 0 is refused, because it is rarely meant as bytes. */
+export function size(min = 0): ValueType<number> {
+  return valueType(
+    (flag, text) => {
+      const value = parseSize(flag, text)
+      if (value > 0 && !/[a-z]/i.test(text)) throw new InvalidParametersError(`${flag} needs a unit, as in ${text.trim()}GB`)
+      if (value < min) throw wrongValue(flag, `at least ${min / 1e6}MB`, text)
+      return value
+    },
+    z => z.int().min(min, `it is in bytes and must be at least ${min}`)
   )
 }
 

@@ -4,7 +4,7 @@ import { mkdir, opendir, readFile, rm, statfs, writeFile } from 'node:fs/promise
 import { tmpdir } from 'node:os'
 import path from 'node:path'
 import { crc32 } from 'node:zlib'
-import { InvalidParametersError } from '../../common/index.ts'
+import { parseSize } from '../../common/index.ts'
 import { createAtomically, isTemporary } from '../../disk/index.ts'
 import { createPace } from '../pace.ts'
 import type { StorageOptions } from './types.ts'
@@ -21,17 +21,6 @@ const ABANDONED_AFTER_MS = 3_600_000
 /** The suffix of a whole file. These are evicted only after all blocks, until they have been unused for a day. */
 const WHOLE_SUFFIX = '.whole'
 const WHOLE_FILE_BONUS_MS = 86_400_000
-
-/**
- * Parses a size such as `500MB`, `20G` or `1.5TiB`.
- *
- * @param what - the flag or variable, for the message
- */
-export function parseSize(what: string, text: string): number {
-  const [, number, unit = '', binary] = /^(\d+(?:\.\d+)?) ?(?:([kmgt])(i)?)?b?$/i.exec(text.trim()) ?? []
-  if (number === undefined) throw new InvalidParametersError(`${what} must be a size such as 500MB or 20GB, not '${text.slice(0, 40)}'`)
-  return Math.floor(Number(number) * (binary ? 1024 : 1000) ** (unit === '' ? 0 : 'kmgt'.indexOf(unit.toLowerCase()) + 1))
-}
 
 /** Returns the size limit of the cache in bytes. */
 export function cacheSizeOf({ cacheSize }: StorageOptions): number {

@@ -4,7 +4,7 @@ import { RecordingStorage } from './shared/manifest.ts'
 import { SharedStorage } from './shared/storage.ts'
 import type { DataStorage, StorageOptions } from './types.ts'
 
-export { parseSize } from './block-cache.ts'
+export { parseSize } from '../../common/index.ts'
 export { refuseCredentials } from './credentials.ts'
 export { isRemote, joinLocation } from './location.ts'
 export type { DataStorage, FileEntry, Listing, ReadOptions, Storage, StorageOptions } from './types.ts'

@@ -44,19 +44,7 @@ type Smi = (...args: string[]) => Promise<{ error: ExecFileException | null; std
  */
 export async function findGpus(options: FindGpusOptions = {}): Promise<GpuQuery> {
   const { signal, command = 'nvidia-smi', timeout = TIMEOUT_MS, visible = process.env['CUDA_VISIBLE_DEVICES'] } = options
-  const settings = { timeout, killSignal: 'SIGKILL' as const, maxBuffer: MAX_OUTPUT_BYTES, signal, env: { ...process.env, LC_ALL: 'C' } }
-  const smi: Smi = async (...args) => {
-    const { promise, resolve } = Promise.withResolvers<Awaited<ReturnType<Smi>>>()
-    try {
-      execFile(command, args, settings, (error, stdout) => resolve({ error, stdout }))
-    } catch (error) {
-      // Some errors, such as ENOTDIR, are thrown instead of being passed to the callback.
-      resolve({ error: error as ExecFileException, stdout: '' })
-    }
-    const result = await promise
-    if (signal?.aborted) throw new AbortedError('looking for GPUs was aborted')
-    return result
-  }
+  const smi = nvidiaSmi(options)
   // Only the listing shows MIG instances. If it fails, whole GPUs are offered, and CUDA uses the first instance of each.
   const [{ error, stdout }, listing] = await Promise.all([smi('--query-gpu=index,uuid,name,memory.total', CSV), smi('-L')])
   if (error?.code === 'ENOENT') return { devices: [] }
@@ -71,6 +59,41 @@ export async function findGpus(options: FindGpusOptions = {}): Promise<GpuQuery>
   const found: GpuQuery = await visibleGpus(gpus, visible, { signal, timeout })
   if (gpus.length === 0 && found.devices.length === 0) return { devices: [], problem: `${command} lists no GPU` }
   return options.versions ? { ...found, ...(await versionsOf(gpus, smi)) } : found
+}
+
+/** What a GPU is doing. A value is absent if the driver does not report it. */
+export interface GpuUse {
+  memoryBytes?: number
+  /** The share of the time in which a kernel was running, in [0, 1]. */
+  utilization?: number
+}
+
+/** Returns the use of each NVIDIA GPU by its UUID. The map is empty if `nvidia-smi` fails. @throws AbortedError */
+export async function measureGpus(options: Pick<FindGpusOptions, 'signal' | 'command'> = {}): Promise<Map<string, GpuUse>> {
+  const { stdout } = await nvidiaSmi(options)('--query-gpu=uuid,memory.used,utilization.gpu', CSV)
+  const rows = stdout.matchAll(/^(GPU-[\w-]+), *(?:(\d+)|[^,\n]*), *(\d+)?/gm)
+  return new Map(
+    Array.from(rows, ([, uuid, mebibytes, percent]) => [
+      uuid!,
+      { ...(mebibytes && { memoryBytes: Number(mebibytes) * 2 ** 20 }), ...(percent && { utilization: Number(percent) / 100 }) }
+    ])
+  )
+}
+
+function nvidiaSmi({ signal, command = 'nvidia-smi', timeout = TIMEOUT_MS }: FindGpusOptions): Smi {
+  const settings = { timeout, killSignal: 'SIGKILL' as const, maxBuffer: MAX_OUTPUT_BYTES, signal, env: { ...process.env, LC_ALL: 'C' } }
+  return async (...args) => {
+    const { promise, resolve } = Promise.withResolvers<Awaited<ReturnType<Smi>>>()
+    try {
+      execFile(command, args, settings, (error, stdout) => resolve({ error, stdout }))
+    } catch (error) {
+      // Some errors, such as ENOTDIR, are thrown instead of being passed to the callback.
+      resolve({ error: error as ExecFileException, stdout: '' })
+    }
+    const result = await promise
+    if (signal?.aborted) throw new AbortedError('looking for GPUs was aborted')
+    return result
+  }
 }
 
 async function versionsOf(gpus: Gpu[], smi: Smi): Promise<Pick<GpuQuery, 'driver' | 'computeCapabilities'>> {

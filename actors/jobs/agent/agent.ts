@@ -5,6 +5,7 @@ import { forgetOrphanedRegisters } from '../files/cleanup.ts'
 import { Files } from '../files/file-exchange.ts'
 import { jobActor } from '../job-actor.ts'
 import { JobQueue } from '../queue/job-queue.ts'
+import { Resources } from '../resources.ts'
 import { Retention } from '../retention/retention.ts'
 import { JobCompletion } from './completion.ts'
 import { coordinatorActor, hostCoordinators } from './coordinator-host.ts'
@@ -27,6 +28,7 @@ export interface AgentComponents extends AgentContext {
   voters: JobVoters
   queue: JobQueue
   retention: Retention
+  resources: Resources
 }
 
 /** Does one node's part of all jobs. It creates, starts and stops the components that run workers, vote, and host coordinators. */
@@ -43,7 +45,8 @@ export class NodeAgent {
     const completion = new JobCompletion(context)
     const voters = new JobVoters({ ...context, files, workers })
     const queue = new JobQueue({ ...context, completion })
-    this.components = { ...context, files, workers, completion, voters, queue, retention: new Retention({ ...context, files }) }
+    const resources = new Resources(context)
+    this.components = { ...context, resources, files, workers, completion, voters, queue, retention: new Retention({ ...context, files }) }
   }
 
   /** Registers the actors and protocols. Call it before the node accepts connections. */
@@ -60,6 +63,7 @@ export class NodeAgent {
       ...new JobDirectory(node).start(),
       node.queue.start(),
       node.retention.start(),
+      node.resources.start(),
       ...node.voters.start(),
       ...node.files.start(),
       ...hostCoordinators(node, coordinator),

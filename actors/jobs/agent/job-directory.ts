@@ -1,6 +1,8 @@
 import { existsSync } from 'node:fs'
+import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { MalformedError } from '../../../common/index.ts'
+import { temporaryFolderOf } from '../../../disk/index.ts'
 import { Coordinator } from '../actors.ts'
 import { canRead, kindNamed, readJobRecord } from '../compatibility.ts'
 import type { Files } from '../files/file-exchange.ts'
@@ -116,5 +118,7 @@ export class JobDirectory {
     await Promise.all([...job.workers.keys()].map(slot => this.#init.workers.dismiss(job, slot)))
     await job.journal.close()
     await this.#init.files.removeSecrets(job)
+    // The job's last process deletes this folder, unless the process that supervised it was killed.
+    await rm(temporaryFolderOf(job.folder), { recursive: true, force: true, maxRetries: 3 })
   }
 }

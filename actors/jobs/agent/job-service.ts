@@ -224,6 +224,9 @@ export class JobService<Status extends AnyJobStatus> {
       if (waits !== undefined) Object.assign(status, { state: 'waiting', message: mesh.withHostNames(waits) })
       if (state === 'paused') status.samplesPerSecond = 0
       else if (state !== 'running') delete status.samplesPerSecond
+      const peers = status.members.map(member => member.peer)
+      const resources = await this.#node.resources.of(record.job, peers)
+      if (resources !== undefined) status.resources = resources
     } catch {
       // The coordinator is unreachable or is moving to another node, so the status comes from what this node knows.
       const waits = queue.waits(job)

@@ -4,16 +4,18 @@ import { Coordinator, Node, type NodeCalls } from '../actors.ts'
 import type { Files } from '../files/file-exchange.ts'
 import { completeCheckpoints } from '../files/offers.ts'
 import { checkCoordinatorHost } from '../job-actor.ts'
+import type { Resources } from '../resources.ts'
 import type { LastCheckpoint, WorkerNotice } from '../worker.ts'
 import { CHECKPOINT_TIMEOUT_MS, ended, type JobCompletion } from './completion.ts'
 import { type AgentContext, jobNamed, type LocalJob } from './local-job.ts'
 import type { LocalWorkers } from './local-workers.ts'
 
-type NodeActorInit = AgentContext & { files: Files; workers: LocalWorkers; completion: JobCompletion }
+type NodeActorInit = AgentContext & { files: Files; workers: LocalWorkers; completion: JobCompletion; resources: Resources }
 
 /**
  * Defines the actor through which a node is controlled. Only the node that hosts a job's coordinator may start and stop the job's
- * workers. That node and this one may request a checkpoint. Any node may call `stays`. The other calls are for this node's own workers.
+ * workers. That node and this one may request a checkpoint. Any node may call `stays` and `resources`. The other calls are for this
+ * node's own workers.
  */
 export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
   const { mesh, runtime, jobs, workers, stopping } = init
@@ -64,6 +66,7 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
         return completeCheckpoints(init.files.list(jobNamed(jobs, job)).map(file => file.name))
       },
       stays: () => !stopping.aborted,
+      resources: () => init.resources.local,
       notice: ({ from }, { job, slot, notice }) => {
         checkLocal(from)
         return handleNotice(init, jobNamed(jobs, job), slot, notice)

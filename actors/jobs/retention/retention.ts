@@ -16,6 +16,7 @@ import { checkpointFiles } from '../checkpoint-names.ts'
 import { releaseOf, supports } from '../compatibility.ts'
 import type { Files } from '../files/file-exchange.ts'
 import { completeCheckpoints } from '../files/offers.ts'
+import { diskBytesOf } from '../resources.ts'
 import type { KeepReason, RetentionSettings, RetentionStatus } from '../types.ts'
 import { RetentionRecords } from './records.ts'
 import { type EndedJob, HOW_TO_MAKE_ROOM, MAX_KEPT_JOBS, planDeletions, spaceWarnings, totalBytes } from './rules.ts'
@@ -42,6 +43,10 @@ export class Retention {
   readonly #retired = new WeakSet<LocalJob>()
   /** The deleted jobs whose actors may still exist, with the times of their submission. */
   readonly #actorsToErase = new Map<string, number>()
+  /** The size of each job's folders at the last measurement. It includes what the job's code has written there. */
+  readonly #sizes = new WeakMap<LocalJob, number>()
+  /** The ended jobs whose folders have been measured, with the size that their files had then. Only a copy from another node changes it. */
+  readonly #measured = new WeakMap<LocalJob, number>()
   #logged = new Set<string>()
 
   constructor(init: AgentContext & { files: Files }) {
@@ -124,17 +129,19 @@ export class Retention {
   }
 
   async status(): Promise<RetentionStatus> {
+    await this.#measure()
+    const unfinished = this.#unfinishedJobs()
     const [jobs, settings, freeBytes] = [this.#endedJobs(), this.marks.settings(), await this.#freeBytes()]
-    const warnings = [...spaceWarnings(jobs, settings, freeBytes).values(), ...this.#olderNodes()]
+    const warnings = [...spaceWarnings(jobs, settings, freeBytes, unfinished).values(), ...this.#olderNodes()]
     const named = jobs.map(job => ({ ...job, name: this.#init.jobs.get(job.job)?.record.spec.name }))
-    return { ...settings, bytes: totalBytes(jobs), freeBytes, jobs: named, warnings }
+    return { ...settings, bytes: totalBytes(jobs), freeBytes, jobs: named, unfinished, warnings }
   }
 
   /** Returns warnings about the limits that this node or the mesh is about to reach. */
   async warnings(): Promise<string[]> {
     const freeBytes = await this.#freeBytes()
     try {
-      return [...spaceWarnings(this.#endedJobs(), this.marks.settings(), freeBytes).values()]
+      return [...spaceWarnings(this.#endedJobs(), this.marks.settings(), freeBytes, this.#unfinishedJobs()).values()]
     } catch (error) {
       return [`this node deletes no ended jobs: ${(error as Error).message}`]
     }
@@ -165,6 +172,7 @@ export class Retention {
   async #sweep(): Promise<void> {
     const { mesh, jobs, logger } = this.#init
     this.marks.restore()
+    await this.#measure()
     for (const job of [...jobs.values()]) if (job.result !== undefined && this.#mustDelete(job)) await this.#delete(job)
     // A node that is cut off, or whose mesh is still starting, may not have heard of a pin.
     const unreachable = mesh.members().filter(member => member.state === 'dead').length
@@ -177,7 +185,7 @@ export class Retention {
     }
     this.#tidyRecords()
     this.#eraseActors()
-    const warnings = spaceWarnings(this.#endedJobs(), this.marks.settings(), await this.#freeBytes())
+    const warnings = spaceWarnings(this.#endedJobs(), this.marks.settings(), await this.#freeBytes(), this.#unfinishedJobs())
     for (const [limit, warning] of warnings) if (!this.#logged.has(limit)) logger.warn(warning)
     this.#logged = new Set(warnings.keys())
   }
@@ -240,7 +248,7 @@ export class Retention {
       jobs.delete(id)
       await job.cleanup
       await job.journal.flush()
-      const size = totalBytes(job.files.values())
+      const size = this.#sizeOf(job)
       await files.forget(job)
       logger.info(`deleted job ${id}${spec.name === undefined ? '' : ` (${spec.name})`} and its ${bytes(size)} on this node: ${reason}`)
       expireJobRecords(mesh, id)
@@ -317,9 +325,29 @@ export class Retention {
     const ended = [...this.#init.jobs].flatMap(([id, job]) => {
       if (job.result === undefined) return []
       const since = Math.max(job.result.finished, this.marks.get(id, 'fetched')?.at ?? 0)
-      return [{ job: id, since, bytes: totalBytes(job.files.values()), kept: this.reasonsToKeep(job, needed) }]
+      return [{ job: id, since, bytes: this.#sizeOf(job), kept: this.reasonsToKeep(job, needed) }]
     })
     return ended.sort((a, b) => a.since - b.since)
+  }
+
+  #unfinishedJobs(): NonNullable<RetentionStatus['unfinished']> {
+    const unfinished = [...this.#init.jobs.values()].filter(job => job.result === undefined && this.#sizeOf(job) > 0)
+    return unfinished.map(job => ({ job: job.record.job, name: job.record.spec.name, bytes: this.#sizeOf(job) }))
+  }
+
+  #sizeOf(job: LocalJob): number {
+    return this.#sizes.get(job) ?? totalBytes(job.files.values())
+  }
+
+  async #measure(): Promise<void> {
+    for (const job of [...this.#init.jobs.values()]) {
+      const offered = totalBytes(job.files.values())
+      if (this.#measured.get(job) === offered) continue
+      const { cleanup } = job
+      await cleanup
+      this.#sizes.set(job, await diskBytesOf(job))
+      if (cleanup !== undefined) this.#measured.set(job, offered)
+    }
   }
 
   async #freeBytes(): Promise<number | undefined> {

@@ -57,7 +57,8 @@ export const HOW_TO_MAKE_ROOM = 'mesh retention lists them; fetch them with mesh
 export function spaceWarnings(
   jobs: readonly EndedJob[],
   { maxBytes }: RetentionSettings,
-  freeBytes: number | undefined
+  freeBytes: number | undefined,
+  unfinished: readonly Pick<EndedJob, 'job' | 'bytes'>[] = []
 ): Map<'jobs' | 'size' | 'disk', string> {
   const kept = jobs.filter(job => job.kept.length > 0)
   const which = 'ended jobs that are unfetched, pinned or in use'
@@ -71,7 +72,9 @@ export function spaceWarnings(
       `${which} take ${bytes(size)} on this node, where ended jobs should take at most ${bytes(maxBytes)}; ${HOW_TO_MAKE_ROOM}`
     )
   if (freeBytes !== undefined && freeBytes < Math.max(MIN_FREE_BYTES, ...jobs.map(job => 2 * job.bytes))) {
-    const used = `ended jobs take ${bytes(totalBytes(jobs))} of it`
+    const [largest] = [...jobs, ...unfinished].filter(job => job.bytes > freeBytes).sort((a, b) => b.bytes - a.bytes)
+    const culprit = largest === undefined ? '' : `; the largest job is ${largest.job} with ${bytes(largest.bytes)}`
+    const used = `ended jobs take ${bytes(totalBytes(jobs))} of it${culprit}`
     warnings.set(
       'disk',
       `the disk of this node's state folder has only ${bytes(freeBytes)} free, and ${used}; free some space, or use mesh rm`

@@ -1,4 +1,5 @@
 import { fork } from 'node:child_process'
+import { writeFile } from 'node:fs/promises'
 import { InvalidParametersError, UnreachableError } from '../../../common/index.ts'
 import { childArgs, processPort } from '../../../ipc/index.ts'
 import { blameActor } from '../activation/actor-errors.ts'
@@ -119,5 +120,7 @@ function forked(module: URL, name: string, env: Record<string, string> | undefin
     stdio: ['ignore', 'pipe', 'pipe', 'ipc'],
     env: { ...process.env, ...env }
   })
+  // When the machine runs out of memory, Linux then kills the largest of these processes instead of the node. Other systems have no such file.
+  writeFile(`/proc/${child.pid}/oom_score_adj`, '1000').catch(() => {})
   return { child, port: processPort(child) }
 }

@@ -44,6 +44,8 @@ export interface Exit {
   time: number
   /** Its last exception, or else the last line of its standard error. */
   lastError: string
+  /** Set if it was killed for exceeding its memory limit. It is the rest of a sentence whose subject is the rank. */
+  overLimit?: string
 }
 
 export interface FolderState {

@@ -18,7 +18,7 @@ export type Project = ProjectCopy & JobPython
 export function commandOf(
   record: ScriptRecord,
   { gpus, threads }: ScriptInit,
-  { source, cwd, python, env }: Project,
+  { source, cwd, python, env, folder, memory }: Project,
   place: { ranks: readonly Rank[]; self: Rank; start: Start; checkpointFolder: string }
 ): Omit<ScriptProcessInit, 'log'> {
   const { script, args, module } = record.spec
@@ -32,15 +32,18 @@ export function commandOf(
     // Gloo would use the address of the host name, which is a loopback address on many machines.
     GLOO_SOCKET_IFNAME: interfaceOf(start.cluster[self.rank]!.host)
   }
-  const inherited: NodeJS.ProcessEnv = { ...defaults, ...process.env, ...env }
+  const inherited: NodeJS.ProcessEnv = { ...process.env, ...env }
   const prepend = (first: string, name: string): string => [first, inherited[name]].filter(Boolean).join(delimiter)
   const withFolder = (argument: string): string => argument.replaceAll('{checkpoint_dir}', () => place.checkpointFolder)
   return {
     python,
     args: [...(module ? ['-c', RUN_MODULE, script] : [join(source, script)]), ...args.map(withFolder)],
     cwd,
+    folder,
+    memory,
+    defaults,
     env: {
-      ...inherited,
+      ...env,
       ...rankEnvironment(record, ranks, self, start),
       // The programs of the interpreter's environment, such as ninja, are found as if that had been activated.
       ...(isAbsolute(python) && { PATH: prepend(dirname(python), 'PATH') }),

@@ -251,7 +251,9 @@ export class Leader {
     const errors = results.flatMap(result => (result.status === 'rejected' ? [result.reason] : []))
     for (const error of errors) if (error instanceof FencedError || error instanceof TooLargeError) rethrow(notReplicable(error))
     const answers = results.flatMap((result, i) => (result.status === 'fulfilled' ? [{ ...result.value, rank: ranks[i]! }] : []))
-    const exits = answers.flatMap(({ exit, rank }) => (exit === undefined ? [] : [{ ...exit, rank }])).sort((a, b) => a.time - b.time)
+    const exits = answers.flatMap(({ exit, rank }) => (exit === undefined ? [] : [{ ...exit, rank }]))
+    // The others may report the loss of a rank before the kernel has released that rank's memory.
+    exits.sort((a, b) => Number(b.overLimit !== undefined) - Number(a.overLimit !== undefined) || a.time - b.time)
     const folders = answers.flatMap(({ folder }) => folder ?? [])
     const before = previous?.listings
     const isAtRest = ({ entries, open }: (typeof folders)[number], node: number) =>
@@ -307,8 +309,9 @@ function notReplicable(error: Error): Error {
   return new InvalidParametersError(`${NOT_REPLICABLE}: ${error.message}; keep fewer or smaller checkpoints in it`)
 }
 
-function describeExit({ rank: { rank, node }, code, signal, lastError }: Survey['exits'][number]): string {
+function describeExit({ rank: { rank, node }, code, signal, lastError, overLimit }: Survey['exits'][number]): string {
   const who = `rank ${rank} on ${node}`
+  if (overLimit !== undefined) return `${who} ${overLimit}`
   if (signal === 'SIGKILL') return `${who} was killed with SIGKILL, for example because memory ran out`
   return `${who} ${signal === null ? `exited with code ${code}` : `was killed with ${signal}`}${lastError && `: ${lastError}`}`
 }

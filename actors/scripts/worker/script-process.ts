@@ -1,24 +1,16 @@
-import { type ChildProcess, spawn } from 'node:child_process'
-import { once } from 'node:events'
-import { setTimeout as sleep } from 'node:timers/promises'
+import { JobProcess, type JobProcessInit } from '../../projects/index.ts'
 import { type Log, PythonOutput } from '../../training/engines/pytorch/index.ts'
 import type { Exit } from './calls.ts'
 
 /** How long a script may take to end after SIGTERM, for example to save a checkpoint. */
 export const STOP_GRACE_MS = 10_000
-/** How long an exit waits for the output before it. A process that has left the script's group may keep the pipes open. */
-const OUTPUT_TIMEOUT_MS = 1000
 /** The end of the standard error that is searched for the cause of a failure. */
 const ERROR_TAIL_LENGTH = 8000
 const TRACEBACK = 'Traceback (most recent call last)'
 /** A traceback at most this long before an exit is taken for its cause. */
 const TEARDOWN_MS = 10_000
 
-export interface ScriptProcessInit {
-  python: string
-  args: string[]
-  cwd: string
-  env: NodeJS.ProcessEnv
+export interface ScriptProcessInit extends JobProcessInit {
   log: Log
 }
 
@@ -26,12 +18,11 @@ export interface ScriptProcessInit {
 export class ScriptProcess {
   /** It is set once the script has ended and its output has been passed on. */
   exit: Exit | undefined
-  readonly #child: ChildProcess
+  readonly #child: JobProcess
   readonly #ended: Promise<Exit>
 
-  constructor({ python, args, cwd, env, log }: ScriptProcessInit) {
-    // The script gets a process group of its own, which Ctrl-C in the node's terminal does not reach.
-    this.#child = spawn(python, args, { cwd, env, detached: true, stdio: ['ignore', 'pipe', 'pipe'] })
+  constructor({ log, ...init }: ScriptProcessInit) {
+    this.#child = new JobProcess(init)
     this.#ended = this.#watch(log).then(exit => (this.exit = exit))
   }
 
@@ -44,30 +35,22 @@ export class ScriptProcess {
 
   async #watch(log: Log): Promise<Exit> {
     const child = this.#child
-    if (child.pid === undefined) {
-      const [error] = await once(child, 'error')
-      return { code: 127, signal: null, time: Date.now(), lastError: error.message }
-    }
-    // The watchdog kills the group when its standard input closes, which also happens if this process is killed.
-    const watchdog = spawn('/bin/sh', ['-c', `trap '' TERM; read _; kill -KILL -${child.pid}`], {
-      detached: true,
-      stdio: ['pipe', 'ignore', 'ignore']
-    })
-    const output = new PythonOutput([child.stdout!, child.stderr!], log)
+    const output = new PythonOutput([child.stdout, child.stderr], log)
     let errors = ''
     let tracebackAt = 0
-    child.stderr!.on('data', chunk => {
+    child.stderr.on('data', chunk => {
       if (chunk.includes(TRACEBACK)) tracebackAt = Date.now()
       errors = (errors + chunk).slice(-ERROR_TAIL_LENGTH)
     })
-    const closed = once(child, 'close')
-    const [code, signal] = await once(child, 'exit')
+    const { code, signal } = await child.ended.catch(error => {
+      errors = error.message
+      return { code: 127, signal: null }
+    })
     // The other ranks fail as soon as this one closes its connections, and may well exit before it does.
     const time = Date.now() - tracebackAt < TEARDOWN_MS ? tracebackAt : Date.now()
-    watchdog.stdin.destroy()
-    await Promise.race([closed, sleep(OUTPUT_TIMEOUT_MS)])
     output.flush()
-    return { code, signal, time, lastError: causeIn(errors) }
+    const { overLimit } = child
+    return { code, signal, time, lastError: causeIn(errors), ...(overLimit !== undefined && { overLimit }) }
   }
 }
 

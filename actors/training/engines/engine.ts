@@ -246,8 +246,8 @@ export interface EngineContext {
   localUpdates?: boolean | undefined
   /** Asks the engine to record where each operator ran, in JSON files whose paths start with this. They are complete after `close`. */
   profile?: string
-  /** For a PyTorch model: the interpreter that has the job's requirements, and the job's variables. @default the node's interpreter */
-  python?: { python: string; env: Record<string, string> } | undefined
+  /** For a PyTorch model: the interpreter that has the job's requirements, and its variables, folder and limit. @default the node's interpreter */
+  python?: { python: string; env: Record<string, string>; folder?: string | undefined; memory?: number | undefined } | undefined
   /** Adds lines to the job's log. It is absent unless a trainer opens the engine. */
   log?(level: 'info' | 'warn' | 'error', lines: string[]): void
   /** Adds named values to the job's charts. It is absent unless a trainer opens the engine. */

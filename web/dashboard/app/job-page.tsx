@@ -128,10 +128,19 @@ function Headline({ job, hasNode }: { job: JobStatus; hasNode: boolean }): VNode
   const running = hasNode && !isFinished(job)
   const { epochs, steps } = job.spec
   const time: [string, string | false] = [running ? 'Elapsed' : 'Duration', (hasNode || isFinished(job)) && duration(elapsedOf(job))]
+  const { memoryBytes, diskBytes, gpuMemoryBytes, gpuUtilization } = job.resources ?? {}
+  const resources: [string, string | false][] = [
+    ['Memory', memoryBytes !== undefined && bytes(memoryBytes)],
+    ['GPU use', gpuUtilization !== undefined && percent(gpuUtilization)],
+    ['GPU memory', gpuMemoryBytes !== undefined && bytes(gpuMemoryBytes)],
+    ['Disk', diskBytes !== undefined && bytes(diskBytes)]
+  ]
   if (isScript(job)) {
     const hasRanks = job.members.length > 0
     const nodes = new Set(job.members.map(member => member.peer))
-    return <Stats items={[['Processes', hasRanks && count(job.members.length)], ['Nodes', hasRanks && count(nodes.size)], time]} />
+    return (
+      <Stats items={[['Processes', hasRanks && count(job.members.length)], ['Nodes', hasRanks && count(nodes.size)], time, ...resources]} />
+    )
   }
   return (
     <Stats
@@ -145,7 +154,8 @@ function Headline({ job, hasNode }: { job: JobStatus; hasNode: boolean }): VNode
         ['Throughput', running && count(job.samplesPerSecond), 'samples/s'],
         [training ? 'Trainers' : 'Workers', job.members.length > 0 && count(job.members.length)],
         time,
-        ['Remaining', running && duration(remainingOf(job))]
+        ['Remaining', running && duration(remainingOf(job))],
+        ...resources
       ]}
     />
   )

@@ -3,7 +3,20 @@ import type { VNode } from 'preact'
 import type { JobStatus, JobSummary, TestReport } from '../../api-types.ts'
 import { jobPath, usePollAll } from './client.ts'
 import { Badge, Card, type Column, Empty, matches, numberColumn, Progress, Search, Table, textColumn } from './components.tsx'
-import { count, dateTime, duration, elapsedOf, isFinished, isScript, jobName, number, percent, progressOf, taskOf } from './format.ts'
+import {
+  bytes,
+  count,
+  dateTime,
+  duration,
+  elapsedOf,
+  isFinished,
+  isScript,
+  jobName,
+  number,
+  percent,
+  progressOf,
+  taskOf
+} from './format.ts'
 import { link, setQuery } from './route.ts'
 import { differingSettings, earlierJobs, latestOfRuns, reasonOf, remainingOf } from './runs.ts'
 
@@ -84,6 +97,12 @@ export function JobsPage({ jobs, query, hasNode }: { jobs: JobStatus[]; query: U
     numberColumn<JobStatus>('Test loss', job => job.testLoss ?? reports.get(job.job)?.loss, number, 'minor'),
     numberColumn<JobStatus>('Accuracy', job => job.accuracy ?? reports.get(job.job)?.accuracy, percent)
   ]
+  const resources = [
+    numberColumn<JobStatus>('Memory', job => job.resources?.memoryBytes, bytes, 'minor'),
+    ...(running.some(job => job.resources?.gpuUtilization !== undefined)
+      ? [numberColumn<JobStatus>('GPU use', job => job.resources?.gpuUtilization, percent, 'minor')]
+      : [])
+  ]
   const section = (title: string, rows: JobStatus[], columns: Column<JobStatus>[]) =>
     rows.length > 0 && (
       <Card title={title} aside={<small>{count(rows.length)}</small>}>
@@ -115,6 +134,7 @@ export function JobsPage({ jobs, query, hasNode }: { jobs: JobStatus[]; query: U
         ...results,
         numberColumn('Samples/s', job => (isScript(job) ? undefined : job.samplesPerSecond), count, 'minor'),
         numberColumn('Trainers', job => job.members.length, count, 'minor'),
+        ...resources,
         submitted
       ])}
       {section('Queue', queued, [

@@ -6,6 +6,7 @@ import { dirname, join } from 'node:path'
 import { promisify } from 'node:util'
 import { InvalidParametersError } from '../../../../common/index.ts'
 import type { Scaling } from '../../../../datasets/index.ts'
+import { jobEnvironment } from '../../../projects/index.ts'
 import type { JobSpec } from '../../service-types.ts'
 import type { PythonInit } from './process.ts'
 import { unreadable } from './source.ts'
@@ -31,7 +32,7 @@ export async function inspectKeras(
   }
   const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
   const args = [join(root, 'python/gradmesh_engine/keras_models/archive.py'), path]
-  const { stdout } = await promisify(execFile)(python, args, { env: { ...process.env, ...env }, signal }).catch(cause => {
+  const { stdout } = await promisify(execFile)(python, args, { env: jobEnvironment(env), signal }).catch(cause => {
     signal?.throwIfAborted()
     const reason =
       cause.signal ??

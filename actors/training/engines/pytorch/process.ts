@@ -1,5 +1,4 @@
 /** Starts the Python process of an engine and sends it requests. python/gradmesh_engine/channel.py describes the frames. */
-import { type ChildProcess, spawn } from 'node:child_process'
 import { closeSync, openSync, readSync, writeFileSync } from 'node:fs'
 import { createRequire } from 'node:module'
 import { dirname, join } from 'node:path'
@@ -15,6 +14,7 @@ import {
   toWireError
 } from '../../../../common/index.ts'
 import { type Message, Peer } from '../../../../ipc/index.ts'
+import { JobProcess, type JobPython } from '../../../projects/index.ts'
 import { outOfMemoryMessage } from '../../failure-message.ts'
 import type { EngineContext, StepOptions } from '../engine.ts'
 import type { ReplicaLink } from '../parts.ts'
@@ -30,8 +30,7 @@ const OUTPUT_DELAY_MS = 50
  */
 const DEFAULT_ENVIRONMENT = { MALLOC_MMAP_THRESHOLD_: String(2 ** 25), MALLOC_TRIM_THRESHOLD_: String(2 ** 31) }
 
-export interface PythonInit {
-  python: string
+export interface PythonInit extends Omit<JobPython, 'env'> {
   /** The job's own variables. */
   env?: Record<string, string> | undefined
   cwd: string
@@ -81,7 +80,7 @@ type PendingStep = StepCallbacks & { failure?: { error: unknown }; sends?: Promi
 
 /** The process answers one request at a time, so the caller must wait for each reply. It ends when this process does. */
 export class PythonProcess {
-  readonly #child: ChildProcess
+  readonly #child: JobProcess
   readonly #socket: Duplex
   readonly #output: PythonOutput
   readonly #peer: Peer<PythonSide, StepSide>
@@ -92,13 +91,11 @@ export class PythonProcess {
   #step: PendingStep = {}
   #pipes: number[] = []
 
-  constructor({ python, env: variables, cwd, threads, deterministic, log, logValues }: PythonInit) {
+  constructor({ python, env: variables, folder, memory, cwd, threads, deterministic, log, logValues }: PythonInit) {
     const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
+    // cuBLAS gives the same results in every run only with a fixed workspace.
+    const defaults = { ...DEFAULT_ENVIRONMENT, ...(deterministic && { CUBLAS_WORKSPACE_CONFIG: ':4096:8' }) }
     const env = {
-      ...DEFAULT_ENVIRONMENT,
-      // cuBLAS gives the same results in every run only with a fixed workspace.
-      ...(deterministic && { CUBLAS_WORKSPACE_CONFIG: ':4096:8' }),
-      ...process.env,
       ...variables,
       OMP_NUM_THREADS: String(threads),
       MKL_NUM_THREADS: String(threads),
@@ -107,11 +104,10 @@ export class PythonProcess {
       PYTHONUNBUFFERED: '1',
       PYTHONIOENCODING: 'utf-8:backslashreplace'
     }
-    // The process gets its own group, which its watchdog kills and which Ctrl-C in a terminal does not reach.
-    const stdio = ['pipe', 'pipe', 'pipe', 'pipe'] as const
-    this.#child = spawn(python, [join(root, 'python/gradmesh_engine/__main__.py')], { cwd, env, detached: true, stdio: [...stdio] })
-    this.#socket = this.#child.stdio[3] as Duplex
-    this.#output = new PythonOutput([this.#child.stdout!, this.#child.stderr!], log)
+    const args = [join(root, 'python/gradmesh_engine/__main__.py')]
+    this.#child = new JobProcess({ python, env, folder, memory, args, cwd, defaults, hasChannel: true })
+    this.#socket = this.#child.channel
+    this.#output = new PythonOutput([this.#child.stdout, this.#child.stderr], log)
     const port = {
       send: (message: Message) => void this.#socket.write(encodeFrame(message)),
       listen: (receive: (message: Message) => void) => void this.#socket.on('data', chunk => this.#readFrames(chunk, receive))
@@ -124,19 +120,20 @@ export class PythonProcess {
       },
       notices: {
         ready: from => this.#ready(from),
-        warn: message => log?.('warn', [message]),
+        warn: message => log?.('warn', [this.#child.mask.text(message)]),
         logValues: ({ step, values }) =>
           logValues?.(step, Object.fromEntries(Object.entries(values).map(([name, value]) => [name, Number(value)])))
       }
     })
-    // A broken connection means that the process has exited, which is reported below with its cause.
-    for (const stream of [this.#socket, this.#child.stdin!]) stream.on('error', () => {})
-    this.#child.on('error', error => this.#ended(new NotFoundError(`${python} cannot be started: ${error.message}; check --python`)))
-    this.#child.on('exit', async (code, signal) => {
-      if (this.#peer.failure === undefined) await sleep(OUTPUT_DELAY_MS)
-      const hint = signal === 'SIGKILL' ? ', for example because memory ran out' : ''
-      this.#ended(new CrashedError(this.#output.explain(`the Python process ended (${signal ?? `exit code ${code}`})${hint}`)))
-    })
+    this.#child.ended.then(
+      async ({ code, signal }) => {
+        if (this.#peer.failure === undefined) await sleep(OUTPUT_DELAY_MS)
+        const hint = signal === 'SIGKILL' ? ', for example because memory ran out' : ''
+        const summary = `the Python process ended (${signal ?? `exit code ${code}`})${hint}`
+        this.#ended(this.#overLimit() ?? new CrashedError(this.#output.explain(summary)))
+      },
+      error => this.#ended(new NotFoundError(`${python} cannot be started: ${error.message}; check --python`))
+    )
   }
 
   /**
@@ -167,7 +164,7 @@ export class PythonProcess {
     const read = (length: number): Buffer => {
       const bytes = Buffer.alloc(length)
       if (readFully(replies, bytes)) return bytes
-      throw new CrashedError('the Python process ended during an optimizer step')
+      throw this.#overLimit() ?? new CrashedError('the Python process ended during an optimizer step')
     }
     try {
       writeFileSync(requests, encodeFrame({ type: 'call', id: 0, method: type, argument: fields }))
@@ -247,7 +244,16 @@ export class PythonProcess {
     }
   }
 
-  #errorOf({ kind, message, traceback, isDeviceFull }: Failure): GradmeshError {
+  /** A restart would not help a job that exceeds its memory limit, so that fails the job. */
+  #overLimit(): GradmeshError | undefined {
+    const { overLimit } = this.#child
+    return overLimit === undefined ? undefined : new InvalidParametersError(`the Python process ${overLimit}`)
+  }
+
+  #errorOf({ kind, isDeviceFull, ...failure }: Failure): GradmeshError {
+    const [message, traceback] = [this.#child.mask.text(failure.message), this.#child.mask.text(failure.traceback ?? '')]
+    const overLimit = this.#overLimit()
+    if (overLimit !== undefined) return overLimit
     if (kind === 'usage') return new InvalidParametersError(message)
     if (kind === 'ineligible') return new NotFoundError(message)
     if (kind === 'aborted') return new AbortedError(message)
@@ -260,8 +266,6 @@ export class PythonProcess {
 
   #ended(error: GradmeshError): void {
     this.#peer.close(error)
-    // Closing standard input makes the watchdog end the processes that are left.
-    for (const stream of this.#child.stdio) stream?.destroy()
     for (const pipe of this.#pipes.splice(0)) closeSync(pipe)
     this.#output.flush()
     this.#exited.resolve()

@@ -3,6 +3,7 @@
  * the library's option, the key of a configuration file, the stored field and its feature all follow from the declaration.
  */
 import { queueOptions } from '../../../jobs/options.ts'
+import { boundaryOptions } from '../../../projects/options.ts'
 import { dataOptions } from './data.ts'
 import { largeModelOptions } from './large-models.ts'
 import { fineTuningOptions, modelOptions } from './model.ts'
@@ -22,6 +23,7 @@ export const jobOptions = {
   ...strategyOptions,
   ...computeOptions,
   ...largeModelOptions,
+  ...boundaryOptions,
   ...progressOptions,
   ...queueOptions
 }
