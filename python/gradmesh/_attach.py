@@ -14,12 +14,12 @@ _Module = TypeVar("_Module", bound="nn.Module")
 def build(function: Callable[[], _Module]) -> _Module:
     """Returns the module that a function creates. Under `--shard` or `--pipeline`, no process holds all of its parameters.
 
-    They are then on the meta device until `attach` gives each trainer its share, with the values that they would have had otherwise.
-    Load, convert and initialize the parameters inside the function.
+    Load, convert and initialize the parameters inside the function. A later change counts too, but each trainer then holds the changed
+    parameters whole until `attach` gives it its share.
     """
     from gradmesh_engine.parts import building
 
-    return building.build_on_meta(function)[0] if building.defers_in_script else function()
+    return building.build_for_script(function)
 
 
 def attach(*objects: Any) -> "Job":

@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import math
 import os
 from collections.abc import Callable, Iterator
 from typing import TypeVar
@@ -12,12 +13,15 @@ from torch import nn
 from ..channel import Message
 from ..errors import UsageError
 from ..state_dict import match_weights, stored_tensors
+from .deferred import Deferred, Values, replace_data, values_of
 from .recipes import File, FileRange, View
 from .recording import Recorder
 
 # The signature covers the first row of this many frozen parameters, because a part never reads all of them.
 _SAMPLED_PARAMETERS = 8
-_ATTRIBUTE = "_gradmesh_initial_values"
+# A job gets a warning if each trainer must hold more than this of the whole module.
+MAX_HELD_BYTES = 2**26
+_ONLY_ORDINARY = "but a module can be split only if it has ordinary parameters with values"
 _Module = TypeVar("_Module", bound=nn.Module)
 
 # Whether this process runs a script whose module is split, so that `gradmesh.build` must not hold the module's parameters.
@@ -27,48 +31,66 @@ defers_in_script = False
 class InitialValues:
     """The values that a module has when it is built in the ordinary way, by the names that its tensors had then."""
 
-    def __init__(self, model: nn.Module, sources: dict[int, View | torch.Tensor] | None = None) -> None:
-        """`sources` has the values of the parameters by their ids. Without it, the parameters must be real."""
+    def __init__(self, model: nn.Module, sources: dict[int, View | torch.Tensor]) -> None:
+        """`sources` has the values of the parameters by their ids."""
         # The parameters of the whole module. A tied one has only its first name.
         self.parameters = dict(model.named_parameters())
         self._aliases = dict(model.named_parameters(remove_duplicate=False))
-        self._sources = sources or {id(parameter): parameter.detach() for parameter in self.parameters.values()}
+        self._sources = sources
         self._buffers = dict(model.named_buffers(remove_duplicate=False))
-        if sources is None and (name := next((name for name, p in self.parameters.items() if p.is_meta), None)):
-            raise UsageError(f"the parameter '{name}' is on the meta device and has no values; create it inside gradmesh.build()")
 
     def read(self, name: str, rows: slice | None = None) -> torch.Tensor:
         """Returns a new contiguous CPU tensor with a range of the first dimension of a parameter or a buffer, in its present type.
 
         Only those rows are read from a file. A tensor that was computed, such as a random one, is computed again as a whole in each call.
         """
-        tensor = self._aliases.get(name)
-        source = self._buffers[name] if tensor is None else self._sources[id(tensor)]
-        dtype = source.dtype if tensor is None else tensor.dtype
+        source: View | torch.Tensor
+        if name in self._aliases:
+            source, dtype = self._sources[id(self._aliases[name])], self._aliases[name].dtype
+        else:
+            source, dtype = self._buffers[name], self._buffers[name].dtype
         if isinstance(source, View):
             return source.read(rows).to(dtype)
-        return (source if rows is None else source[rows]).detach().to("cpu", dtype, copy=True, memory_format=torch.contiguous_format)
+        if rows is not None:
+            source = source[rows]
+        return source.detach().to("cpu", dtype, copy=True, memory_format=torch.contiguous_format)
 
     def load(self, model: nn.Module, path: str, label: str, strict: bool) -> list[str]:
         """Does what `load_weights` does, but only notes where the parameters are in the file."""
         stored, notes = match_weights(model, stored_tensors(path, label), label, strict)
         file = File(path)
-        given = {name: View.dense(FileRange(file, t.position, t.size), t.dtype, tuple(t.shape)) for name, t in stored.items()}
-        self._sources |= {id(self._aliases[name]): view for name, view in given.items() if name in self._aliases}
-        model.load_state_dict({name: view.read() for name, view in given.items() if name not in self._aliases}, strict=False)
+        others = {}
+        for name, tensor in stored.items():
+            view = View.dense(FileRange(file, tensor.position, tensor.size), tensor.dtype, tuple(tensor.shape))
+            if name in self._aliases:
+                self._sources[id(self._aliases[name])] = view
+            else:
+                others[name] = view.read()
+        model.load_state_dict(others, strict=False)
         return notes
 
     def held_bytes(self) -> int:
         """Returns the size of the parameters whose values are in memory."""
         return sum(source.nbytes for source in self._sources.values() if isinstance(source, torch.Tensor))
 
+    def warnings(self, function: str) -> list[str]:
+        """Returns a warning if much of the module is in memory. `function` names the place in which the user should build it."""
+        if self.held_bytes() <= MAX_HELD_BYTES:
+            return []
+        return [
+            f"each trainer holds {self.held_bytes() / 1e6:,.0f} MB of parameters while it builds the module; create and load them "
+            f"inside {function}, from safetensors or with torch.load(mmap=True)"
+        ]
+
     def signature(self) -> Message:
         """Returns the fields of a description by which a trainer compares its module with that of the submitting node."""
         layout = [(name, tuple(p.shape), str(p.dtype), p.requires_grad) for name, p in self.parameters.items()]
         frozen = [name for name, parameter in self.parameters.items() if not parameter.requires_grad]
-        sampled = frozen[:: -(-len(frozen) // _SAMPLED_PARAMETERS) or 1]
-        rows = (self.read(name, slice(1) if self.parameters[name].ndim > 0 else None) for name in sampled)
-        total = sum(row.float().nan_to_num(0, 0, 0).abs().sum().item() for row in rows)
+        stride = max(1, math.ceil(len(frozen) / _SAMPLED_PARAMETERS))
+        total = 0.0
+        for name in frozen[::stride]:
+            first_row = self.read(name, slice(1) if self.parameters[name].ndim > 0 else None)
+            total += first_row.float().nan_to_num(0, 0, 0).abs().sum().item()
         return {"whole": hashlib.sha256(repr(layout).encode()).hexdigest(), "frozenSum": total, "frozen": frozen}
 
 
@@ -78,59 +100,57 @@ def build_on_meta(build: Callable[[], _Module]) -> tuple[_Module, InitialValues]
     The module's parameters are on the meta device, and its buffers are real. `InitialValues.held_bytes` counts the parameters that were in
     memory nevertheless: small ones, and those that come from NumPy, from `torch.load` without `mmap=True`, or from before the call.
     """
+    model = _record(build)
+    initial = initial_values_of(model)
+    for parameter in model.parameters():
+        replace_data(parameter, torch.empty(parameter.shape, dtype=parameter.dtype, device="meta"))
+    return model, initial
+
+
+def build_for_script(build: Callable[[], _Module]) -> _Module:
+    """Implements `gradmesh.build`. If the module will be split, its large parameters are `Deferred` tensors."""
+    return _record(build) if defers_in_script else build()
+
+
+def initial_values_of(model: nn.Module) -> InitialValues:
+    """Returns the present values of a module whose parameters are real or `Deferred`. The result keeps the real ones in memory."""
+    return InitialValues(model, _sources_of(model))
+
+
+def _record(build: Callable[[], _Module]) -> _Module:
     with _loading_in_one_thread(), Recorder() as recorder:
         model = build()
     if not isinstance(model, nn.Module):
         raise UsageError(f"the function returned a value of type {type(model).__name__}; return a torch.nn.Module")
-    sources = _move_to_meta(model, recorder)
+    _check_parameters(model)
+    for name, parameter in model.named_parameters():
+        if type(parameter) not in (nn.Parameter, Deferred):
+            raise UsageError(f"the parameter '{name}' is a {type(parameter).__name__}, {_ONLY_ORDINARY}")
+        recipe = recorder.view_of(parameter)
+        if recipe is not None:
+            replace_data(parameter, Deferred.of(Values(recipe)))
     recorder.finish()
-    initial = InitialValues(model, sources)
-    vars(model)[_ATTRIBUTE] = _Attachment(initial)
-    return model, initial
+    return model
 
 
-def initial_values_of(model: nn.Module) -> InitialValues:
-    """Returns the values of a module that is real, or that `build_on_meta` has returned, or that contains such modules."""
-    known: dict[int, View | torch.Tensor] = {}
-    for module in model.modules():
-        if (attachment := vars(module).get(_ATTRIBUTE)) is not None and attachment.initial is not None:
-            known |= attachment.initial._sources
-    if not all(id(parameter) in known for parameter in model.parameters() if parameter.is_meta):
-        return InitialValues(model)
-    return InitialValues(model, {id(p): known[id(p)] if p.is_meta else p.detach() for p in model.parameters()})
-
-
-def replace_data(parameter: nn.Parameter, data: torch.Tensor) -> None:
-    """Like an assignment to `parameter.data`, which cannot move a parameter to or from the meta device."""
-    other = nn.Parameter(data, parameter.requires_grad)
-    other.__dict__ = parameter.__dict__
-    # torch.utils.swap_tensors refuses parameters with weak references, which recurrent layers keep. They remain valid here.
-    torch._C._swap_tensor_impl(parameter, other)
-
-
-class _Attachment:
-    """Connects a module with its initial values. A copy of the module has other parameters, so it does not inherit them."""
-
-    def __init__(self, initial: InitialValues | None = None) -> None:
-        self.initial = initial
-
-    def __reduce__(self) -> tuple[type, tuple[()]]:
-        return _Attachment, ()
-
-
-def _move_to_meta(model: nn.Module, recorder: Recorder) -> dict[int, View | torch.Tensor]:
-    sources: dict[int, View | torch.Tensor] = {}
+def _check_parameters(model: nn.Module) -> None:
     owners: dict[int, str] = {}
     for name, parameter in model.named_parameters():
-        if type(parameter) is not nn.Parameter or parameter.is_meta or parameter.layout != torch.strided:
-            kind = "on the meta device" if parameter.is_meta else f"a {parameter.layout} {type(parameter).__name__}"
-            raise UsageError(f"the parameter '{name}' is {kind}, but a module can be split only if it has ordinary parameters with values")
-        owner = owners.setdefault(parameter.data_ptr(), name)
+        if parameter.is_meta:
+            raise UsageError(f"the parameter '{name}' is on the meta device, {_ONLY_ORDINARY}")
+        if parameter.layout != torch.strided:
+            raise UsageError(f"the parameter '{name}' has the layout {parameter.layout}, {_ONLY_ORDINARY}")
+        memory = id(values_of(parameter)) if isinstance(parameter, Deferred) else parameter.data_ptr()
+        owner = owners.setdefault(memory, name)
         if owner != name and parameter.numel() > 0:
             raise UsageError(f"'{owner}' and '{name}' are two parameters with the same memory; tie them with a.weight = b.weight")
-        sources[id(parameter)] = recorder.view_of(parameter) or parameter.detach()
+
+
+def _sources_of(model: nn.Module) -> dict[int, View | torch.Tensor]:
+    _check_parameters(model)
+    sources: dict[int, View | torch.Tensor] = {}
     for parameter in model.parameters():
-        replace_data(parameter, torch.empty(parameter.shape, dtype=parameter.dtype, device="meta"))
+        sources[id(parameter)] = values_of(parameter).source if isinstance(parameter, Deferred) else parameter.detach()
     return sources
 
 

@@ -6,6 +6,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from ..compat.torch_tensors import base_of
 from .link import describe_tensor
 
 # It gets the layer's name, a function that calls the layer, and the arguments by position or name.
@@ -36,7 +37,9 @@ def map_tensors(value: Any, change: Callable[[torch.Tensor], Any]) -> Any:
         return change(value)
     if type(value) is dict:
         return {key: map_tensors(item, change) for key, item in value.items()}
-    return type(value)(map_tensors(item, change) for item in value) if type(value) in (tuple, list) else value
+    if type(value) in (tuple, list):
+        return type(value)(map_tensors(item, change) for item in value)
+    return value
 
 
 def plain_tensors(value: Any) -> list[torch.Tensor]:
@@ -56,8 +59,12 @@ def with_values(arguments: Arguments, values: dict[Place, torch.Tensor]) -> Argu
     """Gives arguments other values. It writes into a tensor that is no view, so that the caller has them too, as in `x + layer(x)`."""
     changed = {}
     for place, tensor in places_in(arguments):
-        if place in values:
-            changed[id(tensor)] = tensor.detach_().copy_(values[place]) if tensor._base is None else values[place].clone()
+        if place not in values:
+            continue
+        if base_of(tensor) is None:
+            changed[id(tensor)] = tensor.detach_().copy_(values[place])
+        else:
+            changed[id(tensor)] = values[place].clone()
     return {key: map_tensors(value, lambda tensor: changed.get(id(tensor), tensor)) for key, value in arguments.items()}
 
 

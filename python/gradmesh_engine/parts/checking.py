@@ -16,8 +16,9 @@ from ..inspection import Inspection
 from ..runner import Runner
 from ..tensors import Buffers, describe_layout, trained_slots
 from ..training import Training
-from .building import replace_data
+from .deferred import replace_data
 from .sizes import parameter_sizes, saved_bytes, size_of
+from .split import sharded_pieces, sharding_warnings
 from .streaming import MAX_TRIAL_BYTES, skipping_repeats, stream_parameters, streamed_names
 
 # A miniature keeps the sizes up to this one, such as those of a convolution's kernel.
@@ -30,14 +31,15 @@ class SplitCheck(Training):
         assert initial is not None
         self._whole: Message = {"parameters": describe_layout(trained_slots(model))}
         self._sizes = parameter_sizes(model)
-        if initial.held_bytes() > MAX_TRIAL_BYTES:
-            runner.notes.append(
-                f"each trainer holds {initial.held_bytes() / 1e6:,.0f} MB of parameters while it builds the module; create and load them "
-                f"inside {settings['builder']}(), from safetensors or with torch.load(mmap=True)"
-            )
+        runner.notes += initial.warnings(f"{settings['builder']}()")
+        # A job that is only measured has one part.
+        if settings["split"]["split"] == "shard" and settings["split"]["count"] > 1:
+            sharded_pieces(model, 0, settings["split"]["count"])
+            runner.notes += sharding_warnings(model)
         with stream_parameters(model, initial, runner.device, MAX_TRIAL_BYTES):
             self._try_module(runner, settings["plan"])
-        if updated := runner.objective.findings.updated:
+        updated = runner.objective.findings.updated
+        if updated:
             raise UsageError(f"the module changes its frozen parameters {examples(updated)}, which a split model cannot; train it unsplit")
         if settings["split"]["split"] == "pipeline":
             self._sizes["stages"] = _plan_stages(runner, settings)

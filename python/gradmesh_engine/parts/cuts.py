@@ -1,20 +1,23 @@
 """Chooses where a model is cut into the stages of a pipeline. The submitting node does this once, so that all trainers agree."""
 
 import math
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import asdict, dataclass, field
 from itertools import pairwise
 from typing import Any
 
+import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
+from ..compat.torch_tensors import BatchNorm
 from ..errors import UsageError, examples
 from .calls import Place
-from .trace import Segment, named_state, trace
+from .trace import Segment, Trace, named_state, trace
 
 # A trained value takes four float32 numbers with Adam: itself, its gradient and two moments.
 _TRAINED_BYTES = 16
+# A job gets a warning if one stage fills its device this many times as much as another.
+_MAX_IMBALANCE = 3
 
 
 @dataclass
@@ -28,6 +31,16 @@ class Stage:
 
 
 @dataclass
+class Entry:
+    """A layer at which the activations can leave an earlier stage, if a batch does not pass through the layer that begins the next one."""
+
+    stage: int
+    crossing: list[Place]
+    # Whether later code may use earlier results that are not among those arguments.
+    is_bypassed: bool
+
+
+@dataclass
 class Plan:
     stages: list[Stage]
     # The layers that a stage skips until it has reached its start.
@@ -36,6 +49,11 @@ class Plan:
     written: list[int]
     # Whether a batch may be divided into micro-batches without changing the result.
     divides: bool
+    # By the names of their layers.
+    entries: dict[str, Entry] = field(default_factory=dict)
+    # The parameters and buffers that the traced batch has not used, as indices into `named_state`. Other batches may use them anywhere,
+    # so every stage has them, and computes their layers whenever the module calls them.
+    unseen: list[int] = field(default_factory=list)
 
     def encode(self) -> dict[str, Any]:
         return asdict(self)
@@ -44,6 +62,24 @@ class Plan:
         """Returns the stages that use each parameter and buffer. The first one owns it: it trains it and saves it."""
         used = [set(stage.tensors) for stage in self.stages]
         return {name: [at for at, own in enumerate(used) if index in own] for index, name in enumerate(named_state(model))}
+
+    def unseen_tensors(self, model: nn.Module) -> dict[str, torch.Tensor]:
+        state = list(named_state(model).items())
+        return dict(state[index] for index in self.unseen)
+
+    def warnings(self, model: nn.Module, memory: Sequence[float] = ()) -> list[str]:
+        """Returns a warning if the stages fill their devices very unequally. `memory` is as for `plan_stages`."""
+        sizes = [_training_bytes(tensor) for tensor in named_state(model).values()]
+        loads = [sum(sizes[index] for index in stage.tensors) for stage in self.stages]
+        shares = [load / capacity for load, capacity in zip(loads, memory or [1] * len(loads), strict=True)]
+        fullest, emptiest = shares.index(max(shares)), shares.index(min(shares))
+        if shares[fullest] < _MAX_IMBALANCE * shares[emptiest]:
+            return []
+        return [
+            f"the stages are very unequal: stage {fullest + 1} holds {loads[fullest] / sum(loads):.0%} of the parameters and their state, "
+            f"and stage {emptiest + 1} {loads[emptiest] / sum(loads):.0%}, so the split saves little memory; name other or inner layers "
+            "with --cut, or use --shard"
+        ]
 
     def summary(self, model: nn.Module) -> list[str]:
         users, parameters = self.users(model), dict(model.named_parameters())
@@ -55,8 +91,15 @@ class Plan:
             end = f"until '{self.stages[at + 1].start}'" if at + 1 < len(self.stages) else "to the loss"
             counts = f"{total:,} parameters" + (f", of which {trained:,} are trained" if trained < total else "")
             lines.append(f"stage {at + 1} of {len(self.stages)}: {start} {end}, with {counts}")
+        unseen = [name for name in self.unseen_tensors(model) if name in parameters]
+        if unseen:
+            count = sum(parameters[name].numel() for name in unseen)
+            lines.append(
+                f"pipeline: the first batch does not use {examples(unseen, 2)} ({count:,} parameters), so every stage holds them; "
+                "freeze or remove those that no batch uses"
+            )
         for name, parameter in parameters.items():
-            if len(users[name]) > 1 and parameter.requires_grad:
+            if len(users[name]) > 1 and parameter.requires_grad and name not in unseen:
                 owner, *others = (str(at + 1) for at in users[name])
                 traffic = f"its values and gradient ({2 * parameter.nbytes / 1e6:,.1f} MB) travel in each step"
                 lines.append(f"tied: stage {owner} shares '{name}' with stage {' and '.join(others)}, so {traffic}")
@@ -66,8 +109,21 @@ class Plan:
 
 
 def decode_plan(fields: dict[str, Any]) -> Plan:
-    stages = [Stage(s["start"], [(key, index) for key, index in s["crossing"]], s["tensors"]) for s in fields["stages"]]
-    return Plan(stages, fields["skippable"], fields["written"], fields["divides"])
+    """Reads what `Plan.encode` has returned. A plan of release 0.3.0 has neither entries nor unseen tensors."""
+    stages = [Stage(stage["start"], _places(stage["crossing"]), stage["tensors"]) for stage in fields["stages"]]
+    entries = {}
+    for name, entry in fields.get("entries", {}).items():
+        entries[name] = Entry(entry["stage"], _places(entry["crossing"]), entry["is_bypassed"])
+    return Plan(stages, fields["skippable"], fields["written"], fields["divides"], entries, fields.get("unseen", []))
+
+
+def _places(pairs: list[Any]) -> list[Place]:
+    return [(key, index) for key, index in pairs]
+
+
+def holders_of(parameter: nn.Parameter, users: list[int]) -> list[int]:
+    """Returns the stages that read a parameter's initial values. The other users of a trained one borrow them from its owner."""
+    return users[:1] if parameter.requires_grad else users
 
 
 def plan_stages(
@@ -77,36 +133,74 @@ def plan_stages(
     cuts: Sequence[str] = (),
     memory: Sequence[float] = (),
     optimized: Collection[str] | None = None,
+    further_runs: Iterable[Callable[[], object]] = (),
 ) -> Plan:
     """Cuts a model before the layers `cuts`, or else so that the stages fill their devices evenly.
 
-    `run` computes the loss of a small batch. `memory` has the bytes of the stages' devices, which by default are alike. If `optimized`
-    is given, each stage must own one of those parameters.
+    Args:
+        model: The module, whose parameters may be on the meta device.
+        run: Computes the loss of a small batch.
+        count: The number of stages.
+        cuts: The names that `--cut` has given.
+        memory: The bytes of the stages' devices, which by default are alike.
+        optimized: Parameters of which each stage must own one.
+        further_runs: Like `run`, with other batches. They are tried until one uses all parameters.
+
+    Raises:
+        UsageError: The model cannot be cut in that way.
     """
     names = [_resolve(model, cut) for cut in cuts]
-    found = trace(model, run, names)
+    found = _fullest_trace(model, [run, *further_runs], names)
     segments, state = found.segments, named_state(model)
-    # A script may use further parameters in its loss.
-    segments[-1].tensors |= state.keys() - {name for segment in segments for name in segment.tensors}
+    for segment in segments:
+        segment.tensors.update(found.unseen)
     first_uses = {name: at for at, segment in reversed(list(enumerate(segments))) for name in segment.tensors}
     trains = set(range(len(segments))) if optimized is None else {first_uses[name] for name in optimized}
     if names:
         starts = _named_starts(segments, names, count)
     else:
-        sizes = {name: _TRAINED_BYTES * tensor.numel() if tensor.requires_grad else tensor.nbytes for name, tensor in state.items()}
+        sizes = {name: _training_bytes(tensor) for name, tensor in state.items()}
         starts = _balanced_starts(segments, sizes, list(memory) or [1] * count, trains)
+
     indices = {name: index for index, name in enumerate(state)}
-    stages: list[Stage] = []
-    for start, end in zip(starts, [*starts[1:], len(segments)], strict=True):
+    plan = Plan(
+        stages=[],
+        skippable=found.skippable,
+        written=[index for name, index in indices.items() if name in found.written],
+        divides=not any(isinstance(layer, BatchNorm) and layer.training for layer in model.modules()),
+        unseen=[indices[name] for name in found.unseen if name in indices],
+    )
+    for stage, (start, end) in enumerate(pairwise([*starts, len(segments)])):
         if trains.isdisjoint(range(start, end)):
-            raise UsageError(f"stage {len(stages) + 1} would train no parameter, which a script's optimizer needs; move the cuts of --cut")
-        used = {indices[name] for segment in segments[start:end] for name in segment.tensors if name in indices}
-        stages.append(Stage(segments[start].start, segments[start].crossing, sorted(used)))
-    divides = not any(isinstance(layer, _BatchNorm) and layer.training for layer in model.modules())
-    plan = Plan(stages, found.skippable, [index for name, index in indices.items() if name in found.written], divides)
-    if shared := [name for name, users in plan.users(model).items() if len(users) > 1 and name in found.written]:
+            raise UsageError(f"stage {stage + 1} would train no parameter, which a script's optimizer needs; move the cuts of --cut")
+        own = segments[start:end]
+        used = {indices[name] for segment in own for name in segment.tensors if name in indices}
+        plan.stages.append(Stage(own[0].start, own[0].crossing, sorted(used)))
+        if stage > 0:
+            plan.entries |= {segment.start: Entry(stage, segment.crossing, segment.is_bypassed) for segment in own}
+    shared = [name for name, users in plan.users(model).items() if len(users) > 1 and name in found.written]
+    if shared:
         raise UsageError(f"several stages would change the buffers {examples(shared)}; choose cuts with --cut that keep them in one stage")
     return plan
+
+
+def _fullest_trace(model: nn.Module, runs: list[Callable[[], object]], cuts: list[str]) -> Trace:
+    """Returns the trace that leaves the fewest parameters unseen."""
+    sizes = {name: parameter.numel() for name, parameter in model.named_parameters()}
+
+    def unseen_count(found: Trace) -> int:
+        return sum(sizes.get(name, 0) for name in found.unseen)
+
+    traces = []
+    for run in runs:
+        traces.append(trace(model, run, cuts))
+        if unseen_count(traces[-1]) == 0:
+            break
+    return min(traces, key=unseen_count)
+
+
+def _training_bytes(tensor: torch.Tensor) -> int:
+    return _TRAINED_BYTES * tensor.numel() if tensor.requires_grad else tensor.nbytes
 
 
 def _resolve(model: nn.Module, cut: str) -> str:
@@ -144,7 +238,8 @@ def _balanced_starts(segments: list[Segment], sizes: dict[str, int], memory: lis
     Each stage gets one of the segments in `trains`.
     """
     edges = [0, *_possible_starts(segments), len(segments)]
-    if (most := sum(not trains.isdisjoint(range(*pair)) for pair in pairwise(edges))) < len(memory):
+    most = sum(not trains.isdisjoint(range(start, end)) for start, end in pairwise(edges))
+    if most < len(memory):
         raise UsageError(
             f"the module can be cut into at most {most} {'stages' if most > 1 else 'stage'} at its outer layers, not "
             f"{len(memory)}; lower --pipeline, name inner layers with --cut, or use --shard"

@@ -21,7 +21,7 @@ from ..channel import bytes_of
 from ..errors import UsageError
 from ..pretrained import Pretrained, is_adapted, save_model, tie_patterns
 from ..state_dict import header_of, stored_tensors, uncompiled
-from .building import replace_data
+from .deferred import replace_data
 
 # Yields the values of a parameter or a buffer in order, in blocks of any shape.
 Blocks = Callable[[str], Iterable[torch.Tensor]]
@@ -37,7 +37,7 @@ class Exporter:
     """Create it before the module is split or wrapped. It keeps a copy whose parameters are on the meta device."""
 
     def __init__(self, model: nn.Module, processors: Sequence[Any]) -> None:
-        blanks = {id(p): nn.Parameter(torch.empty_like(p, device="meta"), p.requires_grad) for p in model.parameters()}
+        blanks = {id(p): nn.Parameter(torch.empty(p.shape, dtype=p.dtype, device="meta"), p.requires_grad) for p in model.parameters()}
         try:
             self._model = copy.deepcopy(model, blanks)
         except (TypeError, RuntimeError) as error:

@@ -1,201 +1,259 @@
-"""Shards a module with FSDP2. This is the only file that uses FSDP2's private attributes."""
+"""The FSDP2 driver, with which both model files and scripts train under `--shard`.
 
-import zlib
+A micro-batch of a replica goes like this on each part:
+
+    with driver.group.computing():
+        driver.weight = ...
+        loss_of(driver.share_of(samples)).backward()
+        driver.end_micro_batch()
+
+FSDP2 gathers the parameters of each block while it is used. The parts need not call the same blocks, and a part without samples need not
+call any, because shard_group.py lets it help the others.
+"""
+
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
 import torch
 from torch import nn
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
-from torch.distributed.tensor import DTensor
+from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from ..blocks import repeated_blocks
-from ..errors import UsageError, examples
-from .shard_group import ShardGroup
-from .split import Piece
+from ..channel import Message
+from ..compat.torch_distributed import FsdpParameter, FsdpUnit, local_tensor
+from ..compat.torch_tensors import has_hooks, own_parameters, set_parameter, share_hooks
+from ..errors import UsageError
+from .deferred import attributes_of
+from .reduction import AddGradient, Reduction
+from .shard_group import Purpose, ShardGroup
+from .split import Mates, Piece
+
+# For each parameter: the layers that have it, with the names of their attributes.
+_Owners = dict[nn.Parameter, list[tuple[nn.Module, str]]]
 
 
-def rows_of(length: int, index: int, count: int) -> slice:
-    """Divides rows as FSDP2 does. The last parts may get fewer, or none."""
-    share = -(-length // count)
-    return slice(min(length, index * share), min(length, (index + 1) * share))
+class ShardDriver:
+    """Shards the modules of one part, and sums their gradients over the replica.
 
+    Outside of a module's forward and backward passes, its parameters are `DTensor`s.
 
-def pieces_of(model: nn.Module, index: int, count: int) -> list[Piece]:
-    pieces = []
-    for name, parameter in model.named_parameters():
-        if parameter.ndim > 0:
-            pieces.append(Piece(name, parameter, rows_of(len(parameter), index, count)))
-        elif parameter.requires_grad:
-            raise UsageError(f"the parameter '{name}' is a scalar, which FSDP2 cannot shard; give it the shape [1]")
-        else:
-            pieces.append(Piece(name, parameter, is_copy=index > 0))
-    if len({piece.parameter.dtype for piece in pieces if piece.parameter.requires_grad}) > 1:
-        names = [piece.name for piece in pieces if piece.parameter.requires_grad and piece.parameter.dtype != torch.float32]
-        raise UsageError(f"FSDP2 needs one type for all trained parameters, but only some are float32; convert {examples(names)}")
-    return pieces
+    Args:
+        mates: The other parts of the replica.
+        device: The device of this part.
+        add_gradient: Takes this part's rows of each summed gradient. By default, they are added to the `grad` of the `DTensor`.
+    """
 
-
-def _units_of(model: nn.Module) -> list[nn.Module]:
-    """Returns the modules whose parameters are gathered together. The root has those of no block, and of blocks that share one."""
-    blocks = [block for _, block in repeated_blocks(model)]
-    uses = [id(parameter) for _, parameter in model.named_parameters(remove_duplicate=False)]
-    shared = {key for key in set(uses) if uses.count(key) > 1} if len(set(uses)) < len(uses) else set()
-
-    def is_separate(block: nn.Module) -> bool:
-        own = [id(parameter) for _, parameter in block.named_parameters(remove_duplicate=False)]
-        return all(own.count(key) == uses.count(key) for key in shared.intersection(own))
-
-    return [*filter(is_separate, blocks), model]
-
-
-class ShardedModule:
-    """Outside of its forward and backward passes, the module's parameters are `DTensor`s. Their gradients are sums over the parts."""
-
-    def __init__(self, model: nn.Module, group: ShardGroup, read: Callable[[Piece], torch.Tensor], keeps_root: bool) -> None:
-        """`read` returns a piece's values on the device.
-
-        With `keeps_root`, the parameters outside of the blocks stay gathered from the forward pass until the backward pass or `reshard`.
-        """
-        self.pieces = pieces_of(model, group.rank(), group.size())
+    def __init__(self, mates: Mates, device: torch.device, add_gradient: AddGradient | None = None) -> None:
+        self.group = ShardGroup(mates, device)
         # The factor of this part's gradients in the sum. With 0, they may be NaN.
         self.weight = 1.0
-        self._model, self._group = model, group
-        self._states: dict[str, Any] = {}
-        self._parameter_groups: list[Any] = []
-        self._used: set[str] = set()
-        self._order = 0
-        owners: dict[int, list[tuple[nn.Module, str]]] = {}
-        for module in model.modules():
-            for key, parameter in module._parameters.items():
-                owners.setdefault(id(parameter), []).append((module, key))
-        remaining = {id(piece.parameter): piece for piece in self.pieces}
-        for number, unit in enumerate(_units_of(model)):
-            pieces = [remaining.pop(id(parameter)) for parameter in unit.parameters() if id(parameter) in remaining]
-            for piece in pieces:
-                # FSDP2 wants whole tensors. Memory that is never written takes no pages on a CPU.
-                whole = piece.parameter
-                values = read(piece) if piece.rows is None else torch.empty(whole.shape, dtype=whole.dtype, device=group.device)
-                replacement = nn.Parameter(values, whole.requires_grad)
-                for module, key in owners[id(whole)]:
-                    module._parameters[key] = replacement
-            self._shard(unit, number, {owners[id(piece.parameter)][0]: piece.name for piece in pieces}, unit is model and keeps_root)
-            for piece in pieces:
-                if piece.rows is not None:
-                    self.hold(piece.name, read(piece))
-                    layer, key = owners[id(piece.parameter)][0]
-                    if unit is model and layer is not model:
-                        layer.register_forward_pre_hook(partial(_check_gathered, piece.name, key))
-                        if len(owners[id(piece.parameter)]) > 1 and _is_plain_embedding(layer):
-                            layer.register_forward_hook(_add_gradient_in_place, prepend=True)
+        self._reduction = Reduction(self.group, add_gradient or self._accumulate)
+        self._parameters: dict[Piece, FsdpParameter] = {}
+        self._units: list[FsdpUnit] = []
+        self._roots: list[FSDPModule] = []
+        # The pieces for which this part has computed a gradient in the current micro-batch.
+        self._used: set[Piece] = set()
 
-    def _shard(self, unit: nn.Module, number: int, names: dict[tuple[nn.Module, str], str], stays_gathered: bool) -> None:
-        scalars = {parameter for parameter in unit.parameters() if parameter.ndim == 0}
-        policy = MixedPrecisionPolicy(reduce_dtype=torch.float32)
-        fully_shard(unit, mesh=self._group.mesh, reshard_after_forward=not stays_gathered, mp_policy=policy, ignored_params=scalars)
-        unit.register_forward_pre_hook(partial(self._note_call, number))
-        parameters = unit._get_fsdp_state()._fsdp_param_group
-        if parameters is None:
+    def shard(self, model: nn.Module, pieces: Sequence[Piece], read: Callable[[Piece], torch.Tensor], keeps_root: bool) -> None:
+        """Replaces a module's parameters with sharded ones, which get their attributes and hooks. It needs no other part.
+
+        Args:
+            model: The module, whose parameters may be on the meta device.
+            pieces: What `sharded_pieces` returns for it.
+            read: Returns a piece's values on the device.
+            keeps_root: Whether the parameters outside of the blocks stay gathered from the forward pass until the backward pass.
+        """
+        owners = _owners_of(model)
+        remaining = {piece.parameter: piece for piece in pieces}
+        units: dict[nn.Module, list[Piece]] = {}
+        for module in [*_separate_blocks(model), model]:
+            own = [remaining.pop(parameter) for parameter in module.parameters() if parameter in remaining]
+            units[module] = [piece for piece in own if piece.rows is not None]
+            self._shard_unit(module, own, owners, read, stays_gathered=keeps_root and module is model)
+        assert isinstance(model, FSDPModule)
+        self._roots.append(model)
+        root_pieces = units.pop(model)
+        for module, own in [(model, root_pieces), *units.items()]:
+            if own:
+                self._connect_unit(FsdpUnit(module), own)
+        for piece in root_pieces:
+            _watch_root_layer(model, piece, owners[piece.parameter])
+
+    def hold(self, piece: Piece, rows: torch.Tensor) -> None:
+        """Makes the module compute with these rows. It uses their memory unless `is_padded`."""
+        self._parameters[piece].hold(rows)
+
+    def is_padded(self, piece: Piece) -> bool:
+        return self._parameters[piece].is_padded
+
+    def distribute(self, local: torch.Tensor, shape: Sequence[int] | None) -> torch.Tensor:
+        """Returns the `DTensor` of which this part has some rows, or without a `shape` one of which each part has all."""
+        if shape is None:
+            return DTensor.from_local(local, self.group.mesh, [Replicate()], run_check=False)
+        stride = torch.empty(shape, device="meta").stride()
+        return DTensor.from_local(local, self.group.mesh, [Shard(0)], run_check=False, shape=torch.Size(shape), stride=stride)
+
+    def join(self, request: Message) -> None:
+        """Starts a generation, possibly after an interrupted step. All parts must call it."""
+        self._reset()
+        self.group.connect(request)
+
+    def share_of(self, count: int) -> slice:
+        """Returns which of a micro-batch's samples this part computes. There may be none."""
+        index, parts = self.group.rank(), self.group.size()
+        return slice(count * index // parts, count * (index + 1) // parts)
+
+    def end_backward(self) -> None:
+        """Waits until the other parts have ended their backward passes too, after which this part's gradients are complete."""
+        self.group.agree()
+        self._reduction.finish()
+
+    def end_micro_batch(self, numbers: Sequence[float] = ()) -> tuple[list[float], set[Piece]]:
+        """Returns the sums of some numbers over the parts, and the pieces that have got a gradient on any part.
+
+        The other pieces may have got zeros.
+        """
+        is_used = [piece in self._used for piece in self._parameters]
+        sums = self.group.sum(torch.tensor([*numbers, *is_used], dtype=torch.float64)).tolist()
+        self._reset()
+        counts = zip(self._parameters, sums[len(numbers) :], strict=True)
+        return sums[: len(numbers)], {piece for piece, count in counts if count > 0}
+
+    def _reset(self) -> None:
+        self._reduction.finish()
+        self._used.clear()
+        for root in self._roots:
+            root.reshard()
+        for unit in self._units:
+            unit.forget_forward_passes()
+
+    def _shard_unit(
+        self, module: nn.Module, pieces: list[Piece], owners: _Owners, read: Callable[[Piece], torch.Tensor], stays_gathered: bool
+    ) -> None:
+        for piece in pieces:
+            whole = piece.parameter
+            # FSDP2 wants whole tensors. Memory that is never written takes no pages on a CPU.
+            values = torch.empty(whole.shape, dtype=whole.dtype, device=self.group.device)
+            if piece.rows is None:
+                values.copy_(read(piece))
+            replacement = nn.Parameter(values, whole.requires_grad)
+            for layer, key in owners[whole]:
+                set_parameter(layer, key, replacement)
+        scalars = {parameter for parameter in module.parameters() if parameter.ndim == 0}
+        fully_shard(module, mesh=self.group.mesh, reshard_after_forward=not stays_gathered, ignored_params=scalars)
+        for piece in pieces:
+            _inherit(piece.parameter, _current(piece, owners))
+        sharded = {_current(piece, owners): piece for piece in pieces if piece.rows is not None}
+        if sharded:
+            for parameter in FsdpUnit(module).parameters:
+                piece = sharded[parameter.sharded]
+                self._parameters[piece] = parameter
+                parameter.hold(read(piece))
+
+    def _connect_unit(self, unit: FsdpUnit, pieces: list[Piece]) -> None:
+        self._units.append(unit)
+        number = self.group.add_unit(help_gather=partial(self._help_gather, unit), help_reduce=partial(self._help_reduce, pieces))
+
+        def before_gather(is_backward: bool) -> None:
+            self.group.agree(Purpose.GATHER_FOR_BACKWARD if is_backward else Purpose.GATHER_FOR_FORWARD, number)
+
+        def after_gather() -> None:
+            for parameter in unit.parameters:
+                if parameter.gathered is not None:
+                    _inherit(parameter.sharded, parameter.gathered)
+
+        unit.allow_mixed_types()
+        unit.gather_with(self.group.gather_into)
+        unit.watch_gathers(before_gather, after_gather)
+        unit.watch_backward(partial(self._reduce, number, pieces), self._reduction.finish)
+
+    @torch.no_grad()
+    def _reduce(self, number: int, pieces: list[Piece]) -> None:
+        """Takes a unit's gradients from its gathered parameters, and starts their sum."""
+        trained = self._trained(pieces)
+        gradients = [_take_gradient(self._parameters[piece].gathered) for piece in trained]
+        used = [piece for piece, gradient in zip(trained, gradients, strict=True) if gradient is not None]
+        if not used:
             return
-        unit.set_custom_all_gather(_Collective(self._gather))
-        unit.set_custom_reduce_scatter(_Collective(self._reduce))
-        unit.set_force_sum_reduction_for_comms(True)
-        unit.set_gradient_divide_factor(1)
-        by_parameter = {id(module._parameters[key]): name for (module, key), name in names.items()}
-        states = {by_parameter[id(state.sharded_param)]: state for state in parameters.fsdp_params}
-        self._states |= states
-        self._parameter_groups.append(parameters)
-        parameters.wait_for_unshard = _outside_inference_mode(parameters.wait_for_unshard)
-        parameters.unshard = _outside_inference_mode(parameters.unshard)
-        parameters.post_backward = partial(self._before_reduction, parameters, states, parameters.post_backward)
-
-    def parameter(self, name: str) -> nn.Parameter:
-        """Returns the `DTensor` of a sharded parameter."""
-        return self._states[name].sharded_param
-
-    def is_padded(self, name: str) -> bool:
-        """Whether this part has fewer rows than the first one, so that FSDP2 needs a longer copy of them."""
-        return bool(self._states[name].sharded_size != self._states[name].padded_sharded_param_size)
-
-    @torch.no_grad()  # type: ignore[untyped-decorator]
-    def hold(self, name: str, values: torch.Tensor) -> None:
-        """Makes the module compute with these rows. It uses their memory unless they need padding."""
-        state = self._states[name]
-        if self.is_padded(name):
-            local = state.sharded_param._local_tensor
-            local.copy_(values.view(local.shape))
+        if self.weight > 0:
+            self._used.update(used)
         else:
-            state.sharded_param._local_tensor = values.detach()
-            state._sharded_param_data = values.detach().view(-1)
+            gradients = [None] * len(trained)
+        self.group.agree(Purpose.REDUCE, number)
+        self._reduction.start(trained, gradients, self.weight)
 
-    def reshard(self) -> None:
-        self._model.reshard()
-
-    def forget_calls(self) -> None:
-        """Makes the parts agree again after an interrupted step, which only some of them may have begun."""
-        self._used, self._order = set(), 0
-        for parameters in self._parameter_groups:
-            # The earlier forward passes decide what FSDP2 gathers ahead in a backward pass. It has no such list before the first one.
-            getattr(parameters.comm_ctx, "post_forward_order", []).clear()
-            parameters._post_forward_indices.clear()
-
-    def take_usage(self) -> torch.Tensor:
-        """Returns what this part has done since the last call, as a vector that `used_by_any` reads once it is summed over the parts."""
-        used = [piece.name in self._used for piece in self.pieces]
-        usage = torch.tensor([self._order, self._order**2, *used], dtype=torch.float64)
-        self._used, self._order = set(), 0
-        return usage
-
-    def used_by_any(self, summed: torch.Tensor) -> set[str]:
-        """Returns the parameters that have got a gradient on any part."""
-        orders, squares, *used = summed.tolist()
-        # This holds only if all numbers in the sum are equal.
-        if orders**2 != squares * self._group.size():
-            raise UsageError(
-                "the trainers of a replica have called different blocks of the module, as with LayerDrop, which --shard cannot do; "
-                "call all blocks for every batch"
-            )
-        return {piece.name for piece, count in zip(self.pieces, used, strict=True) if count > 0}
-
-    def _note_call(self, number: int, *_: Any) -> None:
-        self._order = zlib.crc32(number.to_bytes(4, "little"), self._order) % 2**20
-
-    def _before_reduction(self, parameters: Any, states: dict[str, Any], reduce: Callable[..., None], *unused: Any) -> None:
-        """FSDP2 sums only the gradients that exist, which would mix up the parameters if the parts' samples have used different ones."""
-        gathered = {name: state._unsharded_param for name, state in states.items() if hasattr(state, "_unsharded_param")}
-        used = {name for name, parameter in gathered.items() if parameter.grad is not None}
-        if used or parameters._training_state.name == "PRE_BACKWARD":
-            for name, parameter in gathered.items():
-                if parameter.requires_grad and name not in used:
-                    parameter.grad = torch.zeros_like(parameter)
-        if used and self.weight > 0:
-            self._used |= used
-        reduce(*unused)
-
-    def _gather(self, output: torch.Tensor, own: torch.Tensor) -> None:
-        self._group.gather_into(output, own)
-
-    def _reduce(self, own: torch.Tensor, gradients: torch.Tensor) -> None:
-        if self.weight == 0:
-            gradients.zero_()
-        elif self.weight != 1:
-            gradients.mul_(self.weight)
-        self._group.sum_into(own, gradients)
-
-
-def _outside_inference_mode(function: Callable[..., None]) -> Callable[..., None]:
-    """FSDP2 keeps the tensors of its first call, which could not be trained if they were created in inference mode."""
-
-    def call(*args: Any, **kwargs: Any) -> None:
+    def _help_reduce(self, pieces: list[Piece]) -> None:
+        trained = self._trained(pieces)
         with torch.inference_mode(False), torch.no_grad():
-            function(*args, **kwargs)
+            self._reduction.start(trained, [None] * len(trained), weight=1)
 
-    return call
+    def _help_gather(self, unit: FsdpUnit) -> None:
+        own = torch.cat([parameter.padded_rows.view(torch.uint8) for parameter in unit.parameters])
+        self.group.gather_into(own.new_empty(self.group.size() * len(own)), own)
+
+    def _trained(self, pieces: list[Piece]) -> list[Piece]:
+        return [piece for piece in pieces if self._parameters[piece].sharded.requires_grad]
+
+    def _accumulate(self, piece: Piece, rows: torch.Tensor) -> None:
+        parameter = self._parameters[piece].sharded
+        if parameter.grad is None:
+            parameter.grad = self.distribute(rows.to(parameter.dtype), parameter.shape)
+        else:
+            local_tensor(parameter.grad).add_(rows)
+
+
+def _owners_of(model: nn.Module) -> _Owners:
+    owners: _Owners = {}
+    for layer in model.modules():
+        for key, parameter in own_parameters(layer).items():
+            owners.setdefault(parameter, []).append((layer, key))
+    return owners
+
+
+def _current(piece: Piece, owners: _Owners) -> nn.Parameter:
+    """Returns the parameter that has taken the place of a piece's."""
+    layer, key = owners[piece.parameter][0]
+    return own_parameters(layer)[key]
+
+
+def _separate_blocks(model: nn.Module) -> list[nn.Module]:
+    """Returns the blocks that share no parameter with the rest of the model. The others are gathered with the root."""
+    uses = _uses_of(model)
+    blocks = [block for _, block in repeated_blocks(model)]
+    return [block for block in blocks if all(count == uses[parameter] for parameter, count in _uses_of(block).items())]
+
+
+def _uses_of(module: nn.Module) -> Counter[nn.Parameter]:
+    return Counter(parameter for _, parameter in module.named_parameters(remove_duplicate=False))
+
+
+def _inherit(source: nn.Parameter, target: nn.Parameter) -> None:
+    """Passes on what the user has added to a parameter. A hook therefore sees the whole gradient of this part's samples."""
+    share_hooks(source, target)
+    vars(target).update(attributes_of(source))
+
+
+def _take_gradient(parameter: nn.Parameter | None) -> torch.Tensor | None:
+    if parameter is None:
+        return None
+    gradient, parameter.grad = parameter.grad, None
+    return gradient
+
+
+def _watch_root_layer(model: nn.Module, piece: Piece, owners: list[tuple[nn.Module, str]]) -> None:
+    layer, key = owners[0]
+    if layer is model:
+        return
+    layer.register_forward_pre_hook(partial(_check_gathered, piece.name, key))
+    if len(owners) > 1 and _is_plain_embedding(layer):
+        layer.register_forward_hook(_add_gradient_in_place, prepend=True)
 
 
 def _check_gathered(name: str, key: str, layer: nn.Module, _inputs: Any) -> None:
-    if isinstance(layer._parameters[key], DTensor):
+    if isinstance(getattr(layer, key), DTensor):
         raise UsageError(
             f"with --shard, '{name}' is available only while the whole module is called; call that, "
             "or pass the method that you call to torch.distributed.fsdp.register_fsdp_forward_method"
@@ -206,32 +264,22 @@ def _is_plain_embedding(layer: nn.Module) -> bool:
     return type(layer) is nn.Embedding and layer.weight.dtype == torch.float32 and not (layer.scale_grad_by_freq or layer.sparse)
 
 
-def _add_gradient_in_place(layer: nn.Embedding, inputs: tuple[torch.Tensor, ...], output: torch.Tensor) -> torch.Tensor:
+def _add_gradient_in_place(layer: Any, inputs: tuple[torch.Tensor, ...], output: torch.Tensor) -> torch.Tensor:
     """Adds a tied embedding's gradient to that of the other layer. Autograd would need two further tensors of the whole size for that."""
-    if not (inputs and output.requires_grad):
+    weight = layer.weight
+    if not inputs or not output.requires_grad or has_hooks(weight):
         return output
-    weight, tokens = layer.weight, inputs[0].flatten()
+    tokens = inputs[0].flatten()
 
     def add(gradient: torch.Tensor) -> None:
         rows = gradient.reshape(len(tokens), weight.shape[1])
+        if layer.padding_idx is not None:
+            rows = rows * (tokens != layer.padding_idx)[:, None]
         if weight.grad is None:
             weight.grad = torch.zeros_like(weight)
-        weight.grad.index_add_(0, tokens, rows if layer.padding_idx is None else rows * (tokens != layer.padding_idx)[:, None])
+        weight.grad.index_add_(0, tokens, rows)
 
     leaf = output.detach().requires_grad_()
     leaf.register_hook(add)
     # The module may change the result in place, which a leaf does not allow.
     return leaf.clone()
-
-
-class _Collective:
-    """An `AllGather` or a `ReduceScatter` for FSDP2."""
-
-    def __init__(self, run: Callable[[torch.Tensor, torch.Tensor], None]) -> None:
-        self._run = run
-
-    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        return torch.empty(*size, dtype=dtype, device=device)
-
-    def __call__(self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, **_: Any) -> None:
-        self._run(output_tensor, input_tensor)

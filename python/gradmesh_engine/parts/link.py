@@ -31,6 +31,16 @@ class Parcel:
     tensors: Sequence[torch.Tensor] = ()
 
 
+def parcel_of(tensor: torch.Tensor) -> Parcel:
+    """Returns what travels with a tensor between stages."""
+    parcel: Parcel = vars(tensor).get("parcel", Parcel({}))
+    return parcel
+
+
+def set_parcel(tensor: torch.Tensor, parcel: Parcel) -> None:
+    vars(tensor)["parcel"] = parcel
+
+
 def describe_tensor(tensor: torch.Tensor) -> Message:
     return {"shape": list(tensor.shape), "dtype": str(tensor.dtype).removeprefix("torch.")}
 
@@ -103,7 +113,7 @@ def _memory_of(tensor: torch.Tensor) -> memoryview:
     return memoryview((ctypes.c_char * tensor.nbytes).from_address(tensor.data_ptr()) if tensor.nbytes > 0 else b"").cast("B")
 
 
-class _Work(distributed.Work):  # type: ignore[misc]
+class _Work(distributed.Work):
     def __init__(self, finish: Callable[[], None] | None = None) -> None:
         super().__init__()
         self._finish = finish
@@ -115,14 +125,14 @@ class _Work(distributed.Work):  # type: ignore[misc]
         return True
 
 
-class LinkGroup(distributed.ProcessGroup):  # type: ignore[misc]
+class LinkGroup(distributed.ProcessGroup):
     """The process group for PyTorch's pipeline schedules. It has no connections of its own, so it outlives any failure.
 
-    A receiving tensor takes on the shape and type of the one that was sent. A tensor's attribute `parcel` travels with it.
+    A receiving tensor takes on the shape and type of the one that was sent. The tensor's parcel travels with it.
     """
 
     def __init__(self, link: Link, stage: int, count: int) -> None:
-        super().__init__(stage, count)
+        super().__init__(stage, count)  # type: ignore[call-arg]
         self._link = link
         # PyTorch keeps only the C++ side of a result, which cannot call a Python object that has been freed.
         self._pending: set[_Work] = set()
@@ -144,7 +154,7 @@ class LinkGroup(distributed.ProcessGroup):  # type: ignore[misc]
             self._pending.discard(work)
             parcel = self._link.receive(stage)
             tensor.data = parcel.tensors[0].to(tensor.device)
-            tensor.parcel = Parcel(parcel.note, parcel.tensors[1:])
+            set_parcel(tensor, Parcel(parcel.note, parcel.tensors[1:]))
 
         work = _Work(finish)
         self._pending.add(work)
@@ -158,5 +168,6 @@ def open_group(link: Link, stage: int, count: int) -> LinkGroup:
     """Makes the link the default process group, which PyTorch's stages require."""
     group = LinkGroup(link, stage, count)
     distributed.Backend.register_backend(_BACKEND, lambda *_: group, devices=["cpu", "cuda"])
-    distributed.init_process_group(_BACKEND, store=distributed.HashStore(), rank=stage, world_size=count)
+    store = distributed.HashStore()  # type: ignore[attr-defined]
+    distributed.init_process_group(_BACKEND, store=store, rank=stage, world_size=count)
     return group

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_leaves, tree_map_only
 
+from ..compat.torch_tensors import tree_leaves, tree_map_only
 from ..errors import UsageError
 
 
@@ -164,6 +164,12 @@ class Changed(Content):
         for change in reversed(changes):
             change.call.run({change.before: storage})
         return storage
+
+
+def is_plain_copy(options: dict[str, Any]) -> bool:
+    """Whether a `Cast` can stand for the copy of a dense CPU tensor that an operator makes with these keyword arguments."""
+    stays_on_host = torch.device(options.get("device") or "cpu").type == "cpu" and not options.get("pin_memory")
+    return stays_on_host and options.get("memory_format") in (None, torch.preserve_format, torch.contiguous_format)
 
 
 def _dense_stride(shape: tuple[int, ...]) -> tuple[int, ...]:

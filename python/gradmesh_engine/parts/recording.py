@@ -17,11 +17,10 @@ from typing import Any
 
 import torch
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map_only
 
+from ..compat.torch_tensors import COPYING, DispatchMode, is_composite, tree_leaves, tree_map_only, without_dispatch_modes, written_tensors
 from ..errors import UsageError
-from .recipes import Call, Cast, Changed, Content, File, FileRange, Returned, Uninitialized, View
+from .recipes import Call, Cast, Changed, Content, File, FileRange, Returned, Uninitialized, View, is_plain_copy
 
 # Smaller storages stay in memory.
 MIN_RECORDED_BYTES = 2**16
@@ -46,7 +45,7 @@ class _Record:
     probe: bytes | None = None
 
 
-class Recorder(TorchDispatchMode):  # type: ignore[misc]
+class Recorder(DispatchMode):
     """A context manager. After it has ended, `view_of` gives recipes, and `finish` must be called before any tensor is used."""
 
     def __init__(self) -> None:
@@ -58,19 +57,14 @@ class Recorder(TorchDispatchMode):  # type: ignore[misc]
         self._files = _MappedFiles()
         self._exposure = _ExposureWatch(self._keep)
 
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        """Otherwise the first operator imports the compiler, which takes seconds."""
-        return False
-
     def __enter__(self) -> "Recorder":
-        self._exposure.__enter__()
-        super().__enter__()
+        self._exposure.__enter__()  # type: ignore[no-untyped-call]
+        super().__enter__()  # type: ignore[no-untyped-call]
         return self
 
     def __exit__(self, *details: Any) -> None:
-        super().__exit__(*details)
-        self._exposure.__exit__(*details)
+        super().__exit__(*details)  # type: ignore[no-untyped-call]
+        self._exposure.__exit__(*details)  # type: ignore[no-untyped-call]
 
     def view_of(self, tensor: torch.Tensor) -> View | None:
         """Returns the recipe of a tensor, or None if the tensor itself holds its values."""
@@ -94,7 +88,8 @@ class Recorder(TorchDispatchMode):  # type: ignore[misc]
             return func(*args, **kwargs)
         if func.overloadpacket in _ALLOCATING:
             return self._defer(func(*args, **kwargs), None)
-        if (copy := self._defer_copy(func, args, kwargs)) is not None:
+        copy = self._defer_copy(func, args, kwargs)
+        if copy is not None:
             return copy
         return self._run(func, args, kwargs)
 
@@ -110,22 +105,26 @@ class Recorder(TorchDispatchMode):  # type: ignore[misc]
         """Records a copy or a conversion of a whole tensor without computing it, and returns its result."""
         if func is _aten.copy_.default:
             target, source = args[:2]
-            if self._record_of(target) is None or not _fills_storage(target) or (view := self.view_of(source)) is None:
+            if self._record_of(target) is None or not _fills_storage(target) or source.shape != target.shape:
                 return None
-            return self._defer(target, Cast(view, target.dtype)) if source.shape == target.shape else None
-        if func not in (_aten._to_copy.default, _aten.clone.default) or (view := self.view_of(args[0])) is None:
+            view = self.view_of(source)
+            return None if view is None else self._defer(target, Cast(view, target.dtype))
+        view = self.view_of(args[0]) if func in COPYING else None
+        if view is None:
             return None
         source, dtype = args[0], kwargs.get("dtype") or args[0].dtype
-        is_dense = source.is_contiguous() and kwargs.get("memory_format") in (None, torch.preserve_format, torch.contiguous_format)
-        stays_on_host = (kwargs.get("device") or source.device).type == "cpu" and not kwargs.get("pin_memory")
-        if not is_dense or not stays_on_host or source.numel() * dtype.itemsize < MIN_RECORDED_BYTES:
+        if not source.is_contiguous() or not is_plain_copy(kwargs) or source.numel() * dtype.itemsize < MIN_RECORDED_BYTES:
             return None
         return self._defer(torch.empty(source.shape, dtype=dtype, device="cpu"), Cast(view, dtype))
 
     def _run(self, func: Any, args: Any, kwargs: Any) -> Any:
         tensors = [value for value in tree_leaves((args, kwargs)) if isinstance(value, torch.Tensor)]
         written = written_tensors(func, args, kwargs)
-        recorded = {tensor.untyped_storage(): record for tensor in tensors if (record := self._record_of(tensor)) is not None}
+        recorded: dict[torch.UntypedStorage, _Record] = {}
+        for tensor in tensors:
+            record = self._record_of(tensor)
+            if record is not None:
+                recorded[tensor.untyped_storage()] = record
         if recorded:
             self._release_others(set(recorded))
         # An operator with the argument `out` may resize it.
@@ -160,14 +159,16 @@ class Recorder(TorchDispatchMode):  # type: ignore[misc]
             return None
         storage = tensor.untyped_storage()
         if storage not in self._records and storage not in self._kept:
-            if (content := self._files.range_of(storage)) is None:
+            content = self._files.range_of(storage)
+            if content is None:
                 self._kept.add(storage)
             else:
                 self._records[storage] = _Record(content, mapped=content)
         return self._records.get(storage)
 
     def _keep(self, tensor: torch.Tensor) -> None:
-        if (record := self._record_of(tensor)) is not None:
+        record = self._record_of(tensor)
+        if record is not None:
             storage = tensor.untyped_storage()
             self._restore(storage, record)
             del self._records[storage]
@@ -177,7 +178,7 @@ class Recorder(TorchDispatchMode):  # type: ignore[misc]
     def _restore(self, storage: torch.UntypedStorage, record: _Record) -> None:
         _check_untouched(storage, record)
         if record.probe is not None and record.content is not record.mapped:
-            with torch._C._DisableTorchDispatch():
+            with without_dispatch_modes():
                 computed = record.content.compute()
             ctypes.memmove(storage.data_ptr(), computed.data_ptr(), storage.nbytes())
         record.probe = None
@@ -194,7 +195,7 @@ class Recorder(TorchDispatchMode):  # type: ignore[misc]
         self._resident.discard(storage)
 
 
-class _ExposureWatch(TorchFunctionMode):  # type: ignore[misc]
+class _ExposureWatch(TorchFunctionMode):
     def __init__(self, on_exposed: Callable[[torch.Tensor], None]) -> None:
         super().__init__()
         self._on_exposed = on_exposed
@@ -260,11 +261,4 @@ def _reads_no_values(func: Any) -> bool:
     if torch.Tag.inplace_view in func.tags:
         return func.overloadpacket not in (_aten.resize_, _aten.resize_as_)
     # In inference mode, operators such as `to` arrive here, which are declared as views but may copy.
-    return bool(func.is_view) and not func.has_kernel_for_dispatch_key(torch._C.DispatchKey.CompositeImplicitAutograd)
-
-
-def written_tensors(func: Any, args: Any, kwargs: Any) -> list[torch.Tensor]:
-    parameters = func._schema.arguments
-    values = dict(zip((parameter.name for parameter in parameters), args, strict=False)) | kwargs
-    written = [values.get(parameter.name) for parameter in parameters if parameter.alias_info and parameter.alias_info.is_write]
-    return [value for value in tree_leaves(written) if isinstance(value, torch.Tensor)]
+    return bool(func.is_view) and not is_composite(func)

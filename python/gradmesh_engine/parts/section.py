@@ -3,25 +3,30 @@
 Every stage has the whole module and the whole batch, and calls `forward` from the top. Before its start, it skips each layer that has
 parameters, and gives the caller a placeholder of that layer's output. The code between the layers thus computes masks and positions as it
 always does. At its start, it puts in the activations of the stage before. At the next stage's start, it leaves `forward`.
+
+A batch need not pass through all layers. If it misses the next stage's start, the stage leaves at the first later layer that it reaches,
+and the activations pass through the stages until the one that has that layer.
 """
 
+import base64
 import functools
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 import torch
 from torch import nn
 
+from ..channel import bytes_of
 from ..errors import UsageError
-from .building import replace_data
 from .calls import Arguments, Place, constant_like, intercept, outline_of, placeholder_of, places_in, with_values
-from .cuts import Plan
-from .link import Parcel, describe_tensor
+from .cuts import Entry, Plan
+from .deferred import replace_data
+from .link import Parcel, describe_tensor, parcel_of, set_parcel
 from .trace import named_state
 
 _T = TypeVar("_T")
-_SAME_ORDER = "--pipeline needs a module that calls the same layers in the same order on every stage, so use --shard"
+_SAME_ORDER = "--pipeline needs a module that calls its layers in the same order on every stage, so use --shard"
 
 
 class _Finished(BaseException):
@@ -31,50 +36,75 @@ class _Finished(BaseException):
 @dataclass
 class _Pass:
     received: torch.Tensor | None
+    # The layer whose arguments have been received, until the pass has reached it.
+    awaited: str | None = None
     # The name and the outline of the output for each call of a layer so far, including those of earlier stages.
-    calls: list[tuple[str, Any]]
-    is_started: bool
+    calls: list[tuple[str, Any]] = field(default_factory=list)
+    # The state of the host's generator after some numbers of calls, where the code that follows draws from it, as LayerDrop does.
+    random_states: dict[str, str] = field(default_factory=dict)
+    # That state after this stage's latest call of a layer.
+    latest_random_state: torch.Tensor | None = None
+    # The buffers of layers that the trace has not seen, each with its values at the start of the pass.
+    unseen_buffers: list[tuple[torch.Tensor, torch.Tensor]] = field(default_factory=list)
     skipped: int = 0
     is_in_layer: bool = False
     output: torch.Tensor | None = None
 
 
 class Section:
-    """Activations enter and leave it as one flat tensor, whose attribute `parcel` has all else that the next stage needs."""
+    """Activations enter and leave it as one flat tensor, whose parcel has all else that the next stage needs."""
 
     def __init__(self, model: nn.Module, plan: Plan, index: int, device: torch.device) -> None:
-        self._device, self._index = device, index
-        self._own = plan.stages[index]
-        self._next = plan.stages[index + 1] if index + 1 < len(plan.stages) else None
+        self._model, self._device, self._index = model, device, index
+        self._start = plan.stages[index].start
+        self._next_start = plan.stages[index + 1].start if index + 1 < len(plan.stages) else None
+        starts = {stage.start: Entry(at, stage.crossing, is_bypassed=False) for at, stage in enumerate(plan.stages) if at > 0}
+        entries = plan.entries | starts
+        self._exits = {name: entry for name, entry in entries.items() if entry.stage > index}
         self._skippable = set(plan.skippable)
+        self._unseen_buffers = [name for name, tensor in plan.unseen_tensors(model).items() if not isinstance(tensor, nn.Parameter)]
         self._pass: _Pass | None = None
-        used = set(self._own.tensors)
-        for at, tensor in enumerate(named_state(model).values()):
-            # The model's code may ask any parameter for its device.
-            if at not in used and isinstance(tensor, nn.Parameter):
-                replace_data(tensor, constant_like(tensor, torch.nan, device))
-        layers = {name: model.get_submodule(name) for name in plan.skippable}
-        own = {id(tensor) for at, tensor in enumerate(named_state(model).values()) if at in used}
-        self._foreign = {name for name, layer in layers.items() if any(id(parameter) not in own for parameter in layer.parameters())}
         # Whether the layers of other stages may be called, for the shapes of their outputs.
         self.is_sketching = False
-        for name in {*plan.skippable, *(stage.start for stage in plan.stages[1:])}:
+
+        state = list(named_state(model).values())
+        absent = set(model.parameters()) - {state[at] for at in plan.stages[index].tensors}
+        for parameter in absent:
+            # The model's code may ask any parameter for its device.
+            replace_data(parameter, constant_like(parameter, torch.nan, device))
+        self._foreign = {name for name in plan.skippable if not absent.isdisjoint(model.get_submodule(name).parameters())}
+        for name in {*plan.skippable, *entries}:
             intercept(model.get_submodule(name), name, self._call)
 
     def run(self, forward: Callable[[], _T], received: torch.Tensor | None) -> _T | torch.Tensor:
         """Returns the activations for the next stage. The last stage returns the result of `forward`."""
-        calls = [] if received is None else [(name, outline) for name, outline in received.parcel.note["calls"]]
-        self._pass = current = _Pass(received, calls, is_started=received is None)
+        self._pass = current = self._begin_pass(received)
         try:
             result = forward()
         except _Finished:
+            assert current.output is not None
             return current.output
         finally:
             self._pass = None
-        missed = self._own if not current.is_started else self._next
-        if missed is not None:
-            raise UsageError(f"the module did not call '{missed.start}', at which a stage begins; {_SAME_ORDER}")
+        if current.awaited is not None:
+            raise UsageError(f"stage {self._index + 1} did not reach '{current.awaited}'; {_SAME_ORDER}")
+        if self._next_start is not None:
+            raise UsageError(
+                f"for some samples, the module calls neither '{self._next_start}', at which stage {self._index + 2} begins, nor a later "
+                "layer; move that cut to an earlier layer with --cut, or use --shard"
+            )
         return result
+
+    def _begin_pass(self, received: torch.Tensor | None) -> _Pass:
+        current = _Pass(received)
+        if received is not None:
+            note = parcel_of(received).note
+            current.awaited = note.get("layer", self._start)
+            current.calls = [(name, outline) for name, outline in note["calls"]]
+            current.random_states = dict(note.get("randomStates", {}))
+            buffers = [self._model.get_buffer(name) for name in self._unseen_buffers]
+            current.unseen_buffers = [(buffer, buffer.clone()) for buffer in buffers]
+        return current
 
     def _call(self, name: str, proceed: Callable[[Arguments], Any], arguments: Arguments) -> Any:
         current = self._pass
@@ -85,63 +115,85 @@ class Section:
         # The backward pass may call layers again, to recompute their activations.
         if current is None or current.is_in_layer:
             return proceed(arguments)
-        if not current.is_started and name == self._own.start:
+        if name == current.awaited:
             arguments = with_values(arguments, self._unpack(current))
-            current.is_started = True
-        elif current.is_started and self._next is not None and name == self._next.start:
-            current.output = self._pack(arguments, self._next.crossing, current.calls)
+            current.awaited = None
+            # An earlier stage has already computed what has changed these.
+            for buffer, values in current.unseen_buffers:
+                buffer.data.copy_(values)
+        if current.awaited is not None:
+            return self._skip(name, current) if name in self._skippable else proceed(arguments)
+        _note_random_draws(current)
+        if name in self._exits:
+            current.output = self._pack(name, arguments, current)
             raise _Finished
         if name not in self._skippable:
             return proceed(arguments)
-        if not current.is_started:
-            return self._skip(name, current)
+        if name in self._foreign:
+            raise UsageError(f"for some samples, stage {self._index + 1} calls '{name}', which an earlier stage has; {_SAME_ORDER}")
         current.is_in_layer = True
         try:
             output = proceed(arguments)
         finally:
             current.is_in_layer = False
-        if self._next is not None:
+        if self._next_start is not None:
             current.calls.append((name, outline_of(output)))
+            current.latest_random_state = torch.get_rng_state()
         return output
 
     def _skip(self, name: str, current: _Pass) -> Any:
         if current.skipped == len(current.calls) or current.calls[current.skipped][0] != name:
             raise UsageError(f"stage {self._index + 1} reached '{name}' at another point than the stage before it; {_SAME_ORDER}")
         current.skipped += 1
+        state = current.random_states.get(str(current.skipped))
+        if state is not None:
+            torch.set_rng_state(torch.frombuffer(bytearray(base64.b64decode(state)), dtype=torch.uint8))
         return placeholder_of(current.calls[current.skipped - 1][1], self._device)
 
-    def _pack(self, arguments: Arguments, crossing: list[Place], calls: list[tuple[str, Any]]) -> torch.Tensor:
-        tensors = {place: tensor for place, tensor in places_in(arguments) if place in crossing}
+    def _pack(self, name: str, arguments: Arguments, current: _Pass) -> torch.Tensor:
+        entry = self._exits[name]
+        if entry.is_bypassed and current.calls:
+            raise UsageError(
+                f"for some samples, the module does not call '{self._next_start}', at which stage {self._index + 2} begins, and no stage "
+                f"can begin at '{name}' instead; name layers that all samples pass through with --cut, or use --shard"
+            )
+        tensors = {place: tensor for place, tensor in places_in(arguments) if place in entry.crossing}
         floats = {place: tensor for place, tensor in tensors.items() if tensor.is_floating_point()}
         others = {place: tensor for place, tensor in tensors.items() if place not in floats}
-        if not floats:
-            raise UsageError(
-                f"the module passes other arguments to the layer that begins stage {self._index + 2} than when it was submitted"
-            )
-        dtype = functools.reduce(torch.promote_types, (tensor.dtype for tensor in floats.values()))
-        flat = [tensor.flatten().to(dtype) for tensor in floats.values()]
-        packed = flat[0].view(-1) if len(flat) == 1 else torch.cat(flat)
+        packed = self._concatenate(list(floats.values()))
         note = {
-            "calls": calls,
+            "layer": name,
+            "calls": current.calls,
+            "randomStates": current.random_states,
             "floats": [(place, describe_tensor(tensor)) for place, tensor in floats.items()],
             "others": list(others),
             "needsGradient": packed.requires_grad,
         }
         # The next stage continues with the random numbers, so that dropout is that of the whole model.
-        generators = [torch.get_rng_state(), *([torch.cuda.get_rng_state(self._device)] if self._device.type == "cuda" else [])]
-        packed.parcel = Parcel(note, [*others.values(), *generators])
+        generators = [torch.get_rng_state()]
+        if self._device.type == "cuda":
+            generators.append(torch.cuda.get_rng_state(self._device))
+        set_parcel(packed, Parcel(note, [*others.values(), *generators]))
         return packed
+
+    def _concatenate(self, tensors: list[torch.Tensor]) -> torch.Tensor:
+        if not tensors:
+            return torch.zeros(0, device=self._device)
+        dtype = functools.reduce(torch.promote_types, (tensor.dtype for tensor in tensors))
+        flat = [tensor.flatten().to(dtype) for tensor in tensors]
+        # The view is a new tensor, which can carry a parcel.
+        return flat[0].view(-1) if len(flat) == 1 else torch.cat(flat)
 
     def _unpack(self, current: _Pass) -> dict[Place, torch.Tensor]:
         received = current.received
         assert received is not None
-        note, tensors = received.parcel.note, received.parcel.tensors
+        note, tensors = parcel_of(received).note, parcel_of(received).tensors
         if current.skipped < len(current.calls):
             raise UsageError(f"stage {self._index + 1} did not reach '{current.calls[current.skipped][0]}'; {_SAME_ORDER}")
         values = {(key, index): tensor.to(self._device) for (key, index), tensor in zip(note["others"], tensors, strict=False)}
         shapes = [torch.Size(entry["shape"]) for _, entry in note["floats"]]
         flat = received if note["needsGradient"] else received.detach()
-        pieces = [flat] if len(shapes) == 1 else flat.split([shape.numel() for shape in shapes])
+        pieces = flat.split([shape.numel() for shape in shapes]) if len(shapes) > 1 else [flat] * len(shapes)
         for ((key, index), entry), piece in zip(note["floats"], pieces, strict=True):
             values[key, index] = piece.view(entry["shape"]).to(getattr(torch, entry["dtype"]))
         host, *device = tensors[len(note["others"]) :]
@@ -151,3 +203,10 @@ class Section:
         elif self._device.type == "cuda":
             torch.cuda.manual_seed(torch.initial_seed() ^ self._index)
         return values
+
+
+def _note_random_draws(current: _Pass) -> None:
+    """If the code since the latest layer has drawn random numbers, a stage that skips that layer must draw the same ones."""
+    state, current.latest_random_state = current.latest_random_state, None
+    if state is not None and not torch.equal(state, torch.get_rng_state()):
+        current.random_states[str(len(current.calls))] = base64.b64encode(bytes_of(state)).decode()

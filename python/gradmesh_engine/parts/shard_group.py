@@ -3,42 +3,62 @@
 FSDP2 keeps its process group for life, and cannot recover from an exception in a collective. This group therefore stays the same while
 the library's group behind it changes with each generation. If that breaks during a computation, the remaining collectives give zeros, so
 that the passes end in order, and the computation is reported as aborted afterwards.
+
+Parts with different samples may call different layers, as with a vision encoder that only samples with an image pass through. So the parts
+agree on each collective before they start it, and a part helps with those that only others need.
 """
 
 import contextlib
+import enum
 import json
+import logging
 import os
-import sys
 import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from dataclasses import asdict
 from datetime import timedelta
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed.device_mesh import DeviceMesh
 
 from ..backends import open_backend
 from ..channel import Message
-from ..errors import AbortedError, IneligibleNodeError, MateLostError
+from ..compat.torch_distributed import finished_work, mesh_of, set_timeout, start_all_gather, start_reduce_scatter
+from ..errors import AbortedError, IneligibleNodeError, MateLostError, UsageError
+from .proposals import PROPOSAL_BITS, Address, Proposals
 from .split import Mates
 
 _POLL = timedelta(milliseconds=50)
 _CONNECTING = timedelta(minutes=2)
 # The trainer's watchdog decides when a step has taken too long.
 _FOREVER = timedelta(days=7)
+# A proposal consists of a `Purpose` and a number below this one.
+_NUMBERS = 1 << (PROPOSAL_BITS - 2)
+
+_logger = logging.getLogger(__name__)
 
 
-class ShardGroup(dist.ProcessGroup):  # type: ignore[misc]
+class Purpose(enum.IntEnum):
+    """What a collective is for. If the parts need different ones, the earliest in this order goes first, so that they meet again."""
+
+    GATHER_FOR_FORWARD = 0
+    GATHER_FOR_BACKWARD = 1
+    REDUCE = 2
+    # A collective of the user's code or of the step itself, which all parts must reach by themselves.
+    COMMON = 3
+
+
+class ShardGroup(dist.ProcessGroup):
     """It is not PyTorch's default group, so libraries do not take it for a distributed launch."""
 
     def __init__(self, mates: Mates, device: torch.device) -> None:
         if torch.__version__ < "2.10":
             raise IneligibleNodeError(f"--shard needs PyTorch 2.10 or newer, but this node has {torch.__version__}; upgrade it")
-        super().__init__(mates.index, mates.count)
+        super().__init__(mates.index, mates.count)  # type: ignore[call-arg]
         self.device = device
         self._mates = mates
         self._name = f"gradmesh-{uuid.uuid4().hex}"
@@ -51,13 +71,15 @@ class ShardGroup(dist.ProcessGroup):  # type: ignore[misc]
         self.is_interruptible = False
         # It is called for each collective on a broken group, which gives zeros unless this raises an error.
         self.when_broken: Callable[[], None] = self.raise_lost
-        torch._C._distributed_c10d._register_process_group(self._name, self)
-        self.mesh = _Mesh(device.type, list(range(mates.count)), _init_backend=False, _rank=mates.index)
-        self.mesh._dim_group_names = [self._name]
+        self._proposals = Proposals()
+        # For each proposal of another part: the function with which this one takes part in that collective.
+        self._helpers: dict[int, Callable[[], None]] = {}
+        self._unit_count = 0
+        self.mesh = mesh_of(self, device.type)
         threading.Thread(target=self._watch, daemon=True).start()
 
     @property
-    def group_name(self) -> str:
+    def group_name(self) -> Any:
         return self._name
 
     @property
@@ -71,9 +93,15 @@ class ShardGroup(dist.ProcessGroup):  # type: ignore[misc]
     def connect(self, request: Message) -> None:
         """Forms the library's group for the request `join`. All parts must call it."""
         self._break()
-        own = {"pid": os.getpid(), "store": uuid.uuid4().hex}
+        own = {"address": asdict(self._proposals.address()), "store": uuid.uuid4().hex}
         members = [json.loads(data) for data in self._mates.gather(json.dumps(own).encode())]
-        self._generation_file, self._pids = request["generationFile"], [member["pid"] for member in members]
+        addresses = [Address(**member["address"]) for member in members]
+        self._generation_file = request["generationFile"]
+        self._pids = [address.pid for address in addresses]
+        try:
+            self._proposals.connect(addresses)
+        except (FileNotFoundError, ProcessLookupError):
+            raise AbortedError from None
         path = os.path.join(request["folder"], members[0]["store"])
         opening: Future[Any] = Future()
 
@@ -93,10 +121,11 @@ class ShardGroup(dist.ProcessGroup):  # type: ignore[misc]
             thread.join(_POLL.total_seconds())
             if self._has_ended() or self._has_lost_mate():
                 raise AbortedError
-        if (error := opening.exception()) is not None and _report_lost_connection(error):
+        error = opening.exception()
+        if error is not None and _report_lost_connection(error):
             raise AbortedError
         self._backend = opening.result()
-        self._backend._set_default_timeout(_FOREVER)
+        set_timeout(self._backend, _FOREVER)
 
     @contextlib.contextmanager
     def computing(self) -> Iterator[None]:
@@ -123,8 +152,39 @@ class ShardGroup(dist.ProcessGroup):  # type: ignore[misc]
         if self._backend is None or self._has_ended():
             raise AbortedError
 
+    def add_unit(self, help_gather: Callable[[], None], help_reduce: Callable[[], None]) -> int:
+        """Registers parameters that are gathered together, and returns their number. Call it in the order of the forward pass."""
+        unit = self._unit_count
+        self._unit_count += 1
+        self._helpers[_proposal(Purpose.GATHER_FOR_FORWARD, unit)] = help_gather
+        self._helpers[_proposal(Purpose.GATHER_FOR_BACKWARD, unit)] = help_gather
+        self._helpers[_proposal(Purpose.REDUCE, unit)] = help_reduce
+        return unit
+
+    def agree(self, purpose: Purpose = Purpose.COMMON, number: int = 0) -> None:
+        """Returns when all parts are about to start this collective, or when the group is broken. Until then, it helps with theirs.
+
+        `number` is that of a unit, or for a common collective its size.
+        """
+        own = _proposal(purpose, number)
+        while self._backend is not None:
+            proposals = self._proposals.exchange(own, gives_up=lambda: self._backend is None)
+            if proposals is None:
+                self._break()
+                return
+            chosen = min(proposals)
+            if chosen not in self._helpers and len(set(proposals)) > 1:
+                raise UsageError(
+                    "the trainers of a replica have reached different operations on sharded tensors; with --shard, code outside of the "
+                    "module's forward() that reads parameters or calls job.mean() must not depend on a trainer's samples"
+                )
+            if chosen == own:
+                return
+            self._helpers[chosen]()
+
     def sum(self, values: torch.Tensor) -> torch.Tensor:
         """Returns the sum over the parts, on the device of `values`."""
+        self.agree(Purpose.COMMON, values.numel())
         summed = values.to(self.device, copy=True)
         self._run(summed, lambda backend: [backend.allreduce([summed])])
         summed = summed.to(values.device)
@@ -133,48 +193,54 @@ class ShardGroup(dist.ProcessGroup):  # type: ignore[misc]
         return summed
 
     def gather_into(self, output: torch.Tensor, own: torch.Tensor) -> None:
+        """Concatenates the bytes of all parts. They must have agreed on it."""
+        output, own = output.view(-1).view(torch.uint8), own.reshape(-1).view(torch.uint8)
         if self.device.type == "cuda":
-            return self._run(output, lambda backend: [backend._allgather_base(output, own)])
+            return self._run(output, lambda backend: [start_all_gather(backend, output, own)])
         # Gloo's own all-gather and reduce-scatter copy the whole tensor first.
         shares = output.view(self.size(), -1)
         if shares[self.rank()].data_ptr() != own.data_ptr():
-            shares[self.rank()] = own.flatten()
-        self._run(output, lambda backend: [backend.broadcast(share.view(torch.uint8), part) for part, share in enumerate(shares)])
+            shares[self.rank()] = own
+        self._run(output, lambda backend: [backend.broadcast(share, part) for part, share in enumerate(shares)])
 
     def sum_into(self, own: torch.Tensor, values: torch.Tensor) -> None:
-        """Gives each part its share of the sum. It may overwrite `values`."""
+        """Gives each part its share of the sum, and may overwrite `values`. The parts must have agreed on it."""
         if self.device.type == "cuda":
-            return self._run(own, lambda backend: [backend._reduce_scatter_base(own, values)])
+            return self._run(own, lambda backend: [start_reduce_scatter(backend, own, values)])
         self._run(values, lambda backend: [backend.allreduce([values])])
         own.copy_(values.view(self.size(), *own.shape)[self.rank()])
 
     # Operators on sharded tensors call the following methods of a `ProcessGroup`.
 
-    def allreduce(self, tensors: list[torch.Tensor], options: Any) -> Any:
+    def allreduce(self, tensors: list[torch.Tensor], options: Any) -> Any:  # type: ignore[override]
         is_mean = options.reduceOp == dist.ReduceOp.AVG
+        operation = dist.ReduceOp.SUM if is_mean else options.reduceOp
         for tensor in tensors:
-            self._run(tensor, lambda backend: [backend.allreduce(tensor, dist.ReduceOp.SUM if is_mean else options.reduceOp)])  # noqa: B023
+            self.agree(Purpose.COMMON, tensor.numel())
+            self._run(tensor, lambda backend: [backend.allreduce(tensor, operation)])  # noqa: B023
             if is_mean:
                 tensor /= self.size()
-        return _finished(tensors)
+        return finished_work(tensors)
 
     def allgather_into_tensor_coalesced(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], _options: Any = None) -> Any:
         for output, own in zip(outputs, inputs, strict=True):
+            self.agree(Purpose.COMMON, own.numel())
             self.gather_into(output, own)
-        return _finished(outputs)
+        return finished_work(outputs)
 
-    def reduce_scatter_tensor_coalesced(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], options: Any) -> Any:
+    def reduce_scatter_tensor_coalesced(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], options: Any = None) -> Any:
         reduced = [values.clone() for values in inputs]
         self.allreduce(reduced, options)
         for own, values in zip(outputs, reduced, strict=True):
             own.copy_(values.view(self.size(), *own.shape)[self.rank()])
-        return _finished(outputs)
+        return finished_work(outputs)
 
     def _run(self, result: torch.Tensor, start: Callable[[Any], list[Any]]) -> None:
         backend = self._backend
         try:
-            for work in [] if backend is None else start(backend):
-                self._wait(work)
+            if backend is not None:
+                for work in start(backend):
+                    self._wait(work)
         except RuntimeError as error:
             if self._backend is not None and not _report_lost_connection(error):
                 raise
@@ -209,26 +275,24 @@ class ShardGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     def _break(self) -> None:
         backend, self._backend = self._backend, None
+        self._proposals.leave()
         if backend is not None and self.device.type == "cuda":
             backend.abort()
         _release(backend)
 
 
-class _Mesh(DeviceMesh):  # type: ignore[misc]
-    """Finds its rank without a default group."""
-
-    def get_rank(self) -> int:
-        return int(self.get_group().rank())
-
-    def get_local_rank(self, _dimension: Any = None) -> int:
-        return self.get_rank()
+def _proposal(purpose: Purpose, number: int) -> int:
+    # A backward pass visits the units in reverse.
+    if purpose in (Purpose.GATHER_FOR_BACKWARD, Purpose.REDUCE):
+        number = -1 - number
+    return purpose * _NUMBERS + number % _NUMBERS
 
 
 def _report_lost_connection(error: BaseException) -> bool:
     """Returns whether the error is one that the death of another part causes. The log gets it, because it may have another cause."""
     is_lost = isinstance(error, dist.DistError) or "gloo/" in str(error)
     if is_lost:
-        print(f"the connection to the replica's other trainers has failed: {str(error).strip().splitlines()[0]}", file=sys.stderr)
+        _logger.warning("the connection to the replica's other trainers has failed: %s", str(error).strip().splitlines()[0])
     return is_lost
 
 
@@ -238,9 +302,3 @@ def _release(backend: Any) -> None:
         timer = threading.Timer(1, [backend].clear)
         timer.daemon = True
         timer.start()
-
-
-def _finished(result: list[torch.Tensor]) -> Any:
-    future: Any = torch.futures.Future()
-    future.set_result(result)
-    return torch._C._distributed_c10d._create_work_from_future(future)

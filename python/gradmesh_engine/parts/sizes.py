@@ -78,7 +78,10 @@ def saved_bytes(run: Callable[[], object], repeats: dict[nn.Module, int]) -> int
         nonlocal factor
         factor = 1
 
-    with contextlib.ExitStack() as hooks, torch.enable_grad(), torch.autograd.graph.saved_tensors_hooks(count, lambda _: None):
+    def unpack(_: None) -> torch.Tensor:
+        raise AssertionError("no backward pass follows")
+
+    with contextlib.ExitStack() as hooks, torch.enable_grad(), torch.autograd.graph.saved_tensors_hooks(count, unpack):
         for block in repeats:
             hooks.enter_context(block.register_forward_pre_hook(enter))
             hooks.enter_context(block.register_forward_hook(leave))

@@ -1,5 +1,6 @@
 """The interface between training.py and the two ways to split a model, which are in sharded.py and stages.py."""
 
+import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
@@ -7,12 +8,14 @@ import torch
 from torch import nn
 
 from ..channel import Channel, Message, bytes_of
+from ..compat.torch_tensors import BatchNorm
+from ..errors import UsageError, examples
 from ..objective import Result
 from ..runner import Runner
 from ..tensors import Slot
 
 
-@dataclass
+@dataclass(eq=False)
 class Piece:
     """What a part holds of one parameter: all of it, or a range of its rows."""
 
@@ -28,6 +31,36 @@ class Piece:
     def shape(self) -> torch.Size:
         whole = self.parameter.shape
         return whole if self.rows is None else torch.Size([self.rows.stop - self.rows.start, *whole[1:]])
+
+
+def rows_of(length: int, index: int, count: int) -> slice:
+    """Divides rows as FSDP2 does. The last parts may get fewer, or none."""
+    share = math.ceil(length / count)
+    return slice(min(length, index * share), min(length, (index + 1) * share))
+
+
+def sharded_pieces(model: nn.Module, index: int, count: int) -> list[Piece]:
+    """Returns what a part holds of a module under `--shard`."""
+    pieces = []
+    for name, parameter in model.named_parameters():
+        if parameter.ndim > 0:
+            pieces.append(Piece(name, parameter, rows_of(len(parameter), index, count)))
+        elif parameter.requires_grad:
+            raise UsageError(f"the parameter '{name}' is a scalar, which FSDP2 cannot shard; give it the shape [1]")
+        else:
+            pieces.append(Piece(name, parameter, is_copy=index > 0))
+    return pieces
+
+
+def sharding_warnings(model: nn.Module) -> list[str]:
+    """Returns warnings about layers whose results depend on how `--shard` divides a batch."""
+    names = [name for name, layer in model.named_modules() if isinstance(layer, BatchNorm) and layer.training]
+    if not names:
+        return []
+    return [
+        f"with --shard, batch normalization in {examples(names, 3)} sees only each trainer's share of a batch, so the result differs "
+        "from that of the whole model; use --pipeline, put these layers in evaluation mode, or replace them with GroupNorm"
+    ]
 
 
 def describe_pieces(description: Message, trained: list[Piece], index: int) -> None:

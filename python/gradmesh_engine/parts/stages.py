@@ -9,16 +9,18 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.distributed.pipelining import PipelineStage, Schedule1F1B
+from torch.distributed.pipelining import Schedule1F1B
 
 from ..batches import Batch
 from ..channel import Message
+from ..compat.torch_distributed import stage_of_any_shape
+from ..compat.torch_tensors import has_hooks
 from ..errors import UsageError
 from ..objective import Result
 from ..runner import Runner
-from .building import replace_data
-from .cuts import decode_plan, plan_stages
-from .link import Link, open_group
+from .cuts import decode_plan, holders_of, plan_stages
+from .deferred import replace_data
+from .link import Link, open_group, parcel_of
 from .section import Section
 from .split import Mates, Piece, Split, StepGradients
 from .tied import TiedParameters
@@ -26,20 +28,39 @@ from .trace import named_state
 
 # With m micro-batches, each of K stages waits for (K - 1) / (m + K - 1) of a step, which is then less than a fifth.
 _MICRO_BATCHES_PER_STAGE = 4
+# If the first samples leave layers unused, this many further pairs from all over the dataset are traced.
+_FURTHER_TRACES = 8
 
 
 def fix_cuts(runner: Runner, settings: Message, count: int) -> None:
     """Chooses the stages when a job is submitted, and adds them to its findings and its summary."""
     plan = settings["plan"]
     _micro_batches(runner, count)
-    if runner.data is None:
-        batch = runner.batch(plan["batch"]).part(0, min(2, plan["batch"]["count"]))
-    else:
-        batch = runner.batch({"split": "train", "ids": list(range(min(2, runner.data.count)))})
-    run = partial(runner.compute, batch, {"ids": []}, training=True)
-    stages = plan_stages(runner.model, run, count, settings.get("cuts") or [], plan.get("stageMemory") or [])
+    memory = plan.get("stageMemory") or []
+    first, *further = [partial(_compute_pair, runner, plan, start) for start in _starts_of_pairs(runner, plan)]
+    stages = plan_stages(runner.model, first, count, settings.get("cuts") or [], memory, further_runs=further)
     runner.objective.findings.stages = stages.encode()
     runner.summary += stages.summary(runner.model)
+    runner.notes += stages.warnings(runner.model, memory)
+
+
+def _sample_count(runner: Runner, plan: Message) -> int:
+    return int(plan["batch"]["count"] if runner.data is None else runner.data.count)
+
+
+def _starts_of_pairs(runner: Runner, plan: Message) -> list[int]:
+    last = max(0, _sample_count(runner, plan) - 2)
+    return sorted({last * index // _FURTHER_TRACES for index in range(_FURTHER_TRACES + 1)})
+
+
+def _compute_pair(runner: Runner, plan: Message, start: int) -> Result:
+    """Computes two samples of the file's dataset, or else of the batch that the node has sent."""
+    end = min(start + 2, _sample_count(runner, plan))
+    if runner.data is None:
+        batch = runner.batch(plan["batch"]).part(start, end)
+    else:
+        batch = runner.batch({"split": "train", "ids": list(range(start, end))})
+    return runner.compute(batch, {"ids": []}, training=True)
 
 
 def _micro_batches(runner: Runner, stages: int) -> int:
@@ -49,23 +70,12 @@ def _micro_batches(runner: Runner, stages: int) -> int:
     return count or _MICRO_BATCHES_PER_STAGE * stages
 
 
-class _Callback(nn.Module):  # type: ignore[misc]
+class _Callback(nn.Module):
     compute: Callable[..., torch.Tensor] | None = None
 
     def forward(self, *received: torch.Tensor) -> torch.Tensor:
         assert self.compute is not None
         return self.compute(*received)
-
-
-class _AnyShapeStage(PipelineStage):  # type: ignore[misc]
-    """PyTorch's stages insist on one shape because their receivers must know it in advance. Those of `LinkGroup` need not."""
-
-    def __init__(self, module: nn.Module, mates: Mates, device: torch.device) -> None:
-        example = (torch.empty(0, device="meta"),)
-        super().__init__(module, mates.index, mates.count, device, input_args=example * (mates.index > 0), output_args=example)
-
-    def _validate_fwd_outputs(self, _outputs: Any) -> None:
-        pass
 
 
 class Stages(Split):
@@ -74,12 +84,12 @@ class Stages(Split):
         fields = runner.objective.findings.stages
         assert fields is not None, "the submitting node has chosen the stages"
         self._plan = plan = decode_plan(fields)
-        self._users = users = plan.users(runner.model)
+        users = plan.users(runner.model)
         self._parameters = dict(runner.model.named_parameters())
         self.pieces = [
             Piece(name, parameter, is_copy=users[name][0] != mates.index)
             for name, parameter in self._parameters.items()
-            if mates.index in (users[name][:1] if parameter.requires_grad else users[name])
+            if mates.index in holders_of(parameter, users[name])
         ]
         names = list(named_state(runner.model))
         self._foreign_buffers = [names[index] for index in plan.written if users[names[index]][0] != mates.index]
@@ -104,19 +114,22 @@ class Stages(Split):
     def _start(self) -> None:
         model, device, mates = self.runner.model, self.runner.device, self.mates
         self._section = Section(model, self._plan, mates.index, device)
-        self._tied = TiedParameters(model, self._users, mates.index, self._link, device)
+        self._tied = TiedParameters(model, self._plan, mates.index, self._link, device)
         self._group = open_group(self._link, mates.index, mates.count)
         trained = [piece for piece in self.pieces if piece.parameter.requires_grad]
+        # A dense gradient of a whole vocabulary for each micro-batch would take more time and memory than the rest of the layer.
+        # A hook of the user's expects a dense one.
+        without_hooks = {piece.parameter for piece in trained if not has_hooks(piece.parameter)}
+        for layer in model.modules():
+            if isinstance(layer, nn.Embedding) and type(layer).forward is nn.Embedding.forward and device.type == "cpu":
+                layer.sparse |= layer.weight in without_hooks and not layer.scale_grad_by_freq
         for piece in trained:
             piece.parameter.register_post_accumulate_grad_hook(partial(self._collect, piece.name))
-        # A dense gradient of a whole vocabulary for each micro-batch would take more time and memory than the rest of the layer.
-        for layer in model.modules():
-            if type(layer).forward is nn.Embedding.forward and not layer.scale_grad_by_freq and device.type == "cpu":
-                layer.sparse |= any(layer.weight is piece.parameter for piece in trained)
 
     def join(self, request: Message) -> None:
         self._schedules.clear()
         self._group.forget_pending()
+        self._tied.forget_lent()
         self._is_in_step, self._lent_for = False, None
         self._link.take_waited_ms()
 
@@ -156,7 +169,7 @@ class Stages(Split):
         # The schedule needs as many micro-batches as there are stages, so empty ones may follow.
         count = max(len(pending), self.mates.count)
         if self._schedules.get(training, (0,))[0] != count:
-            stage = _AnyShapeStage(self._callback, self.mates, self.runner.device)
+            stage = stage_of_any_shape(self._callback, self.mates.index, self.mates.count, self.runner.device)
             self._schedules[training] = count, Schedule1F1B(stage, count, loss_fn=lambda loss, _: loss, scale_grads=False)
         schedule = self._schedules[training][1]
         results: list[Result] = []
@@ -165,8 +178,9 @@ class Stages(Split):
             (schedule.step if training else schedule.eval)(target=torch.zeros(count), return_outputs=False)
         except RuntimeError as error:
             # PyTorch wraps the model's errors in one that lists the stage's tensors.
-            is_wrapper = error.__cause__ is not None and "ailed to run" in str(error)
-            raise (error.__cause__ if is_wrapper and error.__cause__ else error) from None
+            if error.__cause__ is not None and "ailed to run" in str(error):
+                raise error.__cause__ from None
+            raise
         finally:
             self._callback.compute = None
         return results
@@ -176,11 +190,11 @@ class Stages(Split):
     ) -> torch.Tensor:
         """Computes the next micro-batch, and returns its activations or its loss."""
         assert self._section is not None
-        output: Any = torch.zeros(0)
+        output: Result | torch.Tensor = torch.zeros(0)
         if pending:
             output = self._section.run(partial(self.runner.compute, *pending.pop(0), training), received)
         if training and received is not None:
-            if not received.parcel.note.get("needsGradient"):
+            if not parcel_of(received).note.get("needsGradient"):
                 received.data = received.new_empty(0)
             # The schedule sends a gradient even if the loss does not depend on these activations.
             received.grad = torch.zeros_like(received)

@@ -10,36 +10,35 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.utils._pytree import tree_map_only
 
 from ..batches import tensors_in
 from ..blocks import repeated_blocks
 from ..channel import Message
+from ..compat.torch_tensors import WrapperTensor, patched, swap_tensors, tree_map_only, written_tensors
 from ..errors import UsageError
 from .building import InitialValues
-from .recording import written_tensors
 
 # The submitting node keeps this much of a module. One that is no larger gets all the checks of a module that is not split.
 MAX_TRIAL_BYTES = 2**26
 _MAX_TRIAL_THREADS = 8
 
 
-class Streamed(torch.Tensor):  # type: ignore[misc]
+class Streamed(WrapperTensor):
     """A read-only tensor without memory of its own. Operators on it return ordinary tensors."""
 
-    __torch_function__ = torch._C._disabled_torch_function_impl
     _label: str
     _read: Callable[[], torch.Tensor]
 
-    def __new__(cls, like: torch.Tensor, device: torch.device, label: str, read: Callable[[], torch.Tensor]) -> "Streamed":
-        tensor: Streamed = torch.Tensor._make_wrapper_subclass(cls, like.shape, dtype=like.dtype, device=device)
+    @staticmethod
+    def like(other: torch.Tensor, device: torch.device, label: str, read: Callable[[], torch.Tensor]) -> "Streamed":
+        tensor = Streamed.without_memory(other.shape, other.dtype, device)
         tensor._label, tensor._read = label, read
         return tensor
 
     @classmethod
-    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         if func in (torch.ops.aten.detach.default, torch.ops.aten.alias.default):
-            return Streamed(args[0], args[0].device, args[0]._label, args[0]._read)
+            return Streamed.like(args[0], args[0].device, args[0]._label, args[0]._read)
         for tensor in written_tensors(func, args, kwargs or {}):
             if isinstance(tensor, Streamed):
                 raise UsageError(f"the module changes its parameter '{tensor._label}' when it runs, so it cannot be split; use a buffer")
@@ -60,17 +59,18 @@ def stream_parameters(model: nn.Module, initial: InitialValues, device: torch.de
         if budget_bytes >= 0 or id(parameter) in recurrent:
             other = nn.Parameter(initial.read(name).to(device), parameter.requires_grad)
         else:
-            other = nn.Parameter(Streamed(parameter, device, name, partial(initial.read, name)), parameter.requires_grad)
+            other = nn.Parameter(Streamed.like(parameter, device, name, partial(initial.read, name)), parameter.requires_grad)
         other.__dict__.update(parameter.__dict__)
-        _swap(parameter, other)
-        undo.callback(_swap, parameter, other)
+        swap_tensors(parameter, other)
+        undo.callback(swap_tensors, parameter, other)
     return undo
 
 
 def stream_for_inference(model: nn.Module, initial: InitialValues, device: torch.device, settings: Message) -> contextlib.ExitStack:
     """Follows `parts`, `freeBytes` and `isTrial` of actors/inference/pytorch-model.ts. Keep the result for as long as the module runs."""
     if settings["parts"] == "auto":
-        budget = (torch.cuda.mem_get_info(device)[0] if device.type == "cuda" else settings["freeBytes"]) / 2
+        free_bytes = torch.cuda.mem_get_info(device)[0] if device.type == "cuda" else settings["freeBytes"]
+        budget = free_bytes / 2
     else:
         budget = sum(parameter.nbytes for parameter in model.parameters()) / settings["parts"]
     undo = stream_parameters(model, initial, device, MAX_TRIAL_BYTES if settings.get("isTrial") else budget)
@@ -98,33 +98,22 @@ def skipping_repeats(model: nn.Module) -> Iterator[dict[nn.Module, int]]:
     latest: dict[nn.Module, Any] = {}
 
     def forward(block: nn.Module, compute: Any, *args: Any, **kwargs: Any) -> Any:
-        given, repeated = next(tensors_in([args, kwargs]), None), next(tensors_in(latest.get(firsts[block])), None)
+        given = next(tensors_in([args, kwargs]), None)
+        repeated = next(tensors_in(latest.get(firsts[block])), None)
         # Blocks that do not feed each other, such as experts, are all computed.
         if firsts[block] is not block and given is not None and given is repeated:
             return latest[firsts[block]]
         output = compute(*args, **kwargs)
         result = next(tensors_in(output), None)
-        latest[firsts[block]] = output if given is not None and result is not None and result.shape == given.shape else None
+        keeps_shape = given is not None and result is not None and result.shape == given.shape
+        latest[firsts[block]] = output if keeps_shape else None
         return output
 
-    own = {block: vars(block).get("forward") for block in blocks}
-    for block in blocks:
-        block.forward = partial(forward, block, block.forward)
-    try:
+    with contextlib.ExitStack() as patches:
+        for block in blocks:
+            patches.enter_context(patched(block, "forward", partial(forward, block, block.forward)))
         yield Counter(firsts.values())
-    finally:
-        for block, method in own.items():
-            del block.forward
-            if method is not None:
-                block.forward = method
 
 
 def _shapes_of(module: nn.Module) -> list[tuple[torch.Size, bool]]:
     return [(parameter.shape, parameter.requires_grad) for parameter in module.parameters()]
-
-
-def _swap(first: Any, second: Any) -> None:
-    """torch.utils.swap_tensors does the same, but refuses the parameters of recurrent layers."""
-    first.__class__, second.__class__ = second.__class__, first.__class__
-    first.__dict__, second.__dict__ = second.__dict__, first.__dict__
-    torch._C._swap_tensor_impl(first, second)

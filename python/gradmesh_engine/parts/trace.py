@@ -15,8 +15,9 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from ..batches import tensors_in
-from .building import replace_data
+from ..compat.torch_tensors import base_of, is_base_getter, version_of
 from .calls import Arguments, Place, constant_like, intercept, map_tensors, outline_of, places_in, with_values
+from .deferred import replace_data
 
 _LISTS = (nn.ModuleList, nn.Sequential)
 _PRODUCTS = (
@@ -40,6 +41,8 @@ class Segment:
     crossing: list[Place] = field(default_factory=list)
     # Why a stage cannot begin here.
     obstacle: str | None = None
+    # Whether later code uses a result of an earlier segment that is not among those arguments.
+    is_bypassed: bool = False
     # The names of the parameters and buffers that it uses.
     tensors: set[str] = field(default_factory=set)
 
@@ -51,6 +54,8 @@ class Trace:
     skippable: list[str]
     # The buffers that the forward pass changes.
     written: set[str]
+    # The parameters and buffers that this batch does not use, although another one may.
+    unseen: list[str]
 
 
 def named_state(model: nn.Module) -> dict[str, torch.Tensor]:
@@ -63,7 +68,7 @@ def trace(model: nn.Module, run: Callable[[], object], cuts: Collection[str]) ->
     layers = {name: layer for name, layer in _outer_layers(model, "", cuts) if layer.state_dict(keep_vars=True)}
     first_names = dict(model.named_modules())
     layers = {name: layer for name, layer in layers.items() if name in first_names}
-    versions = {name: (buffer, buffer._version) for name, buffer in model.named_buffers()}
+    versions = {name: (buffer, version_of(buffer)) for name, buffer in model.named_buffers()}
     with contextlib.ExitStack() as undo:
         for parameter in model.parameters():
             if parameter.is_meta:
@@ -75,8 +80,10 @@ def trace(model: nn.Module, run: Callable[[], object], cuts: Collection[str]) ->
         with torch.no_grad(), tracer:
             run()
     buffers = dict(model.named_buffers())
-    written = {name for name, (buffer, version) in versions.items() if buffer._version != version or buffers.get(name) is not buffer}
-    return Trace(tracer.segments, [name for name, is_skippable in tracer.skippable.items() if is_skippable], written)
+    written = {name for name, (buffer, version) in versions.items() if version_of(buffer) != version or buffers.get(name) is not buffer}
+    skippable = [name for name, is_skippable in tracer.skippable.items() if is_skippable]
+    seen = {name for segment in tracer.segments for name in segment.tensors}
+    return Trace(tracer.segments, skippable, written, [name for name in named_state(model) if name not in seen])
 
 
 def _outer_layers(module: nn.Module, prefix: str, cuts: Collection[str]) -> Iterator[tuple[str, nn.Module]]:
@@ -90,14 +97,14 @@ def _outer_layers(module: nn.Module, prefix: str, cuts: Collection[str]) -> Iter
             yield name, child
 
 
-class SkippedProducts(TorchFunctionMode):  # type: ignore[misc]
+class SkippedProducts(TorchFunctionMode):
     """While it is active, a forward pass gives outputs of the right shapes at little cost. Their values mean nothing."""
 
     def __torch_function__(self, function: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         return _compute(function, args, kwargs or {})
 
 
-class _Tracer(TorchFunctionMode):  # type: ignore[misc]
+class _Tracer(TorchFunctionMode):
     def __init__(self, model: nn.Module, layers: dict[str, nn.Module]) -> None:
         super().__init__()
         self.segments = [Segment("")]
@@ -138,7 +145,7 @@ class _Tracer(TorchFunctionMode):  # type: ignore[misc]
             self.segments[-1].obstacle = "it gets no activations from the layers before it"
         for place, tensor in crossing.items():
             self._mark(values[place])
-            if tensor._base is None:
+            if base_of(tensor) is None:
                 self._mark(tensor)
         return with_values(arguments, values)
 
@@ -153,22 +160,38 @@ class _Tracer(TorchFunctionMode):  # type: ignore[misc]
         result = _compute(function, args, options)
         is_random = generator is not None and not torch.equal(generator, torch.get_rng_state())
         outputs = [args[0]] if name == "__setitem__" else list(tensors_in(result))
-        if not outputs or function == torch.Tensor._base.__get__:
+        if not outputs or is_base_getter(function):
             return result
-        reads_nothing = name.startswith("new_") or name.endswith("_like")
-        inputs = list(tensors_in(args[1:] if reads_nothing else args[:1] if name in _READ_ONLY_FIRST else [args, options]))
+        inputs = _tensors_read_by(name, args, options)
         self.segments[-1].tensors |= {self._names[id(tensor)] for tensor in inputs if id(tensor) in self._names}
         for origin in {self._origins[tensor] for tensor in inputs if tensor in self._origins}:
-            for segment in self.segments[origin + 1 :]:
-                source = f"'{self.segments[origin].start}'" if origin > 0 else "the first layers"
-                segment.obstacle = segment.obstacle or f"a result of {source} is used later without being one of its arguments"
+            self._note_bypass(origin)
         if is_random or any(isinstance(tensor, nn.Parameter) or tensor in self._origins for tensor in inputs):
             for tensor in outputs:
                 self._mark(tensor)
-                is_written = name == "__setitem__" or (name.endswith("_") and not name.endswith("__")) or name.startswith("__i")
-                if is_written and tensor._base is not None:
-                    self._mark(tensor._base)
+                base = base_of(tensor)
+                if base is not None and _writes_in_place(name):
+                    self._mark(base)
         return result
+
+    def _note_bypass(self, origin: int) -> None:
+        source = f"'{self.segments[origin].start}'" if origin > 0 else "the first layers"
+        for segment in self.segments[origin + 1 :]:
+            segment.is_bypassed = True
+            segment.obstacle = segment.obstacle or f"a result of {source} is used later without being one of its arguments"
+
+
+def _tensors_read_by(name: str, args: Any, options: dict[str, Any]) -> list[torch.Tensor]:
+    """Returns the arguments of a function of whose values it makes use."""
+    if name.startswith("new_") or name.endswith("_like"):
+        return list(tensors_in(args[1:]))
+    if name in _READ_ONLY_FIRST:
+        return list(tensors_in(args[:1]))
+    return list(tensors_in([args, options]))
+
+
+def _writes_in_place(name: str) -> bool:
+    return name == "__setitem__" or name.startswith("__i") or (name.endswith("_") and not name.endswith("__"))
 
 
 def _compute(function: Any, args: Any, options: dict[str, Any]) -> Any:

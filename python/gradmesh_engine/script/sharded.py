@@ -2,30 +2,83 @@
 
 import contextlib
 import math
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 import torch
+from torch import nn
 
 from ..channel import Channel, Message
+from ..compat.torch_distributed import local_tensor
 from ..errors import MateLostError, UsageError
-from ..parts.split import describe_pieces
-from ..tensors import describe_layout
+from ..parts.split import Mates, describe_pieces
+from ..pretrained import Pretrained
+from ..tensors import describe_layout, lay_out
 from . import collectives, packing
+from .attached import Attached
 from .job import Step
 from .part_job import PartJob, mates_of
 from .placement import DeferredMoves
 from .replica import Replica
 from .requests import Requests
 from .samples import Key, Samples
-from .sharded_objects import ShardedAttached
+from .sharded_objects import ShardedObjects
 
 
 class _Borrowed(NamedTuple):
-    """The key of another part's sample. A part without samples computes it with the weight 0, because the others need its rows."""
+    """The key of another part's sample. A part without samples computes it with the weight 0, so that its script keeps in step."""
 
     epoch: int
     positions: range
+
+
+class ShardedAttached(Attached):
+    """Its `slots` and `frozen` hold this part's rows as ordinary tensors."""
+
+    def __init__(self, objects: Sequence[Any], settings: Message, mates: Mates, moves: DeferredMoves) -> None:
+        self._place = (mates, moves, os.path.dirname(settings["source"]))
+        super().__init__(objects)
+        self.whole_slots = self.slots
+        self.parameters: list[Any] = [slot.tensor for slot in self.slots]
+        self.pieces = [self.sharded.piece_of(parameter) for parameter in self.parameters]
+        self.slots = lay_out([(slot.name, local_tensor(slot.tensor).detach()) for slot in self.slots])
+        self.frozen = {name: local_tensor(parameter) for name, parameter in self.frozen.items()}
+
+    def _prepare(self, trained: list[nn.Module]) -> None:
+        modules = trained + [value for value in self.others if isinstance(value, nn.Module)]
+        self.sharded = ShardedObjects(self.model, modules, self.optimizers, self.processors, *self._place)
+
+    def hold_slots(self) -> None:
+        """Makes the modules compute with the slots' tensors, after those have moved."""
+        for slot, piece in zip(self.slots, self.pieces, strict=True):
+            self.sharded.driver.hold(piece, slot.tensor)
+
+    def take_gradients(self) -> None:
+        for slot, parameter in zip(self.slots, self.parameters, strict=True):
+            gradient, parameter.grad = parameter.grad, None
+            slot.tensor.grad = None if gradient is None else local_tensor(gradient).view(slot.shape)
+
+    def give_gradients(self) -> None:
+        for slot, parameter in zip(self.slots, self.parameters, strict=True):
+            gradient, slot.tensor.grad = slot.tensor.grad, None
+            parameter.grad = None if gradient is None else self.sharded.driver.distribute(gradient, parameter.shape)
+
+    def clear_gradients(self) -> None:
+        super().clear_gradients()
+        for parameter in self.parameters:
+            parameter.grad = None
+
+    def _gradients(self) -> list[torch.Tensor]:
+        gradients = [parameter.grad for parameter in self.parameters if parameter.grad is not None]
+        # Only another part may have the value that is not finite.
+        return [self.sharded.total_norm(gradients, math.inf)] if gradients else []
+
+    def pretrained(self) -> Pretrained:
+        return Pretrained(self.model, self.parameters, self.processors)
+
+    def optimizer_tensors(self) -> list[torch.Tensor]:
+        return [local_tensor(tensor) for tensor in super().optimizer_tensors()]
 
 
 class _ShardedReplica(Replica):
@@ -36,8 +89,9 @@ class _ShardedReplica(Replica):
     def share_parameters(self) -> None:
         if not self._is_sharing:
             self._is_sharing = True
-            pairs = zip(self._slots, self._attached.parameters, strict=True)
-            packing.move_into([(slot.tensor, slot.view(self.parameters)) for slot, p in pairs if not self._attached.is_padded(p)])
+            pairs = zip(self._slots, self._attached.pieces, strict=True)
+            driver = self._attached.sharded.driver
+            packing.move_into([(slot.tensor, slot.view(self.parameters)) for slot, piece in pairs if not driver.is_padded(piece)])
             self._attached.hold_slots()
 
     def unshare_parameters(self) -> None:
@@ -49,7 +103,7 @@ class _ShardedReplica(Replica):
         self._buffers.check_bound()
         if self._buffers.total > 0:
             changes = self._buffers.read(torch.empty_like(self._moved)) - self._moved
-            self._buffers.load(self._moved + self._attached.group.sum(changes * share if share > 0 else changes.zero_()))
+            self._buffers.load(self._moved + self._attached.sharded.group.sum(changes * share if share > 0 else changes.zero_()))
 
     def install_sum(self, denominator: float) -> float:
         loss = super().install_sum(denominator)
@@ -65,13 +119,14 @@ class ShardedJob(PartJob):
         # The first part, which the submitting node plays, is the largest.
         mates = mates_of(requests)
         super().__init__(ShardedAttached(objects, requests.settings, mates, moves), requests, mates)
-        self._shards = self._attached.group
+        self._sharded = self._attached.sharded
+        self._shards = self._sharded.group
         self._shards.when_broken = _refuse_early_call
         self._is_borrowing = False
 
     def log(self, values: Mapping[str, Any]) -> None:
         """The values may be sharded, so all parts read them."""
-        values = {name: self._attached.whole(value) if isinstance(value, torch.Tensor) else value for name, value in values.items()}
+        values = {name: self._sharded.whole(value) if isinstance(value, torch.Tensor) else value for name, value in values.items()}
         if self._mates.index == 0 and not self._shards.is_broken:
             super().log(values)
 
@@ -97,9 +152,7 @@ class ShardedJob(PartJob):
             self._shards.is_interruptible, self._shards.when_broken = True, lambda: None
 
     def _join(self) -> None:
-        for module in self._attached.modules:
-            module.forget_calls()
-        self._shards.connect(self._requests.joined)
+        self._sharded.driver.join(self._requests.joined)
 
     def _before_step(self) -> None:
         self._shards.check()
@@ -107,57 +160,33 @@ class ShardedJob(PartJob):
 
     def _parts(self, keys: list[Key]) -> list[Key]:
         """All parts get the same number of micro-batches."""
-        index, count = self._mates.index, self._mates.count
         parts: list[Key] = []
         for epoch, positions in keys:
-            size = count * (self._micro_batch_size or max(1, len(positions)))
+            size = self._mates.count * (self._micro_batch_size or max(1, len(positions)))
             for shared in (positions[start : start + size] for start in range(0, len(positions), size)):
-                own = shared[len(shared) * index // count : len(shared) * (index + 1) // count]
+                own = shared[self._sharded.driver.share_of(len(shared))]
                 parts.append((epoch, own) if own else _Borrowed(epoch, shared[:1]))
         return parts
 
     def _micro_batch(self, step: Step, samples: Samples, key: Key, later: list[Key]) -> Iterator[Any]:
         """Leaves the weight, the mean loss and the mean gradients of the replica's micro-batch."""
-        attached, shards, self._is_borrowing = self._attached, self._shards, isinstance(key, _Borrowed)
-        # This part's weight at each call of backward().
-        weights: list[float] = []
+        self._is_borrowing = isinstance(key, _Borrowed)
 
         def own_weight() -> float:
             return 0 if self._is_borrowing else float(step.weight)
 
-        def before_backward() -> None:
-            weights.append(own_weight())
-            total = self._meet(True, weights[-1])
-            for module in attached.modules:
-                module.weight = weights[-1] / total if total > 0 else 0
-
         # Once the micro-batch has succeeded, the group must last for the update.
-        shards.is_interruptible = False
-        with shards.computing():
-            with _before_each_backward(before_backward):
+        self._shards.is_interruptible = False
+        with self._shards.computing():
+            with _around_each_backward(lambda: self._sharded.backward_pass(own_weight())):
                 yield from super()._micro_batch(step, samples, key, later)
             weight = own_weight()
-            total = self._meet(False, weight)
-            if any(earlier != weight for earlier in weights):
-                raise UsageError("with --shard, step.weight must be set before backward()")
-            share = weight / total if total > 0 else 0
-            self._replica.average_buffers(share)
-            usages = [module.take_usage() for module in attached.modules]
-            loss = torch.tensor([step.loss * share if share > 0 else 0], dtype=torch.float64)
-            loss, *usages = shards.sum(torch.cat([loss, *usages])).split([1, *map(len, usages)])
-        attached.take_gradients({module: module.used_by_any(usage) for module, usage in zip(attached.modules, usages, strict=True)})
+            step.loss, step.weight = self._sharded.end_micro_batch(step.loss, weight)
+            self._replica.average_buffers(weight / step.weight if step.weight > 0 else 0)
+        self._attached.take_gradients()
         self._own_count -= self._is_borrowing
-        step.weight, step.loss = total, float(loss) if total > 0 else math.nan
-
-    def _meet(self, is_backward: bool, weight: float) -> float:
-        """Returns the replica's weight. The parts call this before each backward pass and at the end of a micro-batch."""
-        backwards, total = self._shards.sum(torch.tensor([is_backward, weight], dtype=torch.float64)).tolist()
-        if backwards not in (0, self._mates.count):
-            raise UsageError("with --shard, call backward() for every micro-batch; to leave one out, set step.weight = 0 before that")
-        return float(total)
 
     def _group(self) -> tuple[collectives.Allreduce, int | None] | None:
-        """The trainers with the same part sum first, so that all parts learn if that was interrupted."""
         is_computing = self._computing is not None
         if not (is_computing or self._is_updating):
             return None
@@ -165,34 +194,24 @@ class ShardedJob(PartJob):
 
         def over_all_trainers(values: torch.Tensor) -> torch.Tensor:
             values = torch.zeros_like(values) if is_computing and self._is_borrowing else values
-            sums = self._shards.sum(values if allreduce is None else allreduce(values))
-            return sums.fill_(math.nan) if self._shards.is_broken else sums
+            return self._sharded.sum_over_trainers(values, allreduce)
 
         return over_all_trainers, None if is_computing else (replicas or 1) * self._mates.count
 
     def _unpack(self) -> Any:
-        return packing.unpack(self._replica.state, self._attached.distribute)
+        return packing.unpack(self._replica.state, self._sharded.driver.distribute)
 
     def _save_result(self, request: Message) -> None:
-        attached = self._attached
-        tensors = dict([*attached.model.named_parameters(), *attached.model.named_buffers()])
-        if self._mates.index == 0:
-            self._pretrained_files = attached.exporter.write(
-                request["path"], request["metadata"], lambda name: [attached.whole(tensors[name])]
-            )
-        else:
-            for name in attached.exporter.names:
-                attached.whole(tensors[name])
-        attached.gathers_state = True
+        self._pretrained_files = self._sharded.save_result(request["path"], request["metadata"])
 
     def _set_trial_gradients(self) -> None:
         super()._set_trial_gradients()
         self._attached.give_gradients()
 
     def _describe(self, summary: list[str]) -> Message:
-        description = super()._describe(summary) | self._attached.signature
+        description = super()._describe(summary) | self._sharded.signature
         if self._is_check:
-            return description | {"parameters": describe_layout(self._attached.whole_slots)}
+            return description | {"parameters": describe_layout(self._attached.whole_slots), "notes": self._sharded.warnings}
         describe_pieces(description, self._attached.pieces, self._mates.index)
         return description
 
@@ -202,14 +221,13 @@ def _refuse_early_call() -> NoReturn:
 
 
 @contextlib.contextmanager
-def _before_each_backward(call: Callable[[], None]) -> Iterator[None]:
+def _around_each_backward(context: Callable[[], contextlib.AbstractContextManager[None]]) -> Iterator[None]:
     """The passes that reentrant checkpointing starts within another one do not count."""
     backward = torch.autograd.backward
 
     def announced(*args: Any, **kwargs: Any) -> Any:
-        if torch._C._current_graph_task_id() == -1:
-            call()
-        return backward(*args, **kwargs)
+        with context() if torch._C._current_graph_task_id() == -1 else contextlib.nullcontext():
+            return backward(*args, **kwargs)
 
     torch.autograd.backward = announced
     try:

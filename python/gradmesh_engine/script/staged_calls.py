@@ -12,12 +12,12 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves, tree_unflatten
 
+from ..compat.torch_tensors import TreeSpec, tree_flatten, tree_leaves, tree_unflatten
 from ..errors import AbortedError, MateLostError, UsageError
 from ..parts.calls import Arguments, constant_like
 from ..parts.cuts import Plan
-from ..parts.link import Link, Parcel
+from ..parts.link import Link, Parcel, parcel_of, set_parcel
 from ..parts.section import Section
 from ..parts.split import Mates
 from ..parts.tied import TiedParameters
@@ -41,7 +41,8 @@ class StagedCalls:
         self._model, self._link, self._device = model, link, device
         self._index, self._last = mates.index, mates.count - 1
         self._section = Section(model, plan, mates.index, device)
-        self.tied = TiedParameters(model, plan.users(model), mates.index, link, device)
+        self.tied = TiedParameters(model, plan, mates.index, link, device)
+        self._unseen = list(plan.unseen_tensors(model).values())
         # What the tied parameters were last lent for. Whoever changes them in a way that PyTorch does not count resets it.
         self.lent_for: object = None
         self._borrowed_sums: dict[nn.Parameter, torch.Tensor] = {}
@@ -102,6 +103,7 @@ class StagedCalls:
         for collection in (self._unfinished, self._finished, self._borrowed_sums):
             collection.clear()
         self.tied.forget_gradients()
+        self.tied.forget_lent()
 
     def _forward(self, proceed: Callable[[Arguments], Any], arguments: Arguments, is_training: bool) -> Any:
         versions = self.tied.versions()
@@ -116,12 +118,13 @@ class StagedCalls:
                     "micro-batch, unless the call is under torch.no_grad()"
                 )
             received = parcel.tensors[0].to(self._device).requires_grad_(parcel.note["needsGradient"])
-            received.parcel = Parcel(parcel.note, parcel.tensors[1:])
+            set_parcel(received, Parcel(parcel.note, parcel.tensors[1:]))
         with torch.set_grad_enabled(is_training):
             output = self._section.run(lambda: proceed(arguments), received)
         sent = None if self._index == self._last else output
         if sent is not None:
-            self._link.send(self._index + 1, Parcel(sent.parcel.note | {"checksum": checksum}, [sent, *sent.parcel.tensors]))
+            parcel = parcel_of(sent)
+            self._link.send(self._index + 1, Parcel(parcel.note | {"checksum": checksum}, [sent, *parcel.tensors]))
         if is_training and self._passes is not None:
             self._passes.append(_Pass(received, sent))
         return output
@@ -131,7 +134,11 @@ class StagedCalls:
             passes, parcel = self._unfinished.popleft(), self._link.receive(self._index + 1)
             if len(parcel.note["hasGradient"]) != len(passes):
                 raise UsageError("the stages call the model a different number of times; with --pipeline, that cannot depend on its output")
-            outputs = [one.sent for one, has_gradient in zip(passes, parcel.note["hasGradient"], strict=True) if has_gradient]
+            flagged = zip(passes, parcel.note["hasGradient"], strict=True)
+            outputs = [one.sent for one, has_gradient in flagged if has_gradient and one.sent is not None]
+            # The script's loss may use these parameters, and has then given them gradients that it has computed from placeholders.
+            for tensor in self._unseen:
+                tensor.grad = None
             with torch.autocast(self._device.type, enabled=False):
                 torch.autograd.backward(outputs, [gradient.to(self._device) for gradient in parcel.tensors])
             self._finish(passes, parcel.note["loss"], parcel.note["weight"])

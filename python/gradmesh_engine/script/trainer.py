@@ -301,7 +301,8 @@ class TrainerJob(Job):
         self._submitted = {"data": data | {"inputs": [], "labels": None, "classes": 1}, "sizes": packing.sizes_for(self._state())}
         pretrained = attached.pretrained()
         summary += pretrained.summary("to add a tokenizer, pass it to attach(), or to the Trainer as processing_class")
-        self._requests.opened(lambda: self._describe(summary) | {"notes": pretrained.warnings()})
+        description = self._describe(summary)
+        self._requests.opened(lambda: description | {"notes": description["notes"] + pretrained.warnings()})
         self._requests.next()
         raise AssertionError("a script that is only inspected gets no further request")
 

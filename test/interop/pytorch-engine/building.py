@@ -16,7 +16,8 @@ from torch import nn
 
 # harness has put the engine on the path.
 from gradmesh_engine.errors import UsageError
-from gradmesh_engine.parts.building import build_on_meta, initial_values_of, replace_data
+from gradmesh_engine.parts.building import build_on_meta
+from gradmesh_engine.parts.deferred import replace_data
 from gradmesh_engine.parts.recording import MIN_RECORDED_BYTES
 
 transformers.logging.disable_progress_bar()
@@ -127,14 +128,6 @@ class Building(unittest.TestCase):
         self.assertIn("5 of the module's tensors are not in some.safetensors", notes[0])
         torch.testing.assert_close(initial.read("0.weight", slice(1, 3)), weight[1:].float())
         self.assertEqual(model[1].running_mean.tolist(), [1, 1, 1])
-
-    def test_a_script_can_wrap_the_module_in_another(self):
-        inner, initial = build_on_meta(lambda: nn.Linear(200, 200))
-        head = nn.Linear(2, 2)
-        values = initial_values_of(nn.Sequential(inner, head))
-        torch.testing.assert_close([values.read("0.weight"), values.read("1.bias")], [initial.read("weight"), head.bias.detach()])
-        with self.assertRaisesRegex(UsageError, "'weight' is on the meta device and has no values"):
-            initial_values_of(copy.deepcopy(inner))
 
     def test_what_cannot_be_recorded_is_refused(self):
         def in_thread():

@@ -12,8 +12,9 @@ from torch import nn
 
 sys.path.insert(0, str(Path(__file__).parents[3] / "python"))
 from gradmesh_engine.errors import UsageError
-from gradmesh_engine.parts.building import build_on_meta, replace_data
+from gradmesh_engine.parts.building import build_on_meta
 from gradmesh_engine.parts.cuts import plan_stages
+from gradmesh_engine.parts.deferred import replace_data
 from gradmesh_engine.parts.section import Section
 
 transformers.logging.set_verbosity_error()

@@ -15,7 +15,7 @@ from memory import peak_growth
 
 # harness has put the engine on the path.
 from gradmesh_engine.errors import UsageError
-from gradmesh_engine.parts import checking
+from gradmesh_engine.parts import building, checking
 from gradmesh_engine.session import Session
 from gradmesh_engine.state_dict import save_weights
 
@@ -124,7 +124,7 @@ class Checking(unittest.TestCase):
                 checked(code, **SPLIT, freeze=["weight"])
 
     def test_a_module_that_was_built_before_its_function_gets_a_warning(self):
-        with patch.object(checking, "MAX_TRIAL_BYTES", 2**20):
+        with patch.object(building, "MAX_HELD_BYTES", 2**20):
             description, _ = checked("model = nn.Sequential(nn.Linear(4, 10**5), nn.Linear(10**5, 3))\ndef build(): return model", **SPLIT)
         self.assertIn("each trainer holds 3 MB of parameters while it builds the module", "".join(description["notes"]))
 

@@ -1,0 +1,1 @@
+"""The private names and the patches of the libraries that the engine builds on."""
