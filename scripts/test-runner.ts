@@ -118,9 +118,19 @@ async function runTogether(files: string[], minutes: number, record: (result: Re
 
 /** Runs Node.js and passes on each line of its output. Returns how it failed, or undefined if it succeeded. */
 export async function runNode(args: string[], minutes: number, onLine: (line: string) => void): Promise<string | undefined> {
-  const child = spawn(process.execPath, args, {
-    cwd: root,
-    env: { TAP_TIMEOUT: '600', ...process.env },
+  return await runProgram(process.execPath, args, { minutes, cwd: root, env: { TAP_TIMEOUT: process.env['TAP_TIMEOUT'] ?? '600' } }, onLine)
+}
+
+/** Like {@link runNode}, for any program. `env` is added to the environment of this process. */
+export async function runProgram(
+  program: string,
+  args: string[],
+  { minutes, cwd, env }: { minutes: number; cwd: string; env: Record<string, string> },
+  onLine: (line: string) => void
+): Promise<string | undefined> {
+  const child = spawn(program, args, {
+    cwd,
+    env: { ...process.env, ...env },
     stdio: ['ignore', 'pipe', 'pipe'],
     timeout: Math.min(minutes * 60_000, 2 ** 31 - 1),
     killSignal: 'SIGKILL'

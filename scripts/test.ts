@@ -4,18 +4,21 @@ import { relative, resolve } from 'node:path'
 import { dieWithRelauncher } from '../cli/relaunch.mjs'
 import { biome, fail, parseCommandLine, root, step, tsc } from './steps.ts'
 import { isUnitTest } from './test-files.ts'
+import { PYTHON_TESTS, runPytest } from './test-python.ts'
 import { PROCESS_TIMEOUT_MINUTES, runTests } from './test-runner.ts'
 
 const USAGE = `usage: npm run SUITE -- [--jobs N] [--minutes M] [--retry] [--no-skips] [--except FILE] [PREFIX …]
   PREFIX      run only the files whose path starts with this, such as test/mesh
   --jobs N    the number of test processes that run at the same time
   --minutes M the time after which a test process is killed; the default is ${PROCESS_TIMEOUT_MINUTES}
-  --retry     give a file that failed one more attempt at the end, and name it in the summary
+  --retry     give a TypeScript file that failed one more attempt at the end, and name it in the summary
   --no-skips  count a skipped test as a failure
-  --except F  leave out this test file; may be repeated`
+  --except F  leave out this test file or folder; may be repeated`
 
 /** The fault suite also has the process tests that stop, cut off or interrupt nodes, because those take minutes. */
 const FAULTS = /^test\/(faults\/|processes\/(leave|embedded-command|counter|split|queue|model-file)\.test)/
+
+const isPython = (file: string): boolean => file.endsWith('.py')
 
 /**
  * Tests with real nodes mostly wait for timeouts, so more of them run at once than a small machine has cores. A fault test keeps a job
@@ -23,7 +26,8 @@ const FAULTS = /^test\/(faults\/|processes\/(leave|embedded-command|counter|spli
  */
 const suites: Record<string, { jobs: number; includes(file: string): boolean }> = {
   default: { jobs: 5, includes: file => !FAULTS.test(file) && !/^test\/(interop|cuda|pretrained|deployment|hadoop)\//.test(file) },
-  unit: { jobs: 3, includes: isUnitTest },
+  unit: { jobs: 3, includes: file => !isPython(file) && isUnitTest(file) },
+  python: { jobs: 1, includes: isPython },
   faults: { jobs: 4, includes: file => FAULTS.test(file) },
   interop: { jobs: 3, includes: file => file.startsWith('test/interop/') },
   cuda: { jobs: 2, includes: file => file.startsWith('test/cuda/') },
@@ -47,7 +51,7 @@ if (!Number.isInteger(jobs) || jobs < 1) fail(`--jobs must be a positive integer
 const minutes = Number(values.minutes)
 if (!Number.isInteger(minutes) || minutes < 1) fail(`--minutes must be a positive integer, not '${values.minutes}'`)
 
-const all = globSync('test/**/*.test.ts', { cwd: root }).sort()
+const all = globSync(['test/**/*.test.ts', `${PYTHON_TESTS}/**/test_*.py`], { cwd: root }).sort()
 const chosen = paths.length === 0 ? all.filter(suite.includes) : [...new Set(paths.flatMap(filesUnder))]
 const excluded = values.except.flatMap(filesUnder)
 const files = chosen.filter(file => !excluded.includes(file))
@@ -55,7 +59,11 @@ if (name === 'default' && paths.length === 0) {
   step(biome, ['check', '--error-on-warnings', '.'])
   for (const project of ['tsconfig.json', 'web/dashboard/app/tsconfig.json']) step(tsc, ['--noEmit', '-p', project])
 }
-process.exitCode = (await runTests(files, { jobs, minutes, retry: values.retry, allowSkips: !values['no-skips'] })) ? 0 : 1
+const options = { jobs, minutes, retry: values.retry, allowSkips: !values['no-skips'] }
+const pythonFiles = files.filter(isPython)
+const nodeFiles = files.filter(file => !isPython(file))
+if (nodeFiles.length > 0 && !(await runTests(nodeFiles, options))) process.exitCode = 1
+if (pythonFiles.length > 0 && !(await runPytest(pythonFiles, options))) process.exitCode = 1
 
 /** A file that is named in full runs whichever suite it belongs to. */
 function filesUnder(path: string): string[] {
