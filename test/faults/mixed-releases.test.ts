@@ -103,6 +103,21 @@ t.test('a node of the previous release works with one of this release', { skip }
   })
 })
 
+t.test('a node of release 0.3.0 trains with one of this release, and takes the jobs of its commands', { skip }, async t => {
+  const cluster = await Cluster.create(t)
+  const released = await cluster.join('released', [], machineOfRelease(cluster, '0.3.0'))
+  const current = await cluster.join('current')
+  await cluster.members(2)
+  for (const [name, strategy] of Object.entries({ released: 'allreduce', current: 'gossip' })) {
+    const flags = ['--model', small.model, '--data', small.data, '--strategy', strategy, '--trainers', '2', '--epochs', '2', '--name', name]
+    const place = ['--node', join(cluster.folder, name), '--out', join(cluster.folder, 'runs', name)]
+    const { child, output } = cluster.command(['train', ...flags, ...place])
+    await ended(child)
+    t.equal(child.exitCode, 0, output())
+    for (const { client } of [released, current]) t.match(await client.job(name), { state: 'done', samples: 800 })
+  }
+})
+
 t.test('a node of an older release is refused in both directions, and both operators are told', { skip }, async t => {
   const cluster = await Cluster.create(t)
   const first = machineOfRelease(cluster, '0.1.0')

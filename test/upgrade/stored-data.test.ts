@@ -1,5 +1,5 @@
 // starts processes
-// Opens the state folders and run folders that the releases wrote. test/interop/upgrade.test.ts opens the PyTorch run.
+// Opens the state folders and run folders that the releases wrote. test/interop/upgrade.test.ts opens the PyTorch runs.
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import pLimit from 'p-limit'
@@ -40,20 +40,22 @@ t.test('a state folder of 0.1.0 keeps its actors, policy and jobs', async t => {
   await assertStateFolder(t, cluster, await startNode(cluster, DAY_MS))
 })
 
-t.test('a state folder of 0.2.0 also keeps its partitions and typed values', async t => {
-  const cluster = await unpack(t, '0.2.0')
-  const node = await startNode(cluster, DAY_MS)
-  await assertStateFolder(t, cluster, node)
-  const call = (address: string, method: string) => node.client.actors.call(address, method, null, { deadline: 60_000 })
-  const keys = Array.from({ length: 1000 }, (_, i) => i)
-  t.same(await pLimit(16).map(keys, i => call(`many/k${i}`, 'get')), keys)
-  t.ok(Number(await call('many/typed', 'epoch')) > 2 ** 28, 'the numerous actors are in partitions')
-  t.ok(Number(await call('single/typed', 'epoch')) < 2 ** 28, 'the single actor has its own record')
-  const typed = [5n, new Date('2026-01-31T12:00:00Z'), new Set([1, 2]), new Map([['key', 1]]), Float32Array.of(0.5, 1)]
-  for (const address of ['single/typed', 'many/typed']) t.strictSame((await node.client.actors.getState(address)).state, { value: typed })
-})
+for (const release of ['0.2.0', '0.3.0']) {
+  t.test(`a state folder of ${release} also keeps its partitions and typed values`, async t => {
+    const cluster = await unpack(t, release)
+    const node = await startNode(cluster, DAY_MS)
+    await assertStateFolder(t, cluster, node)
+    const call = (address: string, method: string) => node.client.actors.call(address, method, null, { deadline: 60_000 })
+    const keys = Array.from({ length: 1000 }, (_, i) => i)
+    t.same(await pLimit(16).map(keys, i => call(`many/k${i}`, 'get')), keys)
+    t.ok(Number(await call('many/typed', 'epoch')) > 2 ** 28, 'the numerous actors are in partitions')
+    t.ok(Number(await call('single/typed', 'epoch')) < 2 ** 28, 'the single actor has its own record')
+    const typed = [5n, new Date('2026-01-31T12:00:00Z'), new Set([1, 2]), new Map([['key', 1]]), Float32Array.of(0.5, 1)]
+    for (const address of ['single/typed', 'many/typed']) t.strictSame((await node.client.actors.getState(address)).state, { value: typed })
+  })
+}
 
-for (const release of ['0.1.0', '0.2.0']) {
+for (const release of ['0.1.0', '0.2.0', '0.3.0']) {
   t.test(`run folders of ${release} resume with allreduce and with gossip`, async t => {
     const cluster = await unpack(t, release)
     await assertResumes(t, cluster, 'allreduce', ['--steps', '50'])
@@ -61,19 +63,21 @@ for (const release of ['0.1.0', '0.2.0']) {
   })
 }
 
-t.test('a run of 0.2.0 with an ONNX file resumes from the copy in its folder', async t => {
-  await assertResumes(t, await unpack(t, '0.2.0'), 'onnx')
-})
+for (const release of ['0.2.0', '0.3.0']) {
+  t.test(`a run of ${release} with an ONNX file resumes from the copy in its folder`, async t => {
+    await assertResumes(t, await unpack(t, release), 'onnx')
+  })
 
-t.test('a run of 0.2.0 on a table predicts from its description as that release did, and resumes', async t => {
-  const cluster = await unpack(t, '0.2.0')
-  const path = (name: string) => join(cluster.folder, name)
-  const data = ['--data', path('inputs/table.csv')]
-  await mesh(cluster, 'predict', path('runs/table'), ...data, '--trainers', '1', '--out', path('found.jsonl'))
-  const [found, released] = ['found.jsonl', 'inputs/predictions.jsonl'].map(name => jsonLines(readFileSync(path(name), 'utf8')))
-  const classes = (rows: typeof found) => rows.map(({ id, prediction }) => [id, prediction])
-  t.same([released.length, classes(found)], [400, classes(released)])
-  // The scores of another processor may differ by rounding.
-  t.ok(found.every(({ scores }, i) => Math.abs(scores[0] - released[i].scores[0]) < 1e-5))
-  await assertResumes(t, cluster, 'table', data)
-})
+  t.test(`a run of ${release} on a table predicts from its description as that release did, and resumes`, async t => {
+    const cluster = await unpack(t, release)
+    const path = (name: string) => join(cluster.folder, name)
+    const data = ['--data', path('inputs/table.csv')]
+    await mesh(cluster, 'predict', path('runs/table'), ...data, '--trainers', '1', '--out', path('found.jsonl'))
+    const [found, released] = ['found.jsonl', 'inputs/predictions.jsonl'].map(name => jsonLines(readFileSync(path(name), 'utf8')))
+    const classes = (rows: typeof found) => rows.map(({ id, prediction }) => [id, prediction])
+    t.same([released.length, classes(found)], [400, classes(released)])
+    // The scores of another processor may differ by rounding.
+    t.ok(found.every(({ scores }, i) => Math.abs(scores[0] - released[i].scores[0]) < 1e-5))
+    await assertResumes(t, cluster, 'table', data)
+  })
+}

@@ -2,10 +2,12 @@
 # Writes an archive that stored-data.test.ts opens: a state folder and run folders, made by a released version of gradmesh.
 # Usage: write-fixture.sh CHECKOUT_OF_THE_RELEASE ARCHIVE.tar.gz
 # From 0.2.0 on, the checkout needs its native addon, and GRADMESH_PYTHON must name a Python with PyTorch and onnx.
+# From 0.3.0 on, that Python also needs transformers and accelerate.
 # The keys in the state folder belong to a throwaway mesh of one node.
 set -euo pipefail
 release=$(realpath "$1")
 archive=$(realpath "$2")
+sources=$(realpath "$(dirname "$0")/stopped-runs")
 folder=$(mktemp -d)
 cd "$folder"
 export XDG_STATE_HOME=$PWD/state ORT_DISABLE_TELEMETRY=1
@@ -36,6 +38,36 @@ for (let i = 0; i < 400; i++) console.log([i % 11 ? i % 37 : '', ['red', 'green'
   mesh train --model 'mlp?hidden=4' --data inputs/table.csv --batch 8 --lr 0.02 --trainers 1 --epochs 1 --out runs/table
   mesh predict runs/table --data inputs/table.csv --trainers 1 --out inputs/predictions.jsonl
   rm -rf inputs/__pycache__
+}
+
+# Interrupts a run in the middle of its second epoch, and keeps the weights that the release reaches when it resumes a copy of that run.
+write_stopped_run() {
+  local name=$1 flags=(--trainers 1 --python "$GRADMESH_PYTHON")
+  # A folder of its own keeps the other files out of a script's project.
+  mkdir "$name"
+  cp "$sources/$name.py" "$name"
+  STEP_SECONDS=0.5 env -C "$name" node "$release/cli/launcher.mjs" train "${@:2}" "${flags[@]}" --log-every 1 --out "$PWD/runs/$name" &
+  local command=$!
+  until grep -qs '"step":15,' "runs/$name/metrics.jsonl"; do
+    kill -0 $command
+    sleep 0.1
+  done
+  kill -INT $command
+  wait $command || [ $? = 130 ]
+  cp -r "runs/$name" "$name/resumed"
+  mesh train --resume "$name/resumed" "${flags[@]}"
+  cp "$name/resumed/model.safetensors" "resumed/$name.safetensors"
+}
+
+write_stopped_runs() {
+  mkdir resumed
+  contents+=(resumed)
+  # Release 0.3.0 stores these two options for a script and ignores them.
+  local ignored=()
+  [ "$version" != 0.3.0 ] || ignored=(--warm-up 1000 --optimizer-option weightDecay=0.5)
+  write_stopped_run script script.py "${ignored[@]}"
+  write_stopped_run trainer trainer.py
+  write_stopped_run module --model module.py:build --epochs 3 --batch 8 --lr 0.02
 }
 
 # Adds a state with the values that JSON lacks, and so many actors of one type that they move into partitions.
@@ -70,6 +102,7 @@ JS
 mesh train "${model[@]}" --trainers 2 --steps 30 --out runs/allreduce
 mesh train "${model[@]}" --trainers 2 --epochs 1 --strategy gossip --out runs/gossip
 [ "$version" = 0.1.0 ] || write_runs_of_own_models
+[[ $version = 0.[12].0 ]] || write_stopped_runs
 
 node "$release/cli/launcher.mjs" join --cpus 1 --no-mdns --listen /ip4/127.0.0.1/tcp/0 &
 node=$!
