@@ -3,7 +3,14 @@ import { basename, join, parse, resolve } from 'node:path'
 import { envFlags, environmentSpec, projectFolder, REQUIREMENTS_FILE } from '../actors/projects/options.ts'
 import { PYTORCH_ENGINE, WEIGHTS_FILE } from '../actors/training/engines/pytorch/names.ts'
 import { bundleFileName, pluginsOf, withPluginPaths } from '../actors/training/plugins/references.ts'
-import { type JobSpec, jobOptions, parseModelReference, resolveSpec, weightsFileName } from '../actors/training/service-types.ts'
+import {
+  defaultOptimizer,
+  type EffectiveSettings,
+  type JobSpec,
+  jobOptions,
+  parseModelReference,
+  weightsFileName
+} from '../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError } from '../common/index.ts'
 import { dashed, type OptionValues, optionsFor } from '../common/options/index.ts'
 import { percent } from '../common/text/index.ts'
@@ -103,11 +110,12 @@ async function resumedRun(context: RunContext, flags: RunFlags, resume: string):
   if (config.spec.shareData && !flags.shareData && flags.data === undefined) {
     context.warn('this run used --share-data; pass it again, or only nodes that have the files themselves can train')
   }
-  checkFixedOptions(flags, config.spec)
+  const recorded = withOptimizerName(config.spec)
+  checkFixedOptions(flags, recorded)
 
   // The run's own copies of its files are preferred to the originals.
   const copyOr = (original: string, name: string): string => (existsSync(join(path, 'model', name)) ? join(path, 'model', name) : original)
-  const stored = withPluginPaths(config.spec, (file, kind) => copyOr(file, bundleFileName(file, kind)))
+  const stored = withPluginPaths(recorded, (file, kind) => copyOr(file, bundleFileName(file, kind)))
   // A solver that is given on resume starts the next stage of training, so its settings override those of the run.
   const settings = { ...stored, ...(await settingsFromFile(context, flags.solver, flags.data ?? stored.data)) }
   settings.model = copyOr(stored.model, parseModelReference(stored.model, stored.engine).storedName)
@@ -115,6 +123,12 @@ async function resumedRun(context: RunContext, flags: RunFlags, resume: string):
     settings.weights = copyOr(settings.weights, stored.engine === PYTORCH_ENGINE ? WEIGHTS_FILE : weightsFileName(settings.weights))
   if (settings.requirements !== undefined) settings.requirements = copyOr(settings.requirements, REQUIREMENTS_FILE)
   return { settings, checkpoint, path: inPlace ? path : undefined }
+}
+
+/** A run whose model has its own optimizer records only the clipping. */
+function withOptimizerName({ optimizer, ...settings }: EffectiveSettings): Partial<JobSpec> & Pick<JobSpec, 'model' | 'data'> {
+  if (optimizer === undefined) return settings
+  return { ...settings, optimizer: { ...(optimizer.name === undefined && defaultOptimizer('sgd')), ...optimizer } as JobSpec['optimizer'] }
 }
 
 /** Resolves the flags for a Python project. @throws InvalidParametersError if a variable of the resumed run is not given again */
@@ -141,8 +155,9 @@ export function checkAccuracy(accuracy = 0, minAccuracy = 0): void {
 }
 
 /** @throws InvalidParametersError if a flag differs from a setting that a resumed run cannot change */
-function checkFixedOptions(flags: RunFlags, spec: JobSpec): void {
-  const stored: Record<string, unknown> = { ...resolveSpec(spec) }
+function checkFixedOptions(flags: RunFlags, spec: Partial<JobSpec>): void {
+  // The alpha of a run that did not give one is its rank.
+  const stored: Record<string, unknown> = { loraAlpha: spec.lora, ...spec }
   for (const { name, key, onResume } of optionsFor(jobOptions, 'spec')) {
     const given = flags[name as keyof RunFlags]
     if (onResume !== 'fixed' || given === undefined || stored[key] === undefined || given === stored[key]) continue

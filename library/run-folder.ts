@@ -3,7 +3,17 @@ import { basename, dirname, join } from 'node:path'
 import { StringDecoder } from 'node:string_decoder'
 import { version } from '../actors/jobs/version.ts'
 import { withoutSecrets } from '../actors/projects/options.ts'
-import type { CallOptions, JobEvent, JobFile, JobSpec, NodeService } from '../actors/training/service-types.ts'
+import {
+  type CallOptions,
+  type EffectiveSettings,
+  effectiveSettings,
+  type FoundSettings,
+  type JobEvent,
+  type JobFile,
+  type JobSpec,
+  jobOptions,
+  type NodeService
+} from '../actors/training/service-types.ts'
 import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError } from '../common/index.ts'
 import { quote } from '../common/text/index.ts'
 import { writeAtomically, writeAtomicallySync } from '../disk/index.ts'
@@ -29,7 +39,7 @@ const CHECKPOINT_ATTEMPTS = 4
 /** The contents of `config.json`. */
 export interface RunConfig {
   job: string
-  spec: JobSpec
+  spec: EffectiveSettings
   [more: string]: unknown
 }
 
@@ -113,12 +123,18 @@ export class RunFolder {
   }
 
   /** Records that `job` now writes to the folder. @param resumed - the checkpoint that the job starts from */
-  begin(job: string, spec: JobSpec, started: Date, resumed?: string): void {
+  begin({ job, spec: asked, settings }: { job: string; spec: JobSpec; settings?: FoundSettings }, started: Date, resumed?: string): void {
+    const spec: EffectiveSettings = { ...asked, ...settings }
+    if (spec.scriptArgs !== undefined && settings === undefined) {
+      // A node of release 0.3.0 does not report the script's epochs, and never uses the script's own seed.
+      delete spec.epochs
+      spec.seed ??= jobOptions.seed.default
+    }
     this.writeConfig({ job, spec, version, node: process.version, started: started.toISOString(), resumed: resumed ?? null })
   }
 
   writeConfig(config: RunConfig): void {
-    const stored = { formatVersion: FORMAT_VERSION, ...config, spec: withoutSecrets(config.spec) }
+    const stored = { formatVersion: FORMAT_VERSION, ...config, spec: withoutSecrets(effectiveSettings(config.spec)) }
     writeRunFile(join(this.path, CONFIG), [`${JSON.stringify(stored, null, 2)}\n`])
   }
 

@@ -74,10 +74,10 @@ export async function train(options: TrainOptions & { detach?: boolean }): Promi
       })
       const choice = asked.strategy === 'auto' ? await chooseStrategy(service, asked, { signal, warn }) : undefined
       const spec = withChoice(asked, choice)
-      const { job, warnings } = await service.submit(spec, { signal })
+      const { job, warnings, settings } = await service.submit(spec, { signal })
       for (const warning of warnings) warn(warning)
       if (folder === undefined) return { job }
-      folder.begin(job, spec, new Date(), resumed)
+      folder.begin({ job, spec, settings }, new Date(), resumed)
       const recorder = new RunRecorder(folder, { service }, job, { warn, mlflow: options.mlflow })
       const { state, message, step, accuracy, loss } = await record(service, job, recorder, session, options)
       if (state === 'done') {

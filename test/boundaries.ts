@@ -52,6 +52,7 @@ export const modules: Record<string, Module> = {
     light: [
       'service-types.ts',
       'job/split.ts',
+      'job/effective-settings.ts',
       'trainer/device-hold.ts',
       'strategies/index.ts',
       'toolkit/api.ts',

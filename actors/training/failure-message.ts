@@ -30,9 +30,9 @@ export function isOutOfMemory(error: unknown): error is Error {
   return error instanceof Error && error.message.startsWith(OUT_OF_MEMORY)
 }
 
-/** The flags that resume a failed job. A job that diverged would diverge again at the same learning rate. */
-export function resumeFlags(cause: string | undefined, lr: number): string {
-  return isDivergence(cause) ? ` --lr ${Number((lr / 10).toPrecision(6))}` : ''
+/** The flags that resume a failed job. A job that diverged would diverge again at the same learning rate, which a script sets itself. */
+export function resumeFlags(cause: string | undefined, { lr, scriptArgs }: { lr: number; scriptArgs?: string[] }): string {
+  return isDivergence(cause) && scriptArgs === undefined ? ` --lr ${Number((lr / 10).toPrecision(6))}` : ''
 }
 
 /** Adds the name of a checkpoint, and the command that resumes from it, to the cause of a failure. */

@@ -38,6 +38,7 @@ import type {
   Recovery,
   SpawnOptions
 } from '../runtime/index.ts'
+import type { FoundSettings } from './job/effective-settings.ts'
 import type { JobSpec } from './job/spec.ts'
 
 export type { InviteInfo, Link, LinkNode, LinkProblem, LinkReport, MeasureLinksOptions } from '../../mesh/index.ts'
@@ -45,6 +46,7 @@ export { DEFAULT_PRIORITY, DEFAULT_SLICE, MAX_PRIORITY } from '../jobs/queue/lim
 export * from '../jobs/types.ts'
 export { causeOf, isDivergence, resumeFlags, withResumeAdvice } from './failure-message.ts'
 export { checkFlagsApply, kindOf, withoutInapplicable } from './job/applicable.ts'
+export { type EffectiveSettings, effectiveSettings, type FoundSettings, foundSettings } from './job/effective-settings.ts'
 export * from './job/options/index.ts'
 export { COMPILED_SETTINGS, EXPLICIT_FIELDS, type JobSpec, resolveSpec, samplesPerStep } from './job/spec.ts'
 export { replicasOf, splitOf, usableTrainers } from './job/split.ts'
@@ -189,14 +191,14 @@ export interface NodeService {
   withHostNames?(message: string): string
   /**
    * Submits a job to the mesh. It resolves once the job is queued, with the job's id, warnings for the user, and summaries of its data and
-   * of what is trained.
+   * of what is trained. `settings` has the fields of the specification that the job's Python code has decided.
    *
    * @throws InvalidParametersError if the specification is invalid, or if the mesh has too few devices and `wait` is false
    */
   submit(
     spec: JobSpec | OtherJobSpec,
     options?: SubmitOptions
-  ): Promise<{ job: string; warnings: string[]; data?: DataSummary; model?: string[]; parameters?: number }>
+  ): Promise<{ job: string; warnings: string[]; data?: DataSummary; model?: string[]; parameters?: number; settings?: FoundSettings }>
   /** Returns all jobs that this node knows, oldest first. */
   jobs(options?: CallOptions): Promise<JobStatus[]>
   /** Returns the status of one job. @throws NotFoundError */

@@ -86,7 +86,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
         try {
           const spec = await withChosenStrategy(context, target.service, asked, signal)
           if (spec.requirements !== undefined) context.output.line(`preparing an environment for ${spec.requirements}`)
-          const { job, warnings, data, model = [] } = await target.service.submit(spec, { signal })
+          const { job, warnings, data, model = [], settings } = await target.service.submit(spec, { signal })
           begun = true
           if (data !== undefined) context.output.lines(dataLines(data))
           context.output.lines(model)
@@ -97,7 +97,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
             context.output.line(`job ${job} has begun; follow it: ${context.mesh} logs ${job}${atNode(flags.node)}`)
             return
           }
-          folder.begin(job, spec, context.date(), resumed && remote.show(resumed))
+          folder.begin({ job, spec, settings }, context.date(), resumed && remote.show(resumed))
           context.output.line(`job ${job}, results in ${remote.show(folder.path)}`)
           const following = new AbortController()
           onFirst = () => {
@@ -200,8 +200,7 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
   const resume = `${resumeCommand(context, flags, out)}${envFlags(spec)}${pluginsOf(spec).length > 0 ? ' --allow-plugins' : ''}`
   if (state === 'failed') {
     const failure = `job ${job} failed: ${message ?? 'no reason was given'}`
-    if (checkpoint !== undefined)
-      throw new GradmeshError(withResumeAdvice(failure, checkpoint, `${resume}${resumeFlags(message, spec.lr)}`))
+    if (checkpoint !== undefined) throw new GradmeshError(withResumeAdvice(failure, checkpoint, `${resume}${resumeFlags(message, spec)}`))
     throw new GradmeshError(isDivergence(message) ? `${failure}; there is no checkpoint to resume from` : failure)
   }
   if (state !== 'done') {

@@ -1,7 +1,7 @@
 import { createHash } from 'node:crypto'
 import { existsSync, readFileSync, rmSync } from 'node:fs'
 import { join, relative } from 'node:path'
-import { causeOf, isDivergence, isFinal, type JobSpec, type NodeService } from '../../actors/training/service-types.ts'
+import { causeOf, foundSettings, isDivergence, isFinal, type JobSpec, type NodeService } from '../../actors/training/service-types.ts'
 import { checkFormatVersion, UnreachableError } from '../../common/index.ts'
 import { RunFolder, writeRunFile } from '../run-folder.ts'
 
@@ -81,7 +81,7 @@ export class TrialStore {
     rmSync(path, { recursive: true, force: true })
     const folder = RunFolder.create(path)
     try {
-      folder.begin(job, spec, date, spec.resume)
+      folder.begin({ job, spec, settings: foundSettings((await service.job(job, { signal })).spec) }, date, spec.resume)
       for await (const event of service.follow(job, { signal })) {
         folder.append(event)
         if (event.type === 'paused' || (event.type === 'log' && event.level === 'error')) warn(`job ${job}: ${event.message}`)

@@ -4,6 +4,7 @@ import { readdirSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
 import { readSafetensors } from '../../actors/training/checkpoint/safetensors.ts'
+import { readConfig } from '../../library/run-folder.ts'
 import { assertResumes, mesh, unpack } from '../upgrade/fixtures.ts'
 import { findPython } from './programs.ts'
 
@@ -33,6 +34,9 @@ for (const { name, what, python } of STOPPED_RUNS) {
     t.equal(events.find(event => event.type === 'metrics').step, stoppedAt + 1)
     const committed = events.filter(event => event.type === 'epoch').map(event => event.committed)
     t.same(committed, [93, 93])
+
+    const { spec } = readConfig(run)
+    t.same([spec.epochs, spec.globalBatch ?? spec.batch, spec.optimizer], [3, 8, undefined], 'config.json now records what ran')
 
     const { tensors: found } = await readSafetensors(join(run, 'model.safetensors'))
     const { tensors: released } = await readSafetensors(join(cluster.folder, 'resumed', `${name}.safetensors`))

@@ -155,6 +155,8 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
   readonly sumsLoss?: boolean
   /** Returns the rate of the engine's own `optimizer`, which then replaces the job's `lr`. The job's schedule multiplies it. */
   baseRate?(position: SchedulePosition): number | undefined
+  /** Whether the model brings the optimizer that takes the steps, so that the job's is not used. */
+  readonly usesOwnOptimizer?: boolean
   /** Keeps the parameters and the optimizer state on a device. A `volatile` engine may have it only with `localUpdates`. */
   readonly resident?: ResidentState
   /** An engine that was opened for a {@link EngineContext.part} must have this. */

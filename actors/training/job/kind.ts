@@ -75,7 +75,7 @@ export function trainingKind(
     checkpoints: {
       readStart: async path => resumePointOf(await readManifest(path)),
       failureMessage({ job, spec, plugins }, cause, checkpoint) {
-        const flags = `${plugins === undefined ? '' : ' --allow-plugins'}${envFlags(spec)}${resumeFlags(cause, spec.lr)}`
+        const flags = `${plugins === undefined ? '' : ' --allow-plugins'}${envFlags(spec)}${resumeFlags(cause, spec)}`
         const command = `mesh fetch ${job} --out runs/${job} && mesh train --resume runs/${job}${flags}`
         return withResumeAdvice(cause, checkpoint, command)
       }

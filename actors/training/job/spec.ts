@@ -44,7 +44,7 @@ export interface JobSpec
   ownSeed?: true
   /** The absolute path of the folder that travels with that script. @default the script's folder */
   project?: string
-  /** The settings that are taken from a Keras model, if it was compiled, instead of the fields of these names. @default none */
+  /** The settings that are taken from a compiled Keras model or a module's file, instead of the fields of these names. @default none */
   compiled?: ('loss' | 'optimizer' | 'lr')[]
 }
 

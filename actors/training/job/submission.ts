@@ -17,8 +17,9 @@ import { READER_MARKER } from '../model/onnx-reader.ts'
 import { bundleFileName, pluginsOf, withPluginPaths } from '../plugins/references.ts'
 import { type StrategyTraits, traitsOf } from '../strategies/index.ts'
 import type { TrainerInit } from '../trainer/definition.ts'
-import { checkFieldsApply } from './applicable.ts'
+import { checkFieldsApply, kindOf } from './applicable.ts'
 import { inspectData, usesOwnData } from './data.ts'
+import { foundSettings } from './effective-settings.ts'
 import { FIXED_BATCH_FEATURE, NEW_ONNX_FEATURE, PYTORCH_FINDINGS_FEATURE, SPLIT_CHECKPOINT_FEATURE } from './features.ts'
 import { prepareToFit, resolveShards } from './fit-model.ts'
 import { checkBatch, withEpochs, zeroLrWarning } from './length.ts'
@@ -77,6 +78,9 @@ export async function prepareJob(
     return record
   }
   warnings.push(...checkFieldsApply(submitted))
+  // The metrics would otherwise report the script's learning rate multiplied by the job's schedule.
+  if (given.scriptArgs !== undefined) given = { ...given, schedule: { policy: 'fixed' } }
+  let ownOptimizer: boolean | undefined
   const prepare = async (context: PrepareData['context'], options?: PrepareOptions): Promise<string[]> => {
     const isSplit = (given.shard ?? given.pipeline) !== undefined
     const resumed =
@@ -86,6 +90,7 @@ export async function prepareJob(
     const buildsModule = given.engine === PYTORCH_ENGINE && given.scriptArgs === undefined
     const prepared = await (buildsModule ? prepareToFit(given, context, submission, read) : read(context))
     warnings.push(...prepared.notes)
+    if (kindOf(given) === 'module') ownOptimizer = prepared.usesOwnOptimizer
     details['parameters'] = prepared.parameters
     if (prepared.summary?.length) details['model'] = prepared.summary
     return prepared.names
@@ -114,6 +119,9 @@ export async function prepareJob(
   const plan = { stepSamples: samples, count, batch: trial.train.batch }
   const context = { spec: { ...spec, resume: checkpoint ?? resume }, data: data.described, plan }
   modelFiles ??= await prepare(context, { trial, snapshot })
+  if (ownOptimizer) spec.compiled = ['optimizer']
+  else if (kindOf(spec) === 'module') delete spec.compiled
+  if (spec.engine === PYTORCH_ENGINE) details['settings'] = foundSettings(spec)
   const model = await addModel(spec, modelFiles, submission)
   const environmentFiles = await submission.addInputs(environment?.names ?? [])
 

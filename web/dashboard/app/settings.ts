@@ -1,6 +1,7 @@
+import { effectiveSettings } from '../../../actors/training/job/effective-settings.ts'
 import type { JobStatus } from '../../api-types.ts'
 
-/** Returns a job's specification as a flat list of texts, with names such as `optimizer.momentum`. */
+/** Returns the settings that a job runs with as a flat list of texts, with names such as `optimizer.momentum`. */
 export function settingsOf({ spec }: JobStatus): Map<string, string> {
   const flatten = (value: unknown, name: string): [string, string][] => {
     if (name.startsWith('env.')) return [[name, '(not stored)']]
@@ -8,5 +9,5 @@ export function settingsOf({ spec }: JobStatus): Map<string, string> {
     if (Array.isArray(value)) return [[name, JSON.stringify(value)]]
     return Object.entries(value).flatMap(([key, inner]) => flatten(inner, name === '' ? key : `${name}.${key}`))
   }
-  return new Map(flatten(spec, '').sort(([a], [b]) => a.localeCompare(b)))
+  return new Map(flatten(effectiveSettings(spec), '').sort(([a], [b]) => a.localeCompare(b)))
 }

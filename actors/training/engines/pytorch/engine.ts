@@ -95,6 +95,7 @@ export class PytorchEngine implements Engine {
   readonly baseRate?: Engine['baseRate']
   readonly metrics?: Engine['metrics']
   readonly optimizer?: Optimizer
+  readonly usesOwnOptimizer: boolean
   readonly optimizerTensors: Engine['optimizerTensors']
   readonly resident?: ResidentState
   readonly deviceExchange?: Engine['deviceExchange']
@@ -146,6 +147,7 @@ export class PytorchEngine implements Engine {
     this.skipTrial = description.data !== undefined || description.sizes !== undefined
     if (deviceOf(provider, spec.exchange) !== undefined && !this.ownsLoop) this.copied = { toDevice: 0, fromDevice: 0 }
     if (description.optimizerSize !== null) this.optimizer = this.#fileOptimizer(description.optimizerSize)
+    this.usesOwnOptimizer = description.optimizerSize !== null && !strategyNamed(spec.strategy).ownRules
     this.optimizerTensors = description.optimizerTensors ?? undefined
     if (this.ownsLoop && context.volatile) {
       this.optimizer = changeAdder(this.optimizer!, this.layout.total)

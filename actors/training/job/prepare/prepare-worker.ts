@@ -52,7 +52,7 @@ async function prepare(request: PrepareData): Promise<PreparedModel> {
       ...opened.measured,
       optimizerFloats: (opened.optimizer ?? createOptimizer(optimizer, layout)).stateFloats / layout.total
     }
-    return { names, notes, summary, parameters: layout.total, measured }
+    return { names, notes, summary, parameters: layout.total, usesOwnOptimizer: opened.usesOwnOptimizer, measured }
   } catch (error) {
     // The user knows the file by the path that was given.
     if (error instanceof GradmeshError)

@@ -39,6 +39,7 @@ export interface PreparedModel {
   summary?: string[]
   /** The number of trainable parameters. */
   parameters: number
+  usesOwnOptimizer?: boolean | undefined
   /** What the engine has measured, and the floats of optimizer state for each trainable parameter. */
   measured?: (NonNullable<Engine['measured']> & { optimizerFloats: number }) | undefined
 }

@@ -1,0 +1,63 @@
+import { mkdirSync, writeFileSync } from 'node:fs'
+import { join } from 'node:path'
+import t, { type Test } from 'tap'
+import { resumeFlags } from '../../actors/training/failure-message.ts'
+import { checkFieldsApply } from '../../actors/training/job/applicable.ts'
+import type { FoundSettings } from '../../actors/training/job/effective-settings.ts'
+import { checkSpec } from '../../actors/training/job/records.ts'
+import { prepareRun, type RunFlags } from '../../library/prepare-run.ts'
+import { readConfig } from '../../library/run-folder.ts'
+
+/** Records a run as if a node had reported `settings`. Returns its recorded settings, and a function that resolves its resumption. */
+async function recordRun(t: Test, flags: RunFlags, settings?: FoundSettings) {
+  const cwd = t.testdir()
+  const out = join(cwd, 'run')
+  const context = { cwd, date: () => new Date(), warn: (message: string) => t.fail(message), readyToResume: async () => {} }
+  const { spec, folder } = await prepareRun(context, { ...flags, out })
+  folder!.begin({ job: 'j1', spec, settings }, new Date())
+  folder!.close()
+  mkdirSync(join(out, 'checkpoints/00000001'), { recursive: true })
+  writeFileSync(join(out, 'checkpoints/00000001/manifest.json'), '{}')
+  const resume = async (more: RunFlags = {}) => {
+    const resumed = await prepareRun(context, { ...more, resume: out })
+    resumed.folder!.close()
+    return checkSpec(resumed.spec)
+  }
+  return { recorded: readConfig(out).spec, resume }
+}
+
+const script = { model: 'train.py', scriptArgs: [] }
+
+t.test("a script's run records its epochs and batch size, and nothing that the script decides", async t => {
+  const { recorded, resume } = await recordRun(t, { ...script, ranks: 2 }, { epochs: 1, globalBatch: 8, ownSeed: true })
+  t.has(recorded, { epochs: 1, globalBatch: 8, ownSeed: true })
+  for (const name of ['batch', 'lr', 'scaleLr', 'optimizer', 'schedule', 'seed']) t.notOk(name in recorded, name)
+  const resumed = await resume()
+  t.has(resumed, { ownSeed: true, ranks: 2 })
+  t.same(checkFieldsApply(resumed), [])
+  await t.rejects(resume({ ranks: 4 }), { exitCode: 2, message: /trained with --ranks 2/ })
+  t.equal(resumeFlags('training diverged at step 3: the loss is NaN', resumed), '', 'the advice has no flag that a script refuses')
+})
+
+t.test('a script that ran on a node of release 0.3.0 keeps the seed of that release', async t => {
+  const { recorded, resume } = await recordRun(t, script)
+  t.same([recorded.epochs, recorded.batch, recorded.seed], [undefined, undefined, 1])
+  t.equal((await resume()).ownSeed, undefined)
+})
+
+t.test("a run with its file's optimizer records only the rate and the clipping", async t => {
+  const { recorded, resume } = await recordRun(t, { model: 'net.py', lr: 0.5, clipNorm: 2 }, { compiled: ['optimizer'] })
+  t.same([recorded.lr, recorded.optimizer], [0.5, { clipNorm: 2 }])
+  t.has(await resume(), { lr: 0.5, optimizer: { name: 'sgd', momentum: 0.9, clipNorm: 2 } })
+})
+
+t.test('a Keras run leaves out what the model was compiled with', async t => {
+  const { recorded, resume } = await recordRun(t, { model: 'net.keras', data: 'digits', lr: 0.5 }, { compiled: ['loss', 'optimizer'] })
+  t.same([recorded.lr, recorded.optimizer, recorded.loss], [0.5, undefined, undefined])
+  t.has(await resume(), { lr: 0.5, compiled: ['loss', 'optimizer'] })
+})
+
+t.test('a Keras model that was not compiled trains with the defaults, and records them', async t => {
+  const { recorded } = await recordRun(t, { model: 'net.keras', data: 'digits', loss: 'mse' }, { compiled: [] })
+  t.has(recorded, { lr: 0.01, loss: 'mse', optimizer: { name: 'sgd', momentum: 0.9 } })
+})
