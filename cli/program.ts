@@ -13,6 +13,7 @@ import { dataCommand } from './commands/data.ts'
 import { deployCommand } from './commands/deploy.ts'
 import { devCommand } from './commands/dev.ts'
 import { doctorCommand } from './commands/doctor.ts'
+import { drainCommand } from './commands/drain.ts'
 import { envCommand } from './commands/env.ts'
 import { eraseCommand } from './commands/erase.ts'
 import { exportCommand } from './commands/export.ts'
@@ -49,6 +50,7 @@ import { topCommand } from './commands/top.ts'
 import { trainCommand } from './commands/train.ts'
 import { uiCommand } from './commands/ui.ts'
 import { undeployCommand } from './commands/undeploy.ts'
+import { usageCommand } from './commands/usage.ts'
 import type { Context, World } from './context.ts'
 import { requireNode } from './control/discover.ts'
 import { INTERRUPTED } from './interrupt.ts'
@@ -65,6 +67,7 @@ const commands = [
   uiCommand,
   statusCommand,
   jobsCommand,
+  usageCommand,
   logsCommand,
   stopCommand,
   fetchCommand,
@@ -91,6 +94,7 @@ const commands = [
   envCommand,
   inviteCommand,
   keyCommand,
+  drainCommand,
   leaveCommand,
   revokeCommand,
   recoverCommand,

@@ -16,6 +16,7 @@ const FIXED = [
   'requirements',
   'priority',
   'slice',
+  'time-limit',
   'wait',
   'share-data',
   'allow-plugins'

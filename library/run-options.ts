@@ -79,5 +79,5 @@ export const inferenceOptions = {
   },
   pipeline: { type: jobOptions.pipeline.type, value: '<k>', help: 'the same as --shard' },
   ...readingOptions,
-  ...pick(jobOptions, 'shareData', 'trainers', 'priority', 'slice', 'where', 'after', 'wait', 'name')
+  ...pick(jobOptions, 'shareData', 'trainers', 'priority', 'slice', 'timeLimit', 'where', 'after', 'wait', 'name')
 }

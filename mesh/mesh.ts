@@ -268,6 +268,8 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
     records.define('job-files', { owner: 'any', kept: true, room: 2 })
     // Without the extra capacity, no job could be pinned or deleted once the queue is full.
     records.define('job-retention', { owner: 'any', kept: true, room: 2 })
+    records.define('job-usage', { owner: 'any', kept: true, room: 2 })
+    records.define('node-drain', { owner: 'any', kept: true, room: 2 })
     records.define('deployment', { owner: 'any', kept: true })
     records.define('actor-policy', { owner: 'any', kept: true })
     // Without the extra capacity, a node that has filled the store could not be revoked.

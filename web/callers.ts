@@ -10,6 +10,13 @@ export function mayManage(caller: Caller | undefined, { owner }: Pick<JobStatus,
   return caller === undefined || caller.role === 'admin' || (caller.role === 'submit' && caller.name === owner)
 }
 
+/** Returns what to call the job in a request's path, so that a name means the caller's own job. A node in another process does that itself. */
+export async function requestedJob(c: RequestContext): Promise<string> {
+  const { caller, node } = c.var
+  const name = c.req.param('job') ?? ''
+  return (caller && (await node?.jobIdFor?.(name, caller.name))) ?? name
+}
+
 /**
  * Returns what to call the job that a request changes. For anyone but an admin that is its id, because a name may soon mean another job.
  *

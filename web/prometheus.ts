@@ -1,5 +1,5 @@
 import { Counter, Gauge, Registry } from 'prom-client'
-import type { JobState, JobStatus, MemberStatus, NodeStatus } from '../actors/training/service-types.ts'
+import type { JobState, JobStatus, MemberStatus, NodeStatus, PersonUsage } from '../actors/training/service-types.ts'
 
 const MEMBER_STATES: MemberStatus['state'][] = ['alive', 'suspect', 'dead', 'left']
 const JOB_STATES: JobState[] = ['waiting', 'starting', 'running', 'paused', 'stopping', 'done', 'failed', 'stopped', 'skipped']
@@ -39,6 +39,7 @@ export async function prometheusMetrics(status: NodeStatus): Promise<{ type: str
     ['up', 'Whether the member is alive.', member => Number(member.state === 'alive')],
     ['down', 'Whether the member is dead, and has neither left nor been revoked.', member => Number(member.state === 'dead')],
     ['storage_fault', 'Whether the member cannot write to its state folder.', member => Number(member.storageFault !== undefined)],
+    ['drained', 'Whether the member gets no new jobs because of mesh drain.', member => Number(member.drain !== undefined)],
     ['devices', "The number of the member's devices.", member => member.devices.length],
     ['free_devices', "The number of the member's devices that are not in use.", member => member.devices.filter(d => d.free).length]
   ]
@@ -61,5 +62,17 @@ export async function prometheusMetrics(status: NodeStatus): Promise<{ type: str
     ['preemptions_total', 'How often the job had to release its devices.', job => job.preempted]
   ]
   for (const [name, help, value] of jobMetrics) add(`job_${name}`, help, perJob(value))
+  const perOwner = (value: (person: PersonUsage) => number) =>
+    (status.usage ?? []).map((person): Sample => [{ owner: person.owner }, value(person)])
+  add(
+    'owner_device_seconds_total',
+    "The device time that a person's jobs have used.",
+    perOwner(person => person.deviceSeconds)
+  )
+  add(
+    'owner_devices',
+    "The number of devices that a person's jobs hold.",
+    perOwner(person => person.devices)
+  )
   return { type: registry.contentType, text: await registry.metrics() }
 }

@@ -3,7 +3,7 @@ import type { RelayAddress } from '../../mesh/index.ts'
 import type { ActorType } from '../runtime/index.ts'
 import type { Claim, ClaimReply } from './coordinator/parts.ts'
 import type { Usage } from './queue/account-core.ts'
-import type { Account } from './queue/types.ts'
+import type { Account, Restarts, Turn } from './queue/types.ts'
 import type { Heartbeat, JobResult, PeerFailureReport, Progress } from './records.ts'
 import type { AnyJobStatus } from './types.ts'
 import type { CheckpointRequest, LastCheckpoint, WorkerNotice } from './worker.ts'
@@ -46,6 +46,8 @@ export interface HeartbeatReply {
   version?: string
   /** For an asynchronous job: the highest step of any live trainer. */
   step?: number
+  /** For a script: its counts of restarts in earlier turns. */
+  restarts?: Restarts
 }
 
 /** The state of a job as its coordinator sees it. */
@@ -63,6 +65,12 @@ export interface CoordinatorUsage {
   slots: string[]
   /** Device-milliseconds since this activation began. */
   counted: number
+  /** The milliseconds for which the job has held any devices since this activation began. */
+  ran: number
+  turn?: Turn
+  /** How long the job last took to save and stop. */
+  stopMs?: number
+  restarts?: Restarts
   /** Whether the job has started training. */
   begun: boolean
   ineligible: string[]

@@ -14,6 +14,9 @@ import { version } from './version.ts'
 /** The feature of the nodes that know the owners of jobs, and that confine the jobs of people who are no admins. */
 export const OWNERS_FEATURE = 'owners'
 
+/** The feature of the nodes whose plans respect the turns of jobs and the drains of nodes, and that enforce time limits. */
+export const TURNS_FEATURE = 'turns'
+
 /** A message names at most this many hosts. */
 const MAX_NAMED_HOSTS = 3
 
@@ -37,7 +40,7 @@ export function kindFeatures({ name }: JobKind): string[] {
 
 /** Returns the features that a node with these kinds of jobs publishes. */
 export function featuresOf(kinds: readonly JobKind[]): string[] {
-  return [...new Set([...kinds.flatMap(kind => [...kindFeatures(kind), ...(kind.features ?? [])]), OWNERS_FEATURE])]
+  return [...new Set([...kinds.flatMap(kind => [...kindFeatures(kind), ...(kind.features ?? [])]), OWNERS_FEATURE, TURNS_FEATURE])]
 }
 
 /** @throws InvalidParametersError if no kind has this name */
@@ -55,6 +58,11 @@ export function releaseOf(mesh: Pick<Mesh, 'capabilities'>, peer: string): strin
 /** Whether a node supports all of these features. Only such a node may run, coordinate or vote for a job that needs them. */
 export function supports(mesh: Pick<Mesh, 'capabilities'>, peer: string, features: readonly string[] = []): boolean {
   return features.every(feature => mesh.capabilities(peer)?.features?.includes(feature) === true)
+}
+
+/** Whether every live node supports a feature, as far as it has published its capabilities. */
+export function allSupport(mesh: Pick<Mesh, 'capabilities' | 'alive'>, feature: string): boolean {
+  return mesh.alive().every(peer => mesh.capabilities(peer) === undefined || supports(mesh, peer, [feature]))
 }
 
 /** Returns the features that a job needs according to the mesh's record of it, even if this node cannot run the job. */

@@ -11,6 +11,7 @@
  */
 export { Coordinator, type HeartbeatReply, Node } from './actors.ts'
 export { NodeAgent } from './agent/agent.ts'
+export { drainStatus } from './agent/drain-status.ts'
 export { JobService } from './agent/job-service.ts'
 export type { AgentContext, LocalJob } from './agent/local-job.ts'
 export { localCaller } from './agent/owners.ts'
@@ -23,5 +24,6 @@ export { type AnyJobRecord, blockSchema, commonSpecFields, jobRecordCodec, jobRe
 export { RESOURCES_FEATURE } from './resources.ts'
 export { filePieceSchema, JobBackup, savedJobSchema } from './retention/backup.ts'
 export * from './types.ts'
+export { totalsSchema } from './usage/totals-core.ts'
 export { version } from './version.ts'
 export * from './worker.ts'

@@ -3,7 +3,7 @@ import { FencedError, NotFoundError } from '../../common/index.ts'
 import type { Mesh } from '../../mesh/index.ts'
 import { type ActorType, actor, type Handlers, type Runtime, type TurnContext } from '../runtime/index.ts'
 import { Coordinator, type JobCalls, type JobSummary } from './actors.ts'
-import { book, usageSchema } from './queue/account-core.ts'
+import { book, finalUsage, usageSchema } from './queue/account-core.ts'
 import { accountSchema, freshAccount } from './queue/types.ts'
 import { anyJobRecord, check, jobResultSchema, RECORD_TTL_MS } from './records.ts'
 
@@ -19,7 +19,7 @@ const stateSchema = z.object({
   record: bytes.optional(),
   n: z.number().int().nonnegative().default(0),
   account: accountSchema.optional(),
-  last: z.object({ crew: z.string(), counted: z.number() }).default({ crew: '', counted: 0 }),
+  last: z.object({ crew: z.string(), counted: z.number(), ran: z.number().optional() }).default({ crew: '', counted: 0 }),
   result: jobResultSchema.optional()
 })
 
@@ -65,7 +65,8 @@ export function jobActor({ records }: Pick<Mesh, 'records'>, runtime: Pick<Runti
       end: (context, result) => {
         const state = opened(context)
         if (state.result === undefined) {
-          state.result = check('result', jobResultSchema, result)
+          const usage = { deviceMs: finalUsage(state.account, Date.now()), preempted: state.account.preempted }
+          state.result = { ...check('result', jobResultSchema, result), ...usage }
           state.n++
           context.schedule('look', { after: ENDED_CHECK_INTERVAL_MS, call: 'look' })
         }

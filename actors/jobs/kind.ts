@@ -1,6 +1,6 @@
 import type { Device } from '../../mesh/index.ts'
 import type { ActorType } from '../runtime/index.ts'
-import type { NodeLayout, ReplicaLayout } from './queue/types.ts'
+import type { NodeLayout, ReplicaLayout, Saving } from './queue/types.ts'
 import type { AnyJobRecord, Block, Codec, jobRecordFields, Start } from './records.ts'
 import type { WorkerCalls } from './worker.ts'
 
@@ -88,6 +88,12 @@ export interface JobOutline {
   modelOf?: string | undefined
   /** Set it if the workers wait for requests, so that a job without steps has not stalled. */
   idles?: boolean
+  /**
+   * When the job saves its work, which decides when jobs of equal priority may take its devices.
+   *
+   * @default 'on request' if the kind has checkpoints, 'by itself' if the job has parts, and otherwise 'never'
+   */
+  saving?: Saving
   /** Names the user's code that decides what the workers wait for, such as `the strategy mine.ts`. If set, a deadlock fails the job. */
   mayDeadlock?: string | undefined
   /** The manifest of the checkpoint from which the job starts, until it has written its own. */

@@ -82,7 +82,14 @@ export const queueOptions = group('Scheduling', {
     default: DEFAULT_SLICE,
     defaultHelp: '1m',
     to: 'spec',
-    help: 'time slice: how long the job keeps its devices while jobs of equal priority wait'
+    help: 'time slice: the least time for which the job keeps its devices while jobs of equal priority wait'
+  },
+  timeLimit: {
+    type: duration(1000, 365 * 86_400_000),
+    value: '<time>',
+    to: 'spec',
+    onResume: 'reset',
+    help: 'save and stop the job when it has run for this long, such as 12h; time in the queue does not count'
   },
   where: {
     type: labels,

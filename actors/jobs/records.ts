@@ -8,6 +8,7 @@ import { CHECKPOINT_NAME } from './checkpoint-names.ts'
 import { queueOptions } from './options.ts'
 import { progressSchema } from './progress.ts'
 import { DEFAULT_PRIORITY, DEFAULT_SLICE } from './queue/limits.ts'
+import { restartsSchema } from './queue/types.ts'
 import type { AnyJobStatus, CommonSpec } from './types.ts'
 
 export * from './checkpoint-names.ts'
@@ -103,6 +104,9 @@ export const jobResultSchema = z.object({
   /** The name of the checkpoint from which a stopped or failed job can be resumed. */
   checkpoint: z.string().max(256).optional(),
   stoppedBy: name.optional(),
+  /** The device time that the job has used, and how often it was preempted. Releases up to 0.3.0 drop both. */
+  deviceMs: z.number().nonnegative().optional(),
+  preempted: count.optional(),
   /** Milliseconds since 1970. */
   finished: z.number()
 })
@@ -288,6 +292,11 @@ export const heartbeatSchema = z.object({
   busy: z.boolean().optional(),
   /** Set while the trainer seems to hang. It is the rest of a sentence that begins with the trainer's name. */
   overdue: z.string().max(512).optional(),
+  /** Set while the trainer could not write a checkpoint. It is the reason. */
+  cannotSave: z.string().max(512).optional(),
+  /** For a job that saves by itself: a number that changes whenever this worker has saved the job's work. */
+  saveId: z.number().optional(),
+  restarts: restartsSchema.optional(),
   /** Whether the trainer has reached all trainers that the coordinator asked it to probe. */
   probed: z.boolean().optional(),
   /** In an asynchronous job, the version of the list of trainers that this trainer last received. */

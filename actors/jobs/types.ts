@@ -247,6 +247,33 @@ export interface JobRecovery {
   missing: { peer: string; host: string }[]
 }
 
+/** What the jobs of one person have used, including those that have been deleted. */
+export interface PersonUsage {
+  /** It is empty for the jobs without an owner. */
+  owner: string
+  /** The number of jobs, in any state. */
+  jobs: number
+  /** The number of devices that they hold now. */
+  devices: number
+  deviceSeconds: number
+}
+
+export interface DrainOptions extends CallOptions {
+  /** After this many milliseconds, jobs leave the node even if they lose work. @default never, or the deadline that the drain already has */
+  deadline?: number | undefined
+  /** Ends the drain. @default false */
+  undo?: boolean | undefined
+}
+
+/** The state of a node that gets no new jobs. Its times are in milliseconds since 1970. */
+export interface DrainStatus {
+  since: number
+  deadline?: number | undefined
+  /** What has to happen before the node may stop, one sentence each. It may stop once this is empty. */
+  waits: string[]
+  warnings: string[]
+}
+
 /** Percentiles of a process's event loop delay over the last one to two minutes, in milliseconds. */
 export interface EventLoopDelay {
   p50: number

@@ -5,7 +5,7 @@
 import { z } from 'zod'
 import { AbortedError, checkFormatVersion, MalformedError } from '../../common/index.ts'
 import type { Mesh } from '../../mesh/index.ts'
-import { filePieceSchema, JobBackup, type NodeAgent, savedJobSchema } from '../jobs/index.ts'
+import { filePieceSchema, JobBackup, type NodeAgent, savedJobSchema, totalsSchema } from '../jobs/index.ts'
 import { decodeValue, encodeValue } from '../runtime/client.ts'
 import { type ActorEntry, type DeploymentBackup, entrySchema, type Runtime } from '../runtime/index.ts'
 import type { BackupItem, BackupOptions, BackupPart, RestoreOptions, RestoreResult } from '../training/service-types.ts'
@@ -25,6 +25,8 @@ const partSchema = z.discriminatedUnion('kind', [
   /** The addresses of the fenced actors whose run loops must be started. */
   z.object({ kind: z.literal('loops'), addresses: z.array(z.string()) }),
   z.object({ kind: z.literal('retention'), settings: z.record(z.string(), z.number()) }),
+  /** The device time of ended jobs by person, for each mesh in which they ran. */
+  z.object({ kind: z.literal('usage'), totals: z.record(z.string().max(128), totalsSchema) }),
   z.object({ kind: z.literal('jobs'), jobs: z.array(savedJobSchema) }),
   filePieceSchema.extend({ kind: z.literal('file') })
 ])
@@ -35,12 +37,14 @@ export class Backups {
   readonly #runtime: Runtime
   readonly #deployments: DeploymentBackup
   readonly #jobs: JobBackup
+  readonly #usage: NodeAgent['components']['usage']
 
   constructor(node: NodeAgent['components'], deployments: DeploymentBackup) {
     this.#mesh = node.mesh
     this.#runtime = node.runtime
     this.#deployments = deployments
     this.#jobs = new JobBackup(node)
+    this.#usage = node.usage
   }
 
   /** See `NodeService.backup`. */
@@ -61,6 +65,9 @@ export class Backups {
     const settings = this.#jobs.settings()
     if (settings !== undefined) yield part({ kind: 'retention', settings: { ...settings } })
     const { jobs, warnings } = this.#jobs.jobs(results)
+    // The totals are restored before the jobs that they include, which would otherwise be counted again.
+    const totals = this.#usage.backup()
+    if (Object.keys(totals).length > 0) yield part({ kind: 'usage', totals })
     for (const warning of warnings) yield { warning }
     for (const some of slices(jobs, PART_JOBS)) yield part({ kind: 'jobs', jobs: some }, { jobs: some.length })
     for (const { job } of jobs.filter(({ withFiles }) => withFiles)) {
@@ -87,6 +94,9 @@ export class Backups {
         return { kept: [], withoutCode: await this.#runtime.inventory.startLoops(content.addresses, { signal }) }
       case 'bundle':
         await this.#deployments.restoreBundle(content, signal)
+        break
+      case 'usage':
+        this.#usage.restore(content.totals)
         break
       case 'jobs':
         for (const job of content.jobs) this.#jobs.restoreJob(job)

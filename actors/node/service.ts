@@ -1,12 +1,13 @@
-import { InvalidParametersError } from '../../common/index.ts'
+import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
 import { type LinkReport, LinkTester, type LinkTesterInit, type MeasureLinksOptions } from '../../mesh/index.ts'
-import { JobService, type NodeAgent, releaseOf, version } from '../jobs/index.ts'
+import { drainStatus, JobService, type NodeAgent, releaseOf, version } from '../jobs/index.ts'
 import type { RecentDelay } from '../jobs/worker-process/index.ts'
 import { type ActorService, type Deployments, parseAddress, type RecoverOptions, type Recovery } from '../runtime/index.ts'
 import type {
   BackupItem,
   BackupOptions,
   CallOptions,
+  DrainOptions,
   InviteInfo,
   JobStatus,
   MemberStatus,
@@ -61,6 +62,7 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
       trainers: await this.workers(),
       eventLoopDelay: delay.read(),
       jobs: await this.jobs(),
+      usage: this.#init.usage.people(),
       waiting: mesh.isWaiting(),
       problems: [...mesh.problems(), ...(await retention.warnings())]
     }
@@ -93,6 +95,19 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
     const signers = deployments.names.list().flatMap(({ versions }) => versions.map(({ by }) => by))
     const { certificate, warnings } = await mesh.key.rotate(key, { signers, signal })
     return { certificate: Buffer.from(certificate).toString('base64'), warnings: warnings.map(mesh.withHostNames) }
+  }
+
+  async drain(member: string, { deadline, undo = false }: DrainOptions = {}): Promise<{ peer: string; host: string }> {
+    const { mesh, drains } = this.#init
+    if (typeof undo !== 'boolean') throw new InvalidParametersError('"undo" must be true or false')
+    if (deadline !== undefined && !(Number.isSafeInteger(deadline) && deadline >= 0))
+      throw new InvalidParametersError(`the deadline must be a whole number of milliseconds, not ${JSON.stringify(deadline)}`)
+    const members = this.#members().flatMap(({ peer, state }) => (state === 'left' ? [] : [peer]))
+    const peer = memberNamed(members, member, mesh.hostName)
+    if (!members.includes(peer)) throw new NotFoundError(`${mesh.hostName(peer)} is not a member of this mesh`)
+    const drain = { since: Date.now(), ...drains.get(peer), ...(deadline !== undefined && { deadline: Date.now() + deadline }) }
+    drains.set(peer, undo ? undefined : drain)
+    return { peer, host: mesh.hostName(peer) }
   }
 
   async revoke(member: string): Promise<string> {
@@ -132,6 +147,7 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
     return [...mesh.members(), ...absent].map((m): MemberStatus => {
       const c = mesh.capabilities(m.peer)
       const relay = mesh.host.relayOf(m.peer)
+      const drain = this.#init.drains.get(m.peer)
       const isLive = m.state === 'alive' || m.state === 'suspect'
       return {
         peer: m.peer,
@@ -144,6 +160,7 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
         ...(c?.relays !== undefined && { behindNat: true as const }),
         ...(relay !== undefined && { relay }),
         ...(c?.storageFault !== undefined && isLive && { storageFault: c.storageFault }),
+        ...(drain !== undefined && { drain: drainStatus(this.#init, m.peer, drain) }),
         self: m.peer === mesh.peer,
         devices: c?.devices.map(d => ({ ...d, free: c.free.includes(d.id) })) ?? [],
         fabrics: c?.fabrics ?? [],

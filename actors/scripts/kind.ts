@@ -59,7 +59,13 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
     filesOf: ({ project, resume, requirements }) => [project, resume, requirements],
     nodeLayout: ({ nnodes, nprocPerNode }) => ({ ...nnodes, devices: nprocPerNode === 'auto' ? 'all' : nprocPerNode }),
     prepare: (spec, submission) => prepareJob(spec, submission, interpreter(spec)),
-    describe: ({ inputs }) => ({ epochSize: 0, inputs, idles: true, generations: { algorithm: SCRIPT_KIND, waitForSlowNodes: true } }),
+    describe: ({ inputs }) => ({
+      epochSize: 0,
+      inputs,
+      idles: true,
+      saving: 'by itself',
+      generations: { algorithm: SCRIPT_KIND, waitForSlowNodes: true }
+    }),
     launch: ({ spec }) => ({ argument: { python: interpreter(spec), gpus } satisfies Partial<ScriptInit> })
   }
 }

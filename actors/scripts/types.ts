@@ -50,7 +50,7 @@ export const scriptOptions = {
     default: { min: 1, max: MAX_TRAINERS },
     defaultHelp: 'all',
     to: 'spec',
-    help: 'number of nodes; with a range, the script restarts whenever a node joins or is lost'
+    help: 'number of nodes; with a range, the script restarts when a node is lost, and after its next save when one joins'
   },
   maxRestarts: {
     type: integer(0, 10_000),

@@ -11,12 +11,15 @@ import type {
   AnyJobStatus,
   CallOptions,
   CommonSpec,
+  DrainOptions,
+  DrainStatus,
   EventLoopDelay,
   FileOptions,
   FollowOptions,
   JobEvent,
   JobFile,
   JobRecovery,
+  PersonUsage,
   RetentionSettings,
   RetentionStatus,
   StopOptions,
@@ -100,6 +103,8 @@ export interface MemberStatus {
   relay?: string
   /** Why the node cannot write to its state folder, such as `the disk is full`. It is absent while the node can, or is down. */
   storageFault?: string
+  /** It is present while the node is drained. */
+  drain?: DrainStatus
   /** Whether this is the node that answers. */
   self: boolean
   devices: DeviceStatus[]
@@ -123,6 +128,8 @@ export interface NodeStatus {
   trainers: TrainerStatus[]
   eventLoopDelay: EventLoopDelay
   jobs: JobStatus[]
+  /** The device time of each person, the highest first. Releases up to 0.3.0 leave it out. */
+  usage?: PersonUsage[]
   /** Whether the node expects other members, because it has a shared key or remembers some, but is connected to none. */
   waiting?: boolean
   /** Problems that need an operator, such as a wrong clock or a disk that is almost full. */
@@ -178,7 +185,10 @@ export interface RestoreResult {
   withoutCode: string[]
 }
 
-/** The operations of a node. Methods that take a job's id also accept a unique prefix of it, or the job's name. */
+/**
+ * The operations of a node. Methods that take a job's id also accept a unique prefix of it, the job's name, or `OWNER/NAME`. If several
+ * people use a name, it means the caller's job.
+ */
 export interface NodeService {
   /** Deploys code and manages the actors of all nodes. */
   readonly actors: ActorService
@@ -187,6 +197,8 @@ export interface NodeService {
   status(options?: CallOptions): Promise<NodeStatus>
   /** Tests the links between pairs of members, as `mesh doctor --mesh` does. It fills each link for a moment. */
   measureLinks(options?: MeasureLinksOptions): Promise<LinkReport>
+  /** Returns the id of the job that a person means by `name`. Only a node in this process has it. @internal */
+  jobIdFor?(name: string, owner: string): Promise<string>
   /** Replaces the peer ids in a message with host names. Only a node in this process has it. */
   withHostNames?(message: string): string
   /**
@@ -252,6 +264,13 @@ export interface NodeService {
    * @throws VersionError if a running member has an earlier release
    */
   rotateKey(key: string, options?: CallOptions): Promise<{ certificate: string; warnings: string[] }>
+  /**
+   * Keeps new jobs off a member and moves the others away, until that is undone. It resolves at once. The member's `drain` in
+   * {@link status} says when it may stop.
+   *
+   * @param member - named as for {@link revoke}
+   */
+  drain(member: string, options?: DrainOptions): Promise<{ peer: string; host: string }>
   /**
    * Removes a member from the mesh permanently.
    *

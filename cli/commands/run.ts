@@ -21,7 +21,7 @@ const runOptions = {
   ...projectOptions,
   out: { type: string(), value: '<dir>', defaultHelp: 'runs/SCRIPT-JOB', help: `where to put the final content of ${CHECKPOINT_VARIABLE}` },
   ...pick(resultOptions, 'detach'),
-  ...pick(jobOptions, 'priority', 'slice', 'where', 'after', 'wait', 'onSplit', 'name'),
+  ...pick(jobOptions, 'priority', 'slice', 'timeLimit', 'where', 'after', 'wait', 'onSplit', 'name'),
   ...pick(localOptions, 'embedded', 'python')
 }
 

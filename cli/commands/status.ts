@@ -101,7 +101,9 @@ function memberTable(members: MemberStatus[], columns: number): string[] {
 
 function stateOf(member: MemberStatus): string {
   if (hasStopped(member)) return 'stopped'
-  return member.storageFault === undefined ? member.state : 'cannot write'
+  if (member.storageFault !== undefined) return 'cannot write'
+  if (member.drain === undefined || member.state !== 'alive') return member.state
+  return member.drain.waits.length === 0 ? 'drained' : 'draining'
 }
 
 /** Returns whether a member was shut down cleanly, as opposed to having failed. */

@@ -85,7 +85,15 @@ class Sweep {
     const { out, rounds, metric, signal } = this.#options
     for (const { spec } of this.#trials) {
       // These settings do not affect the result.
-      const { priority: _priority, slice: _slice, wait: _wait, shareData: _shareData, stepTimeout: _stepTimeout, ...settings } = spec
+      const {
+        priority: _priority,
+        slice: _slice,
+        timeLimit: _timeLimit,
+        wait: _wait,
+        shareData: _shareData,
+        stepTimeout: _stepTimeout,
+        ...settings
+      } = spec
       const files = await this.#inputs.digestsOf(spec, signal)
       const keys: string[] = []
       for (const { budget } of rounds) keys.push(hashOf({ ...settings, ...budget }, files, keys.at(-1)))

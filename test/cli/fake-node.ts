@@ -222,6 +222,10 @@ export class FakeNode implements LocalNode {
     return { peer: await this.revoke(member), rolledBack: rollBack, deployments: [], policy: [], jobs: [], warnings: [] }
   }
 
+  async drain(member: string) {
+    return { peer: member, host: member }
+  }
+
   async pin(id: string) {
     this.#known(id)
     return { job: id, warnings: [] }

@@ -120,6 +120,8 @@ t.test('records have the keys that the documentation promises', async t => {
     'link',
     'measured',
     'pack',
+    'drain',
+    'usage',
     'answer'
   ]
   t.same(

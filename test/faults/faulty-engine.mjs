@@ -1,11 +1,14 @@
 // Tests preload this file into a node and its trainers. When a test writes the file GRADMESH_TEST_FAULT_FILE, the ONNX engine's next step
-// hangs forever or gets NaN as its input, as the file says. The file is deleted, so the fault occurs once.
+// hangs forever or gets NaN as its input, as the file says. The file is deleted, so the fault occurs once. With GRADMESH_TEST_CRASH_AT,
+// every trainer crashes in that step.
 import { existsSync, readFileSync, rmSync } from 'node:fs'
 import { parentPort } from 'node:worker_threads'
 
-const file = process.env.GRADMESH_TEST_FAULT_FILE
+const file = process.env.GRADMESH_TEST_FAULT_FILE ?? ''
+let steps = 0
 
 function injectFault({ batch }) {
+  if (++steps === Number(process.env.GRADMESH_TEST_CRASH_AT)) process.kill(process.pid, 'SIGSEGV')
   const fault = existsSync(file) ? readFileSync(file, 'utf8') : ''
   // The test may have created the file, but not written it yet.
   if (fault === '') return

@@ -3,6 +3,7 @@ import { Hono } from 'hono'
 import { isInferenceJob } from '../../actors/inference/types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import type { JobStatus, JobSummary, Metric, SeriesQuery, SeriesResponse, TestReport } from '../api-types.ts'
+import { requestedJob } from '../callers.ts'
 import type { Histories } from '../history/histories.ts'
 import { isUserMetric, type JobHistory, METRICS } from '../history/job-history.ts'
 import { type Env, type RequestContext, sendResult } from '../http.ts'
@@ -15,13 +16,13 @@ const TEST_REPORT = 'test.json'
 /** Returns the routes that summarize a job's events. */
 export function historyRoutes(readerOf: (c: RequestContext) => JobReader, histories: Histories): Hono<Env> {
   const reports = new WeakMap<JobHistory, TestReport | undefined>()
-  const open = async (c: RequestContext, name: string) => {
-    const status = await readerOf(c).job(name, { signal: c.var.signal })
+  const open = async (c: RequestContext) => {
+    const status = await readerOf(c).job(await requestedJob(c), { signal: c.var.signal })
     return { status, ...(await histories.get(status.job, c.req.query('earlier') === 'true' ? status.resumes : undefined)) }
   }
   const app = new Hono<Env>()
   app.get('/jobs/:job/summary', async c => {
-    const { status, history, loading } = await open(c, c.req.param('job'))
+    const { status, history, loading } = await open(c)
     const { job } = status
     let testError: string | undefined
     try {
@@ -33,10 +34,10 @@ export function historyRoutes(readerOf: (c: RequestContext) => JobReader, histor
   })
   app.get('/jobs/:job/series', async c => {
     const query = parseSeriesQuery(c.req.query())
-    const { history } = await open(c, c.req.param('job'))
+    const { history } = await open(c)
     return sendResult(c, { series: history.series(query) } satisfies SeriesResponse)
   })
-  app.get('/jobs/:job/logs', async c => sendResult(c, (await open(c, c.req.param('job'))).history.logs()))
+  app.get('/jobs/:job/logs', async c => sendResult(c, (await open(c)).history.logs()))
   app.get('/links', async c => {
     const running = (await readerOf(c).jobs({ signal: c.var.signal })).filter(({ state }) => state === 'running')
     const links = await Promise.all(running.map(async ({ job }) => (await histories.get(job)).history.links(job)))

@@ -1,7 +1,7 @@
 import { Hono } from 'hono'
-import { isFinal, type JobEvent, type NodeService } from '../../actors/training/service-types.ts'
+import { type DrainOptions, isFinal, type JobEvent, type NodeService } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
-import { managedJob, mayManage } from '../callers.ts'
+import { managedJob, mayManage, requestedJob } from '../callers.ts'
 import { closingError, type Env, jsonBody, type RequestContext, sendDownload, sendLines, sendResult } from '../http.ts'
 import { actorRoutes } from './actors.ts'
 import { backupRoutes } from './backup.ts'
@@ -22,11 +22,11 @@ export const nodeOf = (c: RequestContext): JobReader => c.var.node
 export function jobRoutes(readerOf: (c: RequestContext) => JobReader): Hono<Env> {
   return new Hono<Env>()
     .get('/jobs', c => sendResult(c, readerOf(c).jobs({ signal: c.var.signal })))
-    .get(JOB, c => sendResult(c, readerOf(c).job(c.req.param('job'), { signal: c.var.signal })))
-    .get(`${JOB}/events`, c => sendEvents(c, readerOf(c), c.req.param('job')))
-    .get(`${JOB}/files`, c => sendResult(c, readerOf(c).files(c.req.param('job'), { signal: c.var.signal })))
+    .get(JOB, async c => sendResult(c, readerOf(c).job(await requestedJob(c), { signal: c.var.signal })))
+    .get(`${JOB}/events`, async c => sendEvents(c, readerOf(c), await requestedJob(c)))
+    .get(`${JOB}/files`, async c => sendResult(c, readerOf(c).files(await requestedJob(c), { signal: c.var.signal })))
     .get(`${JOB}/files/:name{[^/]*}`, async c => {
-      const { job, name } = c.req.param()
+      const [job, name] = [await requestedJob(c), c.req.param('name')]
       const purpose = PURPOSES.find(known => known === (c.req.query('purpose') ?? 'keep'))
       if (purpose === undefined) throw new InvalidParametersError(`the parameter "purpose" must be one of ${PURPOSES.join(', ')}`)
       const { caller, signal } = c.var
@@ -44,13 +44,13 @@ export function nodeRoutes(): Hono<Env> {
   app.route('/', backupRoutes())
   app.route('/', submissionRoutes())
   app.route('/', tokenRoutes())
-  const managed = (c: RequestContext) => managedJob(c, c.req.param('job') ?? '')
+  const managed = async (c: RequestContext) => managedJob(c, await requestedJob(c))
   app.get('/ping', c => c.json({ pid: process.pid }))
   app.get('/status', c => sendResult(c, c.var.node.status({ signal: c.var.signal })))
   app.post('/links', async c => sendResult(c, c.var.node.measureLinks({ ...(await jsonBody(c)), signal: c.var.signal })))
   app.post(`${JOB}/stop`, async c => sendResult(c, c.var.node.stop(await managed(c), { caller: c.var.caller, signal: c.var.signal })))
   app.post(`${JOB}/recover`, async c =>
-    sendResult(c, c.var.node.recoverJob(c.req.param('job'), { force: (await jsonBody(c)).force === true, signal: c.var.signal }))
+    sendResult(c, c.var.node.recoverJob(await requestedJob(c), { force: (await jsonBody(c)).force === true, signal: c.var.signal }))
   )
   app.post(`${JOB}/pin`, async c => sendResult(c, c.var.node.pin(await managed(c), { signal: c.var.signal })))
   app.post(`${JOB}/unpin`, async c => sendResult(c, c.var.node.unpin(await managed(c), { signal: c.var.signal })))
@@ -79,6 +79,12 @@ export function nodeRoutes(): Hono<Env> {
     const { key } = await jsonBody(c)
     if (typeof key !== 'string') throw new InvalidParametersError('"key" must be the peer id of the new key')
     return sendResult(c, c.var.node.rotateKey(key, { signal: c.var.signal }))
+  })
+  app.post(`${MEMBER}/drain`, async c => {
+    const { deadline, undo } = await jsonBody<DrainOptions>(c)
+    const drained = await c.var.node.drain(c.req.param('member'), { deadline, undo, signal: c.var.signal })
+    c.set('detail', `${undo ? 'the end of the drain' : 'the drain'} of ${drained.host}`)
+    return c.json(drained)
   })
   app.post(`${MEMBER}/revoke`, c => {
     const rollBack = c.req.query('rollBack') ?? 'false'

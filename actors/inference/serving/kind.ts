@@ -57,7 +57,8 @@ export function servingKind(python?: string): JobKind<ServingRecord> {
       await writeFile(join(folder, SIGNATURE_FILE), JSON.stringify(signature))
       return { spec, inputs: await addInputs([...files, SIGNATURE_FILE]) }
     },
-    describe: ({ spec, inputs }) => ({ epochSize: 0, inputs, idles: true, modelOf: jobOfModelFolder(spec.model) }),
+    // A replica has no work to lose.
+    describe: ({ spec, inputs }) => ({ epochSize: 0, inputs, idles: true, saving: 'on request', modelOf: jobOfModelFolder(spec.model) }),
     launch: (_, device) => ({
       argument: {
         provider: device.kind === 'cpu' ? 'cpu' : (device.providers.find(name => name !== 'cpu') ?? 'cpu'),

@@ -1,20 +1,26 @@
+import { repeat } from '../../../common/index.ts'
 import { overload } from '../../../mesh/index.ts'
 import { requiredBy, supports } from '../compatibility.ts'
 import { serveFollow } from '../events/follow.ts'
 import { forgetOrphanedRegisters } from '../files/cleanup.ts'
 import { Files } from '../files/file-exchange.ts'
 import { jobActor } from '../job-actor.ts'
+import { Drains } from '../queue/drains.ts'
 import { JobQueue } from '../queue/job-queue.ts'
 import { Resources } from '../resources.ts'
 import { Retention } from '../retention/retention.ts'
+import { UsageByPerson } from '../usage/usage.ts'
 import { JobCompletion } from './completion.ts'
 import { coordinatorActor, hostCoordinators } from './coordinator-host.ts'
+import { needsCopy } from './drain-status.ts'
 import { JobDirectory } from './job-directory.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
 import { LocalWorkers } from './local-workers.ts'
 import { nodeActor } from './node-actor.ts'
 import { shutDown } from './shutdown.ts'
 import { JobVoters } from './voters.ts'
+
+const DRAINS_INTERVAL_MS = 10_000
 
 export interface AgentInit extends Omit<AgentContext, 'jobs' | 'stopping' | 'closed'> {
   /** The multiaddrs at which other nodes reach this machine. */
@@ -27,6 +33,8 @@ export interface AgentComponents extends AgentContext {
   completion: JobCompletion
   voters: JobVoters
   queue: JobQueue
+  drains: Drains
+  usage: UsageByPerson
   retention: Retention
   resources: Resources
 }
@@ -44,9 +52,11 @@ export class NodeAgent {
     const workers = new LocalWorkers({ ...context, files })
     const completion = new JobCompletion(context)
     const voters = new JobVoters({ ...context, files, workers })
-    const queue = new JobQueue({ ...context, completion })
+    const drains = new Drains(context)
+    const queue = new JobQueue({ ...context, completion, drains })
+    const [usage, retention] = [new UsageByPerson(context), new Retention({ ...context, files })]
     const resources = new Resources(context)
-    this.components = { ...context, resources, files, workers, completion, voters, queue, retention: new Retention({ ...context, files }) }
+    this.components = { ...context, resources, files, workers, completion, voters, queue, drains, usage, retention }
   }
 
   /** Registers the actors and protocols. Call it before the node accepts connections. */
@@ -62,6 +72,11 @@ export class NodeAgent {
     this.#subscriptions = [
       ...new JobDirectory(node).start(),
       node.queue.start(),
+      node.drains.start(),
+      repeat(node.clock, DRAINS_INTERVAL_MS, () => {
+        this.#maintainDrains().catch(error => node.logger.warn(`cannot keep up the drains of nodes: ${error.message}`))
+      }),
+      ...node.usage.start(),
       node.retention.start(),
       node.resources.start(),
       ...node.voters.start(),
@@ -70,6 +85,15 @@ export class NodeAgent {
       forgetOrphanedRegisters(mesh.agreement, id => jobs.has(id), node.clock),
       serveFollow(node)
     ]
+  }
+
+  async #maintainDrains(): Promise<void> {
+    const node = this.components
+    node.drains.maintain()
+    if (node.drains.get(node.mesh.peer) === undefined) return
+    // Nodes copy files when they are announced, so a node that joined later needs another announcement.
+    for (const job of node.jobs.values())
+      if (job.result === undefined && needsCopy(node, job, node.mesh.peer)) await node.files.offer(job, [])
   }
 
   /** Saves this node's jobs and hands over its votes. Call it before {@link close}. */

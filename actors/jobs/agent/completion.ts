@@ -4,7 +4,7 @@ import { evaluatorsOf } from '../coordinator/group.ts'
 import { completeCheckpoints, offersOf } from '../files/offers.ts'
 import { decodeOrUndefined, FRESH_START, type GroupMember, type JobResult, RECORD_FORMAT, RECORD_TTL_MS, samplesOf } from '../records.ts'
 import type { LastCheckpoint } from '../worker.ts'
-import type { AgentContext, LocalJob } from './local-job.ts'
+import { type AgentContext, type LocalJob, usageOf } from './local-job.ts'
 
 /** How long to wait for the job's actor to store the result. The actor may have lost its voters. */
 const JOB_ACTOR_TIMEOUT_MS = 4000
@@ -30,27 +30,36 @@ export class JobCompletion {
     this.#init = init
   }
 
-  /** Publishes a request to stop a job. The node that hosts the job's coordinator carries it out. */
-  requestStop(job: string, by: string): void {
-    this.#publish(`${job}/stop`, { at: Date.now(), by: this.stoppedBy(job) ?? by })
+  /**
+   * Publishes a request to stop a job. The node that hosts the job's coordinator carries it out.
+   *
+   * @param by - the person who stops it, or '' if a rule does; `reason` then says which
+   */
+  requestStop(job: string, by: string, reason = ''): void {
+    this.#publish(`${job}/stop`, { at: Date.now(), by: this.stoppedBy(job) ?? by, reason: this.#stopRequest(job, 'reason') ?? reason })
   }
 
   /** Returns who first asked to stop a job, as long as the mesh has that request. */
   stoppedBy(job: string): string | undefined {
+    return this.#stopRequest(job, 'by')?.slice(0, 64)
+  }
+
+  #stopRequest(job: string, field: 'by' | 'reason'): string | undefined {
     const request = this.#init.mesh.records.get('job-control', `${job}/stop`)
-    const by = request && (decodeOrUndefined(request.payload) as { by?: unknown } | undefined)?.by
-    return typeof by === 'string' && by !== '' ? by.slice(0, 64) : undefined
+    const text = request && (decodeOrUndefined(request.payload) as Record<string, unknown> | undefined)?.[field]
+    return typeof text === 'string' && text !== '' ? text : undefined
   }
 
   /** Ends a job that was asked to stop, after one of its trainers has written a checkpoint. */
   async stop(job: LocalJob): Promise<void> {
     job.ending = true
     let written: LastCheckpoint | undefined
-    let message = 'stopped'
+    const reason = this.#stopRequest(job.record.job, 'reason')
+    let message = reason === undefined ? 'stopped' : `stopped because ${reason}`
     try {
       written = await this.checkpoint(job, job.coordinator?.trainers ?? [])
     } catch (error) {
-      message = `stopped without a checkpoint: ${(error as Error).message}`
+      message = `${message}${reason === undefined ? '' : ','} without a checkpoint: ${(error as Error).message}`
     }
     const reached = await this.#progress(job)
     // The checkpoint counts: the last heartbeats are older, and may include local steps that were rolled back.
@@ -135,11 +144,12 @@ export class JobCompletion {
     for (const metric of ['accuracy', 'loss', 'testLoss', 'dataWaitMs'] as const)
       if (!Number.isFinite(proposed[metric])) delete proposed[metric]
     // A job can train without a quorum, so it must also be able to end without one. The proposed result is then published as it is.
-    const result = await this.#init.runtime
+    const decided = await this.#init.runtime
       .at(Job, job.record.job)
       .call('end', proposed, { deadline: JOB_ACTOR_TIMEOUT_MS, idempotent: true })
       .catch(() => proposed)
     if (job.result !== undefined) return
+    const result = { ...usageOf(job), ...decided }
     const { state, message } = result
     job.add({ type: 'state', job: job.record.job, state, ...(message === '' ? {} : { message }) })
     await job.journal.flush()

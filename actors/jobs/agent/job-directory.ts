@@ -9,11 +9,12 @@ import type { Files } from '../files/file-exchange.ts'
 import type { JobQueue } from '../queue/job-queue.ts'
 import { checkRecord, decodeOrUndefined, type JobResult, jobResultSchema, parseGenerationKey } from '../records.ts'
 import type { Retention } from '../retention/retention.ts'
+import type { UsageByPerson } from '../usage/usage.ts'
 import { type AgentContext, LocalJob } from './local-job.ts'
 import type { LocalWorkers } from './local-workers.ts'
 import { isExpiring } from './record-expiry.ts'
 
-type JobDirectoryInit = AgentContext & { files: Files; queue: JobQueue; workers: LocalWorkers; retention: Retention }
+type JobDirectoryInit = AgentContext & { files: Files; queue: JobQueue; workers: LocalWorkers; retention: Retention; usage: UsageByPerson }
 
 /** Keeps this node's table of jobs in step with the mesh's records. It adds new jobs, and cleans up after ended ones. */
 export class JobDirectory {
@@ -98,6 +99,7 @@ export class JobDirectory {
 
   #end(job: LocalJob, result: JobResult): void {
     job.result = result
+    this.#init.usage.ended(job)
     job.cleanup = this.#finish(job).catch(error => this.#init.logger.error(`cannot clean up after job ${job.record.job}: ${error.message}`))
     this.#retain(job)
   }

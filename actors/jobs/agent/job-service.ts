@@ -24,7 +24,7 @@ import {
 } from '../types.ts'
 import type { WorkerState } from '../worker.ts'
 import type { AgentComponents } from './agent.ts'
-import { jobNamed, type LocalJob } from './local-job.ts'
+import { jobNamed, type LocalJob, usageOf } from './local-job.ts'
 import { localCaller } from './owners.ts'
 import { submitJob } from './submission.ts'
 
@@ -48,6 +48,10 @@ export class JobService<Status extends AnyJobStatus> {
 
   async job(id: string): Promise<Status> {
     return await this.#status(await this.#find(id))
+  }
+
+  async jobIdFor(name: string, owner: string): Promise<string> {
+    return (await this.#find(name, owner)).record.job
   }
 
   async *follow(id: string, options: FollowOptions = {}): AsyncIterable<JobEvent> {
@@ -78,7 +82,7 @@ export class JobService<Status extends AnyJobStatus> {
   }
 
   async stop(id: string, options: StopOptions = {}): Promise<void> {
-    const job = await this.#find(id)
+    const job = await this.#find(id, options.caller?.name)
     if (job.result !== undefined) return
     this.#node.completion.requestStop(job.record.job, (options.caller ?? localCaller()).name)
     const { closed: closing } = this.#node
@@ -160,10 +164,10 @@ export class JobService<Status extends AnyJobStatus> {
   }
 
   /** Looks up a job. It retries for two seconds, because the record of a job that was just submitted elsewhere may still be in flight. */
-  async #find(id: string): Promise<LocalJob> {
+  async #find(id: string, owner = localCaller().name): Promise<LocalJob> {
     for (let attempt = 0; ; attempt++) {
       try {
-        return jobNamed(this.#node.jobs, id)
+        return jobNamed(this.#node.jobs, id, owner)
       } catch (error) {
         if (!(error instanceof NotFoundError)) throw error
         // The job may exist in a form that this release cannot read. Reading it then throws the reason.
@@ -191,8 +195,8 @@ export class JobService<Status extends AnyJobStatus> {
       epoch: group?.resume.epoch ?? 0,
       samples: result?.samples ?? (group === undefined ? 0 : samplesOf(group.resume, epochSize)),
       epochSize,
-      deviceSeconds: Math.round((job.usage?.account.used ?? 0) / 1000),
-      preempted: job.usage?.account.preempted ?? 0,
+      deviceSeconds: Math.round(usageOf(job).deviceMs / 1000),
+      preempted: usageOf(job).preempted,
       ...(resumes && { resumes }),
       submitted: record.submitted,
       ...(record.owner !== undefined && { owner: record.owner })

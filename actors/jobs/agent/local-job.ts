@@ -5,7 +5,7 @@ import type { Lease, ProcessHost, Runtime } from '../../runtime/index.ts'
 import type { CoordinatorStatus, CoordinatorUsage } from '../actors.ts'
 import { Journal } from '../events/journal.ts'
 import type { JobKind, JobOutline } from '../kind.ts'
-import type { Account } from '../queue/types.ts'
+import type { Account, Saving } from '../queue/types.ts'
 import {
   type AnyJobRecord,
   type Block,
@@ -59,6 +59,7 @@ export class LocalJob {
   readonly kind: JobKind
   readonly outline: JobOutline
   readonly scheduling: Scheduling
+  readonly saving: Saving
   readonly journal: Journal
   /** The folder that holds the job's files on this node. */
   readonly folder: string
@@ -87,6 +88,7 @@ export class LocalJob {
     this.kind = kind
     this.outline = kind.describe(record)
     this.scheduling = schedulingOf(record.spec)
+    this.saving = this.outline.saving ?? (kind.checkpoints ? 'on request' : this.outline.parts ? 'by itself' : 'never')
     this.folder = join(jobsFolder, record.job)
     this.journal = new Journal(join(this.folder, 'events.jsonl'), logger)
   }
@@ -97,20 +99,31 @@ export class LocalJob {
 }
 
 /**
- * Returns the job that has this name, or whose id starts with it.
+ * Returns the job that has this id or name, or whose id starts with it. `OWNER/NAME` is the job of that person.
  *
+ * @param owner - the person who asks; their own jobs come first, so that nobody else's can make a name ambiguous
  * @throws NotFoundError unless exactly one job matches, or InvalidParametersError if `name` is empty
  */
-export function jobNamed(table: ReadonlyMap<string, LocalJob>, name: string): LocalJob {
+export function jobNamed(table: ReadonlyMap<string, LocalJob>, name: string, owner?: string): LocalJob {
   // The empty string is a prefix of every id, so it could select another user's job.
   if (name === '') throw new InvalidParametersError('the job name is empty; run mesh jobs to list the jobs')
-  const matches = [...table.values()].filter(j => j.record.job.startsWith(name) || j.record.spec.name === name)
-  const job = table.get(name) ?? (matches.length === 1 ? matches[0] : undefined)
-  if (job !== undefined) return job
-  const known = [...table.keys()]
-  throw new NotFoundError(
-    matches.length > 1
-      ? `${matches.length} jobs match ${name}; give more of the job's id`
-      : `no job is named ${name}${known.length > 0 ? `; known: ${known.slice(-10).join(', ')}` : '; run mesh jobs to list the jobs'}`
-  )
+  const exact = table.get(name)
+  if (exact !== undefined) return exact
+  const jobs = [...table.values()]
+  const own = jobs.filter(({ record }) => record.owner === owner && record.spec.name === name)
+  const qualified = jobs.filter(({ record }) => record.spec.name !== undefined && `${record.owner}/${record.spec.name}` === name)
+  const any = jobs.filter(({ record }) => record.job.startsWith(name) || record.spec.name === name)
+  const matches = [own, qualified, any].find(found => found.length > 0) ?? []
+  if (matches.length === 1) return matches[0]!
+  if (matches.length > 1) {
+    const choices = matches.slice(-10).map(({ record }) => (record.owner === undefined ? record.job : `${record.job} of ${record.owner}`))
+    throw new NotFoundError(`${matches.length} jobs match ${name}; give the job's id or OWNER/NAME: ${choices.join(', ')}`)
+  }
+  const known = [...table.keys()].slice(-10).join(', ')
+  throw new NotFoundError(`no job is named ${name}; ${known === '' ? 'run mesh jobs to list the jobs' : `known: ${known}`}`)
+}
+
+/** Returns the device time that a job has used, and how often it was preempted. A result outlives the job's account. */
+export function usageOf({ result, usage }: Pick<LocalJob, 'result' | 'usage'>): { deviceMs: number; preempted: number } {
+  return { deviceMs: result?.deviceMs ?? usage?.account.used ?? 0, preempted: result?.preempted ?? usage?.account.preempted ?? 0 }
 }

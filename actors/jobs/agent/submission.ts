@@ -2,7 +2,7 @@ import { randomBytes } from 'node:crypto'
 import { join } from 'node:path'
 import { AbortedError, InvalidParametersError, markAlsoInvalid, NotFoundError } from '../../../common/index.ts'
 import { Job } from '../actors.ts'
-import { describeOutdated, kindFeatures, kindNamed, OWNERS_FEATURE, releaseOf } from '../compatibility.ts'
+import { describeOutdated, kindFeatures, kindNamed, OWNERS_FEATURE, releaseOf, TURNS_FEATURE } from '../compatibility.ts'
 import { oneLossPauses, votersOf } from '../coordinator/group.ts'
 import { uploadFolderOf } from '../files/upload-folder.ts'
 import type { EligibleDevice } from '../kind.ts'
@@ -49,8 +49,9 @@ export async function submitJob(
   const kind = kindNamed(node.kinds, name)
   const spec = kind.parseSpec(fields)
   node.retention.checkRoom()
-  if (spec.after !== undefined) spec.after = resolveAfter(spec.after, node.jobs)
+  if (spec.after !== undefined) spec.after = resolveAfter(spec.after, node.jobs, caller.name)
   const requires = [...kindFeatures(kind), ...(kind.requiredFeatures?.(spec) ?? [])]
+  if (spec.timeLimit !== undefined) requires.push(TURNS_FEATURE)
   const folder = join(node.folder, job)
   const confined = caller.role !== 'admin'
   if (confined) {
@@ -78,6 +79,8 @@ export async function submitJob(
     const hosts = place(node, demandOf(kind, prepared.spec), requires, { wait: spec.wait, isPrepared: true })
     const outdated = describeOutdated(mesh, requires)
     if (outdated !== undefined) warnings.unshift(outdated)
+    const closed = hosts.length === 0 ? node.queue.describeClosed({ where: scheduling.where, requires }) : undefined
+    if (closed !== undefined) warnings.push(`the job has to wait, and ${closed}`)
     const voters = votersOf(job, hosts.length > 0 ? hosts : [{ node: mesh.peer }], node.voters.staying(requires))
     const record: AnyJobRecord = { ...prepared, job, submitted: Date.now(), submitter: mesh.peer, owner: caller.name, voters }
     if (confined) record.confined = true
@@ -86,7 +89,8 @@ export async function submitJob(
     if (requires.length > 0) record.requires = requires
     if (kind.describe(record).generations && spec.onSplit !== 'continue' && voters.length > 1 && oneLossPauses(voters.length)) {
       warnings.push(
-        `with ${voters.length} nodes, losing one pauses this job unless that node shuts down gracefully; a third node or --on-split continue avoids that`
+        `with ${voters.length} nodes that can run it, losing one pauses this job unless that node shuts down gracefully; ` +
+          `to avoid that, add a third such node or pass --on-split continue; to continue after a loss, run: mesh recover ${job} --force`
       )
     }
     bytes = kind.records.encode(record)
@@ -183,11 +187,11 @@ function place(
  *
  * @throws InvalidParametersError if a name is unknown or ambiguous, or if its job has already ended in a state other than the required one
  */
-export function resolveAfter(after: After[], jobs: ReadonlyMap<string, LocalJob>): After[] {
+export function resolveAfter(after: After[], jobs: ReadonlyMap<string, LocalJob>, owner?: string): After[] {
   return after.map(({ job: name, exit }) => {
     let found: LocalJob
     try {
-      found = jobNamed(jobs, name)
+      found = jobNamed(jobs, name, owner)
     } catch (error) {
       throw new InvalidParametersError(`--after ${name}: ${(error as Error).message}`)
     }

@@ -1,4 +1,5 @@
 import { type Clock, createRng, type Env, GradmeshError, type Logger, NoQuorumError, type Rng } from '../../../common/index.ts'
+import { counted, time } from '../../../common/text/index.ts'
 import { type CoordinatorStatus, type CoordinatorUsage, type HeartbeatReply, Node } from '../actors.ts'
 import type { JobCompletion } from '../agent/completion.ts'
 import type { AgentContext, LocalCoordinator, LocalJob } from '../agent/local-job.ts'
@@ -21,6 +22,7 @@ import {
   samplesOf,
   voterReport
 } from '../records.ts'
+import type { LastCheckpoint } from '../worker.ts'
 import { coordinatorStep, createCoordinator } from './core.ts'
 import { probeTargets } from './eviction.ts'
 import { composeGroup, quorumOf, votersOf } from './group.ts'
@@ -31,6 +33,7 @@ import { type Claim, type ClaimReply, PartClaims } from './parts.ts'
 import { lostStepsMessage } from './replica-state.ts'
 import { Roster } from './roster.ts'
 import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState } from './state.ts'
+import { TurnMeter } from './turn-meter.ts'
 import { hasStarted, nextRegister } from './voter-change.ts'
 
 const TICK_INTERVAL_MS = 100
@@ -64,6 +67,7 @@ export class JobCoordinator implements LocalCoordinator {
   readonly #metrics = new JobMetrics()
   readonly #roster = new Roster()
   readonly #parts: PartClaims
+  readonly #turns: TurnMeter
   #cancelTick: (() => void) | undefined
   /** Nodes that are about to stop, and must not become voters. */
   readonly #leaving = new Set<string>()
@@ -100,6 +104,7 @@ export class JobCoordinator implements LocalCoordinator {
     this.#state.idles = outline.idles
     this.#state.mayDeadlock = outline.mayDeadlock
     this.#state.group = job.group
+    this.#turns = new TurnMeter(job, this.#state)
   }
 
   /** Reads the generations that were decided before this coordinator existed, then starts coordinating. */
@@ -119,14 +124,17 @@ export class JobCoordinator implements LocalCoordinator {
     this.#step({ type: 'heartbeat', ...request })
     const s = this.#state
     this.#metrics.record(request, s.trainers)
+    this.#turns.heard(request)
     const probe = probeTargets(s, request.member.slot)
     if (probe !== undefined) return { probe }
     // A trainer in a later generation knows of a decision that this node has missed.
     if (s.synchronous && request.generation > (s.group?.generation ?? 0)) void this.#readRegister()
     if (s.synchronous) {
-      if (s.group === undefined || s.group.generation <= request.generation) return {}
+      const { restarts } = this.#turns
+      const reply = restarts === undefined ? {} : { restarts }
+      if (s.group === undefined || s.group.generation <= request.generation) return reply
       if (this.#encoded?.of !== s.group) this.#encoded = { of: s.group, group: groupRecord.encode(s.group) }
-      return { group: this.#encoded.group }
+      return { ...reply, group: this.#encoded.group }
     }
     // A trainer that is not ready gets no list. It might act on the reply later, when the initial trainers are long gone.
     if (s.initial === undefined || !request.ready) return {}
@@ -176,7 +184,9 @@ export class JobCoordinator implements LocalCoordinator {
   }
 
   claim(claim: Claim): ClaimReply {
-    return this.#parts.claim(claim, this.#state.trainers, this.#node.files.held(this.#job))
+    const reply = this.#parts.claim(claim, this.#state.trainers, this.#node.files.held(this.#job))
+    this.#turns.partsDone(reply.done)
+    return reply
   }
 
   status(): CoordinatorStatus {
@@ -204,6 +214,7 @@ export class JobCoordinator implements LocalCoordinator {
     return {
       slots,
       counted: Math.round(this.#counted),
+      ...this.#turns.usage,
       begun: group !== undefined || initial !== undefined || training(this.#state).length > 0,
       ineligible: [...ineligible],
       refused: [...refused.keys()]
@@ -263,13 +274,20 @@ export class JobCoordinator implements LocalCoordinator {
     const gone = this.#goneNodes(alive)
     const view = JSON.stringify([alive, left, gone, share])
     const now = this.#node.clock.now()
-    this.#count(this.usage.slots.length, now - this.#countedAt)
+    const { slots } = this.usage
+    this.#count(slots.length, now - this.#countedAt)
+    if (slots.length > 0 || this.trainers !== undefined) this.#turns.pass(now - this.#countedAt, slots, this.#firstStep())
     this.#countedAt = now
     if (view !== this.#view) {
       this.#view = view
       this.#step({ type: 'view', alive, left, gone, share })
     } else this.#step({ type: 'tick' })
     this.#cancelTick = this.#node.clock.setTimer(TICK_INTERVAL_MS, () => this.#tick())
+  }
+
+  /** Returns the step at which the current trainers began. */
+  #firstStep(): number {
+    return (this.#state.group?.resume ?? this.#initialStart?.start)?.step ?? 0
   }
 
   /** Counts device time. Startup is free, because a job that starts slowly would otherwise use up its time slice before it trains. */
@@ -341,20 +359,42 @@ export class JobCoordinator implements LocalCoordinator {
 
   /** Preempts the job. Its trainers write a checkpoint and stop, and they restart when the job gets devices again. */
   async #requeue(waits: string): Promise<void> {
-    const { trainers, record } = this.#state
+    const { trainers } = this.#state
     const members = [...trainers.values()].map(e => e.member)
     for (const { progress } of trainers.values()) if (progress.step > this.#stopped.step) this.#stopped = progress
     const { begun, slots } = this.usage
-    if (begun) this.#warn(`the job was preempted and releases its devices: ${waits}`)
-    try {
-      if (begun) await this.#node.completion.checkpoint(this.#job, members)
-    } catch (error) {
-      this.#logger.warn(`job ${record.job} will resume from an earlier checkpoint: ${(error as Error).message}`)
-    }
+    const began = this.#node.clock.now()
+    if (begun || members.length > 0) this.#warn(`the job was preempted and releases its devices: ${waits}`)
+    const saved = begun ? await this.#node.completion.checkpoint(this.#job, members).catch((error: Error) => error) : undefined
+    if (members.length > 0) this.#reportLoss(saved)
     const stayed = new Set<string>()
     await Promise.all(slots.map(slot => this.#dismiss(slot, false).catch(() => stayed.add(slot))))
+    this.#turns.stopped(this.#node.clock.now() - began)
     this.#step({ type: 'requeued', slots })
     for (const member of members) if (stayed.has(member.slot)) this.#step({ type: 'stayed', trainer: member.trainer })
+  }
+
+  /** Logs how much work a preemption has cost. A script's leader does that itself, because a script may save when it is told to stop. */
+  #reportLoss(saved: LastCheckpoint | Error | undefined): void {
+    const { saving, outline } = this.#job
+    const { launchMs, heldMs = 0, savedMs = 0 } = this.#turns.usage.turn ?? {}
+    if (launchMs === undefined) this.#warn(`the job was still starting, so it has lost only the ${time(heldMs)} of that`)
+    else if (outline.idles) return
+    else if (saved === undefined)
+      this.#warn(`${time(heldMs - savedMs)} of work is lost${saving === 'never' ? ', because the job cannot save' : ''}`)
+    else if (saved instanceof Error) {
+      const { step } = this.#stopped
+      this.#node.voters.resumePoint(this.#job).then(
+        start =>
+          this.#warn(
+            `${counted(step - start.step, 'step')} after step ${start.step} must be repeated, because no checkpoint was written: ${saved.message}`
+          ),
+        () => this.#warn(`the steps after the job's last checkpoint must be repeated, because no new one was written: ${saved.message}`)
+      )
+    } else {
+      const message = `the job is saved at step ${saved.step}, so no work is lost`
+      this.#job.add({ type: 'log', level: 'info', message, node: this.#node.mesh.peer })
+    }
   }
 
   /** Records that a slot cannot run the job. @param certain - whether another attempt would fail too */

@@ -2,7 +2,16 @@ import type { Env } from '../../../common/index.ts'
 import { capacity } from '../queue/plan-core.ts'
 import type { AnyJobRecord, GroupMember, GroupRecord } from '../records.ts'
 import { admits, dismiss, end, evict, stays } from './eviction.ts'
-import { allDevicesFailed, hasFailed, recordExit, recordGivenUp, recordProgress } from './failures-core.ts'
+import {
+  allDevicesFailed,
+  crashMessage,
+  hasFailed,
+  keepsCrashing,
+  recordCrash,
+  recordExit,
+  recordGivenUp,
+  recordProgress
+} from './failures-core.ts'
 import { renewsVoters } from './group.ts'
 import { HEARTBEAT_TIMEOUT_MS, isListening, LISTEN_MS } from './heartbeats.ts'
 import {
@@ -14,7 +23,8 @@ import {
   reportMembers,
   SETTLE_MS,
   slotName,
-  training
+  training,
+  whyUnsaved
 } from './members.ts'
 import { changeOfReplicas, firstReplicas, partsFor, placeParts } from './replica-slots.ts'
 import { deadlockMessage, stallMessage } from './stall.ts'
@@ -47,7 +57,7 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
       const known = s.trainers.get(event.member.trainer)
       s.starting.delete(event.member.slot)
       if (event.progress.step > s.failures.furthest) s.refusals.delete(event.member.slot)
-      recordProgress(s.failures, event.member.slot, event.progress.step)
+      recordProgress(s.failures, event.member.slot, event.progress.step, env.now)
       // A restarted process in the same slot replaces its predecessor.
       for (const [trainer, e] of s.trainers) {
         if (e.member.slot === event.member.slot && trainer !== event.member.trainer) s.trainers.delete(trainer)
@@ -68,6 +78,7 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
         since: known?.ready === true ? known.since : env.now,
         steppedAt: unchanged ? known.steppedAt : env.now,
         activeAt: unchanged && event.busy === false ? known.activeAt : env.now,
+        cannotSave: event.cannotSave,
         leaves: known?.leaves ?? false
       })
       const { origin = 0, progress } = event
@@ -82,7 +93,12 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
       end(s, event.trainer)
       if (member === undefined) return []
       s.trainers.delete(event.trainer)
-      if (event.reason === undefined || !recordExit(s.failures, member.slot)) return reconcile(s, env)
+      if (event.reason === undefined) return reconcile(s, env)
+      // Workers without steps show no progress, so their crashes may be weeks apart.
+      const crashesThere = !s.idles && recordCrash(s.failures, member.slot)
+      if (crashesThere && keepsCrashing(s.failures, s.share.fit) && !mayStillSucceed(s))
+        return [{ type: 'fail', message: crashMessage(s.failures, event.reason) }]
+      if (!recordExit(s.failures, member.slot) && !(crashesThere && !mayBeCutOff(s))) return reconcile(s, env)
       const refused = coordinatorStep(s, { type: 'refused', slot: member.slot, reason: event.reason, ineligible: true }, env)
       return [{ type: 'dismiss', node: member.node, slot: member.slot, trainer: event.trainer }, ...refused]
     }
@@ -115,6 +131,8 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
       const times = s.refusals.get(event.slot) ?? 0
       const hasStarted = s.share.begun || s.group !== undefined || s.initial !== undefined
       if (event.ineligible ? hasStarted : times < 5) s.refusals.set(event.slot, times + 1)
+      s.causes.delete(event.slot)
+      if (event.ineligible || times > 1) s.causes.set(event.slot, event.reason)
       if (!event.ineligible) {
         s.refused.set(event.slot, env.now + REFUSED_RETRY_MS * 2 ** Math.min(times, 5))
         return []
@@ -162,6 +180,28 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
   }
 }
 
+/** Whether the job may be running on nodes that this one cannot reach. */
+function mayBeCutOff({ group, record, alive, left }: CoordinatorState): boolean {
+  const isAway = (node: string) => !alive.includes(node) && !left.includes(node)
+  if (group !== undefined) return group.members.some(member => isAway(member.node))
+  return 2 * record.voters.filter(isAway).length >= record.voters.length
+}
+
+/** Whether a trainer that has not crashed may yet get the job past the crash. A part of a split model cannot do that alone. */
+function mayStillSucceed(s: CoordinatorState): boolean {
+  const hopeful = [...s.trainers.values()].filter(e => s.replica === undefined || !e.ready).map(e => e.member.slot)
+  return mayBeCutOff(s) || [...hopeful, ...s.starting.keys()].some(slot => !s.failures.crashes.has(slot))
+}
+
+/** Says why a job has no slots. The plan knows only that some slots are out of the question, and not that they have failed the job. */
+function waitMessage({ share, causes }: CoordinatorState): string {
+  const { waits = 'no device is available yet', fit } = share
+  const cause = [...causes.values()].at(-1)
+  if (cause === undefined) return waits
+  if (fit.every(slot => causes.has(slot))) return `waits to try again after a failure: ${cause}`
+  return `${waits}; it avoids ${causes.size === 1 ? 'a device' : `${causes.size} devices`} for now after a failure: ${cause}`
+}
+
 /** Whether the devices that have not failed a job with a split model are too few for one replica. */
 function noReplicaIsLeft(s: CoordinatorState, afterFailover: boolean): boolean {
   const hasTrained = s.share.begun === true || s.group !== undefined
@@ -196,6 +236,7 @@ function reconcile(s: CoordinatorState, env: Env): CoordinatorEffect[] {
     if (env.now <= until && s.alive.some(node => slot.startsWith(`${node}/`))) continue
     s.refused.delete(slot)
     s.ineligible.delete(slot)
+    s.causes.delete(slot)
   }
   for (const [slot, { node }] of s.evictions) if (!s.alive.includes(node)) s.evictions.delete(slot)
   // A new coordinator first waits for the heartbeats of running trainers. Only after that can it tell which are missing.
@@ -208,8 +249,9 @@ function reconcile(s: CoordinatorState, env: Env): CoordinatorEffect[] {
 
 /** Starts trainers in the slots that are allocated to the job, and stops those in other slots. */
 function reconcileSlots(s: CoordinatorState, env: Env): CoordinatorEffect[] {
-  const { slots, waits = 'no device is available yet' } = s.share
+  const { slots } = s.share
   if (slots.length === 0) {
+    const waits = waitMessage(s)
     // The reason changes as other jobs come and go, so the status is updated without an event.
     if (s.phase === 'waiting') s.message = waits
     const effects = enter(s, 'waiting', waits, [])
@@ -288,7 +330,9 @@ function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
 
 /** Updates the status of a job whose trainers need no change, or fails it if they are deadlocked. */
 function keepRunning(s: CoordinatorState, members: readonly GroupMember[], env: Env): CoordinatorEffect[] {
-  const effects = enter(s, 'running', s.idles ? '' : stallMessage(s.pace, members, s.trainers, env.now), [])
+  const stall = s.idles ? '' : stallMessage(s.pace, members, s.trainers, env.now)
+  const unsaved = whyUnsaved(s)
+  const effects = enter(s, 'running', stall || (unsaved === undefined ? '' : `no checkpoint can be written: ${unsaved}`), [])
   const message = deadlockMessage(s, env.now)
   return message === undefined ? effects : [{ type: 'fail', message }]
 }

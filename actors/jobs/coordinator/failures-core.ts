@@ -5,23 +5,37 @@ const MAX_FAILURES = 3
 /** The limit for a job that has trained under an earlier coordinator, because the nodes that can run it may only be away. */
 const MAX_FAILURES_AFTER_FAILOVER = 30
 
+/** A device is given up for now after this many crashes without progress. */
+const MAX_CRASHES = 3
+/**
+ * Heartbeats show a step a little before the one that crashed, and each time another. Crashes are therefore forgotten only when the job has
+ * made progress for this long.
+ */
+const RECOVERED_AFTER_MS = 2000
+
 /** The failures of a job's devices since the job last made progress. */
 export interface Failures {
   /** The highest step that the job has reached. */
   furthest: number
   /** The exits of trainers since then, by slot. It is 0 for a slot that reached that step and has not failed. */
   ends: Map<string, number>
+  /** The exits of trainers that had started, by slot, since the job last recovered from one. */
+  crashes: Map<string, number>
+  /** When the job first made progress after the latest crash. */
+  recoveringSince: number | undefined
 }
 
 export function createFailures(): Failures {
-  return { furthest: 0, ends: new Map() }
+  return { furthest: 0, ends: new Map(), crashes: new Map(), recoveringSince: undefined }
 }
 
 /** Records a trainer's step. Steps that are repeated after a checkpoint do not count as progress. */
-export function recordProgress(f: Failures, slot: string, step: number): void {
+export function recordProgress(f: Failures, slot: string, step: number, now: number): void {
   if (step > f.furthest) {
     f.furthest = step
     f.ends.clear()
+    f.recoveringSince ??= now
+    if (now - f.recoveringSince >= RECOVERED_AFTER_MS) f.crashes.clear()
   }
   if (step > 0 && step === f.furthest && !f.ends.has(slot)) f.ends.set(slot, 0)
 }
@@ -31,6 +45,33 @@ export function recordExit(f: Failures, slot: string): boolean {
   const ends = (f.ends.get(slot) ?? 0) + 1
   f.ends.set(slot, ends)
   return ends >= EXITS_PER_FAILURE * MAX_FAILURES
+}
+
+/** Records that a trainer crashed. Returns whether its device should be given up for now, so that another one is tried. */
+export function recordCrash(f: Failures, slot: string): boolean {
+  const crashes = (f.crashes.get(slot) ?? 0) + 1
+  f.crashes.set(slot, crashes)
+  f.recoveringSince = undefined
+  return crashes >= MAX_CRASHES
+}
+
+/**
+ * Whether the job crashes wherever it runs. That is so if it has kept crashing on two devices, which are on two nodes if the mesh has
+ * those. A job that gets no other device has twice as many attempts on its own.
+ *
+ * @param fit - the slots of the mesh that could run the job
+ */
+export function keepsCrashing({ crashes }: Failures, fit: readonly string[]): boolean {
+  const countNodes = (slots: readonly string[]) => new Set(slots.map(slot => slot.slice(0, slot.indexOf('/')))).size
+  const failed = fit.filter(slot => (crashes.get(slot) ?? 0) >= MAX_CRASHES)
+  if (failed.some(slot => crashes.get(slot)! >= 2 * MAX_CRASHES)) return true
+  return failed.length > 0 && failed.length >= Math.min(2, fit.length) && countNodes(failed) >= Math.min(2, countNodes(fit))
+}
+
+/** Returns the message of a job that {@link keepsCrashing}. */
+export function crashMessage({ crashes, furthest }: Failures, cause: string): string {
+  const times = [...crashes.values()].reduce((sum, count) => sum + count, 0)
+  return `the job crashed ${times} times ${furthest === 0 ? 'near its start' : `soon after step ${furthest}`}: ${cause}`
 }
 
 /** Records that a device was given up for now, which counts as one whole failure. One that is `certain` to recur counts as all. */

@@ -88,6 +88,12 @@ export function training(s: CoordinatorState): GroupMember[] {
   return [...s.trainers.values()].filter(e => e.generation > 0 || s.initial?.includes(e.member.trainer)).map(e => e.member)
 }
 
+/** Returns why the job could not write a checkpoint now, if it could not. Any trainer can write one, but a split model needs all. */
+export function whyUnsaved(s: CoordinatorState): string | undefined {
+  const reasons = (s.synchronous ? holders(s) : training(s)).map(member => s.trainers.get(member.trainer)?.cannotSave)
+  return s.replica === undefined && reasons.includes(undefined) ? undefined : reasons.find(reason => reason !== undefined)
+}
+
 /** Reports the trainers of an asynchronous job if they have changed. */
 export function reportMembers(s: CoordinatorState): CoordinatorEffect[] {
   const members = training(s)

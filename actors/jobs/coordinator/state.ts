@@ -45,6 +45,8 @@ export interface TrainerRecord {
   steppedAt: number
   /** When it last made a step, computed or received data. */
   activeAt: number
+  /** Why it could not write a checkpoint now, if it could not. */
+  cannotSave?: string | undefined
   /** Whether it has been asked to stop. */
   leaves: boolean
 }
@@ -108,6 +110,8 @@ export class CoordinatorState {
   refused = new Map<string, number>()
   /** The refused slots that cannot run the job. */
   ineligible = new Set<string>()
+  /** Why each refused slot has failed the job, unless it was merely busy. The latest is last. */
+  causes = new Map<string, string>()
   /** How often each slot was refused since its trainer last made progress. */
   refusals = new Map<string, number>()
   /** The slots that were evicted because data did not get through. */
@@ -143,7 +147,7 @@ export type CoordinatorEvent =
   /** A trainer has sent a heartbeat. */
   | ({ type: 'heartbeat' } & Pick<
       Heartbeat,
-      'member' | 'generation' | 'fence' | 'broken' | 'progress' | 'origin' | 'ready' | 'busy' | 'probed'
+      'member' | 'generation' | 'fence' | 'broken' | 'progress' | 'origin' | 'ready' | 'busy' | 'probed' | 'cannotSave'
     >)
   /** A trainer has exited. `reason` is set if it exited by itself and is being restarted. */
   | { type: 'gone'; trainer: string; reason?: string | undefined }

@@ -1,5 +1,5 @@
 import { z } from 'zod'
-import { USAGE_HALF_LIFE_MS } from './limits.ts'
+import { REPORT_INTERVAL_MS, USAGE_HALF_LIFE_MS } from './limits.ts'
 import { type Account, accountSchema } from './types.ts'
 
 const count = z.number().nonnegative().max(Number.MAX_SAFE_INTEGER)
@@ -16,7 +16,9 @@ export const usageSchema = z.object({
   /** The plan's `floor`, which is the starting tag of a job that becomes runnable now. */
   floor: count,
   begun: z.boolean(),
-  unfit: accountSchema.shape.unfit
+  ...accountSchema.pick({ unfit: true, devices: true, turn: true, stopMs: true, restarts: true }).shape,
+  /** The milliseconds for which the job has held devices under this activation. */
+  ran: count.optional()
 })
 
 export type Usage = z.infer<typeof usageSchema>
@@ -24,8 +26,8 @@ export type Usage = z.infer<typeof usageSchema>
 /** An account together with the last report, which makes reports idempotent. */
 export interface Ledgered {
   account: Account
-  /** The activation of the coordinator that reported last, and its count. */
-  last: { crew: string; counted: number }
+  /** The activation of the coordinator that reported last, and its counts. */
+  last: { crew: string; counted: number; ran?: number | undefined }
 }
 
 /**
@@ -34,8 +36,11 @@ export interface Ledgered {
  * @param now - milliseconds since 1970
  */
 export function book(before: Ledgered, usage: Usage, now: number): Ledgered {
-  const { account, last } = before
-  const spent = Math.max(0, usage.counted - (last.crew === usage.crew ? last.counted : 0))
+  const { account } = before
+  const { counted, ran = 0 } = before.last.crew === usage.crew ? before.last : { counted: 0 }
+  const last = { crew: usage.crew, counted: Math.max(counted, usage.counted), ran: Math.max(ran, usage.ran ?? 0) }
+  const spent = last.counted - counted
+  const { turn, stopMs = account.stopMs, restarts = account.restarts } = usage
   const changed = usage.phase !== account.phase
   // A job earns no credit while it is blocked, only while it waits for devices that other jobs hold.
   const tag = account.phase === 'blocked' ? Math.max(account.tag, usage.floor) : account.tag
@@ -50,10 +55,22 @@ export function book(before: Ledgered, usage: Usage, now: number): Ledgered {
       turns: account.turns + (changed && usage.phase === 'running' ? 1 : 0),
       preempted: account.preempted + (changed && account.phase === 'running' && usage.phase === 'waiting' ? 1 : 0),
       begun: account.begun || usage.begun,
-      unfit: usage.unfit
+      unfit: usage.unfit,
+      devices: usage.devices ?? 0,
+      ran: (account.ran ?? 0) + last.ran - ran,
+      ...(turn !== undefined && { turn }),
+      ...(stopMs !== undefined && { stopMs }),
+      ...(restarts !== undefined && { restarts })
     },
-    last: { crew: usage.crew, counted: Math.max(usage.counted, last.crew === usage.crew ? last.counted : 0) }
+    last
   }
+}
+
+/** Returns the device-milliseconds of a job that ends now, including those since its last report. */
+export function finalUsage({ used, devices = 0, recent }: Account, now: number): number {
+  // A longer silence means that the job's nodes were down.
+  const unreported = Math.min(REPORT_INTERVAL_MS, Math.max(0, now - (recent?.at ?? now)))
+  return used + devices * unreported
 }
 
 /** Returns the device-milliseconds that a job has used, of which older ones count less. */

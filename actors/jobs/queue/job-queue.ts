@@ -1,18 +1,21 @@
 import { randomBytes } from 'node:crypto'
 import { encode } from 'cborg'
 import { z } from 'zod'
+import { time } from '../../../common/text/index.ts'
 import { isPytorchOnly, usable } from '../../../mesh/index.ts'
 import { DRAINING } from '../../runtime/index.ts'
 import { Job, type JobSummary } from '../actors.ts'
 import type { JobCompletion } from '../agent/completion.ts'
 import type { AgentContext, LocalCoordinator, LocalJob } from '../agent/local-job.ts'
-import { describeOutdated, OWNERS_FEATURE, supports } from '../compatibility.ts'
+import { allSupport, describeOutdated, OWNERS_FEATURE, TURNS_FEATURE } from '../compatibility.ts'
 import type { Share } from '../coordinator/state.ts'
 import type { JobKind } from '../kind.ts'
 import { checkRecord, decodeOrUndefined, RECORD_FORMAT, RECORD_TTL_MS, type Scheduling, schedulingOf } from '../records.ts'
 import type { CommonSpec } from '../types.ts'
 import { recentUsage, type Usage } from './account-core.ts'
 import { cycleFrom, type Readiness, readinessOf } from './after-core.ts'
+import type { Drains } from './drains.ts'
+import { REPORT_INTERVAL_MS } from './limits.ts'
 import { plan, serves } from './plan-core.ts'
 import { priorityOf } from './rank-core.ts'
 import { accountSchema, freshAccount, HOLDER_PREFIX, type Plan, type QueuedJob, type QueueSlot } from './types.ts'
@@ -21,8 +24,6 @@ import { accountSchema, freshAccount, HOLDER_PREFIX, type Plan, type QueuedJob, 
 const ACCOUNT_RECORD_KIND = 'job-account'
 /** A cached plan is recomputed after this long. */
 const PLAN_TTL_MS = 100
-/** How often a running job's usage is reported. A job with a short time slice reports four times per slice. */
-const REPORT_INTERVAL_MS = 5000
 /** The delay after a usage report has failed. */
 const RETRY_DELAY_MS = 1000
 /** An account lists at most this many ineligible devices, because all devices of a large mesh would not fit into a record. */
@@ -36,7 +37,7 @@ const RELEASE_TIMEOUT_MS = 10_000
 
 const usageRecordSchema = z.object({ n: z.number().int().nonnegative(), account: accountSchema })
 
-export type JobQueueInit = AgentContext & { completion: JobCompletion }
+export type JobQueueInit = AgentContext & { completion: JobCompletion; drains: Drains }
 
 /** The state of the usage reports of one coordinator on this node. */
 interface Reporting {
@@ -44,6 +45,8 @@ interface Reporting {
   activation: string
   at: number
   running: boolean
+  /** The coordinator's `ran` in the last report that the account includes. */
+  ran: number
 }
 
 interface View {
@@ -92,10 +95,13 @@ export class JobQueue {
       // A coordinator that has just moved here does not yet know which trainers are running.
       return coordinator?.trainers === undefined || requested.get(slot) === job ? job : ''
     }
+    const drains = this.#init.drains.inEffect()
+    const hasTurns = allSupport(mesh, TURNS_FEATURE)
     return mesh.alive().flatMap(node => {
-      const { devices = [], labels = {}, held = {}, features = [] } = mesh.capabilities(node) ?? {}
+      const { devices = [], labels = {}, held = {}, features = [], storageFault } = mesh.capabilities(node) ?? {}
+      const drain = drains.get(node)
       if (labels[DRAINING] !== undefined) return []
-      return usable(devices).map(({ id, providers, memory }) => {
+      return usable(devices).map(({ id, providers, memory }): QueueSlot => {
         const name = `${node}/${id}`
         const holder = held[id]
         const job = holder === undefined ? requested.get(name) : holderOf(holder, name)
@@ -108,6 +114,8 @@ export class JobQueue {
           ...(memory !== undefined && { memory }),
           ...(isPytorchOnly({ providers }) && { pytorchOnly: true }),
           ...(job !== undefined && { holder: job }),
+          ...(hasTurns && storageFault !== undefined && { unwritable: true }),
+          ...(drain !== undefined && { drained: Date.now() < (drain.deadline ?? Number.POSITIVE_INFINITY) ? 'when saved' : 'now' }),
           ...(holder?.startsWith(HOLDER_PREFIX) === false && { aside: true }),
           ...(holder?.startsWith(HOLDER_PREFIX) && job === '' && this.#lastUsed.has(name) && { releasing: true })
         }
@@ -125,7 +133,7 @@ export class JobQueue {
     const wait = this.waits(job)
     return {
       slots: given.map(({ node, device, holder, memory }) => ({ node, device, free: holder === undefined, ...(memory && { memory }) })),
-      fit: [...slots.values()].filter(slot => serves(slot, fits)).map(slot => slot.name),
+      fit: [...slots.values()].filter(slot => serves(slot, fits) && (!slot.drained || slot.holder === id)).map(slot => slot.name),
       ...(wait === undefined ? {} : { waits: wait }),
       ...(jobs.get(id)?.account.begun && { begun: true })
     }
@@ -146,17 +154,42 @@ export class JobQueue {
     const { plan, waits } = this.#currentView()
     const { job: id, requires = [] } = job.record
     const allocation = plan.jobs.get(id)
-    const outdated = allocation?.waits !== undefined && !allocation.runnable ? describeOutdated(this.#init.mesh, requires) : undefined
-    return waits.get(id) ?? (outdated === undefined ? allocation?.waits : `${allocation?.waits}; ${outdated}`)
+    if (waits.has(id) || allocation?.waits === undefined || allocation.runnable) return waits.get(id) ?? allocation?.waits
+    const causes = [describeOutdated(this.#init.mesh, requires), this.describeClosed({ where: job.scheduling.where, requires })]
+    return [allocation.waits, ...causes].filter(text => text !== undefined).join('; ')
   }
 
-  /** Skips a job that can never start, and otherwise reports its usage. The node that hosts its coordinator calls this periodically. */
+  /** Returns a clause that says which nodes could run a job but take no new ones, if there are any. */
+  describeClosed(job: Pick<QueuedJob, 'where' | 'requires'>): string | undefined {
+    const { mesh } = this.#init
+    const closed = [...this.#currentView().slots.values()].filter(slot => (slot.drained || slot.unwritable) && serves(slot, job))
+    const [first] = closed
+    if (first === undefined) return undefined
+    const why = first.drained ? 'is drained' : `cannot write to its state folder: ${mesh.capabilities(first.node)?.storageFault}`
+    const others = new Set(closed.map(slot => slot.node)).size - 1
+    return `${mesh.hostName(first.node)} ${why}${others === 0 ? '' : ` (${others + 1} nodes take no jobs)`}`
+  }
+
+  /**
+   * Skips a job that can never start, stops one that has reached its time limit, and reports its usage. The node that hosts its coordinator
+   * calls this periodically.
+   */
   maintain(job: LocalJob): void {
     if (job.result !== undefined || job.coordinator === undefined) return
     const readiness = this.#readiness(job)
     const begun = job.group !== undefined || job.coordinator.usage.begun
     if (readiness.state === 'never' && !begun) this.#init.completion.skip(job, readiness.reason)
     else this.#reportUsage(job, job.coordinator)
+    this.#checkTimeLimit(job, job.coordinator)
+  }
+
+  #checkTimeLimit({ record, usage, stopping }: LocalJob, coordinator: LocalCoordinator): void {
+    const { timeLimit } = record.spec
+    if (timeLimit === undefined || stopping) return
+    // The limit also holds while the job's actor cannot store reports.
+    const unreported = coordinator.usage.ran - (this.#reporting.get(coordinator)?.ran ?? 0)
+    if ((usage?.account.ran ?? 0) + unreported < timeLimit) return
+    this.#init.completion.requestStop(record.job, '', `it reached its time limit of ${time(timeLimit)}`)
   }
 
   #currentView(): View {
@@ -166,11 +199,12 @@ export class JobQueue {
     const waits = new Map<string, string>()
     const jobs: QueuedJob[] = []
     const owners = this.#owners()
+    const hasTurns = allSupport(this.#init.mesh, TURNS_FEATURE)
     for (const job of this.#init.jobs.values()) {
       if (job.result !== undefined) continue
       const readiness = this.#readiness(job)
       if (readiness.state === 'blocked') waits.set(job.record.job, readiness.waits)
-      jobs.push({ ...queued(job, readiness), owner: owners.get(job.record.owner) })
+      jobs.push({ ...queued(job, readiness), owner: owners.get(job.record.owner), saving: hasTurns ? job.saving : undefined })
     }
     this.#view = {
       at: now,
@@ -186,7 +220,7 @@ export class JobQueue {
   #owners(): Map<string | undefined, QueuedJob['owner']> {
     const { mesh, jobs } = this.#init
     const owners = new Map<string | undefined, QueuedJob['owner']>()
-    if (!mesh.alive().every(peer => mesh.capabilities(peer) === undefined || supports(mesh, peer, [OWNERS_FEATURE]))) return owners
+    if (!allSupport(mesh, OWNERS_FEATURE)) return owners
     const now = Date.now()
     for (const { record, usage } of jobs.values()) {
       const before = owners.get(record.owner)?.usage ?? 0
@@ -212,7 +246,8 @@ export class JobQueue {
     const reporting = this.#reporting.get(coordinator) ?? {
       activation: randomBytes(6).toString('base64url'),
       at: Number.NEGATIVE_INFINITY,
-      running: false
+      running: false,
+      ran: 0
     }
     this.#reporting.set(coordinator, reporting)
     const now = performance.now()
@@ -222,28 +257,38 @@ export class JobQueue {
     const entry = jobs.get(id)
     const allocation = plan.jobs.get(id)
     if (entry === undefined || allocation === undefined) return
-    const { slots, counted, begun, ineligible: allIneligible } = coordinator.usage
+    const { slots, ineligible: allIneligible, refused: _, ...measured } = coordinator.usage
     const ineligible = allIneligible.slice(0, MAX_INELIGIBLE)
     const phase = slots.length > 0 ? 'running' : allocation.runnable ? 'waiting' : 'blocked'
     const known = job.usage?.account
-    const changed = known === undefined || known.phase !== phase || (begun && !known.begun) || known.unfit.join() !== ineligible.join()
+    const changed =
+      known === undefined ||
+      known.phase !== phase ||
+      (measured.begun && !known.begun) ||
+      known.unfit.join() !== ineligible.join() ||
+      // The actor of an earlier release stores no turn.
+      (known.turn !== undefined && known.turn.state !== measured.turn?.state)
     if (!changed && (phase !== 'running' || now - reporting.at < Math.min(REPORT_INTERVAL_MS, entry.slice / 4))) return
     reporting.running = true
     reporting.at = now
     const usage: Usage = {
+      ...measured,
       crew: reporting.activation,
-      counted,
+      devices: slots.length,
       phase,
       granted: priorityOf(entry, Date.now()),
       floor: plan.floor,
-      begun,
       unfit: ineligible
     }
     this.#init.runtime
       .at(Job, id)
       .call('report', usage, { deadline: 5000, idempotent: true })
       // A job may have ended while this node was down, so long ago that only its actor remembers.
-      .then(summary => (summary.result === undefined ? this.#publish(id, summary) : this.#init.completion.conclude(job, summary.result)))
+      .then(summary => {
+        if (summary.result !== undefined) return this.#init.completion.conclude(job, summary.result)
+        reporting.ran = measured.ran
+        return this.#publish(id, summary)
+      })
       .catch(error => {
         reporting.at = performance.now() + RETRY_DELAY_MS
         this.#init.logger.debug(`cannot report the usage of job ${id}: ${(error as Error).message}`)
@@ -289,13 +334,15 @@ function queued(job: LocalJob, readiness: Readiness): QueuedJob {
   const account = job.usage?.account ?? freshAccount(submitted)
   const usage = job.coordinator?.usage
   const begun = account.begun || job.group !== undefined || usage?.begun === true
+  // The account may be outdated. A job never gives up its work because of that, but it yields only when all nodes know that it may.
+  const turn = usage?.turn === undefined || usage.turn.state === 'over' ? account.turn : usage.turn
   return {
     ...demandOf(job.kind, job.record.spec),
     requires,
     job: id,
     submitted,
     ineligible: usage?.refused ?? account.unfit,
-    account: { ...account, begun },
+    account: { ...account, begun, turn },
     state: job.stopping ? 'ending' : readiness.state === 'ready' || begun ? 'ready' : 'blocked'
   }
 }

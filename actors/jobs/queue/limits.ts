@@ -7,3 +7,5 @@ export const AGING_INTERVAL_MS = 600_000
 export const DEFAULT_SLICE = 60_000
 /** When people share devices, the usage of each counts half after this long. */
 export const USAGE_HALF_LIFE_MS = 600_000
+/** How often a running job's usage is reported. A job with a short time slice reports four times per slice. */
+export const REPORT_INTERVAL_MS = 5000

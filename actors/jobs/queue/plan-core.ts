@@ -1,4 +1,5 @@
 import { rendezvousOrder } from '../../../common/index.ts'
+import { isRigid, outranks, type Pins, pinsOf, staysOn } from './pins-core.ts'
 import { before, floorOf, ranked } from './rank-core.ts'
 import { domainOf, type NodeLayout, type Plan, type QueuedJob, type QueueSlot, type ReplicaLayout } from './types.ts'
 
@@ -11,6 +12,8 @@ interface Claim {
   priority: number
   /** The slots that could run the job, in order of preference. The slots that it holds come first. */
   order: string[]
+  /** The slots that other jobs keep against this one. */
+  barred: Set<string>
   /** An index into `order`. No slot before it is still available. */
   next: number
   /** The number of slots that the job holds now. */
@@ -26,6 +29,8 @@ interface Board {
   free: Set<string>
   /** The slots that are reserved for jobs which wait for more devices than are free. */
   kept: Set<string>
+  /** The slots that are reserved for a wait of unknown length. Jobs that can save on request may use them meanwhile. */
+  lendable: Set<string>
   claims: Map<string, Claim>
 }
 
@@ -34,10 +39,10 @@ interface Board {
  * the queue. A plan never assigns a slot twice. While views differ, a job still takes only free slots, and the lease table of the slot's
  * node has the last word.
  *
- * First, each job in rank order gets its minimum or nothing. A job whose time slice has expired yields to one that has used less; it writes
- * a checkpoint and resumes later. Then the remaining slots are handed out one at a time, by priority and then to the person and the job with the fewest.
- * If a job has waited a whole time slice for more slots than are free, slots are reserved for it as they become free. A job gets no CPU
- * slots if the mesh has enough GPUs for it.
+ * First, each job in rank order gets its minimum or nothing. A job whose time slice and turn are both over yields to one that has used
+ * less; it writes a checkpoint and resumes later. Then the remaining slots are handed out one at a time, by priority and then to the
+ * person and the job with the fewest. If a job has waited a whole time slice for more slots than are free, slots are reserved for it as
+ * they become free. A job gets no CPU slots if the mesh has enough GPUs for it.
  */
 export function plan(jobs: readonly QueuedJob[], slots: readonly QueueSlot[], now: number): Plan {
   const out: Plan = { jobs: new Map(), floor: floorOf(jobs) }
@@ -50,24 +55,28 @@ export function plan(jobs: readonly QueuedJob[], slots: readonly QueueSlot[], no
     const held = state === 'ending' ? slots.filter(s => s.holder === job).map(s => s.name) : []
     out.jobs.set(job, { slots: held, runnable: state === 'ending' })
   }
-  const board: Board = { free: new Set(slots.filter(usable).map(s => s.name)), kept: new Set(), claims: new Map() }
+  const board: Board = { free: new Set(slots.filter(usable).map(s => s.name)), kept: new Set(), lendable: new Set(), claims: new Map() }
+  const pins = pinsOf(jobs, slots)
   const claims: Claim[] = []
   const ready = jobs.filter(j => j.state === 'ready')
   for (const { job, priority } of ranked(ready, out.floor, now)) {
     const eligible = slotsFor(job, slots)
     const open = eligible.filter(usable)
-    // A job that has already trained continues below its minimum if the mesh has lost devices.
-    const least = job.replica?.parts ?? 1
-    const need = job.account.begun && job.nodes === undefined ? Math.max(least, Math.min(job.min, capacity(job, open))) : job.min
-    const runnable = job.nodes === undefined ? capacity(job, eligible) >= need : nodesFor(job.nodes, eligible).length >= job.nodes.min
-    const claim = capacity(job, open) >= need ? claimOf(job, priority, open) : undefined
+    const need = needOf(job, open, pins)
+    const runnable = suffice(job, eligible, need)
+    const barred = new Set([...pins].flatMap(([slot, holder]) => (holder === job || outranks(job, holder, now) ? [] : [slot])))
+    const claim = capacity(job, open) >= need ? claimOf(job, priority, open, pins, barred) : undefined
     if (claim !== undefined && fill(claim, need, board, claims)) {
       claims.push(claim)
       out.jobs.set(job.job, { slots: claim.got, runnable })
     } else {
       // Without a reservation, smaller jobs could take every slot that becomes free and starve a job that needs many.
-      if (runnable && now - job.account.since >= job.slice) for (const { name } of eligible) board.kept.add(name)
-      out.jobs.set(job.job, { slots: [], runnable, waits: runnable ? waitsFor(job, need, eligible) : tooFewDevices(job, eligible) })
+      const isKeptLong = ({ name }: QueueSlot) => barred.has(name) && pins.get(name)!.saving !== 'on request'
+      const isLongWait = !suffice(job, without(job, eligible, isKeptLong), need)
+      if (runnable && now - job.account.since >= job.slice)
+        for (const { name } of eligible) (isLongWait ? board.lendable : board.kept).add(name)
+      const waits = runnable ? waitsFor(job, need, eligible, isLongWait) : tooFewDevices(job, eligible)
+      out.jobs.set(job.job, { slots: [], runnable, waits })
     }
   }
   spread(claims, board)
@@ -75,15 +84,38 @@ export function plan(jobs: readonly QueuedJob[], slots: readonly QueueSlot[], no
   return out
 }
 
+/** Returns the fewest slots with which a job runs. Once it has trained, it continues below its minimum if it has lost devices. */
+function needOf(job: QueuedJob, open: readonly QueueSlot[], pins: Pins): number {
+  if (!job.account.begun || job.nodes !== undefined) return job.min
+  const least = job.replica?.parts ?? 1
+  // The replacements may be pinned by other jobs, which must not end this job's turn.
+  const pinned = open.filter(slot => pins.get(slot.name) === job)
+  return Math.max(least, Math.min(job.min, capacity(job, capacity(job, pinned) >= least ? pinned : open)))
+}
+
+/** Whether a job could run on these slots. */
+function suffice(job: QueuedJob, slots: readonly QueueSlot[], need = job.min): boolean {
+  return job.nodes === undefined ? capacity(job, slots) >= need : nodesFor(job.nodes, slots).length >= job.nodes.min
+}
+
+/** Leaves out some slots, and the rest of their nodes if the job needs all devices of a node. */
+function without(job: QueuedJob, slots: readonly QueueSlot[], isOut: (slot: QueueSlot) => boolean): QueueSlot[] {
+  const nodes = new Set(job.nodes?.devices === 'all' ? slots.filter(isOut).map(slot => slot.node) : [])
+  return slots.filter(slot => !isOut(slot) && !nodes.has(slot.node))
+}
+
 /**
  * Returns the slots that a job may use. If the mesh has enough GPUs for the job, it uses only GPUs, even if other jobs hold them now. A CPU
  * trainer would slow down all the others, and a job that took any free device would keep moving as other jobs come and go.
  */
 function slotsFor(job: QueuedJob, slots: readonly QueueSlot[]): QueueSlot[] {
-  const all = slots.filter(slot => serves(slot, job))
-  const gpus = all.filter(slot => isGpu(slot) && slot.aside !== true)
-  const enough = job.nodes === undefined ? capacity(job, gpus) >= job.min : nodesFor(job.nodes, gpus).length >= job.nodes.min
-  return enough ? gpus : all
+  const isOpen = (slot: QueueSlot) => (slot.drained ? staysOn(job, slot) : !slot.unwritable || slot.holder === job.job)
+  const all = slots.filter(slot => serves(slot, job) && isOpen(slot))
+  const unsaved = all.filter(slot => staysOn(job, slot))
+  // More or better devices are not worth a restart that loses work.
+  if (job.nodes !== undefined && suffice(job, unsaved)) return unsaved
+  const isBest = (slot: QueueSlot) => isGpu(slot) && slot.aside !== true
+  return suffice(job, all.filter(isBest)) ? all.filter(slot => isBest(slot) || (job.nodes === undefined && staysOn(job, slot))) : all
 }
 
 /** Returns how many of these slots a job could use. A job with a split model uses only those that make up whole replicas. */
@@ -134,7 +166,7 @@ function place(claim: Claim, board: Board, seen: Set<string>): boolean {
   if (take(claim, board, false)) return true
   for (const slot of claim.order) {
     const other = board.claims.get(slot)
-    if (other === undefined || other === claim || isGrouped(other) || seen.has(slot)) continue
+    if (other === undefined || other === claim || isGrouped(other) || seen.has(slot) || claim.barred.has(slot)) continue
     seen.add(slot)
     if (!place(other, board, seen)) continue
     other.got.splice(other.got.indexOf(slot), 1)
@@ -144,10 +176,17 @@ function place(claim: Claim, board: Board, seen: Set<string>): boolean {
   return false
 }
 
-/** Assigns the next free slot to a claim, if there is one. A job that is not running gets reserved slots only with `kept`. */
-function take(claim: Claim, board: Board, kept: boolean): boolean {
-  const barred = !kept && claim.job.account.phase !== 'running' ? board.kept : undefined
-  const isAvailable = (slot: string) => board.free.has(slot) && !barred?.has(slot)
+/** Whether a reservation keeps a claim from a slot. @param isExtra - whether the slot would be beyond the job's minimum */
+function isReserved({ job, order, held }: Claim, slot: string, board: Board, isExtra: boolean): boolean {
+  if (!board.kept.has(slot) && !(board.lendable.has(slot) && job.saving !== 'on request')) return false
+  // A job gives extra slots back at once, unless it is rigid.
+  if (isExtra) return isRigid(job) && order.indexOf(slot) >= held
+  return job.account.phase !== 'running' && held === 0
+}
+
+/** Assigns the next free slot to a claim, if there is one. */
+function take(claim: Claim, board: Board, isExtra: boolean): boolean {
+  const isAvailable = (slot: string) => board.free.has(slot) && !claim.barred.has(slot) && !isReserved(claim, slot, board, isExtra)
   if (claim.nodes !== undefined) return takeNode(claim, board, isAvailable)
   if (claim.job.replica !== undefined) return takeReplica(claim, claim.job.replica, board, isAvailable)
   for (; claim.next < claim.order.length; claim.next++) {
@@ -215,7 +254,7 @@ function keepHeldSlots(claims: readonly Claim[], board: Board): void {
     for (const own of held) {
       const other = board.claims.get(own)
       if (other === undefined || other === claim || isGrouped(claim) || isGrouped(other)) continue
-      const instead = claim.got.find(slot => !held.has(slot) && other.order.includes(slot))
+      const instead = claim.got.find(slot => !held.has(slot) && other.order.includes(slot) && !other.barred.has(slot))
       if (instead === undefined) continue
       claim.got[claim.got.indexOf(instead)] = own
       other.got[other.got.indexOf(own)] = instead
@@ -224,25 +263,31 @@ function keepHeldSlots(claims: readonly Claim[], board: Board): void {
   }
 }
 
-/** Orders claims for the next slot by higher priority, fewer slots and less usage. A leftover slot changes hands once per time slice. */
+/** Orders claims for the next slot by higher priority, fewer slots and less usage. A leftover slot changes hands once per turn. */
 function compare(a: Claim, b: Claim, owned: ReadonlyMap<string | undefined, number>): number {
   const byOwner = owned.get(a.job.owner?.name)! - owned.get(b.job.owner?.name)!
-  const used = ({ job, held, got }: Claim) => job.account.tag - (held > got.length ? job.slice : 0)
+  const used = ({ job, held, got }: Claim) => job.account.tag - (held > got.length ? Math.max(job.slice, turnLengthOf(job)) : 0)
   return b.priority - a.priority || byOwner || a.got.length - b.got.length || used(a) - used(b) || before(a.job, b.job)
 }
 
+/** Returns how long a job needs a device for its start to pay off. */
+function turnLengthOf({ saving, account }: QueuedJob): number {
+  return saving === undefined ? 0 : (account.turn?.lengthMs ?? 0)
+}
+
 /**
- * Creates a job's claim. It prefers the slots that it holds, then free slots, then slots that are being released, and finally the slots of
- * other jobs. Rendezvous hashing orders the slots within each class.
+ * Creates a job's claim. It prefers the slots that it holds, then free slots, then slots that are being released, then the slots of other
+ * jobs, and finally those that other jobs have pinned. Rendezvous hashing orders the slots within each class.
  */
-function claimOf(job: QueuedJob, priority: number, open: readonly QueueSlot[]): Claim {
+function claimOf(job: QueuedJob, priority: number, open: readonly QueueSlot[], pins: Pins, barred: Set<string>): Claim {
   const holders = new Map(open.map(s => [s.name, s.holder]))
   const grade = (slot: string) => {
     const holder = holders.get(slot)
+    if (pins.has(slot)) return holder === job.job ? -1 : 4
     return holder === job.job ? 0 : holder === undefined ? 1 : holder === '' ? 2 : 3
   }
   const order = rendezvousOrder(`${job.job}/slots`, holders.keys()).sort((a, b) => grade(a) - grade(b))
-  const claim = { job, priority, order, next: 0, held: open.filter(s => s.holder === job.job).length, got: [] }
+  const claim = { job, priority, order, barred, next: 0, held: open.filter(s => s.holder === job.job).length, got: [] }
   if (job.nodes === undefined) return claim
   const byName = new Map(open.map(slot => [slot.name, slot]))
   const preferred = order.map(name => byName.get(name)!)
@@ -275,11 +320,12 @@ export function describeLayout({ min, devices }: NodeLayout): string {
   return devices === 'all' || devices === 1 ? nodes : `${nodes} with ${devices} devices${min === 1 ? '' : ' each'}`
 }
 
-function waitsFor(job: QueuedJob, need: number, eligible: readonly QueueSlot[]): string {
+function waitsFor(job: QueuedJob, need: number, eligible: readonly QueueSlot[], isLongWait: boolean): string {
   const held = eligible.map(slot => slot.holder).filter(holder => holder !== undefined && holder !== '' && holder !== job.job)
   const holders = [...new Set(held)].sort()
   const whom = holders.length === 0 ? '' : `, held by ${holders.length === 1 ? 'job' : 'jobs'} ${holders.slice(0, 3).join(', ')}`
-  return `waits for its share: ${devices(need, job)} of ${eligible.length}${whom}${holders.length > 3 ? ' and others' : ''}`
+  const why = isLongWait ? '; a job that would lose work keeps its devices until it saves or ends' : ''
+  return `waits for its share: ${devices(need, job)} of ${eligible.length}${whom}${holders.length > 3 ? ' and others' : ''}${why}`
 }
 
 function devices(count: number, { where }: QueuedJob): string {

@@ -7,6 +7,36 @@ import { MAX_TRAINERS } from '../../../common/index.ts'
 
 const time = z.number().nonnegative().max(Number.MAX_SAFE_INTEGER)
 
+/**
+ * When a job saves its work:
+ * - `on request`: whenever it is asked to stop, so that it loses nothing.
+ * - `by itself`: at times of its own, so that it loses what it has done since.
+ * - `never`: it begins from the start each time.
+ */
+export type Saving = 'on request' | 'by itself' | 'never'
+
+/** A job's current turn. All times count the milliseconds for which the job has held devices in this turn. */
+export const turnSchema = z.object({
+  /** `unsaved` if the job would lose work by stopping now. Otherwise `over` if it has worked long enough for a restart to be cheap. */
+  state: z.enum(['unsaved', 'saved', 'over']),
+  heldMs: time,
+  /** When the job had finished starting. */
+  launchMs: time.optional(),
+  /** When the turn is over, once its overhead has been measured. */
+  lengthMs: time.optional(),
+  /** For a job that saves by itself: the times of its first saves, and the time and the id of its latest. */
+  saves: z.array(time).max(8),
+  savedMs: time.optional(),
+  saveId: z.number().optional()
+})
+
+export type Turn = z.infer<typeof turnSchema>
+
+/** How often a script has been restarted, and how often that was because it had failed. */
+export const restartsSchema = z.object({ restarts: time, failures: time })
+
+export type Restarts = z.infer<typeof restartsSchema>
+
 /** A job's usage account, which the job's actor stores. */
 export const accountSchema = z.object({
   /** `blocked` means that the job could not run even if all devices were free. */
@@ -28,7 +58,16 @@ export const accountSchema = z.object({
   /** Whether the job has ever trained. If so, it may continue with fewer trainers when the mesh has lost devices. */
   begun: z.boolean(),
   /** The slots that are ineligible for the job, because their data or device is unsuitable. `unfit` is the stored name. */
-  unfit: z.array(z.string().max(256)).max(MAX_TRAINERS)
+  unfit: z.array(z.string().max(256)).max(MAX_TRAINERS),
+  /** The number of devices that the job holds. Releases up to 0.3.0 drop this field and the following ones. */
+  devices: time.optional(),
+  /** The milliseconds for which the job has held any devices. */
+  ran: time.optional(),
+  /** It is set while the job holds devices. */
+  turn: turnSchema.optional(),
+  /** How long the job took to save and stop when it was last preempted. */
+  stopMs: time.optional(),
+  restarts: restartsSchema.optional()
 })
 
 export type Account = z.infer<typeof accountSchema>
@@ -71,6 +110,8 @@ export interface QueuedJob {
   submitted: number
   /** The job's time slice in milliseconds. */
   slice: number
+  /** It is absent while the mesh has a node that plans without turns. The job then keeps no slots against its rank. */
+  saving?: Saving | undefined
   /** The job's owner, and the recent usage of all of that person's jobs. Jobs without one count as those of one person. */
   owner?: { name: string; usage: number } | undefined
   /** The slots that cannot run the job at the moment. */
@@ -99,6 +140,10 @@ export interface QueueSlot {
   aside?: boolean
   /** Whether a job has just released the slot. It is free as soon as the trainer has exited. */
   releasing?: boolean
+  /** Set if its node is drained. It says when its holder has to leave, and no other job may take it. */
+  drained?: 'when saved' | 'now'
+  /** Whether its node cannot write to its state folder. Its holder stays, but no other job could start there. */
+  unwritable?: boolean
 }
 
 /** One job's part of the plan. */

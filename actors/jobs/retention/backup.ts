@@ -5,7 +5,7 @@ import { z } from 'zod'
 import { MalformedError, NotFoundError } from '../../../common/index.ts'
 import { verified } from '../../runtime/index.ts'
 import type { AgentComponents } from '../agent/agent.ts'
-import type { LocalJob } from '../agent/local-job.ts'
+import { type LocalJob, usageOf } from '../agent/local-job.ts'
 import { chunks, pathOf } from '../files/file-store.ts'
 import { isExchanged } from '../files/offers.ts'
 import { type Block, blockSchema, checkRecord, decodeOrUndefined, type JobResult, jobRecordFields, jobResultSchema } from '../records.ts'
@@ -63,7 +63,7 @@ export class JobBackup {
       if (result === undefined) lacking.running.push(id)
       else if ((pinned || loaded) && !withFiles) lacking[results ? 'unavailable' : 'protected'].push(id)
       else if (!withFiles && local !== undefined && retention.reasonsToKeep(local).includes('unfetched')) lacking.unfetched.push(id)
-      jobs.push({ job: id, record, result: result ?? interrupted(), pinned, loaded, withFiles })
+      jobs.push({ job: id, record, result: { ...(local && usageOf(local)), ...(result ?? interrupted()) }, pinned, loaded, withFiles })
     }
     const warnings = [
       about(lacking.running, 'unfinished jobs will be restored as stopped, without their checkpoints'),

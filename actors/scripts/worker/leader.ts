@@ -5,7 +5,7 @@
 import { randomUUID } from 'node:crypto'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { FencedError, InvalidParametersError, NotFoundError, TooLargeError } from '../../../common/index.ts'
-import { bytes, counted } from '../../../common/text/index.ts'
+import { bytes, counted, time } from '../../../common/text/index.ts'
 import type { WorkerNotice } from '../../jobs/index.ts'
 import { type Entry, totalBytes } from '../../projects/index.ts'
 import type { ScriptRecord } from '../records.ts'
@@ -26,6 +26,8 @@ const TRANSFER_TIMEOUT_MS = 3_600_000
 const SETTLE_TIMEOUT_MS = 30_000
 /** The user is warned when changes, or an error, have kept the job from making progress for this long. */
 const WARN_AFTER_MS = 60_000
+/** The delay before a snapshot for which a disk had no room is tried again. */
+const FULL_DISK_RETRY_MS = 10_000
 /** How often the snapshot of a script that has succeeded is tried while every rank answers. */
 const FINAL_SNAPSHOT_ATTEMPTS = 3
 
@@ -44,6 +46,8 @@ export interface LeaderInit {
     options: { deadline: number; signal?: AbortSignal }
   ): Promise<ReturnType<LeaderCalls[Method]>>
   notify(notice: WorkerNotice): Promise<void>
+  /** Called when a snapshot has saved new work. */
+  onSaved(): void
   log(level: 'info' | 'warn', message: string): void
 }
 
@@ -75,6 +79,10 @@ export class Leader {
   readonly #ending = new AbortController()
   /** Why the latest snapshot has failed, if it has. */
   #snapshotError: Error | undefined
+  /** When a snapshot last failed because the disk was full, unless one has succeeded since. */
+  #fullAt: number | undefined
+  /** When the script was started, or when a snapshot last saved its work. */
+  #savedAt = 0
 
   /** @param after - resolves when the previous leader in this process has ended */
   constructor(init: LeaderInit, after?: Promise<void>) {
@@ -195,6 +203,7 @@ export class Leader {
     const { ranks, log } = this.#init
     let survey: Survey | undefined
     let replicatedAt = performance.now()
+    this.#savedAt = replicatedAt
     let stopAt = Number.POSITIVE_INFINITY
     for (;;) {
       await sleep(POLL_INTERVAL_MS)
@@ -204,7 +213,8 @@ export class Leader {
       // A process that a signal has killed may have left a truncated file, which must not replace a whole one.
       if (exits.length === ranks.length || failed?.signal) break
       const pending = listings === undefined ? [] : snapshots.pending(listings)
-      const isSaved = pending.length === 0 || (isQuiet && (await this.#replicate(snapshots, listings!)))
+      const mayRetry = performance.now() - (this.#fullAt ?? Number.NEGATIVE_INFINITY) >= FULL_DISK_RETRY_MS
+      const isSaved = pending.length === 0 || (isQuiet && mayRetry && (await this.#replicate(snapshots, listings!)))
       if (isSaved) replicatedAt = performance.now()
       else if (performance.now() - replicatedAt > WARN_AFTER_MS) {
         const cause = isQuiet ? `: ${this.#snapshotError?.message}` : ` while files in it stay open or keep changing, such as ${pending[0]}`
@@ -213,20 +223,28 @@ export class Leader {
       }
       if (failed === undefined && !this.isEnding) continue
       stopAt = Math.min(stopAt, performance.now() + SETTLE_TIMEOUT_MS)
-      if (isSaved || performance.now() > stopAt) break
+      if (isSaved || this.#fullAt !== undefined || performance.now() > stopAt) break
     }
 
     const failed = survey.exits.find(exit => exit.code !== 0)
     const stopped = await Promise.allSettled(survey.present.map(rank => this.#call(rank, 'stop', {}, STOP_GRACE_MS + CALL_TIMEOUT_MS)))
     const last = await this.#survey(survey)
-    if (last.listings === undefined || stopped.some(result => result.status === 'rejected')) return undefined
+    if (last.listings === undefined || stopped.some(result => result.status === 'rejected')) {
+      this.#reportLoss()
+      return undefined
+    }
     // What the script has saved is complete if it has ended by itself. A rank that was killed must not have been about to write.
     const isComplete = last.exits.every(exit => exit.signal === null) || (failed?.signal == null && last.isQuiet && survey.isQuiet)
     if (failed === undefined && survey.exits.length === ranks.length) return await this.#saveResult(snapshots, last)
     if (isComplete && !(await this.#replicate(snapshots, last.listings))) {
       log('warn', `the latest changes to ${CHECKPOINT_VARIABLE} are not replicated: ${this.#snapshotError?.message}`)
     }
+    if (failed === undefined) this.#reportLoss()
     return failed
+  }
+
+  #reportLoss(): void {
+    this.#init.log('warn', `the script was stopped, and its last ${time(performance.now() - this.#savedAt)} of work is not saved`)
   }
 
   /**
@@ -238,7 +256,7 @@ export class Leader {
     for (let attempt = 1; survey.listings !== undefined; attempt++) {
       if (attempt > FINAL_SNAPSHOT_ATTEMPTS) throw new InvalidParametersError(`${NOT_REPLICABLE}: ${this.#snapshotError?.message}`)
       if (await this.#replicate(snapshots, survey.listings)) return 'succeeded'
-      await sleep(POLL_INTERVAL_MS)
+      await sleep(this.#fullAt === undefined ? POLL_INTERVAL_MS : FULL_DISK_RETRY_MS)
       survey = await this.#survey(survey)
     }
     return undefined
@@ -265,13 +283,22 @@ export class Leader {
   /** Takes a snapshot. It returns false if a file has changed or a node has failed meanwhile, so that a later one must be tried. */
   async #replicate(snapshots: Snapshots, listings: Entry[][]): Promise<boolean> {
     try {
+      const hasWork = snapshots.pending(listings).length > 0
       const entries = await snapshots.take(listings)
+      this.#fullAt = undefined
+      if (hasWork) {
+        this.#savedAt = performance.now()
+        this.#init.onSaved()
+      }
       if (entries !== undefined) this.#init.log('info', `saved ${describeFiles(entries)} from ${CHECKPOINT_VARIABLE}`)
       return true
     } catch (error) {
       const isFull = ['ENOSPC', 'EDQUOT'].includes((error as NodeJS.ErrnoException).code ?? '')
-      if (error instanceof TooLargeError || isFull) throw notReplicable(error as Error)
-      this.#snapshotError = error as Error
+      if (error instanceof TooLargeError) throw notReplicable(error)
+      this.#snapshotError = isFull ? new Error(`the disk of ${this.#nodes[0]!.node} is full`) : (error as Error)
+      if (isFull && this.#fullAt === undefined)
+        this.#init.log('warn', `a snapshot cannot be written: ${this.#snapshotError.message}; the script continues, and it is tried again`)
+      if (isFull) this.#fullAt = performance.now()
       return false
     }
   }

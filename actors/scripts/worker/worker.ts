@@ -40,6 +40,8 @@ export class Worker extends Notices {
   #attempt: Attempt | undefined
   #counts: Counts | undefined
   #snapshots = 0
+  /** When this worker last saved the script's work, which identifies that save. */
+  #savedAt: number | undefined
   #isLeaving = false
 
   constructor(context: ProcessContext<ScriptInit>) {
@@ -140,8 +142,16 @@ export class Worker extends Notices {
     const member = { trainer, node: self, slot, endpoints: [] }
     const heartbeats = new Heartbeats(this.#context.at(Coordinator, job), {
       isWaiting: () => !this.#attempt?.isRunning,
-      heartbeat: () => ({ member, generation: this.#generation, progress: FRESH_START, ready: this.#project !== undefined, busy: true }),
-      onReply: ({ group }) => group && this.group(group)
+      heartbeat: () => {
+        const restarts = this.#attempt?.counts ?? this.#counts
+        const script = { ...(restarts && { restarts }), ...(this.#savedAt !== undefined && { saveId: this.#savedAt }) }
+        return { member, generation: this.#generation, progress: FRESH_START, ready: this.#project !== undefined, busy: true, ...script }
+      },
+      onReply: ({ group, restarts }) => {
+        // The job's account remembers the counts while the job has no workers.
+        this.#counts ??= restarts
+        if (group !== undefined) this.group(group)
+      }
     })
     void heartbeats.run(this.failed)
     const gpu = argument.gpus[slot.slice(self.length + 1)]
@@ -177,6 +187,9 @@ export class Worker extends Notices {
       nextSnapshotName: () => String((this.#attempt?.generation ?? 0) * 1e8 + ++this.#snapshots).padStart(16, '0'),
       call: this.#call,
       notify: notice => this.notify(notice),
+      onSaved: () => {
+        this.#savedAt = Date.now()
+      },
       log: (level, message) => this.#log(level, [message])
     }
   }

@@ -164,7 +164,7 @@ export class Trainer implements CoordinatedTrainer {
       this.#asynchronous?.checkpoint() ?? (record ? synchronousManifestFields(record) : { strategy: { name: this.#record.spec.strategy } })
     const written = await this.#stopTimeout.after(async () => {
       await initialState.refreshBest()
-      return await reporter.checkpoint(extra)
+      return await reporter.saveState(extra)
     })
     return { ...written, samples: (this.#asynchronous ?? run).samples }
   }
@@ -205,6 +205,7 @@ export class Trainer implements CoordinatedTrainer {
     const working = finishing || this.#loaded?.initialState.loading || (this.#synchronous ?? this.#asynchronous)?.busy === true
     const origin = this.#loaded?.run.initialised ? this.#loaded.run.origin : undefined
     const overdue = this.#loaded?.run.watchdog.overdue
+    const cannotSave = this.#loaded?.reporter.retries.problem
     const bytesReceived = this.#peers.payloadBytesReceived()
     return {
       generation: this.#asynchronous?.holdsState ? GENERATION : this.#strategy.synchronous ? (this.currentGroup()?.generation ?? 0) : 0,
@@ -213,6 +214,7 @@ export class Trainer implements CoordinatedTrainer {
       ...(origin !== undefined && { origin }),
       ready: this.#loaded !== undefined && this.#phase !== 'failed',
       ...(overdue !== undefined && { overdue }),
+      ...(cannotSave !== undefined && { cannotSave }),
       ...latest,
       ...this.#activity.report(systemClock.now(), { step: progress.step, working, bytesReceived, ...latest })
     }

@@ -27,6 +27,7 @@ async function lead(folder: string, fault: (method: string) => void) {
       return answers[method]
     },
     notify: async (notice: WorkerNotice) => void notices.push(notice),
+    onSaved: () => {},
     log: () => {}
   } as unknown as LeaderInit)
   await leader.ended
@@ -56,4 +57,12 @@ t.test('a script runs again if a rank is lost during its last snapshot', async t
     if (isLost) throw new UnreachableError('no answer')
   })
   t.match(result, { starts: 2, last: { type: 'finished' } })
+})
+
+t.test('a full disk delays the last snapshot of a script, and neither fails the job nor restarts it', async t => {
+  let reads = 0
+  const result = await lead(t.testdir(), method => {
+    if (method === 'read' && ++reads === 1) throw Object.assign(new Error('no space left on device'), { code: 'ENOSPC' })
+  })
+  t.match(result, { starts: 1, last: { type: 'finished' } })
 })

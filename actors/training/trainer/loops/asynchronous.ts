@@ -499,7 +499,7 @@ export class AsynchronousSession implements TrainingLoop {
     queueMicrotask(() => {
       // A joining trainer has nothing to evaluate before its first step.
       const trains = run.initialised && this.#stoppingTraining === undefined && !this.#ended.signal.aborted
-      if (trains) this.#boundaryTasks?.after(run.progress.step)
+      if (trains) this.#boundaryTasks?.after(run.progress.step, this.#init.reporter.isRetryDue)
     })
   }
 
@@ -521,8 +521,8 @@ export class AsynchronousSession implements TrainingLoop {
     reporter.evaluation(epoch, step, evaluation)
   }
 
-  #evaluateForBest(best: BestModel, due: Due, report: (evaluation: Evaluation | undefined) => void): Promise<void> {
-    const boundary = { due, manifest: () => this.checkpoint(), report, signal: this.#ended.signal }
+  #evaluateForBest(best: BestModel, due: Due, report: (evaluation: Evaluation | undefined) => void, isLast = false): Promise<void> {
+    const boundary = { due, isLast, manifest: () => this.checkpoint(), report, signal: this.#ended.signal }
     return this.#withParameters(() => evaluateForBest(this.#init, best, boundary))
   }
 
@@ -565,10 +565,10 @@ export class AsynchronousSession implements TrainingLoop {
       const report = (evaluation: Evaluation | undefined) =>
         reporter.evaluation(this.#ledger.spec.epochs - 1, run.progress.step, evaluation, minAccuracy(worst, evaluation?.accuracy))
       if (run.best !== undefined) {
-        await this.#evaluateForBest(run.best, { checkpoint: true, evaluate: true }, report)
+        await this.#evaluateForBest(run.best, { checkpoint: true, evaluate: true }, report, true)
         return await this.#finishWithBest(run.best)
       }
-      await reporter.checkpoint(this.checkpoint())
+      await reporter.checkpoint(this.checkpoint(), signal)
       const evaluation = await reporter.evaluate(model.mean, signal)
       report(evaluation)
       await reporter.finish(model.mean, evaluation, this.samples)

@@ -52,7 +52,7 @@ export class PartStop {
     const step = await this.#highestStep()
     await reporter.stateReleased()
     if (!settleAt(run, step)) throw new GradmeshError(`this part of the model cannot reach step ${step}, at which another has stopped`)
-    const written = await reporter.checkpoint(synchronousManifestFields(this.#generation.record))
+    const written = await reporter.saveState(synchronousManifestFields(this.#generation.record))
     const lost = new AbortController()
     const watch = () => {
       const mate = this.#lostMate()

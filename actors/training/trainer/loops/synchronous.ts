@@ -370,6 +370,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     // Between averaging rounds the replicas differ, so these tasks wait until the round is committed.
     if (this.#rounds && step !== this.#committed.step) return
     const due = dueAt(run.job.spec, this.#lastBoundary ?? step - 1, step, this.#endedEpoch !== undefined)
+    due.checkpoint ||= reporter.isRetryDue
     const epoch = evaluatedEpoch(progress, this.#endedEpoch)
     this.#lastBoundary = step
     this.#endedEpoch = undefined
@@ -382,7 +383,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     // With backup workers, the other ranks keep applying steps meanwhile, so the parameters are copied.
     const copy = this.#backups > 0 && due.evaluate ? run.arenas.parameters.slice() : undefined
     // The checkpoint comes first, because a model that fits in memory for training may still be too large to evaluate.
-    if (due.checkpoint || finished) await reporter.checkpoint(synchronousManifestFields(this.generation.record))
+    if (due.checkpoint || finished)
+      await reporter.checkpoint(synchronousManifestFields(this.generation.record), finished ? this.generation.signal : undefined)
     // A generation that starts after the last step evaluates again, because the previous evaluator may have died before it finished.
     if (!due.evaluate && !finished) return
     const parameters = copy ?? run.arenas.parameters
@@ -399,6 +401,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const { progress, finished } = run
     await evaluateForBest(this.#init, best, {
       due,
+      isLast: finished,
       manifest: () => synchronousManifestFields(record),
       report: evaluation => reporter.evaluation(epoch, progress.step, evaluation),
       signal

@@ -1,4 +1,5 @@
-import { mkdir } from 'node:fs/promises'
+import { existsSync } from 'node:fs'
+import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { GradmeshError } from '../../../../common/index.ts'
 import { preprocessingDigests, withResplit } from '../../../../datasets/index.ts'
@@ -68,21 +69,27 @@ async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFie
   await checkFinite(run, step, arenas)
   await probeLoss(run, step, parameters)
   await mkdir(folder, { recursive: true })
-  await writeSafetensors(
-    join(folder, 'state.safetensors'),
-    [
-      ...tensorsOf(engine).map(({ name, shape, offset, size }) => ({ name, shape, data: parameters.subarray(offset, offset + size) })),
-      { name: '@optimizer', shape: [optimizer.length], data: optimizer },
-      ...(state.length > 0 ? [{ name: '@strategy', shape: [state.length], data: state }] : []),
-      ...(best?.tensors ?? [])
-    ],
-    { ...best?.metadata, ...(engine.optimizerTensors && { [OPTIMIZER_KEY]: JSON.stringify(engine.optimizerTensors) }) }
-  )
-  const own = engine.snapshot?.(trainedState(trained, engine, run.step.optimizer.stateParts)) ?? []
-  for (const { name, parts } of own) await writeAtomically(join(folder, name), parts)
-  await writeAtomically(join(folder, 'manifest.json'), JSON.stringify(manifest, null, 2) + '\n')
-  const names = ['state.safetensors', ...own.map(f => f.name), 'manifest.json']
-  return { name, step, files: names.map(file => `checkpoints/${name}/${file}`) }
+  try {
+    await writeSafetensors(
+      join(folder, 'state.safetensors'),
+      [
+        ...tensorsOf(engine).map(({ name, shape, offset, size }) => ({ name, shape, data: parameters.subarray(offset, offset + size) })),
+        { name: '@optimizer', shape: [optimizer.length], data: optimizer },
+        ...(state.length > 0 ? [{ name: '@strategy', shape: [state.length], data: state }] : []),
+        ...(best?.tensors ?? [])
+      ],
+      { ...best?.metadata, ...(engine.optimizerTensors && { [OPTIMIZER_KEY]: JSON.stringify(engine.optimizerTensors) }) }
+    )
+    const own = engine.snapshot?.(trainedState(trained, engine, run.step.optimizer.stateParts)) ?? []
+    for (const { name, parts } of own) await writeAtomically(join(folder, name), parts)
+    await writeAtomically(join(folder, 'manifest.json'), JSON.stringify(manifest, null, 2) + '\n')
+    const names = ['state.safetensors', ...own.map(f => f.name), 'manifest.json']
+    return { name, step, files: names.map(file => `checkpoints/${name}/${file}`) }
+  } catch (error) {
+    // The next attempt needs the space, and has another step.
+    if (!existsSync(join(folder, 'manifest.json'))) await rm(folder, { recursive: true, force: true })
+    throw error
+  }
 }
 
 /** Computes the loss of parameters that are about to be saved; see `DivergenceDetector.checkProbe`. */

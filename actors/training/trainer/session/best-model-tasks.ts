@@ -8,6 +8,8 @@ import type { Due } from './step-boundaries.ts'
 
 interface Boundary {
   due: Due
+  /** Whether the run has made its last step. */
+  isLast: boolean
   /** Returns the strategy's fields of a checkpoint that is written now. */
   manifest(): CheckpointExtra
   /** Reports an evaluation of this boundary. */
@@ -19,7 +21,8 @@ interface Boundary {
  * Evaluates the model and writes a checkpoint, as far as they are due. The checkpoint comes last, so that it contains the outcome of the
  * evaluation. Afterwards `best.stopsEarly` says whether the job is over, which an earlier evaluator may have decided already.
  */
-export async function evaluateForBest(init: SessionInit, best: BestModel, { due, manifest, report, signal }: Boundary): Promise<void> {
+export async function evaluateForBest(init: SessionInit, best: BestModel, boundary: Boundary): Promise<void> {
+  const { due, isLast, manifest, report, signal } = boundary
   const { run, reporter, initialState } = init
   // Steps may be applied meanwhile, so the parameters are copied first.
   const parameters = due.evaluate ? sharedCopy(run.arenas.parameters) : undefined
@@ -33,7 +36,9 @@ export async function evaluateForBest(init: SessionInit, best: BestModel, { due,
     report(evaluation)
     best.record(step, evaluation, parameters)
   }
-  if (due.checkpoint || due.evaluate) initialState.wrote((await reporter.checkpoint(manifest())).name)
+  if (!due.checkpoint && !due.evaluate) return
+  const written = await reporter.checkpoint(manifest(), isLast || best.stopsEarly ? signal : undefined)
+  if (written !== undefined) initialState.wrote(written.name)
 }
 
 /** Exports the best model and ends the job. */

@@ -17,6 +17,8 @@ const MAX_POLL_MS = 1000
 interface Listeners {
   /** Called on the first part when all files of a checkpoint have been written. */
   complete(name: string, step: number): void
+  /** Called when this trainer's files have been written. */
+  written(): void
   failed(error: Error): void
 }
 
@@ -41,6 +43,8 @@ export class PartSaver {
   readonly #node: NodeClient
   readonly #on: Listeners
   #latest: Saving | undefined
+  /** The outcome of the latest write. Unlike `#latest`, it stays after a failure. */
+  #offered: Promise<void> | undefined
   /** The checkpoints of which the first part has not reported yet that they are complete, with their steps. */
   readonly #unreported = new Map<string, number>()
 
@@ -60,9 +64,13 @@ export class PartSaver {
     if (run.progress.step !== step) throw new AbortedError(`generation ${extra.generation} has ended`)
     if (this.#latest?.name === name) return { name, step }
     const { read, files } = writePart(run, this.#part, extra)
-    const offered = files.then(names => this.#node.notify({ type: 'files', names }))
+    const offered = files.then(names => {
+      this.#on.written()
+      return this.#node.notify({ type: 'files', names })
+    })
     const saving = { name, step, read, offered }
     this.#latest = saving
+    this.#offered = offered
     if (this.#part.index === 0) this.#unreported.set(name, step)
     offered.then(() => this.#report(saving)).catch(error => this.#failed(saving, error))
     return { name, step }
@@ -76,6 +84,11 @@ export class PartSaver {
   /** Resolves when this trainer's files have been written and offered, or have failed. */
   async idle(): Promise<void> {
     await this.#latest?.offered.catch(() => {})
+  }
+
+  /** Like {@link idle}, but it rejects if the files could not be written. */
+  async written(): Promise<void> {
+    await this.#offered
   }
 
   /** Waits until all parts of the latest checkpoint have been written, and returns its name. */

@@ -1,5 +1,5 @@
 import pLimit from 'p-limit'
-import { InvalidParametersError, type Logger } from '../../../../common/index.ts'
+import { InvalidParametersError, type Logger, systemClock } from '../../../../common/index.ts'
 import type { Heartbeat } from '../../../jobs/records.ts'
 import { type Handle, host } from '../../../runtime/index.ts'
 import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
@@ -11,6 +11,7 @@ import type { Peers } from '../network/peers.ts'
 import { writeCheckpoint } from '../run/checkpoints.ts'
 import { type EvaluatorCalls, evaluatorArgument, evaluatorOn } from '../run/evaluator.ts'
 import type { TrainingRun } from '../run/run.ts'
+import { CheckpointRetries, writeProblem } from './checkpoint-retries.ts'
 import { PartSaver } from './part-saver.ts'
 
 /** When more events than this wait to be sent to the node, the oldest are dropped. */
@@ -52,6 +53,7 @@ export class Reporter {
   readonly #writing = pLimit(1)
   /** It is present if this trainer holds a part of the model. */
   readonly partSaver: PartSaver | undefined
+  readonly retries: CheckpointRetries
   /** The sums over the steps since the last metrics event. */
   #window = emptyWindow(0)
   /** The training losses of the latest epoch, weighted by their samples. Their mean is the result of a job without a test split. */
@@ -67,11 +69,15 @@ export class Reporter {
     this.#peers = peers
     this.#node = node
     this.#logger = logger
+    const { parameters, optimizer, state } = run.arenas
+    const size = parameters.byteLength + optimizer.byteLength + state.byteLength
+    this.retries = new CheckpointRetries({ clock: systemClock, folder: run.folder, size, node: node.peer, warn: text => this.warn(text) })
     this.partSaver =
       run.part &&
       new PartSaver(run, run.part, node, {
         complete: (name, step) => this.event({ type: 'checkpoint', job: run.job.job, step, name }),
-        failed: error => this.failed(error)
+        written: () => this.retries.succeeded(),
+        failed: error => (writeProblem(error) === undefined ? this.failed(error) : this.retries.failed(error))
       })
     run.divergence.onDiverged = error => this.failed(error)
     run.divergence.onSkipped = message => this.warn(message)
@@ -174,14 +180,35 @@ export class Reporter {
    * Writes a checkpoint and announces it to the node. Writes are serialized, because two checkpoints of one step use the same files. The
    * part of a model is written in the background, so await {@link stateReleased} before the next exchange or update.
    */
-  checkpoint(extra: CheckpointExtra): Promise<{ name: string; step: number }> {
+  saveState(extra: CheckpointExtra): Promise<{ name: string; step: number }> {
     return this.#writing(async () => {
       if (this.partSaver !== undefined) return await this.partSaver.start(extra)
       const { name, step, files } = await this.#run.device.onHost(['parameters', 'optimizer'], () => writeCheckpoint(this.#run, extra))
+      this.retries.succeeded()
       await this.#node.notify({ type: 'files', names: files })
       this.event({ type: 'checkpoint', job: this.#run.job.job, step, name })
       return { name, step }
     })
+  }
+
+  /**
+   * Like {@link saveState}, but a disk that refuses the checkpoint gives only a warning. It then returns undefined.
+   *
+   * @param last - set at the end of the run. It then waits for the disk until this signal, because the model could not be written either.
+   */
+  checkpoint(extra: CheckpointExtra, last?: AbortSignal): Promise<{ name: string; step: number } | undefined> {
+    if (last === undefined) return this.retries.attempt(() => this.saveState(extra))
+    const write = async () => {
+      const written = await this.saveState(extra)
+      await this.partSaver?.written()
+      return written
+    }
+    return this.retries.insist(write, last)
+  }
+
+  /** Whether a checkpoint that has failed should be tried again. The parts of a split model must all save the same step, so they do not. */
+  get isRetryDue(): boolean {
+    return this.partSaver === undefined && this.retries.isDue
   }
 
   /** Resolves when no checkpoint reads the arenas in the background. */

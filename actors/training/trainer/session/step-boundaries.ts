@@ -59,11 +59,12 @@ export class BoundaryTasks {
     this.#endedEpoch = epoch
   }
 
-  /** Starts the tasks that are due after `step`, unless earlier ones are still running. */
-  after(step: number): void {
+  /** Starts the tasks that are due after `step`, unless earlier ones are still running. @param retries - forces a checkpoint */
+  after(step: number, retries = false): void {
     if (this.#running !== undefined) return
     const endedEpoch = this.#endedEpoch
     const due = dueAt(this.#spec, this.#checkedStep, step, endedEpoch !== undefined)
+    due.checkpoint ||= retries
     this.#endedEpoch = undefined
     this.#checkedStep = step
     if (!due.checkpoint && !due.evaluate) return

@@ -33,3 +33,19 @@ t.test('an empty name matches no job, although it is a prefix of every id', asyn
   t.equal(jobNamed(jobs, 'a1'), job)
   t.throws(() => jobNamed(jobs, ''), wrong)
 })
+
+t.test("a name means the job of the person who asks, even if it is another's name or the beginning of an id", async t => {
+  const records = [
+    ['a1', 'alice', 'exp'],
+    ['b2', 'bob', 'exp'],
+    ['c3', 'bob', 'a'],
+    ['d4', 'bob', 'only']
+  ] as const
+  const jobs = new Map(records.map(([job, owner, name]) => [job, { record: { job, owner, spec: { name } } } as LocalJob]))
+  const id = (name: string, owner: string) => jobNamed(jobs, name, owner).record.job
+  t.same(
+    [id('exp', 'alice'), id('exp', 'bob'), id('a', 'bob'), id('bob/exp', 'alice'), id('only', 'alice')],
+    ['a1', 'b2', 'c3', 'b2', 'd4']
+  )
+  t.throws(() => id('exp', 'carol'), { message: /a1 of alice, b2 of bob$/ })
+})

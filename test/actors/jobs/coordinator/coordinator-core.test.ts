@@ -288,8 +288,9 @@ t.test('a job that has started fails only when every device has failed it three 
   }
 })
 
-t.test('restarts that are too rare for a node to give up a device still count as failures', async t => {
+t.test('restarts that are too rare for a node to give up a device still count as failures of a job without steps', async t => {
   const world = running(['a'])
+  world.state.idles = true
   const effects: CoordinatorEffect[] = []
   for (let i = 0; i < 18; i++) {
     t.same(effects, [])

@@ -2,10 +2,13 @@ import t from 'tap'
 import { ended } from '../../../../actors/jobs/agent/completion.ts'
 import type { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
 import type { JobCoordinator } from '../../../../actors/jobs/coordinator/coordinator.ts'
+import type { Drains } from '../../../../actors/jobs/queue/drains.ts'
 import { JobQueue, type JobQueueInit } from '../../../../actors/jobs/queue/job-queue.ts'
 import { freshAccount, holderOf } from '../../../../actors/jobs/queue/types.ts'
 import { silentLogger } from '../../../../common/index.ts'
 import { jobOf, localJob, tableOf } from '../../training/job/jobs.ts'
+
+const drains = { inEffect: () => new Map() } as unknown as Drains
 
 t.test('a job whose actor knows that it has ended is not trained again, and its result is published again', async t => {
   const job = localJob(jobOf(), t.testdir())
@@ -16,6 +19,7 @@ t.test('a job whose actor knows that it has ended is not trained again, and its 
   const result = ended('done', '')
   const told = Promise.withResolvers<unknown[]>()
   const queue = new JobQueue({
+    drains,
     mesh: { alive: () => [], records: { on: () => () => {}, put: () => told.reject(new Error('it was booked as one that runs')) } },
     runtime: { at: () => ({ call: async () => ({ n: 9, account: freshAccount(0), result }) }) },
     logger: silentLogger,
@@ -32,6 +36,7 @@ t.test('a job keeps the devices whose trainers its coordinator does not know yet
   const share = (trainers: unknown[] | undefined) => {
     job.coordinator = { trainers, usage: { slots: [], counted: 0, begun: false, ineligible: [], refused: [] } } as unknown as JobCoordinator
     const queue = new JobQueue({
+      drains,
       mesh: { alive: () => ['a'], capabilities: () => capabilities, records: { on: () => () => {} } },
       jobs: tableOf(job)
     } as unknown as JobQueueInit)
@@ -54,6 +59,7 @@ function nodeOf(folder: string, ...given: [Parameters<typeof jobOf>[0], number[]
   })
   const devices = [0, 1, 2, 3].map(i => ({ id: `cpu:${i}`, kind: 'cpu', providers: ['cpu'] }))
   const queue = new JobQueue({
+    drains,
     mesh: { alive: () => ['a'], capabilities: () => ({ devices, held }), records: { on: () => () => {} } },
     jobs: tableOf(...jobs)
   } as unknown as JobQueueInit)

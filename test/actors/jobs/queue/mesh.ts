@@ -1,9 +1,10 @@
-import { book, type Ledgered } from '../../../../actors/jobs/queue/account-core.ts'
+import { book, type Ledgered, recentUsage } from '../../../../actors/jobs/queue/account-core.ts'
 import { DEFAULT_PRIORITY } from '../../../../actors/jobs/queue/limits.ts'
 import { plan } from '../../../../actors/jobs/queue/plan-core.ts'
 import { priorityOf } from '../../../../actors/jobs/queue/rank-core.ts'
 import { freshAccount, type QueuedJob, type QueueSlot } from '../../../../actors/jobs/queue/types.ts'
 import type { Rng } from '../../../../common/index.ts'
+import { type Behaviour, Program } from './program.ts'
 
 /** The milliseconds between two steps of the simulated queue. */
 export const STEP = 1000
@@ -34,7 +35,10 @@ interface Running {
   held: Set<string>
   /** The device-milliseconds that the job needs to finish. */
   work: number
-  waitingSince: number
+  /** Without it, the job starts, saves and stops in no time, and the plan ignores its turns. */
+  program?: Program | undefined
+  /** The longest stretch of work that the job has lost. */
+  longestLossMs: number
 }
 
 interface View {
@@ -61,10 +65,30 @@ export class QueueMesh {
     this.#lag = lag
   }
 
-  submit(job: string, overrides: Partial<QueuedJob> = {}, work = Number.POSITIVE_INFINITY): void {
-    const queued = jobOf(job, { ...overrides, submitted: this.now })
+  submit(job: string, overrides: Partial<QueuedJob> = {}, work = Number.POSITIVE_INFINITY, behaviour?: Behaviour): Running {
+    const queued = jobOf(job, { saving: behaviour?.saving, ...overrides, submitted: this.now })
     const books = { account: queued.account, last: { crew: '', counted: 0 } }
-    this.jobs.set(job, { queued, books, counted: 0, held: new Set(), work, waitingSince: this.now })
+    const running = {
+      queued,
+      books,
+      counted: 0,
+      held: new Set<string>(),
+      work,
+      program: behaviour && new Program(behaviour),
+      longestLossMs: 0
+    }
+    this.jobs.set(job, running)
+    return running
+  }
+
+  /** Steps until the time has passed or no job is left. */
+  run(ms: number): void {
+    for (let elapsed = 0; elapsed < ms && this.jobs.size > 0; elapsed += STEP) this.step()
+  }
+
+  waits(job: string): string | undefined {
+    const { jobs, slots } = this.view()
+    return plan(jobs, slots, this.now).jobs.get(job)?.waits
   }
 
   used(job: string): number {
@@ -86,29 +110,72 @@ export class QueueMesh {
     return { jobs, slots }
   }
 
-  #act(running: Running, turn: boolean): void {
-    const { queued, held } = running
+  #act(running: Running, isDue: boolean): void {
+    const { queued, held, program } = running
     const { job } = queued
-    running.counted += held.size * STEP
-    running.work -= held.size * STEP
-    if (running.work <= 0) {
+    const [devices, lost] = [held.size, program?.lost ?? 0]
+    running.counted += devices * STEP
+    if (devices > 0 && program?.run(STEP, devices)) held.clear()
+    if ((program?.done ?? running.counted) >= running.work) {
       this.jobs.delete(job)
       this.over.push(job)
       return
     }
-    const view = this.#history[this.#random.int(this.#history.length)]!
+    const view = this.#viewOf(running)
     const made = plan(view.jobs, view.slots, this.now)
     const allocation = made.jobs.get(job)
     if (allocation === undefined) return
-    for (const slot of held) if (!allocation.slots.includes(slot)) held.delete(slot)
-    const taken = new Set([...this.jobs.values()].flatMap(other => (other === running ? [] : [...other.held])))
-    const free = allocation.slots.filter(slot => !taken.has(slot))
-    if (held.size > 0 || free.length === allocation.slots.length) for (const slot of free) held.add(slot)
-    const phase = !allocation.runnable ? 'blocked' : held.size > 0 ? 'running' : 'waiting'
-    if (held.size > 0) running.waitingSince = this.now
-    if (!turn && phase === running.books.account.phase) return
+    if (held.size > 0 && allocation.slots.length === 0) program?.stop()
+    if (!program?.isStopping) this.#follow(running, allocation.slots)
+    if (devices > 0) running.longestLossMs = Math.max(running.longestLossMs, ((program?.lost ?? 0) - lost) / devices)
+    const phase = held.size > 0 ? 'running' : allocation.runnable ? 'waiting' : 'blocked'
+    const { account } = running.books
+    if (!isDue && phase === account.phase && program?.turn?.state === account.turn?.state) return
     const granted = priorityOf({ ...queued, account: running.books.account }, this.now)
     const usage = { crew: 'c', counted: running.counted, phase, granted, floor: made.floor, begun: held.size > 0, unfit: [] } as const
-    running.books = book(running.books, { ...usage, unfit: [] }, this.now)
+    const measured = program && { ran: program.ranMs, turn: program.turn, stopMs: program.stopMs }
+    running.books = book(running.books, { ...usage, ...measured, unfit: [] }, this.now)
+  }
+
+  /** Returns a view that may be outdated, except in what a coordinator with turns knows of its own job. */
+  #viewOf({ queued, held, program }: Running): View {
+    const view = this.#history[this.#random.int(this.#history.length)]!
+    if (program === undefined) return view
+    const { turn } = program
+    const jobs = view.jobs.map(job =>
+      job.job !== queued.job || turn === undefined || turn.state === 'over' ? job : { ...job, account: { ...job.account, turn } }
+    )
+    const slots = view.slots.map(({ holder, ...slot }) =>
+      held.has(slot.name) ? { ...slot, holder: queued.job } : holder === queued.job || holder === undefined ? slot : { ...slot, holder }
+    )
+    return { jobs, slots }
+  }
+
+  /** Releases and acquires slots. A script restarts when they change. */
+  #follow(running: Running, planned: readonly string[]): void {
+    const { queued, held, program } = running
+    const before = [...held].sort().join()
+    const taken = new Set([...this.jobs.values()].flatMap(other => (other === running ? [] : [...other.held])))
+    const free = planned.filter(slot => !taken.has(slot))
+    // The real coordinator keeps a job's last trainers until others have taken over.
+    if (program !== undefined && held.size > 0 && free.length === 0) return
+    for (const slot of held) if (!planned.includes(slot)) held.delete(slot)
+    if (held.size > 0 || (before !== '' && program !== undefined) || free.length === planned.length) for (const slot of free) held.add(slot)
+    if (queued.nodes !== undefined && before !== '' && before !== [...held].sort().join()) program?.restart()
+  }
+}
+
+export const ownerOf = (job: string): string => job.split('-')[0]
+
+/** A job belongs to the person with whose name it begins. As in `JobQueue`, ended jobs count for a person's usage. */
+export class SharedMesh extends QueueMesh {
+  readonly #accounts = new Map<string, QueuedJob['account']>()
+
+  override view() {
+    const { jobs, slots } = super.view()
+    for (const { job, account } of jobs) this.#accounts.set(job, account)
+    const usage = new Map<string, number>()
+    for (const [job, account] of this.#accounts) usage.set(ownerOf(job), (usage.get(ownerOf(job)) ?? 0) + recentUsage(account, this.now))
+    return { jobs: jobs.map(job => ({ ...job, owner: { name: ownerOf(job.job), usage: usage.get(ownerOf(job.job))! } })), slots }
   }
 }

@@ -1,29 +1,10 @@
 import t from 'tap'
-import { recentUsage } from '../../../../actors/jobs/queue/account-core.ts'
 import { plan } from '../../../../actors/jobs/queue/plan-core.ts'
 import type { QueuedJob } from '../../../../actors/jobs/queue/types.ts'
 import { createRng } from '../../../../common/index.ts'
-import { jobOf, QueueMesh, STEP, slotsOf } from './mesh.ts'
+import { jobOf, ownerOf, SharedMesh, STEP, slotsOf } from './mesh.ts'
 
 const MINUTE = 60_000
-const ownerOf = (job: string): string => job.split('-')[0]
-
-/** A job belongs to the person with whose name it begins. As in `JobQueue`, ended jobs count for a person's usage. */
-class SharedMesh extends QueueMesh {
-  readonly #accounts = new Map<string, QueuedJob['account']>()
-
-  override view() {
-    const { jobs, slots } = super.view()
-    for (const { job, account } of jobs) this.#accounts.set(job, account)
-    const usage = new Map<string, number>()
-    for (const [job, account] of this.#accounts) usage.set(ownerOf(job), (usage.get(ownerOf(job)) ?? 0) + recentUsage(account, this.now))
-    return { jobs: jobs.map(job => ({ ...job, owner: { name: ownerOf(job.job), usage: usage.get(ownerOf(job.job))! } })), slots }
-  }
-
-  run(ms: number): void {
-    for (let elapsed = 0; elapsed < ms; elapsed += STEP) this.step()
-  }
-}
 
 for (const [devices, work, priority] of [
   [1, Number.POSITIVE_INFINITY, 5],
