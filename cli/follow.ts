@@ -16,11 +16,15 @@ export interface ShowJobInit extends FollowInit {
 /** Prints a job's events as they arrive, until the job ends. @returns the final view of the job */
 export async function showJob({ output, rewrite, onEvent, reportsFailure, ...init }: ShowJobInit): Promise<JobView> {
   const { source, job, signal } = init
-  const status: JobStatus = await source.service.job(job, { signal })
-  const { epochs, steps } = status.spec
-  const view = createView({ job, epochs, ...(steps === undefined ? {} : { steps }), epochSize: status.epochSize })
+  const readLength = async () => {
+    const { spec, epochSize }: JobStatus = await source.service.job(job, { signal })
+    return { epochs: spec.epochs, ...(spec.steps !== undefined && { steps: spec.steps }), epochSize }
+  }
+  const view = createView({ job, ...(await readLength()) })
   for await (const received of followJob(init)) {
     const event = rewrite?.(received) ?? received
+    // The length of a script is known once its first trainer has checked it.
+    if (event.type === 'generation' && view.epochSize === 0) Object.assign(view, await readLength())
     onEvent?.(event)
     output.record(event)
     const lines = observe(view, event)

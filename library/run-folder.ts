@@ -125,10 +125,10 @@ export class RunFolder {
   /** Records that `job` now writes to the folder. @param resumed - the checkpoint that the job starts from */
   begin({ job, spec: asked, settings }: { job: string; spec: JobSpec; settings?: FoundSettings }, started: Date, resumed?: string): void {
     const spec: EffectiveSettings = { ...asked, ...settings }
-    if (spec.scriptArgs !== undefined && settings === undefined) {
-      // A node of release 0.3.0 does not report the script's epochs, and never uses the script's own seed.
-      delete spec.epochs
-      spec.seed ??= jobOptions.seed.default
+    if (spec.scriptArgs !== undefined) {
+      // The epochs are unknown while the job waits for its devices, and a node of release 0.3.0 does not report them.
+      if (settings?.epochs === undefined) delete spec.epochs
+      if (!settings?.ownSeed) spec.seed ??= jobOptions.seed.default
     }
     this.writeConfig({ job, spec, version, node: process.version, started: started.toISOString(), resumed: resumed ?? null })
   }

@@ -14,6 +14,7 @@ export class RunRecorder {
   readonly #downloads = pLimit(1)
   readonly #mlflow: MlflowTracker | undefined
   #metricsMissing = false
+  #hasSettings = false
 
   constructor(folder: RunFolder, source: JobSource, job: string, { mlflow: url, ...options }: SyncOptions & { mlflow?: string }) {
     this.#folder = folder
@@ -33,10 +34,25 @@ export class RunRecorder {
       if (!this.#metricsMissing) warn?.(`metrics are missing from now on: ${(error as Error).message}`)
       this.#metricsMissing = true
     }
+    if (event.type === 'generation' && !this.#hasSettings) {
+      this.#hasSettings = true
+      this.#downloads(() => this.#addScriptLoops()).catch(error => {
+        if (!signal?.aborted) warn?.(`config.json lacks the script's epochs: ${(error as Error).message}`)
+      })
+    }
     if (event.type !== 'checkpoint') return
     this.#downloads(() => this.#folder.sync(this.#source.service, this.#job, this.#options)).catch(error => {
       if (!signal?.aborted) warn?.(`the job's files could not be fetched now: ${(error as Error).message}`)
     })
+  }
+
+  /** A script that had to wait for its devices was checked after its folder was written. */
+  async #addScriptLoops(): Promise<void> {
+    const config = readConfig(this.#folder.path)
+    if (config.spec.scriptArgs === undefined || config.spec.epochs !== undefined) return
+    const { epochs, globalBatch } = (await this.#source.service.job(this.#job, this.#options)).spec
+    this.#folder.writeConfig({ ...config, spec: { ...config.spec, epochs, globalBatch } })
+    this.#mlflow?.addParameters({ epochs, globalBatch })
   }
 
   /**

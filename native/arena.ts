@@ -47,17 +47,18 @@ export const arenasAvailable: boolean = coreModule !== undefined
  * Allocates at least `bytes` of shared memory. It uses reserved huge pages if there are enough, and requests transparent ones otherwise.
  *
  * @param options.lazy - allocates each page only when it is first read, written or pinned, and uses no reserved huge pages
+ * @param options.freed - the bytes that the caller frees elsewhere as it fills the arena
  * @throws InvalidParametersError if the size is invalid
  * @throws TooLargeError if there is not enough memory
  * @throws GradmeshError if the addon is unavailable
  */
-export function createArena(bytes: number, { lazy = false } = {}): Arena {
+export function createArena(bytes: number, { lazy = false, freed = 0 } = {}): Arena {
   if (!(Number.isSafeInteger(bytes) && bytes >= 1 && bytes <= MAX_BYTES)) {
     throw new InvalidParametersError(`an arena must have 1 to ${MAX_BYTES} bytes, not ${bytes}`)
   }
   // The kernel overcommits: it would grant the memory now and kill the process later.
   const available = availableMemory()
-  if (bytes > available) {
+  if (bytes - freed > available) {
     throw new TooLargeError(
       `cannot allocate ${bytes} bytes of shared memory: ${available} of the ${memoryLimit()} bytes that this process may use are free; ` +
         'run fewer trainers on this machine, or give it more memory'

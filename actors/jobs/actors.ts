@@ -4,7 +4,7 @@ import type { ActorType } from '../runtime/index.ts'
 import type { Claim, ClaimReply } from './coordinator/parts.ts'
 import type { Usage } from './queue/account-core.ts'
 import type { Account, Restarts, Turn } from './queue/types.ts'
-import type { Heartbeat, JobResult, PeerFailureReport, Progress } from './records.ts'
+import type { Finding, Heartbeat, JobResult, PeerFailureReport, Progress } from './records.ts'
 import type { AnyJobStatus } from './types.ts'
 import type { CheckpointRequest, LastCheckpoint, WorkerNotice } from './worker.ts'
 
@@ -95,6 +95,8 @@ export type CoordinatorCalls = {
   complain(report: PeerFailureReport): void
   /** Returns the next part for a worker of a job that is divided into parts. */
   claim(claim: Claim): ClaimReply
+  /** Publishes a worker's finding unless the job has one of that name, and returns the one that counts. */
+  agree(request: Finding & { name: string }): Finding
   status(argument: null): CoordinatorStatus
 }
 
@@ -124,6 +126,8 @@ export type NodeCalls = {
   locate(request: { job: string; checkpoint: string; part?: number }): { state: string; manifest: string }
   /** Returns the names of a job's complete checkpoints on all nodes, newest first. Only the node's own trainers may call this. */
   checkpoints(request: { job: string }): string[]
+  /** Like the coordinator's `agree`. Without a text, it returns the finding that this node knows. Only its own trainers may call this. */
+  agree(request: { job: string; slot: string; name: string; text: string | null }): Finding | null
   /** Returns false if this node is shutting down. Nodes that shut down use it to find out which nodes remain. */
   stays(argument: null): boolean
   /** Returns what the jobs that have workers on this node use. Any node may call this, and checks the answer. */

@@ -40,6 +40,12 @@ export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
   replicaLayout?(spec: R['spec']): ReplicaLayout | undefined
   /** Checks the job's inputs on the submitting node, and returns the kind's own fields of the record. @throws InvalidParametersError */
   prepare(spec: R['spec'], submission: Submission): Promise<Omit<R, keyof typeof jobRecordFields>>
+  /** Set it if some jobs can only be checked by their first worker, which then publishes the finding `CHECK_FINDING`. */
+  readonly check?: {
+    isPending(record: R): boolean
+    /** Returns the record with what that worker has found, and what {@link prepare} would have added to the submission. */
+    complete(record: R, finding: string): { record: R } & Pick<Submission, 'warnings' | 'details'>
+  }
   /** Returns what the queue and the coordinator need to know about a job. The result must be the same on every node. */
   describe(record: R): JobOutline
   /** Returns what a worker gets in addition to `WorkerInit`, and its environment. The job's inputs are already in `folder`. */

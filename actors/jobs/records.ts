@@ -113,6 +113,17 @@ export const jobResultSchema = z.object({
 
 export type JobResult = z.infer<typeof jobResultSchema>
 
+export const findingSchema = z.object({ slot: name, text: z.string().max(60_000) })
+
+/**
+ * What the worker in `slot` has found out for all workers of its job, as JSON. It is replicated as a `job-control` record with the key
+ * `JOB/finding-NAME`.
+ */
+export type Finding = z.infer<typeof findingSchema>
+
+/** The name of the finding that completes a job which its first worker checks. */
+export const CHECK_FINDING = 'check'
+
 const memberSchema = z.object({
   trainer: name,
   node: name,

@@ -55,7 +55,8 @@ export class MlflowTracker {
   /** The number of values that were discarded because the buffer was full or the server rejected them. */
   #dropped = 0
   #run: RunInfo | undefined
-  #hasParameters = false
+  /** The settings that the server does not have yet. */
+  readonly #settings: object[]
   #state: JobState | undefined
   #timer: NodeJS.Timeout | undefined
   #sending: Promise<void> | undefined
@@ -65,6 +66,7 @@ export class MlflowTracker {
 
   constructor(init: MlflowInit) {
     this.#init = init
+    this.#settings = [init.config.spec]
     this.#env = init.env ?? process.env
     this.#client = new MlflowClient(init.url, this.#env, init.signal ?? new AbortController().signal)
   }
@@ -118,13 +120,19 @@ export class MlflowTracker {
     this.#timer = undefined
   }
 
+  /** Logs settings that the configuration did not have yet. */
+  addParameters(settings: object): void {
+    this.#settings.push(settings)
+  }
+
   /** Creates the run if necessary, and sends the buffered metrics. */
   async #send(): Promise<RunInfo> {
     this.#run ??= await this.#openRun()
     const { run_id } = this.#run
-    const params = this.#hasParameters ? [] : parametersOf(this.#init.config.spec)
-    while (params.length > 0) await this.#client.post('runs/log-batch', { run_id, params: params.splice(0, BATCH_PARAMETERS) })
-    this.#hasParameters = true
+    for (; this.#settings.length > 0; this.#settings.shift()) {
+      const params = parametersOf(this.#settings[0]!)
+      while (params.length > 0) await this.#client.post('runs/log-batch', { run_id, params: params.splice(0, BATCH_PARAMETERS) })
+    }
     while (this.#buffer.length > 0 && Date.now() < this.#deadline) {
       const metrics = this.#buffer.splice(0, BATCH_METRICS)
       try {

@@ -22,12 +22,32 @@ def build(function: Callable[[], _Module]) -> _Module:
     return building.build_for_script(function)
 
 
-def attach(*objects: Any) -> "Job":
+def attach(*objects: Any, ranks: int | None = None, check: bool = True) -> "Job":
     """Lets `mesh train SCRIPT.py` share a script's state among trainers. Under plain `python`, the script trains alone.
 
-    Pass the model, the optimizer, and every other object with `state_dict()` that changes during training, such as a scheduler.
-    A Hugging Face tokenizer or processor among them is saved with the model.
+    Args:
+        *objects: The model, the optimizer, and every other object with `state_dict()` that changes during training, such as a scheduler.
+            A Hugging Face tokenizer or processor among them is saved with the model.
+        ranks: Makes each step consist of this many whole batches, as under torchrun with as many processes. `mesh train --ranks` and
+            the environment variable `GRADMESH_RANKS` take precedence. By default, the trainers divide each batch.
+        check: Whether to compute a few samples whole and in halves when a batch is first divided, to find out how its parts add up.
+
+    Returns:
+        The job, whose `epochs` and `steps` replace the script's loops.
+
+    Raises:
+        UsageError: If the trainers cannot share the objects. The message says why.
+
+    Example::
+
+        job = gradmesh.attach(model, optimizer)
+        for epoch in job.epochs(10):
+            for step in job.steps(loader):
+                for inputs, labels in step:
+                    loss_fn(model(inputs), labels).backward()
+                optimizer.step()
+                optimizer.zero_grad()
     """
     from gradmesh_engine.script import main
 
-    return main.attach(objects)
+    return main.attach(objects, ranks, check)

@@ -1,5 +1,7 @@
 """Lets `mesh train SCRIPT.py` run a script that uses Hugging Face's Trainer. See docs/train/attach.md."""
 
+import dataclasses
+import math
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 from unittest import mock
@@ -8,9 +10,13 @@ import torch
 import transformers
 from torch.utils.data import DataLoader, IterableDataset
 
-from gradmesh_engine.errors import UsageError
+from gradmesh_engine.compat.versions import TRANSFORMERS
+from gradmesh_engine.errors import UsageError, logger
 from gradmesh_engine.pretrained import is_processor
-from gradmesh_engine.script.job import Job, Step
+from gradmesh_engine.script.job import Job
+from gradmesh_engine.script.main import requested_ranks
+from gradmesh_engine.script.samples import StepLayout
+from gradmesh_engine.script.step import Step
 
 from ._attach import attach
 
@@ -23,7 +29,10 @@ else:
 class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
     """Adapts a subclass of `transformers.Trainer`, as in `class Trainer(TrainerMixin, trl.SFTTrainer): pass`.
 
-    The global batch has `per_device_train_batch_size * gradient_accumulation_steps` samples, as in a single process.
+    The global batch has `per_device_train_batch_size * gradient_accumulation_steps` samples, as in a single process. With
+    `--ranks N` it has N times as many, as under torchrun with N processes.
+
+    This class overrides private methods of the Trainer, which python/tests/test_frameworks.py lists.
     """
 
     job: Job
@@ -32,6 +41,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         if not hasattr(transformers.Trainer, "_run_epoch"):
             raise UsageError(f"gradmesh.hf does not support transformers {transformers.__version__}; install version 5.17 or later")
+        for warning in TRANSFORMERS.warnings(transformers.__version__):
+            logger.warning(warning)
         if resume_from_checkpoint:
             raise UsageError("resume_from_checkpoint does not apply; continue a run with mesh train --resume")
         if self.args.load_best_model_at_end or self.args.auto_find_batch_size:
@@ -49,13 +60,26 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
     def get_train_dataloader(self) -> Any:
         if not self.is_in_train:
             return super().get_train_dataloader()
-        self._micro_batch_size = self.args.train_batch_size
-        self._train_batch_size = self._micro_batch_size * self._accumulation
+        ranks, batch_size = requested_ranks(), self.args.train_batch_size
+        if ranks is None:
+            self._layout = StepLayout(micro_batch_size=batch_size, has_micro_batch_loss=True)
+            self._train_batch_size = batch_size * self._accumulation
+        else:
+            self._layout = StepLayout(ranks=ranks, accumulation=self._accumulation)
         # Accelerate seeds a sampler as the stock Trainer does, but it would wrap a stream to divide it among its own processes.
         prepare = self.accelerator.prepare
         with mock.patch.object(self.accelerator, "prepare", lambda x: x if isinstance(x.dataset, IterableDataset) else prepare(x)):
             self._loader = super().get_train_dataloader()
-        return self._loader
+        if ranks is None or self._is_endless:
+            return self._loader
+        # The Trainer takes only the numbers of steps and of samples from this loader.
+        steps = range(math.ceil(len(self._loader) / self._layout.batches))
+        return DataLoader(range(len(self._loader.dataset)), batch_sampler=[[step] for step in steps])  # type: ignore[arg-type]
+
+    @property
+    def _is_endless(self) -> bool:
+        """The Trainer repeats a stream without a length until max_steps, which the job counts as one epoch."""
+        return isinstance(self._loader.dataset, IterableDataset) and not hasattr(self._loader.dataset, "__len__")
 
     def get_batch_samples(self, *_: Any) -> tuple[list[Any], None]:
         """Waits for the next step, whose samples only `training_step` sees."""
@@ -82,8 +106,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         super().log(logs, *args, **kwargs)
 
     def _run_epoch(self, *, epoch: int, steps_in_epoch: int, **settings: Any) -> None:
-        # The Trainer repeats a stream without a length until max_steps, which the job counts as one epoch.
-        is_endless = isinstance(self._loader.dataset, IterableDataset) and not hasattr(self._loader.dataset, "__len__")
+        is_endless = self._is_endless
         if self._epochs is None:
             optimizer = getattr(self.optimizer, "optimizer", self.optimizer)
             # The Trainer itself saves the first of these with a model.
@@ -99,9 +122,11 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         if self._next_epoch != epoch:
             return
         self._next_epoch = None
-        self._steps = self.job.steps(self._loader, self._micro_batch_size, steps_in_epoch if is_endless else None)
+        layout = dataclasses.replace(self._layout, steps_per_epoch=steps_in_epoch if is_endless else None)
+        self._steps = self.job.steps_with(self._loader, layout)
         # A trainer that joins in the middle of an epoch continues as if it resumed from a checkpoint.
-        settings |= {"resume_from_checkpoint": "", "epochs_trained": epoch, "train_dataloader": DataLoader(range(steps_in_epoch))}
+        steps: DataLoader[int] = DataLoader(range(steps_in_epoch))  # type: ignore[arg-type]
+        settings |= {"resume_from_checkpoint": "", "epochs_trained": epoch, "train_dataloader": steps}
         settings["steps_trained_in_current_epoch"] = self.job.step % steps_in_epoch
         super()._run_epoch(epoch=epoch, steps_in_epoch=steps_in_epoch, **settings)
         self._check_is_over(self._steps)

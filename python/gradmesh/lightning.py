@@ -9,15 +9,19 @@ from typing import Any
 
 import torch
 
-from gradmesh_engine.errors import UsageError
-from gradmesh_engine.script.job import Job, Step
+from gradmesh_engine.compat.versions import LIGHTNING
+from gradmesh_engine.errors import UsageError, logger
+from gradmesh_engine.script.job import Job
+from gradmesh_engine.script.main import requested_ranks
+from gradmesh_engine.script.step import Step
 
 from ._attach import attach
 
 # Lightning is published under two names, whose classes do not mix. The one that the script has imported takes precedence.
 _NAMES = ("lightning.pytorch", "pytorch_lightning")
 _INSTALLED = _NAMES[0] if importlib.util.find_spec("lightning") else _NAMES[1]
-_strategies: Any = importlib.import_module(next((name for name in _NAMES if name in sys.modules), _INSTALLED) + ".strategies")
+_lightning: Any = importlib.import_module(next((name for name in _NAMES if name in sys.modules), _INSTALLED))
+_strategies: Any = importlib.import_module(f"{_lightning.__name__}.strategies")
 
 
 class _Steps:
@@ -34,7 +38,11 @@ class _Steps:
 
 
 class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
-    """Pass it as `Trainer(strategy=Strategy())`. The training loader's batch size is that of all trainers together."""
+    """Pass it as `Trainer(strategy=Strategy())`. The training loader's batch size is that of all trainers together.
+
+    With `--ranks N`, it is that of each of N processes instead, as with `strategy="ddp"`. This class uses private names of Lightning,
+    which python/tests/test_frameworks.py lists.
+    """
 
     job: Job | None = None
     """The attached job. It exists once training has begun."""
@@ -51,17 +59,20 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if not self.lightning_module.trainer.training:
             return dataloader
         self._loader = dataloader
-        return _Steps(len(dataloader), self._run_epoch)
+        self._steps_per_epoch = math.ceil(len(dataloader) / (requested_ranks() or 1))
+        return _Steps(self._steps_per_epoch, self._run_epoch)
 
     def on_train_start(self) -> None:
         module = self.lightning_module
         trainer = module.trainer
+        for warning in LIGHTNING.warnings(_lightning.__version__):
+            logger.warning(warning)
         self._check(trainer)
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
         scalers = filter(None, [getattr(self.precision_plugin, "scaler", None)])
         self.job = job = attach(module, *self.optimizers, *schedulers, *scalers)
         max_steps = trainer.max_steps if trainer.max_steps > 0 else None
-        epochs = trainer.max_epochs if trainer.max_epochs >= 0 else math.ceil(trainer.max_steps / len(self._loader))
+        epochs = trainer.max_epochs if trainer.max_epochs >= 0 else math.ceil(trainer.max_steps / self._steps_per_epoch)
         self._epochs = job.epochs(epochs, max_steps)
         self._epoch = next(self._epochs, None)
         self._steps: Iterator[Step] = iter(())
@@ -117,7 +128,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             next(self._steps, None)
             self._epoch = next(self._epochs, None)
         if self._epoch is not None:
-            done = self.job.step % len(self._loader)
+            done = self.job.step % self._steps_per_epoch
             _advance(trainer.fit_loop.epoch_loop.batch_progress.current, done)
             trainer.fit_loop._data_fetcher.fetched += done
             self._steps = self.job.steps(self._loader)
@@ -131,7 +142,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             raise UsageError("gradmesh.lightning needs automatic optimization; write the loop with gradmesh.attach(), or use mesh run")
         if trainer.accumulate_grad_batches != 1:
             raise UsageError("accumulate_grad_batches does not apply; multiply the loader's batch size by it, and pass --accumulate")
-        if len(trainer.fit_loop._combined_loader.flattened) != 1 or trainer.num_training_batches != len(self._loader):
+        if len(trainer.fit_loop._combined_loader.flattened) != 1 or trainer.num_training_batches != self._steps_per_epoch:
             raise UsageError("gradmesh.lightning trains on all batches of one DataLoader; remove limit_train_batches and further loaders")
         if trainer.ckpt_path is not None:
             raise UsageError("ckpt_path does not apply; continue a run with mesh train --resume")

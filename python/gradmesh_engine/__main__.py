@@ -18,19 +18,23 @@ def main() -> None:
     sys.path[:] = [os.path.dirname(folder), *path]
     try:
         from gradmesh_engine.channel import Channel
-        from gradmesh_engine.script.main import run_script
+        from gradmesh_engine.errors import log_to_node
+        from gradmesh_engine.script import main as script
         from gradmesh_engine.script.requests import requests_before_restart
-        from gradmesh_engine.session import Session
 
         channel = Channel(3, 3)
+        log_to_node(channel.notify)
         received = requests_before_restart() or [channel.receive_request()]
         is_script = "scriptArgs" in received[0]
         if is_script:
             importlib.import_module("gradmesh")
+        else:
+            from gradmesh_engine.session import Session
     finally:
         sys.path[:] = path
     if is_script:
-        run_script(channel, received)
+        script.run_script(channel, received)
+    script.is_loading_model_file = True
     channel.serve(Session(channel), received[0])
 
 

@@ -7,10 +7,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from .compat.torch import gloo_on_loopback
+
 
 def open_backend(path: str, rank: int, size: int, device: torch.device, timeout: timedelta) -> Any:
     """Forms a group of NCCL or Gloo with the processes that use the same file."""
-    store = dist.FileStore(path, size)
+    store = dist.FileStore(path, size)  # type: ignore[attr-defined]
     store.set_timeout(timeout)
     # Neither library encrypts its traffic, so it must stay on this machine.
     if library_for(device) == "nccl":
@@ -18,10 +20,7 @@ def open_backend(path: str, rank: int, size: int, device: torch.device, timeout:
         # NCCL allocates outside of PyTorch's cache, which may hold all of the GPU's memory.
         torch.cuda.empty_cache()
         return dist.ProcessGroupNCCL(store, rank, size, dist.ProcessGroupNCCL.Options())
-    options = dist.ProcessGroupGloo._Options()
-    options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
-    options._timeout = timeout
-    return dist.ProcessGroupGloo(store, rank, size, options)
+    return gloo_on_loopback(store, rank, size, timeout)
 
 
 def library_for(device: torch.device) -> str:

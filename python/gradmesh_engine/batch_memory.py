@@ -6,15 +6,17 @@ The memory is an anonymous file. The tensors that multiprocessing shares itself 
 import ctypes
 import errno
 import io
-import itertools
 import os
 import pickle
 import weakref
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import torch
+from torch.utils.data import get_worker_info
 
+from .compat.torch import collating_in_private_memory
 from .transfers import is_plain
 
 # The distance between two regions. The file is sparse, so a region takes only the memory of the largest batch that it has held.
@@ -38,23 +40,14 @@ class BatchMemory:
         descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(b"gradmesh-batches", _MFD_CLOEXEC)
         if descriptor < 0:
             raise OSError(ctypes.get_errno(), f"cannot create shared memory for batches: {os.strerror(ctypes.get_errno())}")
-        self._descriptor: int = descriptor
+        self.descriptor: int = descriptor
         weakref.finalize(self, os.close, descriptor)
-        self._free: list[int] = []
-        self._unused = itertools.count(0, _REGION_BYTES)
-
-    def acquire(self) -> int:
-        return self._free.pop() if self._free else next(self._unused)
-
-    def release(self, region: int) -> None:
-        """Call it, in any thread, once no worker writes to the region any more."""
-        self._free.append(region)
 
     def write(self, batch: Any, region: int) -> bytes:
-        """Stores a batch's tensors, and returns the rest of it for `read`."""
+        """Stores a batch's tensors in the region of this number, and returns the rest of the batch for `read_batch`."""
         structure = io.BytesIO()
         try:
-            _Writer(structure, self._descriptor, region).dump(batch)
+            _Writer(structure, self.descriptor, region * _REGION_BYTES).dump(batch)
         except OSError as error:
             # `ulimit -f` also limits anonymous files. The batch then goes through the pipe, which is only slower.
             if error.errno != errno.EFBIG:
@@ -62,9 +55,43 @@ class BatchMemory:
             return pickle.dumps(batch)
         return structure.getvalue()
 
-    def read(self, structure: bytes, pinned: bool) -> Any:
-        """Returns a batch with tensors of its own. Other threads keep running while their contents are copied."""
-        return _Reader(io.BytesIO(structure), self._descriptor, pinned).load()
+
+def read_batch(descriptor: int, structure: bytes, pinned: bool) -> Any:
+    """Returns a batch with tensors of its own. Other threads keep running while their contents are copied."""
+    return _Reader(io.BytesIO(structure), descriptor, pinned and torch.cuda.is_available()).load()
+
+
+class CollateIntoMemory:
+    """Wraps the `collate_fn` of a DataLoader with workers. Its result turns into the batch when the parent unpickles it."""
+
+    def __init__(self, collate: Callable[[Any], Any], batches_per_worker: int, pinned: bool) -> None:
+        self._collate, self._pinned = collate, pinned
+        self._memory = BatchMemory()
+        # A worker gets a further task only when one of its batches has been received, so it can use its regions in turn.
+        self._regions = batches_per_worker + 1
+        self._written = 0
+
+    def __call__(self, samples: Any) -> "_StoredBatch":
+        worker = get_worker_info()
+        assert worker is not None
+        with collating_in_private_memory():
+            batch = self._collate(samples)
+        self._written += 1
+        structure = self._memory.write(batch, worker.id * self._regions + self._written % self._regions)
+        return _StoredBatch(self._memory.descriptor, structure, self._pinned)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._collate, name)
+
+
+@dataclass
+class _StoredBatch:
+    descriptor: int
+    structure: bytes
+    pinned: bool
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return read_batch, (self.descriptor, self.structure, self.pinned)
 
 
 class _Writer(pickle.Pickler):

@@ -32,7 +32,7 @@ def _is_list_of_blocks(module: nn.Module) -> bool:
 def recompute_activations(model: nn.Module) -> str:
     """Makes each block keep only its inputs, and compute the rest again in the backward pass. Returns a line for the job's summary."""
     # These models also have to turn off their cache of keys and values, to which a second pass would add.
-    own = next((module for module in model.modules() if getattr(module, "supports_gradient_checkpointing", False)), None)
+    own: Any = next((module for module in model.modules() if getattr(module, "supports_gradient_checkpointing", False)), None)
     if own is not None:
         own.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
         return f"recompute: {type(own).__name__} uses its own gradient checkpointing"

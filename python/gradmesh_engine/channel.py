@@ -17,8 +17,8 @@ from typing import Any, Protocol
 import torch
 
 from .errors import AbortedError, UsageError, describe_error, is_device_full
-
-Message = dict[str, Any]
+from .protocol import Message as Message
+from .protocol import Place
 
 _LENGTHS = struct.Struct("<II")
 
@@ -60,6 +60,10 @@ class Channel:
         if reply["type"] == "failed":
             raise AbortedError
         return result
+
+    def ask(self, method: str, argument: Message) -> Any:
+        """Calls one of the node's methods that answer with JSON. As for `allreduce`, the node must be waiting for a reply."""
+        return json.loads(self.call(method, argument))
 
     def serve(self, service: Service, first: Message | None = None) -> None:
         """Answers requests one after another, until the process ends."""
@@ -111,7 +115,7 @@ class Channel:
             os.close(self._descriptors.pop())
 
 
-def shared_tensor(place: Message | None, dtype: torch.dtype = torch.float32) -> torch.Tensor:
+def shared_tensor(place: Place | None, dtype: torch.dtype = torch.float32) -> torch.Tensor:
     """Returns a flat tensor over a range of one of the node's arenas, without a copy. No place stands for an empty range."""
     if place is None or place["length"] == 0:
         return torch.empty(0, dtype=dtype)

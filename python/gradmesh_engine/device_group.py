@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 
 from .backends import library_for, open_backend
-from .channel import Message
+from .protocol import Group, Message, from_message
 from .transfers import Transfers
 
 
@@ -36,22 +36,22 @@ class DeviceGroup:
     def is_open(self) -> bool:
         return self._group is not None
 
-    def handle(self, request: Message) -> Message:
+    def handle(self, request: Group) -> Message:
         """Answers a request `group`. Requests do not overlap, even if they arrive in different threads.
 
         An error is part of the reply, because it is no fault of the model's code, which continues if the group cannot be formed.
         """
         try:
             value = self._run(request)
-            if self._device.type == "cuda" and self.is_open and request["call"] != "probe":
+            if self._device.type == "cuda" and self.is_open and request.call != "probe":
                 # NCCL only queues its work, and the trainer's watchdog must see when that hangs.
                 torch.cuda.current_stream(self._device).synchronize()
             return {"value": value}
         except Exception as error:
             return {"problem": str(error).strip().partition("\n")[0] or type(error).__name__}
 
-    def _run(self, request: Message) -> Any:
-        call = request["call"]
+    def _run(self, request: Group) -> Any:
+        call = request.call
         if call == "probe":
             return {"library": library_for(self._device), "buckets": self._buckets()}
         if call == "open":
@@ -63,15 +63,16 @@ class DeviceGroup:
         if call == "allGather":
             self._transfers.copy(own[mine], host[mine], "toDevice")
             return self._all_gather(own)
-        for bucket in (slice(start, end) for start, end in request.get("buckets", [(0, len(own))]) if start < end):
-            if request["empty"]:
+        buckets = [(0, len(own))] if request.buckets is None else request.buckets
+        for bucket in (slice(start, end) for start, end in buckets if start < end):
+            if request.empty:
                 own[bucket].zero_()
             if call == "allreduce":
                 dist.all_reduce(own[bucket], group=self._group)
             else:
                 self._reduce_scatter(own, bucket)
         # A bucket lies in one or two slices, so a copy after each bucket would make the members download one after the other.
-        if call == "reduceScatter" and request.get("isLast", True):
+        if call == "reduceScatter" and request.is_last:
             self._transfers.pin(host[mine])
             self._transfers.copy(host[mine], own[mine], "fromDevice")
         return None
@@ -95,13 +96,15 @@ class DeviceGroup:
     def _serve(self, reading: int, writing: int, stream: Any) -> None:
         with open(reading, "rb") as requests, contextlib.nullcontext() if stream is None else torch.cuda.stream(stream):
             for line in requests:
-                os.write(writing, json.dumps(self.handle(json.loads(line))).encode() + b"\n")
+                message = json.loads(line)
+                reply = self.handle(from_message(Group, message | {"message": message}))
+                os.write(writing, json.dumps(reply).encode() + b"\n")
 
-    def _open(self, request: Message, device: torch.device) -> list[float]:
-        self._rank, self._size = request["rank"], request["size"]
-        timeout = timedelta(milliseconds=request["timeoutMs"])
-        self._group = open_backend(os.path.join(request["folder"], "store"), self._rank, self._size, device, timeout)
-        known = torch.tensor(request["known"], dtype=torch.float32, device=device)
+    def _open(self, request: Group, device: torch.device) -> list[float]:
+        self._rank, self._size = request.rank, request.size
+        timeout = timedelta(milliseconds=request.timeout_ms)
+        self._group = open_backend(os.path.join(request.folder, "store"), self._rank, self._size, device, timeout)
+        known = torch.tensor(request.known, dtype=torch.float32, device=device)
         self._reduce_scatter(known, slice(0, len(known)))
         self._all_gather(known)
         # A wrong result may hold NaN, which JSON does not have.

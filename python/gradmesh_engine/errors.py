@@ -1,15 +1,21 @@
 """Turns exceptions into the replies that tell the node what failed and whether a retry can help."""
 
+import logging
 import os
 import re
 import traceback
+from collections.abc import Callable
 from concurrent.futures import BrokenExecutor
 from typing import Any
 
 import torch
 
 _RESOURCE_FAILURE = re.compile(r"out of memory|can't allocate memory|CUDA error: (?!device-side assert)|CUDNN_STATUS|CUBLAS_STATUS")
+_LOST_WORKER = re.compile(r"DataLoader worker \(pid.*\) (is killed|exited unexpectedly)")
 _DEVICE_FULL = re.compile(r"(CUDA|HIP) error: out of memory|STATUS_\w*ALLOC(ATION)?_FAILED")
+
+# On a trainer, its messages go to the job's log.
+logger = logging.getLogger("gradmesh")
 
 
 class UsageError(Exception):
@@ -28,9 +34,29 @@ class MateLostError(BaseException):
     """The same has happened at a point from which this process cannot continue. A script's `except Exception` must not hide that."""
 
 
+def log_to_node(notify: Callable[[str, Any], None]) -> None:
+    """Sends the engine's warnings to the job's log as such. Its other messages are printed, like those of the model's code."""
+
+    class Handler(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            if record.levelno >= logging.WARNING:
+                notify("warn", record.getMessage())
+            else:
+                print(record.getMessage())
+
+    logger.handlers = [Handler()]
+    logger.propagate = False
+    logger.setLevel(logging.INFO)
+
+
 def is_device_full(error: BaseException) -> bool:
     """Whether a GPU has run out of memory. PyTorch raises a plain RuntimeError if the host has."""
     return isinstance(error, torch.cuda.OutOfMemoryError) or (isinstance(error, RuntimeError) and bool(_DEVICE_FULL.search(str(error))))
+
+
+def is_lost_worker(error: BaseException) -> bool:
+    """Whether a DataLoader reports that one of its workers has died."""
+    return isinstance(error, RuntimeError) and bool(_LOST_WORKER.match(str(error)))
 
 
 def describe_error(error: BaseException, source: str | None) -> dict[str, Any]:
@@ -54,7 +80,7 @@ def describe_error(error: BaseException, source: str | None) -> dict[str, Any]:
         isinstance(error, RuntimeError) and _RESOURCE_FAILURE.search(summary) is not None
     )
     reply = {"message": f"{summary} ({calls})" if calls else summary, "traceback": text, "isDeviceFull": is_device_full(error)}
-    return {"kind": "resource" if is_resource or reply["isDeviceFull"] else "exception", **reply}
+    return {"kind": "resource" if is_resource or is_lost_worker(error) or reply["isDeviceFull"] else "exception", **reply}
 
 
 def examples(names: list[str], limit: int = 5) -> str:

@@ -4,51 +4,11 @@ import json
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-import torch
-from torch.nn import functional
-
-from .batches import IGNORED, is_index
 from .errors import UsageError
+from .weighting import Denominator
 
 _VERSION = 1
 _METADATA_KEY = "gradmesh.findings"
-
-
-def shifted(labels: torch.Tensor, shift: int) -> torch.Tensor:
-    """Moves the labels of sequences towards the start, so that each position has the label of a later one."""
-    return functional.pad(labels[:, shift:], (0, shift), value=IGNORED) if shift > 0 else labels
-
-
-@dataclass
-class Denominator:
-    """What a mean loss divides by: the number of samples, or the total weight of the labels that count."""
-
-    by_labels: bool
-    shift: int = 0
-    # Labels with this value do not count. Negative ones never do.
-    ignored: int = IGNORED
-    # The weight of each class.
-    weights: list[float] | None = None
-
-    def labels(self, target: torch.Tensor) -> torch.Tensor:
-        """Returns the labels as the loss compares them with the scores, with -100 for those that do not count."""
-        labels = shifted(target.long(), self.shift)
-        return labels.masked_fill((labels == self.ignored) | (labels < 0), IGNORED)
-
-    def of(self, count: int, target: Any) -> float:
-        # Mixup may turn the labels of some batches into probabilities.
-        if not self.by_labels or not is_index(target):
-            return count
-        labels = self.labels(target)
-        counted = labels[labels != IGNORED]
-        return len(counted) if self.weights is None else float(torch.tensor(self.weights)[counted.cpu()].sum())
-
-    def __str__(self) -> str:
-        if not self.by_labels:
-            return "the samples"
-        parts = ["the labels" if self.weights is None else "the class weights of the labels"]
-        parts += ["after each first one"] * self.shift + [f"that are not {self.ignored}"] * (self.ignored != IGNORED)
-        return " ".join(parts)
 
 
 @dataclass

@@ -5,6 +5,7 @@ from collections.abc import Collection
 import torch
 from torch import nn
 
+from .compat.torch import version_of
 from .errors import UsageError, examples
 
 
@@ -15,12 +16,12 @@ class FrozenState:
         self._model = model
         self._parameters = {name: p for name, p in model.named_parameters() if not p.requires_grad and name not in shared}
         self._checksums = {name: _checksum(parameter) for name, parameter in self._parameters.items()}
-        self._versions = {name: parameter._version for name, parameter in self._parameters.items()}
+        self._versions = {name: version_of(parameter) for name, parameter in self._parameters.items()}
         self._keys = set(model.state_dict())
 
     def written(self) -> list[str]:
         """Returns the parameters that were written to. This is fast, but misses what is written through `data`."""
-        return [name for name, parameter in self._parameters.items() if parameter._version != self._versions[name]]
+        return [name for name, parameter in self._parameters.items() if version_of(parameter) != self._versions[name]]
 
     def changed(self) -> list[str]:
         """Returns the parameters that have other values. This reads all of them."""
@@ -30,7 +31,7 @@ class FrozenState:
     def check_quickly(self) -> None:
         if self.written():
             self.check()
-            self._versions = {name: parameter._version for name, parameter in self._parameters.items()}
+            self._versions = {name: version_of(parameter) for name, parameter in self._parameters.items()}
 
     def check(self) -> None:
         self.check_keys()

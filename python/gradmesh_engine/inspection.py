@@ -1,31 +1,28 @@
 """Tries a module on a few samples when its job is submitted. It fills in the job's findings, and warns of what would train wrongly."""
 
-import contextlib
 import math
-import sys
 from collections.abc import Collection
 
 import torch
 from torch import nn
 
 from .arguments import describe_arguments
-from .batches import Batch, tensors_in
+from .batches import Batch, has_sample_rows
+from .buffers import Buffers
 from .channel import Message
+from .compat.torch import without_compiling
 from .division import DivisionCheck, Verdict
 from .errors import UsageError, describe_error, examples
 from .frozen import FrozenState
-from .labels import CrossEntropyCalls, has_next_tokens, input_with_labels, is_causal
+from .labels import has_next_tokens, input_with_labels, is_causal
 from .objective import Result
 from .program import matching_parameters
 from .runner import Runner
 from .state_dict import extra_state, loading_problem
-from .tensors import Buffers
+from .weighting import FEW_SAMPLES, SAMPLES, SMALL_MODEL_PARAMETERS, CrossEntropyCalls
 
 # The backward pass of a larger module is not tried, because the submitting node may have little memory.
 MAX_BACKWARD_PARAMETERS = 2**27
-# A module with more parameters than this is tried on fewer samples.
-_SMALL_MODULE_PARAMETERS = 2**24
-_SAMPLES, _FEW_SAMPLES = 8, 4
 _STATE_DENOMINATOR = "define loss_denominator(output, target) in the file, or set loss_denominator = 1 if the loss is a sum"
 
 
@@ -43,10 +40,10 @@ class Inspection:
         parameters = list(runner.model.parameters())
         trained = sum(parameter.numel() for parameter in parameters if parameter.requires_grad)
         self._backward = not streamed and trained <= MAX_BACKWARD_PARAMETERS
-        is_small = sum(parameter.numel() for parameter in parameters) <= _SMALL_MODULE_PARAMETERS
+        is_small = sum(parameter.numel() for parameter in parameters) <= SMALL_MODEL_PARAMETERS
         count = plan["count"] if runner.data is None else runner.data.count
         available = plan["batch"]["count"] if runner.data is None else count
-        size = min(available, _SAMPLES if is_small else _FEW_SAMPLES)
+        size = min(available, SAMPLES if is_small else FEW_SAMPLES)
         # The first samples of a dataset often have the same class.
         self._ids = [i * count // size for i in range(size)]
         steps_per_epoch = math.ceil(count / plan["stepSamples"])
@@ -59,9 +56,7 @@ class Inspection:
             runner.notes.append(f"the module cannot load its own state_dict, so the trained model will not load either: {problem}")
         frozen, extra = FrozenState(model, self._streamed), extra_state(model)
         _perturb([parameter for name, parameter in model.named_parameters() if name not in self._streamed])
-        # Compiling for each batch size would take minutes.
-        is_compiled = "torch._dynamo" in sys.modules and hasattr(torch.compiler, "set_stance")
-        with torch.compiler.set_stance("force_eager") if is_compiled else contextlib.nullcontext():
+        with without_compiling():
             try:
                 self._try_batches(frozen)
             except Exception as error:
@@ -159,7 +154,7 @@ class Inspection:
         # Padding can depend on the batch, so the parts are collated by themselves where that gives the same samples.
         if data is not None and not data.collates_randomly("train"):
             parts = [self._read(self._ids[:edge]), self._read(self._ids[edge:])]
-        elif all(len(tensor) == whole.count for tensor in tensors_in([whole.args, whole.kwargs, whole.target]) if tensor.ndim > 0):
+        elif has_sample_rows([whole.args, whole.kwargs, whole.target], whole.count):
             parts = [whole.part(0, edge), whole.part(edge, whole.count)]
         else:
             return self._record(Verdict(is_random=True), is_custom)

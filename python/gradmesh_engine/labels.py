@@ -2,14 +2,12 @@
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 import torch
 from torch.nn import functional
-from torch.overrides import TorchFunctionMode
 
-from .batches import IGNORED, Batch, is_index, tensors_in
-from .findings import Denominator, shifted
+from .batches import Batch, tensors_in
+from .weighting import IGNORED, is_index, shifted
 
 # A causal model may still show this much of a later token's effect, because of rounding.
 _CAUSAL_TOLERANCE = 0.01
@@ -56,44 +54,6 @@ def is_causal(batch: Batch, tokens: torch.Tensor, scores_of: Callable[[Batch], t
         if before < _CAUSAL_TOLERANCE * after:
             return True
     return False
-
-
-class CrossEntropyCalls(TorchFunctionMode):  # type: ignore[misc]
-    """While it is active, it records the labels and options of every mean cross-entropy that any code computes."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._calls: list[tuple[torch.Tensor, int, torch.Tensor | None]] = []
-
-    def __torch_function__(self, function: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        options = kwargs or {}
-        if function in (functional.cross_entropy, functional.nll_loss) and options.get("reduction") == "mean" and is_index(args[1]):
-            self._calls.append((args[1], options["ignore_index"], options["weight"]))
-        return function(*args, **options)
-
-    def denominator(self, target: Any) -> Denominator | None:
-        """Returns the denominator of the first call that used the labels in `target`."""
-        if not is_index(target):
-            return None
-        for labels, ignored, weights in self._calls:
-            used = labels.flatten().masked_fill(labels.flatten() == ignored, IGNORED)
-            rules = [Denominator(True, shift, ignored, None if weights is None else weights.tolist()) for shift in shifts_of(target)]
-            for rule in rules:
-                expected = rule.labels(target)
-                # Code either drops the last position of shifted labels, or ignores it.
-                if any(torch.equal(used, form.flatten()) for form in ([expected, expected[:, :-1]] if rule.shift else [expected])):
-                    return rule
-            # Prompt tuning adds positions without labels.
-            for rule in rules:
-                expected = rule.labels(target)
-                if used.numel() > target.numel() and torch.equal(used[used != IGNORED], expected[expected != IGNORED]):
-                    return rule
-        return None
-
-
-def shifts_of(target: torch.Tensor) -> tuple[int, ...]:
-    """Returns the shifts that a loss may apply to these labels."""
-    return (0, 1) if target.ndim == 2 else (0,)
 
 
 def find_shift(loss: float, scores: torch.Tensor, target: torch.Tensor) -> int:

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn import functional
 
-from .batches import IGNORED
 from .errors import UsageError
+from .weighting import IGNORED
 
 USAGE = "def compute_metrics(prediction), which returns a dictionary of numbers"
 _MAX_SCORES = 2**28

@@ -9,10 +9,11 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from .batches import IGNORED, Batch, Signature, is_index, tensors_in
+from .batches import Batch, Signature, tensors_in
 from .errors import UsageError
-from .findings import Findings, shifted
+from .findings import Findings
 from .labels import find_shift, has_next_tokens, input_with_labels
+from .weighting import IGNORED, is_index, shifted
 
 _DENOMINATOR_USAGE = "def loss_denominator(output, target), which returns what the mean loss divides by, or as 1 for a summed loss"
 _ELEMENT_LOSSES: dict[str, Callable[..., torch.Tensor]] = {
@@ -194,7 +195,7 @@ class Objective:
             raise UsageError(f"the loss has {found}; return a tensor with the mean over the batch, or with one value per sample")
         self.findings.is_sum |= self._is_stated_sum
         has_classes = scores is not None and _are_classes(scores, target)
-        count, correct = _count_correct(scores, target, batch) if has_classes else (batch.count, None)
+        count, correct = _count_correct(scores, target, batch) if scores is not None and has_classes else (batch.count, None)
         weight = self._weight(output, batch, has_classes)
         result = Result(loss, count, correct, scores, target, True, weight, loss.numel() > 1)
         has_label_per_value = result.is_per_sample and isinstance(target, torch.Tensor) and target.numel() == loss.numel()

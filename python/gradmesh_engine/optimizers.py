@@ -306,7 +306,7 @@ def _check_elementwise(optimizer: torch.optim.Optimizer, device: torch.device) -
             for piece, gradient in zip(pieces, gradients.split(rows), strict=True):
                 piece.grad = gradient.clone()
             optimizer.step()
-        return torch.cat(pieces).detach() - values[0]
+        return torch.cat(tuple(pieces)).detach() - values[0]
 
     for group in groups:
         # A scheduler may have set the rate to 0.

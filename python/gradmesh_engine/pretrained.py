@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.utils.dlpack import from_dlpack
 
 from .errors import UsageError, describe_error, examples
 from .state_dict import uncompiled
@@ -176,7 +177,7 @@ def _separate_tensors(model: nn.Module) -> dict[str, torch.Tensor]:
     for first, *others in groups.values():
         tensor = tensors[first].detach()
         # DLPack gives a tensor a storage of its own without copying it.
-        separate[first] = torch.from_dlpack(tensor) if tensor.untyped_storage().nbytes() > tensor.nbytes else tensor
+        separate[first] = from_dlpack(tensor) if tensor.untyped_storage().nbytes() > tensor.nbytes else tensor
         is_declared = any(re.search(pattern, name) for pattern in ties for name in [first, *others] if others)
         separate |= {name: separate[first] if is_declared else tensor.clone() for name in others}
     return separate
@@ -194,5 +195,5 @@ def _tokenizers_of_data(metadata: dict[str, str]) -> list[Any]:
 
     backend = tokenizers.Tokenizer.from_str(settings["tokenizer"])
     # Naming an ordinary token as the padding would change how texts are split.
-    padding = backend.get_added_tokens_decoder().get(settings.get("padding"))
+    padding = backend.get_added_tokens_decoder().get(settings.get("padding", -1))
     return [transformers.PreTrainedTokenizerFast(tokenizer_object=backend, pad_token=padding if padding and padding.special else None)]

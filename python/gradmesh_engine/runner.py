@@ -1,7 +1,6 @@
 """Runs a module on batches. Training and inference both build on this."""
 
 import contextlib
-import math
 from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -10,26 +9,23 @@ import torch
 from torch import nn
 
 from .arguments import batch_of_arguments, describe_arguments
-from .batches import Batch, OwnData, Signature, shared_batch, tensors_in
+from .batches import Batch, Signature, shared_batch, tensors_in
 from .blocks import recompute_activations
 from .channel import Message, bytes_of
 from .errors import IneligibleNodeError, UsageError, examples
 from .findings import Findings, decode_findings, findings_in
 from .objective import LossSettings, Objective, Result, classes_last, scores_of
+from .own_data import OwnData
 from .parts.building import InitialValues, build_on_meta
 from .pretrained import PROCESSOR_NAMES, Pretrained
 from .program import Program, matching_parameters, seed_generators
+from .protocol import encode_number
 from .state_dict import check_storable, load_weights, read_metadata
 
 if TYPE_CHECKING:
     from .keras_models.program import KerasProgram
 
 _PRECISIONS = {"fp16": torch.float16, "bf16": torch.bfloat16}
-
-
-def encode_number(value: float) -> float | str:
-    """JSON has no NaN or infinity, so those are sent as the strings that JavaScript's Number() reads."""
-    return value if math.isfinite(value) else str(value).replace("inf", "Infinity")
 
 
 class Runner:
@@ -46,10 +42,11 @@ class Runner:
         findings = Findings() if settings["mode"] == "check" else decode_findings(settings.get("findings"))
         # A job that release 0.2.0 submitted may also have trainers of that release, so all must train as those do.
         self.has_findings = findings is not None
-        self.data = OwnData(program, settings.get("ignoreLabel"), use_sampler=self.has_findings) if settings["ownData"] else None
-        if self.data is not None and settings["mode"] != "check":
-            self.data.reader.start()
         self.device = torch.device(settings.get("device", "cpu"))
+        self.data: OwnData | None = None
+        if settings["ownData"]:
+            device = None if settings["mode"] == "check" else self.device
+            self.data = OwnData(program, settings.get("ignoreLabel"), self.has_findings, device)
         if self.device.type == "cuda" and not torch.cuda.is_available():
             raise IneligibleNodeError(
                 f"PyTorch {torch.__version__} cannot use this node's GPU; install a build with CUDA, or join with --cpus"

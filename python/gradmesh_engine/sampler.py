@@ -7,9 +7,12 @@ from typing import Any
 
 import torch
 
+from .batches import tensors_in
 from .errors import UsageError
 from .program import Program, seed_generators
 
+# The number of samples by which the nodes compare their data.
+DIGEST_SAMPLES = 8
 _USAGE = "a torch.utils.data.Sampler with a length, or as def sampler(dataset), which returns one"
 
 
@@ -62,3 +65,9 @@ def check_repeatable(order: torch.Tensor, again: torch.Tensor) -> None:
             "the sampler gives another order each time, even with the same seed, so the trainers would disagree; "
             "draw from the global generators of torch, random or NumPy, or from the sampler's attribute 'generator'"
         )
+
+
+def digest_text(batch: Any) -> bytes:
+    """Returns what a digest covers of a batch. It is only the integers, because floats and pixels may differ slightly between machines."""
+    values = [tensor.tolist() if tensor.dtype in (torch.int32, torch.int64) else tensor.dtype for tensor in tensors_in(batch)]
+    return "".join(map(repr, values)).encode()

@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import CyclicLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
+from .compat.torch import mark_stepped
 from .errors import UsageError
 from .findings import Findings
 from .program import Program
@@ -33,7 +34,7 @@ class FileScheduler:
         self._is_interval_known = interval is not None or was_told_steps or isinstance(scheduler, OneCycleLR | CyclicLR)
         self._scheduler, self._groups = scheduler, optimizer.param_groups
         # A trainer that joins steps the scheduler before its optimizer, which PyTorch would warn of.
-        optimizer._opt_called = True
+        mark_stepped(optimizer)
         # OneCycleLR raises an error after its last step, and a job takes more steps than planned if it loses trainers.
         self._length: int | None = scheduler.total_steps if isinstance(scheduler, OneCycleLR) else None
         self._settings = [(group, key) for group in self._groups for key in _SETTINGS if group.get(key) is not None]

@@ -10,6 +10,7 @@ from .parts.checking import SplitCheck
 from .parts.sizes import LargeModuleError, limiting_parameters
 from .parts.streaming import stream_for_inference
 from .parts.training import PartTraining
+from .protocol import Arguments, Open, Predict, parse_request
 from .runner import Runner
 from .training import Training
 
@@ -19,15 +20,16 @@ class Session:
         self.source: str | None = None
         self._channel = channel
 
-    def handle(self, request: Message) -> tuple[Message, bytes]:
-        operation = request["type"]
-        if operation == "open":
-            return self._open(request), b""
-        if operation == "predict":
-            return self._runner.predict(request)
-        if operation == "arguments":
+    def handle(self, message: Message) -> tuple[Message, bytes]:
+        request = parse_request(message)
+        if isinstance(request, Open):
+            return self._open(message), b""
+        if isinstance(request, Predict):
+            return self._runner.predict(message)
+        if isinstance(request, Arguments):
             return {"arguments": self._runner.own_arguments()}, b""
-        return getattr(self._training, operation)(request), b""
+        # `Training` has a method with the name of each other request.
+        return getattr(self._training, message["type"])(request), b""
 
     def _open(self, settings: Message) -> Message:
         self.source = settings["source"]

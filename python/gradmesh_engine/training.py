@@ -12,27 +12,32 @@ import math
 import os
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from . import metrics, optimizers, transfers
+from .backward import BackwardPass
 from .batches import tensors_in
-from .channel import Channel, Message, forget_arenas, shared_tensor
+from .buffers import Buffers
+from .channel import Channel, forget_arenas, shared_tensor
+from .compat.torch import BatchNorm
+from .compat.versions import PYTORCH
 from .device_group import DeviceGroup
-from .errors import UsageError, examples
+from .errors import UsageError, examples, logger
 from .frozen import FrozenState
 from .inspection import MAX_BACKWARD_PARAMETERS, Inspection
 from .objective import Result
-from .runner import Runner, encode_number
+from .protocol import Apply, Download, Evaluate, Export, Group, Message, Metrics, Place, Rate, Release, Start, Step, Update, encode_number
+from .runner import Runner
 from .scheduler import defines_scheduler
 from .state_dict import save_weights
+from .step_sum import TAIL, Buckets, StepSum
 from .sync_batch_norm import SyncBatchNorm
-from .tensors import Buffers, Gradients, Parameters, Slot, describe_layout, write_values
+from .tensors import Parameters, Slot, describe_layout, write_values
 
 if TYPE_CHECKING:
     from .keras_models.optimizer import KerasOptimizer
@@ -49,12 +54,13 @@ class Training:
         self._on_device = "device" in settings
         self._volatile = settings["volatile"]
         self._parameters = parameters = self._find_parameters()
-        self._gradients = Gradients(parameters, min(settings["buckets"], max(1, parameters.total // settings.get("minBucketFloats", 1))))
+        self._buckets = Buckets(parameters.slots, settings["buckets"], settings.get("minBucketFloats", 1))
         self._findings = findings = runner.objective.findings
         # Module.to() would give each owner of a shared buffer its own copy.
         self._buffers = Buffers(model, device)
         is_check = settings["mode"] == "check"
         if is_check:
+            runner.notes += PYTORCH.warnings(torch.__version__)
             runner.notes += runner.program.unread_names(own_data=runner.data is not None)
             self._inspect(settings["plan"])
         self._buffers.add_parameters(model, findings.updated, device)
@@ -81,11 +87,11 @@ class Training:
         write_values(self._buffers.slots + self._usage_slots, self._initial)
         self._initial.flush()
         self._evaluated: torch.Tensor | None = None
-        self._sums = [0.0] * 4
+        self._sum = StepSum(parameters.slots, self._buffers.total, runner.has_findings)
         self._single_samples = 0
         self._transfers = transfers.Transfers(device, lambda message: channel.notify("warn", message))
         self._copied = self._transfers.copied
-        self._group = DeviceGroup(device, self._transfers, [parameters.total, *self._gradients.buckets], self._summed_arrays)
+        self._group = DeviceGroup(device, self._transfers, [parameters.total, *self._buckets.starts], self._summed_arrays)
 
     def _inspect(self, plan: Message) -> None:
         Inspection(self._runner, self._buffers, plan).run()
@@ -139,7 +145,7 @@ class Training:
             "hasMetrics": self._metrics is not None,
             "scheduler": None if scheduler is None else {"name": scheduler.name, "interval": scheduler.interval},
             "summary": runner.summary,
-            "buckets": self._gradients.buckets,
+            "buckets": self._buckets.starts,
             "frozen": list(frozen),
             **(runner.whole_signature or {"frozenSum": encode_number(sum(p.float().abs().sum().item() for p in frozen.values()))}),
             "optimizerSize": own and own.size,
@@ -156,60 +162,70 @@ class Training:
             )
         return description
 
-    def start(self, request: Message) -> Message:
-        self._host = {name: shared_tensor(request.get(name)) for name in ("parameters", "gradients", "optimizer")}
+    def start(self, request: Start) -> Message:
+        places = {"parameters": request.parameters, "gradients": request.gradients, "optimizer": request.optimizer}
+        self._host = {name: shared_tensor(place) for name, place in places.items()}
         device = self._runner.device
         copies = {"parameters": self._on_device or self._volatile, "gradients": self._on_device, "optimizer": self.resident}
         self._own = {name: torch.zeros_like(host, device=device) if copies[name] else host for name, host in self._host.items()}
-        self._statistics = slice(self._parameters.total, self._parameters.total + self._buffers.total)
-        self._usage = slice(self._statistics.stop, len(self._host["parameters"]))
         self._statistics_before = torch.zeros(self._buffers.total, device=device)
         self._parameters.bind(self._own["parameters"])
-        self._bind_gradients()
+        self._sum.bind(self._own["gradients"])
+        self._hook_gradients()
         return {}
 
-    def _bind_gradients(self) -> None:
-        self._gradients.bind(self._own["gradients"], self._transfers.note_writer)
+    def _hook_gradients(self) -> None:
+        self._backward_pass = BackwardPass(self._sum, self._buckets, self._transfers.note_writer)
 
-    def step(self, request: Message) -> Message:
-        runner, gradients = self._runner, self._own["gradients"]
-        first, last = request["index"] == 0, request["index"] == request["pieces"] - 1
-        started = time.perf_counter()
-        self._upload(request["stale"] if self.resident else ["parameters"] * first)
-        batch = runner.batch(request["batch"])
+    def step(self, request: Step) -> Message:
+        """Computes one micro-batch, and after the last one delivers the step's sum."""
+        runner, started = self._runner, time.perf_counter()
+        self._begin_micro_batch(request)
+        batch = runner.batch(request.batch)
         self._count_batch(batch.args, batch.kwargs, batch.target)
-        self._parameters.bind(self._own["parameters"])
-        if first:
-            self._sums = [0.0] * 4
-            self._buffers.load(self._own["parameters"][self._statistics])
-            self._buffers.read(self._statistics_before)
         if self._sync_batch_norm is not None:
-            self._sync_batch_norm.allreduce = self._channel.allreduce if request["allreduce"] else None
-            self._sync_batch_norm.loss_scale = request.get("lossScale", 1)
-        with self._allowing_one_sample() if batch.count == 1 and not request["allreduce"] else contextlib.nullcontext():
-            result = runner.compute(batch, request["batch"], training=True)
+            self._sync_batch_norm.allreduce = self._channel.allreduce if request.allreduce else None
+            self._sync_batch_norm.loss_scale = request.loss_scale or 1
+        with self._allowing_one_sample() if batch.count == 1 and not request.allreduce else contextlib.nullcontext():
+            result = runner.compute(batch, request.batch, training=True)
         self._buffers.check_bound()
         if self._frozen is not None:
             self._frozen.check_quickly()
-        keep = self.resident and request["keepGradients"]
         with self._transfers.overlapping():
-            self._backward(result, batch.count, request, downloads=self._on_device and not keep)
+            self._backward(result, batch.count, request)
         self._parameters.check_bound()
-        # The finite values of a step are far too small for their sum to overflow. A group's sum in progress leaves no overflow finite.
-        overflow = {"overflow": not gradients[:-4].sum().isfinite().item()} if last and keep and "lossScale" in request else {}
-        return self._outcome(result, started) | overflow
+        return self._outcome(result, started) | self._overflow(request)
 
-    def _backward(self, result: Result, count: int, request: Message, downloads: bool) -> None:
-        """After the last micro-batch, it announces each bucket once that is on the host. The step's four numbers precede the first."""
-        gradients, host = self._own["gradients"], self._host["gradients"]
-        first, last = request["index"] == 0, request["index"] == request["pieces"] - 1
-        denominator, end = self._sums[1] + result.denominator, self._usage.stop
+    def _begin_micro_batch(self, request: Step) -> None:
+        self._upload(request.stale if self.resident else ["parameters"] * request.is_first)
+        self._parameters.bind(self._own["parameters"])
+        if request.is_first:
+            self._sum.begin()
+            self._buffers.load(self._own["parameters"][self._sum.buffer_range])
+            self._buffers.read(self._statistics_before)
+
+    def _keeps_gradients(self, request: Step) -> bool:
+        return bool(self.resident and request.keep_gradients)
+
+    def _overflow(self, request: Step) -> Message:
+        """Tells the trainer whether gradients that it cannot see have overflowed."""
+        if not (request.is_last and self._keeps_gradients(request)) or request.loss_scale is None:
+            return {}
+        # The finite values of a step are far too small for their sum to overflow. A group's sum in progress leaves no overflow finite.
+        return {"overflow": not self._own["gradients"][:-TAIL].sum().isfinite().item()}
+
+    def _backward(self, result: Result, count: int, request: Step) -> None:
+        """After the last micro-batch, it announces each bucket once that is on the host. The step's totals precede the first."""
+        step_sum, gradients, host = self._sum, self._own["gradients"], self._host["gradients"]
+        downloads = self._on_device and not self._keeps_gradients(request)
+        weight = step_sum.totals.weight + result.denominator
+        end = step_sum.floats
 
         def add_up(values: list[float]) -> None:
             loss_sum, *correct = values
-            self._sums = [a + b for a, b in zip(self._sums, (loss_sum, result.denominator, sum(correct), count), strict=True)]
-            if last:
-                host[self._usage.stop :].copy_(torch.tensor(self._sums))
+            step_sum.totals.add(loss_sum, result.denominator, sum(correct), count)
+            if request.is_last:
+                step_sum.totals.write(host)
 
         def announce(start: int) -> None:
             if start > 0:
@@ -217,8 +233,8 @@ class Training:
 
         def deliver(start: int) -> None:
             nonlocal end
-            if self._usage_slots and end == self._usage.stop:
-                gradients[self._usage].copy_(transfers.to_device(torch.tensor(self._gradients.used()) * denominator, self._runner.device))
+            if end == step_sum.floats:
+                step_sum.write_usage(weight, all_used=self._backward_pass.is_overlapping)
             if downloads:
                 self._transfers.download(host[start:end], gradients[start:end], partial(announce, start))
             elif not self._on_device:
@@ -230,103 +246,100 @@ class Training:
         if downloads:
             self._transfers.pin(host)
         self._transfers.read([result.loss_sum] if result.correct is None else [result.loss_sum, result.correct], add_up)
-        if last and self._buffers.total > 0:
-            self._buffers.read(gradients[self._statistics]).sub_(self._statistics_before).mul_(denominator)
-        self._gradients.backward(result.loss_sum, request.get("lossScale", 1), first, deliver if last else None)
+        if request.is_last and self._buffers.total > 0:
+            self._buffers.read(gradients[step_sum.buffer_range]).sub_(self._statistics_before).mul_(weight)
+        self._backward_pass.run(result.loss_sum, request.loss_scale or 1, deliver if request.is_last else None)
 
-    def evaluate(self, request: Message) -> Message:
-        batch = self._runner.batch(request["batch"])
+    def evaluate(self, request: Evaluate) -> Message:
+        batch = self._runner.batch(request.batch)
         started = time.perf_counter()
         self._count_batch(batch.args, batch.kwargs, batch.target)
-        with self._holding(request), self._runner.evaluating():
-            result = self._runner.compute(batch, request["batch"], training=False)
-        if self._metrics is not None and "collect" in request:
-            if request["collect"] == "first":
+        with self._holding(request.parameters), self._runner.evaluating():
+            result = self._runner.compute(batch, request.batch, training=False)
+        if self._metrics is not None and request.collect is not None:
+            if request.collect == "first":
                 self._metrics.clear()
             self._metrics.add(result.scores, batch.target)
         return self._outcome(result, started)
 
-    def metrics(self, _request: Message) -> Message:
+    def metrics(self, _request: Metrics) -> Message:
         assert self._metrics is not None
         return self._metrics.finish()
 
-    def export(self, request: Message) -> Message:
-        with self._holding(request):
-            save_weights(self._runner.model, request["path"], request["metadata"] | self._findings.as_metadata())
+    def export(self, request: Export) -> Message:
+        folder = os.path.dirname(request.path)
+        with self._holding(request.parameters):
+            save_weights(self._runner.model, request.path, request.metadata | self._findings.as_metadata())
             # A node of release 0.2.0 would refuse all files of a job that has this folder.
-            files = (
-                self._runner.pretrained().save(os.path.dirname(request["path"]), request["metadata"]) if self._runner.has_findings else []
-            )
+            files = self._runner.pretrained().save(folder, request.metadata) if self._runner.has_findings else []
             if self._runner.keras is not None:
-                files += self._runner.keras.save(os.path.dirname(request["path"]))
+                files += self._runner.keras.save(folder)
         return {"files": files}
 
-    def release(self, _request: Message) -> Message:
-        """Frees the parameters of the last evaluation."""
+    def release(self, _request: Release) -> Message:
         self._evaluated = None
         self._parameters.bind(self._own["parameters"])
         forget_arenas()
         return {}
 
-    def update(self, request: Message) -> Message:
+    def update(self, request: Update) -> Message:
         """Takes an optimizer step on the device."""
-        self._upload(request["stale"] + ["gradients"] * (request["gradients"] == "host"))
+        self._upload([*request.stale, "gradients"] if request.gradients == "host" else request.stale)
         weights, gradients, total = self._own["parameters"], self._own["gradients"], self._parameters.total
-        unused, missed = gradients[self._usage] <= 0, weights[self._usage]
+        unused, missed = gradients[self._sum.usage_range] <= 0, weights[self._sum.usage_range]
         usage = None
         if unused.any() or missed.any():
             usage = [{"unused": a, "missed": round(b)} for a, b in zip(unused.tolist(), missed.tolist(), strict=True)]
-        scale = 1 if self._findings.is_sum else 1 / request["denominator"]
-        update = optimizers.Update(request["rate"], scale, **request.get("progress", {}), usage=usage, norm=request.get("gradientNorm"))
+        scale = 1 if self._findings.is_sum else 1 / request.denominator
+        update = optimizers.Update(request.rate, scale, **request.progress, usage=usage, norm=request.gradient_norm)
         self._optimizer.apply(weights[:total], gradients[:total], self._own["optimizer"], update)
         missed += unused
-        weights[self._statistics] += gradients[self._statistics] / request["denominator"]
+        weights[self._sum.buffer_range] += gradients[self._sum.buffer_range] / request.denominator
         return {"copied": self._copied}
 
-    def group(self, request: Message) -> Message:
+    def group(self, request: Group) -> Message:
         """Sums gradients with the other trainers of this node."""
         return self._group.handle(request) | {"copied": self._copied}
 
     def _summed_arrays(self) -> tuple[torch.Tensor, torch.Tensor]:
-        return self._own["gradients"][:-4], self._host["gradients"][:-4]
+        return self._own["gradients"][:-TAIL], self._host["gradients"][:-TAIL]
 
-    def download(self, request: Message) -> Message:
-        self._upload(request["stale"])
-        self._transfers.copy(self._host[request["arena"]], self._own[request["arena"]], "fromDevice")
+    def download(self, request: Download) -> Message:
+        self._upload(request.stale)
+        self._transfers.copy(self._host[request.arena], self._own[request.arena], "fromDevice")
         return {"copied": self._copied}
 
-    def apply(self, request: Message) -> Message:
+    def apply(self, request: Apply) -> Message:
         """Takes a step of the file's optimizer on the host. It runs in another thread, and may overlap a step of a volatile job."""
-        weights, gradients, state = (shared_tensor(request[name]) for name in ("parameters", "gradients", "state"))
-        update = optimizers.Update(request["rate"], request["scale"], **request.get("progress", {}), usage=request.get("usage"))
-        update.norm = request.get("gradientNorm")
+        weights, gradients, state = map(shared_tensor, (request.parameters, request.gradients, request.state))
+        update = optimizers.Update(request.rate, request.scale, **request.progress, usage=request.usage, norm=request.gradient_norm)
         self._optimizer.apply(weights, gradients, state, update)
         return {}
 
-    def rate(self, request: Message) -> Message:
+    def rate(self, request: Rate) -> Message:
         """Returns the learning rate of the file's optimizer. It runs in the same thread as `apply`."""
         assert self._file_optimizer is not None
-        rate = self._file_optimizer.rate(**request["progress"])
+        rate = self._file_optimizer.rate(**request.progress)
         if rate is not None and not 0 <= rate < math.inf:
-            raise UsageError(f"the learning rate after {request['progress']['step']} steps is {rate}; check the scheduler")
+            raise UsageError(f"the learning rate after {request.progress['step']} steps is {rate}; check the scheduler")
         return {"rate": rate}
 
     @contextlib.contextmanager
-    def _holding(self, request: Message) -> Iterator[None]:
-        """Gives the module other parameters and buffers. The next step binds its own parameters again."""
-        if "parameters" in request:
+    def _holding(self, parameters: Place | None) -> Iterator[None]:
+        """Gives the module other parameters and buffers, by default the last such ones. The next step binds its own parameters again."""
+        if parameters is not None:
             if self._frozen is not None:
                 self._frozen.check()
             self._evaluated = None
             self._parameters.bind(self._own["parameters"])
-            self._evaluated = shared_tensor(request["parameters"])
+            self._evaluated = shared_tensor(parameters)
             if self._on_device:
                 self._evaluated = self._transfers.copy(torch.empty_like(self._own["parameters"]), self._evaluated, "toDevice")
         assert self._evaluated is not None
         # The buffers may be in use between two micro-batches.
         training = self._buffers.read(torch.empty_like(self._statistics_before))
         self._parameters.bind(self._evaluated)
-        self._buffers.load(self._evaluated[self._statistics])
+        self._buffers.load(self._evaluated[self._sum.buffer_range])
         try:
             yield
             self._parameters.check_bound()
@@ -338,24 +351,24 @@ class Training:
     def _allowing_one_sample(self) -> Iterator[None]:
         """The end of an epoch can leave a trainer with one sample, for which batch normalization raises an error. No sample is dropped."""
 
-        def use_running_statistics(layer: _BatchNorm, inputs: tuple[torch.Tensor, ...]) -> None:
+        def use_running_statistics(layer: BatchNorm, inputs: tuple[torch.Tensor, ...]) -> None:
             if layer.training and inputs and inputs[0].numel() == inputs[0].shape[1]:
                 layer.training = False
                 undo.callback(setattr, layer, "training", True)
                 self._single_samples += not used
                 used.append(layer)
 
-        used: list[_BatchNorm] = []
+        used: list[BatchNorm] = []
         with contextlib.ExitStack() as undo:
             for layer in self._runner.model.modules():
-                if isinstance(layer, _BatchNorm):
+                if isinstance(layer, BatchNorm):
                     undo.callback(layer.register_forward_pre_hook(use_running_statistics).remove)
             yield
         # After the first time, a line follows each time the count doubles.
         if used and self._single_samples.bit_count() == 1:
-            print(f"batch normalization used its running statistics for a batch of one sample ({self._single_samples} so far)")
+            logger.info(f"batch normalization used its running statistics for a batch of one sample ({self._single_samples} so far)")
 
-    def _upload(self, arenas: list[str]) -> None:
+    def _upload(self, arenas: Sequence[str]) -> None:
         for name in arenas:
             if self._own[name] is not self._host[name]:
                 # The optimizer's state is copied too rarely to be worth pinning.

@@ -4,7 +4,8 @@ import { type ActorType, actor, type Handlers } from '../../runtime/index.ts'
 import { Coordinator, type CoordinatorCalls } from '../actors.ts'
 import { type CoordinatorComponents, JobCoordinator } from '../coordinator/coordinator.ts'
 import { claimSchema } from '../coordinator/parts.ts'
-import { check, heartbeatSchema, peerFailureSchema } from '../records.ts'
+import { check, findingSchema, heartbeatSchema, peerFailureSchema } from '../records.ts'
+import { publishFinding } from './findings.ts'
 
 /** How often the node checks which jobs it should coordinate. */
 const WATCH_INTERVAL_MS = 200
@@ -75,6 +76,11 @@ export function coordinatorActor(node: CoordinatorComponents): ActorType<Coordin
         const claim = check('claim', claimSchema, request)
         if ((state.nodeOf(claim.trainer) ?? from) !== from) throw notYours(from)
         return state.claim(claim)
+      },
+      agree: ({ key, from }, { name, ...request }) => {
+        const finding = check('finding', findingSchema, request)
+        if (!finding.slot.startsWith(`${from}/`)) throw notYours(from)
+        return publishFinding(node.mesh, key, name, finding)
       },
       status: ({ state }) => state.status()
     }

@@ -7,9 +7,10 @@ import { Coordinator } from '../actors.ts'
 import { canRead, kindNamed, readJobRecord } from '../compatibility.ts'
 import type { Files } from '../files/file-exchange.ts'
 import type { JobQueue } from '../queue/job-queue.ts'
-import { checkRecord, decodeOrUndefined, type JobResult, jobResultSchema, parseGenerationKey } from '../records.ts'
+import { CHECK_FINDING, checkRecord, decodeOrUndefined, type JobResult, jobResultSchema, parseGenerationKey } from '../records.ts'
 import type { Retention } from '../retention/retention.ts'
 import type { UsageByPerson } from '../usage/usage.ts'
+import { learnCheck } from './findings.ts'
 import { type AgentContext, LocalJob } from './local-job.ts'
 import type { LocalWorkers } from './local-workers.ts'
 import { isExpiring } from './record-expiry.ts'
@@ -49,7 +50,9 @@ export class JobDirectory {
       jobs.set(record.job, job)
       queue.discover(job)
       files.discover(job).catch(error => logger.error(`cannot use the folder of job ${record.job}: ${error.message}`))
-      for (const control of ['stop', 'result'].flatMap(name => mesh.records.get('job-control', `${key}/${name}`) ?? []))
+      for (const control of [`finding-${CHECK_FINDING}`, 'stop', 'result'].flatMap(
+        name => mesh.records.get('job-control', `${key}/${name}`) ?? []
+      ))
         this.#learnControl(control.key, control.payload)
       if (job.result === undefined) this.#learnMarks(key)
       // The results of the jobs that this one depends on are needed, even if this node has already forgotten those jobs.
@@ -66,6 +69,7 @@ export class JobDirectory {
     const slash = key.lastIndexOf('/')
     const job = this.#init.jobs.get(key.slice(0, slash))
     if (job === undefined) return
+    if (key.endsWith(`/finding-${CHECK_FINDING}`)) learnCheck(this.#init, job)
     if (key.endsWith('/stop')) {
       job.stopping = true
       return

@@ -55,9 +55,10 @@ export interface LocalWorker {
 
 /** Holds everything that this node knows about one job. */
 export class LocalJob {
-  readonly record: AnyJobRecord
+  /** This and the `outline` change once if the job's first worker checks it. */
+  record: AnyJobRecord
   readonly kind: JobKind
-  readonly outline: JobOutline
+  outline: JobOutline
   readonly scheduling: Scheduling
   readonly saving: Saving
   readonly journal: Journal

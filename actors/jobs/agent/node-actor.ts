@@ -7,6 +7,7 @@ import { checkCoordinatorHost } from '../job-actor.ts'
 import type { Resources } from '../resources.ts'
 import type { LastCheckpoint, WorkerNotice } from '../worker.ts'
 import { CHECKPOINT_TIMEOUT_MS, ended, type JobCompletion } from './completion.ts'
+import { agreeOn } from './findings.ts'
 import { type AgentContext, jobNamed, type LocalJob } from './local-job.ts'
 import type { LocalWorkers } from './local-workers.ts'
 
@@ -64,6 +65,10 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
       checkpoints: ({ from }, { job }) => {
         checkLocal(from)
         return completeCheckpoints(init.files.list(jobNamed(jobs, job)).map(file => file.name))
+      },
+      agree: ({ from }, { job, slot, name, text }) => {
+        checkLocal(from)
+        return agreeOn(init, jobNamed(jobs, job), name, text === null ? undefined : { slot, text })
       },
       stays: () => !stopping.aborted,
       resources: () => init.resources.local,

@@ -14,6 +14,7 @@ import { type AnyJobRecord, DEFAULT_KIND, RECORD_TTL_MS, type Scheduling } from 
 import type { Caller } from '../types.ts'
 import { version } from '../version.ts'
 import type { AgentComponents } from './agent.ts'
+import { awaitCheck } from './findings.ts'
 import { jobNamed, type LocalJob } from './local-job.ts'
 import { checkConfinedFiles, checkConfinedJob, localCaller } from './owners.ts'
 
@@ -107,7 +108,9 @@ export async function submitJob(
   } catch (error) {
     warnings.unshift(`until a quorum can store this job, only the nodes that are running now know it: ${(error as Error).message}`)
   }
-  warnings.push(...(await node.retention.warnings()))
+  const checked = await awaitCheck(node, job, signal)
+  Object.assign(details, checked?.details)
+  warnings.push(...(checked?.warnings ?? []), ...(await node.retention.warnings()))
   if (signal?.aborted !== true)
     return { ...details, job, warnings: [...warnings.map(warning => mesh.withHostNames(warning)), ...mesh.problems()] }
   node.completion.requestStop(job, caller.name)

@@ -83,7 +83,7 @@ export function namedRanges(layout: StateLayout): NamedRange[] {
 }
 
 function optimizerRanges({ parameters, optimizer: { floats, tensors } }: StateLayout, digest: string): PlacedRows[] {
-  if (tensors === undefined) return [flat(`@optimizer#${digest}`, 0, floats)]
+  if (tensors === undefined) return [flat(tiedOptimizerName(parameters), 0, floats)]
   // A part without trained parameters may not count its steps.
   if (parameters.every(({ size }) => size === 0)) return []
   const byName = new Map(parameters.map(parameter => [parameter.name, parameter]))
@@ -96,6 +96,11 @@ function optimizerRanges({ parameters, optimizer: { floats, tensors } }: StateLa
     // State that summarizes the rows of one part, as Adafactor's does, means nothing to a part with other rows.
     return shape.join() === parameterShape.join() ? { ...range, name, whole } : { ...range, name: `${name}#${digest}` }
   })
+}
+
+/** Returns the name of an optimizer's state that is not divided by parameter, for a part with these tensors. */
+export function tiedOptimizerName(parameters: readonly PlacedRows[]): string {
+  return `@optimizer#${digestOf(parameters)}`
 }
 
 /** Whether only a part with the same tensors can load the range of this name. */

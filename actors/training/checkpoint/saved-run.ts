@@ -59,6 +59,10 @@ export interface SavedRun {
   seed?: number
   /** The job that wrote the checkpoint. */
   job?: string
+  /** For a script: the `format` in its job's record. Release 0.3.0 does not write it. */
+  scriptFormat?: number
+  /** Whether the script's own seed counted, and not `seed`. */
+  usesOwnSeed?: boolean
   /** The digest of the dataset. */
   data?: string
   dataUri?: string
@@ -70,7 +74,8 @@ export interface SavedRun {
   preprocessing?: Record<string, string>
 }
 
-type StoredManifest = Omit<SavedRun, 'ledger'> & CheckpointExtra & { spec: { data?: unknown; shareData?: unknown } | null }
+type StoredManifest = Omit<SavedRun, 'ledger'> &
+  CheckpointExtra & { spec: { data?: unknown; shareData?: unknown; ownSeed?: unknown } | null }
 
 /** Returns the starting point of a job that resumes from a checkpoint. */
 export function resumePointOf({ progress, initialWorldSize }: Omit<SavedRun, 'state'>): Start {
@@ -136,6 +141,8 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
     ...(optimizer && { optimizer }),
     ...(seed !== undefined && { seed }),
     ...(typeof stored.job === 'string' && stored.job.length <= 64 && { job: stored.job }),
+    ...(Number.isSafeInteger(stored.scriptFormat) && { scriptFormat: stored.scriptFormat }),
+    ...(spec?.ownSeed === true && { usesOwnSeed: true }),
     ...(data !== undefined && { data }),
     ...(typeof spec?.data === 'string' && { dataUri: spec.data }),
     ...(spec?.shareData === true && { isDataShared: true }),

@@ -10,7 +10,7 @@ import type { SavedTensors } from './part-files.ts'
 import { optimizedNames, type Passage, passagesOf } from './script-passages.ts'
 
 const HEAD_FLOATS = 2
-const TEXT_UNIT = 2 ** 16
+const TEXT_UNIT = 2 ** 12
 
 /** Matches a tensor in the text. That of a shard is wrapped in a list with its whole shape and its first row. */
 const TENSOR = /(?:\["rows",(\[[\d,]+\]),(\d+),)?\["tensor",("\w+","\w+"),(\[[\d,]*\]),(\d+),(\d+)\]/g
@@ -31,12 +31,10 @@ export interface ScriptTarget {
   /** Whether the trainer is a stage of a pipeline, whose optimizers have state only for its own `parameters`. */
   isStage?: boolean
   parameters: readonly PlacedRows[]
-  /** The size of the `optimizer` arena. */
-  floats: number
 }
 
 /**
- * Returns the start of the target's `optimizer` arena, and the ranges that fill in its tensors.
+ * Returns the size of the target's `optimizer` arena, its start, and the ranges that fill in its tensors.
  *
  * @param path - the checkpoint's name in error messages
  * @throws InvalidParametersError if the state does not fit
@@ -45,7 +43,7 @@ export async function reshardScriptState(
   path: string,
   saved: SavedTensors,
   target: ScriptTarget
-): Promise<{ head: Float32Array; ranges: NamedRange[] }> {
+): Promise<{ floats: number; head: Float32Array; ranges: NamedRange[] }> {
   const misfit = new InvalidParametersError(
     `${path}: the state of the script's attached objects cannot be split in this way; resume with the run's script and its split`
   )
@@ -81,10 +79,10 @@ export async function reshardScriptState(
   }
   text += merged.text.slice(copiedTo)
 
-  // With the size that the script will choose itself, its tensors need not move later.
-  const preferred = TEXT_UNIT * (Math.floor((4 * text.length) / TEXT_UNIT) + 2)
-  const textFloats = Math.min(preferred, target.floats - HEAD_FLOATS - size)
-  if (textFloats < text.length) throw misfit
+  // A float32 must hold the length. With the size that the script will choose itself, its tensors need not move later.
+  const unit = 2 ** Math.max(0, bitLength(text.length) - 24)
+  text = text.padEnd(Math.ceil(text.length / unit) * unit)
+  const textFloats = TEXT_UNIT * 2 ** bitLength(Math.floor((2 * text.length) / TEXT_UNIT))
   const head = new Float32Array(HEAD_FLOATS + text.length)
   head.set([textFloats, text.length])
   head.set(Buffer.from(text, 'latin1'), HEAD_FLOATS)
@@ -92,8 +90,10 @@ export async function reshardScriptState(
     rangeOf(saved, from.stored, from.offset + skipped, size, HEAD_FLOATS + textFloats + offset)
   )
   if (ranges.some(range => saved.problemWith(range) !== undefined)) throw misfit
-  return { head, ranges }
+  return { floats: HEAD_FLOATS + textFloats + size, head, ranges }
 }
+
+const bitLength = (value: number): number => 32 - Math.clz32(value)
 
 type Source = Awaited<ReturnType<typeof readText>>
 

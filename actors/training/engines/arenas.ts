@@ -36,6 +36,22 @@ export function resizeArenas(arenas: TrainerArenas, sizes: { outgoing: number; l
   }
 }
 
+/**
+ * Gives the `optimizer` arena another length, for a script whose state has changed its size. Its contents are undefined afterwards.
+ *
+ * @param moving - the floats that are freed elsewhere as they move into it
+ */
+export function resizeOptimizer(arenas: Pick<EngineArenas, 'optimizer'>, length: number, moving = 0): void {
+  if (length === arenas.optimizer.length) return
+  const arena = arenaOf(arenas.optimizer.buffer)
+  if (arena !== undefined && arena.bytes >= 4 * length) arenas.optimizer = arena.floats(0, length)
+  else {
+    // The spare room takes no memory until a state grows into it.
+    const spare = Math.ceil(length / 8)
+    arenas.optimizer = createArena(4 * (length + spare), { lazy: true, freed: 4 * (moving + spare) }).floats(0, length)
+  }
+}
+
 export type PlacedTensor = TensorLayout['parameters'][number]
 export type Layouts = Pick<Engine, 'layout' | 'statistics'>
 

@@ -38,7 +38,8 @@ export interface StepOptions {
   allreduce?(values: Float32Array | Float64Array): Promise<void>
   /**
    * For an engine that {@link Engine.accumulates}: the batch is part `index` of the `count` parts of a step. Part 0 starts a new sum, and
-   * the last part delivers it, including the four numbers after the gradients. The outcome is that of this part alone.
+   * the last part delivers it, including the four numbers after the gradients. The outcome is that of this part alone. An engine that
+   * {@link Engine.ownsLoop} gets the whole batch as part 0, and divides it itself.
    */
   microBatch?: { index: number; count: number }
   /** For a {@link Engine.resident} engine: the host needs only the four numbers after the gradients, so the rest may stay on the device. */
@@ -86,6 +87,16 @@ export interface ResidentUpdate extends Pick<StepOptions, 'isMain'> {
   progress?: SchedulePosition | undefined
   /** For an engine that {@link Engine.ownsLoop}: lets the code between two steps sum values like {@link StepOptions.allreduce}. */
   ranks?: { count: number; allreduce(values: Float32Array | Float64Array): Promise<void> } | undefined
+}
+
+/** The calls for an engine that runs a user's training loop. */
+export interface ScriptControl {
+  /** Lets the script run up to its first step, from the state in the arenas, and returns what it has found there as JSON. */
+  check(): Promise<object>
+  /** Writes the script's state to the arenas. If the `optimizer` arena is empty, that is the state which the script itself starts from. */
+  store(): Promise<void>
+  /** Reports that the host has replaced the state in the arenas. */
+  invalidate(): void
 }
 
 /** The places of named tensors in a flat array. Offsets and sizes count floats. The multipliers scale the learning rate and weight decay. */
@@ -168,6 +179,8 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
    * and its replicas are compared at intervals. If it is `volatile`, it never takes more steps than the job has finished ranges.
    */
   readonly ownsLoop?: boolean
+  /** It is present with `ownsLoop`, unless release 0.3.0 has submitted the job. The length of the `optimizer` arena then varies. */
+  readonly script?: ScriptControl
   /** Writes the optimizer's state to its arena, for a `volatile` engine that keeps that state elsewhere. It may overlap a computation. */
   storeOptimizer?(): Promise<void>
   /** Set this if the engine sums the gradients of micro-batches itself. See {@link StepOptions.microBatch}. */
@@ -225,8 +238,6 @@ export interface EngineContext {
     maxParameters?: number
     /** The bytes of the devices that will probably run the stages of a pipeline. */
     stageMemory?: number[] | undefined
-    /** Whether the replicas take local steps, so that their objects differ between two averaging rounds. */
-    hasLocalSteps?: boolean | undefined
   }
   /** With `train`: the part of the model to hold, if the job splits it. Opening the engine must not wait for the other parts. */
   part?: Part | undefined
@@ -246,6 +257,10 @@ export interface EngineContext {
    * `optimizer` arena holds zeros until it is first invalidated, and takes no memory unless the engine reads it. @default false
    */
   localUpdates?: boolean | undefined
+  /** For a script: its field of the job's record. */
+  script?: { format: number; isUnchecked?: true | undefined; signature?: string | undefined } | undefined
+  /** For a script: returns the first value that any trainer of the job has given under a name. A value of null only asks for that. */
+  agree?(name: string, value: unknown): Promise<{ value: unknown; isFirst: boolean }>
   /** Asks the engine to record where each operator ran, in JSON files whose paths start with this. They are complete after `close`. */
   profile?: string
   /** For a PyTorch model: the interpreter that has the job's requirements, and its variables, folder and limit. @default the node's interpreter */

@@ -6,7 +6,7 @@ export type EffectiveSettings = Partial<Omit<JobSpec, 'optimizer'>> &
   Pick<JobSpec, 'model' | 'data'> & { optimizer?: Partial<JobSpec['optimizer']> }
 
 /** What a node finds out about a job's settings when it runs the job's Python code. */
-export type FoundSettings = Partial<Pick<JobSpec, 'epochs' | 'globalBatch' | 'ownSeed' | 'compiled'>>
+export type FoundSettings = Partial<Pick<JobSpec, 'epochs' | 'globalBatch' | 'seed' | 'ownSeed' | 'compiled'>>
 
 /** Removes the fields that every specification has, but whose values this job does not use. */
 export function effectiveSettings(spec: EffectiveSettings): EffectiveSettings {
@@ -22,7 +22,12 @@ export function effectiveSettings(spec: EffectiveSettings): EffectiveSettings {
   return settings
 }
 
-export function foundSettings({ scriptArgs, epochs, globalBatch, ownSeed, compiled }: JobSpec): FoundSettings {
-  if (scriptArgs !== undefined) return { epochs, globalBatch, ...(ownSeed && { ownSeed }) }
+export function seedSetting({ seed, ownSeed }: JobSpec): FoundSettings {
+  return ownSeed ? { ownSeed } : { seed }
+}
+
+export function foundSettings(spec: JobSpec): FoundSettings {
+  const { scriptArgs, epochs, globalBatch, compiled } = spec
+  if (scriptArgs !== undefined) return { epochs, globalBatch, ...seedSetting(spec) }
   return compiled === undefined ? {} : { compiled }
 }

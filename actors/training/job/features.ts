@@ -67,6 +67,9 @@ export const FIXED_BATCH_FEATURE = 'onnx:fixed-batch'
 /** The feature of a PyTorch job whose trainers follow what was found out about its module at submission, which release 0.2.0 ignores. */
 export const PYTORCH_FINDINGS_FEATURE = 'pytorch:2'
 
+/** The feature of a script that its first trainer checks and whose state may grow, which release 0.3.0 cannot run. */
+export const SCRIPT_FEATURE = 'script:2'
+
 /** The feature of a job that trains or applies a Keras model, which release 0.2.0 cannot load. */
 export const KERAS_FEATURE = 'model:keras'
 
@@ -92,6 +95,7 @@ export function supportedFeatures(): string[] {
     NEW_TABLES_FEATURE,
     NEW_ONNX_FEATURE,
     PYTORCH_FINDINGS_FEATURE,
+    SCRIPT_FEATURE,
     KERAS_FEATURE,
     FIXED_BATCH_FEATURE,
     SAFETENSORS_FEATURE,
@@ -113,6 +117,7 @@ export function requiredFeatures(spec: JobSpec): string[] {
     ...(pluginsOf(spec).length > 0 ? [PLUGINS_FEATURE] : []),
     ...(spec.engine === undefined ? [] : [`engine:${spec.engine}`]),
     ...(spec.engine === PYTORCH_ENGINE && isKerasFile(spec.model) ? [KERAS_FEATURE] : []),
+    ...(spec.scriptArgs === undefined ? [] : [SCRIPT_FEATURE]),
     ...(spec.requirements === undefined ? [] : [REQUIREMENTS_FEATURE]),
     ...(isSafetensors(spec.weights) ? [SAFETENSORS_FEATURE] : []),
     ...storageFeatures(spec.data),

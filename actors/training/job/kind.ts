@@ -17,6 +17,7 @@ import { Trainer, type TrainerInit } from '../trainer/definition.ts'
 import { checkStrategy } from './checks.ts'
 import { requiredFeatures, supportedFeatures } from './features.ts'
 import { checkSpec, type JobRecord, jobRecord } from './records.ts'
+import { withCheckedScript } from './script-check.ts'
 import { splitOf } from './split.ts'
 import { prepareJob } from './submission.ts'
 
@@ -93,6 +94,7 @@ export function trainingKind(
     },
     prepare: (spec, submission) =>
       prepareJob(spec, submission, { ...node, data: node.shared?.forSubmission(spec, submission) ?? node.data }),
+    check: { isPending: ({ script }) => script?.isUnchecked === true, complete: withCheckedScript },
     describe: ({ spec, fingerprint, resumes, model = [], resume = [], environment = [], plugins }) => ({
       epochSize: fingerprint.count,
       inputs: [...model, ...resume, ...environment, ...(plugins?.files ?? [])],

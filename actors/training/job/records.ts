@@ -118,6 +118,17 @@ const jobRecordSchema = z.object({
   resumes: z.object({ job: z.string().max(64), step: z.int().nonnegative() }).optional(),
   /** The files of a model that is not built in. At first only the submitter holds them. `spec.model` identifies the first one. */
   model: z.array(blockSchema).min(1).max(MAX_MODEL_FILES).optional(),
+  /** It is present for a script, unless release 0.3.0 has submitted it. */
+  script: z
+    .object({
+      /** It is 1 if the run's checkpoints have no place for the frozen parameters of an optimizer, like those of release 0.3.0. */
+      format: positive,
+      /** Set until the first trainer has checked the script. The fingerprint, the epochs and the batch size are unknown until then. */
+      isUnchecked: z.literal(true).optional(),
+      /** What that trainer has found, as JSON. See engines/pytorch/signature.ts. */
+      signature: z.string().optional()
+    })
+    .optional(),
   /** The files that describe the environment of a PyTorch model: its variables, its requirements and the packages of the submitter. */
   environment: z.array(blockSchema).max(3).optional(),
   /** The bundles of the plug-ins that `spec` names. A node never runs them in its own process, so the record says what it has to know. */

@@ -61,7 +61,7 @@ export function checkResumePoint(
     )
   }
   const changed: string[] = []
-  if ((saved.seed ?? spec.seed) !== spec.seed) changed.push('another --seed')
+  if ((saved.seed ?? spec.seed) !== spec.seed || (saved.usesOwnSeed && !spec.ownSeed)) changed.push('another --seed')
   if (change !== undefined) changed.push('other data')
   if (synchronous !== (ledger === undefined)) changed.push(`--strategy ${spec.strategy}`)
   else if (ledger !== undefined && ledger.spec.rangeSize !== rangeSizeOf(spec)) changed.push('another batch')

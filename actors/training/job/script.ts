@@ -21,6 +21,7 @@ export function checkScript(spec: ResolvedSpec): void {
         `gradients or parameters; choose one of ${STRATEGIES.join(', ')}`
     )
   }
+  checkRanks(spec.ranks, spec.strategy)
   if ('average-optimizer' in spec.strategyOptions) {
     throw new InvalidParametersError('the option average-optimizer does not apply to a script, whose optimizer is its own; remove it')
   }
@@ -29,10 +30,18 @@ export function checkScript(spec: ResolvedSpec): void {
   }
 }
 
+function checkRanks(ranks: number | undefined, strategy: string): void {
+  if (ranks === undefined || strategy === 'allreduce') return
+  throw new InvalidParametersError(
+    `--ranks gives the same result on any number of trainers, but that of ${strategy} depends on their number; use --strategy allreduce`
+  )
+}
+
 /** Returns the specification with the epochs and the batch size that its script has chosen, if it has a script. */
 export function withScriptLoop(spec: ResolvedSpec, { script, count }: OwnDataInfo): ResolvedSpec {
   if (script === undefined) return spec
   if (script.epochs > MAX_EPOCHS) throw new InvalidParametersError(`job.epochs() takes at most ${MAX_EPOCHS}, not ${script.epochs}`)
+  checkRanks(script.ranks, spec.strategy)
   const { batch: _, steps: given, ...rest } = spec
   const steps = Math.min(script.maxSteps ?? Number.POSITIVE_INFINITY, given ?? Number.POSITIVE_INFINITY)
   const whole = { ...rest, epochs: script.epochs, globalBatch: script.batchSize }

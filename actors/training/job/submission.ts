@@ -9,7 +9,7 @@ import { packEnvironment, withoutSecrets } from '../../projects/index.ts'
 import { readManifest, readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
 import { inspectKeras, scalingWarnings, withCompiledSettings } from '../engines/pytorch/keras.ts'
 import { isKerasFile, PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
-import { checkOwnDataOptions, UNKNOWN_DATA } from '../engines/pytorch/own-data.ts'
+import { checkOwnDataOptions, ownDataset, UNCHECKED_DATA, UNKNOWN_DATA } from '../engines/pytorch/own-data.ts'
 import { SIGNATURE_FILE } from '../engines/pytorch/signature.ts'
 import { modelFileName, sourceOf } from '../model/index.ts'
 import { FIXED_BATCH_MARKER } from '../model/onnx-batch.ts'
@@ -19,7 +19,7 @@ import { type StrategyTraits, traitsOf } from '../strategies/index.ts'
 import type { TrainerInit } from '../trainer/definition.ts'
 import { checkFieldsApply, kindOf } from './applicable.ts'
 import { inspectData, usesOwnData } from './data.ts'
-import { foundSettings } from './effective-settings.ts'
+import { foundSettings, seedSetting } from './effective-settings.ts'
 import { FIXED_BATCH_FEATURE, NEW_ONNX_FEATURE, PYTORCH_FINDINGS_FEATURE, SPLIT_CHECKPOINT_FEATURE } from './features.ts'
 import { prepareToFit, resolveShards } from './fit-model.ts'
 import { checkBatch, withEpochs, zeroLrWarning } from './length.ts'
@@ -28,6 +28,7 @@ import { type PrepareData, type PrepareOptions, prepareModel } from './prepare/p
 import { isSnapshot } from './prepare/restore.ts'
 import { type JobRecord, SPEC_VERSION } from './records.ts'
 import { atEpochStart, checkResumePoint, manifestAtEpochStart } from './resume-point.ts'
+import { packUncheckedScript, SCRIPT_FORMAT } from './script-check.ts'
 import { type ResolvedSpec, samplesPerStep } from './spec.ts'
 import { replicasOf } from './split.ts'
 
@@ -80,13 +81,22 @@ export async function prepareJob(
   warnings.push(...checkFieldsApply(submitted))
   // The metrics would otherwise report the script's learning rate multiplied by the job's schedule.
   if (given.scriptArgs !== undefined) given = { ...given, schedule: { policy: 'fixed' } }
+  // A checkpoint continues in the order of the seed with which it was trained.
+  if (given.ownSeed && manifest?.seed !== undefined && !manifest.usesOwnSeed) {
+    delete given.ownSeed
+    given.seed = manifest.seed
+  }
   let ownOptimizer: boolean | undefined
+  const script = given.scriptArgs && { format: manifest === undefined ? SCRIPT_FORMAT : (manifest.scriptFormat ?? 1) }
   const prepare = async (context: PrepareData['context'], options?: PrepareOptions): Promise<string[]> => {
     const isSplit = (given.shard ?? given.pipeline) !== undefined
     const resumed =
       checkpoint === undefined ? undefined : { folder: checkpoint, optimizer, hasWeights: given.weights !== undefined, isSplit }
     const read = (context: PrepareData['context']) =>
-      prepareModel(context, modelFolder, { ...preparing, ...(!context.plan?.measures && { checkpoint: resumed, ...options }) })
+      prepareModel({ ...context, script }, modelFolder, {
+        ...preparing,
+        ...(!context.plan?.measures && { checkpoint: resumed, ...options })
+      })
     const buildsModule = given.engine === PYTORCH_ENGINE && given.scriptArgs === undefined
     const prepared = await (buildsModule ? prepareToFit(given, context, submission, read) : read(context))
     warnings.push(...prepared.notes)
@@ -94,6 +104,24 @@ export async function prepareJob(
     details['parameters'] = prepared.parameters
     if (prepared.summary?.length) details['model'] = prepared.summary
     return prepared.names
+  }
+
+  if (script !== undefined && given.pipeline === undefined) {
+    checkOwnDataOptions(given.data)
+    const names = await packUncheckedScript(given, modelFolder, environment!.python, signal)
+    const saved = checkpoint === undefined ? undefined : await savedRunIn(checkpoint)
+    // The check adds the script's loops, unless the job has to wait for its devices.
+    details['settings'] = seedSetting(given)
+    return {
+      specVersion: SPEC_VERSION,
+      spec: { ...given, model: modelFileName(given.model), ...(checkpoint !== undefined && { resume: checkpoint }) },
+      fingerprint: ownDataset(UNCHECKED_DATA).fingerprint,
+      script: { ...script, isUnchecked: true },
+      model: await submission.addInputs(names.map(name => `model/${name}`)),
+      environment: await submission.addInputs(environment!.names),
+      resume: saved && (await addCheckpoint(checkpoint!, saved, submission)),
+      ...resumesOf(manifest)
+    }
   }
 
   let modelFiles: string[] | undefined
@@ -128,7 +156,7 @@ export async function prepareJob(
   const source = snapshot?.folder ?? checkpoint
   let start: Block[] | undefined
   if (source !== undefined) {
-    const saved = await readSavedRun({ state: join(source, 'state.safetensors'), manifest: join(source, 'manifest.json') })
+    const saved = await savedRunIn(source)
     checkResumePoint(snapshot?.path ?? source, restartEpoch ? atEpochStart(saved) : saved, spec, data.change, strategy)
     start = await addCheckpoint(source, saved, submission, restartEpoch)
     await rm(converted, { recursive: true, force: true })
@@ -146,9 +174,18 @@ export async function prepareJob(
     model,
     environment: environment && environmentFiles,
     resume: start,
-    ...(manifest?.job !== undefined && { resumes: { job: manifest.job, step: manifest.progress.step } }),
+    ...resumesOf(manifest),
+    ...(script && { script }),
     plugins: pluginFiles && { files: pluginFiles, synchronous: strategy.synchronous }
   }
+}
+
+function savedRunIn(folder: string): Promise<SavedRun> {
+  return readSavedRun({ state: join(folder, 'state.safetensors'), manifest: join(folder, 'manifest.json') })
+}
+
+function resumesOf(manifest: Omit<SavedRun, 'state'> | undefined): Pick<JobRecord, 'resumes'> {
+  return manifest?.job === undefined ? {} : { resumes: { job: manifest.job, step: manifest.progress.step } }
 }
 
 /** Returns what a model needs to be measured. The data is inspected again once the job's split is known, and only that is reported. */

@@ -29,6 +29,7 @@ import { Peers } from './network/peers.ts'
 import { loadJobPlugins } from './plugins.ts'
 import { processLogger } from './process-logger.ts'
 import { type RunInit, TrainingRun } from './run/run.ts'
+import { checkScript, remedyAfterLoading } from './script-check.ts'
 import { type CoordinatedTrainer, CoordinatorClient, type TrainingReport } from './session/coordinator-client.ts'
 import { InitialState } from './session/initial-state.ts'
 import { Reporter } from './session/reporter.ts'
@@ -47,7 +48,7 @@ type Loaded = SynchronousInit & { initialState: InitialState }
  * {@link SynchronousSession} per generation, or a single {@link AsynchronousSession}.
  */
 export class Trainer implements CoordinatedTrainer {
-  readonly #record: JobRecord
+  #record: JobRecord
   readonly #strategy: ExchangeStrategy
   /** It is set if the job splits its model. */
   readonly #part: Part | undefined
@@ -102,7 +103,9 @@ export class Trainer implements CoordinatedTrainer {
     const network = await openEndpoint(context.argument, identity, node, logger)
     const trainer = new Trainer(context, record, node, new Peers(network.endpoint, identity.peer, logger), logger)
     void trainer.#coordinator.heartbeats.run()
-    trainer.#load(context.argument, network, logger).catch(error => node.fail(error, trainer.#loaded ? 'restart' : 'elsewhere'))
+    trainer
+      .#load(context.argument, network, logger)
+      .catch(async error => node.fail(error, trainer.#loaded ? 'restart' : await remedyAfterLoading(error, record, node)))
     return trainer
   }
 
@@ -299,9 +302,13 @@ export class Trainer implements CoordinatedTrainer {
       folder,
       log,
       logValues,
+      agree: (name, value) => this.#node.agree(name, value),
       ...data,
       ...(engines && { engines })
     })
+    const initialState = new InitialState(run, this.#node, saved)
+    if (this.#record.script?.isUnchecked) await checkScript(run, initialState, this.#node)
+    this.#record = run.job
     const peers = this.#peers
     const reporter = new Reporter(run, peers, this.#node, logger)
     this.#loaded = {
@@ -310,7 +317,7 @@ export class Trainer implements CoordinatedTrainer {
       peers,
       reporter,
       deviceGroups: new DeviceGroups({ ...network, run, peers, reporter, clock: systemClock, logger }),
-      initialState: new InitialState(run, this.#node, saved),
+      initialState,
       coordinator: this.#coordinator,
       clock: systemClock,
       random: createRng(`${this.#record.spec.seed}/${peers.self}`),

@@ -16,8 +16,10 @@ _NEUTRAL_LAYERS = ("Dropout", "Flatten", "Identity", "Reshape")
 _TINY = torch.finfo(torch.float32).tiny
 
 
-class _Layer(nn.Module):  # type: ignore[misc]
+class _Layer(nn.Module):
     """Holds a layer's weights under plain names. Keras's own modules list each weight several times, and the seeds as well."""
+
+    keras_layer: Any
 
     def __init__(self, layer: Any) -> None:
         super().__init__()
@@ -36,8 +38,8 @@ class _Layer(nn.Module):  # type: ignore[misc]
             name += "_"
         return name
 
-    def register_forward_hook(self, hook: Any) -> Any:
-        return self.keras_layer.register_forward_hook(hook)
+    def register_forward_hook(self, hook: Any, **options: Any) -> Any:
+        return self.keras_layer.register_forward_hook(hook, **options)
 
 
 class KerasModule(_Layer):

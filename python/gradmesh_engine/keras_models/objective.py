@@ -6,10 +6,11 @@ import keras
 import torch
 from torch.nn import functional
 
-from ..batches import IGNORED, Batch, Signature, is_index
+from ..batches import Batch, Signature
 from ..errors import UsageError
 from ..findings import Findings
 from ..objective import LossSettings, Objective, Result
+from ..weighting import IGNORED, is_index
 from .module import KerasModule
 
 
@@ -71,6 +72,7 @@ class KerasObjective(Objective):
         self, model: KerasModule, signature: Signature, settings: LossSettings, findings: Findings, compiled: CompiledLoss | None
     ) -> None:
         super().__init__(model, signature, settings if compiled is None else LossSettings(None, settings.smoothing, compiled), findings)
+        self._keras_model = model.keras_layer
         self._compiled = compiled
         self.knows_denominator = True
         if compiled is not None:
@@ -82,7 +84,7 @@ class KerasObjective(Objective):
                 result = super().__call__(batch, training)
             else:
                 result = self._compiled(self._model(*batch.args, **batch.kwargs), batch)
-            penalties = self._model.keras_layer.losses
+            penalties = self._keras_model.losses
         if penalties:
             result.loss_sum = result.loss_sum + sum(penalty.float().sum() for penalty in penalties) * result.denominator
             result.is_custom = True

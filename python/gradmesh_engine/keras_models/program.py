@@ -80,6 +80,7 @@ class KerasProgram(Program):
         return kind(self._model, self._settings.get("loss"), self._loss is not None and self._loss.takes_probabilities)
 
     def objective(self, model: nn.Module, signature: Signature, settings: LossSettings, findings: Findings) -> Objective:
+        assert isinstance(model, KerasModule)
         return KerasObjective(model, signature, settings, findings, self._loss)
 
     def summary(self) -> list[str]:

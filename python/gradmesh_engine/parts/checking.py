@@ -10,11 +10,12 @@ from functools import partial
 import torch
 from torch import nn
 
+from ..buffers import Buffers
 from ..channel import Channel, Message
 from ..errors import UsageError, examples
 from ..inspection import Inspection
 from ..runner import Runner
-from ..tensors import Buffers, describe_layout, trained_slots
+from ..tensors import describe_layout, trained_slots
 from ..training import Training
 from .deferred import replace_data
 from .sizes import parameter_sizes, saved_bytes, size_of

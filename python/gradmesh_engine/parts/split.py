@@ -12,7 +12,7 @@ from ..compat.torch_tensors import BatchNorm
 from ..errors import UsageError, examples
 from ..objective import Result
 from ..runner import Runner
-from ..tensors import Slot
+from ..step_sum import StepSum
 
 
 @dataclass(eq=False)
@@ -108,38 +108,34 @@ class Mates:
 
 
 class StepGradients:
-    """Sums the gradients of a step's micro-batches in a flat float32 array, by the names of the pieces."""
+    """Adds to a step's sum by the names of the pieces."""
 
-    def __init__(self, slots: list[Slot], flat: torch.Tensor) -> None:
-        self._views = {slot.name: slot.view(flat) for slot in slots}
-        self._written: set[str] = set()
+    def __init__(self, step_sum: StepSum) -> None:
+        self._sum = step_sum
+        self._indices = {slot.name: index for index, slot in enumerate(step_sum.slots)}
         # The factor by which the loss must be multiplied before the backward pass. `add` divides by it again.
         self.loss_scale = 1.0
         # Whether the current micro-batch is the step's last one.
         self.is_last = False
-        # The pieces that have got a gradient in this step. The optimizer leaves the others alone.
-        self.used: set[str] = set()
 
-    def begin(self, request: Message) -> None:
-        self.loss_scale, self.is_last = request.get("lossScale", 1), request["index"] == request["pieces"] - 1
-        if request["index"] == 0:
-            self._written.clear()
-            self.used.clear()
+    @property
+    def used(self) -> set[str]:
+        """The pieces that have got a gradient in this step. The optimizer leaves the others alone."""
+        return {self._sum.slots[index].name for index in self._sum.used}
+
+    @used.setter
+    def used(self, names: set[str]) -> None:
+        self._sum.used = {self._indices[name] for name in names if name in self._indices}
 
     def add(self, name: str, gradient: torch.Tensor) -> None:
-        if name in self._written or gradient.is_sparse or self.loss_scale != 1:
-            self.sum_of(name).add_(gradient, alpha=1 / self.loss_scale)
-        else:
-            self._views[name].copy_(gradient)
-        self._written.add(name)
-        self.used.add(name)
+        self._sum.add(self._indices[name], gradient, 1 / self.loss_scale)
 
-    def sum_of(self, name: str) -> torch.Tensor:
-        """Returns the piece's place in the array, which holds its sum so far. It may be changed in place."""
-        if name not in self._written:
-            self._written.add(name)
-            self._views[name].zero_()
-        return self._views[name]
+    def add_to_range(self, name: str, place: slice, values: torch.Tensor) -> None:
+        """Adds gradients that another stage has computed to a range of a piece's flat sum."""
+        index = self._indices[name]
+        total = self._sum.sum_of(index).view(-1)
+        total[place].add_(values.to(total.device), alpha=1 / self.loss_scale)
+        self._sum.used.add(index)
 
 
 class Split(ABC):

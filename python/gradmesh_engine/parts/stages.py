@@ -134,10 +134,6 @@ class Stages(Split):
         self._link.take_waited_ms()
 
     def step(self, batch: Message, gradients: StepGradients) -> list[Result]:
-        def add(name: str, place: slice, values: torch.Tensor) -> None:
-            gradients.sum_of(name).view(-1)[place].add_(values, alpha=1 / gradients.loss_scale)
-            gradients.used.add(name)
-
         self._gradients = gradients
         if not self._is_in_step:
             self._tied.forget_gradients()
@@ -146,7 +142,7 @@ class Stages(Split):
         with self._keeping_foreign_buffers():
             results = self._run(batch, training=True)
         if gradients.is_last:
-            self._tied.return_gradients(add)
+            self._tied.return_gradients(gradients.add_to_range)
         return results
 
     def evaluate(self, batch: Message) -> list[Result]:

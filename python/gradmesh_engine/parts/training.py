@@ -12,7 +12,9 @@ from ..channel import Channel, Message, bytes_of
 from ..errors import UsageError, examples
 from ..objective import Result
 from ..pretrained import PROCESSOR_NAMES
-from ..runner import Runner, encode_number
+from ..protocol import Evaluate, Export, Join, Squares, Start, Step, encode_number
+from ..runner import Runner
+from ..step_sum import TAIL
 from ..tensors import Parameters, Slot, total_of
 from ..training import Training
 from .export import Exporter
@@ -85,77 +87,69 @@ class PartTraining(Training):
         describe_pieces(description, self._parameters.pieces, self._mates.index)
         return description
 
-    def start(self, request: Message) -> Message:
+    def start(self, request: Start) -> Message:
         frozen = [piece for piece in self._split.pieces if not piece.parameter.requires_grad]
         self._parameters.frozen = {piece.name: self._read(piece).to(self._runner.device, piece.parameter.dtype) for piece in frozen}
         return super().start(request)
 
-    def _bind_gradients(self) -> None:
-        self._step_gradients = StepGradients(self._parameters.slots, self._own["gradients"])
+    def _hook_gradients(self) -> None:
+        self._step_gradients = StepGradients(self._sum)
 
-    def join(self, request: Message) -> Message:
-        self._split.join(request)
+    def join(self, request: Join) -> Message:
+        self._split.join(request.message)
         return {}
 
-    def step(self, request: Message) -> Message:
-        started, gradients = time.perf_counter(), self._step_gradients
-        self._upload(request["stale"] if self.resident else ["parameters"] * (request["index"] == 0))
-        self._parameters.bind(self._own["parameters"])
-        if request["index"] == 0:
-            self._sums, self._own_denominator = [0.0] * 4, 0
-            self._buffers.load(self._own["parameters"][self._statistics])
-            self._buffers.read(self._statistics_before)
-        gradients.begin(request)
-        with self._allowing_one_sample() if len(request["batch"]["ids"]) < 2 * self._mates.count else contextlib.nullcontext():
-            results = self._split.step(request["batch"], gradients)
+    def step(self, request: Step) -> Message:
+        started, gradients, samples = time.perf_counter(), self._step_gradients, len(request.batch["ids"])
+        self._begin_micro_batch(request)
+        if request.is_first:
+            self._own_denominator = 0
+        gradients.loss_scale, gradients.is_last = request.loss_scale or 1, request.is_last
+        with self._allowing_one_sample() if samples < 2 * self._mates.count else contextlib.nullcontext():
+            results = self._split.step(request.batch, gradients)
         self._buffers.check_bound()
         self._own_denominator += sum(result.denominator for result in results)
         outcome = self._replica_outcome(results)
-        numbers = (float(outcome["lossSum"]), outcome["denominator"], outcome["correct"] or 0, len(request["batch"]["ids"]))
-        self._sums = [a + b for a, b in zip(self._sums, numbers, strict=True)]
-        if gradients.is_last:
-            outcome |= self._complete(request)
-        return outcome | self._report(started)
+        self._sum.totals.add(float(outcome["lossSum"]), outcome["denominator"], outcome["correct"] or 0, samples)
+        if request.is_last:
+            self._complete(request)
+        return outcome | self._overflow(request) | self._report(started)
 
-    def _complete(self, request: Message) -> Message:
+    def _complete(self, request: Step) -> None:
         """Fills in the rest of the `gradients` arena after the last micro-batch."""
-        own, host, denominator = self._own["gradients"], self._host["gradients"], self._sums[1]
-        names = [slot.name for slot in self._parameters.slots]
-        for name in names:
-            self._step_gradients.sum_of(name)
+        step_sum, host = self._sum, self._host["gradients"]
+        step_sum.zero_unused()
         if self._buffers.total > 0:
-            changes = (self._buffers.read(own[self._statistics]) - self._statistics_before).cpu().double()
-            own[self._statistics] = self._split.sum(changes * (self._own_denominator if self._split.divides_batch else denominator))
-        if self._usage_slots:
-            own[self._usage] = torch.tensor([name in self._step_gradients.used for name in names]) * denominator
-        keep = self.resident and request["keepGradients"]
-        if self._on_device and not keep:
+            moved = step_sum.array[step_sum.buffer_range]
+            changes = (self._buffers.read(moved) - self._statistics_before).cpu().double()
+            moved.copy_(self._split.sum(changes * (self._own_denominator if self._split.divides_batch else step_sum.totals.weight)))
+        step_sum.write_usage(step_sum.totals.weight)
+        if self._on_device and not self._keeps_gradients(request):
             self._transfers.pin(host)
-            self._transfers.copy(host[:-4], own[:-4], "fromDevice")
-        host[-4:] = torch.tensor(self._sums)
-        return {"overflow": not own[:-4].sum().isfinite().item()} if keep and "lossScale" in request else {}
+            self._transfers.copy(host[:-TAIL], step_sum.array[:-TAIL], "fromDevice")
+        step_sum.totals.write(host)
 
-    def squares(self, request: Message) -> Message:
-        gradients = (self._own if request["gradients"] == "device" else self._host)["gradients"]
+    def squares(self, request: Squares) -> Message:
+        gradients = (self._own if request.gradients == "device" else self._host)["gradients"]
         pairs = zip(self._parameters.slots, self._parameters.pieces, strict=True)
         return {"squares": encode_number(sum_of_squares([slot.view(gradients) for slot, piece in pairs if not piece.is_copy]))}
 
-    def evaluate(self, request: Message) -> Message:
+    def evaluate(self, request: Evaluate) -> Message:
         started = time.perf_counter()
-        with self._holding(request), self._runner.evaluating():
-            results = self._split.evaluate(request["batch"] | {"hasSameParameters": "parameters" not in request})
-        if self._metrics is not None and "collect" in request:
-            if request["collect"] == "first":
+        with self._holding(request.parameters), self._runner.evaluating():
+            results = self._split.evaluate(request.batch | {"hasSameParameters": request.parameters is None})
+        if self._metrics is not None and request.collect is not None:
+            if request.collect == "first":
                 self._metrics.clear()
             for scores, labels in self._scores_of_replica(results):
                 self._metrics.add(scores, labels)
         return self._replica_outcome(results) | self._report(started)
 
-    def export(self, request: Message) -> Message:
+    def export(self, request: Export) -> Message:
         """Writes the whole module from the last checkpoint. Only the first part is asked."""
-        assert self._exporter is not None and self._runner.initial is not None
-        metadata = request["metadata"] | self._findings.as_metadata()
-        return {"files": self._exporter.from_checkpoint(request["checkpoint"], self._runner.initial.read, request["path"], metadata)}
+        assert self._exporter is not None and self._runner.initial is not None and request.checkpoint is not None
+        metadata = request.metadata | self._findings.as_metadata()
+        return {"files": self._exporter.from_checkpoint(request.checkpoint, self._runner.initial.read, request.path, metadata)}
 
     def _scores_of_replica(self, results: list[Result]) -> Iterator[tuple[torch.Tensor | None, torch.Tensor | None]]:
         """Yields the scores and the labels of all parts, so that each part arrives at the same metrics."""

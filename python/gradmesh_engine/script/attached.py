@@ -7,10 +7,12 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from ..batches import tensors_in
+from ..compat.torch import inner_schedulers, own_parameters, uncompiled
 from ..errors import UsageError, examples
 from ..pretrained import Pretrained, is_processor
 from ..tensors import lay_out
@@ -21,9 +23,13 @@ _WATCHED_VALUES = 1024
 
 
 class Attached:
-    """A module is trained if an attached optimizer has one of its parameters. All other objects are shared through `state_dict()`."""
+    """A module is trained if an attached optimizer has one of its parameters. All other objects are shared through `state_dict()`.
 
-    def __init__(self, objects: Sequence[Any]) -> None:
+    Args:
+        places_frozen: Whether a frozen parameter of an optimizer gets a slot too, so that the script can unfreeze it later.
+    """
+
+    def __init__(self, objects: Sequence[Any], places_frozen: bool = True) -> None:
         # A tokenizer has no state to share. It is only saved with the model.
         self.processors = [value for value in objects if is_processor(value)]
         objects = [value for value in objects if not is_processor(value)]
@@ -31,24 +37,29 @@ class Attached:
             if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
                 raise UsageError(f"attach() takes objects with state_dict() and load_state_dict(), which a {type(value).__name__} lacks")
         self.optimizers = [value for value in objects if isinstance(value, Optimizer)]
-        optimized = self._optimized()
+        # The base of a PEFT model is too large for that, and is meant to stay frozen.
+        self._places_frozen = places_frozen and not any(hasattr(value, "peft_config") for value in objects)
+        optimized = {id(parameter) for parameter in self._optimizer_parameters() if parameter.requires_grad}
         if not optimized:
             raise UsageError("attach() needs the model and an optimizer with parameters to train, as in attach(model, optimizer)")
+        optimized = self._optimized()
         modules = [value for value in objects if isinstance(value, nn.Module) and any(id(p) in optimized for p in value.parameters())]
         self.others = [value for value in objects if not any(value is module for module in modules)]
-        # torch.compile wraps a module in one that adds a part to all names.
-        modules = [getattr(module, "_orig_mod", module) for module in modules]
+        modules = [uncompiled(module) for module in modules]
         self.model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
         self._prepare(modules)
         named, optimized = list(self.model.named_parameters()), self._optimized()
         self.slots = lay_out([(name, p) for name, p in named if id(p) in optimized])
-        if len(self.slots) < len(optimized):
+        self._placed = {id(slot.tensor) for slot in self.slots}
+        self._placed_parameters = {slot.name: slot.tensor for slot in self.slots}
+        unplaced = optimized - self._placed
+        if any(id(p) in unplaced for p in self._optimizer_parameters() if p.requires_grad):
             raise UsageError("an optimizer has parameters that belong to no attached module; pass their module to attach() too")
         for slot in self.slots:
             if slot.tensor.dtype not in _PARAMETER_TYPES:
                 raise UsageError(f"the parameter '{slot.name}' is {slot.tensor.dtype}; use float32, bfloat16 or float16")
         shared = optimized | {id(p) for value in self.others if isinstance(value, nn.Module) for p in value.parameters()}
-        self.frozen = {name: p for name, p in named if id(p) not in shared}
+        self.frozen: dict[str, torch.Tensor] = {name: p for name, p in named if id(p) not in shared}
         self.is_on_gpu = any(slot.tensor.is_cuda for slot in self.slots)
         self.is_causal = any(type(module).__name__.endswith(("ForCausalLM", "LMHeadModel")) for module in self.model.modules())
         self._scaler = next((value for value in self.others if hasattr(value, "get_scale")), None)
@@ -60,8 +71,39 @@ class Attached:
         for optimizer in self.optimizers:
             optimizer.register_step_post_hook(self._stepped)
 
+    def _optimizer_parameters(self) -> list[nn.Parameter]:
+        return [parameter for optimizer in self.optimizers for group in optimizer.param_groups for parameter in group["params"]]
+
     def _optimized(self) -> set[int]:
-        return {id(p) for optimizer in self.optimizers for group in optimizer.param_groups for p in group["params"] if p.requires_grad}
+        """Returns the ids of the parameters that get a slot."""
+        parameters = self._optimizer_parameters()
+        return {id(p) for p in parameters if p.requires_grad or (self._places_frozen and p.dtype in _PARAMETER_TYPES)}
+
+    def frozen_slots(self) -> list[str]:
+        """Returns the names of the parameters that have a slot and are frozen at present."""
+        return [name for name, parameter in self._placed_parameters.items() if not parameter.requires_grad]
+
+    def freeze_slots(self, names: list[str]) -> None:
+        """Freezes these parameters, and unfreezes the others that have a slot."""
+        frozen = set(names)
+        for name, parameter in self._placed_parameters.items():
+            parameter.requires_grad_(name not in frozen)
+
+    def check_trained_are_placed(self) -> None:
+        """The trainers would each update such a parameter with their own gradient."""
+        unplaced = {id(p) for p in self._optimizer_parameters() if p.requires_grad and id(p) not in self._placed}
+        if not unplaced:
+            return
+        names = [name for name, parameter in self.model.named_parameters() if id(parameter) in unplaced]
+        remedy = "give the optimizer all parameters before attach(), including those that are still frozen"
+        if not self._places_frozen:
+            remedy = "a PEFT model, a pipeline and a run of release 0.3.0 cannot do that, so let them require gradients at attach()"
+        raise UsageError(f"the script begins to train {examples(names) or 'new parameters'} after attach(); {remedy}")
+
+    def check_optimizers(self) -> None:
+        for optimizer in self.optimizers:
+            if isinstance(optimizer, torch.optim.LBFGS | torch.optim.SparseAdam):
+                raise UsageError(f"{type(optimizer).__name__} cannot take a step with the mean of dense gradients; use another optimizer")
 
     def _prepare(self, trained: list[nn.Module]) -> None:
         """A subclass may replace the parameters of the trained modules here, and those in the optimizers."""
@@ -106,13 +148,34 @@ class Attached:
     def optimizer_tensors(self) -> list[torch.Tensor]:
         return list(tensors_in([list(optimizer.state.values()) for optimizer in self.optimizers]))
 
-    def watch_strays(self) -> None:
-        """Remembers some values of the modules whose parameters no attached object holds, such as a forgotten moving average."""
+    def check_unattached(self) -> None:
+        """Looks for objects that the script has forgotten to attach, and that would start anew on a trainer that joins.
+
+        A scheduler or a loss scaler is an error. Of a module, such as a moving average, some values are noted for `stray_warning`.
+        """
+        kinds = (nn.Module, LRScheduler, ReduceLROnPlateau, GradScaler)
+        objects = _living_instances(kinds)
+        if any(map(self._is_forgotten, objects)):
+            # It may be garbage. Collecting that takes long enough to do it only now.
+            del objects
+            gc.collect()
+            objects = _living_instances(kinds)
+            for value in filter(self._is_forgotten, objects):
+                raise UsageError(f"the script's {type(value).__name__} is not attached; pass it to attach() too")
         states = [value.state_dict() for value in self.others]
         known = {tensor.data_ptr() for tensor in tensors_in([list(self.model.parameters()), states])}
-        for value in gc.get_objects():
-            if issubclass(type(value), nn.Module) and any(p.data_ptr() not in known for p in _own_parameters(value)):
+        for value in objects:
+            if isinstance(value, nn.Module) and any(p.data_ptr() not in known for p in _own_parameters(value)):
                 self._strays.append((weakref.ref(value), _watched_sums(value)))
+
+    def _is_forgotten(self, value: Any) -> bool:
+        if isinstance(value, nn.Module):
+            return False
+        if any(value is known for other in self.others for known in (other, *inner_schedulers(other))):
+            return False
+        if isinstance(value, GradScaler):
+            return value.is_enabled()
+        return any(getattr(value, "optimizer", None) is optimizer for optimizer in self.optimizers)
 
     def stray_warning(self) -> str | None:
         """Returns a warning the first time that such a module has changed. It may be a harmless copy, so the job continues."""
@@ -124,17 +187,6 @@ class Attached:
             f"the script changes a {type(changed).__name__} in a module that is not attached, such as a moving average; "
             "a trainer that joins or resumes would start it anew, so pass that module to attach() too"
         )
-
-    def check_unattached(self) -> None:
-        """A scheduler or a loss scaler that is not attached would start again on a trainer that joins."""
-        inner = [child for value in self.others for child in getattr(value, "_schedulers", [])]
-        known = {id(value) for value in [*self.others, *inner]}
-        gc.collect()
-        for value in gc.get_objects():
-            is_scheduler = issubclass(type(value), LRScheduler | ReduceLROnPlateau) and any(value.optimizer is o for o in self.optimizers)
-            is_scaler = issubclass(type(value), torch.amp.GradScaler) and value.is_enabled()
-            if (is_scheduler or is_scaler) and id(value) not in known:
-                raise UsageError(f"the script's {type(value).__name__} is not attached; pass it to attach() too")
 
     def frozen_sums(self) -> dict[str, float]:
         return {name: p.detach().float().abs().sum().item() for name, p in self.frozen.items()}
@@ -148,9 +200,15 @@ class Attached:
         self._has_stepped = True
 
 
+def _living_instances(kinds: tuple[type, ...]) -> list[Any]:
+    """The imported libraries have a million objects, but only a few thousand types."""
+    objects = gc.get_objects()
+    wanted = {id(kind) for kind in {id(kind): kind for kind in map(type, objects)}.values() if issubclass(kind, kinds)}
+    return [value for value in objects if id(type(value)) in wanted]
+
+
 def _own_parameters(module: nn.Module) -> list[torch.Tensor]:
-    parameters = vars(module).get("_parameters", {})
-    values = parameters.values() if isinstance(parameters, dict) else []
+    values = own_parameters(module).values()
     return [p for p in values if type(p) is nn.Parameter and p.is_floating_point() and p.layout == torch.strided and not p.is_meta]
 
 

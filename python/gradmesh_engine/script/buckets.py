@@ -12,7 +12,9 @@ from functools import partial
 
 import torch
 
-from ..tensors import Slot, bucket_firsts, total_of
+from ..compat.torch import version_of
+from ..errors import logger
+from ..step_sum import Buckets, StepSum
 from ..transfers import Transfers
 
 
@@ -26,10 +28,8 @@ class _Sent:
 
 
 class EarlyBuckets:
-    def __init__(self, slots: list[Slot], count: int) -> None:
-        self._slots = slots
-        self._firsts = bucket_firsts(slots, count)
-        self.bounds = [total_of(slots), *(slots[first].offset for first in self._firsts)]
+    def __init__(self, step_sum: StepSum, buckets: Buckets) -> None:
+        self._sum, self._buckets, self._slots = step_sum, buckets, step_sum.slots
         self._is_trusted = True
         self.release()
 
@@ -45,77 +45,63 @@ class EarlyBuckets:
         return index in self._sent
 
     @contextlib.contextmanager
-    def sending(
-        self, sums: torch.Tensor, used: set[int], weight: Callable[[], float], transfers: Transfers, announce: Callable[[int], None]
-    ) -> Iterator[None]:
-        """Encloses the last micro-batch. `sums` holds the earlier ones' gradients of the parameters in `used`.
+    def sending(self, weight: Callable[[], float], transfers: Transfers, announce: Callable[[int], None]) -> Iterator[None]:
+        """Encloses the last micro-batch.
 
         `announce` is the `onReady` that `DeviceExchange.buckets` describes in actors/training/engines/device-exchange.ts.
         """
-        final_from = len(self._slots)
+        step_sum = self._sum
+        used_earlier = set(step_sum.used)
 
         def collect(index: int, parameter: torch.Tensor) -> None:
-            nonlocal final_from
             gradient = parameter.grad
             if not self._sent:
                 self._weight = weight()
             if index in self._sent or gradient is None or gradient.layout != torch.strided or not 0 < self._weight < math.inf:
                 return
-            view = self._slots[index].view(sums)
-            if index in used:
-                self._earlier[index] = view.clone()
-            add_weighted(view, gradient.detach(), self._weight, index in used)
-            self._sent[index] = _Sent(gradient, gradient._version, _checksum(gradient, sums.device))
+            if index in used_earlier:
+                self._earlier[index] = step_sum.views[index].clone()
+            step_sum.add(index, gradient, self._weight)
+            self._sent[index] = _Sent(gradient, version_of(gradient), _checksum(gradient, step_sum.array.device))
             transfers.note_writer()
-            # The first bucket is summed only after the step.
-            while final_from > 1 and final_from - 1 in self._sent:
-                final_from -= 1
-                if final_from in self._firsts:
-                    transfers.after_kernels(partial(announce, self._slots[final_from].offset))
+            for start in self._buckets.arrive(index):
+                transfers.after_kernels(partial(announce, start))
 
+        self._buckets.begin()
         with transfers.overlapping(), contextlib.ExitStack() as hooks:
             for index, slot in enumerate(self._slots):
                 if self._is_trusted and slot.tensor.requires_grad:
                     hooks.callback(slot.tensor.register_post_accumulate_grad_hook(partial(collect, index)).remove)
             yield
-        if self._has_changed(weight(), sums.device):
+        if self._has_changed(weight()):
             self._is_trusted = False
-            announce(total_of(self._slots))
-            print("the sum of the gradients does not overlap the backward pass, because the script changes them or step.weight afterwards")
+            announce(step_sum.buffer_range.start)
+            logger.info("the gradients' sum does not overlap the backward pass, because the script changes them or step.weight afterwards")
         self._weight = weight()
-        self._earlier |= {index: self._slots[index].view(sums).clone() for index in used if index not in self._sent}
+        self._earlier |= {index: step_sum.views[index].clone() for index in used_earlier if index not in self._sent}
         if self._weight > 0:
             self._last = {index: slot.tensor.grad for index, slot in enumerate(self._slots) if slot.tensor.grad is not None}
 
-    def restore(self, sums: torch.Tensor) -> None:
+    def restore(self) -> None:
         """Writes this trainer's own gradients of the step again."""
-        for index, slot in enumerate(self._slots):
-            view = slot.view(sums).copy_(self._earlier[index]) if index in self._earlier else slot.view(sums).zero_()
+        for index, view in enumerate(self._sum.views):
+            if index in self._earlier:
+                view.copy_(self._earlier[index])
+            else:
+                view.zero_()
             if index in self._last:
-                add_weighted(view, self._last[index].detach(), self._weight, True)
+                self._sum.add(index, self._last[index], self._weight)
 
-    def _has_changed(self, weight: float, device: torch.device) -> bool:
+    def _has_changed(self, weight: float) -> bool:
         if not self._sent:
             return False
         for index, sent in self._sent.items():
-            if self._slots[index].tensor.grad is not sent.gradient or sent.gradient._version != sent.version:
+            if self._slots[index].tensor.grad is not sent.gradient or version_of(sent.gradient) != sent.version:
                 return True
         before = torch.stack([sent.checksum for sent in self._sent.values()])
-        now = torch.stack([_checksum(sent.gradient, device) for sent in self._sent.values()])
+        now = torch.stack([_checksum(sent.gradient, self._sum.array.device) for sent in self._sent.values()])
         # The bits are compared, because gradients that have overflowed hold NaN.
         return weight != self._weight or not torch.equal(before.view(torch.int32), now.view(torch.int32))
-
-
-def add_weighted(view: torch.Tensor, gradient: torch.Tensor, weight: float, adds: bool) -> None:
-    """Adds a weighted gradient to a float32 view, or unless `adds` overwrites that."""
-    gradient = gradient.to_dense().float()
-    if adds:
-        view.add_(gradient.to(view.device), alpha=weight)
-    elif gradient.device == view.device:
-        torch.mul(gradient, weight, out=view)
-    else:
-        # The arena is pinned, unlike a new tensor on the host.
-        view.copy_(gradient * weight)
 
 
 def _checksum(gradient: torch.Tensor, device: torch.device) -> torch.Tensor:

@@ -5,7 +5,7 @@ from typing import Any
 
 import torch
 
-from ..errors import UsageError
+from ..errors import UsageError, logger
 
 # It gives NaN in all places if the group of trainers changes meanwhile.
 Allreduce = Callable[[torch.Tensor], torch.Tensor]
@@ -25,7 +25,7 @@ def mean(allreduce: Allreduce, value: torch.Tensor, weight: float, callers: int 
     result = _sum(allreduce, torch.cat([weighted, own.new_tensor([weight])]), int(callers is not None))
     if result is None:
         if callers is not None:
-            print("job.mean() returns this trainer's own value once, because the group of trainers has changed during the call")
+            logger.info("job.mean() returns this trainer's own value once, because the group of trainers has changed during the call")
         return value.detach()
     sums, count = result
     if count != (callers or 0):
@@ -33,7 +33,7 @@ def mean(allreduce: Allreduce, value: torch.Tensor, weight: float, callers: int 
     return (sums[:-1] / sums[-1]).view(value.shape).to(value)
 
 
-class AllGather(torch.autograd.Function):  # type: ignore[misc]
+class AllGather(torch.autograd.Function):
     """Each trainer's gradients are multiplied by its weight later, so the rows' gradients are summed with the weights of all trainers."""
 
     @staticmethod

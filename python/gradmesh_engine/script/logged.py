@@ -5,7 +5,7 @@ from typing import Any
 
 import torch
 
-from ..errors import UsageError
+from ..errors import UsageError, logger
 
 # web/history/job-history.ts has the same limit.
 _MAX_NAMES = 100
@@ -21,15 +21,13 @@ class LoggedValues:
         self._sums: dict[str, tuple[int, Any, int]] = {}
 
     def add(self, step: int, values: Mapping[str, Any]) -> None:
-        if not isinstance(values, Mapping):
-            raise UsageError(f"job.log() takes a dictionary of names and numbers, not a {type(values).__name__}")
         for name, value in values.items():
             if not isinstance(name, str) or not name:
                 raise UsageError(f"the names in job.log() must be strings that are not empty, unlike {name!r:.100}")
             if name not in self._names and len(self._names) == _MAX_NAMES:
                 # A framework may log one value per class, which is no reason to end the job.
                 if not self._has_warned:
-                    print(f"job.log() leaves out '{name}' and any further names, because a job can have only {_MAX_NAMES}")
+                    logger.info(f"job.log() leaves out '{name}' and any further names, because a job can have only {_MAX_NAMES}")
                 self._has_warned = True
                 continue
             self._names.add(name)

@@ -1,94 +1,172 @@
 """Runs a script as `python` would, and gives it its job."""
 
 import argparse
+import dataclasses
 import os
 import runpy
 import sys
 import traceback
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any, NoReturn
 
 import torch
 
-from ..channel import Channel, Message
-from ..errors import UsageError
+from ..blocks import recompute_activations
+from ..channel import Channel
+from ..compat.torch import forbid_process_groups
+from ..compat.versions import PYTORCH
+from ..errors import IneligibleNodeError, MateLostError, UsageError, logger
 from ..parts import building
 from ..program import seed_generators
-from .asynchronous import AsynchronousJob
+from ..protocol import Message, from_message
+from ..state_dict import check_storable
 from .attached import Attached
-from .job import Job
+from .job import Job, positive
+from .mesh_trainer import AsynchronousTrainer, MeshTrainer
 from .placement import DeferredMoves
+from .replica import Replica
 from .requests import Requests
-from .trainer import TrainerJob
+from .settings import Settings
+from .split import Split
+from .state import ScriptState
+from .trainer import LoneTrainer, Trainer
 
-# These are set only in the process of a trainer.
-_requests: Requests | None = None
-_job: TrainerJob | None = None
-_moves: DeferredMoves | None = None
+# Under plain Python, this variable stands for `--ranks`.
+RANKS_VARIABLE = "GRADMESH_RANKS"
 
 
-def attach(objects: Sequence[Any]) -> Job:
-    global _job
-    if "gradmesh_engine.session" in sys.modules and _requests is None:
+@dataclass
+class _Process:
+    """The process of a trainer. The last three fields are set by `attach`."""
+
+    requests: Requests
+    settings: Settings
+    moves: DeferredMoves | None = None
+    job: Job | None = None
+    split: Split | None = None
+    trainer: Trainer | None = None
+
+
+_process: _Process | None = None
+# Whether this process is the engine of a model's file. The engine's entry point sets it.
+is_loading_model_file = False
+
+
+def requested_ranks() -> int | None:
+    """Returns the number of ranks that the job's flag or the environment asks for."""
+    if _process is not None and _process.settings.ranks is not None:
+        return _process.settings.ranks
+    text = os.environ.get(RANKS_VARIABLE, "")
+    if text and not (text.isascii() and text.isdigit() and int(text) > 0):
+        raise UsageError(f"{RANKS_VARIABLE} must be a whole number of at least 1, not {text!r}")
+    return int(text) if text else None
+
+
+def attach(objects: Sequence[Any], ranks: int | None = None, check: bool = True) -> Job:
+    ranks = requested_ranks() or (None if ranks is None else positive("ranks", ranks))
+    if _process is not None:
+        return _attach_to_trainer(_process, objects, dataclasses.replace(_process.settings, ranks=ranks), check)
+    if is_loading_model_file:
         raise UsageError("a file that calls gradmesh.attach() is a script; pass it as mesh train SCRIPT.py, without --model")
-    if _requests is None:
-        return Job(Attached(objects))
-    if _job is not None:
+    for warning in PYTORCH.warnings(torch.__version__):
+        logger.warning(warning)
+    settings, attached = Settings(ranks=ranks), Attached(objects)
+    state = ScriptState(attached, settings)
+    return Job(state, Split(attached, Replica(attached, settings, None)), LoneTrainer(state), settings, check)
+
+
+def _attach_to_trainer(process: _Process, objects: Sequence[Any], settings: Settings, check: bool) -> Job:
+    if process.job is not None:
         raise UsageError("attach() is called twice; pass all objects to one call")
-    _job = _open_job(objects, _requests)
-    if _requests.settings.get("recompute"):
-        _job.recompute_activations()
-    return _job
+    split = process.split = _open_split(process, objects, settings)
+    attached = split.attached
+    check_storable(attached.model)
+    if split.mates is not None and attached.scales_loss and settings.has_local_steps:
+        # A replacement copies the scaler of another replica, whose scale may differ from that of its own mates.
+        raise UsageError("a split model cannot take local steps with a GradScaler; use bfloat16, or --strategy allreduce")
+    summary = [recompute_activations(attached.model)] if settings.recompute else []
+    state = ScriptState(attached, settings)
+    if settings.mode == "check":
+        from .staged import PlanningTrainer
+
+        process.trainer = PlanningTrainer(state, split, process.requests, settings, summary)
+    else:
+        process.trainer = (AsynchronousTrainer if settings.volatile else MeshTrainer)(state, split, process.requests, settings, summary)
+    # Trainers of release 0.3.0 would weight their micro-batches as before.
+    checks_loss = check and settings.mode == "train" and settings.fixed_sizes is None
+    process.job = Job(state, split, process.trainer, settings, checks_loss)
+    return process.job
 
 
-def _open_job(objects: Sequence[Any], requests: Requests) -> TrainerJob:
-    if _moves is None:
-        return (AsynchronousJob if requests.settings["volatile"] else TrainerJob)(Attached(objects), requests)
-    if requests.settings["split"]["split"] == "pipeline":
-        from .staged import StagedJob
+def _open_split(process: _Process, objects: Sequence[Any], settings: Settings) -> Split:
+    channel = process.requests.channel
+    if settings.split is None or process.moves is None:
+        attached = Attached(objects, places_frozen=settings.script_format > 1)
+        return Split(attached, Replica(attached, settings, channel))
+    # Each of these modules takes a second to import.
+    if settings.split["split"] == "pipeline":
+        from .staged import StagedSplit
 
-        return StagedJob(objects, requests, _moves)
-    # FSDP2 takes a second to import.
-    from .sharded import ShardedJob
+        return StagedSplit(objects, settings, channel, process.moves)
+    from .sharded import ShardedSplit
 
-    return ShardedJob(objects, requests, _moves)
+    return ShardedSplit(objects, settings, channel, process.moves)
 
 
 def run_script(channel: Channel, received: list[Message]) -> NoReturn:
-    global _requests
-    _requests = requests = Requests(channel, received)
-    settings = requests.settings
-    settings.setdefault("cwd", os.getcwd())
+    """Runs the script of the request `open`, and answers the trainer's requests until the process ends."""
+    global _process
+    requests = Requests(channel, received)
+    _process = process = _Process(requests, from_message(Settings, received[0]))
     try:
-        _run(settings)
-        if _job is None:
-            raise UsageError(f"{settings['file']} ended without calling gradmesh.attach(); add that, or run the script with mesh run")
-        _job.finish()
-        # A new generation asks for the results again if this one ends before the job does.
-        requests.next()
-        requests.restart_script()
+        _run(process)
+        if not isinstance(process.trainer, MeshTrainer):
+            advice = "add that, or run the script with mesh run" if process.job is None else "loop over job.epochs() and job.steps()"
+            missing = "calling gradmesh.attach()" if process.job is None else "taking a step"
+            raise UsageError(f"{process.settings.file} ended without {missing}; {advice}")
+        process.trainer.finish()
     except BaseException as error:
-        requests.fail_forever(error if _job is None else _job.explain(error))
+        requests.fail_forever(_recover(process, error))
 
 
-def _run(settings: Message) -> None:
-    torch.set_num_threads(settings["threads"])
-    if settings.get("deterministic"):
+def _recover(process: _Process, error: BaseException) -> BaseException:
+    """Restarts a script that has failed only in the check of its loss. Otherwise it returns the error to report."""
+    if process.job is None or process.split is None:
+        return error
+    error = process.split.explain(error)
+    if not isinstance(error, Exception) or isinstance(error, UsageError | IneligibleNodeError):
+        return error
+    cause = " ".join(f"{type(error).__name__}: {error}".split())[:200]
+    if not (isinstance(process.trainer, MeshTrainer) and process.job.runner.give_up_check(cause)):
+        return error
+    if process.split.mates is not None:
+        # The other parts are in the middle of the trial, so the whole replica has to start again.
+        return MateLostError()
+    process.trainer.restart_from_here("it has failed in the check of its loss")
+
+
+def _run(process: _Process) -> None:
+    settings = process.settings
+    torch.set_num_threads(settings.threads)
+    if settings.deterministic:
         torch.use_deterministic_algorithms(True)
-    if torch.distributed.is_available():
-        torch.distributed.init_process_group = _refuse_process_group
-    if "split" in settings:
-        _prepare_split(settings)
-    path = os.path.join(settings["source"], settings["file"])
-    sys.path[:0] = dict.fromkeys([os.path.dirname(path), settings["source"]])
-    sys.argv = [path, *settings["scriptArgs"]]
-    # A script that sets no seed must still build the same model on all trainers.
-    seed_generators(settings["seed"])
+    forbid_process_groups()
+    if settings.split is not None:
+        process.moves = DeferredMoves()
+        building.defers_in_script = True
+        _silence_other_parts(settings.part)
+    path = os.path.join(settings.source, settings.file)
+    sys.path[:0] = dict.fromkeys([os.path.dirname(path), settings.source])
+    sys.argv = [path, *settings.script_args]
+    # A script that sets no seed must still build the same model on all trainers. A GPU gets its seed when it is first used.
+    seed_generators(settings.seed, cuda=True)
     try:
         runpy.run_path(path, run_name="__main__")
     except SystemExit as ending:
-        if reason := _stated_reason(ending):
-            raise UsageError(f"{settings['file']}: {reason}") from None
+        reason = _stated_reason(ending)
+        if reason:
+            raise UsageError(f"{settings.file}: {reason}") from None
         if ending.code not in (None, 0):
             raise
 
@@ -101,16 +179,8 @@ def _stated_reason(ending: SystemExit) -> str | None:
     return ending.code if isinstance(ending.code, str) else None
 
 
-def _prepare_split(settings: Message) -> None:
-    global _moves
-    _moves = DeferredMoves()
-    building.defers_in_script = True
-    part = settings.get("part")
+def _silence_other_parts(part: Message | None) -> None:
+    """All parts of a replica print the same lines, but only the last stage knows the losses. Errors and warnings still appear."""
     if part is not None and part["index"] != (part["count"] - 1 if part["split"] == "pipeline" else 0):
-        # All parts of a replica print the same lines, but only the last stage knows the losses. Errors and warnings still appear.
         with open(os.devnull, "wb") as null:
             os.dup2(null.fileno(), 1)
-
-
-def _refuse_process_group(*_args: Any, **_kwargs: Any) -> NoReturn:
-    raise UsageError("the script calls init_process_group, but mesh train exchanges the gradients itself; remove that, or use mesh run")

@@ -7,18 +7,19 @@ Under `--shard`, a part stores its own rows of a sharded tensor, with the whole 
 
 import ctypes
 import json
-import mmap
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable
 from typing import Any
 
 import torch
+from torch.utils.dlpack import from_dlpack
 
+from ..channel import bytes_of
 from ..errors import UsageError
 
 _HEAD = 2
-# Sizes are rounded to this many floats, so that they stay the same if a resumed script has other arguments.
-_UNIT = 2**16
+# The text part has this many floats, times a power of two. actors/training/checkpoint/script-state.ts has the same rule.
+_TEXT_UNIT = 2**12
 # Freed memory is returned to the system whenever this many floats have moved into an arena.
 _TRIM_FLOATS = 2**23
 _FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
@@ -26,50 +27,64 @@ _FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 _MAPPINGS: dict[str, Any] = {"dict": dict, "OrderedDict": OrderedDict, "Counter": Counter}
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple}
 # Makes a `DTensor` of a part's rows and the whole shape. Without a shape, every part has all values.
-_Distribute = Callable[[torch.Tensor, list[int] | None], torch.Tensor]
+Distribute = Callable[[torch.Tensor, list[int] | None], torch.Tensor]
 
 
-def sizes_for(state: Any) -> dict[str, int]:
-    """Returns the sizes of the text part and of the whole arena, with room for the state to grow."""
-    encoder = _Encoder()
-    text = _UNIT * (4 * len(encoder.text(state)) // _UNIT + 2)
-    return {"text": text, "total": _HEAD + text + _UNIT * (encoder.size // _UNIT + 2)}
+class PackedState:
+    """A state that is ready to be written to an arena of `floats` floats.
+
+    Args:
+        fixed_sizes: The sizes of the `text` part and of the `total` arena, in a job that release 0.3.0 has submitted.
+    """
+
+    def __init__(self, state: Any, fixed_sizes: dict[str, int] | None = None) -> None:
+        self._encoder = _Encoder()
+        self._text = self._encoder.text(state)
+        # The text has room to grow, so that the tensors after it rarely move.
+        self._text_floats = _TEXT_UNIT * 2 ** (2 * len(self._text) // _TEXT_UNIT).bit_length()
+        self.floats = _HEAD + self._text_floats + self._encoder.size
+        if fixed_sizes is None:
+            return
+        self._text_floats, self.floats = fixed_sizes["text"], fixed_sizes["total"]
+        if len(self._text) > self._text_floats or _HEAD + self._text_floats + self._encoder.size > self.floats:
+            raise UsageError("the state of the attached objects has outgrown this job, which release 0.3.0 has submitted; resume it")
+
+    def write(self, arena: torch.Tensor, before: torch.Tensor, shared: list[torch.Tensor]) -> None:
+        """Writes the state. Equal states give equal arenas.
+
+        Args:
+            before: The arena before it was resized. Tensors of the state may still use its memory.
+            shared: The tensors that move into the arena where that is possible, so that a CPU holds them only once.
+        """
+        text, start = self._text, _HEAD + self._text_floats
+        places = [(tensor, arena[start + begin : start + end]) for tensor, begin, end in self._encoder.tensors]
+        if before.data_ptr() == arena.data_ptr():
+            # New state shifts the later tensors, and those that are in the arena would overwrite each other.
+            extent = max(before.nbytes, arena.nbytes)
+            for tensor, place in places:
+                if 0 <= tensor.data_ptr() - arena.data_ptr() < extent and tensor.data_ptr() != place.data_ptr():
+                    tensor.data = tensor.data.clone()
+        arena[0], arena[1] = self._text_floats, len(text)
+        arena[_HEAD : _HEAD + len(text)] = torch.frombuffer(bytearray(text), dtype=torch.uint8)
+        arena[_HEAD + len(text) : start] = 0
+        movable = {id(tensor) for tensor in shared}
+        move_into([(tensor, place) for tensor, place in places if id(tensor) in movable])
+        for tensor, place in places:
+            if tensor.data_ptr() != place.data_ptr():
+                place.copy_(_values_of(tensor))
+        arena[start + self._encoder.size :] = 0
 
 
-def pack(state: Any, arena: torch.Tensor, text_size: int, shared: list[torch.Tensor]) -> None:
-    """The tensors in `shared` move into the arena where that is possible, so that a CPU holds them only once."""
-    encoder = _Encoder()
-    text, start = encoder.text(state), _HEAD + text_size
-    if len(text) > text_size or start + encoder.size > len(arena):
-        raise UsageError("the state of the attached objects has grown far beyond its size at the first step; allocate it before attach()")
-    arena[0], arena[1] = text_size, len(text)
-    arena[_HEAD : _HEAD + len(text)] = torch.frombuffer(bytearray(text), dtype=torch.uint8)
-    # Equal states must give equal arenas.
-    arena[_HEAD + len(text) : start] = 0
-    places = [(tensor, arena[start + begin : start + end]) for tensor, begin, end in encoder.tensors]
-    # New state shifts the later tensors, and those that are in the arena would overwrite each other.
-    for tensor, place in places:
-        if 0 <= tensor.data_ptr() - arena.data_ptr() < 4 * len(arena) and tensor.data_ptr() != place.data_ptr():
-            tensor.data = tensor.data.clone()
-    movable = {id(tensor) for tensor in shared}
-    move_into([(tensor, place) for tensor, place in places if id(tensor) in movable])
-    for tensor, place in places:
-        if tensor.data_ptr() != place.data_ptr():
-            place.copy_(_values_of(tensor))
-    arena[start + encoder.size :] = 0
-
-
-def release_if_empty(arena: torch.Tensor) -> None:
-    """Frees the memory of an arena of zeros, which still reads as zeros. If that fails, the memory merely stays in use."""
-    if arena[1] == 0:
-        ctypes.CDLL(None).madvise(ctypes.c_void_p(arena.data_ptr()), ctypes.c_size_t(4 * len(arena)), mmap.MADV_REMOVE)
+def can_move(tensor: torch.Tensor) -> bool:
+    """Whether a tensor can use the memory of an arena."""
+    return tensor.is_cpu and tensor.dtype == torch.float32 and tensor.is_contiguous()
 
 
 def move_into(places: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
     """Makes each tensor use the memory of its place, unless it needs another device, type or memory format."""
     moved = 0
     for tensor, place in places:
-        if tensor.is_cpu and tensor.dtype == place.dtype and tensor.is_contiguous() and tensor.data_ptr() != place.data_ptr():
+        if can_move(tensor) and tensor.data_ptr() != place.data_ptr():
             tensor.data = _with_own_storage(place.view(tensor.shape).copy_(tensor.detach()))
             moved += tensor.numel()
         if moved >= _TRIM_FLOATS and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
@@ -79,7 +94,7 @@ def move_into(places: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
 
 def _with_own_storage(view: torch.Tensor) -> torch.Tensor:
     """Libraries that save tensors treat those with one storage as tied."""
-    return torch.from_dlpack(view) if view.numel() > 0 else view.clone()
+    return from_dlpack(view) if view.numel() > 0 else view.clone()
 
 
 def _values_of(tensor: torch.Tensor) -> torch.Tensor:
@@ -87,12 +102,13 @@ def _values_of(tensor: torch.Tensor) -> torch.Tensor:
     return flat if tensor.dtype in _FLOAT_TYPES else flat.view(torch.uint8)
 
 
-def unpack(arena: torch.Tensor, distribute: _Distribute = lambda local, _shape: local) -> Any:
-    """Returns None for an arena of zeros, with which a job starts. The float32 tensors on a CPU use the arena's memory."""
-    text_size, length = (int(value) for value in arena[:_HEAD])
-    if length == 0:
+def unpack(arena: torch.Tensor, distribute: Distribute = lambda local, _shape: local) -> Any:
+    """Returns None for the empty arena with which a job starts. The float32 tensors on a CPU use the arena's memory."""
+    if len(arena) == 0 or arena[1] == 0:
         return None
-    return _decode(json.loads(bytes(arena[_HEAD : _HEAD + length].to(torch.uint8).tolist())), arena[_HEAD + text_size :], distribute)
+    text_floats, length = (int(value) for value in arena[:_HEAD])
+    text = bytes_of(arena[_HEAD : _HEAD + length].to(torch.uint8))
+    return _decode(json.loads(text), arena[_HEAD + text_floats :], distribute)
 
 
 class _Encoder:
@@ -102,7 +118,10 @@ class _Encoder:
         self.size = 0
 
     def text(self, state: Any) -> bytes:
-        return json.dumps(self._encode(state, "state"), separators=(",", ":")).encode()
+        text = json.dumps(self._encode(state, "state"), separators=(",", ":")).encode()
+        # A float32 holds the length of a long text only if that ends in enough zero bits.
+        unit = 1 << max(0, len(text).bit_length() - 24)
+        return text + b" " * (-len(text) % unit)
 
     def _encode(self, value: Any, name: object) -> Any:
         """Returns a JSON value. A container or a tensor becomes a list that starts with its kind."""
@@ -122,13 +141,16 @@ class _Encoder:
         raise UsageError(f"'{name}' in an attached object's state_dict() is a {kind}; use only tensors, numbers, strings, lists and dicts")
 
     def _distributed(self, tensor: Any, name: object) -> list[Any]:
+        # Importing this takes a second, which a script with a `DTensor` has spent already.
+        from ..compat.torch_distributed import local_tensor
+
         mesh, (placement,) = tensor.device_mesh, tensor.placements
         if placement.is_replicate():
-            return ["replicated", self._tensor(tensor._local_tensor)]
+            return ["replicated", self._tensor(local_tensor(tensor))]
         if not placement.is_shard(0):
             raise UsageError(f"'{name}' in an attached object's state_dict() is a DTensor with {placement}; call full_tensor() on it")
         row = min(len(tensor), -(-len(tensor) // mesh.size()) * mesh.get_rank())
-        return ["rows", list(tensor.shape), row, self._tensor(tensor._local_tensor)]
+        return ["rows", list(tensor.shape), row, self._tensor(local_tensor(tensor))]
 
     def _tensor(self, tensor: torch.Tensor) -> list[Any]:
         head = [str(tensor.dtype).removeprefix("torch."), tensor.device.type]
@@ -141,7 +163,7 @@ class _Encoder:
         return ["tensor", *head, list(tensor.shape), start, self.size]
 
 
-def _decode(value: Any, tensors: torch.Tensor, distribute: _Distribute) -> Any:
+def _decode(value: Any, tensors: torch.Tensor, distribute: Distribute) -> Any:
     if not isinstance(value, list):
         return value
     kind, *parts = value

@@ -4,48 +4,51 @@ import json
 import os
 import sys
 import tempfile
-from collections.abc import Callable
 from typing import NoReturn
 
-from ..channel import Channel, Message
+from ..channel import Channel
+from ..protocol import Join, Message, Place, Request, Start, parse_request
 
 # Names the descriptor of the file in which a process passes its requests on to the one that replaces it.
 RESTART_VARIABLE = "GRADMESH_RESTARTED_SCRIPT"
 
 
 class Requests:
-    def __init__(self, channel: Channel, received: list[Message]) -> None:
-        """`received` is the request `open`. After a restart, `start`, any latest `join` and the request to be answered follow it."""
-        self.channel = channel
-        self.settings, *self._replayed = received
-        self._start: Message = {}
-        # For a part of a model: the latest request `join`.
-        self.joined: Message = {}
-        # The request that has not been answered yet, or an empty one.
-        self.pending: Message = {} if self._replayed else self.settings
+    """Holds the request that has not been answered yet.
 
-    def next(self) -> Message:
-        if not self.pending:
-            self.pending = self._replayed.pop(0) if self._replayed else self.channel.receive_request()
-        if self.pending["type"] == "start":
+    Args:
+        received: The request `open`. After a restart, `start`, any latest `join` and the request to be answered follow it.
+    """
+
+    def __init__(self, channel: Channel, received: list[Message]) -> None:
+        self.channel = channel
+        self.opening, *self._replayed = map(parse_request, received)
+        self.opening.message.setdefault("cwd", os.getcwd())
+        self.is_restarted = bool(self._replayed)
+        self._start: Start | None = None
+        # For a part of a model: the latest request `join`.
+        self.joined: Join | None = None
+        self.pending: Request | None = None if self.is_restarted else self.opening
+
+    def next(self) -> Request:
+        """Returns the pending request, and waits for one if there is none."""
+        if self.pending is None:
+            self.pending = self._replayed.pop(0) if self._replayed else parse_request(self.channel.receive_request())
+        if isinstance(self.pending, Start):
             self._start = self.pending
-        if self.pending["type"] == "join":
+        if isinstance(self.pending, Join):
             self.joined = self.pending
         return self.pending
 
     def reply(self, result: Message) -> None:
-        request, self.pending = self.pending, {}
+        request, self.pending = self.next(), None
         # The process before the restart has answered all replayed requests but the last.
         if not self._replayed:
-            self.channel.reply(request, result)
+            self.channel.reply(request.message, result)
 
     def fail(self, error: BaseException) -> None:
-        self.channel.fail(self.next(), error, self.settings["source"])
-        self.pending = {}
-
-    def opened(self, describe: Callable[[], Message]) -> None:
-        if self.pending is self.settings:
-            self.reply(describe())
+        self.channel.fail(self.next().message, error, self.opening.message["source"])
+        self.pending = None
 
     def fail_forever(self, error: BaseException) -> NoReturn:
         """Answers this and all later requests with the error, because the script cannot continue."""
@@ -54,16 +57,22 @@ class Requests:
         while True:
             self.fail(error)
 
-    def restart_script(self) -> NoReturn:
-        """Replaces this process with one that runs the script from the top, loads the arenas and answers the pending request."""
-        received = [self.settings, self._start, *filter(None, [self.joined]), {**self.pending, "stale": ["parameters", "optimizer"]}]
-        with tempfile.TemporaryFile("w", dir=os.path.dirname(self.settings["source"])) as file:
-            json.dump(received, file)
+    def restart_script(self, state: Place | None) -> NoReturn:
+        """Replaces this process with one that runs the script from the top, loads the arenas and answers the pending request.
+
+        Args:
+            state: Where the `optimizer` arena is now.
+        """
+        settings = self.opening.message
+        earlier = [request.message | {"optimizer": state} for request in (self._start, self.joined) if request is not None]
+        pending = self.next().message | {"stale": ["parameters", "optimizer"], "optimizer": state}
+        with tempfile.TemporaryFile("w", dir=os.path.dirname(settings["source"])) as file:
+            json.dump([settings, *earlier, pending], file)
             descriptor = os.dup(file.fileno())
         os.set_inheritable(descriptor, True)
         sys.stdout.flush()
         self.channel.keep_across_exec()
-        os.chdir(self.settings["cwd"])
+        os.chdir(settings["cwd"])
         os.execve(sys.executable, sys.orig_argv, {**os.environ, RESTART_VARIABLE: str(descriptor)})
 
 

@@ -1,45 +1,37 @@
 """A script under `--shard`. All parts of a replica run it in step, each with some of the samples and some rows of every parameter."""
 
 import contextlib
+import itertools
 import math
-import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 import torch
 from torch import nn
 
-from ..channel import Channel, Message
+from ..channel import Channel
 from ..compat.torch_distributed import local_tensor
 from ..errors import MateLostError, UsageError
 from ..parts.split import Mates, describe_pieces
 from ..pretrained import Pretrained
-from ..tensors import describe_layout, lay_out
-from . import collectives, packing
+from ..protocol import Export, Join, Message, Update
+from ..tensors import lay_out
 from .attached import Attached
-from .job import Step
-from .part_job import PartJob, mates_of
+from .collectives import Allreduce
 from .placement import DeferredMoves
 from .replica import Replica
-from .requests import Requests
-from .samples import Key, Samples
+from .samples import MicroBatch
+from .settings import Settings
 from .sharded_objects import ShardedObjects
-
-
-class _Borrowed(NamedTuple):
-    """The key of another part's sample. A part without samples computes it with the weight 0, so that its script keeps in step."""
-
-    epoch: int
-    positions: range
+from .split import Split
 
 
 class ShardedAttached(Attached):
     """Its `slots` and `frozen` hold this part's rows as ordinary tensors."""
 
-    def __init__(self, objects: Sequence[Any], settings: Message, mates: Mates, moves: DeferredMoves) -> None:
-        self._place = (mates, moves, os.path.dirname(settings["source"]))
-        super().__init__(objects)
-        self.whole_slots = self.slots
+    def __init__(self, objects: Sequence[Any], settings: Settings, mates: Mates, moves: DeferredMoves) -> None:
+        self._place = (mates, moves, settings.scratch)
+        super().__init__(objects, places_frozen=settings.script_format > 1)
         self.parameters: list[Any] = [slot.tensor for slot in self.slots]
         self.pieces = [self.sharded.piece_of(parameter) for parameter in self.parameters]
         self.slots = lay_out([(slot.name, local_tensor(slot.tensor).detach()) for slot in self.slots])
@@ -81,156 +73,118 @@ class ShardedAttached(Attached):
         return [local_tensor(tensor) for tensor in super().optimizer_tensors()]
 
 
-class _ShardedReplica(Replica):
-    def __init__(self, attached: ShardedAttached, settings: Message, channel: Channel) -> None:
-        super().__init__(attached, settings, channel)
-        self._attached = attached
+class ShardedSplit(Split):
+    attached: ShardedAttached
+    mates: Mates
+    divides_batches = True
 
-    def share_parameters(self) -> None:
-        if not self._is_sharing:
-            self._is_sharing = True
-            pairs = zip(self._slots, self._attached.pieces, strict=True)
-            driver = self._attached.sharded.driver
-            packing.move_into([(slot.tensor, slot.view(self.parameters)) for slot, piece in pairs if not driver.is_padded(piece)])
-            self._attached.hold_slots()
+    def __init__(self, objects: Sequence[Any], settings: Settings, channel: Channel, moves: DeferredMoves) -> None:
+        assert settings.part is not None
+        self.mates = Mates(channel, settings.part)
+        attached = ShardedAttached(objects, settings, self.mates, moves)
+        super().__init__(attached, Replica(attached, settings, channel))
+        self._sharded, self._group = attached.sharded, attached.sharded.group
+        self._group.when_broken = _refuse_early_call
+        self._has_ranks = settings.ranks is not None
 
-    def unshare_parameters(self) -> None:
-        super().unshare_parameters()
-        self._attached.hold_slots()
+    def divide(self, samples: MicroBatch, size: int | None) -> list[MicroBatch]:
+        """All parts get the same number of micro-batches. One without samples of its own computes another part's with the weight 0."""
+        micro_batches = []
+        for shared in super().divide(samples, size and size * self.mates.count):
+            own = shared.positions[self._sharded.driver.share_of(len(shared.positions))]
+            micro_batches.append(MicroBatch(samples.epoch, own or shared.positions[:1], is_filler=not own))
+        return micro_batches
 
-    def average_buffers(self, share: float) -> None:
-        """Gives all parts the weighted mean of the buffers that their samples have led to."""
-        self._buffers.check_bound()
-        if self._buffers.total > 0:
-            changes = self._buffers.read(torch.empty_like(self._moved)) - self._moved
-            self._buffers.load(self._moved + self._attached.sharded.group.sum(changes * share if share > 0 else changes.zero_()))
+    def assign(self, ranks: list[list[MicroBatch]]) -> list[MicroBatch]:
+        """The parts take the ranks in turn."""
+        micro_batches = []
+        for start in range(0, len(ranks), self.mates.count):
+            together = ranks[start : start + self.mates.count]
+            own = together[self.mates.index] if self.mates.index < len(together) else []
+            most = max(together, key=len)
+            for longest, batch in itertools.zip_longest(most, own):
+                micro_batches.append(batch or MicroBatch(longest.epoch, longest.positions, is_filler=True))
+        return micro_batches
 
-    def install_sum(self, denominator: float) -> float:
-        loss = super().install_sum(denominator)
-        self._attached.give_gradients()
-        return loss
+    @contextlib.contextmanager
+    def micro_batch(self) -> Iterator[None]:
+        self._buffers_before = self.replica.read_buffers()
+        # Once the micro-batch has succeeded, the group must last for the update.
+        self._group.is_interruptible = False
+        with self._group.computing():
+            yield
 
+    def backward_pass(self, weight: Callable[[], float]) -> contextlib.AbstractContextManager[None]:
+        return self._sharded.backward_pass(weight())
 
-class ShardedJob(PartJob):
-    _attached: ShardedAttached
-    _replica: _ShardedReplica
+    def end_micro_batch(self, micro_batch: MicroBatch, loss: float, weight: float, is_last: bool) -> tuple[float, float]:
+        loss, total = self._sharded.end_micro_batch(loss, weight)
+        if len(self._buffers_before) > 0:
+            # All parts get the weighted mean of the changes of the buffers. With ranks, at most one part has any.
+            changes = self.replica.read_buffers() - self._buffers_before
+            if not self._has_ranks:
+                changes = changes * (weight / total) if weight > 0 else changes.zero_()
+            self.replica.load_buffers(self._buffers_before + self._group.sum(changes))
+        self.attached.take_gradients()
+        return loss, total
 
-    def __init__(self, objects: Sequence[Any], requests: Requests, moves: DeferredMoves) -> None:
-        # The first part, which the submitting node plays, is the largest.
-        mates = mates_of(requests)
-        super().__init__(ShardedAttached(objects, requests.settings, mates, moves), requests, mates)
-        self._sharded = self._attached.sharded
-        self._shards = self._sharded.group
-        self._shards.when_broken = _refuse_early_call
-        self._is_borrowing = False
+    def begin_update(self, update: Update) -> None:
+        self.attached.give_gradients()
 
-    def log(self, values: Mapping[str, Any]) -> None:
+    def over_all_trainers(self, over_replicas: Allreduce | None, is_filler: bool) -> tuple[Allreduce | None, int]:
+        def allreduce(values: torch.Tensor) -> torch.Tensor:
+            return self._sharded.sum_over_trainers(torch.zeros_like(values) if is_filler else values, over_replicas)
+
+        return allreduce, self.mates.count
+
+    def values_to_log(self, values: Mapping[str, Any]) -> Mapping[str, Any]:
         """The values may be sharded, so all parts read them."""
         values = {name: self._sharded.whole(value) if isinstance(value, torch.Tensor) else value for name, value in values.items()}
-        if self._mates.index == 0 and not self._shards.is_broken:
-            super().log(values)
+        return values if self.mates.index == 0 and not self._group.is_broken else {}
 
     def explain(self, error: BaseException) -> BaseException:
         """The script may have failed on the zeros that it computes with once the group is broken."""
-        return MateLostError() if self._shards.is_interruptible and self._shards.is_broken else error
+        return MateLostError() if self._group.is_interruptible and self._group.is_broken else error
 
-    def _open_replica(self) -> Replica:
-        return _ShardedReplica(self._attached, self._requests.settings, self._requests.channel)
+    def run_alone(self, on_model_call: Callable[[], None]) -> None:
+        self._group.when_broken = on_model_call
 
-    def _begin(self) -> None:
-        if self._is_check:
-            self._shards.when_broken = lambda: None
-        super()._begin()
-
-    def _before_request(self) -> None:
+    def before_request(self) -> None:
         # Between two requests, the group must stay open for an update, which may come after its generation has ended.
-        self._shards.is_interruptible, self._shards.when_broken = False, self._shards.raise_lost
+        self._group.is_interruptible, self._group.when_broken = False, self._group.raise_lost
 
-    def _before_update(self) -> None:
-        if "ranks" not in self._requests.pending:
+    def join(self, request: Join) -> None:
+        self._sharded.driver.join(request.message)
+
+    def before_step(self) -> None:
+        self._group.check()
+        self._group.is_interruptible = True
+
+    def before_update(self, update: Update) -> None:
+        if update.ranks is None:
             # This is a local step of a round. The end of the generation undoes it, so the other parts may never get to it.
-            self._shards.is_interruptible, self._shards.when_broken = True, lambda: None
+            self._group.is_interruptible, self._group.when_broken = True, lambda: None
 
-    def _join(self) -> None:
-        self._sharded.driver.join(self._requests.joined)
+    def can_move(self, index: int) -> bool:
+        return not self._sharded.driver.is_padded(self.attached.pieces[index])
 
-    def _before_step(self) -> None:
-        self._shards.check()
-        self._shards.is_interruptible = True
+    def hold_slots(self) -> None:
+        self.attached.hold_slots()
 
-    def _parts(self, keys: list[Key]) -> list[Key]:
-        """All parts get the same number of micro-batches."""
-        parts: list[Key] = []
-        for epoch, positions in keys:
-            size = self._mates.count * (self._micro_batch_size or max(1, len(positions)))
-            for shared in (positions[start : start + size] for start in range(0, len(positions), size)):
-                own = shared[self._sharded.driver.share_of(len(shared))]
-                parts.append((epoch, own) if own else _Borrowed(epoch, shared[:1]))
-        return parts
+    def distribute(self, local: torch.Tensor, shape: list[int] | None) -> torch.Tensor:
+        return self._sharded.driver.distribute(local, shape)
 
-    def _micro_batch(self, step: Step, samples: Samples, key: Key, later: list[Key]) -> Iterator[Any]:
-        """Leaves the weight, the mean loss and the mean gradients of the replica's micro-batch."""
-        self._is_borrowing = isinstance(key, _Borrowed)
+    def describe(self, description: Message) -> None:
+        description.update(self._sharded.signature)
+        describe_pieces(description, self.attached.pieces, self.mates.index)
 
-        def own_weight() -> float:
-            return 0 if self._is_borrowing else float(step.weight)
+    def warnings(self) -> list[str]:
+        # With ranks, batch normalization sees whole batches.
+        return [warning for warning in self._sharded.warnings if not (self._has_ranks and "batch normalization" in warning)]
 
-        # Once the micro-batch has succeeded, the group must last for the update.
-        self._shards.is_interruptible = False
-        with self._shards.computing():
-            with _around_each_backward(lambda: self._sharded.backward_pass(own_weight())):
-                yield from super()._micro_batch(step, samples, key, later)
-            weight = own_weight()
-            step.loss, step.weight = self._sharded.end_micro_batch(step.loss, weight)
-            self._replica.average_buffers(weight / step.weight if step.weight > 0 else 0)
-        self._attached.take_gradients()
-        self._own_count -= self._is_borrowing
-
-    def _group(self) -> tuple[collectives.Allreduce, int | None] | None:
-        is_computing = self._computing is not None
-        if not (is_computing or self._is_updating):
-            return None
-        allreduce, replicas = super()._group() or (None, 1)
-
-        def over_all_trainers(values: torch.Tensor) -> torch.Tensor:
-            values = torch.zeros_like(values) if is_computing and self._is_borrowing else values
-            return self._sharded.sum_over_trainers(values, allreduce)
-
-        return over_all_trainers, None if is_computing else (replicas or 1) * self._mates.count
-
-    def _unpack(self) -> Any:
-        return packing.unpack(self._replica.state, self._sharded.driver.distribute)
-
-    def _save_result(self, request: Message) -> None:
-        self._pretrained_files = self._sharded.save_result(request["path"], request["metadata"])
-
-    def _set_trial_gradients(self) -> None:
-        super()._set_trial_gradients()
-        self._attached.give_gradients()
-
-    def _describe(self, summary: list[str]) -> Message:
-        description = super()._describe(summary) | self._sharded.signature
-        if self._is_check:
-            return description | {"parameters": describe_layout(self._attached.whole_slots), "notes": self._sharded.warnings}
-        describe_pieces(description, self._attached.pieces, self._mates.index)
-        return description
+    def save_result(self, request: Export) -> list[str]:
+        return self._sharded.save_result(request.path, request.metadata)
 
 
 def _refuse_early_call() -> NoReturn:
     raise UsageError("with --shard, the script cannot use the model between attach() and job.epochs(); do that inside the loop or after it")
-
-
-@contextlib.contextmanager
-def _around_each_backward(context: Callable[[], contextlib.AbstractContextManager[None]]) -> Iterator[None]:
-    """The passes that reentrant checkpointing starts within another one do not count."""
-    backward = torch.autograd.backward
-
-    def announced(*args: Any, **kwargs: Any) -> Any:
-        with context() if torch._C._current_graph_task_id() == -1 else contextlib.nullcontext():
-            return backward(*args, **kwargs)
-
-    torch.autograd.backward = announced
-    try:
-        yield
-    finally:
-        torch.autograd.backward = backward

@@ -8,7 +8,7 @@ import math
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -27,8 +27,6 @@ from ..parts.split import Mates, sum_of_squares
 from ..tensors import Slot
 from .placement import DeferredMoves
 from .staged_calls import StagedCalls
-
-_Measured = TypeVar("_Measured")
 
 
 @dataclass
@@ -249,30 +247,6 @@ class StagedObjects:
         self.warnings += plan.warnings(self._model, memory)
         # The script decides how batches are divided.
         return replace(plan, divides=True)
-
-    def measure_stages(self, plan: Plan, measure: Callable[[], _Measured]) -> list[_Measured]:
-        """Calls `measure` for each stage, while the optimizers have state for that stage's parameters alone. That takes no memory."""
-        users = plan.users(self._model)
-        results = []
-        for stage in range(self._mates.count):
-            for parameter in self.trained:
-                if users[self._names[parameter]][0] == stage:
-                    self._create_state(parameter)
-            results.append(measure())
-            for optimizer in self._optimizers:
-                optimizer.state.clear()
-        return results
-
-    def _create_state(self, parameter: nn.Parameter) -> None:
-        constant = parameter.detach()
-        parameter.data = torch.zeros(parameter.shape, dtype=parameter.dtype, device=self.device)
-        parameter.grad = torch.ones_like(parameter)
-        for optimizer in self._optimizers:
-            optimizer.step()
-            for tensor in tensors_in(optimizer.state.get(parameter, {})):
-                tensor.data = constant_like(tensor, 0, tensor.device)
-        parameter.grad = None
-        parameter.data = constant
 
 
 def _factor_of(gradients: list[torch.Tensor], norms: _Norms) -> float | None:

@@ -19,12 +19,13 @@ import torch
 from keras import layers, losses, optimizers
 
 from gradmesh_engine.batches import Batch
+from gradmesh_engine.buffers import Buffers
 from gradmesh_engine.errors import UsageError
 from gradmesh_engine.inspection import Inspection
 from gradmesh_engine.keras_models.archive import loss_kind, read_archive
 from gradmesh_engine.optimizers import Update
 from gradmesh_engine.runner import Runner
-from gradmesh_engine.tensors import Buffers, Parameters
+from gradmesh_engine.tensors import Parameters
 
 KERAS_2 = Path(sys.argv.pop(1))
 FOLDER = tempfile.TemporaryDirectory()

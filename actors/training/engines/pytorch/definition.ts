@@ -14,6 +14,7 @@ import type { EngineContext, EngineDefinition } from '../engine.ts'
 import { type ModuleDescription, PytorchEngine } from './engine.ts'
 import { deviceOf, launch } from './launch.ts'
 import { codeFileName, isKerasFile, isOwnData, PYTORCH_ENGINE, WEIGHTS_FILE } from './names.ts'
+import type { CheckedScript, LoopDescription } from './script.ts'
 import { Staging } from './shared-memory.ts'
 import { checkSignature, readSignature, writeSignature } from './signature.ts'
 import { describeSource, packScript, packSource } from './source.ts'
@@ -52,23 +53,37 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   const spec = context.spec as JobSpec
   const { seed, lr, optimizer, loss, freeze, ignoreLabel, labelSmoothing, syncBatchNorm, deterministic, weights } = spec
   const { exchange, recompute } = spec
-  const { part } = context
+  const { part, script, agree } = context
   const split = context.plan?.measures ? { split: 'shard', count: 1 } : splitOf(spec)
   const ownData = isOwnData(spec.data)
   const code = join(folder, codeFileName(spec.model))
   const isKeras = isKerasFile(spec.model)
-  const submitted = mode === 'check' ? undefined : await readSignature(folder)
+  const submitted = mode === 'check' || script?.isUnchecked ? undefined : await readSignature(folder, script?.signature)
   const choseBuckets = context.mayChooseBuckets === true && part === undefined && deviceOf(provider, exchange) !== undefined
   const env = split === undefined ? context.python?.env : { ...SPLIT_ENVIRONMENT, ...context.python?.env }
   const staging = new Staging()
   const { python, description, file } = await launch<ModuleDescription & { isLarge?: true }>(
-    { python: interpreter, ...context.python, env, code, isKeras, provider, exchange, threads, deterministic, log, logValues, signal },
+    {
+      python: interpreter,
+      ...context.python,
+      env,
+      code,
+      isKeras,
+      provider,
+      exchange,
+      threads,
+      deterministic,
+      log,
+      logValues,
+      agree,
+      signal
+    },
     {
       ...{ mode, seed, lr, optimizer, loss, freeze, ignoreLabel, labelSmoothing, syncBatchNorm, ownData, volatile, buckets },
       ...{ recompute, split, part, cuts: spec.cuts },
       ...(part && { buckets: 1 }),
       ...(isKeras && { compiled: spec.compiled ?? [], ownRules: strategyNamed(spec.strategy).ownRules }),
-      ...(spec.scriptArgs && { scriptArgs: spec.scriptArgs, logEvery: spec.logEvery, steps: spec.steps }),
+      ...(spec.scriptArgs && scriptSettings(spec, script)),
       // Some operators have no 16-bit kernel for the CPU of the node that checks the job.
       precision: mode === 'check' ? undefined : spec.precision,
       weights: weights === undefined ? undefined : { path: join(folder, WEIGHTS_FILE), label: basename(weights), strict: false },
@@ -88,8 +103,9 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
     const { parameters, statistics, optimizerSize, frozenSum, resident, findings } = description
     const layout = createHash('sha256').update(JSON.stringify(description.whole ?? [parameters, statistics, optimizerSize]))
     const signature = { layout: layout.digest('hex'), frozenSum: Number(frozenSum), data: description.data, findings }
-    if (submitted === undefined) await writeSignature(folder, signature)
-    else checkSignature(file, submitted, signature)
+    if (mode === 'check') await writeSignature(folder, signature)
+    // A script compares its samples itself, once it has reached its loader.
+    else if (submitted !== undefined) checkSignature(file, submitted, spec.scriptArgs ? { ...signature, data: submitted.data } : signature)
     if (optimizerSize !== null && spec.scriptArgs === undefined) checkOwnOptimizer(spec, file)
     description.notes.push(...updateWarnings(description, spec, file))
     const couldBeResident = !volatile || (localUpdates && spec.scriptArgs === undefined)
@@ -100,13 +116,25 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
     }
     const summary = summaryOf(description, spec, file)
     if (mode === 'check' && !isKeras) summary.unshift(...(await describeSource(code)))
-    const engine = new PytorchEngine(python, { ...description, choseBuckets }, { ...context, spec }, summary)
+    const checked = async ({ data, findings, notes, summary: lines }: LoopDescription): Promise<CheckedScript> => ({
+      signature: { ...signature, data, findings },
+      parameters: part === undefined ? parameters.reduce((sum, { size }) => sum + size, 0) : undefined,
+      summary: [...(await describeSource(code)), ...(part === undefined ? summary : []), ...lines],
+      warnings: notes
+    })
+    const engine = new PytorchEngine(python, { ...description, choseBuckets }, { ...context, spec }, summary, checked)
     const { sizes } = description
     return Object.assign(engine, sizes && { measured: { sizes, isResident: optimizerSize !== null || hasDeviceRule(optimizer) } })
   } catch (error) {
     await python.close()
     throw error
   }
+}
+
+/** Returns the further fields that python/gradmesh_engine/script/settings.py reads. */
+function scriptSettings({ scriptArgs, logEvery, steps, ranks, ownSeed, strategy }: JobSpec, script: EngineContext['script']): object {
+  const hasLocalSteps = strategyNamed(strategy).rounds === true
+  return { scriptArgs, logEvery, steps, ranks, ownSeed: ownSeed === true, hasLocalSteps, scriptFormat: script?.format ?? 1 }
 }
 
 /** Returns the `plan` that python/gradmesh_engine/inspection.py reads. */

@@ -5,6 +5,7 @@ import { invariant } from '../../../../common/index.ts'
 import { createOptimizer, type Optimizer, type SchedulePosition } from '../../optimizers/index.ts'
 import type { JobSpec } from '../../service-types.ts'
 import { strategyNamed } from '../../strategies/index.ts'
+import { resizeOptimizer } from '../arenas.ts'
 import type {
   Batch,
   Engine,
@@ -14,6 +15,7 @@ import type {
   Outcome,
   ResidentArena,
   ResidentState,
+  ScriptControl,
   StepOptions,
   TensorLayout
 } from '../engine.ts'
@@ -22,9 +24,9 @@ import { type GroupReply, pytorchExchange } from './device-exchange.ts'
 import { generationFile } from './generation-file.ts'
 import { deviceOf } from './launch.ts'
 import { RESULT_FILE } from './names.ts'
-import { type OwnDataInfo, type SampleRequest, samplesOf } from './own-data.ts'
+import { type OwnDataInfo, type SampleRequest, type ScriptShare, samplesOf } from './own-data.ts'
 import { type PythonProcess, type Request, readFully, type StepCallbacks } from './process.ts'
-import { changeAdder, checkOutputFiles, withoutInterruptions } from './script.ts'
+import { checkOutputFiles, type LoopDescription, scriptOptimizer, withoutInterruptions } from './script.ts'
 import { placeOf, Staging } from './shared-memory.ts'
 
 /** The parameters of an evaluation are freed by the first step that starts this long after it. */
@@ -101,19 +103,21 @@ export class PytorchEngine implements Engine {
   readonly deviceExchange?: Engine['deviceExchange']
   readonly replica?: ReplicaEngine
   readonly storeOptimizer?: Engine['storeOptimizer']
+  readonly script?: ScriptControl
   copied?: Copied
   stageWaitMs?: number
   /** This is known only once a batch has been computed. */
   classifies = false
   readonly #python: PythonProcess
   readonly #ownData: OwnDataInfo | undefined
-  readonly #upcoming: (() => SampleRequest[]) | undefined
+  readonly #data: { upcoming?(): SampleRequest[]; upcomingShares?(): ScriptShare[] }
   readonly #initial: number
   readonly #partIndex: number
   readonly #inTurn = pLimit(1)
   readonly #staging = { batch: new Staging(), evaluated: new Staging(), gradients: new Staging() }
   /** The arenas that have changed on the host since the last request. */
   readonly #stale = new Set<ResidentArena>(['parameters', 'optimizer'])
+  #arenas: EngineArenas | undefined
   #evaluated: { parameters: Float32Array; at: number } | undefined
   /** The learning rate of a script's next step. */
   #scriptRate: number | undefined
@@ -121,7 +125,14 @@ export class PytorchEngine implements Engine {
   #link: ReplicaLink | undefined
   #closed = false
 
-  constructor(python: PythonProcess, description: ModuleDescription, context: EngineContext & { spec: JobSpec }, summary: string[]) {
+  /** @param checked - turns what a script has found before its first step into the result of its check */
+  constructor(
+    python: PythonProcess,
+    description: ModuleDescription,
+    context: EngineContext & { spec: JobSpec },
+    summary: string[],
+    checked: (loop: LoopDescription) => Promise<object>
+  ) {
     const { spec, data, provider } = context
     this.#python = python
     this.#partIndex = context.part?.index ?? 0
@@ -142,15 +153,17 @@ export class PytorchEngine implements Engine {
     this.notes = description.notes
     this.summary = summary
     this.#ownData = description.data
-    this.#upcoming = (data as { upcoming?(): SampleRequest[] }).upcoming
+    this.#data = data as object
     // The Python process has tried the file's datasets itself. It cannot take a step with a model that it has only measured.
     this.skipTrial = description.data !== undefined || description.sizes !== undefined
     if (deviceOf(provider, spec.exchange) !== undefined && !this.ownsLoop) this.copied = { toDevice: 0, fromDevice: 0 }
-    if (description.optimizerSize !== null) this.optimizer = this.#fileOptimizer(description.optimizerSize)
+    const { optimizerSize } = description
+    if (this.ownsLoop) this.optimizer = scriptOptimizer(() => this.#arenas?.optimizer.length ?? optimizerSize!, this.layout.total)
+    else if (optimizerSize !== null) this.optimizer = this.#fileOptimizer(optimizerSize)
+    if (context.script !== undefined) this.script = this.#scriptControl(checked)
     this.usesOwnOptimizer = description.optimizerSize !== null && !strategyNamed(spec.strategy).ownRules
     this.optimizerTensors = description.optimizerTensors ?? undefined
     if (this.ownsLoop && context.volatile) {
-      this.optimizer = changeAdder(this.optimizer!, this.layout.total)
       // Before the first step, the arena still holds the state that the script starts from.
       this.storeOptimizer = async () => {
         if (this.#stale.size === 0) await this.#onDevice({ type: 'download', arena: 'optimizer' })
@@ -186,7 +199,13 @@ export class PytorchEngine implements Engine {
     invariant(isComplete, 'the Python process has written all initial values')
   }
 
-  async start({ parameters, gradients, optimizer }: EngineArenas): Promise<void> {
+  async start(arenas: EngineArenas): Promise<void> {
+    const { parameters, gradients, optimizer } = arenas
+    this.#arenas = arenas
+    this.#python.onResize = (floats, moving) => {
+      resizeOptimizer(arenas, floats, moving)
+      return placeOf(arenas.optimizer)
+    }
     const state = optimizer.subarray(0, this.optimizer?.stateFloats ?? 0)
     await this.#python.call({ type: 'start', parameters: placeOf(parameters), gradients: placeOf(gradients), optimizer: placeOf(state) })
   }
@@ -197,7 +216,7 @@ export class PytorchEngine implements Engine {
     const [stale, link] = [this.#takeStale(), this.#link]
     return this.#inTurn(async () => {
       await this.#releaseEvaluated()
-      const settings = { index, pieces, lossScale, isMain, keepGradients, stale, allreduce: allreduce !== undefined }
+      const settings = { index, pieces, lossScale, isMain, keepGradients, ...stale, allreduce: allreduce !== undefined }
       return await this.#compute({ type: 'step', batch: this.#describe(batch), ...settings }, { onReady, allreduce, link })
     })
   }
@@ -214,7 +233,7 @@ export class PytorchEngine implements Engine {
       this.#python.call<{ files?: string[] }>(
         {
           type: 'export',
-          ...(this.ownsLoop && { stale: this.#takeStale() }),
+          ...(this.ownsLoop && this.#takeStale()),
           path: join(folder, RESULT_FILE),
           metadata,
           ...(checkpoint === undefined ? this.#hold(parameters, false) : { checkpoint })
@@ -235,6 +254,19 @@ export class PytorchEngine implements Engine {
     await this.#inTurn(() => {
       for (const staging of Object.values(this.#staging)) staging.close()
     })
+  }
+
+  #scriptControl(checked: (loop: LoopDescription) => Promise<object>): ScriptControl {
+    return {
+      check: async () => {
+        const stale = this.#takeStale()
+        return await checked((await this.#inTurn(() => this.#python.call<LoopDescription>({ type: 'describe', ...stale }))).result)
+      },
+      store: async () => {
+        for (const arena of ['parameters', 'optimizer']) await this.#onDevice({ type: 'download', arena })
+      },
+      invalidate: () => void this.#stale.add('parameters').add('optimizer')
+    }
   }
 
   #replicaEngine(): ReplicaEngine {
@@ -286,13 +318,13 @@ export class PytorchEngine implements Engine {
 
   async #onDevice(request: Request, callbacks?: StepCallbacks): Promise<void> {
     const stale = this.#takeStale()
-    this.#count((await this.#inTurn(() => this.#python.call<Counters>({ ...request, stale }, callbacks))).result)
+    this.#count((await this.#inTurn(() => this.#python.call<Counters>({ ...request, ...stale }, callbacks))).result)
   }
 
   /** A script gets its new state first, because it may have to restart for that, which would end its group. */
   async #inGroup(request: Request): Promise<GroupReply> {
-    const stale = this.ownsLoop ? this.#takeStale() : []
-    const { result } = await this.#inTurn(() => this.#python.call<GroupReply & Counters>({ ...request, stale }))
+    const stale = this.ownsLoop ? this.#takeStale() : {}
+    const { result } = await this.#inTurn(() => this.#python.call<GroupReply & Counters>({ ...request, ...stale }))
     this.#count(result)
     return result
   }
@@ -302,16 +334,20 @@ export class PytorchEngine implements Engine {
     this.#scriptRate = rate ?? this.#scriptRate
   }
 
-  #takeStale(): ResidentArena[] {
+  /** Returns the fields of a request that say which arenas have changed. */
+  #takeStale(): object {
     const stale = [...this.#stale]
     this.#stale.clear()
-    return stale
+    return { stale, ...(stale.includes('optimizer') && this.ownsLoop && { optimizer: placeOf(this.#arenas!.optimizer) }) }
   }
 
   #describe(batch: Batch): object {
+    // A script's ids are consecutive positions.
+    if (this.ownsLoop)
+      return { epoch: batch.epoch, start: batch.ids[0], end: batch.ids[0]! + batch.count, upcoming: this.#data.upcomingShares?.() ?? [] }
     if (this.#ownData === undefined) return { ...this.#staging.batch.batch(batch), epoch: batch.epoch, ids: Array.from(batch.ids) }
     const samples = samplesOf(batch)
-    if (samples.split === 'train') return { ...samples, upcoming: this.#upcoming?.() }
+    if (samples.split === 'train') return { ...samples, upcoming: this.#data.upcoming?.() }
     // An evaluation reads the test samples in order.
     const { testCount } = this.#ownData
     const following = (_: unknown, i: number) => samples.ids.map(id => id + (i + 1) * batch.count).filter(id => id < testCount)

@@ -19,6 +19,8 @@ import {
 import { OWN_DATA } from './names.ts'
 
 const PREFETCH_BATCHES = 8
+/** A script's loader may have two batches in progress for each of many workers. */
+const SCRIPT_PREFETCH_BATCHES = 64
 /** A job record describes samples of at most this many dimensions. */
 const MAX_DIMENSIONS = 8
 
@@ -30,7 +32,7 @@ export interface OwnDataInfo {
   /** Whether the file's sampler chooses the order. A training sample's id is then its position in the epoch. */
   hasSampler?: boolean
   /** What a script has passed to `job.epochs`, and what its loader is like. */
-  script?: { epochs: number; maxSteps: number | null; batchSize: number; isStream: boolean }
+  script?: { epochs: number; maxSteps: number | null; batchSize: number; isStream: boolean; ranks?: number }
   inputs: TensorSpec[]
   labels: TensorSpec | null
   classes: number
@@ -42,6 +44,12 @@ export interface SampleRequest {
   epoch?: number | undefined
   ids: number[]
 }
+
+/** The epoch, the first position, the end and the number of micro-batches of a script's share of a step. */
+export type ScriptShare = [epoch: number, start: number, end: number, pieces: number]
+
+/** Stands for the data of a script until its first trainer has found that. */
+export const UNCHECKED_DATA: OwnDataInfo = { count: 0, testCount: 0, digest: '', hasSampler: true, inputs: [], labels: null, classes: 1 }
 
 /** Describes the data to the process that checks a model, before that process has found the file's datasets. */
 export const UNKNOWN_DATA = { shape: [], classes: 1, inputs: [], labels: { name: 'labels', type: 'int32' as const, shape: [] } }
@@ -100,13 +108,14 @@ export function samplesOf({ ids, inputs, epoch }: DataBatch & { epoch?: number }
 
 /** Maps the positions of an epoch to sample ids, and remembers which batches the Python process should read ahead. */
 export class OwnDataLoader implements Loader {
-  readonly dataset: Dataset & { upcoming(): SampleRequest[] }
-  readonly depth = PREFETCH_BATCHES
+  readonly dataset: Dataset & { upcoming(): SampleRequest[]; upcomingShares(): ScriptShare[] }
+  readonly depth: number
   readonly #orders: EpochOrders | undefined
-  #announced: BatchRange[] = []
+  #announced: (BatchRange & { pieces?: number })[] = []
 
   /** @param job.accumulate - the number of micro-batches, which are read one by one */
-  constructor(info: OwnDataInfo, job: { seed: number; epochs: number; accumulate: number }) {
+  constructor(info: OwnDataInfo, job: { seed: number; epochs: number; accumulate: number; scriptArgs?: string[] | undefined }) {
+    this.depth = job.scriptArgs === undefined ? PREFETCH_BATCHES : SCRIPT_PREFETCH_BATCHES
     this.#orders = info.hasSampler ? undefined : new EpochOrders({ count: info.count, seed: job.seed, epochs: job.epochs })
     const requestsOf = (range: BatchRange & { pieces?: number }): SampleRequest[] => {
       const ids = Array.from(this.#idsOf(range))
@@ -114,7 +123,11 @@ export class OwnDataLoader implements Loader {
       const edge = (piece: number) => Math.floor((ids.length * piece) / pieces)
       return Array.from({ length: pieces }, (_, i) => ({ split: 'train', epoch: range.epoch, ids: ids.slice(edge(i), edge(i + 1)) }))
     }
-    this.dataset = { ...ownDataset(info), upcoming: () => this.#announced.splice(0).flatMap(requestsOf) }
+    this.dataset = {
+      ...ownDataset(info),
+      upcoming: () => this.#announced.splice(0).flatMap(requestsOf),
+      upcomingShares: () => this.#announced.splice(0).map(({ epoch, start, end, pieces = job.accumulate }) => [epoch, start, end, pieces])
+    }
   }
 
   async batch(range: BatchRange): Promise<DataBatch> {
@@ -122,7 +135,7 @@ export class OwnDataLoader implements Loader {
   }
 
   prefetch(ranges: BatchRange[]): void {
-    this.#announced = ranges.slice(0, PREFETCH_BATCHES)
+    this.#announced = ranges.slice(0, this.depth)
   }
 
   async close(): Promise<void> {}

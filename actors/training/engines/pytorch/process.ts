@@ -39,6 +39,7 @@ export interface PythonInit extends Omit<JobPython, 'env'> {
   /** Receives what the process prints, and tracebacks. Without it, they are appended to the message of an error. */
   log?: Log | undefined
   logValues?: EngineContext['logValues'] | undefined
+  agree?: EngineContext['agree'] | undefined
 }
 
 export interface Request {
@@ -67,6 +68,9 @@ interface StepSide {
     allreduce(call: { data: Buffer }): Uint8Array
     send(call: { part: number; wait: boolean; data: Buffer }): Uint8Array
     receive(call: { part: number }): Uint8Array
+    /** These two answer with JSON. */
+    resize(call: { floats: number; moving: number }): Uint8Array
+    agree(call: { name: string; value: unknown }): Uint8Array
   }
   notices: {
     ready(from: number): void
@@ -80,6 +84,8 @@ type PendingStep = StepCallbacks & { failure?: { error: unknown }; sends?: Promi
 
 /** The process answers one request at a time, so the caller must wait for each reply. It ends when this process does. */
 export class PythonProcess {
+  /** Resizes the `optimizer` arena when a script asks for that, and returns its place. */
+  onResize: ((floats: number, moving: number) => object | undefined) | undefined
   readonly #child: JobProcess
   readonly #socket: Duplex
   readonly #output: PythonOutput
@@ -91,7 +97,7 @@ export class PythonProcess {
   #step: PendingStep = {}
   #pipes: number[] = []
 
-  constructor({ python, env: variables, folder, memory, cwd, threads, deterministic, log, logValues }: PythonInit) {
+  constructor({ python, env: variables, folder, memory, cwd, threads, deterministic, log, logValues, agree }: PythonInit) {
     const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
     // cuBLAS gives the same results in every run only with a fixed workspace.
     const defaults = { ...DEFAULT_ENVIRONMENT, ...(deterministic && { CUBLAS_WORKSPACE_CONFIG: ':4096:8' }) }
@@ -116,7 +122,9 @@ export class PythonProcess {
       calls: {
         allreduce: ({ data }) => this.#allreduce(data),
         send: ({ part, wait, data }) => this.#send(part, data, wait),
-        receive: ({ part }) => this.#onLink(link => link.receive(part))
+        receive: ({ part }) => this.#onLink(link => link.receive(part)),
+        resize: ({ floats, moving }) => this.#answer(() => this.onResize?.(floats, moving)),
+        agree: ({ name, value }) => this.#answer(() => agree?.(name, value))
       },
       notices: {
         ready: from => this.#ready(from),
@@ -201,6 +209,16 @@ export class PythonProcess {
     }
   }
 
+  async #answer(find: () => unknown): Promise<Uint8Array> {
+    const step = this.#step
+    try {
+      return Buffer.from(JSON.stringify((await find()) ?? null))
+    } catch (error) {
+      step.failure ??= { error }
+      throw error
+    }
+  }
+
   async #send(part: number, data: Buffer, wait: boolean): Promise<Uint8Array> {
     const sending = this.#onLink(link => link.send(part, data))
     this.#step.sends ??= []
@@ -272,7 +290,7 @@ export class PythonProcess {
   }
 }
 
-/** The node's only replies are the sums of an allreduce and the data of other parts, which travel as the frame's raw bytes. */
+/** The node's replies, such as the sums of an allreduce and the data of other parts, travel as the frame's raw bytes. */
 function encodeFrame(message: Message): Buffer {
   const isReply = message.type === 'reply'
   const payload = isReply ? (message.value as Uint8Array) : new Uint8Array()

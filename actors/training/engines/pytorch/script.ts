@@ -4,6 +4,8 @@ import { add } from '../../../../native/index.ts'
 import type { Optimizer } from '../../optimizers/index.ts'
 import type { StepOptions } from '../engine.ts'
 import { KERAS_RESULT_FILE } from './names.ts'
+import type { OwnDataInfo } from './own-data.ts'
+import type { Signature } from './signature.ts'
 
 /** Matches the files of `job.output_dir` and of python/gradmesh_engine/pretrained.py, by their names in the job's folder. */
 export const OUTPUT_FILE = /^(output|pretrained)(\/\w[\w.-]{0,99}){1,4}$/
@@ -20,9 +22,41 @@ export function checkOutputFiles(names: string[], folder: string): string[] {
   )
 }
 
-/** Returns the optimizer of an asynchronous job, whose script delivers the change of its own copy in the place of gradients. */
-export function changeAdder(described: Optimizer, total: number): Optimizer {
-  return { ...described, apply: ({ parameters, gradients }) => add(parameters.subarray(0, total), gradients.subarray(0, total)) }
+/** The reply to `describe`. For a pipeline, it is part of the reply to `open` on the submitting node. */
+export interface LoopDescription {
+  data: OwnDataInfo
+  /** What the other trainers need to know. Only python/gradmesh_engine/script/settings.py reads the text. */
+  findings: string
+  summary: string[]
+  notes: string[]
+}
+
+/** What the check of a script has found. */
+export interface CheckedScript {
+  signature: Signature & { data: OwnDataInfo }
+  /** The number of trainable parameters, unless the model is split. */
+  parameters: number | undefined
+  summary: string[]
+  warnings: string[]
+}
+
+/**
+ * Returns the optimizer that stands for a script's attached objects. It is applied only in an asynchronous job, whose script delivers the
+ * change of its own copy in the place of gradients.
+ *
+ * @param floats - returns the present size of their state
+ */
+export function scriptOptimizer(floats: () => number, total: number): Optimizer {
+  return {
+    name: "the script's attached objects",
+    get stateFloats() {
+      return floats()
+    },
+    get stateParts() {
+      return [{ name: 'torch.optim', offset: 0, size: floats() }]
+    },
+    apply: ({ parameters, gradients }) => add(parameters.subarray(0, total), gradients.subarray(0, total))
+  }
 }
 
 /** A script must not see an exception when the group changes, so a sum that is interrupted gives NaN, which script/collectives.py handles. */

@@ -23,7 +23,9 @@ export function writeSignature(folder: string, signature: Signature): Promise<vo
   return writeFile(join(folder, SIGNATURE_FILE), JSON.stringify({ version: SIGNATURE_VERSION, ...signature }), { flush: true })
 }
 
-export async function readSignature(folder: string): Promise<Signature> {
+/** @param inRecord - the signature that a script's first trainer has added to the job's record, in place of the file */
+export async function readSignature(folder: string, inRecord?: string): Promise<Signature> {
+  if (inRecord !== undefined) return JSON.parse(inRecord)
   const path = join(folder, SIGNATURE_FILE)
   const signature = JSON.parse(await readFile(path, 'utf8'))
   checkFormatVersion(path, signature.version, SIGNATURE_VERSION)
@@ -31,8 +33,8 @@ export async function readSignature(folder: string): Promise<Signature> {
 }
 
 /** Returns the description of the `Dataset` in the model's file. */
-export async function readOwnDataInfo(folder: string): Promise<OwnDataInfo> {
-  const { data } = await readSignature(folder)
+export async function readOwnDataInfo(folder: string, inRecord?: string): Promise<OwnDataInfo> {
+  const { data } = await readSignature(folder, inRecord)
   invariant(data !== undefined, "a job without --data has described its file's datasets")
   return data
 }
@@ -47,6 +49,6 @@ export function checkSignature(file: string, wanted: Signature, found: Signature
   const [what] = Object.entries(differences).find(([, differs]) => differs) ?? []
   if (what === undefined) return
   throw new MalformedError(
-    `${file} gives other ${what} on this node than on the node that submitted the job; install the same packages and files on both`
+    `${file} gives other ${what} on this node than on the node that checked the job; install the same packages and files on both`
   )
 }

@@ -32,10 +32,10 @@ type Tensors = ReadonlyMap<string, { shape: number[] }>
  * @param path - the checkpoint's name in error messages
  * @throws InvalidParametersError
  */
-export function checkShapes(path: string, tensors: Tensors, layouts: Layouts, optimizer: Optimizer): void {
-  checkParameters(path, tensors, layouts)
+export function checkShapes(path: string, tensors: Tensors, engine: Layouts & Pick<Engine, 'script'>, optimizer: Optimizer): void {
+  checkParameters(path, tensors, engine)
   const saved = sizeOf(tensors, '@optimizer') ?? 0
-  if (saved !== optimizer.stateFloats)
+  if (saved !== optimizer.stateFloats && engine.script === undefined)
     throw new InvalidParametersError(`${path} has ${saved} values of optimizer state, but ${optimizer.name} needs ${optimizer.stateFloats}`)
 }
 

@@ -26,7 +26,7 @@ export interface PrepareOptions {
 /** The request to the process that reads a model. */
 export interface PrepareData extends Omit<PrepareOptions, 'signal'> {
   /** `context.spec.model` is a local path or a zoo name. */
-  context: Pick<EngineContext, 'spec' | 'data' | 'plan'>
+  context: Pick<EngineContext, 'spec' | 'data' | 'plan' | 'script'>
   /** The folder to write the job's model files to. */
   folder: string
 }

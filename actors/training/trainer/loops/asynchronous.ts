@@ -18,6 +18,7 @@ import { EpochReports } from './epoch-reports.ts'
 import { collectModel, minAccuracy, sendReplica } from './final-model.ts'
 import { JobSteps, stepsTaken } from './job-steps.ts'
 import { type LedgerDecision, LedgerExecutor, ledgerOf } from './ledger-executor.ts'
+import { startFromFirstTrainer } from './script-start.ts'
 import { ScriptState } from './script-state.ts'
 import { FINISH_RANGE_TIMEOUT_MS, StopBarrier } from './stop-barrier.ts'
 
@@ -140,6 +141,8 @@ export class AsynchronousSession implements TrainingLoop {
     run.device.changed(run.device.isBlank ? ['parameters'] : undefined)
     await this.#connect()
     if (rank < 0) await this.#scriptState?.fetch(() => this.#connected())
+    else if (run.engine.script !== undefined && initialState.saved === undefined) await this.#startFromFirstTrainer()
+    run.engine.script?.invalidate()
     // A joining trainer continues the learning rate schedule of the others.
     if (rank < 0) run.progress = { ...run.progress, step: this.#steps.furthest }
     if (this.#ended.signal.aborted) return
@@ -153,6 +156,16 @@ export class AsynchronousSession implements TrainingLoop {
     this.#executor.start(this.#group, rank < 0 ? 0 : run.progress.step)
     this.#notifyPeersChanged([])
     this.#train().catch(error => this.#failed(error))
+  }
+
+  /** Trainers that cannot reach each other start from their own states, as the sides of a partition do. */
+  async #startFromFirstTrainer(): Promise<void> {
+    const trainers = this.#group.members.map(member => member.trainer)
+    await startFromFirstTrainer(this.#init, trainers, GENERATION, this.#ended.signal, CONNECT_TIMEOUT_MS).catch(error => {
+      // The transfer has failed halfway.
+      if (!this.#init.run.initialised) throw error
+      this.#init.logger.debug(`the trainers did not compare their initial states: ${error.message}`)
+    })
   }
 
   /** The training loop. It never waits at a barrier, and returns when the session ends. After the last epoch, `#finish` writes the model. */

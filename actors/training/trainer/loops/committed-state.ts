@@ -1,5 +1,5 @@
 import type { Progress } from '../../../jobs/records.ts'
-import type { StateArenas } from '../../engines/arenas.ts'
+import { resizeOptimizer, type StateArenas } from '../../engines/arenas.ts'
 import type { TrainingRun } from '../run/run.ts'
 
 const STATE_ARENAS = ['parameters', 'optimizer', 'state'] as const
@@ -40,6 +40,8 @@ export class CommittedState {
       state: new Float32Array(state.length)
     }
     this.#copy.progress = { ...progress }
+    // A script's state may have grown.
+    if (this.#copy.optimizer.length !== optimizer.length) this.#copy.optimizer = new Float32Array(optimizer.length)
     for (const name of STATE_ARENAS) this.#copy[name].set(arenas[name])
   }
 
@@ -49,6 +51,7 @@ export class CommittedState {
     if (copy === undefined || copy.progress.step === this.#run.progress.step) return
     this.#copy = undefined
     this.#run.device.overwrite(() => {
+      resizeOptimizer(this.#run.arenas, copy.optimizer.length)
       for (const name of STATE_ARENAS) this.#run.arenas[name].set(copy[name])
     })
     this.#run.progress = copy.progress

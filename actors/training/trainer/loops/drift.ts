@@ -6,6 +6,7 @@ import { type DriftMessage, encodeMessage } from '../network/messages.ts'
 import type { TrainingRun } from '../run/run.ts'
 import type { SessionInit } from '../session/session.ts'
 import type { Generation } from './generations-core.ts'
+import { encodeOptimizerSize, receiveOptimizerSize } from './script-start.ts'
 import { withChannel } from './with-channel.ts'
 
 /** A check costs about as much as three steps' copies and traffic. Rounding errors are not amplified, so they stay small for this long. */
@@ -107,6 +108,7 @@ export class DriftCheck {
       const hash = Buffer.alloc(HASH_BYTES)
       await channel.receive(this.#transferId(step, 'hash'), hash, { signal })
       if (hash.toString() === own) return
+      if (run.engine.script !== undefined) await receiveOptimizerSize(run, channel, this.#transferId(step, 'size'), signal)
       let [difference, largest] = [0, 0]
       const buffer = new Float32Array(Math.min(PART_FLOATS, Math.max(run.sizes.size, run.sizes.optimizer)))
       for (const { id, arena, values } of this.#parts(step)) {
@@ -149,8 +151,11 @@ export class DriftCheck {
     const hash = await this.#hash.value
     await withChannel(this.#init, signal, follower, async channel => {
       const parts = hash === theirs ? [] : this.#parts(step)
-      const sending = parts.map(({ id, values }) => channel.send(id, bytesOf(values), { signal }))
-      await Promise.all([channel.send(this.#transferId(step, 'hash'), Buffer.from(hash), { signal }), ...sending])
+      const { engine, arenas } = this.#init.run
+      const sending = [channel.send(this.#transferId(step, 'hash'), Buffer.from(hash), { signal })]
+      if (parts.length > 0 && engine.script !== undefined)
+        sending.push(channel.send(this.#transferId(step, 'size'), encodeOptimizerSize(arenas), { signal }))
+      await Promise.all([...sending, ...parts.map(({ id, values }) => channel.send(id, bytesOf(values), { signal }))])
     })
   }
 

@@ -2,6 +2,7 @@ import { pause } from '../../../../common/index.ts'
 import { transferName } from '../../collectives/collective.ts'
 import { bytesOf } from '../../engines/arenas.ts'
 import type { SessionInit } from '../session/session.ts'
+import { encodeOptimizerSize, receiveOptimizerSize } from './script-start.ts'
 
 const REQUEST_INTERVAL_MS = 500
 
@@ -60,8 +61,10 @@ export class ScriptState {
     request()
     const holdsState = new Uint8Array(1)
     await channel.receive(transferId(attempt, 'answer'), holdsState, { signal }).finally(() => cancel())
-    if (holdsState[0] === 1) await channel.receive(transferId(attempt, 'state'), bytesOf(run.arenas.optimizer), { signal })
-    return holdsState[0] === 1
+    if (holdsState[0] !== 1) return false
+    if (run.engine.script !== undefined) await receiveOptimizerSize(run, channel, transferId(attempt, 'size'), signal)
+    await channel.receive(transferId(attempt, 'state'), bytesOf(run.arenas.optimizer), { signal })
+    return true
   }
 
   async #send(to: string, attempt: number, holdsState: boolean): Promise<void> {
@@ -72,7 +75,10 @@ export class ScriptState {
     // A checkpoint may overwrite the arena during the transfer.
     const state = holdsState ? run.arenas.optimizer.slice() : undefined
     await channel?.send(transferId(attempt, 'answer'), Uint8Array.of(Number(holdsState)), { signal })
-    if (state !== undefined) await channel?.send(transferId(attempt, 'state'), bytesOf(state), { signal })
+    if (state === undefined) return
+    if (run.engine.script !== undefined)
+      await channel?.send(transferId(attempt, 'size'), encodeOptimizerSize({ optimizer: state }), { signal })
+    await channel?.send(transferId(attempt, 'state'), bytesOf(state), { signal })
   }
 }
 

@@ -6,6 +6,7 @@ import { strategyNamed } from '../../strategies/index.ts'
 import { claimArenas } from '../run/state-readers.ts'
 import type { SessionInit } from '../session/session.ts'
 import type { Generation } from './generations-core.ts'
+import { encodeOptimizerSize, receiveOptimizerSize } from './script-start.ts'
 
 const REQUEST_INTERVAL_MS = 500
 
@@ -20,7 +21,10 @@ export async function acquireState(init: SessionInit, generation: Generation): P
     const task = next.value
     try {
       if (task.type === 'load') await initialState.load(task.checkpoint, generation.signal)
-      if (task.type === 'fetch') await fetchState(init, generation, task.donor)
+      if (task.type === 'fetch') {
+        initialState.isPreloaded = false
+        await fetchState(init, generation, task.donor)
+      }
     } finally {
       if (task.type === 'load' || task.type === 'fetch') run.device.changed()
     }
@@ -33,12 +37,16 @@ async function fetchState({ run, peers, coordinator, clock, logger }: SessionIni
   logger.debug(`fetching the state of step ${record.resume.step} from ${donor}`)
   const channel = peers.channel(donor)
   if (channel === undefined) throw new AbortedError(`the channel to ${donor} has closed`)
-  const transfers = transfersOf(generation, run.arenas, run.scaler?.state).map(({ id, bytes }) => channel.receive(id, bytes, { signal }))
+  const receive = async () => {
+    if (run.engine.script !== undefined) await receiveOptimizerSize(run, channel, sizeId(generation), signal)
+    await Promise.all(transfersOf(generation, run.arenas, run.scaler?.state).map(({ id, bytes }) => channel.receive(id, bytes, { signal })))
+  }
+  const receiving = receive()
   const request = () => peers.send(donor, { type: 'state', generation: record.generation })
   request()
   const cancel = repeat(clock, REQUEST_INTERVAL_MS, request)
   try {
-    await Promise.all(transfers)
+    await receiving
   } catch (error) {
     if (!signal.aborted) coordinator.reportFault(error as Error, donor)
     throw error
@@ -51,10 +59,13 @@ async function fetchState({ run, peers, coordinator, clock, logger }: SessionIni
 export function sendState({ run, peers, coordinator }: SessionInit, generation: Generation, to: string, arenas: StateArenas): void {
   const { signal } = generation
   const channel = peers.channel(to)
-  for (const { id, bytes } of transfersOf(generation, arenas, run.scaler?.state.slice())) {
+  const size = run.engine.script === undefined ? [] : [{ id: sizeId(generation), bytes: encodeOptimizerSize(arenas) }]
+  for (const { id, bytes } of [...size, ...transfersOf(generation, arenas, run.scaler?.state.slice())]) {
     channel?.send(id, bytes, { signal }).catch(error => signal.aborted || coordinator.reportFault(error, to))
   }
 }
+
+const sizeId = ({ record }: Generation): string => transferName(record.generation, 'state/size')
 
 function transfersOf(
   { record }: Generation,

@@ -26,6 +26,7 @@ import { EpochAnnouncements } from './epoch-announcements.ts'
 import type { Generation } from './generations-core.ts'
 import { Replica } from './replica.ts'
 import { type EpochCount, SampleCounter } from './sample-counter.ts'
+import { isScriptStart, startFromFirstTrainer } from './script-start.ts'
 import { acquireState, sendState } from './state-transfer.ts'
 import { StepTimes } from './step-times.ts'
 
@@ -177,6 +178,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const triesDevices = deviceGroups !== undefined && run.part === undefined && (await deviceGroups.applies(this.generation))
     if (!triesDevices) await this.#chooseBackend(group)
     await acquireState(this.#init, this.generation)
+    if (isScriptStart(run, whole.resume)) await startFromFirstTrainer(this.#init, this.#trainers(), generation, signal)
     // A script that has ended answers no further call.
     if (deviceGroups !== undefined && !run.finished) await deviceGroups.leave()
     signal.throwIfAborted()

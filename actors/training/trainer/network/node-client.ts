@@ -48,6 +48,14 @@ export class NodeClient extends Notices {
     return this.node.call('checkpoints', { job: this.caller.job })
   }
 
+  /** Returns the first value that any trainer of the job has given under a name. A value of null only asks for that. */
+  async agree(name: string, value: unknown): Promise<{ value: unknown; isFirst: boolean }> {
+    const { job, slot } = this.caller
+    const text = value === null ? null : JSON.stringify(value)
+    const finding = await this.node.call('agree', { job, slot, name, text }, { deadline: Number.POSITIVE_INFINITY })
+    return { value: finding === null ? null : JSON.parse(finding.text), isFirst: finding?.slot === slot }
+  }
+
   override async notify(notice: WorkerNotice): Promise<void> {
     if (notice.type === 'failed' && notice.mends === 'nothing') await this.beforeJobFails?.()
     await super.notify(notice)

@@ -8,7 +8,7 @@ import { checkpointName, type Progress } from '../../../jobs/records.ts'
 import { OPTIMIZER_KEY } from '../../checkpoint/part-files.ts'
 import { streamSafetensors, writeSafetensors } from '../../checkpoint/safetensors.ts'
 import { CHECKPOINT_FORMAT, type CheckpointExtra } from '../../checkpoint/saved-run.ts'
-import { type StateArenas, sharedCopy, tensorsOf, usageSize } from '../../engines/arenas.ts'
+import { resizeOptimizer, type StateArenas, sharedCopy, tensorsOf, usageSize } from '../../engines/arenas.ts'
 import { checkShapes } from '../../job/prepare/check-checkpoint.ts'
 import type { TrainingRun } from './run.ts'
 import { checkFinite, readsInPlace, whileUnchanged } from './state-readers.ts'
@@ -26,7 +26,7 @@ export async function writeCheckpoint(run: TrainingRun, extra: ExtraFields): Pro
   if (readsInPlace(run)) return await whileUnchanged(run, () => writeState(run, { parameters, optimizer, state }, extra), extra.generation)
   const copies = { parameters: sharedCopy(parameters), state: state.slice() }
   if (run.engine.storeOptimizer !== undefined) await run.engine.storeOptimizer()
-  return await writeState(run, { ...copies, optimizer: optimizer.slice() }, extra)
+  return await writeState(run, { ...copies, optimizer: run.arenas.optimizer.slice() }, extra)
 }
 
 type ExtraFields = Pick<CheckpointExtra, 'step' | 'generation'>
@@ -51,6 +51,7 @@ export function manifestOf(run: TrainingRun, extra: ExtraFields) {
     optimizer: job.spec.optimizer,
     spec: job.spec,
     parameters: engine.layout.total,
+    scriptFormat: job.script?.format,
     initialLoss: run.initialLoss,
     lossScale: run.scaler?.save(),
     ...extra
@@ -117,14 +118,26 @@ async function probeLoss(run: TrainingRun, step: number, parameters: Float32Arra
   divergence.throwIfDiverged()
 }
 
+export interface RestoreOptions {
+  /** It is aborted when the arenas may already hold a state from another trainer, which must not be overwritten. */
+  signal?: AbortSignal | undefined
+  /** Loads only the state of the strategy, because the other arenas have been loaded already. */
+  onlyStrategy?: boolean
+}
+
 /**
  * Loads a checkpoint into a run.
  *
  * @param sameStrategy - whether the job uses the strategy that wrote the checkpoint; otherwise the strategy's state starts as zeros
- * @param signal - aborted when the arenas may already hold a state from another trainer, which must not be overwritten
  * @throws InvalidParametersError if the checkpoint does not match the model or the optimizer
  */
-export async function restoreCheckpoint(run: TrainingRun, path: string, progress: Progress, sameStrategy: boolean, signal?: AbortSignal) {
+export async function restoreCheckpoint(
+  run: TrainingRun,
+  path: string,
+  progress: Progress,
+  sameStrategy: boolean,
+  { signal, onlyStrategy }: RestoreOptions = {}
+) {
   const { engine, arenas } = run
   await streamSafetensors(path, async file => {
     const load = async (name: string, into: Float32Array): Promise<void> => {
@@ -138,12 +151,15 @@ export async function restoreCheckpoint(run: TrainingRun, path: string, progress
     checkShapes(path, file.tensors, engine, run.step.optimizer)
     // A partial state must never be reported in a vote.
     run.initialised = false
-    // `checkShapes` lets only optional statistics be missing.
-    const tensors = tensorsOf(engine).filter(({ name }) => file.tensors.has(name))
-    if (tensors.length < tensorsOf(engine).length)
-      engine.initialize('statistics', run.job.spec.seed, arenas.parameters.subarray(engine.layout.total))
-    for (const { name, offset } of tensors) await load(name, arenas.parameters.subarray(offset))
-    if (arenas.optimizer.length > 0) await load('@optimizer', arenas.optimizer)
+    if (!onlyStrategy) {
+      // `checkShapes` lets only optional statistics be missing.
+      const tensors = tensorsOf(engine).filter(({ name }) => file.tensors.has(name))
+      if (tensors.length < tensorsOf(engine).length)
+        engine.initialize('statistics', run.job.spec.seed, arenas.parameters.subarray(engine.layout.total))
+      for (const { name, offset } of tensors) await load(name, arenas.parameters.subarray(offset))
+      if (engine.script !== undefined) resizeOptimizer(arenas, file.tensors.get('@optimizer')?.shape[0] ?? 0)
+      if (arenas.optimizer.length > 0) await load('@optimizer', arenas.optimizer)
+    }
     signal?.throwIfAborted()
     if (sameStrategy && file.tensors.get('@strategy')?.shape.join() === String(arenas.state.length)) await load('@strategy', arenas.state)
     else arenas.state.fill(0)

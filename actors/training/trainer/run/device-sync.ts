@@ -149,6 +149,13 @@ export class DeviceSync {
     }
   }
 
+  /** Waits for the engine to write both arenas, and makes {@link toHost} wait for that too. */
+  async replace(writing: Promise<void>): Promise<void> {
+    const download = this.#track(writing).then(() => this.#stale.clear())
+    for (const arena of this.#resident === undefined ? [] : RESIDENT_ARENAS) this.#stale.set(arena, { download })
+    await download
+  }
+
   #download(arena: ResidentArena): Promise<void> | undefined {
     const stale = this.#stale.get(arena)
     if (stale === undefined) return undefined

@@ -3,15 +3,16 @@ import { mkdir } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { writeAtomically } from '../../../../disk/index.ts'
 import { checkpointName, MANIFEST_FILE, stateFiles } from '../../../jobs/records.ts'
-import { isTiedToLayout, type NamedRange, namedRanges } from '../../checkpoint/named-state.ts'
+import { isTiedToLayout, type NamedRange, namedRanges, tiedOptimizerName } from '../../checkpoint/named-state.ts'
 import { SavedTensors, writePartFile } from '../../checkpoint/part-files.ts'
 import { type CheckpointExtra, type SavedRun, SPLIT_CHECKPOINT_FORMAT } from '../../checkpoint/saved-run.ts'
 import { reshardScriptState } from '../../checkpoint/script-state.ts'
+import { resizeOptimizer } from '../../engines/arenas.ts'
 import type { Part } from '../../engines/parts.ts'
 import { stateLayoutOf } from '../../engines/state-layout.ts'
 import { loadableRanges } from '../../job/prepare/check-named-state.ts'
 import { strategyNamed } from '../../strategies/index.ts'
-import { manifestOf } from './checkpoints.ts'
+import { manifestOf, type RestoreOptions } from './checkpoints.ts'
 import type { TrainingRun } from './run.ts'
 import { checkFinite, whileUnchanged } from './state-readers.ts'
 
@@ -62,30 +63,33 @@ export function writePart(run: TrainingRun, { index, count }: Part, extra: Check
  * Loads the rows that this trainer holds from a checkpoint.
  *
  * @param paths - the checkpoint's files that have those rows
- * @param signal - aborted when the arenas may already hold a state from another trainer, which must not be overwritten
  * @returns warnings
  * @throws InvalidParametersError if the checkpoint does not match the model or the optimizer
  */
-export async function restoreByName(run: TrainingRun, saved: SavedRun, paths: string[], signal?: AbortSignal): Promise<string[]> {
-  const { engine, arenas, job, part } = run
+export async function restoreByName(
+  run: TrainingRun,
+  saved: SavedRun,
+  paths: string[],
+  { signal, onlyStrategy }: RestoreOptions = {}
+): Promise<string[]> {
+  const { engine, arenas, job } = run
   const { strategy, seed } = job.spec
   const sameStrategy = saved.strategy.name === strategy
   const tensors = await SavedTensors.open(paths, saved, sameStrategy ? strategyNamed(strategy).stateArrays : 0)
-  const wanted = rangesOf(run).filter(({ arena }) => arena !== 'state' || sameStrategy)
   const path = dirname(saved.state)
-  const isResharded = (range: NamedRange) => range.arena === 'optimizer' && tensors.problemWith(range) !== undefined
-  const isStage = part?.split === 'pipeline'
-  const target = { shard: isStage ? undefined : part, isStage, parameters: engine.layout.parameters, floats: arenas.optimizer.length }
-  const converts = job.spec.scriptArgs !== undefined && wanted.some(isResharded)
-  const script = converts ? await reshardScriptState(path, tensors, target) : undefined
-  const ranges = loadableRanges(path, tensors, converts ? wanted.filter(range => !isResharded(range)) : wanted)
   signal?.throwIfAborted()
   // A partial state must never be reported in a vote.
   run.initialised = false
-  engine.initialize('statistics', seed, arenas.parameters.subarray(engine.layout.total))
-  arenas.optimizer.fill(0)
+  const script = engine.ownsLoop && !onlyStrategy ? await fitScriptState(run, path, tensors, signal) : undefined
+  const isWanted = ({ arena }: NamedRange) => (arena === 'state' ? sameStrategy : !onlyStrategy && !(arena === 'optimizer' && script))
+  const wanted = rangesOf(run).filter(isWanted)
+  const ranges = loadableRanges(path, tensors, wanted)
+  if (!onlyStrategy) {
+    engine.initialize('statistics', seed, arenas.parameters.subarray(engine.layout.total))
+    arenas.optimizer.fill(0)
+    arenas.optimizer.set(script?.head ?? [])
+  }
   arenas.state.fill(0)
-  arenas.optimizer.set(script?.head ?? [])
   await tensors.load([...ranges, ...(script?.ranges ?? [])], arenas, signal)
   signal?.throwIfAborted()
   run.progress = { ...saved.progress }
@@ -93,6 +97,19 @@ export async function restoreByName(run: TrainingRun, saved: SavedRun, paths: st
   const isLost = (range: NamedRange) => range.arena === 'state' && isTiedToLayout(range.name) && !ranges.includes(range)
   if (!wanted.some(isLost)) return []
   return [`the model was split in another way in the checkpoint, so state of ${strategy} such as a codec's residual starts from zero`]
+}
+
+/** Gives a script's `optimizer` arena the size of its saved state. It returns the converted state if the model was split in another way. */
+async function fitScriptState({ engine, arenas, part }: TrainingRun, path: string, tensors: SavedTensors, signal?: AbortSignal) {
+  const { parameters } = engine.layout
+  const own = tensors.tensors.get(tiedOptimizerName(parameters))?.shape[0]
+  const isStage = part?.split === 'pipeline'
+  const converted =
+    own === undefined ? await reshardScriptState(path, tensors, { shard: isStage ? undefined : part, isStage, parameters }) : undefined
+  signal?.throwIfAborted()
+  // In a job that release 0.3.0 has submitted, the arena keeps its size.
+  if (engine.script !== undefined) resizeOptimizer(arenas, own ?? converted!.floats)
+  return converted
 }
 
 function rangesOf({ engine, step, arenas, job }: TrainingRun): NamedRange[] {

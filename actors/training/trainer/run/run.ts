@@ -6,11 +6,19 @@ import { type DataFolders, type Dataset, type Loader, openLoader, preprocessingD
 import { type Progress, samplesOf } from '../../../jobs/records.ts'
 import { startOf } from '../../../runtime/index.ts'
 import { accumulate } from '../../engines/accumulate.ts'
-import { createArenas, initializeParameters, stateHash, TAIL, type TrainerArenas, tensorsOf } from '../../engines/arenas.ts'
-import type { Batch, Engine, EngineArenas, EngineContext, Outcome, StepOptions } from '../../engines/engine.ts'
+import {
+  createArenas,
+  initializeParameters,
+  resizeOptimizer,
+  stateHash,
+  TAIL,
+  type TrainerArenas,
+  tensorsOf
+} from '../../engines/arenas.ts'
+import type { Batch, Engine, EngineArenas, EngineContext, Outcome, ScriptControl, StepOptions } from '../../engines/engine.ts'
 import type { Part } from '../../engines/parts.ts'
 import { isOwnData, PYTORCH_ENGINE } from '../../engines/pytorch/names.ts'
-import { OwnDataLoader } from '../../engines/pytorch/own-data.ts'
+import { OwnDataLoader, UNCHECKED_DATA } from '../../engines/pytorch/own-data.ts'
 import { readOwnDataInfo } from '../../engines/pytorch/signature.ts'
 import { engineNamed } from '../../engines/registry.ts'
 import type { JobRecord } from '../../job/records.ts'
@@ -48,6 +56,7 @@ export interface RunInit extends DataFolders {
   /** Adds the engine's output to the job's log. */
   log?: EngineContext['log']
   logValues?: EngineContext['logValues']
+  agree?: EngineContext['agree']
   signal?: AbortSignal
 }
 
@@ -63,9 +72,10 @@ export interface ComputeOptions extends Pick<StepOptions, 'onReady' | 'allreduce
  * `evaluator.ts` and `checkpoints.ts` evaluate, export, save and restore it.
  */
 export class TrainingRun {
-  readonly job: JobRecord
+  /** The check of a script completes this and `dataset`, before any step. */
+  job: JobRecord
   readonly folder: string
-  readonly dataset: Dataset
+  dataset: Dataset
   readonly batches: BatchReader
   readonly engine: Engine
   /** It is set if the engine and the arenas hold only a part of the model. */
@@ -135,7 +145,9 @@ export class TrainingRun {
     const { spec, fingerprint, preprocessing } = init.job
     const { dataRoots, cache, cacheSize, shared, signal } = init
     if (spec.engine === PYTORCH_ENGINE && isOwnData(spec.data)) {
-      return await TrainingRun.#start(init, new OwnDataLoader(await readOwnDataInfo(join(init.folder, 'model')), spec))
+      const { script } = init.job
+      const info = script?.isUnchecked ? UNCHECKED_DATA : await readOwnDataInfo(join(init.folder, 'model'), script?.signature)
+      return await TrainingRun.#start(init, new OwnDataLoader(info, spec))
     }
     const loader = await openLoader(spec.data, {
       dataRoots,
@@ -175,7 +187,7 @@ export class TrainingRun {
     const engine = await definition.open({
       ...{ spec, data: loader.dataset, folder: join(init.folder, 'model'), mode: 'train', python: init.python },
       ...{ provider: init.provider, threads: init.threads, buckets: strategy.stages?.(state), signal: init.signal },
-      ...{ log: init.log, logValues: init.logValues, ...(init.part && { part: init.part }) },
+      ...{ log: init.log, logValues: init.logValues, agree: init.agree, script: init.job.script, ...(init.part && { part: init.part }) },
       // Unless all ranks step together, parameters from other trainers can arrive during a computation.
       volatile: !strategy.synchronous || (strategy.backups?.(state) ?? 0) > 0,
       localUpdates: strategy.localUpdates,
@@ -195,6 +207,17 @@ export class TrainingRun {
     if (!this.device.isBlank) this.arenas.optimizer.fill(0)
     this.arenas.state.fill(0)
     this.scaler?.restore()
+    this.progress = { step: 0, epoch: 0, position: 0 }
+    this.initialised = true
+  }
+
+  /** Like {@link fromSeed}, for a script, which makes its initial state itself. */
+  async fromScript(script: ScriptControl): Promise<void> {
+    this.initialised = false
+    resizeOptimizer(this.arenas, 0)
+    script.invalidate()
+    await this.device.replace(script.store())
+    this.arenas.state.fill(0)
     this.progress = { step: 0, epoch: 0, position: 0 }
     this.initialised = true
   }
@@ -277,6 +300,8 @@ export class TrainingRun {
   async #forwardBackward(batch: Batch, pieces: number, options: StepOptions, signal?: AbortSignal): Promise<Outcome> {
     const { gradients } = this.arenas
     if (pieces === 1) return await this.engine.forwardBackward(batch, options)
+    if (pieces > 1 && this.engine.ownsLoop)
+      return await this.engine.forwardBackward(batch, { ...options, microBatch: { index: 0, count: pieces } })
     if (pieces > 1) {
       this.#gradientSums ??= new Float32Array(this.engine.accumulates ? 0 : gradients.length)
       return await accumulate(this.engine, batch, { ...options, pieces, gradients, sums: this.#gradientSums, signal })

@@ -3,7 +3,7 @@ import { GradmeshError, NotFoundError, TooLargeError } from '../../../../common/
 import { readSavedRun, type SavedRun, statePaths } from '../../checkpoint/saved-run.ts'
 import { usageSize } from '../../engines/arenas.ts'
 import type { NodeClient } from '../network/node-client.ts'
-import { restoreCheckpoint } from '../run/checkpoints.ts'
+import { type RestoreOptions, restoreCheckpoint } from '../run/checkpoints.ts'
 import { restoreByName } from '../run/part-checkpoints.ts'
 import type { TrainingRun } from '../run/run.ts'
 
@@ -16,6 +16,8 @@ export class InitialState {
   loading = false
   /** Whether {@link saved} is a checkpoint of this job, of which a part needs only its own file. */
   #isOwn = false
+  /** Whether the arenas hold the state that the job starts from, because the trainer has checked its script with that. */
+  isPreloaded = false
   /** The checkpoint that the run's best model is up to date with. It is empty for the start of the job. */
   #bestAsOf: string | undefined
 
@@ -29,6 +31,7 @@ export class InitialState {
   async use(checkpoint: string): Promise<void> {
     this.saved = await readSavedRun(await this.#node.locate(checkpoint, this.#run.part?.index))
     this.#isOwn = true
+    this.isPreloaded = false
   }
 
   /** @param signal - aborted when the arenas may already hold a state from another trainer, which must not be overwritten */
@@ -38,24 +41,29 @@ export class InitialState {
     try {
       if (checkpoint !== undefined) await this.use(checkpoint)
       signal?.throwIfAborted()
-      const { saved } = this
-      if (saved === undefined) return await run.fromSeed()
+      const { saved, isPreloaded } = this
+      this.isPreloaded = false
+      if (saved === undefined && isPreloaded) {
+        run.initialised = true
+        return
+      }
+      if (saved === undefined) return run.engine.script === undefined ? run.fromSeed() : await run.fromScript(run.engine.script)
       // The divergence limit derives from the first loss, which resuming on the same data must not raise.
       const sameData = saved.data === run.job.fingerprint.digest || (saved.data !== undefined && (await run.dataset.matches(saved.data)))
       if (sameData) run.initialLoss = saved.initialLoss ?? run.initialLoss
       run.scaler?.restore(saved.lossScale)
-      await this.#restore(saved, signal).catch(error => this.failJobIfInvalid(error))
+      await this.#restore(saved, { signal, onlyStrategy: isPreloaded }).catch(error => this.failJobIfInvalid(error))
     } finally {
       this.loading = false
     }
   }
 
-  async #restore(saved: SavedRun, signal?: AbortSignal): Promise<void> {
+  async #restore(saved: SavedRun, options: RestoreOptions): Promise<void> {
     const run = this.#run
     if (run.part === undefined && saved.parts === undefined) {
-      return await restoreCheckpoint(run, saved.state, saved.progress, saved.strategy.name === run.job.spec.strategy, signal)
+      return await restoreCheckpoint(run, saved.state, saved.progress, saved.strategy.name === run.job.spec.strategy, options)
     }
-    const warnings = await restoreByName(run, saved, this.#isOwn ? [saved.state] : statePaths(saved), signal)
+    const warnings = await restoreByName(run, saved, this.#isOwn ? [saved.state] : statePaths(saved), options)
     const events = warnings.map(message => ({ type: 'log' as const, level: 'warn' as const, message, node: this.#node.peer }))
     if (events.length > 0) await this.#node.notify({ type: 'events', events })
   }

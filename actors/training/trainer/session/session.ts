@@ -31,7 +31,7 @@ export interface SessionInit {
   run: TrainingRun
   peers: Peers
   reporter: Reporter
-  initialState: Pick<InitialState, 'load' | 'refreshBest' | 'wrote'>
+  initialState: Pick<InitialState, 'load' | 'refreshBest' | 'wrote'> & Partial<Pick<InitialState, 'saved' | 'isPreloaded'>>
   coordinator: Pick<CoordinatorClient, 'reportFault' | 'reportUnreachable'>
   clock: Clock
   random: Rng

@@ -1,0 +1,63 @@
+// A script is checked by its first trainer, which then goes on. These are the steps before and after that.
+import { execFile } from 'node:child_process'
+import { mkdir, writeFile } from 'node:fs/promises'
+import { basename, join } from 'node:path'
+import { promisify } from 'node:util'
+import { InvalidParametersError } from '../../../common/index.ts'
+import { parseModuleName } from '../engines/pytorch/names.ts'
+import { ownDataset } from '../engines/pytorch/own-data.ts'
+import type { CheckedScript } from '../engines/pytorch/script.ts'
+import { packScript } from '../engines/pytorch/source.ts'
+import { foundSettings } from './effective-settings.ts'
+import type { JobRecord } from './records.ts'
+import { withScriptLoop } from './script.ts'
+import type { ResolvedSpec } from './spec.ts'
+
+/** The `format` of the runs that this release starts. */
+export const SCRIPT_FORMAT = 2
+
+const SYNTAX_CHECK = `
+import sys
+try:
+    compile(open(sys.argv[1], "rb").read(), sys.argv[1], "exec")
+except SyntaxError as error:
+    print(f"{error.lineno}: {type(error).__name__}: {error.msg}")
+`
+
+/**
+ * Writes the files that travel with a script into a folder, and returns their names. It checks only the script's syntax.
+ *
+ * @throws InvalidParametersError, TooLargeError
+ */
+export async function packUncheckedScript(
+  { model, project }: ResolvedSpec,
+  folder: string,
+  { python }: { python: string },
+  signal?: AbortSignal
+): Promise<string[]> {
+  const files = await packScript(model, project)
+  // A resumed run has its code packed already.
+  if (parseModuleName(model) !== undefined) {
+    const { stdout } = await promisify(execFile)(python, ['-I', '-S', '-W', 'ignore', '-c', SYNTAX_CHECK, model], { signal })
+    if (stdout !== '') throw new InvalidParametersError(`${basename(model)}:${stdout.trim()}`)
+  }
+  await mkdir(folder, { recursive: true })
+  for (const { name, content } of files) await writeFile(join(folder, name), content, { flush: true })
+  return files.map(file => file.name)
+}
+
+/**
+ * Completes a job's record with the JSON of a {@link CheckedScript}.
+ *
+ * @throws InvalidParametersError if the script's loops do not suit the job
+ */
+export function withCheckedScript(unchecked: JobRecord, finding: string) {
+  const { signature, parameters, summary, warnings }: CheckedScript = JSON.parse(finding)
+  const record: JobRecord = {
+    ...unchecked,
+    spec: withScriptLoop(unchecked.spec, signature.data),
+    fingerprint: ownDataset(signature.data).fingerprint,
+    script: { format: unchecked.script!.format, signature: JSON.stringify(signature) }
+  }
+  return { record, warnings, details: { parameters, model: summary, settings: foundSettings(record.spec) } }
+}

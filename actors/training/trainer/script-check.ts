@@ -1,0 +1,73 @@
+// Lets the first trainers of a script check it on their own devices. They then go on, so nothing runs twice.
+import { dirname } from 'node:path'
+import { isDeepStrictEqual } from 'node:util'
+import { CrashedError, InvalidParametersError, MalformedError } from '../../../common/index.ts'
+import { findDataChange } from '../../../datasets/index.ts'
+import type { Remedy } from '../../jobs/index.ts'
+import { CHECK_FINDING } from '../../jobs/records.ts'
+import type { SavedRun } from '../checkpoint/saved-run.ts'
+import { ownDataset } from '../engines/pytorch/own-data.ts'
+import type { CheckedScript } from '../engines/pytorch/script.ts'
+import { checkSignature } from '../engines/pytorch/signature.ts'
+import { checkCheckpoint } from '../job/prepare/check-checkpoint.ts'
+import type { JobRecord } from '../job/records.ts'
+import { checkResumePoint } from '../job/resume-point.ts'
+import { withCheckedScript } from '../job/script-check.ts'
+import type { NodeClient } from './network/node-client.ts'
+import type { TrainingRun } from './run/run.ts'
+import type { InitialState } from './session/initial-state.ts'
+
+/** Another node may have the package, the file or the working GPU that these errors miss. */
+const LOCAL_ERROR = /^Python raised (ModuleNotFoundError|ImportError|FileNotFoundError|PermissionError)\b|CUDA|out of memory/
+
+/**
+ * Runs a script up to its first step, and completes the run's record with what the first trainer to get there has found.
+ *
+ * @throws InvalidParametersError for a mistake in the script or its job, MalformedError if this node differs from the first one
+ */
+export async function checkScript(run: TrainingRun, initialState: InitialState, node: NodeClient): Promise<void> {
+  const script = run.engine.script!
+  const { saved } = initialState
+  const warnings = saved === undefined ? [] : await load(run, initialState, saved)
+  const own = (await script.check()) as CheckedScript
+  const { spec } = withCheckedScript(run.job, JSON.stringify(own)).record
+  if (saved !== undefined) {
+    const change = await findDataChange(saved, ownDataset(own.signature.data))
+    checkResumePoint(spec.resume!, saved, spec, change)
+    if (change !== undefined) warnings.push(change.description)
+  }
+
+  const agreed = (await node.agree(CHECK_FINDING, { ...own, warnings: [...own.warnings, ...warnings] })).value as CheckedScript
+  checkSignature('the script', agreed.signature, own.signature)
+  if (!isDeepStrictEqual(agreed.signature.data, own.signature.data)) {
+    throw new MalformedError('the script has other limits in job.epochs() on this node than on the one that checked it')
+  }
+  run.job = withCheckedScript(run.job, JSON.stringify(agreed)).record
+  run.dataset = ownDataset(agreed.signature.data)
+
+  await run.device.replace(script.store())
+  // Like any trainer, this one has no state to vote with until its first generation has begun.
+  run.initialised = false
+  run.progress = { step: 0, epoch: 0, position: 0 }
+  initialState.isPreloaded = true
+}
+
+/** Gives the script the state of the checkpoint that its job resumes from, and returns warnings. */
+async function load({ job: { spec }, engine, part }: TrainingRun, initialState: InitialState, saved: SavedRun): Promise<string[]> {
+  const folder = dirname(saved.state)
+  const warnings = await checkCheckpoint({ folder, optimizer: spec.optimizer, isSplit: part !== undefined }, engine).catch(error => {
+    // The user knows the checkpoint by the path that was given.
+    throw error instanceof InvalidParametersError ? new InvalidParametersError(error.message.replaceAll(folder, spec.resume!)) : error
+  })
+  await initialState.load()
+  return warnings
+}
+
+/** Returns what may help a trainer that has failed to load. A mistake that the check of a script finds fails the whole job. */
+export async function remedyAfterLoading(error: unknown, record: JobRecord, node: NodeClient): Promise<Remedy> {
+  if (!record.script?.isUnchecked || !(error instanceof InvalidParametersError || error instanceof CrashedError)) return 'elsewhere'
+  if (LOCAL_ERROR.test(error.message) && node.peer !== record.submitter) return 'elsewhere'
+  // If this call fails, so will the report of the failure.
+  const { value } = await node.agree(CHECK_FINDING, null).catch(() => ({ value: null }))
+  return value === null ? 'nothing' : 'elsewhere'
+}

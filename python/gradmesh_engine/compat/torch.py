@@ -1,0 +1,159 @@
+"""The private names of PyTorch that the engine uses, and its patches. Those for split models are in torch_distributed.py.
+
+docs/reference/attach.md lists the patches, and python/tests/test_compat_torch.py has a test for each name.
+"""
+
+import contextlib
+import multiprocessing
+import signal
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from datetime import timedelta
+from typing import Any, NoReturn
+
+import torch
+from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm as BatchNorm
+from torch.nn.modules.dropout import _DropoutNd as Dropout
+from torch.utils.data import DataLoader
+from torch.utils.data._utils import signal_handling, worker
+from torch.utils.data.dataloader import _DatasetKind
+
+from ..errors import UsageError
+
+__all__ = ["BatchNorm", "Dropout"]
+
+# The attributes that make a DataLoader index its dataset, even if it was created for an IterableDataset.
+INDEXED_DATASET = {"_dataset_kind": _DatasetKind.Map}
+# The attribute in which a DataLoader keeps its persistent workers.
+PERSISTENT_ITERATOR = "_iterator"
+
+
+def uncompiled(module: nn.Module) -> nn.Module:
+    """Returns the module inside the wrapper of `torch.compile`, which adds a part to all names and takes any arguments."""
+    inner: nn.Module = getattr(module, "_orig_mod", module)
+    return inner
+
+
+def without_compiling() -> contextlib.AbstractContextManager[Any]:
+    """Makes compiled code run eagerly. A check would otherwise compile it again for each of its batch sizes."""
+    if "torch._dynamo" not in sys.modules:
+        return contextlib.nullcontext()
+    stance: contextlib.AbstractContextManager[Any] = torch.compiler.set_stance("force_eager")
+    return stance
+
+
+def version_of(tensor: torch.Tensor) -> int:
+    """Returns a number that rises with each change in place, except for those through `data`."""
+    return tensor._version
+
+
+def own_parameters(module: nn.Module) -> dict[str, nn.Parameter | None]:
+    """Returns the dictionary in which a module keeps its parameters. It is empty if the module's constructor has not run yet."""
+    parameters = vars(module).get("_parameters")
+    return parameters if isinstance(parameters, dict) else {}
+
+
+def own_buffers(module: nn.Module) -> dict[str, torch.Tensor | None]:
+    """Returns the dictionary in which a module keeps its buffers."""
+    return module._buffers
+
+
+def is_persistent(module: nn.Module, buffer: str) -> bool:
+    return buffer not in module._non_persistent_buffers_set
+
+
+def inner_schedulers(scheduler: object) -> list[object]:
+    """Returns the schedulers that a `SequentialLR` or a `ChainedScheduler` consists of."""
+    return list(getattr(scheduler, "_schedulers", []))
+
+
+def mark_stepped(optimizer: torch.optim.Optimizer) -> None:
+    """Keeps a scheduler from warning that it is stepped before its optimizer."""
+    optimizer._opt_called = True  # type: ignore[attr-defined]
+
+
+def is_reentrant_checkpoint(node: object) -> bool:
+    """Whether a node of autograd's graph runs a backward pass of its own."""
+    return type(node).__name__ == "CheckpointFunctionBackward"
+
+
+def argument_names(operator: Any) -> list[str]:
+    """Returns the names of the arguments of an operator that a `TorchDispatchMode` gets."""
+    return [argument.name for argument in operator._schema.arguments]
+
+
+@contextlib.contextmanager
+def loader_attributes(loader: DataLoader[Any], attributes: dict[str, Any]) -> Iterator[None]:
+    """Gives a DataLoader other attributes, which its constructor forbids. The values that it assigns meanwhile go into `attributes`."""
+    own = vars(loader)
+    before = {name: own.get(name) for name in attributes}
+    own.update(attributes)
+    try:
+        yield
+    finally:
+        attributes.update({name: own[name] for name in attributes})
+        own.update(before)
+
+
+def forked_workers() -> dict[str, Any]:
+    """Returns the attribute that makes a DataLoader fork its workers. Any other kind of worker would run the engine's main module again."""
+    return {"_DataLoader__multiprocessing_context": multiprocessing.get_context("fork")}
+
+
+def ignore_worker_signals() -> None:
+    """Makes a DataLoader report a dead worker when it is asked for a batch. Its handler of SIGCHLD would raise the error anywhere."""
+    if signal_handling._SIGCHLD_handler_set:
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal_handling._SIGCHLD_handler_set = True
+
+
+@contextlib.contextmanager
+def collating_in_private_memory() -> Iterator[None]:
+    """Hides from `default_collate` that it runs in a worker, where it would allocate its result in /dev/shm."""
+    info, worker._worker_info = worker._worker_info, None
+    try:
+        yield
+    finally:
+        worker._worker_info = info
+
+
+@contextlib.contextmanager
+def intercepting_backward(on_backward: Callable[[Any, Callable[[], None]], None]) -> Iterator[None]:
+    """Patches `torch.autograd.backward`, because PyTorch has no hook for the start of a backward pass.
+
+    `on_backward` gets the tensors at which a pass starts, and a function that runs it. It is not told of the passes that reentrant
+    checkpointing starts inside another one.
+    """
+    backward = torch.autograd.backward
+
+    def intercepted(tensors: Any, *args: Any, **kwargs: Any) -> None:
+        if torch._C._current_graph_task_id() == -1:
+            on_backward(tensors, lambda: backward(tensors, *args, **kwargs))
+        else:
+            backward(tensors, *args, **kwargs)
+
+    torch.autograd.backward = intercepted
+    try:
+        yield
+    finally:
+        torch.autograd.backward = backward
+
+
+def gloo_on_loopback(store: Any, rank: int, size: int, timeout: timedelta) -> Any:
+    """Forms a group of Gloo. The public constructor would listen on the address of the machine's name."""
+    gloo: Any = torch.distributed.ProcessGroupGloo
+    options = gloo._Options()
+    options._devices = [gloo.create_device(hostname="127.0.0.1")]
+    options._timeout = timeout
+    return gloo(store, rank, size, options)
+
+
+def forbid_process_groups() -> None:
+    """Patches `torch.distributed.init_process_group` for the rest of a trainer's life."""
+
+    def refuse(*_args: object, **_kwargs: Mapping[str, object]) -> NoReturn:
+        raise UsageError("the script calls init_process_group, but mesh train exchanges the gradients itself; remove that, or use mesh run")
+
+    if torch.distributed.is_available():
+        torch.distributed.init_process_group = refuse  # type: ignore[assignment]

@@ -1,0 +1,30 @@
+"""The versions of the libraries whose private names gradmesh uses. The tests check each such name on the oldest and the newest of them."""
+
+import re
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class TestedVersions:
+    """A range of minor versions of a library."""
+
+    library: str
+    oldest: tuple[int, int]
+    newest: tuple[int, int]
+
+    def warnings(self, version: str) -> list[str]:
+        """Returns a warning if the installed version is not one of them."""
+        installed = tuple(int(number) for number in re.findall(r"\d+", version)[:2])
+        if self.oldest <= installed <= self.newest:
+            return []
+        oldest, newest = (".".join(map(str, limit)) for limit in (self.oldest, self.newest))
+        tested = newest if oldest == newest else f"{oldest} to {newest}"
+        return [
+            f"this release of gradmesh is tested with {self.library} {tested} and uses some of its private names, but this Python has "
+            f"{version}; if the job fails inside gradmesh, install {self.library} {newest}"
+        ]
+
+
+PYTORCH = TestedVersions("PyTorch", (2, 10), (2, 16))
+TRANSFORMERS = TestedVersions("transformers", (5, 17), (5, 27))
+LIGHTNING = TestedVersions("Lightning", (2, 6), (2, 6))

@@ -1,0 +1,218 @@
+"""The requests of a trainer. actors/training/engines/pytorch/engine.ts sends them, with the same names in camel case."""
+
+import dataclasses
+import functools
+import math
+import re
+from dataclasses import dataclass, field
+from typing import Any, Literal, TypedDict, TypeVar
+
+Message = dict[str, Any]
+Arena = Literal["parameters", "optimizer"]
+
+
+class Place(TypedDict):
+    """A range of one of the trainer's arenas. `channel.shared_tensor` maps it."""
+
+    id: str
+    pid: int
+    descriptor: int
+    bytes: int
+    byteOffset: int
+    length: int
+
+
+class Progress(TypedDict):
+    """The steps and the whole epochs before a step."""
+
+    step: int
+    epoch: int
+
+
+@dataclass(kw_only=True)
+class Request:
+    # The request as it arrived, with the id under which the reply is expected.
+    message: Message
+    # The arenas that the trainer has written to since its last request.
+    stale: list[Arena] = field(default_factory=list)
+    # Where the `optimizer` arena is. For a script, it moves when its size changes.
+    optimizer: Place | None = None
+
+
+@dataclass(kw_only=True)
+class Open(Request):
+    """Loads the model. Its `message` has the job's settings."""
+
+
+@dataclass(kw_only=True)
+class Start(Request):
+    """Hands over the arenas."""
+
+    parameters: Place | None = None
+    gradients: Place
+
+
+@dataclass(kw_only=True)
+class Describe(Request):
+    """Lets a script run up to its first step, and asks what it has found on the way."""
+
+
+@dataclass(kw_only=True)
+class Step(Request):
+    """Computes micro-batch `index` of a step's `pieces`. A script gets one request for all of them."""
+
+    batch: Message
+    index: int
+    pieces: int
+    # Whether the trainer needs only the four numbers after the gradients.
+    keep_gradients: bool = False
+    # Whether other trainers take the same step, so that `Channel.allreduce` may be called.
+    allreduce: bool = False
+    loss_scale: float | None = None
+    is_main: bool = False
+
+    @property
+    def is_first(self) -> bool:
+        return self.index == 0
+
+    @property
+    def is_last(self) -> bool:
+        return self.index == self.pieces - 1
+
+
+@dataclass(kw_only=True)
+class Update(Request):
+    """Takes an optimizer step with the summed gradients, divided by `denominator`."""
+
+    rate: float
+    denominator: float
+    # Whether the sum is in the arena, or where the last step has kept it.
+    gradients: Literal["host", "device"]
+    progress: Progress = field(default_factory=lambda: Progress(step=0, epoch=0))
+    # For a part of a model: the norm of the whole model's gradients. It is None if that is not finite.
+    gradient_norm: float | None = None
+    # For a script: the number of trainers that run the code after this step together.
+    ranks: int | None = None
+    is_main: bool = False
+
+
+@dataclass(kw_only=True)
+class Apply(Request):
+    """Takes a step of the file's optimizer on the host."""
+
+    parameters: Place | None = None
+    gradients: Place | None = None
+    state: Place | None = None
+    rate: float
+    scale: float
+    progress: Progress = field(default_factory=lambda: Progress(step=0, epoch=0))
+    usage: list[Message] | None = None
+    gradient_norm: float | None = None
+
+
+@dataclass(kw_only=True)
+class Rate(Request):
+    """Asks for the learning rate of the file's optimizer."""
+
+    progress: Progress
+
+
+@dataclass(kw_only=True)
+class Download(Request):
+    """Brings an arena up to date."""
+
+    arena: Arena
+
+
+@dataclass(kw_only=True)
+class Evaluate(Request):
+    """Computes a test batch with other parameters. Without any, it uses those of the previous request."""
+
+    batch: Message
+    parameters: Place | None = None
+    collect: Literal["first", "later"] | None = None
+
+
+@dataclass(kw_only=True)
+class Export(Request):
+    """Writes the trained model to `path`, from `parameters` or from the files of a split `checkpoint`."""
+
+    path: str
+    metadata: dict[str, str]
+    parameters: Place | None = None
+    checkpoint: list[str] | None = None
+
+
+@dataclass(kw_only=True)
+class Metrics(Request):
+    """Asks for the file's metrics of the batches that were collected."""
+
+
+@dataclass(kw_only=True)
+class Release(Request):
+    """Frees the parameters of the last evaluation."""
+
+
+@dataclass(kw_only=True)
+class Group(Request):
+    """A call of the node's device group. See `DeviceExchange` in actors/training/engines/device-exchange.ts."""
+
+    call: Literal["probe", "open", "close", "allreduce", "reduceScatter", "allGather"]
+    # Whether this trainer has no gradients in the step, and whether it has to sum its own ones again.
+    empty: bool = False
+    restore: bool = False
+    buckets: list[tuple[int, int]] | None = None
+    is_last: bool = True
+    # These describe the group to open. `known` is summed as a test.
+    rank: int = 0
+    size: int = 1
+    folder: str = ""
+    timeout_ms: float = 0
+    known: list[float] = field(default_factory=list)
+
+
+@dataclass(kw_only=True)
+class Join(Request):
+    """Starts a generation for a part of a model."""
+
+
+@dataclass(kw_only=True)
+class Squares(Request):
+    """Asks a part of a model for the sum of the squares of its gradients."""
+
+    gradients: Literal["host", "device"] = "host"
+
+
+@dataclass(kw_only=True)
+class Predict(Request):
+    """Runs the model on the batch that its `message` describes."""
+
+
+@dataclass(kw_only=True)
+class Arguments(Request):
+    """Asks how the module was called in training."""
+
+
+_REQUESTS = {kind.__name__.lower(): kind for kind in Request.__subclasses__()}
+_Record = TypeVar("_Record")
+
+
+def parse_request(message: Message) -> Request:
+    return from_message(_REQUESTS[message["type"]], message | {"message": message})
+
+
+def from_message(kind: type[_Record], message: Message) -> _Record:
+    """Creates a dataclass from the fields of a message that it declares."""
+    keys = _keys_of(kind)  # type: ignore[arg-type]
+    return kind(**{name: message[key] for name, key in keys.items() if key in message})
+
+
+@functools.cache
+def _keys_of(kind: Any) -> dict[str, str]:
+    names = [declared.name for declared in dataclasses.fields(kind)]
+    return {name: re.sub(r"_(\w)", lambda match: match[1].upper(), name) for name in names}
+
+
+def encode_number(value: float) -> float | str:
+    """JSON has no NaN or infinity, so those are sent as the strings that JavaScript's Number() reads."""
+    return value if math.isfinite(value) else str(value).replace("inf", "Infinity")

@@ -1,0 +1,90 @@
+"""Describes a script to its trainer: first its model, and then its loops."""
+
+import json
+import os
+from typing import BinaryIO
+
+import torch
+
+from ..compat.versions import PYTORCH
+from ..protocol import Message, encode_number
+from ..tensors import describe_layout, total_of, write_values
+from .samples import Samples
+from .settings import Settings
+from .split import Split
+from .stream import StreamSamples
+from .trainer import Limits
+
+
+def describe_model(split: Split, settings: Settings, frozen_sums: dict[str, float], initial: BinaryIO) -> Message:
+    """Returns a `ModuleDescription` of actors/training/engines/pytorch/engine.ts, and writes the initial values to a file."""
+    attached, statistics, fixed_sizes = split.attached, split.replica.statistics, settings.fixed_sizes
+    if fixed_sizes is None:
+        # The trainer asks the script for the parameters that a job starts from.
+        initial.seek(4 * total_of(attached.slots))
+    else:
+        write_values(attached.slots, initial)
+    write_values(statistics, initial)
+    initial.flush()
+    description = {
+        "parameters": describe_layout(attached.slots),
+        "statistics": describe_layout(statistics),
+        "frozen": list(attached.frozen),
+        "frozenSum": encode_number(sum(frozen_sums.values())),
+        "optimizerSize": 0 if fixed_sizes is None else fixed_sizes["total"],
+        "optimizerName": None,
+        "optimizerRate": None,
+        "scheduler": None,
+        "buckets": [0],
+        "resident": not settings.volatile,
+        "tracksUsage": True,
+        "sumsLoss": False,
+        "hasMetrics": False,
+        "updated": [],
+        "summary": [],
+        "notes": [],
+        "pid": os.getpid(),
+        "initial": initial.fileno(),
+        "pipes": [],
+    }
+    split.describe(description)
+    return description
+
+
+def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, summary: list[str], found: Message) -> Message:
+    """Checks what the script has done before its first step, and returns a `LoopDescription` of engines/pytorch/script.ts.
+
+    Args:
+        summary: Further sentences for the job's log.
+        found: Further findings for the other trainers.
+    """
+    attached, size, ranks = split.attached, samples.size, samples.layout.ranks
+    attached.check_optimizers()
+    samples.check_repeatable(epoch)
+    script = {
+        "epochs": limits.epochs,
+        "maxSteps": limits.max_steps,
+        "batchSize": size.batch_size,
+        "isStream": isinstance(samples, StreamSamples),
+    }
+    if ranks is not None:
+        script["ranks"] = ranks
+    data = {"count": size.count, "testCount": 0, "digest": samples.digest(), "hasSampler": True, "script": script}
+    data |= {"inputs": [], "labels": None, "classes": 1}
+    division = "which the trainers divide" if ranks is None else f"as {samples.layout.batches} whole batches of {ranks} ranks"
+    lines = [
+        f"attached: {', '.join(type(value).__name__ for value in [attached.model, *attached.others])}",
+        f"loop: {limits.epochs} epochs in steps of {size.batch_size} samples, {division}",
+        *samples.summary,
+        *summary,
+    ]
+    frozen = attached.frozen_slots()
+    if frozen:
+        lines.append(
+            f"frozen: {len(frozen)} tensors are in an optimizer, so the trainers exchange them in case they are unfrozen; "
+            "if they stay frozen, leave them out of the optimizer"
+        )
+    pretrained = attached.pretrained()
+    lines += pretrained.summary("to add a tokenizer, pass it to attach(), or to the Trainer as processing_class")
+    notes = [*PYTORCH.warnings(torch.__version__), *split.warnings(), *pretrained.warnings()]
+    return {"data": data, "findings": json.dumps({"data": data, **found}), "summary": lines, "notes": notes}

@@ -1,0 +1,71 @@
+"""Everything that a trainer needs from another one to continue its script, apart from the parameters and the buffers."""
+
+import copy
+import dataclasses
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from ..errors import UsageError
+from .attached import Attached
+from .randomness import Randomness
+from .settings import Settings
+
+
+@dataclass
+class Position:
+    """The numbers of steps and of epochs that are complete, and of the samples that are complete in the next epoch."""
+
+    step: int = 0
+    epoch: int = 0
+    samples: int = 0
+
+
+class ScriptState:
+    def __init__(self, attached: Attached, settings: Settings) -> None:
+        self.attached, self._settings = attached, settings
+        self.randomness = Randomness(settings.seed, settings.own_seed, reads_any_epoch=settings.volatile)
+        self.position = Position()
+        # The epoch whose code the script is running.
+        self.epoch: int | None = None
+        # Whether the loaded state includes the effects of the code before the epoch's first step, which this script has yet to run.
+        self.is_ahead_of_script = False
+
+    def collect(self) -> dict[str, Any]:
+        """Returns the state, which packing.py writes to the `optimizer` arena."""
+        attached = self.attached
+        state = {
+            "position": dataclasses.asdict(self.position),
+            "isInEpoch": self.epoch is not None,
+            "isAsynchronous": self._settings.volatile,
+            "objects": [value.state_dict() for value in attached.others],
+            "optimized": attached.optimized_names(),
+        }
+        if self._settings.fixed_sizes is None:
+            state["frozen"] = attached.frozen_slots()
+        if self.randomness.uses_own:
+            state["randomness"] = self.randomness.state_at(self.position.epoch)
+        return state
+
+    def is_reachable(self, state: dict[str, Any] | None) -> bool:
+        """Whether a script that has entered its loops can take a state. It cannot go back, or move to another step."""
+        if state is None:
+            return False
+        return Position(**state["position"]) == self.position and (state["isInEpoch"] or self.epoch is None)
+
+    def restore(self, state: dict[str, Any]) -> None:
+        """Loads the result of `collect`, whose tensors may use the memory of the arena."""
+        if state["isAsynchronous"] != self._settings.volatile:
+            raise UsageError("a script cannot change between a synchronous and an asynchronous strategy when it resumes")
+        if len(state["objects"]) != len(self.attached.others):
+            raise UsageError("the script attaches other objects than when its run was saved; attach the same ones, or start a new run")
+        self.position = Position(**state["position"])
+        # An optimizer takes over the tensors that it is given, so on a CPU its state stays in the arena.
+        may_share = not (self._settings.volatile or self.is_ahead_of_script)
+        for value, own in zip(self.attached.others, state["objects"], strict=True):
+            value.load_state_dict(own if may_share and isinstance(value, torch.optim.Optimizer) else copy.deepcopy(own))
+        if "frozen" in state:
+            self.attached.freeze_slots(state["frozen"])
+        if self.randomness.uses_own and "randomness" in state:
+            self.randomness.load(copy.deepcopy(state["randomness"]), self.position.epoch)

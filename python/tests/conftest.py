@@ -1,0 +1,10 @@
+import pytest
+import torch
+import torch._dynamo  # Each forked trainer would otherwise import it for its optimizer.
+
+# A forked process cannot use the threads of its parent.
+torch.set_num_threads(1)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("filterwarnings", "ignore:.*use of fork.*:DeprecationWarning")
