@@ -9,8 +9,11 @@ import { printable } from './options.ts'
 import { tableColumns } from './records/plan-cleaning.ts'
 import type { DatasetInfo, ModelDescription, Preprocessing } from './types.ts'
 
-/** Version 2 adds dates, lists of labels, windows and sound. Other descriptions have version 1, so that release 0.2.0 can apply them. */
-const DESCRIPTION_VERSION = 2
+/**
+ * Version 2 adds dates, lists of labels, windows and sound, and version 3 a time axis and centred targets. A description has the lowest
+ * version that can express it, so that earlier releases can apply it.
+ */
+const DESCRIPTION_VERSION = 3
 
 /** The key of the description in an ONNX model's metadata. */
 export const DESCRIPTION_KEY = 'gradmesh.description'
@@ -22,7 +25,7 @@ export const DESCRIPTION_FILE = 'model.description.json'
 export function describeDataset(dataset: DatasetInfo, loss?: string): ModelDescription {
   const { uri, inputs, labels, classes, targets, classNames, preprocessing } = dataset
   return {
-    version: preprocessing !== undefined && needsVersion2(preprocessing) ? DESCRIPTION_VERSION : 1,
+    version: preprocessing === undefined ? 1 : versionFor(preprocessing),
     data: uri,
     inputs,
     labels,
@@ -39,9 +42,11 @@ export function describeDataset(dataset: DatasetInfo, loss?: string): ModelDescr
   }
 }
 
-function needsVersion2({ inputs, label, windows }: Preprocessing): boolean {
-  if (windows !== undefined || inputs.some(input => input.encoding === 'audio')) return true
-  return tableColumns(inputs).some(column => column.kind === 'date') || (label.settings as LabelSettings | undefined)?.lists !== undefined
+function versionFor({ inputs, label, windows }: Preprocessing): number {
+  const settings = label.settings as LabelSettings | undefined
+  if (windows?.axis !== undefined || settings?.centers !== undefined) return 3
+  if (windows !== undefined || inputs.some(input => input.encoding === 'audio')) return 2
+  return tableColumns(inputs).some(column => column.kind === 'date') || settings?.lists !== undefined ? 2 : 1
 }
 
 /**
@@ -85,7 +90,8 @@ export function preprocessingDigests(dataset: DatasetInfo): Record<'columns' | '
   const { preprocessing, classNames } = describeDataset(dataset)
   const digest = (keys: string[], value: unknown) => createHash('sha256').update(JSON.stringify(value, keys)).digest('hex').slice(0, 16)
   const settings = preprocessing.inputs.map(input => input.settings)
-  const scaling = (inputs: unknown[]) => digest(['columns', 'mean', 'std', 'bgr', 'scale'], [...inputs, preprocessing.label.settings])
+  const scaling = (inputs: unknown[]) =>
+    digest(['columns', 'mean', 'std', 'bgr', 'scale', 'centers', 'scales'], [...inputs, preprocessing.label.settings])
   const rounded = preprocessing.inputs.map(input =>
     input.encoding === 'table' ? tableColumns([input]).map(roundedStatistics) : input.settings
   )

@@ -2,7 +2,7 @@ import { audioInputs } from './encodings/audio.ts'
 import { audioOptions } from './encodings/audio-settings.ts'
 import type { TableColumn } from './encodings/table.ts'
 import { tableColumns } from './records/plan-cleaning.ts'
-import type { Dataset, DatasetInfo, Split, TensorSpec } from './types.ts'
+import type { DataOrigin, Dataset, DatasetInfo, Split, TensorSpec } from './types.ts'
 
 /** A summary lists at most this many class names. */
 const MAX_CLASS_NAMES = 1000
@@ -25,6 +25,8 @@ export interface DataSummary {
   classNames?: string[]
   /** The columns that the labels are read from, if the data has columns. */
   labelColumns?: string[]
+  /** For a folder or a pattern: the files that were read. */
+  origin?: DataOrigin
   /** Set if columns of a table are shifted and scaled before the model receives them. */
   standardized?: true
   /** For each input that is a sound: the options that give its settings, as in `features=log-mel sample-rate=16000 …`. */
@@ -61,12 +63,14 @@ export function summarize(dataset: DatasetInfo): DataSummary {
     targets: dataset.targets === true,
     ...(classNames && { classNames: classNames.slice(0, MAX_CLASS_NAMES) }),
     ...(preprocessing?.label.fields.length && { labelColumns: preprocessing.label.fields }),
+    ...(dataset.origin && { origin: dataset.origin }),
     ...(tableColumns(preprocessing?.inputs ?? []).some(isStandardized) && { standardized: true }),
     ...(audio.length > 0 && { audio })
   }
 }
 
-function isStandardized(column: TableColumn): boolean {
+/** Returns whether a column's numbers are shifted or scaled. */
+export function isStandardized(column: TableColumn): boolean {
   return column.kind !== 'category' && ([column.mean].flat().some(mean => mean !== 0) || [column.std].flat().some(std => std !== 1))
 }
 

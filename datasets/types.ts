@@ -38,6 +38,8 @@ export interface DataBatch {
   kept?: KeptColumn[]
   /** For a forecast: the values that repeating each window's last targets would predict, in the layout of `labels`. */
   baseline?: Float32Array
+  /** For a forecast with a season, outside training: the values that repeating the targets of `season` rows earlier would predict. */
+  seasonalBaseline?: { season: number; values: Float32Array }
 }
 
 /** The values of a column for the samples of a batch. A missing value is null. */
@@ -170,8 +172,19 @@ export interface DatasetInfo extends SampleLayout {
   readonly labelled: boolean
   /** How records become tensors. Applying it to new records gives the inputs that a model trained on this dataset expects. */
   readonly preprocessing?: Preprocessing
+  /** For a folder or a pattern: the files that were read. */
+  readonly origin?: DataOrigin
   /** Whether every release reads the URI in the same way. The samples then have one input of fixed shape and no random transforms. */
   readonly portable: boolean
+}
+
+/** Says which files were joined into each split, by their number and the first few names. */
+export interface DataOrigin {
+  train: { count: number; first: string[] }
+  /** It is absent unless the test split has files of its own. */
+  test?: { count: number; first: string[] }
+  /** Where the labels come from, if not from the files of the samples. */
+  labels?: string
 }
 
 /** The settings that convert records to tensors. They are derived from the training split and can be stored as JSON. */
@@ -198,6 +211,26 @@ export interface Windows {
   series?: string
   /** Whether a gap in the times ends a window. @default false */
   splitsAtGaps?: boolean
+  /** The times of the training data. Release 0.3.0 did not store them. */
+  axis?: TimeAxis
+  /** The number of rows after which the targets repeat, for the seasonal baseline. */
+  season?: number
+}
+
+/** Says how a column writes its times. */
+export interface TimeSpelling {
+  /** It is `date`, `clock` for times of day and durations, `number`, or the pattern of a number that spells a date, such as `yyyymmdd`. */
+  form: string
+  /** How dates such as 03/04/2024 are read. */
+  dateOrder?: 'dmy' | 'mdy' | 'ymd' | undefined
+  /** Set if numbers that are stored as text have a decimal comma. */
+  decimal?: ','
+}
+
+/** Describes the times of a series. */
+export interface TimeAxis extends TimeSpelling {
+  /** The usual interval between two rows, if most have the same. It is in seconds, unless the form is `number`. */
+  step?: number
 }
 
 /** Says what the cells of a table mean, so that a row gives the same tensor in every format. */
@@ -283,7 +316,7 @@ export interface OpenOptions extends DataFolders {
   pretrainedInputs?: Preprocessing['inputs'] | undefined
   /** The columns of numbers or text that each batch carries in `kept`. An entry may list several, with commas between them. */
   keep?: string[] | undefined
-  /** Whether a run has stored the URI. Without the option `table-rules`, a table is then read as release 0.2.0 read it. @default false */
+  /** Whether a run has stored the URI. Without the option `table-rules`, the data is then read as release 0.2.0 read it. @default false */
   isStoredUri?: boolean
   /** Refuses data with more clips than this, or with a higher rate in hertz, before any sound is decoded. */
   soundLimits?: { clips: number; sampleRate: number } | undefined

@@ -15,6 +15,21 @@ export interface Scaling {
 /** The integer input types, which cannot represent scaled values. */
 export const integers: ReadonlySet<DataType> = new Set(['int32', 'int64', 'uint8'])
 
+/** These operators only rearrange or select the elements of their first input. */
+const MOVEMENTS = ['Identity', 'Reshape', 'Flatten', 'Squeeze', 'Unsqueeze', 'Transpose', 'Slice', 'Split', 'Gather']
+
+/** Returns an input of floats of which the graph converts some or all to integers as they are, as it does with the ids of an embedding. */
+export function findCutInput({ inputs, nodes, types }: Graph): string | undefined {
+  const origins = new Map(inputs.filter(name => types.get(name)!.type.startsWith('float')).map(name => [name, name]))
+  for (const { op, inputs: operands, outputs } of nodes) {
+    const origin = origins.get(operands[0])
+    if (origin === undefined) continue
+    if (op === 'Cast' && integers.has(types.get(outputs[0])!.type)) return origin
+    if (MOVEMENTS.includes(op)) for (const output of outputs) origins.set(output, origin)
+  }
+  return undefined
+}
+
 /**
  * If the model's first input takes integer bytes, returns a graph that accepts scaled floats instead and converts them back to bytes. Any
  * other graph is returned unchanged.

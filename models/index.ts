@@ -15,7 +15,7 @@
  */
 
 export { blockProbe } from './blocking.ts'
-export { integers } from './byte-input.ts'
+export { findCutInput, integers } from './byte-input.ts'
 export {
   type CaffeBlob,
   type CaffeData,
@@ -66,7 +66,7 @@ export { dataInputs } from './join-inputs.ts'
 export { type LossName, parseLoss } from './losses/index.ts'
 export * from './onnx/index.ts'
 export { inlineExternalData } from './onnx/inline-data.ts'
-export { readOnnxMetadata } from './onnx/metadata.ts'
+export { readOnnxInputs, readOnnxMetadata } from './onnx/metadata.ts'
 export { initialise, parameterLayout, stateLayout } from './parameters.ts'
 export type { TrainingStage } from './stages.ts'
 export { type SummaryRow, summarise } from './summary.ts'

@@ -5,7 +5,7 @@
 import { InvalidParametersError } from '../../common/index.ts'
 import type { DataBatch, Tensor } from '../../datasets/index.ts'
 import { rocOf } from './roc.ts'
-import { argmax, classRows, floatsOf, type Interpretation, logSumExp } from './scores.ts'
+import { argmax, classRows, floatsOf, type Interpretation, logSumExp, scalingOf } from './scores.ts'
 import type { ClassReport, Mistake, OutputTensor, ResultBatch, ResultColumn, TestReport } from './types.ts'
 
 const MAX_CONFUSION_CLASSES = 1000
@@ -46,9 +46,13 @@ export function ownLossColumns({ sum, denominator }: { sum: number; denominator:
   return [spread('ownLoss', sum), spread('ownDenominator', denominator)]
 }
 
-/** Returns the column with the baseline of a forecast, if the batch has one. */
-export function baselineColumns({ baseline, count }: DataBatch): ResultColumn[] {
-  return baseline === undefined ? [] : [{ name: 'baseline', type: 'float', width: baseline.length / count, values: baseline }]
+/** Returns the columns with the baselines of a forecast, if the batch has them. */
+export function baselineColumns({ baseline, seasonalBaseline, count }: DataBatch): ResultColumn[] {
+  if (baseline === undefined) return []
+  const column = (name: string, values: Float32Array): ResultColumn => ({ name, type: 'float', width: values.length / count, values })
+  if (seasonalBaseline === undefined) return [column('baseline', baseline)]
+  const season: ResultColumn = { name: 'season', type: 'integer', values: new Int32Array(count).fill(seasonalBaseline.season) }
+  return [column('baseline', baseline), column('seasonal', seasonalBaseline.values), season]
 }
 
 type Ids = Mistake['id'][] | undefined
@@ -126,6 +130,8 @@ export class TestTally {
 
   /** For a forecast: the tally of repeating the last value. */
   #baseline: TestTally | undefined
+  /** The tally of repeating the last season. */
+  #seasonal: { season: number; tally: TestTally } | undefined
 
   constructor(interpretation: Interpretation, topK = 5) {
     this.#interpretation = interpretation
@@ -146,25 +152,27 @@ export class TestTally {
     if (measured['baseline'] === undefined || this.#interpretation.kind !== 'regression') return
     this.#baseline ??= new TestTally(this.#interpretation)
     this.#baseline.#addElements({ output: measured['baseline'], target: measured['target']! }, width, undefined)
+    if (measured['seasonal'] === undefined) return
+    this.#seasonal ??= { season: measured['season']![0]!, tally: new TestTally(this.#interpretation) }
+    this.#seasonal.tally.#addElements({ output: measured['seasonal'], target: measured['target']! }, width, undefined)
   }
 
   /** @throws InvalidParametersError if no sample had a label */
   report(): TestReport {
     const n = this.#counted
     if (n === 0) throw new InvalidParametersError('no sample of the data has a label, so there is nothing to test')
-    const { kind, classNames, scale = 1 } = this.#interpretation
+    const { kind, classNames } = this.#interpretation
     const { sum, denominator } = this.#ownLoss
     const basics = { samples: this.#samples, loss: denominator > 0 ? sum / denominator : this.#loss / n }
     if (kind === 'regression') {
       const targets = this.#targets
       const r2 = meanOf(targets, ({ deviation, squared }) => (deviation > 0 ? 1 - squared / deviation : Number(squared === 0)))
-      const baseline = this.#baseline?.report()
       return {
         ...basics,
-        mae: scale * meanOf(targets, t => t.absolute / n),
-        rmse: scale * meanOf(targets, t => Math.sqrt(t.squared / n)),
+        ...this.#errors(),
         r2,
-        ...(baseline && { baseline: { mae: baseline.mae!, rmse: baseline.rmse! } })
+        ...(this.#baseline && { baseline: this.#baseline.#errors() }),
+        ...(this.#seasonal && { seasonalBaseline: { season: this.#seasonal.season, ...this.#seasonal.tally.#errors() } })
       }
     }
     const classes = this.#classes.map(({ support, predicted, correct }, i): ClassReport => {
@@ -189,6 +197,14 @@ export class TestTally {
       ...(this.#confusion && { confusion: this.#confusion }),
       ...(this.#mistakes.length > 0 && { mistakes: this.#mistakes })
     }
+  }
+
+  /** Returns the errors of a regression in the units of the data, averaged over the targets. */
+  #errors(): { mae: number; rmse: number } {
+    const scales = scalingOf(this.#interpretation)?.scales ?? [1]
+    const targets = this.#targets.map((sums, k) => ({ ...sums, scale: scales[k % scales.length]! }))
+    const n = this.#counted
+    return { mae: meanOf(targets, t => (t.scale * t.absolute) / n), rmse: meanOf(targets, t => t.scale * Math.sqrt(t.squared / n)) }
   }
 
   #addClasses({ label, predicted, rank, loss, margin, classes }: Measured, positions: number, ids: Ids): void {

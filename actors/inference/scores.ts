@@ -1,6 +1,6 @@
 /** Interprets a model's scores as classes, probabilities or quantities. */
 import { InvalidParametersError } from '../../common/index.ts'
-import type { DataBatch, DatasetInfo } from '../../datasets/index.ts'
+import type { DataBatch, DatasetInfo, TargetScaling } from '../../datasets/index.ts'
 import { sampleSize } from '../../datasets/splits.ts'
 import type { OnnxModel } from './onnx-model.ts'
 import type { OutputTensor, ResultColumn } from './types.ts'
@@ -25,6 +25,8 @@ export interface Interpretation {
   classNames?: string[]
   /** For regression: the number by which the targets were divided for training. */
   scale?: number
+  /** For a forecast, in place of `scale`: how each target was centred and scaled for training. */
+  scaling?: TargetScaling
 }
 
 /**
@@ -44,20 +46,32 @@ export function interpret(
   if (loss === undefined) throw new InvalidParametersError(`unknown loss '${given}'; choose one of ${LOSSES.join(', ')}`)
   const hasOneClass = !data.targets && sampleSize(data.labels?.shape ?? []) === 1 && !single
   const other = loss === 'bce' ? (single ? 'binary' : 'multi-label') : 'regression'
-  const scale = targetScale(data)
   const softmax = loss.startsWith('soft')
   return {
     loss,
     kind: softmax || hasOneClass ? 'classes' : other,
     activated: model.activation === (softmax ? 'Softmax' : 'Sigmoid'),
-    ...(scale !== 1 && { scale }),
+    ...targetScale(data),
     ...(data.classNames && { classNames: data.classNames })
   }
 }
 
-/** Returns the number by which the regression targets in a dataset's batches have been divided. */
-export function targetScale({ preprocessing }: Pick<DatasetInfo, 'preprocessing'>): number {
-  return (preprocessing?.label.settings as { scale?: number } | undefined)?.scale ?? 1
+/** Returns how the regression targets in a dataset's batches have been scaled. */
+export function targetScale({ preprocessing }: Pick<DatasetInfo, 'preprocessing'>): Pick<Interpretation, 'scale' | 'scaling'> {
+  const { scale = 1, centers, scales } = (preprocessing?.label.settings ?? {}) as { scale?: number } & Partial<TargetScaling>
+  if (centers !== undefined && scales !== undefined) return { scaling: { centers, scales } }
+  return scale === 1 ? {} : { scale }
+}
+
+export function scalingOf({ scale, scaling }: Pick<Interpretation, 'scale' | 'scaling'>): TargetScaling | undefined {
+  return scaling ?? (scale === undefined ? undefined : { centers: [0], scales: [scale] })
+}
+
+/** Converts scaled targets or predictions to the units of the data. */
+export function unscaled(values: Float32Array, scaling: TargetScaling | undefined): Float32Array {
+  if (scaling === undefined) return values
+  const { centers, scales } = scaling
+  return values.map((value, i) => value * scales[i % scales.length]! + centers[i % scales.length]!)
 }
 
 export function floatsOf({ data }: OutputTensor): Float32Array {
@@ -96,10 +110,8 @@ export function logSumExp(values: Float32Array, start: number, count: number): n
 /**
  * Returns the columns `prediction` and `scores` for a model's own output. The scores of a classifier are probabilities, one per class.
  */
-export function predictionsOf(
-  output: OutputTensor,
-  { kind, loss, activated, classNames, scale }: Interpretation
-): [ResultColumn, ResultColumn] {
+export function predictionsOf(output: OutputTensor, interpretation: Interpretation): [ResultColumn, ResultColumn] {
+  const { kind, loss, activated, classNames } = interpretation
   const count = output.shape[0] ?? 1
   const scores = (values: Float32Array): ResultColumn => ({ name: 'scores', type: 'float', width: values.length / count, values })
   const squashed = (values: Float32Array) => (loss === 'bce' && !activated ? values.map(x => 1 / (1 + Math.exp(-x))) : values)
@@ -109,7 +121,8 @@ export function predictionsOf(
     const probabilities = loss.startsWith('soft') && !activated ? softmax(rows, classes) : squashed(rows)
     return [classColumn('prediction', predicted, count, classNames), scores(probabilities)]
   }
-  const values = scale === undefined ? squashed(floatsOf(output)) : floatsOf(output).map(x => x * scale)
+  const scaling = scalingOf(interpretation)
+  const values = scaling === undefined ? squashed(floatsOf(output)) : unscaled(floatsOf(output), scaling)
   if (kind === 'regression') return [{ name: 'prediction', type: 'float', ...widthOf(values, count), values }, scores(values)]
   const decisions = Int32Array.from(values, p => Number(p > 0.5))
   if (kind === 'multi-label') return [classColumn('prediction', decisions, count), scores(values)]

@@ -130,4 +130,6 @@ export interface TestReport {
   r2?: number
   /** For a forecast: the errors of repeating the last value. */
   baseline?: { mae: number; rmse: number }
+  /** For a forecast with a season: the errors of repeating the values of `season` rows earlier. */
+  seasonalBaseline?: { season: number; mae: number; rmse: number }
 }

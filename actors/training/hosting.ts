@@ -2,7 +2,7 @@
 export { pinnedTo, workingProviders } from './engines/probe.ts'
 export { findRocmGpus } from './engines/pytorch/gpus.ts'
 export { checkEngineModules } from './engines/registry.ts'
-export { DATA_PRESET_FEATURE, KERAS_FEATURE, NEW_TABLES_FEATURE, storageFeatures } from './job/features.ts'
+export { DATA_PRESET_FEATURE, DATA_RULES_FEATURE, KERAS_FEATURE, NEW_TABLES_FEATURE, storageFeatures } from './job/features.ts'
 export { trainingKind } from './job/kind.ts'
 export { SharedData } from './shared-data/shared-data.ts'
 export { dividePorts, portWarnings } from './trainer/network/bulk-ports.ts'

@@ -1,5 +1,5 @@
 import { count, cut, plain } from '../../common/text/index.ts'
-import type { DataSummary, TensorSpec } from '../../datasets/index.ts'
+import type { DataOrigin, DataSummary, TensorSpec } from '../../datasets/index.ts'
 
 const LISTED_CLASSES = 10
 const MAX_NAME_COLUMNS = 24
@@ -25,10 +25,18 @@ export function dataLines(summary: DataSummary): string[] {
       : `${count(classes)} classes${column}${each}${listed}`
   return [
     `data: ${count(samples.train)} training and ${test} test samples of shape ${shapes} (${format})`,
+    ...(summary.origin ? [originLine(summary.origin)] : []),
     ...(standardized ? [STANDARDIZED] : []),
     ...audio.map(settings => `sound: ${settings}`),
     `labels: ${outputs}`
   ].map(plain)
+}
+
+function originLine({ train, test, labels }: DataOrigin): string {
+  const files = ({ count: all, first }: DataOrigin['train']) =>
+    all === 1 ? first[0] : `${count(all)} files (${first.join(', ')}${all > first.length ? ', …' : ''})`
+  const splits = test === undefined ? files(train) : `${files(train)} for training, and ${files(test)} for testing`
+  return `files: ${splits}${labels === undefined ? '' : `; the labels come from ${labels}`}`
 }
 
 /** Quotes a class name that would be hard to recognize in a list, such as a token that is a space. */

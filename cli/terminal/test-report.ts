@@ -6,9 +6,13 @@ const MAX_LISTED_CLASSES = 30
 
 /** Formats a test's metrics for a terminal of this many columns. */
 export function reportLines(report: TestReport, columns: number): string[] {
-  const { samples, loss, accuracy, topK, auc, perplexity, mae, rmse, r2, baseline, classes } = report
-  const beside = (other: number | undefined) => (value: number) =>
-    other === undefined ? significant(value) : `${significant(value)} (repeating the last value: ${significant(other)})`
+  const { samples, loss, accuracy, topK, auc, perplexity, mae, rmse, r2, baseline, seasonalBaseline, classes } = report
+  const beside = (error: 'mae' | 'rmse') => (value: number) => {
+    if (baseline === undefined) return significant(value)
+    const seasonal =
+      seasonalBaseline && `; the last season of ${count(seasonalBaseline.season)} rows: ${significant(seasonalBaseline[error])}`
+    return `${significant(value)} (repeating the last value: ${significant(baseline[error])}${seasonal ?? ''})`
+  }
   const metrics: [string, number | undefined, (value: number) => string][] = [
     ['samples', samples, count],
     ['loss', loss, significant],
@@ -16,8 +20,8 @@ export function reportLines(report: TestReport, columns: number): string[] {
     ['accuracy', accuracy, percent],
     [`top-${topK?.k} accuracy`, topK?.accuracy, percent],
     ['AUC', auc, fixed],
-    ['MAE', mae, beside(baseline?.mae)],
-    ['RMSE', rmse, beside(baseline?.rmse)],
+    ['MAE', mae, beside('mae')],
+    ['RMSE', rmse, beside('rmse')],
     ['R²', r2, fixed]
   ]
   const lines = metrics.flatMap(([name, value, format]) => (value === undefined ? [] : `${name.padEnd(17)}${format(value)}`))

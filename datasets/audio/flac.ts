@@ -41,11 +41,12 @@ export function openFlac(file: Buffer): Sound {
   const declared = (fields & 15) * 2 ** 32 + file.readUInt32BE(22)
   const frames = findFrames(file, endOfMetadata(file))
   const length = frames.reduce((sum, frame) => sum + frame.samples, 0)
-  if (declared !== 0 && declared !== length) throw damaged('FLAC', `it has ${length} of ${declared} samples`)
+  // The pieces that ffmpeg cuts may state the length of the whole recording.
+  const wrongLength = declared !== 0 && declared !== length ? `it has ${length} samples instead of ${declared}` : undefined
   if (!SAMPLE_BITS.includes(bits)) throw unsupported(`a FLAC file with ${bits} bits per sample`, 'flac')
   if (frames.some(frame => frame.bytes.length > MAX_FRAME_BYTES)) throw unsupported('a FLAC file with very large frames', 'flac')
   const header = Uint8Array.from(file.subarray(0, HEADER_BYTES)).fill(LAST_BLOCK, 4, 5)
-  return { sampleRate, length, read: count => decode(header, frames, { channels, bits }, count) }
+  return { sampleRate, length, wrongLength, read: count => decode(header, frames, { channels, bits }, count) }
 }
 
 async function decode(
@@ -58,6 +59,7 @@ async function decode(
   // Each file gets its own decoder, because one keeps the state of its stream. The garbage collector frees its memory.
   const decoder = new FLACDecoder()
   await decoder.ready
+  clearOutputPointer(decoder)
   const decodeFrame = async (bytes: Uint8Array) => {
     try {
       return await decoder.decodeFrames([bytes])
@@ -82,6 +84,15 @@ async function decode(
   return mono
 }
 
+/**
+ * The package frees its output after every call, also after the header, which gives none. It never initializes that pointer, so this would
+ * corrupt its heap, and files with small frames would crash it.
+ */
+function clearOutputPointer(decoder: object): void {
+  const pointer = (decoder as { _decoder?: { _outputBufferPtr?: { buf: Uint32Array } } })._decoder?._outputBufferPtr
+  pointer?.buf.fill(0)
+}
+
 function endOfMetadata(file: Buffer): number {
   for (let at = 4; at + 4 <= file.length; ) {
     const end = at + 4 + file.readUIntBE(at + 1, 3)
@@ -98,10 +109,12 @@ function findFrames(file: Buffer, first: number): Frame[] {
     if (frames.length === MAX_FRAMES) throw unsupported(`a FLAC file with more than ${MAX_FRAMES} frames`, 'flac')
     const end = header && endOfFrame(file, start, header)
     if (end === undefined) throw damaged('FLAC', `frame ${frames.length + 1} is cut off or has a wrong checksum`)
-    const { samples, next } = header!
+    const { samples, number, next } = header!
     frames.push({ bytes: file.subarray(start, end), samples })
     header = readFrameHeader(file, end)
-    if (header !== undefined && header.number !== next) throw damaged('FLAC', `frame ${frames.length + 1} is missing`)
+    // Encoders from before 2007 number frames of varying size by their first sample, without saying so.
+    if (header !== undefined && header.number !== next && header.number !== number + samples)
+      throw damaged('FLAC', `frame ${frames.length + 1} is missing`)
     start = end
   }
   return frames

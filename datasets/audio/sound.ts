@@ -10,6 +10,8 @@ export interface Sound {
   sampleRate: number
   /** The number of samples in each channel. */
   length: number
+  /** Says how the length in the header differs from the samples that the file has, if it does. */
+  wrongLength?: string | undefined
   /**
    * Decodes the first `count` samples, which must not exceed `length`, as the mean of all channels. Integers are scaled to [−1, 1).
    *

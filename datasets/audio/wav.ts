@@ -4,6 +4,7 @@ import { damaged, type Sound, unsupported } from './sound.ts'
 const [PCM, FLOAT, A_LAW, MU_LAW, EXTENSIBLE] = [1, 3, 6, 7, 0xfffe]
 /** A program that writes to a pipe cannot know the length of the data, and stores 0 or a number of at least this size. */
 const UNKNOWN_SIZE = 0x7fff0000
+const MAX_EXCESS_BYTES = 64
 /** Some programs store the values of 32-bit integers as floats. Anything larger is damage. */
 const MAX_FLOAT = 2 ** 31
 
@@ -23,7 +24,7 @@ const READERS: Record<string, ReadSample | undefined> = {
 
 /** @throws MalformedError whose message completes a sentence about the record */
 export function openWav(file: Buffer): Sound {
-  const { format, samples } = findChunks(file)
+  const { format, samples, wrongLength } = findChunks(file)
   const isExtensible = format.readUInt16LE(0) === EXTENSIBLE && format.length >= 26
   const tag = format.readUInt16LE(isExtensible ? 24 : 0)
   const [channels, blockBytes, bits] = [2, 12, 14].map(at => format.readUInt16LE(at))
@@ -41,6 +42,7 @@ export function openWav(file: Buffer): Sound {
   return {
     sampleRate: format.readUInt32LE(4),
     length,
+    wrongLength,
     async read(count) {
       const mono = new Float32Array(count)
       for (let i = 0, at = 0; i < count; i++) {
@@ -53,7 +55,8 @@ export function openWav(file: Buffer): Sound {
   }
 }
 
-function findChunks(file: Buffer): { format: Buffer; samples: Buffer } {
+function findChunks(file: Buffer): { format: Buffer; samples: Buffer; wrongLength: string | undefined } {
+  let wrongLength: string | undefined
   let format: Buffer | undefined
   let samples: Buffer | undefined
   let longSize: number | undefined
@@ -67,10 +70,13 @@ function findChunks(file: Buffer): { format: Buffer; samples: Buffer } {
       size = longSize ?? size
       const isComplete = file.readUInt32LE(4) + 8 === file.length
       if (size >= UNKNOWN_SIZE || (size === 0 && !isComplete)) size = rest.length
-      if (size > rest.length) throw damaged('WAV', `it is cut off after ${rest.length} of ${size} bytes of samples`)
+      // Some programs count the header too. A file that lacks more than that has been cut off.
+      const isCutOff = size - rest.length > Math.max(MAX_EXCESS_BYTES, at + 8)
+      if (isCutOff) throw damaged('WAV', `it is cut off after ${rest.length} of ${size} bytes of samples`)
+      if (size > rest.length) wrongLength = `it has ${rest.length} of ${size} bytes of samples`
       samples = rest.subarray(0, size)
     }
-    if (format !== undefined && samples !== undefined) return { format, samples }
+    if (format !== undefined && samples !== undefined) return { format, samples, wrongLength }
     // A zero follows a chunk of odd size, but some programs omit it.
     at += 8 + size + (size % 2 === 1 && !startsChunk(rest, size) ? 1 : 0)
   }

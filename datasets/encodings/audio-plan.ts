@@ -76,14 +76,16 @@ function planMel(sampleRate: number, samples: number, options: UriOptions): MelS
 }
 
 /** Returns the clips in a random order, because records are often sorted by class. */
-async function sampleSounds(field: string, records: TrainingRecords, { signal }: IndexContext): Promise<Sound[]> {
+async function sampleSounds(field: string, records: TrainingRecords, { signal, useNewTableRule }: IndexContext): Promise<Sound[]> {
   const { ids, columns } = await records.sample([field], SAMPLE_CLIPS)
   const sounds: Sound[] = []
   let firstProblem: string | undefined
   const pace = createPace('sampling clips', signal)
   for (const i of sampleOrder(ids.length, 'audio sample', 0)) {
     try {
-      sounds.push(openSound(columns[field][i]))
+      const sound = openSound(columns[field][i])
+      // Runs of release 0.3.0 skipped such clips.
+      if (sound.wrongLength === undefined || useNewTableRule?.(3) !== false) sounds.push(sound)
     } catch (error) {
       // Bad records are reported when they are checked or encoded.
       if (!(error instanceof MalformedError)) throw error

@@ -27,10 +27,19 @@ export interface LabelSettings {
   maxLength?: number
   /** The number that regression targets are divided by. The model's outputs must be multiplied by it. @default 1 */
   scale?: number
+  /** For a forecast, in place of `scale`: each label field becomes `(value − center) / scale`. */
+  centers?: number[]
+  scales?: number[]
   /** The label that counts for neither loss nor accuracy. It is a class's name if there is such a class, and otherwise a class index. */
   ignored?: number
   /** Set if a value lists the sample's classes, and says what the numbers in it are. The targets are 1 for those classes, and else 0. */
   lists?: 'indices' | 'names'
+}
+
+/** Says how regression targets were scaled. Output `k` of a model stands for `output · scales[i] + centers[i]`, with `i = k % scales.length`. */
+export interface TargetScaling {
+  centers: number[]
+  scales: number[]
 }
 
 export function ignoreLabelOption(options: UriOptions): number | undefined {
@@ -63,7 +72,7 @@ export function classFinder(names: string[], ignored?: number): (value: number |
 }
 
 export function createLabelEncoder(fields: string[], settings: LabelSettings): LabelEncoder {
-  const { kind, classes, shape, names, maxLength, scale = 1 } = settings
+  const { kind, classes, shape, names, maxLength, scale = 1, centers, scales } = settings
   if (settings.lists !== undefined) {
     const encode = labelListEncoder(classes, names, settings.lists === 'names')
     return (columns, count) => encode(columns[fields[0]!]!, count)
@@ -105,7 +114,7 @@ export function createLabelEncoder(fields: string[], settings: LabelSettings): L
       for (let k = 0; k < fields.length; k++) {
         const value = columns[fields[k]!]![index]
         const label = kind === 'target' ? scalarOf(value) : classOf(value)
-        if (Number.isFinite(label)) data[index * fields.length + k] = (label as number) / scale
+        if (Number.isFinite(label)) data[index * fields.length + k] = ((label as number) - (centers?.[k] ?? 0)) / (scales?.[k] ?? scale)
         else bad.push({ index, reason: whyInvalid(scalarOf(value), settings) })
       }
     }

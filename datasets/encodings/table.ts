@@ -14,7 +14,8 @@ import {
   isMissing,
   NO_ELEMENT
 } from './cleaning.ts'
-import { type DateColumn, dateOrderOption, dateWidth, findDateOrder, parseDate, SECONDS_PER_DAY, writeDate } from './dates.ts'
+import { SECONDS_PER_DAY } from './date-text.ts'
+import { type DateColumn, dateOrderOption, dateWidth, findDateOrder, parseDate, writeDate } from './dates.ts'
 import { droppedColumnAdvice, nearDuplicates, unitAdvice } from './table-advice.ts'
 import type { BadRecord, Encoder, Encoding } from './types.ts'
 
@@ -91,6 +92,7 @@ export const tableEncoding: Encoding<TableSettings> = {
     })
     const maxCategories = options.integer('max-categories', 1, 100_000) ?? DEFAULT_MAX_CATEGORIES
     const standardize = options.flag('standardize') ?? true
+    const unscaled = unscaledColumns(names, records.fields, context)
     const valuesPerRecord = fields.reduce((sum, field) => sum + arraySize(field), 0)
     checkWidth(valuesPerRecord)
     const limit = Math.min(SAMPLE_RECORDS, Math.max(100, Math.floor(SAMPLE_VALUES / valuesPerRecord)))
@@ -108,7 +110,11 @@ export const tableEncoding: Encoding<TableSettings> = {
         continue
       }
       const values = cleanValues(field, sample.columns[name], rules, context)
-      const usual = kept.has(name) || field.type === 'array' ? undefined : reasonToDrop(field, values, categorical.has(name), records.count)
+      const scales = standardize && !unscaled.has(name)
+      const usual =
+        kept.has(name) || unscaled.has(name) || field.type === 'array'
+          ? undefined
+          : reasonToDrop(field, values, categorical.has(name), records.count)
       const { reason, isCategory } = applyMetadata(field, usual, { isKept: kept.has(name), isCategorical: categorical.has(name) }, context)
       const unit = field.type === 'string' && !categorical.has(name) ? unitAdvice(name, values) : undefined
       if (unit) advice.push(unit)
@@ -133,14 +139,14 @@ export const tableEncoding: Encoding<TableSettings> = {
         }
         columns.push({ name, kind: 'category', categories: mostFrequent(counts, maxCategories) })
       } else if (field.type === 'number') {
-        columns.push({ name, kind: 'number', ...statistics(values, standardize), missingIndicator: missing > 0 })
+        columns.push({ name, kind: 'number', ...statistics(values, scales), missingIndicator: missing > 0 })
       } else {
         const size = arraySize(field)
         const arrays = (values as (NdArray | null)[]).flatMap(value => (value?.data.length === size ? [value.data] : []))
         const elements = Array.from({ length: size }, (_, i) =>
           statistics(
             arrays.map(data => data[i]),
-            standardize
+            scales
           )
         )
         columns.push({ name, kind: 'array', mean: elements.map(({ mean }) => mean), std: elements.map(({ std }) => std) })
@@ -172,6 +178,20 @@ export const tableEncoding: Encoding<TableSettings> = {
   tensors: ({ columns }, name) => ({ tensors: [{ name, type: 'float32', shape: [tableWidth(columns)] }] }),
 
   create: createEncoder
+}
+
+/** Reads the option `unscaled`, which may also name the columns of other inputs. */
+function unscaledColumns(names: string[], fields: Field[], { options, useNewTableRule }: IndexContext): Set<string> {
+  const all = fields.map(field => field.name)
+  const chosen = columnsOption(options, 'unscaled', all)
+  const unknown = [...chosen].find(name => !all.includes(name))
+  if (unknown !== undefined) {
+    const advice = nearest(unknown, all) || `; the input has ${listNames('column', names.map(quote))}`
+    throw new InvalidParametersError(`'unscaled' names ${quote(unknown)}, which is not a column${advice}`)
+  }
+  // Recording the rule keeps nodes that do not know the option out of the job.
+  if (chosen.size > 0) useNewTableRule?.(3)
+  return chosen
 }
 
 /** Returns the training values of a column with null for each missing one, and with one spelling for each category. */

@@ -5,6 +5,8 @@ import type { Cleaning, Scaling, Tensor, TensorSpec, TrainingPass } from '../typ
 /** Gives an encoding access to the training records while it derives its settings. */
 export interface TrainingRecords {
   count: number
+  /** All fields of the records, also those of other inputs. */
+  fields: Field[]
   /** Returns up to `limit` records from all over the split. The choice is deterministic, and it reads a bounded number of bytes. */
   sample(fields: string[], limit: number): Promise<{ ids: Uint32Array; columns: Columns }>
   /** Names a record in a message. */

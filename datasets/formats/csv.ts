@@ -1,9 +1,10 @@
 // The CSV format, which includes TSV and the other forms in which spreadsheets and data tools save a table as text.
 import { invariant } from '../../common/index.ts'
-import type { FileEntry, Listing } from '../storage/types.ts'
+import { readDate } from '../encodings/date-text.ts'
+import type { FileEntry, Listing, Storage } from '../storage/types.ts'
 import type { CsvScan } from './csv/scan.ts'
 import { scanFile } from './csv/scan-file.ts'
-import { sniffOptions } from './csv/sniff.ts'
+import { HIVE_DELIMITER, sniffOptions } from './csv/sniff.ts'
 import { type Dialect, Tokenizer } from './csv/tokenizer.ts'
 import {
   chooseDecimalMarks,
@@ -36,7 +37,8 @@ export type CsvDetails = TextDetails<CsvLayout>
 export const csvFormat: Format<CsvDetails> = {
   name: 'csv',
 
-  recognizes: (listing, storage) => listing.files.some(isCsv) || holdsPacked(listing, isCsv, storage),
+  recognizes: async (listing, storage, context) =>
+    listing.files.some(isCsv) || (await isHiveTable(listing, storage, context)) || (await holdsPacked(listing, isCsv, storage)),
 
   async index(listing, context) {
     const { storage, options, signal } = context
@@ -49,6 +51,14 @@ export const csvFormat: Format<CsvDetails> = {
   },
 
   open: (index, storage) => openTextFiles(index, storage, decodeBlock, () => 'row')
+}
+
+/** Hive's files have no extension. They are a table if they have its delimiter, or if the user names another. */
+async function isHiveTable({ files }: Listing, storage: Storage, context?: IndexContext): Promise<boolean> {
+  const file = files.find(({ name, size }) => size > 0 && /(^|\/)(\d{6}_\d+(_copy_\d+)?|part-(\w-)?\d+)$/.test(name))
+  if (file === undefined) return false
+  const start = await storage.read(file, 0, Math.min(file.size, 1024))
+  return !start.includes(0) && (start.includes(HIVE_DELIMITER.charCodeAt(0)) || context?.options.has('delimiter') === true)
 }
 
 /** Files that are delimited text or are converted to it, and what is known about that text. */
@@ -70,7 +80,9 @@ export async function indexDelimited(listing: Listing, context: IndexContext, { 
     const scan = await scanFile(entry, form, sniffing, notes, context)
     invariant(scan.table, 'a scan that succeeds finds the layout')
     notes.push(...scan.notes())
-    const positions = nameColumns(scan, scan.table.header, notes)
+    // Recording the rule keeps nodes that cannot read this out of the job.
+    if (scan.table.dialect.delimiter === HIVE_DELIMITER) context.useNewTableRule?.(3)
+    const positions = nameColumns(scan, scan.table.header, notes, context)
     const counts = new Map([...positions].map(([name, position]) => [name, scan.counts[position]]))
     return { entry: storedFile(entry), form, rows: scan.rows, table: scan.table, positions, counts, notes }
   }
@@ -120,7 +132,7 @@ export async function indexDelimited(listing: Listing, context: IndexContext, { 
 }
 
 /** Returns the position of each column by a unique name. It leaves out a row index and columns that have neither a name nor values. */
-function nameColumns(scan: CsvScan, header: string[] | undefined, notes: string[]): Map<string, number> {
+function nameColumns(scan: CsvScan, header: string[] | undefined, notes: string[], context: IndexContext): Map<string, number> {
   const positions = new Map<string, number>()
   const renamed: string[] = []
   const taken = new Set(header)
@@ -128,7 +140,7 @@ function nameColumns(scan: CsvScan, header: string[] | undefined, notes: string[
   for (const [position, { numbers, words }] of scan.counts.entries()) {
     const given = header?.[position]?.replace(/\s+/g, ' ').normalize() ?? ''
     if (given === '' && numbers + words === 0) continue
-    const isUnnamedIndex = header && position === 0 && given === '' && scan.hasDistinctFirstCells
+    const isUnnamedIndex = header && position === 0 && given === '' && scan.hasDistinctFirstCells && !isTimeIndex(scan, context)
     if (isUnnamedIndex || /^Unnamed: 0(\.\d+)*$/.test(given)) {
       notes.push(`skipped column ${position + 1}, a row index without a name`)
       continue
@@ -146,6 +158,12 @@ function nameColumns(scan: CsvScan, header: string[] | undefined, notes: string[
   if (!header)
     notes.push(`found no header, so the columns are named column1 to column${scan.counts.length}; --data-option header=1 changes that`)
   return positions
+}
+
+/** Returns whether the first column has the dates of a time series. pandas writes them without a name unless the index has one. */
+function isTimeIndex({ counts: [first] }: CsvScan, { options, columnHint, useNewTableRule = () => true }: IndexContext): boolean {
+  const hasDates = first.numbers === 0 && [...first.examples].every(text => Object.values(readDate(text)).some(Number.isFinite))
+  return hasDates && (columnHint?.('column1') !== undefined || (options.has('window') && useNewTableRule(3)))
 }
 
 /** Reports each note once, however many files it applies to. */

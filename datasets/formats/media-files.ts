@@ -10,8 +10,8 @@ import { checkTrainingClasses, holdOutEveryTenth, listMediaFolder, type MediaLis
 import {
   findMediaColumn,
   findMetadata,
-  hasOtherInputs,
   isChosenInput,
+  isFeatureTable,
   type MediaTable,
   readMediaTable,
   readMetadata
@@ -36,7 +36,7 @@ export const imagesFormat: Format<MediaDetails> = {
       return column !== undefined && (context?.modelColumns !== undefined || context?.useNewTableRule?.() !== false)
     }
     const images = files.filter(file => IMAGES.isName(file.name))
-    if (images.length > 0 && (await findMetadata(listing, IMAGES, storage)).length > 0) return true
+    if (images.length > 0 && (await findMetadata(listing, IMAGES, storage, context)).length > 0) return true
     const others = files.filter(file => !IMAGES.isName(file.name) && !isAuxiliary(file)).length
     const folders = new Set(images.map(file => posix.dirname(file.name))).size
     // Class folders may have an annotation file for each image, whereas a table may come with a few plots.
@@ -60,12 +60,12 @@ export const audioFormat: Format<MediaDetails> = {
     if (context === undefined || isChosen === false) return false
     const isAllowed = () => isChosen || context.useNewTableRule?.() !== false
     if (listing.kind !== 'file') {
-      return holdsSounds(listing) && (isChosen || (await findMetadata(listing, AUDIO, storage)).length > 0) && isAllowed()
+      return holdsSounds(listing) && (isChosen || (await findMetadata(listing, AUDIO, storage, context)).length > 0) && isAllowed()
     }
     const bases = () => basesOf(listing, context)
     if (await isMediaList(file, AUDIO, storage, isChosen ? undefined : bases)) return isAllowed()
     const column = await findMediaColumn(file, AUDIO, bases, context)
-    return column !== undefined && (isChosen || !(await hasOtherInputs(file, column, context))) && isAllowed()
+    return column !== undefined && (isChosen || !(await isFeatureTable(file, column, context))) && isAllowed()
   },
   recognizesOtherwise: holdsSounds,
   index: (listing, context) => indexMedia(listing, AUDIO, context),
@@ -195,11 +195,12 @@ export function indexMediaList(list: MediaList, context: IndexContext, shuffled 
     labels[id] = samples[i]!.label
   }
   const names = list.classes
+  const source = list.source?.name ?? 'the names of the folders'
   return {
     count: samples.length,
     fields: [
       inputField(medium),
-      { name: 'label', type: 'number', elements: 'integer', role: 'label', classes: names ? { count: names.length, names } : {} }
+      { name: 'label', type: 'number', elements: 'integer', role: 'label', classes: names ? { count: names.length, names } : {}, source }
     ],
     files: list.source === undefined ? files : [...files, list.source],
     details: { columns: { label: labels } }

@@ -41,7 +41,7 @@ type ListContext = Pick<IndexContext, 'storage' | 'bad' | 'signal' | 'note'> & P
  */
 export async function isMediaList(file: FileEntry, medium: Medium, storage: Storage, bases?: () => string[]): Promise<boolean> {
   if (!LIST_NAME.test(file.name) && !TABLE_NAME.test(file.name)) return false
-  const lines = splitLines(await storage.read(file, 0, Math.min(file.size, MAX_LINE))).filter(line => line.trim() !== '')
+  const lines = splitLines(await storage.read(file, 0, Math.min(file.size, MAX_LINE))).filter(isFilled)
   const header = headerOf(lines)
   const nameIn = (line: string) => (isTable(file, lines) ? twoCells(line)?.[0] : parseLine(line)?.name) ?? ''
   const firstLines = lines.slice(header === undefined ? 0 : 1).slice(0, 3)
@@ -69,14 +69,14 @@ export async function readMediaList(list: FileEntry, medium: Medium, bases: stri
   if (size > MAX_LIST_BYTES) throw new TooLargeError(`${displayName}: ${size} bytes exceed the limit of ${MAX_LIST_BYTES}`)
   const pace = createPace(`reading ${displayName}`, signal)
   const lines = splitLines(await storage.read(list, 0, size, { signal }))
-  const filled = lines.filter(line => line.trim() !== '')
+  const filled = lines.filter(isFilled)
   const [hasHeader, table] = [headerOf(filled) !== undefined, isTable(list, filled)]
   const start = hasHeader ? lines.indexOf(filled[0]!) + 1 : 0
   const ignored = context.options && ignoreLabelOption(context.options)
   const rows: [name: string, label: string][] = []
   for (const [i, line] of lines.entries()) {
     if (pace.due()) await pace.rest()
-    if (i < start || line.trim() === '') continue
+    if (i < start || !isFilled(line)) continue
     const row = (table ? parseRow(line) : undefined) ?? parseLine(line)
     if (row === undefined || (typeof row.label === 'number' && row.label < 0 && row.label !== ignored)) {
       const expected = `an ${medium.field} path followed by a class number${table ? ' or name' : ''}`
@@ -153,6 +153,11 @@ export function foldersBeside({ url, name }: FileEntry, medium: Medium): string[
 /** Decodes UTF-8, or UTF-16 as Windows PowerShell writes it, without the byte order mark. */
 export function splitLines(bytes: Uint8Array): string[] {
   return new TextDecoder(bytes[0] === 0xff && bytes[1] === 0xfe ? 'utf-16le' : 'utf-8').decode(bytes).split(/\r\n?|\n/)
+}
+
+/** A spreadsheet saves an empty row as its delimiters. */
+function isFilled(line: string): boolean {
+  return /[^\s,;]/.test(line)
 }
 
 function twoCells(line: string): [string, string] | undefined {

@@ -5,13 +5,14 @@ import { NotFoundError, TooLargeError } from '../../common/index.ts'
 import { printable, type UriOptions } from '../options.ts'
 import { isHttp, joinLocation, schemeOf } from '../storage/location.ts'
 import type { FileEntry, Listing, Storage } from '../storage/types.ts'
+import type { InferenceHints } from '../types.ts'
 import { csvFormat } from './csv.ts'
 import { jsonFormat } from './json.ts'
-import { AUDIO, type Medium } from './media.ts'
+import { AUDIO, describesRecording, type Medium } from './media.ts'
 import { findFiles, findPlace, foldersBeside, MAX_LIST_BYTES, splitLines } from './media-list-file.ts'
 import { concatenate } from './parquet/assemble.ts'
 import { divideBySplit, noteIgnored } from './split-files.ts'
-import { quote } from './tables/common.ts'
+import { listNames, quote } from './tables/common.ts'
 import { LABEL_NAMES } from './tables/label-column.ts'
 import type { Field, Format, IndexContext, Value } from './types.ts'
 
@@ -91,13 +92,27 @@ export async function readMediaTable(file: FileEntry, column: MediaColumn, conte
   return table
 }
 
-/** Returns the metadata files of a folder, in the form that Hugging Face's `imagefolder` and `audiofolder` read. */
-export async function findMetadata({ kind, files }: Listing, medium: Medium, storage: Storage): Promise<FileEntry[]> {
+/**
+ * Returns the metadata files of a folder, and the column of each that names the files. Hugging Face's `imagefolder` and `audiofolder` call
+ * it `file_name`, and any other counts if it names files that the folder has.
+ */
+export async function findMetadata(
+  { kind, files }: Listing,
+  medium: Medium,
+  storage: Storage,
+  context?: IndexContext
+): Promise<{ file: FileEntry; column: string }[]> {
   const named = kind === 'file' ? [] : files.filter(file => METADATA_NAME.test(file.name))
-  const hasColumn = await pLimit(16).map(named, async file =>
-    (await firstCells(file, medium, storage)).get(FILE_COLUMN)?.some(medium.isName)
-  )
-  return named.filter((_, i) => hasColumn[i])
+  const listed = new Set(named.length === 0 ? [] : files.map(file => file.name))
+  const found = await pLimit(16).map(named, async file => {
+    const columns = await firstCells(file, medium, storage)
+    if (columns.get(FILE_COLUMN)?.some(medium.isName)) return [{ file, column: FILE_COLUMN }]
+    const isListed = (cell: string) => medium.isName(cell) && listed.has(posix.join(posix.dirname(file.name), cell))
+    const [column] = [...columns].find(([, cells]) => cells.some(isListed)) ?? []
+    if (column === undefined || context === undefined || !isWanted(column, medium, context)) return []
+    return context.useNewTableRule?.(3) === false ? [] : [{ file, column }]
+  })
+  return found.flat()
 }
 
 /** Reads a folder by its metadata files. It returns undefined if it has none, or if its class folders say all that is needed. */
@@ -106,37 +121,63 @@ export async function readMetadata(
   medium: Medium,
   context: IndexContext
 ): Promise<{ train: MediaTable; test?: MediaTable } | undefined> {
-  const sources = await findMetadata(listing, medium, context.storage)
+  const sources = await findMetadata(listing, medium, context.storage, context)
   if (sources.length === 0) return undefined
   const [notes, bad]: string[][] = [[], []]
   const tentative: IndexContext = { ...context, note: text => notes.push(text), bad: text => bad.push(text) }
   const listed = new Map(listing.files.map(file => [file.url, file]))
   const tables: MediaTable[] = []
-  for (const file of sources) {
-    const column = { medium, name: FILE_COLUMN, base: joinLocation(file.url, '..'), extension: '' }
+  for (const { file, column: name } of sources) {
+    const column = { medium, name, base: joinLocation(file.url, '..'), extension: '' }
     const table = await readTable(file, column, tentative, listed)
     // The paths in the whole folder show the splits and the class folders.
     tables.push({ ...table, rows: table.rows.map(row => ({ ...row, name: posix.join(posix.dirname(file.name), row.name) })) })
   }
   const all = tables.flatMap(table => table.rows)
-  const label = tables.flatMap(table => table.fields).find(field => /^(labels?|target|class)$/i.test(field.name))
-  if (!needsOtherColumns(medium, context) && followsClassFolders(all, label)) return undefined
+  const columns = mergeFields(tables.flatMap(table => table.fields))
+  const label = labelAmong(columns, context)
+  const metadata = posix.basename(sources[0]!.file.name)
+  if (label === undefined && columns.length > 0 && !context.options.has('label') && context.modelColumns === undefined) {
+    const names = columns.map(field => quote(field.name))
+    const advice = `${metadata} has ${listNames('other column', names)}, and --label COLUMN chooses one`
+    if (followsClassFolders(all, undefined)) context.note(`the labels are the names of the folders; ${advice}`)
+  }
+  if (!needsOtherColumns(medium, context) && followsClassFolders(all, label) && !renamesFolders(all, label, context)) return undefined
   for (const text of notes) context.note(text)
   for (const text of bad) context.bad(text)
   const described = new Set(all.map(row => row.url))
   const others = listing.files.filter(file => medium.isName(file.name) && !described.has(file.url))
-  noteIgnored(others, `not in ${posix.basename(sources[0]!.name)}`, context)
+  noteIgnored(others, `not in ${metadata}`, context)
 
-  const folderLabel: Field[] = label === undefined && followsClassFolders(all, undefined) ? [{ name: 'label', type: 'string' }] : []
+  const hasFolderLabel = label === undefined && followsClassFolders(all, undefined)
+  const folderLabel: Field[] = hasFolderLabel ? [{ name: 'label', type: 'string', source: 'the names of the folders' }] : []
   if (folderLabel.length > 0) for (const row of all) row.cells['label'] = folderOf(row)
   const select = (rows: MediaRow[]): MediaTable => {
     const selected = new Set(rows)
     const used = tables.filter(table => table.rows.some(row => selected.has(row)))
-    const fields = mergeFields(used.flatMap(table => table.fields))
+    const fields = mergeFields(used.flatMap(table => table.fields)).map(field => ({ ...field, source: metadata }))
     return { rows, fields: [...fields, ...folderLabel], sources: used.flatMap(table => table.sources) }
   }
   const { train, test } = divideBySplit(all, row => `${posix.dirname(row.name)}/`, context)
   return { train: select(train), ...(test && { test: select(test) }) }
+}
+
+/** Returns the column of the metadata that is the label by its name. */
+function labelAmong(fields: Field[], { modelColumns, useNewTableRule = () => true }: IndexContext): Field | undefined {
+  const [label] = LABEL_NAMES.flatMap(name => fields.filter(field => field.name.toLowerCase() === name))
+  // Release 0.3.0 preferred the folders to these two names, and so does a model that was trained on folders.
+  if (label === undefined || !/^(y|cls)$/i.test(label.name)) return label
+  return (modelColumns?.includes(label.name) ?? useNewTableRule(3)) ? label : undefined
+}
+
+/** Returns whether the metadata has other names for the classes than their folders. */
+function renamesFolders(
+  rows: MediaRow[],
+  label: Field | undefined,
+  { modelClasses, useNewTableRule = () => true }: IndexContext & InferenceHints
+): boolean {
+  if (label?.type !== 'string' || rows.every(row => row.cells[label.name] === folderOf(row).normalize())) return false
+  return !modelClasses?.includes(folderOf(rows[0]!)) && useNewTableRule(3)
 }
 
 /** Returns the cells of the first rows by column. It is only a guess at the dialect, which is enough to find a file's name. */
@@ -148,7 +189,7 @@ async function firstCells(file: FileEntry, medium: Medium, storage: Storage): Pr
 
 function jsonCells(line: string): [string, string][] {
   try {
-    return Object.entries(JSON.parse(line)).map(([name, value]) => [name, typeof value === 'string' ? value : ''])
+    return Object.entries(JSON.parse(line)).map(([name, value]) => [name, typeof value === 'object' ? '' : String(value)])
   } catch {
     // The reader of the format reports a damaged line.
     return []
@@ -163,6 +204,9 @@ function csvCells(lines: string[], medium: Medium): [string, string][][] {
     .filter(line => !line.startsWith('sep='))
     .map(line => [...line.matchAll(cell)].map(([, quoted, plain]) => (quoted ?? plain!).trim()))
   const [rows = []] = [...Map.groupBy(all, cells => cells.length).values()].sort((a, b) => b.length - a.length)
+  // A title that a spreadsheet has padded with delimiters leaves at least half of its cells empty.
+  const isTitle = (cells: string[]) => !cells.some(medium.isName) && 2 * cells.filter(Boolean).length <= cells.length
+  while (rows.length > 1 && isTitle(rows[0]!) && !rows[1]!.some(medium.isName)) rows.shift()
   const header = rows[0]?.some(medium.isName) ? undefined : rows.shift()
   return rows.slice(0, SNIFFED_ROWS).map(cells => cells.map((text, i) => [header?.[i] || `column${i + 1}`, text]))
 }
@@ -173,12 +217,16 @@ export function isChosenInput({ field }: Medium, { options, modelColumns }: Choi
   return options.has('input') ? namedColumns(options, 'input').includes(field) : undefined
 }
 
-/** Returns whether a table has a column that could be the model's input, besides the one that names the files. */
-export async function hasOtherInputs(file: FileEntry, column: MediaColumn, { storage, options }: IndexContext): Promise<boolean> {
+/** Returns whether a table that names files has features that were computed from them. Those are its columns of fractions. */
+export async function isFeatureTable(file: FileEntry, column: MediaColumn, context: IndexContext): Promise<boolean> {
+  const { storage, options } = context
   const labels = options.has('label') ? namedColumns(options, 'label') : LABEL_NAMES
   const taken = [column.name, ...labels, ...namedColumns(options, 'ignore'), ...namedColumns(options, 'split-by')]
-  const names = [...(await firstCells(file, column.medium, storage)).keys()]
-  return names.some(name => taken.every(other => other.toLowerCase() !== name.toLowerCase()))
+  const columns = [...(await firstCells(file, column.medium, storage))]
+  const others = columns.filter(([name]) => taken.every(other => other.toLowerCase() !== name.toLowerCase()))
+  if (others.some(([name, cells]) => !describesRecording(name) && cells.some(cell => /^-?\d*[.,]\d+(e[-+]?\d+)?$/i.test(cell)))) return true
+  // Release 0.3.0 took any other column for a feature.
+  return others.length > 0 && context.useNewTableRule?.(3) === false
 }
 
 function isWanted(column: string, medium: Medium, context: Choices): boolean {

@@ -5,6 +5,8 @@ import { MAX_IMAGE_BYTES } from '../images/pixels.ts'
 /** Folders that archivers, file systems and file servers create. */
 export const SYSTEM_FOLDER = /(^|\/)(__MACOSX|@eaDir|lost\+found)(\/|$)/
 
+const RECORDING_WORD = /^(dur(ation)?|len(gth)?|start|end|stop|o(n|ff)set|sec(ond)?s?|time|size|snr|weight|score|confidence|age)$/i
+
 /** A kind of file that holds one sample. */
 export interface Medium {
   /** The name of the format that reads such files. */
@@ -33,6 +35,12 @@ export function isImageName(name: string): boolean {
 
 export function isAudioName(name: string): boolean {
   return /\.(wave?|flac)$/i.test(name) && !SYSTEM_FOLDER.test(name)
+}
+
+/** Returns whether a column of fractions describes a recording, as its duration does, rather than being a feature computed from it. */
+export function describesRecording(column: string): boolean {
+  const words = column.replace(/([a-z])([A-Z])/g, '$1 $2').split(/[^a-z]+/i)
+  return words.some(word => RECORDING_WORD.test(word))
 }
 
 /** The names of sound files that must be converted first. */

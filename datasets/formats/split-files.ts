@@ -64,7 +64,7 @@ export function divideBySplit<File extends FileEntry>(
   pathOf: (file: File) => string,
   context: Pick<IndexContext, 'note'>
 ): { train: File[]; test?: File[] } {
-  const bySplit = Map.groupBy(files, file => splitOf(pathOf(file)))
+  const bySplit = Map.groupBy(files, file => file.split ?? splitOf(pathOf(file)))
   const heldOut = bySplit.has('validation') ? 'validation' : 'test'
   const training = bySplit.has('train') ? 'train' : undefined
   const [train, test] = [bySplit.get(training), bySplit.get(heldOut)]

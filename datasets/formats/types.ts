@@ -34,6 +34,8 @@ export interface Field {
   classes?: { count?: number; names?: string[] }
   /** The field's purpose, if the format defines one. It is the default for `--input` and `--label`. */
   role?: 'input' | 'label'
+  /** Where the values come from, if not from the files of the samples, as in `the names of the folders`. */
+  source?: string
   /** Whether the file's metadata says that the column identifies the rows, as the index of a pandas table does. */
   isIndex?: boolean
   /** Whether the file's metadata says that the values are sounds. */
@@ -106,12 +108,15 @@ export interface IndexContext {
   /** Set if the data is read for a trained model. It returns undefined for a column that is not needed. */
   columnHint?(name: string): ColumnHint | undefined
   /**
-   * Returns whether to apply a rule of `table-rules=2`, which stored runs may lack. Call it only if the rule changes the result, because it
-   * records the answer in the dataset's URI, which keeps nodes without the rule out of the job. Without this function, the rule applies.
+   * Returns whether to apply a rule of `table-rules=2` or 3, which stored runs may lack. Call it only if the rule changes the result,
+   * because it records the answer in the dataset's URI, which keeps nodes without the rule out of the job. Without this function, the rule
+   * applies.
    */
-  useNewTableRule?(): boolean
+  useNewTableRule?(version?: 2 | 3): boolean
   /** Reports something that was skipped, guessed or reinterpreted, in one sentence with a count. */
   note(message: string): void
+  /** Records a choice that may be the cause if the data turns out to be unusable. It is added to that error. */
+  explain?(message: string): void
   /**
    * Reports a file or record that cannot be read and that the index leaves out, as in `cats/7.jpg: the file is empty`. After indexing, all
    * of them are named in one error, or counted in a note if the user gave `--skip-bad`.

@@ -19,7 +19,11 @@ export const xlsxFormat: Format<CsvDetails> = {
     const name = options.text('sheet')
     return indexDelimited(listing, context, {
       splits: splitFiles(listing, listing.files.some(isWorkbook) ? isWorkbook : () => true, context),
-      formOf: async (entry, notes) => ({ sheet: await openSheet(storedSource(storage, entry, signal), name, notes) }),
+      async formOf(entry, notes) {
+        const sheet = await openSheet(storedSource(storage, entry, signal), name, notes, context)
+        for (const note of notes) context.explain?.(`${entry.displayName}: ${note}`)
+        return { sheet }
+      },
       dialect: { delimiter: ',', quote: 'double' },
       decimal: '.'
     })

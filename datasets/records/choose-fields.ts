@@ -1,5 +1,6 @@
 import { InvalidParametersError, nearest } from '../../common/index.ts'
 import { DEFAULT_INPUT } from '../basic-dataset.ts'
+import { describesRecording } from '../formats/media.ts'
 import { LABEL_NAMES } from '../formats/tables/label-column.ts'
 import { type Field, holdsBytes, type IndexContext } from '../formats/types.ts'
 import { printable, type UriOptions } from '../options.ts'
@@ -53,6 +54,13 @@ export function chooseFields(fields: Field[], source: string, context: IndexCont
   const candidates = others.filter(field => !dropped.includes(field))
   const choose = (some: Field[]) => defaultInputs(some, options.has('tokenizer'))
   let chosen = choose(candidates)
+  // Release 0.3.0 took any column of numbers for a feature.
+  const sound = candidates.find(field => field.type === 'audio')
+  const isFeature = ({ type, elements, name }: Field) =>
+    type !== 'string' && (type !== 'number' || (elements === 'float' && !describesRecording(name)))
+  const isTable =
+    !options.has('tokenizer') && chosen[0].fields.every(field => field.role === undefined && !holdsBytes(field) && !isFeature(field))
+  if (sound !== undefined && isTable && context.useNewTableRule?.(3) !== false) chosen = choose([sound])
   // Release 0.2.0 left out a column of sounds, and its runs keep their inputs.
   const isSoundColumn = chosen[0].fields.some(field => field.type === 'audio' && field.role === undefined)
   if (isSoundColumn && context.useNewTableRule?.() === false) chosen = choose(candidates.filter(field => field.type !== 'audio'))

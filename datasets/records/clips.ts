@@ -4,8 +4,9 @@ import { openSound } from '../audio/decode.ts'
 import { lengthAt } from '../audio/resample.ts'
 import type { Sound } from '../audio/sound.ts'
 import type { AudioSettings } from '../encodings/audio-settings.ts'
+import type { BadRecord } from '../encodings/types.ts'
 import { counted } from '../formats/tables/common.ts'
-import type { IndexContext, SplitIndex, Value } from '../formats/types.ts'
+import type { Columns, IndexContext, SplitIndex, Value } from '../formats/types.ts'
 import { createPace } from '../pace.ts'
 import type { OpenOptions } from '../types.ts'
 import type { SelectedRecords } from './selected-records.ts'
@@ -14,7 +15,7 @@ import type { SelectedRecords } from './selected-records.ts'
 const SAMPLED_CLIPS = 512
 
 /**
- * Reports how many clips are longer than the model's input.
+ * Reports how many clips are longer than the model's input, and how many state a wrong length.
  *
  * @param isSmall - returns whether all records of a split can be read
  */
@@ -22,10 +23,11 @@ export async function noteCutClips(
   { field, sampleRate, samples }: AudioSettings,
   splits: SelectedRecords[],
   isSmall: (index: SplitIndex) => boolean,
-  { note, signal, modelColumns }: IndexContext
+  { note, signal, modelColumns, useNewTableRule }: IndexContext
 ): Promise<void> {
   const pace = createPace('measuring clips', signal)
   const longest = { length: samples, name: '' }
+  const misstated: string[] = []
   let [measured, cut, isSampled] = [0, 0, false]
   for (const records of splits.filter(split => split.count > 0)) {
     const isWhole = isSmall(records.source.index)
@@ -37,10 +39,15 @@ export async function noteCutClips(
         if (sound === undefined) continue
         const length = lengthAt(sound, sampleRate)
         measured++
+        if (sound.wrongLength !== undefined) misstated.push(`${records.describe(id)}: ${sound.wrongLength}`)
         if (length > samples) cut++
         if (length > longest.length) Object.assign(longest, { length, name: records.describe(id) })
       }
     }
+  }
+  if (misstated.length > 0 && useNewTableRule?.(3) !== false) {
+    const which = `${misstated.length} of ${counted(measured, isSampled ? 'sampled clip' : 'clip')}`
+    note(`the header states another length in ${which} (${misstated[0]}); the samples that are there are used`)
   }
   if (cut === 0) return
   const seconds = (length: number) => `${Number((length / sampleRate).toFixed(3))} s`
@@ -50,6 +57,16 @@ export async function noteCutClips(
   if (measured === 1) return note(`${example} and is cut to its first ${seconds(samples)}; ${advice}`)
   const which = `${cut} of ${counted(measured, isSampled ? 'sampled clip' : 'clip')} ${cut === 1 ? 'is' : 'are'}`
   note(`${which} cut to the first ${seconds(samples)} (${example}); ${advice}`)
+}
+
+/** Returns the clips that a run of release 0.3.0 has skipped because they state a wrong length, so that it keeps its samples. */
+export function findFormerlyBadClips(inputs: AudioSettings[], columns: Columns, { useNewTableRule }: IndexContext): BadRecord[] {
+  return inputs.flatMap(({ field }) =>
+    Array.from(columns[field]).flatMap((value, index) => {
+      const reason = openIfValid(value)?.wrongLength
+      return reason !== undefined && useNewTableRule?.(3) === false ? [{ index, reason }] : []
+    })
+  )
 }
 
 /**

@@ -95,7 +95,8 @@ export async function noteSharedGroups([train, test]: SelectedRecords[], names: 
   }
 }
 
-function isScanned({ source: { index } }: SelectedRecords): boolean {
+/** Returns whether a split is small enough to be compared completely. */
+export function isScanned({ source: { index } }: SelectedRecords): boolean {
   if (!isRemote(index.files[0]!.url)) return bytesOf(index) <= SCANNED_BYTES
   return bytesOf(index) <= SCANNED_REMOTE_BYTES && index.files.length <= SCANNED_REMOTE_FILES
 }

@@ -1,5 +1,8 @@
 import { InvalidParametersError, invariant, NotFoundError, nearest } from '../../common/index.ts'
 import { conversionCommand } from '../audio/sound.ts'
+import { withDeclaredFiles } from '../formats/folders/dataset-card.ts'
+import { withCommittedFiles } from '../formats/folders/uncommitted.ts'
+import { checkOneVersion } from '../formats/folders/versions.ts'
 import { formats } from '../formats/index.ts'
 import { OTHER_AUDIO_NAME } from '../formats/media.ts'
 import { holdsSounds } from '../formats/media-files.ts'
@@ -89,7 +92,9 @@ export async function listSources(uri: UriParts, options: UriOptions, storage: D
 /** Recognizes the format of each source and indexes it. */
 export async function indexSources(sources: Source[], context: IndexContext): Promise<{ train: IndexedSplit; test?: IndexedSplit }> {
   const found: ({ format: string } & Awaited<ReturnType<Format['index']>>)[] = []
-  for (const { prefix, listing, notes } of sources) {
+  for (const { prefix, listing: whole, notes } of sources) {
+    const listing = await withDeclaredFiles(await withCommittedFiles(whole, context), context)
+    await checkOneVersion(listing, context)
     for (const note of notes) context.note(note)
     // A node without the rule would read the files that were removed from a table.
     if (notes.length > 0) context.useNewTableRule?.()

@@ -7,7 +7,7 @@ import type { Source } from './find-splits.ts'
 import type { DatasetPlan } from './plan.ts'
 
 /** The version of cached plans. It must change whenever a format indexes files differently or an encoding derives other settings. */
-const PLAN_VERSION = 6
+const PLAN_VERSION = 7
 /** A plan that is derived faster than this is not worth a file. */
 const MIN_PLANNING_MS = 1000
 const MAX_PLANS = 64

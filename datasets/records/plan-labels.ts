@@ -7,7 +7,7 @@ import { printable } from '../options.ts'
 import { sampleSize } from '../splits.ts'
 import { looksLikeLabelLists, planLabelLists } from './plan-label-lists.ts'
 import type { SelectedRecords } from './selected-records.ts'
-import { fitTargetScale, noteTargetRange, targetScaleOption, withTargetScale } from './target-scale.ts'
+import { fitTargetScale, fitTargetScaling, noteTargetRange, targetScaleOption, withTargetScale } from './target-scale.ts'
 
 const MAX_CLASSES = 2 ** 24
 /** The number of distinct labels that are counted individually. */
@@ -68,7 +68,16 @@ export async function planLabels(fields: Field[], splits: SelectedRecords[], con
     return await planLabelLists(fields, splits, context)
   }
   if (mayBeLists) context.note(`if each value of ${name} lists the classes that a sample belongs to, pass --loss bce`)
-  const scale = targetScaleOption(options) ?? (isForecast ? await fitTargetScale(fields, splits[0]!) : undefined)
+  let scale = targetScaleOption(options)
+  if (isForecast && scale === undefined && context.ignored === undefined && context.useNewTableRule?.(3) !== false) {
+    if (!VECTOR_LOSSES.includes(loss ?? '')) {
+      return { ...(await chooseSettings(fields, splits, 'regression', context)), ...(await fitTargetScaling(fields, splits[0]!)) }
+    }
+    // The targets of these losses are probabilities.
+    scale = 1
+    context.imply('target-scale', '1')
+  }
+  if (isForecast) scale ??= await fitTargetScale(fields, splits[0]!)
   const settings = await chooseSettings(fields, splits, task ?? (scale === undefined ? undefined : 'regression'), context)
   if (context.ignored !== undefined) {
     if (settings.kind === 'target') throw new InvalidParametersError(`--ignore-label applies to classes, but ${name} is read as quantities`)

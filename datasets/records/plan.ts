@@ -13,28 +13,30 @@ import { MAX_SAMPLES } from '../order.ts'
 import { planClassicImages } from '../presets/classic.ts'
 import { hasOnlyClassicOptions, isClassicImageFormat, type Preset } from '../presets/preset.ts'
 import { holdOut, holdOutOption, type Selection, selectAll, without } from '../selection.ts'
+import type { RowLinks } from '../series/axis.ts'
 import { windowsOf } from '../series/options.ts'
-import type { RowLinks } from '../series/order.ts'
 import { SeriesPlanner } from '../series/plan.ts'
 import { type DataStorage, isRemote } from '../storage/index.ts'
-import type { DataContents, InferenceHints, OpenOptions, Preprocessing } from '../types.ts'
+import type { DataContents, DataOrigin, InferenceHints, OpenOptions, Preprocessing } from '../types.ts'
 import { joinUri, type UriParts } from '../uri.ts'
 import { LocalEncoder, mapClasses } from './batch-encoder.ts'
 import { isUnlabelled, noteUnknownCategories, noteUnseenCategories } from './check-test-split.ts'
-import { type ChosenFields, chooseFields, type InputFields } from './choose-fields.ts'
-import { checkSoundLimits, noteCutClips } from './clips.ts'
+import { chooseFields, type InputFields } from './choose-fields.ts'
+import { checkSoundLimits, findFormerlyBadClips, noteCutClips } from './clips.ts'
 import { keepPretrainedTable, matchFields, matchInput } from './described-inputs.ts'
 import { matchLabels } from './described-labels.ts'
 import { noteDuplicates, noteSharedGroups } from './duplicates.ts'
 import { adviceOnSounds, type IndexedSplit, indexSources, openSource, type Source } from './find-splits.ts'
 import { hashFiles } from './fingerprint.ts'
 import { findKeptFields } from './kept-columns.ts'
+import { noteUnlikeParts, originOf } from './origin.ts'
 import { markPixels } from './pixels.ts'
 import { adaptCleaning, planCleaning } from './plan-cleaning.ts'
 import { type LabelContext, planLabels } from './plan-labels.ts'
 import { blocksPerWindow, bytesOf } from './record-source.ts'
 import { SelectedRecords } from './selected-records.ts'
 import { columnSplitOption, findSplitColumn, splitByColumn } from './split-by-column.ts'
+import { ruleChooser } from './table-rules.ts'
 
 /** Every record of a dataset up to this size is checked before training. In a larger one, a bad record is found when it is read. */
 const CHECKED_BYTES = 128 * 2 ** 20
@@ -56,6 +58,8 @@ export interface SplitPlan extends IndexedSplit {
   classMap?: number[]
   /** For a time series: the neighbours of each row. The selection then lists the last input row of each window. */
   links?: RowLinks
+  /** For a time series whose rows are out of order: the ids of the selection in the order of their times, which numbers the samples. */
+  sampleRows?: Uint32Array
 }
 
 /** Everything that is derived from the files before training. It is plain data, so it can be cached and sent to another thread. */
@@ -71,6 +75,7 @@ export interface DatasetPlan {
   digest: string
   /** It is absent for new data that is read for a trained model. */
   contents?: DataContents
+  origin?: DataOrigin
   /** For images that the classic preset has decoded: a hash of all of them. */
   imageDigest?: string
   /** Set if the samples are those that the classic digest stands for. It holds the format's own splits and the option `validation`. */
@@ -91,6 +96,24 @@ export async function planDataset(
   options: UriOptions,
   opening: OpenOptions
 ): Promise<DatasetPlan> {
+  const causes = new Set<string>()
+  try {
+    return await derivePlan(uri, preset, sources, storage, options, { ...opening, explain: message => causes.add(message) })
+  } catch (error) {
+    const isAboutData = error instanceof InvalidParametersError || error instanceof MalformedError
+    if (isAboutData && causes.size > 0) error.message += ` (${[...causes].slice(0, 3).join('; ')})`
+    throw error
+  }
+}
+
+async function derivePlan(
+  uri: UriParts,
+  preset: Preset,
+  sources: Source[],
+  storage: DataStorage,
+  options: UriOptions,
+  { explain, ...opening }: OpenOptions & { explain(message: string): void }
+): Promise<DatasetPlan> {
   const { model, signal, onProgress, describedBy, labels: labelMode = 'described' } = opening
   const [notes, bad] = [new Set<string>(), new Set<string>()]
   const implied: UriParts['options'] = []
@@ -99,8 +122,9 @@ export async function planDataset(
   // The images for a trained model are scaled as its description says.
   const decodesImages = preset === 'classic' && isClassicImageFormat(prefix) && describedBy === undefined
   const hasClassicArrays = (prefix === 'npy' && listing.kind === 'folder') || (prefix === 'text' && listing.kind === 'file')
+  const hints = inferenceContext(uri, opening)
   const context: LabelContext & InferenceHints = {
-    ...inferenceContext(uri, opening),
+    ...hints,
     storage,
     options,
     signal,
@@ -109,14 +133,11 @@ export async function planDataset(
     ignored: ignoreLabelOption(options),
     isClassic: decodesImages || (preset === 'classic' && hasClassicArrays),
     note: message => notes.add(message),
+    explain,
     bad: message => bad.add(message),
     imply: (option, value) => implied.push([option, value]),
-    useNewTableRule() {
-      const version = options.choice('table-rules', ['1', '2'])
-      if (version !== undefined || opening.isStoredUri) return version === '2'
-      if (implied.every(([option]) => option !== 'table-rules')) implied.push(['table-rules', '2'])
-      return true
-    }
+    // A model's own data keeps the samples and the splits that it had in training.
+    useNewTableRule: ruleChooser(options, implied, opening.isStoredUri ? 1 : hints.newData === false ? 2 : undefined)
   }
   const skipBad = options.flag('skip-bad') ?? false
   const rule = holdOutOption(options)
@@ -136,17 +157,14 @@ export async function planDataset(
   if (count > MAX_SAMPLES) throw new TooLargeError(`${name} has ${count} samples; the limit is ${MAX_SAMPLES}`)
   const group = byColumn?.option === 'split-by' ? findSplitColumn(byColumn, fields, name).field : undefined
   const windows = windowsOf(fields, name, context, describedBy)
-  const series = windows && new SeriesPlanner(windows, name, context)
+  const series = windows && new SeriesPlanner(windows, name, context, describedBy)
   const soundAdvice = describedBy ? undefined : adviceOnSounds(sources[0], found.train.format)
-  if (soundAdvice !== undefined) notes.add(soundAdvice)
-  let chosen: ChosenFields
-  try {
-    chosen = describedBy ? matchFields(describedBy, fields, name, labelMode, context) : chooseFields(fields, name, context, group)
-  } catch (error) {
-    if (soundAdvice !== undefined && error instanceof InvalidParametersError) error.message += ` (${soundAdvice})`
-    throw error
+  if (soundAdvice !== undefined) {
+    notes.add(soundAdvice)
+    explain(soundAdvice)
   }
-  if (series !== undefined && describedBy === undefined) chosen = series.adaptFields(chosen)
+  let chosen = describedBy ? matchFields(describedBy, fields, name, labelMode, context) : chooseFields(fields, name, context, group)
+  if (series !== undefined) chosen = await series.adaptFields(chosen, found.train)
   const forecasts = windows?.horizon !== undefined && chosen.labels.length === 0
   if (await isUnlabelled(chosen.labels, found, context)) {
     const problem = `${found.test!.index.files[0]?.displayName} has no labels`
@@ -176,6 +194,9 @@ export async function planDataset(
   const used = [...new Set([...chosen.inputs.flatMap(input => input.fields), ...chosen.labels])]
   const kept = findKeptFields(opening.keep ?? [], fields, name)
   checkTestFields([...used, ...kept], test.index)
+  if (listing.kind === 'folder') for (const split of [train, test]) noteUnlikeParts(split, context)
+  await series?.order(train, test)
+  if (train.selection.count === 0 && bad.size > 0) throw badRecordsError([...bad], false)
   const trainSource = await openSource(train, storage, namesOf(used))
   const testSource = test.index === train.index ? trainSource : await openSource(test, storage, namesOf(used))
   let preprocessing: Preprocessing
@@ -199,7 +220,7 @@ export async function planDataset(
       inputs: [],
       label: { fields: namesOf(chosen.labels), settings },
       ...(tokenizer && { tokenizer }),
-      ...(windows && { windows })
+      ...(series && { windows: series.windows })
     }
     let isTrained = describedBy !== undefined
     for (const [i, input] of chosen.inputs.entries()) {
@@ -223,7 +244,6 @@ export async function planDataset(
     }
     if (preprocessing.inputs.some(input => input.encoding === 'table')) {
       preprocessing.cleaning = describedBy ? adaptCleaning(describedBy, preprocessing.inputs, options) : planCleaning(used, options)
-      options.choice('table-rules', ['1', '2'])
       if (isTrained) await noteUnknownCategories(preprocessing, splits[0]!, context)
     }
     options.checkAllRead()
@@ -234,18 +254,20 @@ export async function planDataset(
     for (const [i, split] of [train, test].entries()) {
       if (split.badIds !== undefined) split.selection = without(split.selection, split.badIds)
       if (split.badIds !== undefined || !isSmall(split.index) || split.selection.count === 0) continue
-      const check: Check = (columns, ids) => encoder.check(mapClasses(columns, preprocessing, split.classMap), ids)
+      const check: Check = async (columns, ids) => [
+        ...(await encoder.check(mapClasses(columns, preprocessing, split.classMap), ids)),
+        ...(skipBad ? findFormerlyBadClips(audioInputs(preprocessing), columns, context) : [])
+      ]
       split.selection = without(split.selection, await findBad(splits[i]!, namesOf(used), check, context))
     }
-    // Ordering the rows reports those without a time, which must be known before the windows are chosen.
-    await series?.order([train, test])
     if (bad.size > 0 && (!skipBad || train.selection.count === 0)) throw badRecordsError([...bad], train.selection.count > 0)
     if (bad.size > 0) notes.add(`skipped ${counted(bad.size, 'sample')} that cannot be read: ${listProblems([...bad], 3)}`)
     for (const audio of audioInputs(preprocessing)) await noteCutClips(audio, splits, isSmall, context)
-    if (series !== undefined) await series.selectWindows(train, test, chosen.labels.length === 0)
-    else if (describedBy === undefined && !skipsComparison) {
-      const remaining = [train, test].map(({ selection }, i) => new SelectedRecords(splits[i]!.source, selection, signal))
-      await noteDuplicates(preprocessing, remaining, test.classMap, context)
+    const remaining = [train, test].map(({ selection }, i) => new SelectedRecords(splits[i]!.source, selection, signal))
+    await series?.selectWindows(train, test, chosen.labels.length === 0)
+    if (describedBy === undefined && !skipsComparison) {
+      if (series === undefined) await noteDuplicates(preprocessing, remaining, test.classMap, context)
+      else await series.noteCopies(preprocessing, remaining, [train, test])
       const inputColumns = preprocessing.inputs.flatMap(input => (input.encoding === 'table' ? input.fields : []))
       if (held !== undefined && byColumn === undefined) await noteSharedGroups(remaining, inputColumns, context)
     }
@@ -276,6 +298,7 @@ export async function planDataset(
     notes: [...notes],
     digest: hash.digest('hex'),
     ...(contents && { contents }),
+    ...(listing.kind !== 'file' && { origin: originOf(train, test, chosen.labels) }),
     ...(images && { imageDigest: images.digest }),
     ...(hasClassicSamples && found.test && { classic: { train: train.index, test: found.test.index, validation } })
   }

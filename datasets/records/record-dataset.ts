@@ -2,9 +2,11 @@ import { badRecordsError } from '../bad-records.ts'
 import { validationDigest } from '../basic-dataset.ts'
 import type { ImageSettings } from '../encodings/image-settings.ts'
 import { IGNORED_LABEL } from '../encodings/labels.ts'
+import type { BadRecord } from '../encodings/types.ts'
 import type { NdArray } from '../formats/types.ts'
 import { hasOnlyClassicOptions } from '../presets/preset.ts'
 import { selectedBefore, sourceId } from '../selection.ts'
+import { seasonalRows } from '../series/season.ts'
 import { joinRows, labelShapeOf, rowsOfWindows } from '../series/windows.ts'
 import { checkBuffers, checkId, sampleSize } from '../splits.ts'
 import type { DataStorage } from '../storage/index.ts'
@@ -44,45 +46,67 @@ export class RecordSplit {
   /** @throws MalformedError for a record that cannot be encoded, unless the URI has the option `skip-bad` */
   async load(given: ArrayLike<number>, { training, signal }: LoadOptions = {}): Promise<DataBatch> {
     const { plan, encoder } = this.#dataset
-    const { selection, classMap, links } = this.#plan
+    const { classMap, links } = this.#plan
     const ids = new Uint32Array(given.length).map((_, i) => checkId(given[i], this.count))
-    const sourceIds = ids.map(id => sourceId(selection, id))
-    if (links !== undefined) return await this.#loadWindows(ids, sourceIds, signal)
+    const sourceIds = ids.map(id => this.#rowOf(id))
+    if (links !== undefined) return await this.#loadWindows(ids, sourceIds, { training, signal })
     const columns = await this.#source.read(sourceIds, undefined, signal)
     const { inputs, labels, bad } = await encoder.encode(mapClasses(columns, plan.preprocessing, classMap), ids, training)
     const batch: DataBatch = { count: ids.length, ids, inputs, labels }
     if (plan.kept.length > 0) batch.kept = plan.kept.map(field => keptColumn(field, columns))
-    if (bad.length === 0) return batch
+    return this.#withoutBad(batch, bad, sourceIds)
+  }
 
-    const skipped = [...new Map(bad.map(({ index, reason }) => [index, `${this.#source.describe(sourceIds[index]!)}: ${reason}`])).values()]
+  #rowOf(id: number): number {
+    return this.#plan.sampleRows?.[id] ?? sourceId(this.#plan.selection, id)
+  }
+
+  /**
+   * Gives ignored labels to the samples with a bad record, or throws.
+   *
+   * @param rows - the records that the indices in `bad` refer to; each sample has equally many
+   */
+  #withoutBad(batch: DataBatch, bad: BadRecord[], rows: Uint32Array): DataBatch {
+    if (bad.length === 0) return batch
+    const { labels, count } = batch
+    const sampleOf = (index: number) => Math.floor((index * count) / rows.length)
+    const reasons = new Map(bad.map(({ index, reason }) => [sampleOf(index), `${this.#source.describe(rows[index]!)}: ${reason}`]))
+    const skipped = [...reasons.values()]
     // A regression target cannot be marked as ignored.
     const skippable = labels.data instanceof Int32Array
-    if (!skippable || !plan.skipBad) throw badRecordsError(skipped, skippable)
-    const size = labels.data.length / ids.length
-    for (const { index } of bad) labels.data.fill(IGNORED_LABEL, index * size, (index + 1) * size)
+    if (!skippable || !this.#dataset.plan.skipBad) throw badRecordsError([...new Set(skipped)], skippable)
+    const size = labels.data.length / count
+    for (const sample of reasons.keys()) labels.data.fill(IGNORED_LABEL, sample * size, (sample + 1) * size)
     return { ...batch, skipped }
   }
 
   /** @param ends - the last input row of each window */
-  async #loadWindows(ids: Uint32Array, ends: Uint32Array, signal: AbortSignal | undefined): Promise<DataBatch> {
+  async #loadWindows(ids: Uint32Array, ends: Uint32Array, { training, signal }: LoadOptions): Promise<DataBatch> {
     const { plan, encoder } = this.#dataset
     const { windows, label } = plan.preprocessing
-    const { length, horizon = 0 } = windows!
+    const { length, horizon = 0, season } = windows!
     const following = label.fields.length > 0 ? horizon : 0
     const rows = rowsOfWindows(ends, this.#plan.links!, length, following)
     const columns = await this.#source.read(rows, undefined, signal)
     const encoded = await encoder.encode(mapClasses(columns, plan.preprocessing, this.#plan.classMap), rows)
-    const bad = new Set(encoded.bad.map(({ index, reason }) => `${this.#source.describe(rows[index]!)}: ${reason}`))
-    if (bad.size > 0) throw badRecordsError([...bad], false)
     const batch: DataBatch = { count: ids.length, ids, ...joinRows(encoded, length + following, windows!) }
-    if (plan.kept.length === 0) return batch
-    const last = await this.#source.read(ends, undefined, signal)
-    return { ...batch, kept: plan.kept.map(field => keptColumn(field, last)) }
+    if (season !== undefined && following > 0 && training === undefined) {
+      const earlier = seasonalRows(ends, this.#plan.links!, season, horizon)
+      const { labels, bad } = labelEncoderOf({ label })(await this.#source.read(earlier, label.fields, signal), earlier.length)
+      const [values, width] = [labels.data as Float32Array, label.fields.length]
+      for (const { index } of bad) values.set(batch.baseline!.subarray(index * width, (index + 1) * width), index * width)
+      batch.seasonalBaseline = { season, values }
+    }
+    if (plan.kept.length > 0) {
+      const last = await this.#source.read(ends, undefined, signal)
+      batch.kept = plan.kept.map(field => keptColumn(field, last))
+    }
+    return this.#withoutBad(batch, encoded.bad, rows)
   }
 
   async ids(indices: ArrayLike<number>): Promise<(string | number)[]> {
     if (this.#dataset.plan.imageDigest !== undefined) return Array.from(indices, index => checkId(index, this.count))
-    const rows = Array.from(indices, index => sourceId(this.#plan.selection, checkId(index, this.count)))
+    const rows = Array.from(indices, index => this.#rowOf(checkId(index, this.count)))
     return ['images', 'audio'].includes(this.#plan.format) ? rows.map(row => this.#source.describe(row)) : rows
   }
 
@@ -189,6 +213,7 @@ function describe(plan: DatasetPlan, classicDigest: string | undefined): Dataset
     ...(label.names && { classNames: label.names }),
     notes,
     preprocessing,
+    ...(plan.origin && { origin: plan.origin }),
     ...(plan.contents && { contents: plan.contents }),
     portable: classicDigest !== undefined && hasOnlyClassicOptions(parseUri(uri)),
     fingerprint: { count: train.selection.count, testCount: test.selection.count, ...layout, digest: classicDigest ?? plan.digest }

@@ -1,5 +1,5 @@
 import type { TrainingRecords } from '../encodings/types.ts'
-import type { Columns, Value } from '../formats/types.ts'
+import type { Columns, Field, Value } from '../formats/types.ts'
 import { throwIfAborted } from '../pace.ts'
 import { type Selection, selectedBefore, sourceId } from '../selection.ts'
 import { bytesOf, type RecordSource } from './record-source.ts'
@@ -32,6 +32,10 @@ export class SelectedRecords implements TrainingRecords {
 
   get count(): number {
     return this.selection.count
+  }
+
+  get fields(): Field[] {
+    return this.source.index.fields
   }
 
   describe(id: number): string {

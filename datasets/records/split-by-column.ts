@@ -1,20 +1,20 @@
 // Holds out whole groups, or the latest records, so that related records do not end up in both splits.
 import { InvalidParametersError } from '../../common/index.ts'
 import { cellRules, cleanNumber, cleanText, isMissing } from '../encodings/cleaning.ts'
-import { dateOrderOption, findDateOrder, parseDate } from '../encodings/dates.ts'
+import { dateOrderOption } from '../encodings/dates.ts'
 import { counted, quote } from '../formats/tables/common.ts'
 import type { Field, IndexContext, Value } from '../formats/types.ts'
 import type { UriOptions } from '../options.ts'
 import { firstWhere, type HoldOut, type Selection, selectAll } from '../selection.ts'
+import type { TimeSpelling } from '../types.ts'
 import { findField, findFields } from './choose-fields.ts'
 import { formatNamed, type IndexedSplit } from './find-splits.ts'
 import { hashRecords } from './record-hash.ts'
 import { RecordSource } from './record-source.ts'
 import { SelectedRecords } from './selected-records.ts'
+import { findSpelling, sampleTimes, timeOf } from './time-spelling.ts'
 
 const DEFAULT_FRACTION = 0.2
-/** The number of dates from which the order of their parts is derived. */
-const SAMPLED_DATES = 10_000
 const PLAIN_CELLS = cellRules({ missing: [''], columns: [] })('')
 
 /** One of the options `split-by` and `split-after`. */
@@ -70,7 +70,7 @@ export async function splitByColumn(
   const reader = new RecordSource(index, await formatNamed(format).open(index, context.storage), [field.name], true)
   try {
     const records = new SelectedRecords(reader, selectAll(index.count), context.signal)
-    const keysOf = split.option === 'split-by' ? groupKeys : await timeKeys(field.name, '--split-after', records, context.options)
+    const keysOf = split.option === 'split-by' ? groupKeys : (await timeKeys(field.name, '--split-after', records, context)).keysOf
     const keys = await readKeys(field.name, 'decides the split', keysOf, records, context)
     const sorted = sortedKeys(keys)
     const limit = last === undefined ? lastTrainingKey(sorted, fraction) : parseLast(last, field, keysOf)
@@ -124,20 +124,42 @@ export const groupKeys: KeysOf = values => {
   return names.map((name, i) => (name === '' ? Number.NaN : hashes[i]!))
 }
 
-/** @param option - names the option that needs the times, in an error */
-export async function timeKeys(name: string, option: string, records: SelectedRecords, options: UriOptions): Promise<KeysOf> {
-  const sample = Array.from((await records.sample([name], SAMPLED_DATES)).columns[name]!).filter(value => !isMissing(value))
-  const rules = cellRules()(name)
-  if (sample.every(value => typeof cleanNumber(value, rules) === 'number')) {
-    const toKey = (number: number | string) => (typeof number === 'string' ? `${quote(number)}, which is not a number` : number)
-    return values => Array.from(values, value => toKey(cleanNumber(value, rules)))
+/**
+ * Finds the spelling of a column's times, and the function that reads them.
+ *
+ * @param option - names the option that needs the times, in an error
+ * @param trained - the spelling of a model's training data
+ */
+export async function timeKeys(
+  name: string,
+  option: string,
+  records: SelectedRecords,
+  { options, note, useNewTableRule = () => true }: IndexContext,
+  trained?: TimeSpelling
+): Promise<{ spelling: TimeSpelling; keysOf: KeysOf }> {
+  const sample = await sampleTimes(name, records)
+  const given = dateOrderOption(options)
+  const found = findSpelling(name, sample, { given, trained })
+  if (found === undefined) {
+    const problem = timeOf(sample[0], { form: 'date', dateOrder: given })
+    throw new InvalidParametersError(`${option} needs a column of numbers or dates, but ${quote(name)} has ${problem}`)
   }
-  const order = dateOrderOption(options) ?? findDateOrder(name, sample)
-  const parsed = sample.map(value => parseDate(value, order, rules))
-  if (parsed.every(key => typeof key === 'string')) {
-    throw new InvalidParametersError(`${option} needs a column of numbers or dates, but ${quote(name)} has ${parsed[0]}`)
+  // Release 0.3.0 took all numbers as they are and dropped fractions of a second, and its runs keep their samples.
+  const isPlain = (value: Value) => /^\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d(\.0+)?)?Z?)?$/.test(String(value))
+  const isCurrent = (found.form === 'number' && found.decimal === undefined) || sample.every(isPlain) || useNewTableRule(3)
+  const spelling = isCurrent || found.form === 'date' ? found : { form: 'number' }
+  if (
+    spelling.dateOrder !== undefined &&
+    spelling.dateOrder !== (given ?? trained?.dateOrder) &&
+    !sample.every(value => /\p{L}{3}/u.test(String(value)))
+  ) {
+    note(`the dates in column ${quote(name)} are read in the order ${spelling.dateOrder}; --data-option date-order changes that`)
   }
-  return values => Array.from(values, value => parseDate(value, order, rules))
+  const keyOf = (value: Value) => {
+    const time = timeOf(value, spelling)
+    return isCurrent || spelling.form !== 'date' || typeof time === 'string' ? time : Math.floor(time)
+  }
+  return { spelling, keysOf: values => Array.from(values, keyOf) }
 }
 
 /** Returns the key of each record, and reports those without one as bad. @param purpose - says what the column does, in that report */

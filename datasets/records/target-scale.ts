@@ -1,6 +1,6 @@
 // Regression targets that are far from 1 make training diverge or stall at the usual learning rates.
 import { isArray } from '../encodings/array.ts'
-import type { LabelSettings } from '../encodings/labels.ts'
+import type { LabelSettings, TargetScaling } from '../encodings/labels.ts'
 import type { Field, IndexContext } from '../formats/types.ts'
 import type { UriOptions } from '../options.ts'
 import { listNames } from './choose-fields.ts'
@@ -8,6 +8,8 @@ import type { SelectedRecords } from './selected-records.ts'
 
 /** Targets get a warning if they are this many times larger or smaller than 1. */
 const FAR = 100
+/** Most targets of a forecast then lie within ±0.5. With larger ones, a recurrent model takes much longer to follow a trend. */
+const DEVIATIONS_PER_UNIT = 4
 const SAMPLE_RECORDS = 2000
 const SAMPLE_VALUES = 1_000_000
 
@@ -44,7 +46,26 @@ async function measureTargets(fields: Field[], classes: number, records: Selecte
   return { min, max, typical: Math.sqrt(squares / count), sampled: ids.length }
 }
 
-/** Returns the scale that brings the targets near 1. It has one digit, so that it rarely changes when records are added. */
+/** Returns the mean of each target, and a multiple of its deviation. */
+export async function fitTargetScaling(fields: Field[], records: SelectedRecords): Promise<TargetScaling> {
+  const scaling: TargetScaling = { centers: [], scales: [] }
+  for (const { name } of fields) {
+    const all = new Float64Array(records.count)
+    let count = 0
+    for await (const { columns } of records.scan([name])) {
+      // Other values are reported later, as bad records.
+      for (const value of Array.from(columns[name])) if (typeof value === 'number' && Number.isFinite(value ** 2)) all[count++] = value
+    }
+    // Sorting makes the sums independent of the order of the rows.
+    const values = all.subarray(0, count).sort()
+    const mean = count === 0 ? 0 : values[0] + values.reduce((sum, value) => sum + (value - values[0]), 0) / count
+    scaling.centers.push(mean)
+    scaling.scales.push(DEVIATIONS_PER_UNIT * Math.sqrt(values.reduce((sum, value) => sum + (value - mean) ** 2, 0) / count) || 1)
+  }
+  return scaling
+}
+
+/** Returns the scale that the forecasts of release 0.3.0 have: the root mean square of the targets, with one digit. */
 export async function fitTargetScale(fields: Field[], records: SelectedRecords): Promise<number> {
   return Number((await measureTargets(fields, fields.length, records)).typical.toPrecision(1)) || 1
 }

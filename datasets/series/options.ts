@@ -4,6 +4,7 @@ import { quote } from '../formats/tables/common.ts'
 import type { Field, IndexContext } from '../formats/types.ts'
 import { findField, findFields } from '../records/choose-fields.ts'
 import type { ModelDescription, Windows } from '../types.ts'
+import { MAX_SEASON } from './season.ts'
 
 const MAX_ROWS = 100_000
 
@@ -16,7 +17,7 @@ export function windowsOf(fields: Field[], source: string, context: IndexContext
   const { options, note } = context
   const trained = model?.preprocessing.windows
   if (trained === undefined && (model !== undefined || !options.has('window'))) {
-    const stray = model === undefined ? ['horizon', 'time', 'series'].find(name => options.has(name)) : undefined
+    const stray = model === undefined ? ['horizon', 'time', 'series', 'season'].find(name => options.has(name)) : undefined
     if (stray === undefined) return undefined
     throw new InvalidParametersError(`'${stray}' applies to a time series; add --data-option window=N for the rows that the model sees`)
   }
@@ -32,14 +33,23 @@ export function windowsOf(fields: Field[], source: string, context: IndexContext
     if (name !== undefined && field === undefined) note(`${source} has no column ${quote(name)}, so ${without}`)
     return field && scalarField(option, [field]).name
   }
-  const [time, series] = [column('time', 'its rows must be in order'), column('series', 'it counts as one series')]
+  const [time, series] = [column('time', 'its oldest row must come first'), column('series', 'it counts as one series')]
   const splitsAtGaps = (options.choice('gaps', ['ignore', 'split']) ?? (trained?.splitsAtGaps && 'split')) === 'split'
-  if (splitsAtGaps && time === undefined && trained === undefined) {
-    throw new InvalidParametersError('gaps=split needs the times of the rows; add --data-option time=COLUMN')
+  const season = options.integer('season', 2, MAX_SEASON) ?? trained?.season
+  if (season !== undefined && horizon === undefined)
+    throw new InvalidParametersError("'season' applies to a forecast; add --data-option horizon=H")
+  // This keeps nodes that do not know windows, or that read them differently, out of the job.
+  if (model === undefined) context.useNewTableRule?.(3)
+  const axis = time === undefined ? undefined : trained?.axis
+  return {
+    length,
+    ...(horizon && { horizon }),
+    ...(time && { time }),
+    ...(series && { series }),
+    ...(splitsAtGaps && { splitsAtGaps }),
+    ...(axis && { axis }),
+    ...(season && { season })
   }
-  // This keeps nodes that do not know windows out of the job.
-  if (model === undefined) context.useNewTableRule?.()
-  return { length, ...(horizon && { horizon }), ...(time && { time }), ...(series && { series }), ...(splitsAtGaps && { splitsAtGaps }) }
 }
 
 function scalarField(option: string, [field, second]: Field[]): Field {

@@ -5,7 +5,8 @@ import type { IndexContext } from '../formats/types.ts'
 import type { EncodedBatch } from '../records/batch-encoder.ts'
 import { type Selection, sourceId } from '../selection.ts'
 import type { DataBatch, Tensor, Windows } from '../types.ts'
-import type { RowLinks, RowOrder } from './order.ts'
+import type { RowLinks } from './axis.ts'
+import type { RowOrder } from './order.ts'
 
 const [OWN, CONTEXT] = [1, 2]
 
@@ -30,12 +31,14 @@ export function selectWindows(rows: Selection, { previous, next }: RowLinks, win
 }
 
 /** Returns the window at the end of each series, from which the time after the data is forecast. */
-export function selectLastWindows(rows: Selection, { links, ends }: RowOrder, { length }: Windows, { note }: IndexContext): Selection {
+export function selectLastWindows(rows: Selection, order: RowOrder, { length }: Windows, { note }: IndexContext): Selection {
+  const { links, ends, future, series } = order
   const last = new Set(ends)
   const ids = selectWindows(rows, links, { length }).ids.filter(id => last.has(id))
-  const short = ends.length - ids.length
+  const all = new Set([...ends, ...future].map(id => series[id])).size
+  const short = all - ids.length
   if (short > 0 && ids.length > 0)
-    note(`${short} of ${ends.length} series get no forecast, because they do not end with ${length} consecutive rows`)
+    note(`${short} of ${all} series get no forecast, because they do not end with ${length} consecutive rows`)
   return { count: ids.length, ids, except: false }
 }
 

@@ -13,6 +13,8 @@ export interface FileEntry {
   modified?: number
   /** The values of the partition columns, if a table's metadata gives them. They replace those in the names of the folders. */
   partitions?: Record<string, string | number | null>
+  /** The file's split, if the folder's metadata gives it. It replaces the one that the path names. */
+  split?: 'train' | 'test'
 }
 
 /** The files that a path, URL or glob pattern names. */

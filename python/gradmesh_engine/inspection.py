@@ -14,6 +14,7 @@ from .compat.torch import without_compiling
 from .division import DivisionCheck, Verdict
 from .errors import UsageError, describe_error, examples
 from .frozen import FrozenState
+from .integer_casts import IntegerCasts
 from .labels import has_next_tokens, input_with_labels, is_causal
 from .objective import Result
 from .program import matching_parameters
@@ -84,7 +85,8 @@ class Inspection:
             self._findings.arguments = describe_arguments(whole)
         with runner.evaluating():
             self._find_label_handling(whole)
-        with CrossEntropyCalls() as calls, torch.set_grad_enabled(self._backward):
+        casts = IntegerCasts(whole, self._plan["scaled"]) if self._plan.get("scaled") else contextlib.nullcontext()
+        with casts, CrossEntropyCalls() as calls, torch.set_grad_enabled(self._backward):
             result = self._objective(whole.part(0, whole.count), training=True)
         if result.loss_sum.requires_grad:
             result.loss_sum.backward()

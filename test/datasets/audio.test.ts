@@ -49,6 +49,8 @@ t.test('a file gives the same samples however its container was written', async 
     RF64: riff(chunk('ds64', sizes), format, chunk('data', pcm(samples), { size: 0xffffffff }), list).fill('RF64', 0, 4),
     'a tagged WAV file': Buffer.concat([id3(200), wav(samples)]),
     'FLAC with more than 128 frames': flac(samples, { block: 16 }),
+    'a length that counts the header': riff(format, chunk('data', pcm(samples), { size: 2 * samples.length + 44 })),
+    'a piece of FLAC with the length of the whole': flac(samples, { declared: 40_000 }),
     'FLAC of unknown length': flac(samples, { declared: 0 }),
     'FLAC with tags at both ends': Buffer.concat([id3(200), flac(samples), Buffer.from('TAG'.padEnd(128))])
   }
@@ -72,7 +74,6 @@ t.test('a damaged or unsupported file is refused with its cause', async t => {
     [riff(formatChunk({ tag: 17 }), chunk('data', pcm(samples))), /codec 0x11.*ffmpeg -i/],
     [flac(samples).subarray(0, -9), /frame 4 is cut off/],
     [flac(samples).fill(7, 220, 222), /frame 2 .* wrong checksum/],
-    [Buffer.concat(parts.slice(0, -1)), /192 of 256 samples/],
     [Buffer.concat(flacParts(samples, { declared: 0 }).toSpliced(2, 1)), /frame 2 is missing/],
     [parts[0].subarray(0, 45), /within its metadata/],
     [Buffer.concat([id3(9), Buffer.of(0xff, 0xfb, 0x90)]), /an MP3 file.*ffmpeg -i clip\.mp3/],
@@ -88,6 +89,23 @@ t.test('a damaged or unsupported file is refused with its cause', async t => {
   })
   t.match(await open(join(folder, 'bad?features=waveform&skip-bad')), { samples: EXPECTED, notes: /skipped 1 sample/ })
   await t.rejects(open(join(folder, 'songs')), { exitCode: 2, message: /ffmpeg -i clip\.mp3/ })
+})
+
+t.test('FLAC files with small frames are decoded', async t => {
+  for (let block = 16; block <= 48; block++) {
+    const samples = tone(440, 6 * block)
+    const decoded = await openSound(flac(samples, { block })).read(samples.length)
+    t.equal(String(Array.from(decoded, value => Math.round(value * 2 ** 15))), String(samples), `${block} samples each`)
+  }
+})
+
+t.test('a clip that states another length is used with a warning, except by a run that has skipped it', async t => {
+  const piece = flac(new Array(800).fill(256 * 7), { declared: 4000 })
+  const uri = join(t.testdir({ ...classes(), yes: { ...classes().yes, [nameOf(7)]: piece } }), '?features=waveform&skip-bad')
+  const { samples, notes, dataset } = await open(uri)
+  t.same([samples, (await open(dataset.uri, { isStoredUri: true })).samples], [EXPECTED, EXPECTED])
+  t.match(notes, /another length in 1 of 8 clips \(.*7\.FLAC: it has 800 samples instead of 4000\)/)
+  t.same((await open(uri, { isStoredUri: true })).samples, EXPECTED.slice(0, 7))
 })
 
 t.test('resampling keeps a low tone and removes one that would alias', async t => {
@@ -109,7 +127,7 @@ t.test('clips are found in every layout that images are', async t => {
   ])
   const audio = range.map(i => ({ bytes: new Uint8Array(clip(i)), path: nameOf(i) }))
   const table = tableFromArrays(
-    { audio, site: range.map(i => `s${i >> 2}`), label: range.map(kind) },
+    { audio, site: range.map(i => `s${i >> 2}`), speaker: range, label: range.map(kind) },
     { types: { audio: struct({ bytes: binary(), path: utf8() }) } }
   )
   const folder = t.testdir({
@@ -121,6 +139,9 @@ t.test('clips are found in every layout that images are', async t => {
     'list.txt': lines('', i => `audio/${nameOf(i)} ${i % 2}`),
     'word.csv': lines('file,word', i => `${nameOf(i)},${kind(i)}`),
     'wide.csv': lines('age,path,label', i => `${i},audio/${nameOf(i)},${kind(i)}`),
+    'timed.csv': lines('path,duration_s,speaker,label', i => `audio/${nameOf(i)},0.1,s${i},${kind(i)}`),
+    'titled.csv': lines('Recordings,,\n,,\nfile,speaker,label', i => `${nameOf(i)},s${i},${kind(i)}`),
+    'padded.csv': `${lines('file,label', i => `${nameOf(i)},${kind(i)}`)}\n,\n,\n`,
     'lost.csv': lines('age,path,label', i => `${i},lost/${nameOf(i)},${kind(i)}`),
     'rows.jsonl': lines('', i => JSON.stringify({ sound: nameOf(i), label: kind(i) })),
     'classes.tar': tar(inClasses),
@@ -133,7 +154,10 @@ t.test('clips are found in every layout that images are', async t => {
     'a.arrow': Buffer.from(tableToIPC(table, { format: 'file' })!)
   })
   const named = ['word.csv?label=word', 'wide.csv?input=audio', 'wide.csv?ignore=age']
-  const plain = 'classes splits described list.csv rows.jsonl classes.tar samples.tar a.tfrecord a.seq a.arrow'.split(' ')
+  const plain =
+    'classes splits described list.csv wide.csv timed.csv titled.csv padded.csv rows.jsonl classes.tar samples.tar a.tfrecord a.seq a.arrow'.split(
+      ' '
+    )
   for (const uri of [...plain.map(name => `${name}?features=waveform`), ...named.map(name => `${name}&features=waveform`)]) {
     const { samples, dataset } = await open(join(folder, uri))
     t.same([samples, readsSound(dataset)], [EXPECTED, true], uri)
@@ -141,6 +165,7 @@ t.test('clips are found in every layout that images are', async t => {
     t.same(again.samples, EXPECTED, `${uri} is read again for its model`)
     t.same((await open(dataset.uri, { isStoredUri: true })).samples, EXPECTED, `${uri} is read again for a resumed run`)
   }
+  t.equal((await open(join(folder, 'wide.csv'), { isStoredUri: true })).dataset.format, 'csv', 'a run of 0.3.0 keeps its input')
   t.same((await open(`audio:${folder}/wide.csv?features=waveform`)).samples, EXPECTED)
   await t.rejects(open(join(folder, 'lost.csv?input=audio')), { exitCode: 2, message: /cannot find 'lost\/0\.wav'.*root=FOLDER/ })
   t.match((await open(join(folder, 'list.txt'))).dataset, { format: 'audio', classes: 2, train: { count: 8 } })

@@ -241,5 +241,5 @@ t.test('a damaged or newer description is refused', async t => {
   const description = await describe('digits?train=2&test=2')
   t.throws(() => parseDescription('{'), /is damaged: it is not JSON/)
   t.throws(() => parseDescription(JSON.stringify({ ...description, preprocessing: {} })), /'preprocessing' is missing or invalid/)
-  t.throws(() => parseDescription(JSON.stringify({ ...description, version: 3 })), /upgrade gradmesh/)
+  t.throws(() => parseDescription(JSON.stringify({ ...description, version: 4 })), /upgrade gradmesh/)
 })

@@ -17,7 +17,12 @@ export async function planEncoding(values: Value[], query = '', field: Field = {
   const options = new UriOptions(new URLSearchParams(query), `d?${query}`)
   const ids = Uint32Array.from(values.keys())
   const columns = { [field.name]: values }
-  const records = { count: values.length, sample: async () => ({ ids, columns }), describe: (id: number) => `record ${id}` }
+  const records = {
+    count: values.length,
+    fields: [field],
+    sample: async () => ({ ids, columns }),
+    describe: (id: number) => `record ${id}`
+  }
   const context = { storage: createStorage(), options, note: (text: string) => notes.push(text), bad() {} }
   const planned = await imageEncoding.plan([field], records, context)
   options.checkAllRead()

@@ -1,32 +1,9 @@
-import { writeFileSync } from 'node:fs'
-import { join } from 'node:path'
-import t, { type Test } from 'tap'
-import { type Dataset, describeDataset, type OpenOptions, openDataset, type Split } from '../../datasets/index.ts'
+import t from 'tap'
+import { describeDataset, openDataset, type Split } from '../../datasets/index.ts'
+import { day, opener, RAW, range, windowsOf } from './series-fixtures.ts'
 
-const RAW = 'label=y&standardize=0&target-scale=1'
-const day = (i: number) => new Date(Date.UTC(2024, 0, 1 + i)).toISOString().slice(0, 10)
-const range = (count: number) => Array.from({ length: count }, (_, i) => i)
 /** Two shops for 20 days, with the rows of each day together. The value tells the shop and the day. */
 const SHOPS = range(20).flatMap(i => [`${day(i)},a,${i}`, `${day(i)},b,${100 + i}`])
-
-function opener(t: Test) {
-  const folder = t.testdir()
-  let files = 0
-  return async (header: string, rows: string[], options: string, settings?: OpenOptions): Promise<Dataset> => {
-    const path = join(folder, `${files++}.csv`)
-    writeFileSync(path, `${header}\n${rows.join('\n')}\n`)
-    const dataset = await openDataset(options === '' ? path : `${path}?${options}`, settings)
-    t.teardown(() => dataset.close())
-    return dataset
-  }
-}
-
-/** Returns each window as its inputs followed by its labels. */
-async function windowsOf(split: Split): Promise<string[]> {
-  const { inputs, labels, count } = await split.load(range(split.count))
-  const part = ({ data }: typeof labels, i: number) => data.subarray((i * data.length) / count, ((i + 1) * data.length) / count).join(' ')
-  return range(count).map(i => `${part(inputs.data, i)} > ${part(labels, i)}`)
-}
 
 t.test('windows cross neither a series nor the split, whatever the order of the rows', async t => {
   const open = opener(t)
@@ -43,14 +20,17 @@ t.test('windows cross neither a series nor the split, whatever the order of the 
   t.notMatch(sorted.notes!.join(), /order|gap/)
   const reversed = await open('day,shop,y', SHOPS.toReversed(), options)
   t.same((await windowsOf(reversed.train)).sort(), train.toSorted())
-  t.match(reversed.notes!.join(), "out of order at 38 places, so they are sorted by 'day'")
+  t.match(reversed.notes!.join(), "the newest row comes first, so the rows are sorted by 'day'")
 })
 
 t.test('without times, the end of each series is held out, and the scaling comes from the rest', async t => {
   const rows = [...range(10).map(i => `a,${i < 8 ? i % 2 : 1000}`), ...range(20).map(i => `b,${i < 16 ? i % 2 : 1000}`)]
   const { preprocessing, train, test } = await opener(t)('shop,y', rows, 'label=y&window=1&horizon=1&series=shop')
   t.same([train.count, test.count], [7 + 15, 1 + 3])
-  t.match(preprocessing, { inputs: [{ settings: { columns: [{ name: 'y', mean: 0.5 }] } }], label: { settings: { scale: 0.7 } } })
+  t.match(preprocessing, {
+    inputs: [{ settings: { columns: [{ name: 'y', mean: 0.5 }] } }],
+    label: { settings: { centers: [0.5], scales: [2] } }
+  })
 })
 
 t.test('gaps are reported, and end the windows on request, as a skipped row does', async t => {
@@ -89,7 +69,7 @@ t.test('a trained model forecasts from the end of each series, and is tested on 
   const open = opener(t)
   const trained = await open('day,shop,y', SHOPS, `${RAW}&window=3&horizon=2&time=day&series=shop`.concat('&test-fraction=0.3'))
   const describedBy = describeDataset(trained)
-  t.equal(describedBy.version, 2)
+  t.equal(describedBy.version, 3)
   const rows = [...SHOPS.slice(0, 12), `${day(0)},c,7`]
   const forecast = await open('day,shop,y', rows, '', { describedBy, labels: 'none', keep: ['shop,day'] })
   t.same(await windowsOf(forecast.train), ['3 4 5 > 0 0', '103 104 105 > 0 0'])

@@ -11,6 +11,7 @@ import {
   openInBackground,
   readsSound,
   sampleSize,
+  tableRulesOf,
   withPreset
 } from '../../../datasets/index.ts'
 import { linkOrCopy } from '../../../disk/index.ts'
@@ -19,7 +20,7 @@ import type { Submission } from '../../jobs/index.ts'
 import { startOf } from '../../runtime/index.ts'
 import { checkOwnDataOptions } from '../../training/engines/pytorch/index.ts'
 import { isOwnData, PYTORCH_ENGINE } from '../../training/engines/pytorch/names.ts'
-import { DATA_PRESET_FEATURE, KERAS_FEATURE, NEW_TABLES_FEATURE, storageFeatures } from '../../training/hosting.ts'
+import { DATA_PRESET_FEATURE, DATA_RULES_FEATURE, KERAS_FEATURE, NEW_TABLES_FEATURE, storageFeatures } from '../../training/hosting.ts'
 import { feedsOf } from '../feeds.ts'
 import { DATA_FILE_FEATURE } from '../onnx-model.ts'
 import { findPytorchRun, PARTS_FEATURE, PytorchModel, type PytorchRun, type PytorchSettings } from '../pytorch-model.ts'
@@ -144,6 +145,7 @@ export async function prepareJob(submitted: Spec, submission: Submission, folder
     const info = await model.check(first)
     const isReadDifferently = dataset.preprocessing?.cleaning !== undefined || (description?.version ?? 1) > 1 || readsSound(dataset)
     if (keptColumns(first, given.keep).length > 0 || isReadDifferently) submission.requires.push(NEW_TABLES_FEATURE)
+    if ([dataset.uri, description?.data].some(uri => uri && tableRulesOf(uri) === 3)) submission.requires.push(DATA_RULES_FEATURE)
     if (namesPreset(data) || (description !== undefined && namesPreset(description.data))) submission.requires.push(DATA_PRESET_FEATURE)
     submission.requires.push(...storageFeatures(data))
     warnings.push(...(dataset.notes ?? []))

@@ -18,7 +18,7 @@ import { baselineColumns, measure, ownLossColumns } from '../metrics.ts'
 import { OnnxModel } from '../onnx-model.ts'
 import { Predictor } from '../predictor.ts'
 import { type Computed, PytorchModel, type PytorchModelInit, type PytorchSettings } from '../pytorch-model.ts'
-import { classColumn, floatsOf, keptColumns, predictionsOf, targetScale, widthOf, withId } from '../scores.ts'
+import { classColumn, floatsOf, keptColumns, predictionsOf, scalingOf, targetScale, unscaled, widthOf, withId } from '../scores.ts'
 import type { ResultBatch, ResultColumn } from '../types.ts'
 import { encodeFrame } from './frames.ts'
 import type { InferenceInit, ThreadParent } from './messages.ts'
@@ -106,7 +106,7 @@ async function compute({ dataset, run }: Opened, { batch, ids, skipped }: Loaded
   const label: ResultColumn =
     labels.data instanceof Int32Array
       ? classColumn('label', labels.data, count, dataset.classNames)
-      : { name: 'label', type: 'float', ...widthOf(labels.data, count), values: labels.data.map(value => value * targetScale(dataset)) }
+      : { name: 'label', type: 'float', ...widthOf(labels.data, count), values: unscaled(labels.data, scalingOf(targetScale(dataset))) }
   return result([id, ...layers, label])
 }
 

@@ -4,7 +4,7 @@ import { InvalidParametersError } from '../../../common/index.ts'
 import { type JobKind, parseSpec, type Submission, type WorkerCalls } from '../../jobs/index.ts'
 import { moduleUrl, processActor } from '../../runtime/index.ts'
 import { PYTORCH_ENGINE } from '../../training/engines/pytorch/names.ts'
-import { KERAS_FEATURE, NEW_TABLES_FEATURE, pinnedTo } from '../../training/hosting.ts'
+import { DATA_RULES_FEATURE, KERAS_FEATURE, NEW_TABLES_FEATURE, pinnedTo } from '../../training/hosting.ts'
 import { CODE_FILE, WEIGHTS_FILE } from '../job/plan.ts'
 import { jobOfModelFolder } from '../job-model-folder.ts'
 import { DATA_FILE_FEATURE } from '../onnx-model.ts'
@@ -54,6 +54,7 @@ export function servingKind(python?: string): JobKind<ServingRecord> {
       const { signature, files } = await (run === undefined ? storeOnnx(spec, submission) : storePytorch(spec, submission, run, python))
       // An entry point of release 0.2.0 would apply a newer description without checking its version.
       if ((signature.description?.version ?? 1) > 1) requires.push(NEW_TABLES_FEATURE)
+      if ((signature.description?.version ?? 1) > 2) requires.push(DATA_RULES_FEATURE)
       await writeFile(join(folder, SIGNATURE_FILE), JSON.stringify(signature))
       return { spec, inputs: await addInputs([...files, SIGNATURE_FILE]) }
     },

@@ -13,9 +13,13 @@ import {
   readsSound,
   resplitWarning,
   summarize,
-  withPreset
+  tableRulesOf,
+  withOptions,
+  withPreset,
+  withRulesOf
 } from '../../../datasets/index.ts'
 import { BUILT_IN_NAMES } from '../../../datasets/locations.ts'
+import { readOnnxInputs } from '../../../models/index.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { startOf } from '../../runtime/index.ts'
 import type { SavedRun } from '../checkpoint/saved-run.ts'
@@ -25,7 +29,8 @@ import { readOwnDataInfo } from '../engines/pytorch/signature.ts'
 import { describeData, sourceOf } from '../model/index.ts'
 import { preprocessingWarnings, pretrainedInputsOf } from '../model/pretrained-inputs.ts'
 import type { StrategyTraits } from '../strategies/index.ts'
-import { DATA_PRESET_FEATURE, NEW_DATA_FEATURE, NEW_TABLES_FEATURE } from './features.ts'
+import { DATA_PRESET_FEATURE, DATA_RULES_FEATURE, NEW_DATA_FEATURE, NEW_TABLES_FEATURE } from './features.ts'
+import { checkWholeNumbers, integerInputOptions, type ModelInput, scaledKind } from './integer-inputs.ts'
 import { planTrial } from './prepare/trial.ts'
 import { withScriptLoop } from './script.ts'
 import type { ResolvedSpec } from './spec.ts'
@@ -47,6 +52,7 @@ function isNewTableOption([name, value]: [string, string]): boolean {
  * Opens the job's data, reports what it contains, and takes the samples for the model's trial.
  *
  * @param resumed - the manifest of the checkpoint that the job resumes from
+ * @param kerasInputs - the inputs of the model, if it is a Keras file
  * @returns the specification with the settings that follow from the data, so that all nodes use the same ones
  */
 export async function inspectData(
@@ -54,21 +60,38 @@ export async function inspectData(
   strategy: StrategyTraits,
   submission: Submission,
   folders: DataFolders,
-  resumed?: Pick<SavedRun, 'data' | 'dataUri' | 'isDataShared' | 'contents' | 'preprocessing'>
+  resumed?: Pick<SavedRun, 'data' | 'dataUri' | 'isDataShared' | 'contents' | 'preprocessing'>,
+  kerasInputs?: ModelInput[]
 ) {
   const fromZoo = sourceOf(given.model) === undefined && given.engine === undefined
   const model = { loss: given.loss ?? (fromZoo ? 'softmax-ce' : undefined), channelsFirst: fromZoo && !given.model.startsWith('mlp') }
   const ownData = usesOwnData(given)
   const pretrainedInputs = await pretrainedInputsOf(given.model, given.engine)
   const opening = { signal: submission.signal, model, pretrainedInputs, isStoredUri: resumed !== undefined, locate: startOf }
-  const uri = withPreset(given.data, { isShared: folders.manifest !== undefined, resumed })
+  const { prefix, location, options } = parseUri(given.data)
+  const builtIn = prefix === undefined && BUILT_IN_NAMES.includes(location)
+  const uri = withPreset(builtIn || ownData ? given.data : withRulesOf(given.data, resumed?.dataUri), {
+    isShared: folders.manifest !== undefined,
+    resumed
+  })
   const own = ownData ? await readOwnDataInfo(join(submission.folder, 'model')) : undefined
-  const dataset = own === undefined ? await openInBackground(uri, { ...folders, ...opening }) : ownDataset(own)
+  const isOnnx = given.engine === undefined && /\.onnx$/i.test(given.model)
+  const inputs = (own === undefined && (isOnnx ? await readOnnxInputs(given.model) : kerasInputs)) || []
+  const open = (uri: string) => openInBackground(uri, { ...folders, ...opening })
+  let dataset = own === undefined ? await open(uri) : ownDataset(own)
   try {
+    // A run of release 0.3.0 keeps the values that it was trained on.
+    const isCurrent = resumed === undefined || tableRulesOf(uri) === 3
+    const unscaling = isCurrent ? integerInputOptions(inputs, dataset, isOnnx) : []
+    if (unscaling.length > 0) {
+      const scaled = dataset
+      dataset = await open(withOptions(uri, unscaling))
+      await scaled.close()
+      const flags = unscaling.map(option => `--data-option ${option.join('=')}`).join(' ')
+      submission.warnings.push(`the model takes integers, so it gets the values of the data as they are, as with ${flags}`)
+    }
     const spec = { ...(own === undefined ? given : withScriptLoop(given, own)) }
-    const { prefix, location, options } = parseUri(given.data)
-    const builtIn = prefix === undefined && BUILT_IN_NAMES.includes(location)
-    if (!builtIn && parseUri(dataset.uri).options.length > options.length) spec.data = dataset.uri
+    if (unscaling.length > 0 || (!builtIn && parseUri(dataset.uri).options.length > options.length)) spec.data = dataset.uri
     if (dataset.targets && spec.engine === undefined && !spec.model.endsWith('.prototxt'))
       spec.loss ??= dataset.classNames === undefined ? 'mse' : 'bce'
     checkBestModel(spec, dataset)
@@ -79,6 +102,7 @@ export async function inspectData(
     if (dataset.test.count === 0 && spec.scriptArgs === undefined) submission.warnings.push(ownData ? NO_TEST_DATASET : NO_TEST_SPLIT)
     if (!dataset.portable) submission.requires.push(NEW_DATA_FEATURE)
     if (parseUri(dataset.uri).options.some(isNewTableOption) || readsSound(dataset)) submission.requires.push(NEW_TABLES_FEATURE)
+    if (tableRulesOf(dataset.uri) === 3) submission.requires.push(DATA_RULES_FEATURE)
     if (namesPreset(uri)) submission.requires.push(DATA_PRESET_FEATURE)
     const change = resumed && (await findDataChange(resumed, dataset))
     if (change !== undefined) submission.warnings.push(change.description, ...checkPreprocessing(resumed?.preprocessing, dataset, change))
@@ -87,14 +111,18 @@ export async function inspectData(
     // An earlier release may have computed another digest for the same data.
     const keepsDigest = change === undefined && resumed?.data !== undefined && (await dataset.matches(resumed.data))
     const fingerprint = keepsDigest ? { ...dataset.fingerprint, digest: resumed.data! } : dataset.fingerprint
+    const trial = await planTrial(spec, dataset, replicasOf(spec, submission.workers), strategy)
+    if (isCurrent) checkWholeNumbers(inputs, dataset, trial.train.batch)
+    const scaled = resumed === undefined && !ownData ? scaledKind(dataset) : undefined
+    const hasUnscaled = parseUri(dataset.uri).options.some(([name]) => name === 'unscaled')
     return {
       spec,
       fingerprint,
       preprocessing: ownData ? undefined : preprocessingDigests(dataset),
       change,
       isResplit,
-      described: describeData(dataset),
-      trial: await planTrial(spec, dataset, replicasOf(spec, submission.workers), strategy)
+      described: { ...describeData(dataset), ...(scaled && { scaled: { kind: scaled, isPartly: hasUnscaled } }) },
+      trial
     }
   } finally {
     // Only trainers read more samples.

@@ -58,6 +58,9 @@ export const DATA_PRESET_FEATURE = 'data:preset'
 /** The feature of a job whose table release 0.2.0 cannot read, or would read differently. */
 export const NEW_TABLES_FEATURE = 'tables:2'
 
+/** The feature of a job whose data release 0.3.0 cannot read, or would read differently. */
+export const DATA_RULES_FEATURE = 'tables:3'
+
 /** The feature of a job whose ONNX file release 0.1.0 cannot train, or would read differently. */
 export const NEW_ONNX_FEATURE = 'onnx:2'
 
@@ -93,6 +96,7 @@ export function supportedFeatures(): string[] {
     NEW_DATA_FEATURE,
     DATA_PRESET_FEATURE,
     NEW_TABLES_FEATURE,
+    DATA_RULES_FEATURE,
     NEW_ONNX_FEATURE,
     PYTORCH_FINDINGS_FEATURE,
     SCRIPT_FEATURE,

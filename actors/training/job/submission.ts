@@ -130,7 +130,7 @@ export async function prepareJob(
     checkOwnDataOptions(given.data)
     modelFiles = await prepare({ spec: given, data: UNKNOWN_DATA, plan: { stepSamples: samples } })
   }
-  const data = await inspectData(given, strategy, submission, node.data, from)
+  const data = await inspectData(given, strategy, submission, node.data, from, keras?.inputs)
   const { fingerprint, preprocessing, isResplit, trial } = data
   const { count } = fingerprint
   if (keras !== undefined) warnings.push(...scalingWarnings(keras, { ...data.described, ...(details.data as DataSummary) }))

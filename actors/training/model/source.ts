@@ -8,6 +8,8 @@ export interface ModelData
     Partial<Pick<DatasetInfo, 'inputs' | 'labels'>> {
   /** How the first input's values were derived from bytes. */
   scaling?: Scaling
+  /** While a new job is submitted: what the data scales, and whether the user has exempted some columns. */
+  scaled?: { kind: 'table' | 'image'; isPartly: boolean }
   /** The training split, if the dataset is open. */
   train?: Pick<Split, 'count' | 'load'>
 }

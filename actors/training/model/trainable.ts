@@ -3,6 +3,7 @@ import type { TensorSpec } from '../../../datasets/index.ts'
 import {
   type DataType,
   dataInputs,
+  findCutInput,
   fineTune,
   type Graph,
   type GraphInput,
@@ -39,6 +40,10 @@ export function trainable(whole: Graph, context: ModelContext, name: string): Op
   })
   if (graph.parameters.size === 0) throw new InvalidParametersError(`${name} has no trainable parameters (float initializers)`)
   checkFrozenSize(graph, name)
+  if (data.scaled?.kind === 'table' && !data.scaled.isPartly && findCutInput(graph) !== undefined) {
+    const advice = 'pass --data-option unscaled=COLUMN for each column of ids'
+    throw new InvalidParametersError(`${name} converts its input to integers, but the columns of the table are standardized; ${advice}`)
+  }
   const sources = matchInputs(dataInputs(graph, loss.startsWith('output:')), data, name)
   const scaling = sources[0]!.name === inputsOf(data)[0]!.name ? data.scaling : undefined
   const training = differentiated(graph, { loss, ...graphSettings(context), scaling, separateInputs: !isJoinedRow(data) }, name)

@@ -1,6 +1,7 @@
 // Turns the buffers of an Arrow column into one value for each row.
 import { type Batch, type DataType, TimeUnit, Type } from '@uwdata/flechette'
 import { check } from '../damage.ts'
+import { timestampText } from '../tables/timestamps.ts'
 import type { NdArray, NumberArray, Value } from '../types.ts'
 import { LIST_TYPES, valueType } from './schema.ts'
 
@@ -81,7 +82,7 @@ function scalars(level: Level): ArrayLike<Value> {
 function textOrBytes(value: unknown, type: DataType): Value {
   if (value === null) return null
   if (type.typeId !== Type.Timestamp && type.typeId !== Type.Date) return value as string | Uint8Array
-  const milliseconds =
-    type.typeId === Type.Timestamp ? Number(((value as bigint) * 1000n) / TICKS_PER_SECOND[type.unit]) : (value as number)
-  return new Date(milliseconds).toJSON() ?? ''
+  return type.typeId === Type.Timestamp
+    ? timestampText(value as bigint, TICKS_PER_SECOND[type.unit])
+    : (new Date(value as number).toJSON() ?? '')
 }

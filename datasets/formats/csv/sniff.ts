@@ -9,7 +9,9 @@ const SAMPLE_ROWS = 200
 const SAMPLE_CELLS = 20_000
 const MAX_TITLE_ROWS = 50
 const UNIT = /^([\p{Sc}%]|°\p{L}?|\[.+\])$/u
-const DELIMITERS = { tab: '\t', semicolon: ';', comma: ',', pipe: '|', space: ' ' }
+/** Hive separates the columns of a text file with Ctrl-A. */
+export const HIVE_DELIMITER = '\x01'
+const DELIMITERS = { tab: '\t', semicolon: ';', comma: ',', pipe: '|', space: ' ', hive: HIVE_DELIMITER }
 
 export interface SniffOptions {
   delimiter: string | undefined
@@ -23,7 +25,8 @@ export interface SniffOptions {
 
 /** @param dialect - the dialect, if the format fixes it */
 export function sniffOptions(options: UriOptions, missing: string[], dialect?: Dialect): SniffOptions {
-  const named = (text: string) => new Map([...Object.entries(DELIMITERS), ['\\t', '\t']]).get(text)
+  const hive = [HIVE_DELIMITER, '\\x01', '\\001', '\\u0001', '^A'].map(text => [text, HIVE_DELIMITER] as const)
+  const named = (text: string) => new Map<string, string>([...Object.entries(DELIMITERS), ['\\t', '\t'], ...hive]).get(text)
   const expected = `one ASCII character or one of ${Object.keys(DELIMITERS).join(', ')}`
   return {
     delimiter:
@@ -86,7 +89,8 @@ function rate(rows: Row[], { delimiter }: Dialect): number {
   if (width < 2 || cells.length === 0) return 0
   const numbers = cells.filter(isNumber).length
   if (delimiter === ' ' && (numbers * 2 < cells.length || regular.length * 2 < rows.length)) return 0
-  const mixed = cells.filter(cell => /[,;\t|"]/.test(cell) && !isNumber(cell)).length
+  const isMixed = (cell: string) => cell.includes(HIVE_DELIMITER) || (/[,;\t|"]/.test(cell) && !isNumber(cell))
+  const mixed = delimiter === HIVE_DELIMITER ? 0 : cells.filter(isMixed).length
   return (regular.length / rows.length + 1 - mixed / cells.length) / (delimiter === ' ' ? 2 : 1)
 }
 
@@ -101,6 +105,8 @@ export function sniff(bytes: Buffer, isComplete: boolean, options: SniffOptions,
   const start = bytes.subarray(0, 2 ** 18)
   const quotingsFor = (delimiter: string): Quoting[] => {
     if (options.quote !== undefined) return [options.quote]
+    // Hive quotes nothing, but Spark does with the same delimiter.
+    if (delimiter === HIVE_DELIMITER) return ['double', 'none']
     const quotings: Quoting[] = start.includes('\\"') ? ['double', 'backslash'] : ['double']
     // A stray quote in one of the first rows would hide that the file has tabs.
     const isBroken = (quote: Quoting) =>
@@ -171,6 +177,12 @@ export function sniff(bytes: Buffer, isComplete: boolean, options: SniffOptions,
 
 /** Counts the rows above the table. They are mostly empty or have another width, and they are not rows of numbers. */
 function countTitles(rows: Row[], width: number, options: SniffOptions): number {
+  // The header is the first row that has the label's name, whatever stands above it.
+  const labelRow = rows
+    .slice(0, MAX_TITLE_ROWS)
+    .findIndex(row => row.cells.some(cell => cell.toLowerCase() === options.label?.toLowerCase()))
+  const isAllWords = (row: Row) => !row.cells.some(isNumber)
+  if (labelRow > 0 && rows[labelRow].cells.length === width && rows.slice(0, labelRow + 1).every(isAllWords)) return labelRow
   const filled = (row: Row) => row.cells.filter(cell => cell !== '')
   const full = rows.reduce((max, row) => (row.cells.length === width ? Math.max(max, filled(row).length) : max), 0)
   const isWord = (cell: string) => !isNumber(cell) && !isMissingNumber(cell, options.missing)

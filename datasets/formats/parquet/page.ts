@@ -8,6 +8,7 @@ import type { ColumnDecoder, Encoding, PageHeader } from 'hyparquet/src/types.js
 import { viewOf } from '../../bytes.ts'
 import { check } from '../damage.ts'
 import { fromWords } from '../npy/elements.ts'
+import { timestampText } from '../tables/timestamps.ts'
 import type { NumberArray } from '../types.ts'
 import { isTemporal, type Leaf, valueType } from './footer.ts'
 import { kernels } from './kernels.ts'
@@ -179,6 +180,12 @@ function decodeValues(bytes: Uint8Array, encoding: Encoding, element: SchemaElem
   return interpret(values.slice(start, end), element)
 }
 
+const PARSERS: ColumnDecoder['parsers'] = {
+  ...DEFAULT_PARSERS,
+  timestampFromMicroseconds: ticks => timestampText(ticks, 10n ** 6n),
+  timestampFromNanoseconds: ticks => timestampText(ticks, 10n ** 9n)
+}
+
 type Physical = ReturnType<typeof convert>
 
 /** Converts physical values to the numbers, strings or bytes that they stand for. */
@@ -190,7 +197,7 @@ function interpret(physical: Physical, element: SchemaElement): Values {
   if (type === 'string' && !isTemporal(element) && annotation !== 'UUID')
     return (physical as Uint8Array[]).map(DEFAULT_PARSERS.stringFromBytes)
   const full = logical?.type === 'DECIMAL' ? { ...element, converted_type: 'DECIMAL', scale: logical.scale } : element
-  const values = convert(physical, { element: full, parsers: DEFAULT_PARSERS, utf8: false } as ColumnDecoder)
+  const values = convert(physical, { element: full, parsers: PARSERS, utf8: false } as ColumnDecoder)
   if (type === 'string')
     return Array.from(values as (Date | string)[], value => (value instanceof Date ? (value.toJSON() ?? '') : String(value)))
   if (values instanceof BigInt64Array) return fromWords(new Int32Array(values.buffer, values.byteOffset, values.length * 2))

@@ -23,11 +23,12 @@ export function partitionFields(files: FileEntry[], stored: Field[]): Field[] {
     ([name]) => name
   )
   for (const { name } of stored) byName.delete(name)
+  const source = 'the names of the folders'
   const declaredText = (name: string) => files.some(file => typeof file.partitions?.[name] === 'string')
   return [...byName].map(([name, pairs]): Field => {
     const texts = pairs.flatMap(([, text]) => text ?? [])
-    if (declaredText(name) || texts.some(text => Number.isNaN(toNumber(text)))) return { name, type: 'string' }
-    return { name, type: 'number', elements: texts.some(text => String(text).includes('.')) ? 'float' : 'integer' }
+    if (declaredText(name) || texts.some(text => Number.isNaN(toNumber(text)))) return { name, type: 'string', source }
+    return { name, type: 'number', elements: texts.some(text => String(text).includes('.')) ? 'float' : 'integer', source }
   })
 }
 

@@ -9,7 +9,7 @@ const DATA_FILE = /\.(parquet|orc|avro)$/i
 const IN_DELTA_LOG = /^(.*\/)?_delta_log\//s
 const ICEBERG_METADATA = /(^|\/)metadata\/[^/]+\.metadata\.json(\.gz)?$/
 /** The partition folders at the end of a folder's path. */
-const PARTITIONS = /(?<=^|\/)([^/=]+=[^/]*\/)+$/
+export const PARTITIONS = /(?<=^|\/)([^/=]+=[^/]*\/)+$/
 /** Metadata that the listing does not show is looked for in this many folders at most, because each costs some requests. */
 const PROBED_FOLDERS = 8
 
@@ -102,7 +102,7 @@ function currentFiles(files: FileEntry[], root: Root, snapshot: DeltaSnapshot, l
 }
 
 /** A folder above the data may be outside the data roots, or closed to this user. */
-function orAbsent<T>(found: Promise<T>): Promise<T | undefined> {
+export function orAbsent<T>(found: Promise<T>): Promise<T | undefined> {
   return found.catch(error => {
     if (error instanceof NotFoundError || error instanceof InvalidParametersError) return undefined
     throw error

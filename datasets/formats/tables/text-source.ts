@@ -62,6 +62,9 @@ const OTHER_FORMATS: [RegExp, string][] = [
   [new RegExp(`^${Buffer.from('version https://git-lfs').toString('hex')}`), "a Git LFS pointer; run 'git lfs pull'"]
 ]
 
+/** Hive separates columns with the byte 1, and the items of lists and maps with 2 and 3. */
+const isHiveDelimiter = (byte: number) => byte >= 1 && byte <= 3
+
 /** Detects compression and UTF-16 from the first bytes. @throws MalformedError if the file is empty or is not text */
 export async function detectForm(storage: Storage, file: TextEntry, encoding?: string, signal?: AbortSignal): Promise<TextForm> {
   let head: Uint8Array = await storage.read(file, 0, Math.min(file.size, 1024), { signal })
@@ -75,7 +78,7 @@ export async function detectForm(storage: Storage, file: TextEntry, encoding?: s
   if (/^(fffe0000|0000feff)/.test(hex)) throw refuse('saved as UTF-32; save it as UTF-8')
   if (/^(fffe|(..00){2})/.test(hex) && !hex.startsWith('0000')) return { ...packing, encoding: 'utf-16le' }
   if (/^(feff|(00..){2})/.test(hex) && !hex.startsWith('0000')) return { ...packing, encoding: 'utf-16be' }
-  if (start.filter(byte => byte < 9).length * 50 > Math.max(100, start.length) && !encoding?.startsWith('utf-16'))
+  if (start.filter(byte => byte < 9 && !isHiveDelimiter(byte)).length * 50 > Math.max(100, start.length) && !encoding?.startsWith('utf-16'))
     throw refuse('binary, not text')
   return { ...packing, encoding: encoding === 'utf-8' ? undefined : encoding }
 }

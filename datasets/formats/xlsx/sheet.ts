@@ -20,6 +20,30 @@ export interface Sheet {
   width: number
   styles: StyleKind[]
   countsFrom1904: boolean
+  merges: Merge[]
+  /** The columns in which the stored results of formulas are placeholders. */
+  uncomputedColumns: number[]
+}
+
+/** Merged cells that span several rows. Only the top one stores the value. */
+interface Merge {
+  column: number
+  top: number
+  bottom: number
+}
+
+/** What a pass over the cells of a sheet finds. */
+export interface SheetContents {
+  width: number
+  /** The number of rows with values. */
+  rows: number
+  /** Whether it has only text, in one column. */
+  isProse: boolean
+  /** The number of formulas without a result. */
+  uncomputed: number
+  /** The number of formulas in each column in which all their results are 0. */
+  zeroFormulas: Map<number, number>
+  merges: Merge[]
 }
 
 interface Cell {
@@ -29,6 +53,7 @@ interface Cell {
   type: string | undefined
   style: number
   text: string
+  hasFormula: boolean
   /** Whether the cell has a formula whose result was never stored, as in the files that openpyxl writes. */
   isUncomputed: boolean
 }
@@ -67,7 +92,7 @@ function cellHandlers(visit: (cell: Cell) => void): XmlHandlers {
         ;[row, column] = [next, -1]
       } else if (element === 'c') {
         const letters = attribute('r')?.replace(/\d+$/, '')
-        const next = letters ? [...letters].reduce((sum, letter) => 26 * sum + Number.parseInt(letter, 36) - 9, 0) - 1 : column + 1
+        const next = letters ? columnOf(letters) : column + 1
         check(row > 0 && next > column && next < MAX_COLUMNS, `a cell of row ${row} has a wrong address`)
         ;[column, type, style, hasFormula] = [next, attribute('t'), Number(attribute('s') ?? 0), false]
       } else if (element === 'f') hasFormula = true
@@ -77,26 +102,38 @@ function cellHandlers(visit: (cell: Cell) => void): XmlHandlers {
     close(element) {
       if (element !== 'c') return collector.track(element, false)
       const text = collector.take()
-      visit({ row, column, type, style, text, isUncomputed: hasFormula && text === '' && type !== 'str' })
+      visit({ row, column, type, style, text, hasFormula, isUncomputed: hasFormula && text === '' && type !== 'str' })
     }
   }
 }
 
-/**
- * Finds the width of a sheet from its cells, because the size that it states is often wrong. It also counts the rows with values, and the
- * formulas without a result.
- */
-export async function measureSheet(source: ByteSource, cells: Member): Promise<{ width: number; rows: number; uncomputed: number }> {
-  let [width, rows, lastRow, uncomputed] = [0, 0, 0, 0]
-  const visit = ({ row, column, text, isUncomputed }: Cell) => {
-    if (isUncomputed) uncomputed++
+function columnOf(letters: string): number {
+  return [...letters].reduce((sum, letter) => 26 * sum + Number.parseInt(letter, 36) - 9, 0) - 1
+}
+
+/** The width comes from the cells, because the size that a sheet states is often wrong. */
+export async function measureSheet(source: ByteSource, cells: Member): Promise<SheetContents> {
+  const found: SheetContents = { width: 0, rows: 0, isProse: true, uncomputed: 0, zeroFormulas: new Map(), merges: [] }
+  const computedColumns = new Set<number>()
+  let lastRow = 0
+  const handlers = cellHandlers(({ row, column, type = 'n', text, hasFormula, isUncomputed }) => {
+    if (isUncomputed) found.uncomputed++
     if (text === '') return
-    width = Math.max(width, column + 1)
-    if (row > lastRow) rows++
+    if (hasFormula && text === '0') found.zeroFormulas.set(column, (found.zeroFormulas.get(column) ?? 0) + 1)
+    else if (hasFormula) computedColumns.add(column)
+    found.isProse &&= type !== 'n' && (found.width === 0 || found.width === column + 1)
+    found.width = Math.max(found.width, column + 1)
+    if (row > lastRow) found.rows++
     lastRow = row
+  })
+  const open: XmlHandlers['open'] = (element, attribute) => {
+    if (element !== 'mergeCell') return handlers.open(element, attribute)
+    const [, letters, top, bottom] = /^([A-Z]{1,3})(\d+):[A-Z]{1,3}(\d+)$/.exec(attribute('ref') ?? '') ?? []
+    if (Number(bottom) > Number(top)) found.merges.push({ column: columnOf(letters), top: Number(top), bottom: Number(bottom) })
   }
-  await readXml(source, cells, cellHandlers(visit))
-  return { width, rows, uncomputed }
+  await readXml(source, cells, { ...handlers, open })
+  for (const column of computedColumns) found.zeroFormulas.delete(column)
+  return found
 }
 
 async function readStrings(source: ByteSource, member: Member | undefined): Promise<string[]> {
@@ -110,19 +147,30 @@ async function readStrings(source: ByteSource, member: Member | undefined): Prom
   return strings
 }
 
-/** Yields a sheet as UTF-8 with commas, in which each row keeps its number. Dates and times are written as in ISO 8601. */
+/**
+ * Yields a sheet as UTF-8 with commas, in which each row keeps its number. Dates and times are written as in ISO 8601. A merged cell has its
+ * value in each of its rows that has other values.
+ */
 export async function* sheetText(source: ByteSource, sheet: Sheet): AsyncGenerator<Buffer> {
   const strings = await readStrings(source, sheet.strings)
-  let [output, lastRow, lastColumn] = ['', 0, 0]
-  const endRow = () => (lastRow === 0 ? '' : `${','.repeat(sheet.width - 1 - lastColumn)}\n`)
+  const bottoms = new Map(sheet.merges.map(({ column, top, bottom }) => [top * MAX_COLUMNS + column, bottom]))
+  const uncomputed = new Set(sheet.uncomputedColumns)
+  const merged = new Map<number, { text: string; bottom: number }>()
+  let [output, lastRow] = ['', 0]
+  let texts: string[] = []
+  const endRow = () => (lastRow === 0 ? '' : `${texts.join()}\n`)
   const visit = (cell: Cell) => {
-    if (cell.text === '') return
-    if (cell.row > lastRow) {
-      output += endRow() + '\n'.repeat(cell.row - lastRow - 1)
-      ;[lastRow, lastColumn] = [cell.row, 0]
+    const { row, column } = cell
+    if (cell.text === '' || (cell.hasFormula && uncomputed.has(column))) return
+    if (row > lastRow) {
+      output += endRow() + '\n'.repeat(row - lastRow - 1)
+      lastRow = row
+      texts = new Array(sheet.width)
+      for (const [position, { text, bottom }] of merged) if (row <= bottom) texts[position] = text
     }
-    output += ','.repeat(cell.column - lastColumn) + formatCell(cell, sheet, strings)
-    lastColumn = cell.column
+    texts[column] = formatCell(cell, sheet, strings)
+    const bottom = bottoms.get(row * MAX_COLUMNS + column)
+    if (bottom !== undefined) merged.set(column, { text: texts[column], bottom })
   }
   for await (const _ of streamXml(source, sheet.cells, cellHandlers(visit))) {
     if (output !== '') yield Buffer.from(output)

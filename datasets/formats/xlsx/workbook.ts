@@ -4,18 +4,24 @@ import { InvalidParametersError, MalformedError, TooLargeError } from '../../../
 import type { ByteSource } from '../byte-source.ts'
 import { listZip, type Member } from '../compression/zip.ts'
 import { counted, listNames, quote } from '../tables/common.ts'
-import { measureSheet, type Sheet, type StyleKind } from './sheet.ts'
+import type { IndexContext } from '../types.ts'
+import { measureSheet, type Sheet, type SheetContents, type StyleKind } from './sheet.ts'
 import { readXml } from './xml.ts'
 
 /** All texts of a workbook are in memory while a sheet is read. */
 const MAX_STRINGS_BYTES = 2 ** 29
 
 /**
- * Opens the sheet called `wanted`, or else the first visible one, preferring one with values in several rows to a cover sheet.
+ * Opens the sheet called `wanted`, or else the first visible one, preferring a table to a cover sheet or a note.
  *
  * @param notes - receives what is left out, as phrases that follow the file's name
  */
-export async function openSheet(source: ByteSource, wanted: string | undefined, notes: string[]): Promise<Sheet> {
+export async function openSheet(
+  source: ByteSource,
+  wanted: string | undefined,
+  notes: string[],
+  { useNewTableRule = () => true }: IndexContext
+): Promise<Sheet> {
   const refuse = (problem: string) => new MalformedError(`${source.displayName}: ${problem}`)
   if (Buffer.from(await source.read(0, Math.min(4, source.size))).toString('hex') === 'd0cf11e0')
     throw refuse('the workbook has a password or the old .xls format; save it as .xlsx without a password')
@@ -36,10 +42,11 @@ export async function openSheet(source: ByteSource, wanted: string | undefined, 
   if (!workbook) throw refuse('the file is not an Excel workbook; save it as .xlsx')
   const relations = await relationsOf(workbook.name)
   const sheets: { name: string; isVisible: boolean; member: Member }[] = []
-  let countsFrom1904 = false
+  let [countsFrom1904, isStale] = [false, false]
   await readXml(source, workbook, {
     open(element, attribute) {
       if (element === 'workbookPr') countsFrom1904 ||= /^(1|true)$/.test(attribute('date1904') ?? '')
+      if (element === 'calcPr') isStale = /^(1|true)$/.test(attribute('fullCalcOnLoad') ?? '')
       if (element !== 'sheet') return
       const member = relations.find(({ id, type }) => type === 'worksheet' && id === attribute('id'))?.member
       if (member) sheets.push({ name: attribute('name') ?? '', isVisible: (attribute('state') ?? 'visible') === 'visible', member })
@@ -56,20 +63,29 @@ export async function openSheet(source: ByteSource, wanted: string | undefined, 
   const [strings, styles] = ['sharedStrings', 'styles'].map(wanted => relations.find(({ type }) => type === wanted)?.member)
   if (strings && strings.size > MAX_STRINGS_BYTES)
     throw new TooLargeError(`${source.displayName} has more than ${MAX_STRINGS_BYTES / 2 ** 20} MiB of text; save the sheet as CSV`)
-  const filled: { sheet: (typeof sheets)[number]; width: number; rows: number; uncomputed: number }[] = []
+  const filled: ({ sheet: (typeof sheets)[number] } & SheetContents)[] = []
+  const isTable = ({ rows, isProse }: SheetContents) => rows > 1 && !isProse
   for (const sheet of candidates) {
-    const size = await measureSheet(source, sheet.member)
-    if (size.rows > 0) filled.push({ sheet, ...size })
-    if (size.rows > 1) break
+    const contents = await measureSheet(source, sheet.member)
+    if (contents.rows > 0) filled.push({ sheet, ...contents })
+    if (isTable(contents)) break
   }
   if (filled.length === 0) throw refuse(wanted === undefined ? 'no visible sheet has values' : `the sheet ${quote(wanted)} has no values`)
-  const { sheet, width, uncomputed } = filled.find(({ rows }) => rows > 1) ?? filled[0]
+  // Release 0.3.0 lacked the three rules that are asked for here, and its runs keep their values.
+  const first = filled.find(({ rows }) => rows > 1) ?? filled[0]
+  const table = filled.find(isTable) ?? first
+  const { sheet, width, zeroFormulas, ...contents } = table !== first && useNewTableRule(3) ? table : first
+  const merges = contents.merges.length > 0 && useNewTableRule(3) ? contents.merges : []
+  // XlsxWriter, which pandas uses, stores 0 for every formula and asks the spreadsheet program to compute them.
+  const placeholders = isStale && zeroFormulas.size > 0 && useNewTableRule(3) ? zeroFormulas : new Map<number, number>()
+  const uncomputed = [...placeholders.values()].reduce((sum, count) => sum + count, contents.uncomputed)
   const others = sheets.filter(other => other !== sheet)
   if (wanted === undefined && others.length > 0)
     notes.push(`read the sheet ${quote(sheet.name)} and skipped ${namesOf(others)}; --data-option sheet=NAME chooses another`)
   if (uncomputed > 0)
     notes.push(`${counted(uncomputed, 'formula')} without a stored result will count as missing; open and save the file to compute them`)
-  return { cells: sheet.member, strings, width, styles: await readStyles(source, styles), countsFrom1904 }
+  const repairs = { merges, uncomputedColumns: [...placeholders.keys()] }
+  return { cells: sheet.member, strings, width, styles: await readStyles(source, styles), countsFrom1904, ...repairs }
 }
 
 /** A date is stored as a number, and only the format of its cell's style tells the two apart. */

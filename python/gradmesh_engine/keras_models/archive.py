@@ -19,6 +19,7 @@ ZIP_WEIGHTS = "model.weights.h5"
 # These run code of the file, call TensorFlow, or load another file.
 _CODE_CLASSES = ("Lambda", "__lambda__", "TorchModuleWrapper", "JaxLayer", "FlaxLayer", "TFSMLayer")
 _TENSORFLOW_CLASSES = ("TFOpLambda", "SlicingOpLambda", "TensorFlowOpLayer")
+_LOOKUP_CLASSES = ("Embedding", "CategoryEncoding", "IntegerLookup")
 _OWN_PACKAGES = ("keras", "tf_keras", "builtins")
 WITHOUT_CODE = "build the model from Keras's own layers, or train it with your own script and mesh run"
 # The job's losses that read labels and scores as these losses of Keras do. All others compare quantities, as mse does.
@@ -165,6 +166,26 @@ def loss_kind(loss: Any) -> str:
     return next((kind for kind, names in _LOSS_KINDS.items() if plain in names), "mse")
 
 
+def _inputs(model: dict[str, Any]) -> list[dict[str, Any]]:
+    """Describes the model's inputs. One takes integers if its type says so, or if it goes to a layer that looks its values up."""
+    layers = model["config"]["layers"] if isinstance(model.get("config"), dict) and "layers" in model["config"] else []
+    inputs = []
+    for index, layer in enumerate(layers):
+        config = layer["config"]
+        if layer["class_name"] != "InputLayer":
+            continue
+        name = config.get("name", "")
+        if model["class_name"] == "Sequential":
+            following = layers[index + 1 : index + 2]
+        else:
+            following = [other for other in layers if f"[{json.dumps(name)}, " in json.dumps(other.get("inbound_nodes"))]
+        is_looked_up = any(other["class_name"] in _LOOKUP_CLASSES for other in following)
+        shape = config.get("batch_shape", config.get("batch_input_shape")) or []
+        sizes = [-1 if size is None else size for size in shape[1:]] if isinstance(shape, list) else []
+        inputs.append({"name": name, "isInteger": "int" in str(config.get("dtype")) or is_looked_up, "shape": sizes})
+    return inputs
+
+
 def _summary(archive: Archive) -> dict[str, Any]:
     """Returns the `KerasSummary` of keras.ts."""
     settings = archive.optimizer.get("config", {}) if isinstance(archive.optimizer, dict) else {}
@@ -176,6 +197,7 @@ def _summary(archive: Archive) -> dict[str, Any]:
         # Keras stores the rate in float32.
         "lr": float(f"{rate:.7g}") if isinstance(rate, int | float) and rate > 0 and not settings.get("decay") else None,
         "scalingLayer": next(scaling, None),
+        "inputs": _inputs(archive.model),
     }
 
 

@@ -115,7 +115,7 @@ t.test('compressed tables, Feather files and workbooks are read whole or not at 
   const ids = Array.from({ length: 12 }, (_, i) => i)
   const expected = { x: ids.map(i => i / 4), city: ids.map(i => ['Köln', 'a "b"', null][i % 3]), label: ids.map(i => i % 2) }
   const stored = new URL('files/', import.meta.url)
-  for (const name of readdirSync(stored).filter(name => name !== 'write.py')) {
+  for (const name of readdirSync(stored).filter(name => name.startsWith('table.') || name.endsWith('.feather'))) {
     const format: Format = name.endsWith('.feather') ? arrowFormat : name.endsWith('.xlsx') ? xlsxFormat : csvFormat
     const bytes = readFileSync(new URL(name, stored))
     t.strictSame((await readAll(format, write(name, bytes))).columns, expected, name)

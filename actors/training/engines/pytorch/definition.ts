@@ -88,7 +88,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
       precision: mode === 'check' ? undefined : spec.precision,
       weights: weights === undefined ? undefined : { path: join(folder, WEIGHTS_FILE), label: basename(weights), strict: false },
       findings: submitted?.findings,
-      plan: context.plan && planOf(spec, context.plan, staging),
+      plan: context.plan && { ...planOf(spec, context.plan, staging), scaled: context.data.scaled?.kind },
       deviceRule: hasDeviceRule(optimizer),
       localUpdates,
       ...(choseBuckets && { buckets: MAX_DEFAULT_BUCKETS.pytorch, minBucketFloats: MIN_BUCKET_FLOATS }),

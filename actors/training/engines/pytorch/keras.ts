@@ -19,6 +19,7 @@ export interface KerasSummary {
   lr: number | null
   /** The class of the first layer that scales its input. */
   scalingLayer: string | null
+  inputs?: { name: string; isInteger: boolean; shape: number[] }[]
 }
 
 /** Reads a Keras file without loading its model. @throws InvalidParametersError if the file is refused, or if the Python has no Keras */

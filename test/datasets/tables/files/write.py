@@ -22,3 +22,12 @@ with zipfile.ZipFile(workbook) as source, zipfile.ZipFile(folder / "table.xlsx",
     for name in source.namelist():
         if not name.startswith(("docProps/", "xl/theme/")):
             target.writestr(name, source.read(name))
+
+# XlsxWriter stores 0 as the result of a formula, unless it is given one.
+with pd.ExcelWriter(folder / "report.xlsx", engine="xlsxwriter") as writer:
+    writer.book.add_worksheet("Note").write_column(0, 0, ["Sales by region", "Compiled in March"])
+    index = pd.MultiIndex.from_product([["north", "south"], [1, 2, 3]], names=["region", "month"])
+    pd.DataFrame({"sold": range(6), "twice": [f"=2*C{row}" for row in range(2, 8)]}, index).to_excel(writer, sheet_name="Sales")
+    writer.sheets["Sales"].write("E1", "half")
+    for row in range(6):
+        writer.sheets["Sales"].write_formula(row + 1, 4, f"=C{row + 2}/2", None, row / 2)

@@ -1,0 +1,35 @@
+// The option `table-rules` says which release's rules read the data: 1 stands for 0.2.0, 2 for 0.3.0, and 3 for the current ones.
+import type { UriOptions } from '../options.ts'
+import { parseUri, type UriParts, withOptions } from '../uri.ts'
+
+const OPTION = 'table-rules'
+
+/**
+ * Implements `useNewTableRule` of the context that data is indexed in.
+ *
+ * @param implied - the options that are added to the dataset's URI
+ * @param assumed - the version that applies if the URI names none, for data that a run has read before
+ */
+export function ruleChooser(options: UriOptions, implied: UriParts['options'], assumed?: 1 | 2): (version?: 2 | 3) => boolean {
+  const given = options.has(OPTION) ? Number(options.choice(OPTION, ['1', '2', '3'])) : undefined
+  return (version = 2) => {
+    if (given !== undefined) return given >= version
+    if (version > (assumed ?? version)) return false
+    const recorded = implied.find(([name]) => name === OPTION)
+    if (recorded === undefined) implied.push([OPTION, String(version)])
+    else recorded[1] = String(Math.max(version, Number(recorded[1])))
+    return true
+  }
+}
+
+/** Returns the version of the rules that a URI names, if it names one. */
+export function tableRulesOf(uri: string): number | undefined {
+  const value = new Map(parseUri(uri).options).get(OPTION)
+  return value === undefined ? undefined : Number(value)
+}
+
+/** Gives the data of a resumed run the current rules if the run began with them, because they decide how its targets are scaled. */
+export function withRulesOf(uri: string, earlier: string | undefined): string {
+  const keepsRules = earlier !== undefined && tableRulesOf(earlier) === 3 && tableRulesOf(uri) === undefined
+  return keepsRules ? withOptions(uri, [[OPTION, '3']]) : uri
+}
