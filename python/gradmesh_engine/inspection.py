@@ -1,5 +1,6 @@
 """Tries a module on a few samples when its job is submitted. It fills in the job's findings, and warns of what would train wrongly."""
 
+import contextlib
 import math
 from collections.abc import Collection
 

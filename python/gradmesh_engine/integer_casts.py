@@ -16,7 +16,7 @@ _ADVICE = {
 }
 
 
-class IntegerCasts(TorchFunctionMode):  # type: ignore[misc]
+class IntegerCasts(TorchFunctionMode):
     """Watches the calls in its block, and raises a `UsageError` at the end if one has cut the fractions off the batch's own values.
 
     Args:
