@@ -281,7 +281,8 @@ class LocalJob:
             if first[0] == first[1]:
                 trainer.gradients.values.zero_()
                 continue
-            batch = dict(epoch=self.epoch, start=first[0], end=first[1], upcoming=[[self.epoch, *share, 1] for share in later])
+            upcoming = [[self.epoch, start, end, int(start < end)] for start, end in later]
+            batch = dict(epoch=self.epoch, start=first[0], end=first[1], upcoming=upcoming)
             trainer.request("step", batch=batch, index=0, pieces=1, allreduce=True, isMain=rank == 0, keepGradients=len(self.trainers) == 1)
             working.append(trainer)
         _replies(working)

@@ -231,3 +231,11 @@ class Unrepeatable(torch.utils.data.Sampler):
 def test_a_loader_that_trainers_cannot_share_is_refused(make_loader, message):
     with pytest.raises(ScriptError, match=message):
         train(with_loader(make_loader).script, 2)
+
+
+def test_a_trainer_that_never_gets_a_sample_follows_the_order():
+    class Single(Problem):
+        def make_loader(self):
+            return DataLoader(TensorDataset(*samples(5)), batch_size=1, shuffle=True)
+
+    assert_same(train_through_churn(Single().script)[0], Single().plain())

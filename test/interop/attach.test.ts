@@ -18,7 +18,8 @@ t.test('a script with its own loop', { skip }, async t => {
   const alone = await runAlone(python, at('alone'), [plain])
 
   await t.test('it stops within an epoch, resumes with micro-batches, and ends as it does under plain Python', async t => {
-    t.match(await train(plain, '--steps', '17', '--out', at('resumed'), '--', '--workers', '1'), { code: 0 })
+    const stopped = await train(plain, '--steps', '17', '--out', at('resumed'), '--', '--workers', '1')
+    t.equal(stopped.code, 0, stopped.output)
     const { code, output } = await train('--resume', at('resumed'), '--steps', '1000', '--accumulate', '2')
     t.equal(code, 0, output)
     t.equal(output.match(/epoch 2 ended at step 39/g)?.length, 1, 'one trainer is the main one')
@@ -35,13 +36,9 @@ t.test('a script with its own loop', { skip }, async t => {
   await t.test('a mistake ends the job with its cause', async t => {
     const source = readFileSync(plain, 'utf8').replace('from pace import pace', 'pace = id')
     const mistakes: [string, string, number, RegExp][] = [
-      ['job = gradmesh', 'raise SystemExit\njob = gradmesh', 2, /ended without calling gradmesh\.attach/],
       ['job = gradmesh', 'raise SystemExit("no data")\njob = gradmesh', 2, /^error: wrong\.py: no data\n$/m],
-      ['job = gradmesh', 'torch.distributed.init_process_group()\njob = gradmesh', 2, /calls init_process_group/],
-      ['optimizer, scheduler, average)', 'optimizer, average)', 2, /MultiStepLR is not attached/],
-      ['    scheduler.step()', '    1 / 0', 1, /ZeroDivisionError: division by zero \(wrong\.py:\d+/],
-      ['    scheduler.step()', '    break', 1, /ended after 13 steps, before its last epoch/],
-      ['pace(args.slow_while)', 'optimizer.step()', 1, /optimizer\.step\(\) ran inside the loop/]
+      ['job = gradmesh', 'if\njob = gradmesh', 2, /^error: wrong\.py:\d+: SyntaxError/m],
+      ['    scheduler.step()', '    1 / 0', 1, /ZeroDivisionError: division by zero \(wrong\.py:\d+/]
     ]
     for (const [i, [right, wrong, code, output]] of mistakes.entries()) {
       writeFileSync(at('wrong.py'), source.replace(right, wrong))

@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import itertools
 import random
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -136,10 +137,11 @@ class DivisionCheck:
         ranges = [slice(0, count // 2), slice(count // 2, count)]
         halves = [MicroBatch(whole.epoch, whole.positions[part]) for part in ranges]
         wanted = [whole, dataclasses.replace(whole, is_variant=True), *halves]
-        batches = []
-        for index, micro_batch in enumerate(wanted):
-            batches.append(self._samples.get(micro_batch, lambda index=index: [*wanted[index + 1 :], *upcoming()]))  # type: ignore[misc]
-        batch, variant, *parts = batches
+
+        def read(index: int) -> Any:
+            return self._samples.get(wanted[index], lambda: itertools.chain(wanted[index + 1 :], upcoming()))
+
+        batch, variant, *parts = map(read, range(len(wanted)))
         # Padding can depend on the batch, so the halves are collated by themselves where that gives the same samples.
         if not are_equal(batch, variant):
             if not has_sample_rows(batch, count):

@@ -111,7 +111,7 @@ class Job:
         state, trainer = self._state, self._trainer
         if state.epoch != state.position.epoch:
             raise UsageError("call job.steps(loader) once in each round of a loop over job.epochs(n)")
-        samples = self._samples_of(loader, layout)
+        epoch, samples = state.position.epoch, self._samples_of(loader, layout)
         trainer.report_logged()
         while state.epoch == state.position.epoch and not self._is_over and trainer.wait_for_step():
             # The code around the inner loop must draw the same numbers on all trainers.
@@ -122,6 +122,8 @@ class Job:
                 raise UsageError("a step ended before its last micro-batch; loop over each step with 'for batch in step', to the end")
             state.attached.check_gradients_were_used()
         samples.end_epoch()
+        if isinstance(samples, IndexedSamples):
+            state.randomness.end_epoch(samples.data_loader, epoch)
         trainer.report_logged()
 
     def mean(self, value: Any, weight: float | None = None) -> Any:

@@ -7,7 +7,7 @@ import os
 import shutil
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NoReturn
 
 from ..channel import shared_tensor
@@ -184,7 +184,13 @@ class MeshTrainer(Trainer):
         batch = request.batch
         positions = Positions(batch["epoch"], batch["start"], batch["end"], request.pieces)
         is_local = request.keep_gradients or self._settings.volatile
-        return Share(positions, lambda: (Positions(*later) for later in batch["upcoming"] if later[0] == positions.epoch), is_local)
+
+        def upcoming() -> Iterator[Positions]:
+            # A trainer may have no samples in a small step.
+            later = (Positions(*fields) for fields in batch["upcoming"])
+            return (share for share in later if share.epoch == positions.epoch and share.pieces > 0)
+
+        return Share(positions, upcoming, is_local)
 
     def report(self, totals: Totals, fields: Message) -> None:
         self._requests.reply(self._outcome(totals) | fields)

@@ -86,6 +86,12 @@ class Randomness:
         self._left = {name: generator.initial_seed() for name, generator in _generators_of(loader).items()}
         return batches
 
+    def end_epoch(self, loader: DataLoader[Any], epoch: int) -> None:
+        """A trainer that has had no samples must draw the epoch's order too, because the next one follows from it."""
+        if self.uses_own and not self._reads_any_epoch and epoch + 1 not in self._starts:
+            with _preserving({}):
+                self.draw_order(loader, epoch)
+
     def draw_from_job_seed(self, loader: DataLoader[Any], epoch: int) -> list[list[Any]]:
         """Returns an order that does not depend on the script's seeds."""
         with _preserving(_generators_of(loader)):
