@@ -78,7 +78,8 @@ class MeshTrainer(Trainer):
         def require_restart() -> None:
             self._must_restart = True
 
-        self.is_main = True
+        # The parts of a split model must all take the same path through the script.
+        self.is_main = self._split.mates is not None or self.agree("main", True)[1]
         self._split.run_alone(require_restart)
         position, limits = self._state.position, self._limits
         step_limits = [limit for limit in (limits.max_steps, self._settings.steps) if limit is not None]
@@ -121,7 +122,7 @@ class MeshTrainer(Trainer):
         self._settings = dataclasses.replace(self._settings, findings=description["findings"])
         self._requests.reply(description)
         self._wait()
-        if not self.is_main:
+        if self._split.mates is not None and not self.is_main:
             list(self.logged.take())
 
     def end(self) -> None:

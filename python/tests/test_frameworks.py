@@ -1,0 +1,170 @@
+"""The adapters give the results of Hugging Face's Trainer and of Lightning, alone and under torchrun."""
+
+import inspect
+
+import pytest
+import torch
+from local_job import train, train_through_churn
+from problems import assert_same, distance, samples
+from processes import under_torchrun
+from torch import nn
+from torch.nn import functional
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+transformers = pytest.importorskip("transformers")
+pytest.importorskip("accelerate")
+lightning = pytest.importorskip("pytorch_lightning")
+
+# These classes are imported on first use, which would happen again in every forked process.
+from transformers import GPT2Config, GPT2LMHeadModel, TrainingArguments  # noqa: E402
+
+import gradmesh.hf  # noqa: E402
+import gradmesh.lightning  # noqa: E402
+
+
+@pytest.fixture(autouse=True)
+def in_temporary_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def language_model(trainer_class, count=48, **options):
+    """Trains GPT-2 on texts of unequal length."""
+    torch.manual_seed(0)
+    tokens = torch.randint(16, (count, 8))
+    labels = tokens.masked_fill(torch.arange(8) >= torch.randint(2, 9, (count, 1)), -100)
+    sizes = {"vocab_size": 16, "n_positions": 8, "n_embd": 8, "n_layer": 1, "n_head": 2, "bos_token_id": 0, "eos_token_id": 0}
+    model = GPT2LMHeadModel(GPT2Config(**sizes, resid_pdrop=0, embd_pdrop=0, attn_pdrop=0))
+    return run_trainer(trainer_class, model, [{"input_ids": x, "labels": y} for x, y in zip(tokens, labels, strict=True)], **options)
+
+
+class Pairs(nn.Module):
+    """The other pairs of a batch are each pair's negatives."""
+
+    def __init__(self):
+        super().__init__()
+        self.encoder = nn.Linear(4, 4)
+
+    def forward(self, query, passage):
+        return {"loss": functional.cross_entropy(self.encoder(query) @ passage.T, torch.arange(len(query)))}
+
+
+def embedding_model(trainer_class, **options):
+    torch.manual_seed(0)
+    return run_trainer(trainer_class, Pairs(), [{"query": x, "passage": x.flip(0)} for x in samples(48)[0]], **options)
+
+
+def run_trainer(trainer_class, model, dataset, **options):
+    quiet = {"save_strategy": "no", "disable_tqdm": True, "report_to": [], "use_cpu": True}
+    sizes = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 2, "num_train_epochs": 3}
+    # Adam would amplify the rounding errors of the keys' biases, whose true gradients are zero.
+    arguments = TrainingArguments("unused", optim="sgd", learning_rate=0.1, warmup_steps=3, **quiet, **sizes | options)
+    trainer = trainer_class(model, arguments, train_dataset=dataset)
+    trainer.train()
+    return {"steps": torch.tensor(trainer.state.global_step), **model.state_dict()}
+
+
+@pytest.mark.parametrize("options", [{"count": 50}, {"max_steps": 11, "seed": 7}])
+def test_the_trainer_ends_like_the_stock_one(options):
+    expected = language_model(transformers.Trainer, **options)
+    assert_same(language_model(gradmesh.hf.Trainer, **options), expected)
+    result, warnings = train_through_churn(lambda: language_model(gradmesh.hf.Trainer, **options))
+    assert_same(result, expected)
+    assert warnings == []
+
+
+@pytest.mark.parametrize("problem", [language_model, embedding_model])
+def test_the_trainer_with_ranks_ends_like_the_stock_one_under_torchrun(problem):
+    def stock(_rank, _ranks):
+        # A fork would otherwise keep the state of an earlier test's single process.
+        from accelerate.state import AcceleratorState
+
+        AcceleratorState._reset_state(reset_partial_state=True)
+        return problem(transformers.Trainer, ddp_backend="gloo")
+
+    expected = under_torchrun(stock, 2)
+    assert distance(expected, problem(transformers.Trainer)) > 1e-3
+    assert_same(train(lambda: problem(gradmesh.hf.Trainer), 1, ranks=2)[0], expected)
+    result, warnings = train_through_churn(lambda: problem(gradmesh.hf.Trainer), ranks=2)
+    assert_same(result, expected)
+    assert warnings == []
+
+
+def test_the_trainer_warns_of_in_batch_negatives_without_ranks():
+    _, warnings = train(lambda: embedding_model(gradmesh.hf.Trainer, gradient_accumulation_steps=1), 2)
+    assert len(warnings) == 1 and "--ranks" in warnings[0]
+
+
+class Classifier(lightning.LightningModule):
+    """Its loss depends on Lightning's counters, and its learning rate on the validation."""
+
+    def __init__(self, class_weights):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2))
+        self.class_weights = class_weights
+
+    def training_step(self, batch, _index):
+        loss = functional.cross_entropy(self.layers(batch[0]), batch[1], self.class_weights)
+        self.log("loss", loss, on_epoch=True)
+        return loss * (1 + self.current_epoch % 2 + self.global_step % 3)
+
+    def validation_step(self, batch, _index):
+        self.log("validation", functional.cross_entropy(self.layers(batch[0]), batch[1]), sync_dist=True)
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), 0.05, momentum=0.5)
+        scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.9, patience=0, threshold=0.9)
+        return {"optimizer": optimizer, "lr_scheduler": scheduler, "monitor": "validation"}
+
+
+def run_lightning(strategy, count=48, class_weights=None, shuffle=False, **options):
+    torch.manual_seed(0)
+    module, dataset = Classifier(class_weights), TensorDataset(*samples(count))
+    quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False, "enable_model_summary": False}
+    trainer = lightning.Trainer(strategy=strategy, accelerator="cpu", max_epochs=3, gradient_clip_val=1, **quiet, **options)
+    order = torch.Generator().manual_seed(3)
+    # The sampler that Lightning would add for several processes always shuffles.
+    sampler = DistributedSampler(dataset, shuffle=False) if strategy == "ddp" else None
+    trainer.fit(module, DataLoader(dataset, 8, shuffle, sampler, generator=order), DataLoader(dataset, batch_size=8))
+    return {"steps": torch.tensor(trainer.global_step), **module.state_dict()}
+
+
+@pytest.mark.parametrize("options", [{"count": 41, "shuffle": True}, {"class_weights": torch.tensor([1.0, 5.0]), "max_steps": 11}])
+def test_lightning_ends_like_the_stock_one(options):
+    expected = run_lightning("auto", **options)
+    result, warnings = train_through_churn(lambda: run_lightning(gradmesh.lightning.Strategy("cpu"), **options))
+    assert_same(result, expected)
+    assert warnings == []
+
+
+def test_lightning_with_ranks_ends_like_its_ddp_strategy():
+    expected = under_torchrun(lambda _rank, ranks: run_lightning("ddp", devices=ranks), 2)
+    assert distance(expected, run_lightning("auto")) > 1e-3
+    assert_same(train_through_churn(lambda: run_lightning(gradmesh.lightning.Strategy("cpu")), ranks=2)[0], expected)
+
+
+def test_the_trainer_has_each_private_method_that_the_adapter_overrides():
+    """An override of a method that no longer exists would silently do nothing."""
+    overridden = {"_run_epoch", "_finalize_training", "_load_rng_state", "_save_checkpoint"}
+    assert overridden <= set(vars(transformers.Trainer)) & set(vars(gradmesh.hf.TrainerMixin))
+    replaced = {"epoch", "steps_in_epoch", "resume_from_checkpoint", "epochs_trained", "train_dataloader", "steps_trained_in_current_epoch"}
+    assert replaced <= set(inspect.signature(transformers.Trainer._run_epoch).parameters)
+
+
+@pytest.mark.parametrize("name", ["_train_batch_size", "_globalstep_last_logged"])
+def test_the_trainer_has_each_private_attribute_that_the_adapter_sets(name):
+    assert f"self.{name}" in inspect.getsource(transformers.Trainer)
+
+
+def test_lightning_has_each_private_attribute_that_the_adapter_uses():
+    found = {}
+
+    class Probe(lightning.Callback):
+        def on_train_batch_start(self, trainer, module, *_):
+            loop = trainer.fit_loop
+            found["counters"] = (loop.epoch_loop._batches_that_stepped, loop._data_fetcher.fetched > 0)
+            found["loaders"] = len(loop._combined_loader.flattened)
+            found["names"] = {"batch", "batch_size"} <= set(vars(trainer._results)) and "_current_fx_name" in vars(module)
+            found["batch"] = module._apply_batch_transfer_handler(module._on_before_batch_transfer([1]))
+
+    run_lightning("auto", callbacks=[Probe()], max_steps=3)
+    assert found == {"counters": (2, True), "loaders": 1, "names": True, "batch": [1]}

@@ -1,0 +1,43 @@
+"""Scripts on emulated GPUs end like a plain loop on a CPU."""
+
+import torch
+from emulated_cuda import machine_or_skip
+from local_job import train, train_through_churn
+from problems import Problem, assert_same
+from torch import nn
+from torch.nn import functional
+
+
+class Weighted(Problem):
+    """The check has to find the class weights among the tensors on the GPU, and the state of Adam has to travel."""
+
+    def make_optimizer(self):
+        return torch.optim.Adam(self.model.parameters(), 0.01)
+
+    def loss(self, batch):
+        inputs, labels = (tensor.to(self.device) for tensor in batch)
+        return functional.cross_entropy(self.model(inputs), labels, torch.tensor([1.0, 5.0], device=self.device))
+
+
+class Normalized(Problem):
+    def make_model(self):
+        return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Dropout(0.3), nn.Linear(8, 2))
+
+
+def on_gpus():
+    """A process that has used a GPU cannot fork, so the run under plain Python comes last."""
+    weighted = train_through_churn(lambda: Weighted().script("cuda"))
+    one, _ = train(lambda: Normalized().script("cuda"), 1, ranks=2)
+    several, _ = train_through_churn(lambda: Normalized().script("cuda"), ranks=2)
+    return weighted, one, several, Weighted().script("cuda")
+
+
+def test_scripts_pass_through_churn_on_gpus(tmp_path):
+    machine = machine_or_skip(tmp_path, gpus=1)
+    (weighted, warnings), one, several, alone = machine.call(on_gpus)
+    expected = Weighted().plain()
+    assert_same(weighted, expected)
+    assert_same(alone, expected)
+    assert warnings == []
+    assert_same(several, one)
+    assert [process.races for process in machine.processes() if process.races] == []
