@@ -79,6 +79,17 @@ def test_nothing_runs_twice(tmp_path):
     assert (tmp_path / "epochs").read_text() == "0" + "012"
 
 
+def test_one_trainer_is_the_main_one_in_every_epoch(tmp_path):
+    class Announcing(Problem):
+        def before_epoch(self, epoch):
+            if self.job.is_main:
+                with open(tmp_path / "epochs", "a") as file:
+                    file.write(str(epoch))
+
+    train(Announcing().script, 3)
+    assert (tmp_path / "epochs").read_text() == "012"
+
+
 def test_replicas_start_from_the_first_trainers_weights_and_seeds(tmp_path):
     class Unseeded(Problem):
         def set_up(self, device="cpu"):

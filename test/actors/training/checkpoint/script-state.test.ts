@@ -5,14 +5,21 @@ import { namedRanges } from '../../../../actors/training/checkpoint/named-state.
 import { SavedTensors, writePartFile } from '../../../../actors/training/checkpoint/part-files.ts'
 import { reshardScriptState } from '../../../../actors/training/checkpoint/script-state.ts'
 
-const TEXT_FLOATS = 2 ** 17
-const FLOATS = TEXT_FLOATS + 64
+/** The room that a script leaves for a short text. Release 0.3.0 always left the second. */
+const [TEXT_FLOATS, RELEASED_TEXT_FLOATS] = [2 ** 12, 2 ** 17]
+
+function arenaOf(text: string, values: number[], textFloats = TEXT_FLOATS) {
+  const arena = new Float32Array(2 + textFloats + values.length)
+  arena.set([textFloats, text.length, ...Buffer.from(text)])
+  arena.set(values, 2 + textFloats)
+  return arena
+}
 
 /**
  * Returns what a script packs: an optimizer's state for a weight of 4 × 2 values, a moving average of that weight, another tensor of
  * that shape which is not sharded, and a scheduler's numbers.
  */
-function packed(index: number, count: number) {
+function packed(index: number, count: number, textFloats?: number) {
   const row = Math.min(4, Math.ceil(4 / count) * index)
   const rows = Math.min(4, Math.ceil(4 / count) * (index + 1)) - row
   const values: number[] = []
@@ -25,20 +32,17 @@ function packed(index: number, count: number) {
   const optimizer = `["dict",["state",["dict",[0,["dict",["exp_avg",${tensor(10, true)}]]]]],["param_groups",["list",["dict",["lr",1.0]]]]]`
   const average = `["OrderedDict",["module.weight",${tensor(20, true)}],["table",${tensor(30, false)}]]`
   const text = `["list",${optimizer},${average},["dict",["best",Infinity]]]`
-  const optimizerArena = new Float32Array(FLOATS)
-  optimizerArena.set([TEXT_FLOATS, text.length, ...Buffer.from(text)])
-  optimizerArena.set(values, 2 + TEXT_FLOATS)
   const whole = count > 1 ? { shape: [4, 2], row } : undefined
   const parameters = [{ name: 'weight', shape: [rows, 2], offset: 0, size: 2 * rows, whole }]
-  const arenas = { parameters: new Float32Array(2 * rows), optimizer: optimizerArena, state: new Float32Array(0) }
+  const arenas = { parameters: new Float32Array(2 * rows), optimizer: arenaOf(text, values, textFloats), state: new Float32Array(0) }
   return { parameters, arenas, shard: count > 1 ? { index, count } : undefined }
 }
 
 async function save(folder: string, count: number): Promise<SavedTensors> {
   const paths = Array.from({ length: count }, (_, index) => join(folder, `${index}-${count}`))
   for (const [index, path] of paths.entries()) {
-    const { parameters, arenas } = packed(index, count)
-    const layout = { parameters, statistics: [], optimizer: { floats: FLOATS }, strategy: { floats: 0, arrays: 0 } }
+    const { parameters, arenas } = packed(index, count, count % 2 === 0 ? RELEASED_TEXT_FLOATS : undefined)
+    const layout = { parameters, statistics: [], optimizer: { floats: arenas.optimizer.length }, strategy: { floats: 0, arrays: 0 } }
     await writePartFile(path, namedRanges(layout), arenas)
   }
   return await SavedTensors.open(paths, { parts: count })
@@ -51,8 +55,8 @@ t.test('each shard gets the arena that its script would have packed itself', asy
     for (const to of [1, 2, 3, 4]) {
       for (let index = 0; index < to; index++) {
         const { arenas: expected, ...target } = packed(index, to)
-        const { head, ranges } = await reshardScriptState('run', saved, { ...target, floats: FLOATS })
-        const optimizer = new Float32Array(FLOATS)
+        const { floats, head, ranges } = await reshardScriptState('run', saved, target)
+        const optimizer = new Float32Array(floats)
         optimizer.set(head)
         await saved.load(ranges, { ...expected, optimizer })
         t.ok(Buffer.from(optimizer.buffer).equals(Buffer.from(expected.optimizer.buffer)), `shard ${index} of ${to} from ${from}`)
@@ -72,12 +76,8 @@ function packedStage(own: string[], shard?: { index: number; count: number }) {
   })
   const objects = `["list",["dict",["state",["dict",[0,1]]]],["dict",["state",["dict"${entries.join('')}]],["param_groups",["list"]]]]`
   const text = `["dict",["objects",${objects}],["optimized",["list",${JSON.stringify(['list', ...names])}]]]`
-  const optimizer = new Float32Array(FLOATS)
-  optimizer.set([TEXT_FLOATS, text.length, ...Buffer.from(text)])
-  optimizer.set(
-    own.flatMap(name => [1, 2].slice(row, row + rows).map(value => 10 * names.indexOf(name) + value)),
-    2 + TEXT_FLOATS
-  )
+  const values = own.flatMap(name => [1, 2].slice(row, row + rows).map(value => 10 * names.indexOf(name) + value))
+  const optimizer = arenaOf(text, values)
   const parameters = own.map((name, i) => ({ name, shape: [rows], offset: rows * i, size: rows, whole: shard && { shape: [2], row } }))
   const arenas = { parameters: new Float32Array(rows * own.length), optimizer, state: new Float32Array(0) }
   return { parameters, arenas, shard, isStage: own.length < names.length }
@@ -95,14 +95,14 @@ t.test("a stage gets the optimizer's state of its own parameters from any split,
   for (const [from, parts] of Object.entries(splits)) {
     const paths = parts.map((_, index) => join(folder, `${from}-${index}`))
     for (const [index, { parameters, arenas }] of parts.entries()) {
-      const layout = { parameters, statistics: [], optimizer: { floats: FLOATS }, strategy: { floats: 0, arrays: 0 } }
+      const layout = { parameters, statistics: [], optimizer: { floats: arenas.optimizer.length }, strategy: { floats: 0, arrays: 0 } }
       await writePartFile(paths[index]!, namedRanges(layout), arenas)
     }
     const saved = await SavedTensors.open(paths, { parts: parts.length })
     for (const [to, targets] of Object.entries(splits)) {
       for (const { arenas: expected, ...target } of targets) {
-        const { head, ranges } = await reshardScriptState('run', saved, { ...target, floats: FLOATS })
-        const optimizer = new Float32Array(FLOATS)
+        const { floats, head, ranges } = await reshardScriptState('run', saved, target)
+        const optimizer = new Float32Array(floats)
         optimizer.set(head)
         await saved.load(ranges, { ...expected, optimizer })
         t.ok(Buffer.from(optimizer.buffer).equals(Buffer.from(expected.optimizer.buffer)), `from ${from} to ${to}`)
@@ -111,7 +111,7 @@ t.test("a stage gets the optimizer's state of its own parameters from any split,
   }
 })
 
-t.test('a state that does not fit the arena is refused', async t => {
+t.test('a stage refuses a state that does not name the parameters of its optimizers', async t => {
   const saved = await save(t.testdir(), 2)
-  await t.rejects(reshardScriptState('run', saved, { ...packed(0, 1), floats: 100 }), /attached objects cannot be split in this way/)
+  await t.rejects(reshardScriptState('run', saved, { ...packed(0, 1), isStage: true }), /attached objects cannot be split in this way/)
 })
