@@ -14,9 +14,9 @@ from harness import LINEAR, Trainer, samples, submit
 
 # isort: split
 from fake_cuda import FakeCuda
+from gradmesh_engine.read_ahead import ReadAhead
 
 from gradmesh_engine.batch_memory import BatchMemory
-from gradmesh_engine.read_ahead import ReadAhead
 from gradmesh_engine.transfers import Transfers
 
 MAIN = threading.main_thread().name
