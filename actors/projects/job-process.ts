@@ -18,6 +18,8 @@ import { jobEnvironment, SecretMask } from './secrets.ts'
 const MEMORY_CHECK_INTERVAL_MS = 200
 /** How long an exit waits for the output before it. A process that could not be killed may keep the pipes open. */
 const OUTPUT_TIMEOUT_MS = 1000
+/** The supervisor is killed too if it has not ended this long after the code was killed, for example because a process hangs in a driver. */
+const KILL_TIMEOUT_MS = 30_000
 
 export interface JobProcessInit extends JobPython {
   /** The arguments of the interpreter. */
@@ -85,6 +87,7 @@ export class JobProcess {
   /** Sends a signal to the code's first process. */
   kill(signal: NodeJS.Signals): void {
     this.#supervisor.stdin!.write(`${constants.signals[signal]}\n`)
+    if (signal === 'SIGKILL') setTimeout(() => this.#supervisor.kill('SIGKILL'), KILL_TIMEOUT_MS).unref()
   }
 
   async #watch(memory: number | undefined): Promise<JobExit> {

@@ -1,4 +1,6 @@
+import { execFileSync, spawnSync } from 'node:child_process'
 import { existsSync, mkdirSync, writeFileSync } from 'node:fs'
+import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t from 'tap'
 import { prometheusMetrics } from '../../web/prometheus.ts'
@@ -82,4 +84,28 @@ time.sleep(600)`
     await until('the temporary folders to be deleted', () => !folders.some(path => existsSync(path)))
     t.match((await mesh('retention')).output, /hog +20(\.0)? MB +for at most/)
   })
+})
+
+const cannotMount =
+  spawnSync('unshare', ['--mount', 'mount', '-t', 'tmpfs', 'tmpfs', tmpdir()]).status !== 0 && 'only root can mount a file system'
+
+t.test('a job that fills the disk of its node is named with its size, and mesh rm frees that', { skip: skip || cannotMount }, async t => {
+  const cluster = await Cluster.create(t)
+  const [disk, project] = ['full', 'project'].map(name => join(cluster.folder, name)) as [string, string]
+  for (const folder of [disk, project]) mkdirSync(folder)
+  execFileSync('mount', ['-t', 'tmpfs', '-o', 'size=32m,mode=700', 'tmpfs', disk])
+  t.teardown(() => void execFileSync('umount', ['--lazy', disk]))
+  const { client } = await cluster.join('full', ['--python', python])
+  // It leaves the node a little room, because a node that cannot write decides nothing.
+  const code =
+    'import os, shutil\nhere = os.path.dirname(__file__)\nopen(here + "/junk", "wb").write(bytes(shutil.disk_usage(here).free - 3 * 10**6))\n1 / 0'
+  writeFileSync(join(project, 'fill.py'), code)
+  const { job } = await client.submit({ kind: 'script', project, script: 'fill.py' } as never)
+  await until('the job to fail', async () => (await client.job(job)).state === 'failed')
+  const { jobs, warnings, freeBytes } = await client.retention()
+  const [size] = execFileSync('du', ['-s', '--block-size=1', join(disk, 'jobs', job)], { encoding: 'utf8' }).split('\t')
+  t.ok(jobs[0]!.bytes > 20e6 && Math.abs(jobs[0]!.bytes - Number(size)) < 100_000, `${jobs[0]!.bytes} bytes, and du counts ${size}`)
+  t.match(warnings.join(), `the largest job is ${job} with`)
+  await client.removeJob(job)
+  t.ok((await client.retention()).freeBytes! > freeBytes! + 20e6)
 })
