@@ -4,9 +4,6 @@ import type { Logger } from '../common/index.ts'
 const CONNECTION_ERROR =
   /^((Stream(State|Reset|Closed|Aborted|Buffer)|Connection(Closed|Closing|Failed)|MuxerClosed|UnexpectedEOF)Error|ECONNRESET|EPIPE|ERR_STREAM_(DESTROYED|PREMATURE_CLOSE|WRITE_AFTER_END))$/
 
-/** How the log line begins. The chaos test fails on it, because each such error is a bug, although not one that should cost a node. */
-export const STRAY_ERROR = 'an error was not handled'
-
 /**
  * Keeps a process that runs a node alive after a promise that nothing awaits is rejected, or after a listener of a connection throws
  * because that has ended. Any other exception, and a broken invariant, still ends the process, because its state may be inconsistent.
@@ -17,7 +14,9 @@ export function surviveStrayErrors(target: Pick<NodeJS.Process, 'on' | 'off'>, l
     const isOfConnection = CONNECTION_ERROR.test(name ?? '') || CONNECTION_ERROR.test(String(code))
     if (isOfConnection || (origin === 'unhandledRejection' && !message?.startsWith('internal error'))) {
       const frames = (stack ?? String(thrown)).split('\n').slice(0, 6)
-      return logger.error(`${STRAY_ERROR}, but the node continues; please report it: ${frames.map(line => line.trim()).join(' ')}`)
+      return logger.error(
+        `an error was not handled, but the node continues; please report it: ${frames.map(line => line.trim()).join(' ')}`
+      )
     }
     // Without a listener, Node.js prints the error and exits with its usual code.
     target.off('uncaughtException', listener)

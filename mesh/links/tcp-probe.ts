@@ -42,7 +42,8 @@ export async function listenForProbes({ host, port, secret, signal }: Omit<Targe
   })
   server.maxConnections = MAX_CONNECTIONS
   await once(server.listen({ host, port, signal }), 'listening', { signal })
-  return server
+  // A failed accept affects only one probe, whose client reports it.
+  return server.on('error', () => {})
 }
 
 async function serve(socket: Socket, secret: Buffer, signal: AbortSignal): Promise<void> {

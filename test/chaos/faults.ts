@@ -18,6 +18,7 @@ const GLOBAL_BATCH = 64
 const SAMPLES = 25 * GLOBAL_BATCH
 const SAMPLE_MS = 14
 const BASELINE_SECONDS = 8
+const CLOSE_PROBABILITY = 0.02
 
 /** Returns the violations. The time of two rounds is left for the start, the undisturbed period and the checks. */
 export async function runFaults(testbed: Testbed, { seed, minutes }: { seed: string; minutes: number }): Promise<string[]> {
@@ -73,6 +74,7 @@ export async function runFaults(testbed: Testbed, { seed, minutes }: { seed: str
   const [violations, { samples, step }] = await Promise.all([writers.check(), monitor.stop()])
   const { weights } = await readApplied(fleet.client, job, join(testbed.out, 'run'))
   violations.push(...checkSamples(weights, samples), ...fleet.nodes.flatMap(checkCopies))
+  violations.push(...fleet.nodes.flatMap(node => node.unhandledErrors()))
   if (samples !== step * GLOBAL_BATCH) violations.push(`the job reports ${samples} samples for ${step} steps of ${GLOBAL_BATCH}`)
   if (step < monitor.progress.step) violations.push(`the job stopped at step ${step}, but had reached step ${monitor.progress.step}`)
   const counted = weights.reduce((sum, weight) => sum + weight, 0)
@@ -146,6 +148,10 @@ async function inject(testbed: Testbed, fleet: Fleet, fault: Fault, victims: Fle
       clearInterval(refill)
       return rmSync(filler)
     }
+    case 'streams':
+      node.setConditions({ closeProbability: CLOSE_PROBABILITY })
+      await duration
+      return node.setConditions({ closeProbability: 0 })
     case 'clock':
       node.setConditions({ clockOffsetMs: fault.jumpMinutes! * 60_000 })
       await duration

@@ -1,6 +1,6 @@
 // One `mesh join` process on each host of a testbed.
 import { type ChildProcess, execFileSync } from 'node:child_process'
-import { copyFileSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs'
+import { copyFileSync, existsSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { ControlClient } from '../../cli/control/client.ts'
@@ -22,6 +22,8 @@ interface Conditions {
   clockOffsetMs: number
   /** The time that the simulated device needs for one sample. */
   sampleMs: number
+  /** The chance that a stream ends when it is used. */
+  closeProbability: number
 }
 
 /** The node of one host. It stands for the node's replacements too. */
@@ -36,7 +38,7 @@ export class FleetNode {
   restores = 0
   readonly #testbed: Testbed
   readonly #conditionsFile: string
-  readonly #conditions: Conditions = { clockOffsetMs: 0, sampleMs: 0 }
+  readonly #conditions: Conditions = { clockOffsetMs: 0, sampleMs: 0, closeProbability: 0 }
   #flags = (): string[] => []
   #process: ChildProcess | undefined
 
@@ -123,6 +125,12 @@ export class FleetNode {
   /** Returns how often the host's nodes have logged a message. */
   timesLogged(message: string): number {
     return readFileSync(join(this.#testbed.out, `${this.host.name}.log`), 'utf8').split(message).length - 1
+  }
+
+  /** Returns the first lines of the errors that nothing has handled in the host's nodes and trainers. */
+  unhandledErrors(): string[] {
+    const log = `${this.#conditionsFile}.closings`
+    return (existsSync(log) && readFileSync(log, 'utf8').match(/^unhandled.*(\n +at .*){0,4}/gm)) || []
   }
 
   /** Deletes the state folder, so that the next start creates a node with a new identity. */

@@ -4,7 +4,7 @@ import { createRng, shuffle } from '../../common/index.ts'
 /** Each round has one of these kinds, and sometimes two. */
 const MAIN_KINDS = ['kill', 'terminate', 'freeze', 'partition', 'one-way', 'mtu', 'full-disk', 'clock'] as const
 /** These kinds join the faults of some round. */
-const ADDED_KINDS = ['restore', 'snapshot', 'renumber'] as const
+const ADDED_KINDS = ['restore', 'snapshot', 'renumber', 'streams'] as const
 export const FAULT_KINDS = [...MAIN_KINDS, ...ADDED_KINDS] as const
 export type FaultKind = (typeof FAULT_KINDS)[number]
 
@@ -33,7 +33,9 @@ export function faultSchedule(seed: string, rounds: number, hostCount: number): 
   for (let first = 0; first < rounds; first += MAIN_KINDS.length) {
     const block = shuffle([...schedule.keys()].slice(first, first + MAIN_KINDS.length), rng)
     for (const kind of ADDED_KINDS) {
-      const [round] = block.filter(i => kind === 'renumber' || isSafe(i)).sort((a, b) => schedule[a]!.length - schedule[b]!.length)
+      const [round] = block
+        .filter(i => kind === 'renumber' || kind === 'streams' || isSafe(i))
+        .sort((a, b) => schedule[a]!.length - schedule[b]!.length)
       if (round === undefined) continue
       const faults = schedule[round]!
       const free = [...Array(hostCount).keys()].filter(host => !faults.some(fault => fault.hosts.includes(host)))
@@ -87,7 +89,8 @@ export function describeFault({ kind, seconds, hosts, direction, jumpMinutes }: 
     clock: `${names} has a clock that is off by ${jumpMinutes} minutes for ${seconds} s`,
     restore: `${names} is killed after ${seconds} s, and restarts with a copy of its folder from now`,
     snapshot: `${names} is killed after ${seconds} s, and restarts with its files rolled back to now`,
-    renumber: `${names} is killed, and restarts at another address after ${seconds} s`
+    renumber: `${names} is killed, and restarts at another address after ${seconds} s`,
+    streams: `${names} has its streams and connections closed at random moments for ${seconds} s`
   }
   return descriptions[kind]
 }

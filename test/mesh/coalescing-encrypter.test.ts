@@ -19,7 +19,7 @@ async function ends(): Promise<{ near: MultiaddrConnection; far: MultiaddrConnec
 t.test('the writes of one event-loop turn become one message, in order', async t => {
   const { near, messages } = await ends()
   near.send(new Uint8Array([1]))
-  Promise.resolve()
+  void Promise.resolve()
     .then(() => near.send(new Uint8Array([2])))
     .then(() => process.nextTick(() => near.send(new Uint8Array([3]))))
   await until(() => messages.length > 0, 'a message')

@@ -196,7 +196,8 @@ export class Activation {
         if (!this.#killed) this.#init.logger.warn(`the last changes of ${this.#name} may be lost: ${error.message}`)
       }
       await Promise.race([this.#drain(lost), killed])
-      if (!this.#killed && !this.#unused) this.#outbox.flush(this.#name, false)
+      // A failure is reported by `settled`.
+      if (!this.#killed && !this.#unused) void this.#outbox.flush(this.#name, false)
       state = this.#softState()
       await this.#outbox.settled().catch(lost)
       if (this.#turns.pending > 0) this.#refuseAll(new UnreachableError('the activation was stopped'))

@@ -24,6 +24,8 @@ export async function reservePort(multiaddrs: readonly string[], token: string):
   // A prober that hangs up early is no failure.
   const server = createServer(socket => socket.on('error', () => {}).end(token, () => socket.destroy()))
   await once(server.listen({ port: 0, host: outward.length === 0 ? all[0] : undefined }), 'listening')
+  // A failed accept affects only one probe, whose client reports it.
+  server.on('error', () => {})
   const { port } = server.address() as AddressInfo
   return { hosts: [...outward, ...all.filter(isLoopback)], port, release: () => void server.close() }
 }

@@ -90,7 +90,7 @@ export class DeviceSync {
       allreduce: (values: Float32Array | Float64Array) => this.#watchdog?.exempt(sums.allreduce(values)) ?? sums.allreduce(values)
     }
     const update = { rate, denominator, gradients, ...options, ...(progress && { progress }), ...(ranks && { ranks }) } as const
-    this.#track(this.#resident.update(gradientNorm === undefined ? update : { ...update, gradientNorm }).then(sums?.finish))
+    void this.#track(this.#resident.update(gradientNorm === undefined ? update : { ...update, gradientNorm }).then(sums?.finish))
   }
 
   /** Resolves when the engine has finished all updates and copies, and rejects if one has failed. */

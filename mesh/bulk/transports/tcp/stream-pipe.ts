@@ -107,7 +107,13 @@ export class StreamPipe implements Pipe {
   }
 
   pause(): void {
-    if (!this.#ended) this.#stream.pause()
+    if (this.#ended || this.#stream.readStatus !== 'readable') return
+    try {
+      this.#stream.pause()
+    } catch (error) {
+      // pause() notifies the peer, which fails if the connection is gone. The caller is a listener, where an error would end the process.
+      this.#end(error as Error)
+    }
   }
 
   resume(): void {

@@ -25,7 +25,7 @@ t.test('a reader gets the history, a marker, and then new events in order until 
     for await (const entry of journal.read({ live: true })) {
       seen.push(entry)
       if (entry === undefined) for (let i = 2; i < 5; i++) journal.add(event(i))
-      if (entry?.n === 5) journal.close()
+      if (entry?.n === 5) void journal.close()
     }
   })()
   await reading
