@@ -5,7 +5,7 @@
  */
 import { createHash } from 'node:crypto'
 import type { FileHandle } from 'node:fs/promises'
-import type { BackupCounts, BackupPart } from '../actors/training/service-types.ts'
+import type { BackupCounts, BackupItem } from '../actors/training/service-types.ts'
 import { checkFormatVersion, MalformedError } from '../common/index.ts'
 import { MAX_STATE_LINE_LENGTH } from '../web/client/index.ts'
 import { openRegularFile, writePrivateFile } from './user-files.ts'
@@ -24,16 +24,20 @@ export interface BackupOrigin {
   time: number
 }
 
-export type BackupSummary = BackupOrigin & BackupCounts
+export interface BackupSummary extends BackupOrigin, BackupCounts {
+  /** Whether the node has confirmed that it sent all parts. A file of release 0.3.0 does not say. */
+  confirmed?: boolean
+}
 
-/** Writes the file, which appears only when it is complete. */
+/** Writes the file, which appears only when it is complete. It leaves out the warnings. */
 export async function writeBackup(
   path: string,
   origin: BackupOrigin,
-  parts: AsyncIterable<BackupPart>,
+  items: AsyncIterable<BackupItem>,
   onProgress: (counts: BackupCounts) => void = () => {}
 ): Promise<BackupSummary> {
   const counts: BackupCounts = { actors: 0, deployments: 0, jobs: 0, files: 0 }
+  let confirmed = true
   let hash: Uint8Array = Buffer.from(`gradmesh-backup ${FORMAT}\n`)
   const frame = (type: number, bytes: Uint8Array): Uint8Array[] => {
     const header = Buffer.alloc(HEADER_BYTES, type)
@@ -43,15 +47,19 @@ export async function writeBackup(
   }
   const content = async function* (): AsyncGenerator<Uint8Array> {
     yield hash
-    for await (const part of parts) {
+    for await (const part of items) {
+      if ('warning' in part) {
+        confirmed &&= !part.mayBeCut
+        continue
+      }
       yield* frame(PART, part.bytes)
       for (const key of Object.keys(counts) as (keyof BackupCounts)[]) counts[key] += part.counts[key] ?? 0
       onProgress(counts)
     }
-    yield* frame(SUMMARY, Buffer.from(JSON.stringify({ ...origin, ...counts })))
+    yield* frame(SUMMARY, Buffer.from(JSON.stringify({ ...origin, ...counts, confirmed })))
   }
   await writePrivateFile(path, content())
-  return { ...origin, ...counts }
+  return { ...origin, ...counts, confirmed }
 }
 
 /**

@@ -34,6 +34,7 @@ export async function* readExport(path: string, check?: (actor: unknown) => unkn
   let length = 0
   let stage: 'header' | 'actors' | 'ended' = 'header'
   let number = 0
+  const lineOfAddress = new Map<string, number>()
   for await (const line of linesOf(path)) {
     number++
     if (line.trim() === '') continue
@@ -49,6 +50,9 @@ export async function* readExport(path: string, check?: (actor: unknown) => unkn
       else {
         const actor = stateFromJson(value) as ExportedActor
         check?.(actor)
+        const earlier = lineOfAddress.get(actor.address)
+        if (earlier !== undefined) throw new Error(`${actor.address} is also on line ${earlier}; keep only one of the two`)
+        lineOfAddress.set(actor.address, number)
         batch.push(actor)
       }
     } catch (error) {

@@ -66,6 +66,8 @@ export interface HostInit {
   hold?: Promise<unknown>
   /** Checks the runs of other nodes during admission. @default they are not checked */
   runs?: RunCheck
+  /** Checks a peer's valid certificate further. @throws AdmissionError to refuse it, or UnreachableError if it cannot tell now */
+  checkChain?: (chain: CertificateChain) => Promise<void>
   /** Offered before yamux with its standard window; both ends of a connection must know them. */
   streamMuxers?: ((components: any) => StreamMuxerFactory)[]
   /** Makes this host relay connections between the peers that it has admitted. @default it does not relay */
@@ -175,6 +177,7 @@ export async function createHost(init: HostInit): Promise<Host> {
     limits: init.limits,
     hold: init.hold,
     runs: init.runs,
+    checkChain: init.checkChain,
     onAdmitted: (connection, admitted) => {
       if (admitted.issued !== undefined) adopt(admitted.issued)
       track(connection, admitted.chain)

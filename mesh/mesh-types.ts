@@ -118,6 +118,8 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
   knownNodes(): string[]
   /** Whether this node expects other members, because it has a shared key or remembers some, but is connected to none. */
   isWaiting(): boolean
+  /** Whether the members refuse this node, because the shared key with which it was started has been replaced. */
+  hasRetiredKey(): boolean
   /** What currently needs an operator, such as a wrong clock or a member's full disk. Each problem is one line. */
   problems(): string[]
   /** Updates the capabilities that this node publishes. */

@@ -2,7 +2,7 @@ import { hostname } from 'node:os'
 import { decode, encode } from '@ipld/dag-cbor'
 import { AbortedError, AdmissionError, createRng, GradmeshError, silentLogger, systemClock, UnreachableError } from '../common/index.ts'
 import { Absences } from './absences.ts'
-import { type Authority, CLOCK_TOLERANCE_MS, formatDuration, type RunCheck } from './admission/index.ts'
+import { type Authority, CLOCK_TOLERANCE_MS, formatDuration, hasRetiredKey, type RunCheck } from './admission/index.ts'
 import { AGREEMENT_PROTOCOL, createAgreement } from './agreement/index.ts'
 import { BlackHoles } from './black-holes.ts'
 import { type Capabilities, checkFeatures, createCapabilityBoard, MAX_PUBLISHED_TRAINERS, nodesOutOfStep } from './capabilities/index.ts'
@@ -459,6 +459,7 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       withHostNames: message => names.rewrite(message),
       knownNodes: () => names.nodes(),
       isWaiting,
+      hasRetiredKey: () => refusals.hasRetiredKey() || hasRetiredKey(authority.chain()!.links, authority.retired),
       problems() {
         const folders = [...storageProblems(), ...catchUp.problems(membership.alive()), ...duplicates.problems()]
         return [...folders, ...refusals.problems(), ...reachability.problems()].map(problem => names.rewrite(problem))

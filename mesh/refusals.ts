@@ -1,5 +1,5 @@
 import { AdmissionError, type Clock, type Logger } from '../common/index.ts'
-import { ClockSkewError, DuplicateError, otherMesh, ReleaseError } from './admission/index.ts'
+import { ClockSkewError, DuplicateError, otherMesh, ReleaseError, retiredKeyMessage } from './admission/index.ts'
 import type { Host } from './host.ts'
 
 const REPEAT_MS = 60_000
@@ -30,7 +30,9 @@ export class Refusals {
     init.host.onRefused((peer, error, direction) => {
       // Duplicates are reported to all members instead.
       if (error instanceof DuplicateError) return
-      if (error instanceof ClockSkewError || error instanceof ReleaseError) this.#incompatible(peer, error)
+      // Nodes with the same retired key admit each other, so such a node need not be waiting.
+      if (error instanceof ClockSkewError || error instanceof ReleaseError || this.#isAboutOwnKey(error.message))
+        this.#incompatible(peer, error)
       else if (direction === 'inbound') this.#refusedInbound(peer, error)
       else this.#refusedOutbound(peer, error)
     })
@@ -45,7 +47,16 @@ export class Refusals {
       .map(({ message }) => message)
   }
 
-  /** Reports a peer that cannot work with this node until an operator corrects a clock or upgrades a node. */
+  /** Whether a member has recently refused this node because its shared key has been replaced. */
+  hasRetiredKey(): boolean {
+    return this.problems().some(message => this.#isAboutOwnKey(message))
+  }
+
+  #isAboutOwnKey(message: string): boolean {
+    return message.endsWith(retiredKeyMessage(this.#init.host.peer))
+  }
+
+  /** Reports a peer that cannot work with this node until an operator corrects a clock, upgrades a node or replaces its key. */
   #incompatible(peer: string, error: Error): void {
     // A joiner with an invite fails with this error, which is printed then.
     if (this.#init.host.authority.chain() === undefined) return

@@ -8,7 +8,7 @@ import { type AccessService, TOKEN_PREFIX, type TokenInfo } from '../actors/trai
 import { AdmissionError, InvalidParametersError, OverloadedError, toWireError } from '../common/index.ts'
 import { grantOf } from './actor-tokens.ts'
 import { CONTENT_SECURITY_POLICY } from './dashboard/assets.ts'
-import { type Env, isSecret, type RequestContext } from './http.ts'
+import { bearerToken, type Env, isSecret, methodOf, type RequestContext } from './http.ts'
 import { API } from './protocol.ts'
 import { RateLimiter } from './rate-limiter.ts'
 import { includesRole, roleFor } from './roles.ts'
@@ -25,8 +25,8 @@ const SECURITY_HEADERS = {
 /** Cookies are not allowed, so a page can do only what the token that it sends permits. */
 const CORS_HEADERS = {
   'access-control-allow-methods': 'GET, POST',
-  'access-control-allow-headers': 'authorization, content-type, accept, traceparent, tracestate, last-event-id',
-  'access-control-expose-headers': 'retry-after',
+  'access-control-allow-headers': 'authorization, content-type, accept, traceparent, tracestate, last-event-id, gradmesh-end-record',
+  'access-control-expose-headers': 'retry-after, gradmesh-end-record',
   'access-control-max-age': '600',
   vary: 'origin'
 }
@@ -101,15 +101,16 @@ export function requireToken(app: Hono<Env>, token: string, { metricsToken, acce
   const cookieOf = (id?: string) => (id === undefined ? derive('downloads') : `${id}.${derive(`downloads of ${id}`)}`)
   const limiter = new RateLimiter()
   app.use(async (c, next) => {
-    const authorization = c.req.header('authorization')
-    if (isSecret(authorization, `Bearer ${token}`)) return await next()
-    const isScrape = c.req.method === 'GET' && c.req.path === '/metrics'
-    if (isScrape && metricsToken !== undefined && isSecret(authorization, `Bearer ${metricsToken}`)) return await next()
-    if (authorization?.startsWith(`Bearer ${TOKEN_PREFIX}`)) {
+    const given = bearerToken(c)
+    const isRead = methodOf(c) === 'GET'
+    if (isSecret(given, token)) return await next()
+    const isScrape = isRead && c.req.path === '/metrics'
+    if (isScrape && metricsToken !== undefined && isSecret(given, metricsToken)) return await next()
+    if (given?.startsWith(TOKEN_PREFIX)) {
       const access = await accessFor?.(c)
-      return await admitPerson(c, next, limiter, async () => await access?.findToken(authorization.slice('Bearer '.length)))
+      return await admitPerson(c, next, limiter, async () => await access?.findToken(given))
     }
-    const cookie = c.req.method === 'GET' && DOWNLOAD.test(c.req.path) ? getCookie(c, cookieName) : undefined
+    const cookie = isRead && DOWNLOAD.test(c.req.path) ? getCookie(c, cookieName) : undefined
     if (isSecret(cookie, cookieOf())) return await next()
     const [id] = cookie?.split('.') ?? []
     if (id !== undefined && isSecret(cookie, cookieOf(id))) {
@@ -117,8 +118,8 @@ export function requireToken(app: Hono<Env>, token: string, { metricsToken, acce
       return await admitPerson(c, next, limiter, async () => (await access?.tokens())?.find(known => known.id === id))
     }
     // A browser's EventSource cannot send headers. URLs end up in logs, so no other kind of token is accepted there.
-    const inUrl = c.req.method === 'GET' && ACTOR_CALL.test(c.req.path) ? c.req.query('token') : undefined
-    const grant = grantOf(token, authorization ?? `Bearer ${inUrl}`)
+    const inUrl = isRead && ACTOR_CALL.test(c.req.path) ? c.req.query('token') : undefined
+    const grant = grantOf(token, `Bearer ${given ?? inUrl}`)
     if (grant !== undefined && grant.expires > Date.now()) {
       if (!ACTOR_CALL.test(c.req.path) && c.req.path !== `${API}/server`)
         return refuse(c, 403, 'the token permits only POST /actors/NAME/KEY/METHOD and GET /actors/NAME/KEY/events/EVENT')
@@ -142,7 +143,7 @@ async function admitPerson(c: RequestContext, next: Next, limiter: RateLimiter, 
   const { id, name, role, revoked } = found
   if (revoked !== undefined)
     return refuse(c, 401, `the token was revoked at ${new Date(revoked).toISOString()}; ask an admin for a new one`)
-  const needed = roleFor(c.req.method, c.req.path)
+  const needed = roleFor(methodOf(c), c.req.path)
   if (!includesRole(role, needed))
     return refuse(
       c,

@@ -1,7 +1,7 @@
 // The certificate of an HTTPS server: the operator's, or one that the server makes for itself and that clients pin.
 import { createPrivateKey, generateKeyPairSync, randomBytes, sign, X509Certificate } from 'node:crypto'
 import { existsSync, readFileSync } from 'node:fs'
-import { hostname } from 'node:os'
+import { isIP, isIPv4 } from 'node:net'
 import { InvalidParametersError } from '../common/index.ts'
 import { writeAtomicallySync } from '../disk/index.ts'
 
@@ -22,10 +22,16 @@ export interface Certificate {
   fingerprint: string
 }
 
-/** @throws InvalidParametersError that names the file */
-export function loadCertificate({ cert: certPath, key: keyPath = certPath, create }: TlsOptions): Certificate {
+/**
+ * @param names - the host names and IP addresses for which a new certificate is valid
+ * @throws InvalidParametersError that names the file
+ */
+export function loadCertificate(
+  { cert: certPath, key: keyPath = certPath, create }: TlsOptions,
+  names = ['localhost', '127.0.0.1']
+): Certificate {
   if (create && !existsSync(certPath))
-    withFile(certPath, 'write the certificate', () => writeAtomicallySync(certPath, [selfSigned(hostname())], { mode: 0o600 }))
+    withFile(certPath, 'write the certificate', () => writeAtomicallySync(certPath, [selfSigned(names)], { mode: 0o600 }))
   const cert = withFile(certPath, 'read the certificate', () => readFileSync(certPath, 'utf8'))
   const key = withFile(keyPath, 'read the private key', () => readFileSync(keyPath, 'utf8'))
   const parsed = withFile(certPath, 'find a certificate in PEM format in', () => new X509Certificate(cert))
@@ -50,14 +56,14 @@ const FIELD = { version: 0xa0, extensions: 0xa3, dnsName: 0x82, ipAddress: 0x87 
 const OID = { ecdsaWithSha256: '2a8648ce3d040302', commonName: '550403', subjectAltName: '551d11' }
 
 /** Returns a P-256 key and its certificate in PEM format. Clients trust it by its fingerprint, so it does not expire. */
-function selfSigned(host: string): string {
+function selfSigned(hostNames: string[]): string {
   const { publicKey, privateKey } = generateKeyPairSync('ec', { namedCurve: 'P-256' })
   const sequence = (...parts: Buffer[]) => der(TAG.sequence, ...parts)
   const oid = (hex: string) => der(TAG.oid, Buffer.from(hex, 'hex'))
   const text = (tag: number, value: string) => der(tag, Buffer.from(value))
   const algorithm = sequence(oid(OID.ecdsaWithSha256))
   const name = sequence(der(TAG.set, sequence(oid(OID.commonName), text(TAG.utf8, 'gradmesh'))))
-  const hosts = sequence(text(FIELD.dnsName, host), text(FIELD.dnsName, 'localhost'), der(FIELD.ipAddress, Buffer.of(127, 0, 0, 1)))
+  const hosts = sequence(...hostNames.map(host => (isIP(host) ? der(FIELD.ipAddress, addressBytes(host)) : text(FIELD.dnsName, host))))
   const content = sequence(
     der(FIELD.version, der(TAG.integer, Buffer.of(2))),
     // The first byte keeps the serial number positive.
@@ -71,6 +77,14 @@ function selfSigned(host: string): string {
   )
   const certificate = sequence(content, algorithm, der(TAG.bits, Buffer.of(0), sign('sha256', content, privateKey)))
   return `${new X509Certificate(certificate)}${privateKey.export({ type: 'pkcs8', format: 'pem' })}`
+}
+
+function addressBytes(address: string): Buffer {
+  if (isIPv4(address)) return Buffer.from(address.split('.').map(Number))
+  // A URL has no zone, and writes an embedded IPv4 address in hexadecimal too.
+  const halves = new URL(`http://[${address.split('%')[0]}]`).hostname.slice(1, -1).split('::')
+  const [head = '', tail = ''] = halves.map(half => half.replace(/(\w+):?/g, (_, group: string) => group.padStart(4, '0')))
+  return Buffer.from(head.padEnd(32 - tail.length, '0') + tail, 'hex')
 }
 
 /** Encodes one DER value of less than 64 KiB. */

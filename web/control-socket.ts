@@ -5,7 +5,7 @@ import type { Hono } from 'hono'
 import { type Caller, type NodeService, ROLES } from '../actors/training/service-types.ts'
 import { AdmissionError, InvalidParametersError, NotFoundError, VersionError } from '../common/index.ts'
 import { logActions } from './callers.ts'
-import { closeServer, createApp, createHttpServer, type Env, errorStatus, isSecret, type RequestContext } from './http.ts'
+import { bearerToken, closeServer, createApp, createHttpServer, type Env, errorStatus, isSecret, type RequestContext } from './http.ts'
 import { API, CALLER_HEADER, OWNER_VARIABLE, socketPath, tokenPath } from './protocol.ts'
 import { callRoutes } from './routes/calls.ts'
 import { nodeRoutes } from './routes/node.ts'
@@ -66,7 +66,7 @@ function controlApp(service: NodeService, token: string, closing: AbortSignal): 
     const version = `/${pathOf(c).split('/')[1]}`
     if (version !== API)
       throw new VersionError(`this node's control socket speaks ${API}, not ${version}; use the same version of mesh on both`)
-    if (!isSecret(c.req.header('authorization'), `Bearer ${token}`))
+    if (!isSecret(bearerToken(c), token))
       throw new AdmissionError("this node's control socket requires the token in its state folder; use the same version of mesh on both")
     // The router would accept an invalid escape as text, and would answer HEAD with the GET route.
     decodeURIComponent(pathOf(c))

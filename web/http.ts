@@ -1,8 +1,7 @@
-// What the control socket and the TCP server have in common: the context of a request, bodies, streams, errors and shutdown.
+// What the control socket and the TCP server have in common: the context of a request, bodies, errors and shutdown.
 import { createHash, timingSafeEqual } from 'node:crypto'
 import { createServer, type Server, type ServerOptions } from 'node:http'
 import { createServer as createSecureServer } from 'node:https'
-import { pipeline } from 'node:stream/promises'
 import { getRequestListener, type HttpBindings } from '@hono/node-server'
 import { RESPONSE_ALREADY_SENT } from '@hono/node-server/utils/response'
 import { type Context, Hono } from 'hono'
@@ -19,7 +18,7 @@ import {
   toWireError,
   UnreachableError
 } from '../common/index.ts'
-import { type ActorGrant, EVENT_STREAM, JSON_LINES, MAX_CONNECTIONS, MAX_REQUEST_BYTES } from './protocol.ts'
+import { type ActorGrant, MAX_CONNECTIONS, MAX_REQUEST_BYTES } from './protocol.ts'
 
 export interface Env {
   Bindings: HttpBindings
@@ -41,7 +40,6 @@ export type RequestContext = Context<Env>
 
 /** Open connections are closed by force this long after their streams were aborted. */
 const CLOSE_TIMEOUT_MS = 1000
-const KEEP_ALIVE_INTERVAL_MS = 15_000
 /** A server cannot close while a client is in its TLS handshake. */
 const HANDSHAKE_TIMEOUT_MS = 10_000
 
@@ -105,6 +103,16 @@ export async function closeServer(server: Server): Promise<void> {
   clearTimeout(cut)
 }
 
+/** Returns the token of the request's `Authorization` header, whose scheme is case-insensitive (RFC 9110, section 11.1). */
+export function bearerToken(c: RequestContext): string | undefined {
+  return /^bearer +(.+)$/i.exec(c.req.header('authorization') ?? '')?.[1]
+}
+
+/** Returns the method by which a request is permitted. HEAD is GET without the content (RFC 9110, section 9.3.2). */
+export function methodOf(c: RequestContext): string {
+  return c.req.method === 'HEAD' ? 'GET' : c.req.method
+}
+
 /** Compares two secrets in constant time. */
 export function isSecret(given: string | undefined, secret: string): boolean {
   const hash = (text: string) => createHash('sha256').update(text).digest()
@@ -147,69 +155,8 @@ export async function* bodyChunks({ env: { incoming } }: RequestContext, limit: 
 
 /** Sends the result of an operation as JSON, or `{}` if it has none. */
 export async function sendResult(c: RequestContext, result: unknown): Promise<Response> {
-  return c.body(JSON.stringify((await result) ?? {}), 200, { 'content-type': 'application/json' })
-}
-
-/** Streams items as JSON lines. If `items` throws, the error is sent as the last line. */
-export async function sendLines(c: RequestContext, items: AsyncIterable<unknown>): Promise<Response> {
-  const lines = async function* (): AsyncGenerator<string> {
-    try {
-      for await (const item of items) yield `${JSON.stringify(item)}\n`
-    } catch (error) {
-      yield `${JSON.stringify({ type: 'error', error: toWireError(c.var.signal.aborted ? closingError() : error) })}\n`
-    }
-  }
-  c.env.outgoing.writeHead(200, { 'content-type': JSON_LINES }).flushHeaders()
-  await pipeline(lines(), c.env.outgoing)
-  return RESPONSE_ALREADY_SENT
-}
-
-/** Streams items as server-sent events, each with one line of JSON. A failure is sent as an event of the type `error`. */
-export async function sendEventStream(c: RequestContext, items: AsyncIterable<object>): Promise<Response> {
-  const { outgoing } = c.env
-  // Proxies close a connection that stays silent.
-  const keepAlive = setInterval(() => outgoing.writableNeedDrain || outgoing.write(':\n\n'), KEEP_ALIVE_INTERVAL_MS)
-  const errorEvent = (error: unknown) => `event: error\ndata: ${JSON.stringify({ error })}\n\n`
-  const events = async function* (): AsyncGenerator<string> {
-    try {
-      for await (const item of items) yield 'error' in item ? errorEvent(item.error) : `data: ${JSON.stringify(item)}\n\n`
-      // A browser would otherwise take the end for a lost connection, and connect again.
-      if (!c.var.signal.aborted) yield 'event: end\ndata: {}\n\n'
-    } catch (error) {
-      yield errorEvent(toWireError(c.var.signal.aborted ? closingError() : error))
-    } finally {
-      clearInterval(keepAlive)
-    }
-  }
-  outgoing.writeHead(200, { 'content-type': EVENT_STREAM, 'x-accel-buffering': 'no' }).flushHeaders()
-  await pipeline(events(), outgoing).finally(() => clearInterval(keepAlive))
-  return RESPONSE_ALREADY_SENT
-}
-
-/** Streams a user's file with headers that make a browser save it and never display it. */
-export async function sendDownload(c: RequestContext, name: string, chunks: AsyncIterable<Uint8Array>): Promise<Response> {
-  const content = await started(chunks)
-  c.env.outgoing.writeHead(200, {
-    'content-type': 'application/octet-stream',
-    'content-disposition': `attachment; filename="${name.replace(/^.*\//, '').replace(/[^\w.-]/g, '_')}"`,
-    'content-security-policy': "default-src 'none'; sandbox"
-  })
-  // A failure after the first chunk destroys the connection: the reader sees a stream cut short, never a short file.
-  await pipeline(content, c.env.outgoing)
-  return RESPONSE_ALREADY_SENT
-}
-
-/** Waits for the first item and returns all items, so that an early failure can still get an error status. */
-export async function started<T>(items: AsyncIterable<T>): Promise<AsyncIterable<T>> {
-  const iterator = items[Symbol.asyncIterator]()
-  const first = await iterator.next()
-  return (async function* () {
-    try {
-      for (let next = first; !next.done; next = await iterator.next()) yield next.value
-    } finally {
-      await iterator.return?.()
-    }
-  })()
+  const text = JSON.stringify((await result) ?? {})
+  return c.body(text, 200, { 'content-type': 'application/json', 'content-length': String(Buffer.byteLength(text)) })
 }
 
 /** An UnreachableError promises that nothing was executed, which is not known of a change that was in progress. */

@@ -1,5 +1,6 @@
 import { randomBytes } from 'node:crypto'
 import { once } from 'node:events'
+import { existsSync } from 'node:fs'
 import type { Server, ServerOptions } from 'node:http'
 import { type AddressInfo, isIPv6 } from 'node:net'
 import { Server as TlsServer } from 'node:tls'
@@ -7,6 +8,7 @@ import type { Hono } from 'hono'
 import type { ContentfulStatusCode } from 'hono/utils/http-status'
 import { InUseError, InvalidParametersError, type Logger, TooLargeError, UnreachableError } from '../common/index.ts'
 import { loadCertificate, type TlsOptions } from './certificate.ts'
+import { namesOfHost } from './certificate-names.ts'
 import { createHttpServer, type Env, errorStatus } from './http.ts'
 import { DEFAULT_HTTP_PORT } from './protocol.ts'
 
@@ -50,9 +52,15 @@ export function checkToken(what: string, token: string): void {
 }
 
 /** Creates a server that speaks HTTPS if the options ask for that. @throws InvalidParametersError if the certificate cannot be used */
-export function createServerFor(app: Hono<Env>, settings: ServerOptions, { tls, logger }: HttpOptions): Server & { fingerprint?: string } {
+export async function createServerFor(
+  app: Hono<Env>,
+  settings: ServerOptions,
+  options: HttpOptions
+): Promise<Server & { fingerprint?: string }> {
+  const { tls, logger, host = '127.0.0.1', allowedHosts = [] } = options
   if (tls === undefined) return createHttpServer(app, settings)
-  let current = loadCertificate(tls)
+  const isNew = tls.create && !existsSync(tls.cert)
+  let current = loadCertificate(tls, isNew ? await namesOfHost([host, ...allowedHosts]) : undefined)
   const server = Object.assign(createHttpServer(app, settings, current), { fingerprint: current.fingerprint })
   let lastProblem: string | undefined
   const reload = () => {

@@ -58,6 +58,11 @@ export const CALLER_HEADER = 'gradmesh-caller'
 /** Names the owner of the jobs that a command submits through a control socket. */
 export const OWNER_VARIABLE = 'GRADMESH_OWNER'
 
+/** With the value `true`, a client asks for {@link END_RECORD}, and a server promises it. Releases up to 0.3.0 do neither. */
+export const END_RECORD_HEADER = 'gradmesh-end-record'
+/** The last line of a stream of JSON lines. */
+export const END_RECORD = { type: 'end-of-stream' } as const
+
 export const CBOR = 'application/cbor'
 export const EVENT_STREAM = 'text/event-stream'
 export const JSON_LINES = 'application/x-ndjson'

@@ -2,7 +2,15 @@ import { createReadStream, existsSync, statSync } from 'node:fs'
 import { readdir, readFile, stat } from 'node:fs/promises'
 import { basename, join, relative, resolve, sep } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { type CallOptions, isFinal, type JobEvent, type JobFile, type JobSpec, type JobStatus } from '../actors/training/service-types.ts'
+import {
+  type CallOptions,
+  type FileOptions,
+  isFinal,
+  type JobEvent,
+  type JobFile,
+  type JobSpec,
+  type JobStatus
+} from '../actors/training/service-types.ts'
 import { InvalidParametersError, type Logger, NotFoundError } from '../common/index.ts'
 import { isTemporary } from '../disk/index.ts'
 import type { HistoryFeed } from './history/histories.ts'
@@ -115,9 +123,9 @@ export class RunFolders implements JobReader {
     return files.sort((a, b) => (a.name < b.name ? -1 : 1))
   }
 
-  async *file(id: string, name: string, { signal }: CallOptions = {}): AsyncGenerator<Uint8Array> {
+  async *file(id: string, name: string, { offset = 0, signal }: FileOptions = {}): AsyncGenerator<Uint8Array> {
     if (!(await this.files(id)).some(file => file.name === name)) throw new NotFoundError(`run ${id} has no file '${name.slice(0, 200)}'`)
-    yield* createReadStream(join(await this.#pathOf(id), name), { signal })
+    yield* createReadStream(join(await this.#pathOf(id), name), { start: offset, signal })
   }
 
   readonly feed: HistoryFeed = async (id, history, loaded, signal) => {

@@ -38,7 +38,8 @@ export interface HttpServer {
 }
 
 /** Only a node in this process answers the readiness probe itself. The client of any other node must tell it who is calling. */
-type ProbedNode = NodeService & Partial<Pick<RunningNode, 'isDraining' | 'storageFault'>> & { onBehalfOf?(caller: Caller): NodeService }
+type ProbedNode = NodeService &
+  Partial<Pick<RunningNode, 'isDraining' | 'storageFault' | 'hasRetiredKey'>> & { onBehalfOf?(caller: Caller): NodeService }
 
 /** Returns the node for the next request, and what selects it in `--node` if commands can reach it. @throws UnreachableError */
 export type NodeConnector = () => Promise<{ service: ProbedNode; folder?: string }>
@@ -115,6 +116,7 @@ export function serveNode(connect: NodeConnector, options: HttpOptions): Promise
 
 function readinessOf(node: ProbedNode): Readiness {
   if (node.isDraining?.()) return 'draining'
+  if (node.hasRetiredKey?.()) return 'retired key'
   return node.storageFault?.() === undefined ? 'ok' : 'cannot write'
 }
 
@@ -162,7 +164,7 @@ async function serve(
     throw new NotFoundError(`${server} has no ${c.req.method} ${c.req.path.slice(0, 200)}; docs/reference/http-api.md lists the routes`)
   })
   // An upload may take any time.
-  const server = createServerFor(app, { requestTimeout: 0, headersTimeout: 60_000 }, options)
+  const server = await createServerFor(app, { requestTimeout: 0, headersTimeout: 60_000 }, options)
   const url = await listen(server, host, options.port)
   if (!isLoopback(host) && options.tls === undefined)
     options.logger?.warn(`the HTTP server on ${host} is not encrypted, and its token permits running code here; pass --tls`)

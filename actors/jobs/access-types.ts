@@ -76,4 +76,6 @@ export interface AccessService {
   audit(options?: { limit?: number | undefined; signal?: AbortSignal }): Promise<{ entries: AuditEntry[]; warnings: string[] }>
   /** Adds an action to the node's log. Only a node in this process has this method. */
   record?(entry: Omit<AuditEntry, 'time' | 'host' | 'user'> & { user?: string | undefined }): void
+  /** Describes an invite for that log, without its secret. Only a node in this process has this method. */
+  describeInvite?(token: string): string
 }

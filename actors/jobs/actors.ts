@@ -112,6 +112,8 @@ export type NodeCalls = {
   dismiss(request: { job: string; slot: string; leaves?: boolean }): void
   /** Issues a certificate for a trainer's key. Only the node's own trainers may call this. */
   certify(request: { job: string; slot: string; peer: string }): { mesh: string; certificate: Uint8Array }
+  /** Verifies the certificate of a trainer's peer. Only the node's own trainers may call this. @throws AdmissionError */
+  verify(request: { certificate: Uint8Array; peer: string }): void
   /**
    * Returns the relays through which `trainer` can be reached, this node's own relays (null unless it is behind NAT), and the members that
    * are alive. Only the node's own trainers may call this.

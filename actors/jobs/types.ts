@@ -205,6 +205,8 @@ export interface FileOptions extends CallOptions {
    * `temporary` changes nothing, and `actor` keeps the job until a user removes it. @default keep
    */
   purpose?: 'keep' | 'temporary' | 'actor'
+  /** The number of bytes to skip, for a download that continues. @default 0 */
+  offset?: number
 }
 
 /** The rules by which a mesh deletes ended jobs. They never apply to a job that has a {@link KeepReason}. */

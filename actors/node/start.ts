@@ -260,6 +260,7 @@ async function run(
   return Object.assign(node, {
     leave: () => end(true),
     close: () => end(false),
+    hasRetiredKey: () => mesh.hasRetiredKey(),
     isDraining: () => ending !== undefined,
     storageFault: () => mesh.capabilities(mesh.peer)?.storageFault,
     peer: mesh.peer,

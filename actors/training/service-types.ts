@@ -169,8 +169,8 @@ export interface BackupPart {
   counts: Partial<BackupCounts>
 }
 
-/** A part of a backup, or a warning about something that the backup lacks. */
-export type BackupItem = BackupPart | { warning: string }
+/** A part of a backup, or a warning about something that the backup lacks. `mayBeCut` says that its end is not confirmed. */
+export type BackupItem = BackupPart | { warning: string; mayBeCut?: true }
 
 export interface RestoreOptions extends CallOptions {
   /** Overwrites the actors, deployments and settings that the mesh already has. @default false */
@@ -394,6 +394,8 @@ export interface RunningNode extends NodeService {
   isDraining(): boolean
   /** Returns why the node cannot write to its state folder, or undefined if it can. */
   storageFault(): string | undefined
+  /** Returns whether the members refuse this node, because the shared key with which it was started has been replaced. */
+  hasRetiredKey(): boolean
   /** The node's peer id. */
   readonly peer: string
   /** Registers an actor type on this node. */

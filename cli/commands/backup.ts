@@ -1,12 +1,15 @@
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
-import type { BackupCounts, BackupPart } from '../../actors/training/service-types.ts'
+import type { BackupCounts, BackupItem } from '../../actors/training/service-types.ts'
 import { percent, quote } from '../../common/text/index.ts'
 import { type BackupSummary, readBackup, writeBackup } from '../backup-file.ts'
 import type { Context } from '../context.ts'
 import { abortable } from '../interrupt.ts'
 import { Omissions } from '../omissions.ts'
 import { nodeCommand } from '../options.ts'
+
+const UNCONFIRMED =
+  "was made with release 0.3.0, whose backups have no end record: if a proxy cut this one off, part of the mesh is missing from it; compare its counts with the mesh's, or make a new backup"
 
 export function backupCommand(context: Context): Command {
   const { output } = context
@@ -19,10 +22,10 @@ export function backupCommand(context: Context): Command {
       const path = resolve(context.cwd, file)
       const origin = { time: context.date().getTime(), mesh: (await client.status()).mesh }
       const warnings: string[] = []
-      const parts = async function* (signal: AbortSignal): AsyncGenerator<BackupPart> {
+      const parts = async function* (signal: AbortSignal): AsyncGenerator<BackupItem> {
         for await (const item of client.backup({ results, signal })) {
           if ('warning' in item) warnings.push(item.warning)
-          else yield item
+          yield item
         }
       }
       const summary = await abortable(context, signal => writeBackup(path, origin, parts(signal), sofar => output.setLive(contents(sofar))))
@@ -43,9 +46,10 @@ export function restoreCommand(context: Context): Command {
       const path = resolve(context.cwd, file)
       // The whole file is checked before anything is written.
       const summary = await readBackup(path)
+      if (!summary.confirmed) output.warn(`${file} ${UNCONFIRMED}`)
       if (check) {
-        output.record({ type: 'backup', file: path, ...summary })
-        output.line(`${file} is whole and contains ${describe(summary)}`)
+        output.record({ type: 'backup', file: path, confirmed: false, ...summary })
+        output.line(`${file} is ${summary.confirmed ? 'whole' : 'undamaged'} and contains ${describe(summary)}`)
         return
       }
       const { client } = await context.node(node, { embedded: false })

@@ -87,9 +87,9 @@ export class ControlClient implements NodeService {
     for await (const event of this.#node.lines<JobEvent>({ method: 'GET', path, signal })) yield restoreNaN(event)
   }
 
-  async *file(id: string, name: string, { purpose, ...options }: FileOptions = {}): AsyncGenerator<Uint8Array> {
+  async *file(id: string, name: string, { purpose, offset, ...options }: FileOptions = {}): AsyncGenerator<Uint8Array> {
     const path = `${jobPath(id)}/files/${encodeURIComponent(name)}${purpose === undefined ? '' : `?purpose=${purpose}`}`
-    yield* this.#node.bytes({ method: 'GET', path, ...options })
+    yield* this.#node.bytes({ method: 'GET', path, ...options }, offset)
   }
 
   pin: NodeService['pin'] = (id, options) => withRetention(this.#post(`${jobPath(id)}/pin`, options))
@@ -129,6 +129,9 @@ export class ControlClient implements NodeService {
     const response = await this.#node.send(call).catch(explainMissingRoute)
     for await (const line of this.#node.linesOf<{ warning: string } | { bytes: string; counts: BackupPart['counts'] }>(response, call))
       yield 'bytes' in line ? { ...line, bytes: Buffer.from(line.bytes, 'base64') } : line
+    if (!this.#node.mayHideCut(response)) return
+    const warning = 'the node has release 0.3.0, which does not confirm the end of a backup, so the proxy may have cut it off unnoticed'
+    yield { warning: `${warning}; back up on the node's own machine, or upgrade it`, mayBeCut: true }
   }
 
   restore: NodeService['restore'] = (body, { replace = false, signal } = {}) =>

@@ -110,9 +110,14 @@ export function verifyChain(bytes: Uint8Array, check: Verification): Certificate
   const leaf = links.at(-1)!
   if (check.revoked?.(leaf.peer) !== undefined) throw new AdmissionError(`${leaf.peer} was revoked`)
   if (check.retired !== undefined && hasRetiredKey(links, check.retired)) {
-    throw new AdmissionError(`the shared key that has admitted ${leaf.peer} has been replaced; join with the new key or with an invite`)
+    throw new AdmissionError(retiredKeyMessage(leaf.peer))
   }
   return { leaf, links, bytes }
+}
+
+/** The refused node recognizes this message, so its wording is part of the protocol. */
+export function retiredKeyMessage(peer: string): string {
+  return `the shared key that has admitted ${peer} has been replaced; join with the new key or with an invite`
 }
 
 /**

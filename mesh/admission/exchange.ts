@@ -27,6 +27,8 @@ export interface Handshake {
   run: Uint8Array | undefined
   /** Checks the run of a node whose certificate has been verified. @throws AdmissionError to refuse it */
   checkRun(run: Uint8Array): Promise<void>
+  /** Checks a chain that this process has verified. @throws AdmissionError to refuse it, or UnreachableError if it cannot tell now */
+  checkChain(chain: CertificateChain): Promise<void>
   /** Called once the other side is accepted, before it is notified, so that its first streams are served. */
   accept(chain: CertificateChain): void
 }
@@ -40,7 +42,7 @@ export async function requestAdmission(
   stream: Stream,
   peer: string,
   authority: Authority,
-  { run, checkRun, accept }: Handshake,
+  { run, checkRun, checkChain, accept }: Handshake,
   signal: AbortSignal
 ): Promise<Admitted> {
   const lp = lpStream(stream, { maxDataLength: MAX_MESSAGE_BYTES, maxBufferSize: 2 * MAX_MESSAGE_BYTES })
@@ -56,6 +58,7 @@ export async function requestAdmission(
     chain = authority.verify(verdict.certificate, peer)
     // Joining fails if the issued certificate is not valid here, for example because the clocks differ.
     if (authority.chain() === undefined) authority.verify(verdict.issued, authority.identity.peer)
+    await checkChain(chain)
     if (verdict.run !== undefined && chain.leaf.role === 'node') await checkRun(verdict.run)
   } catch (error) {
     await refuse(lp, error, signal)
@@ -80,7 +83,7 @@ export async function answerAdmission(
   stream: Stream,
   peer: string,
   authority: Authority,
-  { run, checkRun, accept }: Handshake,
+  { run, checkRun, checkChain, accept }: Handshake,
   signal: AbortSignal
 ): Promise<Admitted> {
   const lp = lpStream(stream, { maxDataLength: MAX_MESSAGE_BYTES, maxBufferSize: 2 * MAX_MESSAGE_BYTES })
@@ -89,6 +92,7 @@ export async function answerAdmission(
   let issued: Uint8Array | undefined
   try {
     ;({ chain, issued } = verifyHello(hello, peer, authority))
+    await checkChain(chain)
     if (hello.run !== undefined && chain.leaf.role === 'node') await checkRun(hello.run)
   } catch (error) {
     await refuse(lp, error, signal, error instanceof ClockSkewError ? Math.round(authority.now()) : undefined)

@@ -54,6 +54,7 @@ export class AdmissionGate {
   readonly #limits: GateLimits
   readonly #hold: Promise<unknown> | undefined
   readonly #runs: RunCheck | undefined
+  readonly #checkChain: Handshake['checkChain']
   readonly #pending = new Map<object, Pending>()
   #inbound = 0
   readonly #state = new WeakMap<Connection, AdmissionState>()
@@ -66,6 +67,7 @@ export class AdmissionGate {
     limits?: Partial<GateLimits>
     hold?: Promise<unknown>
     runs?: RunCheck
+    checkChain?: Handshake['checkChain']
     onAdmitted: (connection: Connection, admitted: Admitted) => void
     onRefused?: RefusalListener
   }) {
@@ -74,6 +76,7 @@ export class AdmissionGate {
     this.#limits = { bytes: MAX_UNADMITTED_BYTES, time: ADMISSION_TIMEOUT_MS, connections: MAX_UNADMITTED, ...init.limits }
     this.#hold = init.hold
     this.#runs = init.runs
+    this.#checkChain = init.checkChain ?? (async () => {})
     this.#onAdmitted = init.onAdmitted
     this.#onRefused = init.onRefused ?? (() => {})
   }
@@ -203,6 +206,7 @@ export class AdmissionGate {
     return {
       run: this.#runs?.introduce(connection.remotePeer.toString()),
       checkRun: async run => await this.#runs?.check(connection, run),
+      checkChain: this.#checkChain,
       accept: chain => accept(connection, state, chain)
     }
   }

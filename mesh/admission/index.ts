@@ -22,6 +22,7 @@ export {
   formatDuration,
   hasRetiredKey,
   meshName,
+  retiredKeyMessage,
   UnsupportedVersionError,
   verifyChain
 } from './certificate.ts'
@@ -29,6 +30,6 @@ export { ClockSkewError } from './clock-skew.ts'
 export { DuplicateError } from './duplicate.ts'
 export { ADMISSION_PROTOCOL, otherMesh } from './exchange.ts'
 export { AdmissionGate, type GateLimits, type RefusalListener, type RunCheck } from './gate.ts'
-export { type InviteTerms, parseInvite } from './invite.ts'
+export { describeInvite, type InviteTerms, parseInvite } from './invite.ts'
 export { newKey, readKeyFile, writeCertifiedKeyFile, writeKeyFile } from './key-file.ts'
 export { ReleaseError } from './releases.ts'

@@ -149,3 +149,9 @@ function decodeGrant(grant: Uint8Array) {
   const terms: InviteTerms = { id, mesh, issuer: peerFromKey(issuer), issued: issued as number, expiry: expiry as number, once }
   return { terms, key: peerFromKey(key), payload, signature, chain }
 }
+
+/** Describes an invite for a log, without its secret. @throws AdmissionError if it is malformed or has expired */
+export function describeInvite(token: string, now: number): string {
+  const { id, once, expiry } = parseInvite(token, now)
+  return `the invite ${id}, valid for ${once ? 'one node' : 'any number of nodes'} until ${new Date(expiry).toISOString()}`
+}

@@ -3,6 +3,7 @@
 import json
 import os
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
@@ -16,6 +17,11 @@ Record = dict[str, Any]
 _CONNECT_TIMEOUT_S = 10
 _RESPONSE_TIMEOUT_S = 120
 _CHUNK_BYTES = 2**20
+# A download is given up after this many attempts in a row that bring no data.
+_RESUME_ATTEMPTS = 4
+_RESUME_DELAY_S = 0.25
+# A client asks for the end record with this header, and a server promises it. Releases up to 0.3.0 do neither.
+_END_RECORD_HEADER = "Gradmesh-End-Record"
 
 
 class Http:
@@ -46,8 +52,29 @@ class Http:
             raise GradmeshError(f"{self.url} is not a gradmesh server: it did not answer with JSON") from None
 
     def download(self, route: str, file: IO[bytes]) -> None:
-        with self.open("GET", route) as response:
-            file.writelines(self._chunks(response.read))
+        """Writes a file of the server into `file`. A download that is cut off continues where it was."""
+        received = failures = 0
+        etag = None
+        while True:
+            headers = {"Range": f"bytes={received}-", "If-Range": etag} if etag and received else {}
+            try:
+                with self.open("GET", route, headers=headers) as response:
+                    if received and response.status != 206:
+                        raise GradmeshError(f"the file at {self.url} has changed during its download; repeat the call")
+                    etag = response.getheader("ETag")
+                    for chunk in self._chunks(response.read1):
+                        file.write(chunk)
+                        received += len(chunk)
+                        failures = 0
+                    # `length` is what remains of the Content-Length.
+                    if response.length:
+                        raise self._cut_off()
+                    return
+            except UnreachableError:
+                if etag is None or failures >= _RESUME_ATTEMPTS:
+                    raise
+            time.sleep(failures * _RESUME_DELAY_S)
+            failures += 1
 
     def drain(self, response: HTTPResponse) -> None:
         """Waits for the end of a stream, and discards the rest of it."""
@@ -60,7 +87,15 @@ class Http:
         # `readline` would take a cut connection for the end of the stream.
         for chunk in self._chunks(response.read1):
             *lines, rest = (rest + chunk).split(b"\n")
-            yield from (json.loads(line) for line in lines if line.strip())
+            for record in (json.loads(line) for line in lines if line.strip()):
+                if record.get("type") == "end-of-stream":
+                    return
+                yield record
+        if rest or response.getheader(_END_RECORD_HEADER) == "true":
+            raise self._cut_off()
+
+    def _cut_off(self) -> UnreachableError:
+        return UnreachableError(f"the connection to {self.url} ended in the middle of an answer; check that mesh ui is running")
 
     def _chunks(self, read: Callable[[int], bytes]) -> Iterator[bytes]:
         with self._network():
@@ -68,9 +103,11 @@ class Http:
                 yield chunk
 
     @contextmanager
-    def open(self, method: str, route: str, body: Record | IO[bytes] | None = None, *, slow: bool = False) -> Iterator[HTTPResponse]:
+    def open(
+        self, method: str, route: str, body: Record | IO[bytes] | None = None, *, slow: bool = False, headers: dict[str, str] | None = None
+    ) -> Iterator[HTTPResponse]:
         """Sends a request and yields its successful response. With `slow`, the server may be silent for any length of time."""
-        headers = {"Authorization": f"Bearer {self.token}"}
+        headers = {"Authorization": f"Bearer {self.token}", _END_RECORD_HEADER: "true", **(headers or {})}
         content: bytes | IO[bytes] | None = None
         if isinstance(body, dict):
             content = _encode(body)
@@ -87,7 +124,7 @@ class Http:
                 with suppress(BrokenPipeError, ConnectionResetError):
                     connection.request(method, self._prefix + route, content, headers)
                 response = connection.getresponse()
-                refusal = None if response.status == 200 else response.read()
+                refusal = None if response.status in (200, 206) else response.read()
             with response:
                 if refusal is not None:
                     raise self._refusal(response, refusal)
@@ -97,7 +134,12 @@ class Http:
         try:
             return error_from(json.loads(body)["error"], response.status)
         except (ValueError, KeyError, TypeError):
-            return GradmeshError(f"{self.url} answered with HTTP {response.status} {response.reason}; check that it is a gradmesh server")
+            answer = f"a proxy or another server at {self.url} answered with HTTP {response.status} {response.reason}"
+        if response.status >= 500:
+            return UnreachableError(f"{answer}; check that the node behind it is running")
+        if response.status == 413:
+            return GradmeshError(f"{answer}; raise its limit on request bodies, which is client_max_body_size in nginx")
+        return GradmeshError(f"{answer}; check that it is a gradmesh server")
 
     @contextmanager
     def _network(self) -> Iterator[None]:

@@ -104,13 +104,15 @@ t.test('mesh state import refuses a truncated or invalid file before it writes a
   const { world, actors } = await setUp(t)
   actors.stored = []
   const [header, end] = ['{"type":"actor-export","format":1}\n', '{"type":"end"}\n']
-  const good = header + '{"address":"counter/a","version":1,"state":{"n":1}}\n'.repeat(2500)
+  const line = (key: number) => `{"address":"counter/${key}","version":1,"state":{"n":1}}\n`
+  const good = header + Array.from({ length: 2500 }, (_, key) => line(key)).join('')
   const files: [string | Uint8Array, RegExp][] = [
     ['', /is incomplete/],
     [good, /is incomplete/],
     [good.slice(0, -9), /line 2501: /],
     [`${good}{"address":"counter","version":1}\n${end}`, /line 2502: invalid actor address/],
     [`${good}{"address":"counter/b"}\n${end}`, /line 2502: invalid actor, version/],
+    [good + line(7) + end, /line 2502: counter\/7 is also on line 9; keep only one/],
     [good + end + good, /line 2503: nothing may follow/],
     [header.replace('1', '2') + end, /format version 2/],
     [Uint8Array.of(0xff, 0xfe, 10), /is not a file of mesh state export/]

@@ -2,6 +2,7 @@ import { existsSync, mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync, 
 import { createServer, request } from 'node:http'
 import { tmpdir } from 'node:os'
 import { basename, dirname, join } from 'node:path'
+import { setImmediate } from 'node:timers/promises'
 import t, { type Test } from 'tap'
 import type { JobEvent } from '../../actors/training/service-types.ts'
 import { ControlClient } from '../../cli/control/client.ts'
@@ -115,7 +116,8 @@ t.test('a file that is cut short is no file', async t => {
   const { node, client } = await serve(t, { files: goodFiles })
   await client.submit(spec)
   node.file = async function* () {
-    yield Buffer.alloc(100_000)
+    yield Buffer.alloc(1)
+    await setImmediate()
     throw new Error('the disk failed')
   }
   await t.rejects(all(client.file('job-1', 'model.onnx')), { name: 'UnreachableError' })

@@ -189,13 +189,13 @@ export class FakeNode implements LocalNode {
     return (this.#init.files ?? []).map(({ name, text }) => ({ name, bytes: Buffer.byteLength(text), cid: `cid-${text}` }))
   }
 
-  async *file(id: string, name: string): AsyncGenerator<Uint8Array> {
+  async *file(id: string, name: string, { offset = 0 } = {}): AsyncGenerator<Uint8Array> {
     this.#known(id)
     const file = this.#init.files?.find(file => file.name === name)
     if (file === undefined) throw new NotFoundError(`job ${id} has no file ${name}`)
     this.calls.push(`file ${name}`)
     const bytes = Buffer.from(file.text)
-    for (let at = 0; at < bytes.length; at += 3) yield bytes.subarray(at, at + 3)
+    for (let at = offset; at < bytes.length; at += 3) yield bytes.subarray(at, at + 3)
   }
 
   async invite({ ttl }: { ttl: number }): Promise<string> {

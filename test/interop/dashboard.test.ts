@@ -7,6 +7,7 @@ import { type Browser, chromium, type Locator, type Page } from 'playwright-core
 import t, { type Test } from 'tap'
 import type { Link, NodeStatus } from '../../web/api-types.ts'
 import { Cluster, ended, jsonLines, spec, until } from '../processes/cluster.ts'
+import { serveWithTokens } from '../web/people.ts'
 import { findProgram, findPython } from './programs.ts'
 
 const { path: command, skip } = findProgram('chromium')
@@ -291,6 +292,41 @@ t.test('a resumed run is one row with one curve, and a test shows its accuracy, 
   t.same(problems, [])
 })
 
+t.test('only the owner of a job and admins are offered Stop', options, async t => {
+  const { node, server, person } = await serveWithTokens(t, { events: [] })
+  node.jobs = async () => [await node.job('job-1')]
+  const people = { rita: 'read', bob: 'submit', alice: 'submit', olga: 'admin' } as const
+  const offered: string[] = []
+  for (const [name, role] of Object.entries(people)) {
+    const { page } = await open(t, `${server.url}/#token=${person(name, role).token}`)
+    await follow(page, 'job-1')
+    await page.getByRole('navigation', { name: 'Views of the job' }).waitFor()
+    if ((await page.getByRole('button', { name: 'Stop', exact: true }).count()) > 0) offered.push(name)
+  }
+  t.same(offered, ['alice', 'olga'])
+})
+
+t.test("a chart's axis is wide enough for its labels", options, async t => {
+  const cluster = await Cluster.create(t)
+  const run = join(cluster.folder, 'slow')
+  await writeRun(run, { name: 'slow', lr: 0.1, trainers: 1, steps: 10, loss: () => 1 })
+  const metrics = join(run, 'metrics.jsonl')
+  await writeFile(metrics, (await readFile(metrics, 'utf8')).replaceAll('"computeMs":3', '"computeMs":160000'))
+  const { page } = await open(t, (await serve(cluster, [run])).dashboard)
+  // This records the left edge of each label, which is drawn to the left of its position.
+  await page.evaluate(`{
+    const { fillText } = CanvasRenderingContext2D.prototype
+    window.edges = {}
+    CanvasRenderingContext2D.prototype.fillText = function (text, x, y) {
+      edges[text] = x - this.measureText(text).width
+      fillText.call(this, text, x, y)
+    }
+  }`)
+  await follow(page, 'slow')
+  await page.waitForFunction('"150,000 ms" in edges')
+  t.ok((await page.evaluate<number>('edges["150,000 ms"]')) >= 0)
+})
+
 const python = findPython('torch')
 
 t.test(
@@ -310,8 +346,8 @@ t.test(
     await card(page, 'Running').getByText('script · train.py').waitFor()
     await follow(page, job)
     await page.getByRole('log').getByText(`[rank 0] ${MARKUP}`).waitFor()
-    await page.locator('.stats').getByText('Processes').waitFor()
-    t.same(await page.locator('.stats dt').allInnerTexts(), ['Processes', 'Nodes', 'Elapsed'])
+    await page.locator('.stats').getByText('Memory').waitFor()
+    t.same(await page.locator('.stats dt').allInnerTexts(), ['Processes', 'Nodes', 'Elapsed', 'Memory', 'Disk'])
     t.equal(await page.getByRole('progressbar').count(), 0)
     await follow(page, 'Timeline')
     await card(page, 'Events').getByText('Generation 1').waitFor()

@@ -37,6 +37,10 @@ export function findProgram(name: string): Program {
   return find(name, `GRADMESH_${name.toUpperCase().replace(/\W/g, '_')}`, [name], ['--version'])
 }
 
+export function findNginx(): Program {
+  return find('nginx', 'GRADMESH_NGINX', ['nginx', '/usr/sbin/nginx'], ['-v'])
+}
+
 /** Finds the MinIO server. */
 export function findMinio(): Program {
   return find('MinIO', 'GRADMESH_MINIO', ['minio'], ['--version'])

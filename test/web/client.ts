@@ -18,7 +18,7 @@ export function call({ url, token }: Pick<HttpServer, 'url' | 'token'>, path: st
     request(url + path, options, response => {
       const { statusCode: status = 0, headers } = response
       const isJson = headers['content-type']?.startsWith('application/json')
-      text(response).then(text => resolve({ status, headers, text, json: isJson ? JSON.parse(text) : undefined }), reject)
+      text(response).then(text => resolve({ status, headers, text, json: isJson && text !== '' ? JSON.parse(text) : undefined }), reject)
     })
       .on('error', reject)
       .end(typeof body === 'string' ? body : JSON.stringify(body))

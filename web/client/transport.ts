@@ -3,22 +3,18 @@ import { type ClientRequest, type IncomingMessage, request } from 'node:http'
 import type { Socket } from 'node:net'
 import { dirname } from 'node:path'
 import { Readable } from 'node:stream'
+import { setTimeout as sleep } from 'node:timers/promises'
 import { urlToHttpOptions } from 'node:url'
 import type { Caller } from '../../actors/training/service-types.ts'
-import {
-  AbortedError,
-  AdmissionError,
-  fromWireError,
-  MalformedError,
-  OutcomeUnknownError,
-  TooLargeError,
-  UnreachableError,
-  type WireError
-} from '../../common/index.ts'
-import { API, CALLER_HEADER, MAX_EVENT_LENGTH, MAX_RESPONSE_BYTES, tokenPath } from '../protocol.ts'
+import { AbortedError, AdmissionError, MalformedError, OutcomeUnknownError, UnreachableError } from '../../common/index.ts'
+import { API, CALLER_HEADER, END_RECORD_HEADER, tokenPath } from '../protocol.ts'
+import { bodyOf, chunksOf, errorOf, hasEndRecord, parseAnswer, recordsOf } from './responses.ts'
 import { connectTls } from './tls.ts'
 
 const RECHECK_TIMEOUT_MS = 5000
+/** A download is given up after this many attempts in a row that bring no data. */
+const RESUME_ATTEMPTS = 4
+const RESUME_DELAY_MS = 250
 
 export interface Call {
   method: 'GET' | 'POST'
@@ -62,22 +58,19 @@ export class Transport {
   }
 
   async json<T>(call: Call): Promise<T> {
-    return parse(String(await this.body(call)), this.#where) as T
+    return parseAnswer(String(await this.body(call)), this.#where) as T
   }
 
   /** Sends a request and returns the response. @throws the error that an unsuccessful response carries */
   async send(call: Call): Promise<IncomingMessage> {
     const response = await this.#exchange(call)
-    if (response.statusCode === 200) return response
-    const answer = parse(String(await this.#bodyOf(response, call)), this.#where) as { error?: WireError }
-    if (typeof answer.error?.message !== 'string')
-      throw new MalformedError(`${this.#where} answered ${response.statusCode} without an error`)
-    throw fromWireError(answer.error)
+    if (response.statusCode === 200 || response.statusCode === 206) return response
+    throw errorOf(response, await this.#bodyOf(response, call), this.#where, call.method === 'POST')
   }
 
   async #bodyOf(response: IncomingMessage, { method, signal }: Call): Promise<Buffer> {
     try {
-      return await bodyOf(response, this.#where, signal)
+      return await bodyOf(response, { where: this.#where, signal })
     } catch (error) {
       // An UnreachableError promises that nothing was executed, so a caller could repeat a change that the node has already made.
       if (method === 'POST' && error instanceof UnreachableError) throw new OutcomeUnknownError(error.message, { cause: error })
@@ -108,6 +101,7 @@ export class Transport {
             'content-type': body instanceof Uint8Array || stream !== undefined ? 'application/octet-stream' : 'application/json',
             authorization: `Bearer ${this.#token()}`,
             host: url?.host ?? 'node',
+            [END_RECORD_HEADER]: 'true',
             // A server that closed the connection right after refusing a body would lose its answer among the unread bytes.
             ...(stream !== undefined && { connection: 'keep-alive' }),
             ...(this.#caller !== undefined && { [CALLER_HEADER]: encodeURIComponent(JSON.stringify(this.#caller)) }),
@@ -143,24 +137,55 @@ export class Transport {
   /** Like {@link lines}, for a response from {@link send}. */
   async *linesOf<T>(response: IncomingMessage, call: Call): AsyncGenerator<T> {
     try {
-      for await (const line of lines(response, this.#where, call)) {
-        const item = parse(line, this.#where)
-        const { type, error } = item as { type?: string; error?: WireError }
-        if (type === 'error' && error !== undefined) throw fromWireError(error)
-        yield item as Awaited<T>
-      }
+      yield* recordsOf(response, { ...call, where: this.#where }) as AsyncGenerator<T>
+      await this.#checkSurvival(response, call)
     } catch (error) {
       throw await this.#causeOf(error, call)
     }
   }
 
-  async *bytes(call: Call): AsyncGenerator<Uint8Array> {
-    const response = await this.send(call)
-    try {
-      yield* chunks(response, this.#where, call.signal)
-    } catch (error) {
-      throw await this.#causeOf(error, call)
+  /** Whether a stream comes from a node of release 0.3.0 or earlier through a proxy, where a cut may look like its end. */
+  mayHideCut(response: IncomingMessage): boolean {
+    // A node sends neither header.
+    return !hasEndRecord(response) && (response.headers.server ?? response.headers.via) !== undefined
+  }
+
+  /** Yields a file from an offset. A download over TCP that is cut off continues where it was, if the node can confirm that the file is the same. */
+  async *bytes(call: Call, offset = 0): AsyncGenerator<Uint8Array> {
+    let position = offset
+    let etag: string | undefined
+    for (let failures = 0; ; failures++) {
+      try {
+        const headers = { ...(position > 0 && { range: `bytes=${position}-` }), ...(etag !== undefined && { 'if-range': etag }) }
+        const response = await this.send({ ...call, headers })
+        if (etag !== undefined && response.headers.etag !== etag) {
+          response.destroy()
+          throw new MalformedError(`the file at ${this.#where} has changed during its download; repeat the command`)
+        }
+        etag = response.headers.etag
+        // A node of release 0.3.0 ignores the range, and gives no length.
+        let skipped = response.statusCode === 206 ? 0 : position
+        for await (const chunk of chunksOf(response, { ...call, where: this.#where })) {
+          const part = chunk.subarray(skipped)
+          skipped -= chunk.length - part.length
+          position += part.length
+          if (part.length === 0) continue
+          failures = 0
+          yield part
+        }
+        if (response.headers['content-length'] === undefined) await this.#checkSurvival(response, call)
+        return
+      } catch (error) {
+        const mayResume = this.isRemote && etag !== undefined && error instanceof UnreachableError && failures < RESUME_ATTEMPTS
+        if (!mayResume) throw await this.#causeOf(error, call)
+        await sleep(failures * RESUME_DELAY_MS)
+      }
     }
+  }
+
+  /** If the end of a response proves nothing, the most that can be checked is that the node has outlived it. */
+  async #checkSurvival(response: IncomingMessage, { signal }: Call): Promise<void> {
+    if (this.mayHideCut(response)) await this.body({ method: 'GET', path: '/server', signal, timeout: RECHECK_TIMEOUT_MS })
   }
 
   /** A server cuts the streams of a token that is revoked or expires, which looks like its death until it is asked again. */
@@ -206,44 +231,4 @@ function failure(error: Error, where: string, sent: boolean, signal?: AbortSigna
     return new UnreachableError(`${where} closed the connection without an answer; if the node has --tls, use https://`, { cause: error })
   const command = /^https?:/.test(where) ? 'mesh join --http PORT' : 'mesh join'
   return new UnreachableError(`no node answers at ${where} (${error.message}); start one with ${command}`, { cause: error })
-}
-
-async function* chunks(response: IncomingMessage, where: string, signal?: AbortSignal): AsyncGenerator<Buffer> {
-  try {
-    yield* response as AsyncIterable<Buffer>
-  } catch (error) {
-    if (signal?.aborted) throw new AbortedError('the call was aborted', { cause: error })
-    throw new UnreachableError(`the node at ${where} went away in the middle of its answer`, { cause: error })
-  }
-}
-
-async function bodyOf(response: IncomingMessage, where: string, signal?: AbortSignal): Promise<Buffer> {
-  const parts: Buffer[] = []
-  let size = 0
-  for await (const chunk of chunks(response, where, signal)) {
-    size += chunk.length
-    if (size > MAX_RESPONSE_BYTES) throw new TooLargeError(`the answer of the node at ${where} has more than ${MAX_RESPONSE_BYTES} bytes`)
-    parts.push(chunk)
-  }
-  return Buffer.concat(parts)
-}
-
-async function* lines(response: IncomingMessage, where: string, { signal, maxLine = MAX_EVENT_LENGTH }: Call): AsyncGenerator<string> {
-  const decoder = new TextDecoder()
-  let rest = ''
-  for await (const chunk of chunks(response, where, signal)) {
-    const parts = decoder.decode(chunk, { stream: true }).split('\n')
-    parts[0] = rest + parts[0]
-    rest = parts.pop() as string
-    if (rest.length > maxLine) throw new TooLargeError(`an event from the node at ${where} has more than ${maxLine} characters`)
-    for (const line of parts) if (line !== '') yield line
-  }
-}
-
-function parse(text: string, where: string): unknown {
-  try {
-    return JSON.parse(text)
-  } catch (error) {
-    throw new MalformedError(`the answer of the node at ${where} is not JSON; use the same version of mesh on both`, { cause: error })
-  }
 }

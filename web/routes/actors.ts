@@ -2,8 +2,9 @@ import { Hono } from 'hono'
 import type { ExportedActor, Policy } from '../../actors/runtime/index.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { stateFromJson, stateToJson, toPlainJson } from '../actor-state-json.ts'
-import { type Env, jsonBody, rawBody, sendLines, sendResult, started } from '../http.ts'
+import { type Env, jsonBody, rawBody, sendResult } from '../http.ts'
 import { MAX_BUNDLE_BYTES, MAX_CALL_BYTES, MAX_RESPONSE_BYTES, MAX_STATE_LINE_LENGTH } from '../protocol.ts'
+import { sendLines, started } from '../streams.ts'
 
 // A name may be empty, so that the node explains the mistake instead of the router reporting an unknown route.
 const ACTOR = '/actors/:address{[^/]*}'

@@ -1,6 +1,7 @@
 import { Hono } from 'hono'
-import { type Env, rawBody, sendLines, sendResult, started } from '../http.ts'
+import { type Env, rawBody, sendResult } from '../http.ts'
 import { MAX_STATE_LINE_LENGTH } from '../protocol.ts'
+import { sendLines, started } from '../streams.ts'
 
 /** Returns the routes of `mesh backup` and `mesh restore`. */
 export function backupRoutes(): Hono<Env> {

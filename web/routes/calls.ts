@@ -5,9 +5,10 @@ import type { Emitted, Handle } from '../../actors/runtime/index.ts'
 import { AdmissionError, InvalidParametersError, OverloadedError, toWireError } from '../../common/index.ts'
 import { stateFromJson, stateToJson } from '../actor-state-json.ts'
 import { refusalOf } from '../actor-tokens.ts'
-import { closingError, type Env, type RequestContext, rawBody, sendEventStream, sendLines, started } from '../http.ts'
+import { closingError, type Env, type RequestContext, rawBody } from '../http.ts'
 import { CBOR, EVENT_STREAM, JSON_LINES, MAX_CALL_BYTES } from '../protocol.ts'
 import { RateLimiter } from '../rate-limiter.ts'
+import { sendEventStream, sendLines, started } from '../streams.ts'
 
 const MAX_DEADLINE_MS = 86_400_000
 /** The longest delay that a timer supports. */

@@ -10,8 +10,9 @@ import { PassThrough, type Readable } from 'node:stream'
 import { Hono } from 'hono'
 import { fromWireError, GradmeshError, InvalidParametersError, NotFoundError, OverloadedError, type WireError } from '../../common/index.ts'
 import type { CommandName, CommandRequest } from '../api-types.ts'
-import { type Env, jsonBody, sendLines, started } from '../http.ts'
+import { type Env, jsonBody } from '../http.ts'
 import { OWNER_VARIABLE } from '../protocol.ts'
+import { sendLines, started } from '../streams.ts'
 
 const COMMANDS: CommandName[] = ['train', 'test', 'predict', 'features', 'fetch', 'export']
 /** Flags that choose the node or the output format, which the server does itself. A configuration file could set them too. */

@@ -6,7 +6,8 @@ import { Hono } from 'hono'
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
 import { createAtomically } from '../../disk/index.ts'
 import type { TemporaryFolder, Upload } from '../api-types.ts'
-import { bodyChunks, type Env, sendDownload } from '../http.ts'
+import { sendDownload } from '../downloads.ts'
+import { bodyChunks, type Env } from '../http.ts'
 
 const MAX_UPLOAD_BYTES = 16 * 2 ** 30
 
@@ -51,8 +52,10 @@ export function folderRoutes(root: () => Promise<string>): Hono<Env> {
   app.get('/folders/:id/:name', c => {
     const { id, name } = c.req.param()
     const path = pathOf({ id, name })
-    if (!lstatSync(path, { throwIfNoEntry: false })?.isFile()) throw new NotFoundError(`folder ${id} has no file '${name}'`)
-    return sendDownload(c, name, createReadStream(path))
+    const file = lstatSync(path, { throwIfNoEntry: false })
+    if (!file?.isFile()) throw new NotFoundError(`folder ${id} has no file '${name}'`)
+    const version = `${file.ino} ${file.size} ${file.mtimeMs}`
+    return sendDownload(c, { name, bytes: file.size, version, read: start => createReadStream(path, { start }) })
   })
   return app
 }

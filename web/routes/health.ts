@@ -2,7 +2,7 @@ import { Hono } from 'hono'
 import type { Env } from '../http.ts'
 
 /** Why a server should get no requests, or `ok`. The probes need no token, so they say no more than this word. */
-export type Readiness = 'ok' | 'draining' | 'cannot write' | 'no node'
+export type Readiness = 'ok' | 'draining' | 'cannot write' | 'retired key' | 'no node'
 
 /** Returns the routes that orchestrators and load balancers probe. */
 export function healthRoutes(readiness: () => Promise<Readiness>): Hono<Env> {

@@ -1,8 +1,10 @@
 import { Hono } from 'hono'
 import { type DrainOptions, isFinal, type JobEvent, type NodeService } from '../../actors/training/service-types.ts'
-import { InvalidParametersError } from '../../common/index.ts'
+import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
 import { managedJob, mayManage, requestedJob } from '../callers.ts'
-import { closingError, type Env, jsonBody, type RequestContext, sendDownload, sendLines, sendResult } from '../http.ts'
+import { sendDownload } from '../downloads.ts'
+import { closingError, type Env, jsonBody, type RequestContext, sendResult } from '../http.ts'
+import { sendLines } from '../streams.ts'
 import { actorRoutes } from './actors.ts'
 import { backupRoutes } from './backup.ts'
 import { submissionRoutes } from './submissions.ts'
@@ -32,7 +34,13 @@ export function jobRoutes(readerOf: (c: RequestContext) => JobReader): Hono<Env>
       const { caller, signal } = c.var
       // The purpose decides how long a job is kept, so it counts only for those who may delete the job.
       const counts = mayManage(caller, {}) || mayManage(caller, await readerOf(c).job(job, { signal }))
-      return sendDownload(c, name, readerOf(c).file(job, name, { signal, purpose: counts ? purpose : 'temporary' }))
+      const read = (offset: number, isPeek: boolean) =>
+        readerOf(c).file(job, name, { signal, offset, purpose: counts && !isPeek ? purpose : 'temporary' })
+      const file = (await readerOf(c).files(job, { signal })).find(file => file.name === name)
+      if (file !== undefined) return sendDownload(c, { name, bytes: file.bytes, version: file.cid, read })
+      // The reader knows best why the file cannot be read.
+      for await (const _ of read(0, true)) break
+      throw new NotFoundError(`job ${job} has no file '${name.slice(0, 200)}' yet`)
     })
 }
 
@@ -64,7 +72,9 @@ export function nodeRoutes(): Hono<Env> {
     const { ttl, once = false } = await jsonBody(c)
     if (typeof ttl !== 'number' || !(ttl > 0)) throw new InvalidParametersError('an invite requires a positive ttl in milliseconds')
     if (typeof once !== 'boolean') throw new InvalidParametersError('"once" must be true or false')
-    return c.json({ invite: await c.var.node.invite({ ttl, once, signal: c.var.signal }), ...(once && { once }) })
+    const invite = await c.var.node.invite({ ttl, once, signal: c.var.signal })
+    c.set('detail', c.var.node.access?.describeInvite?.(invite))
+    return c.json({ invite, ...(once && { once }) })
   })
   app.get('/invites', c => sendResult(c, c.var.node.invites({ signal: c.var.signal })))
   // The invite may be a whole token, which must not appear in a URL and so in logs.

@@ -31,7 +31,7 @@ export async function listenFor(
   addHealthRoutes(app, model)
   requireToken(app, token)
   addModelRoutes(app, model)
-  const server = createServerFor(app, {}, options)
+  const server = await createServerFor(app, {}, options)
   const url = await listen(server, host, options.port, DEFAULT_PORT)
   if (!isLoopback(host) && options.tls === undefined)
     options.logger?.warn(`the server on ${host} is not encrypted; put a proxy with TLS in front of it`)

@@ -96,12 +96,12 @@ export class JobService<Status extends AnyJobStatus> {
     return this.#node.files.list(job).filter(({ name }) => !job.kind.secretFiles?.includes(name))
   }
 
-  async *file(id: string, name: string, { purpose = 'keep', signal }: FileOptions = {}): AsyncIterable<Uint8Array> {
+  async *file(id: string, name: string, { purpose = 'keep', offset, signal }: FileOptions = {}): AsyncIterable<Uint8Array> {
     const job = await this.#find(id)
     if (job.kind.secretFiles?.includes(name))
       throw new NotFoundError(`${name} of job ${job.record.job} is secret, so only nodes can read it`)
     if (purpose === 'actor') this.#node.retention.loaded(job)
-    yield* this.#node.files.read(job, name, signal)
+    yield* this.#node.files.read(job, name, signal, offset)
     if (purpose === 'keep') this.#node.retention.downloaded(job, name)
   }
 

@@ -47,6 +47,10 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
         local.trainer = peer
         return { mesh: mesh.name, certificate: mesh.certifyTrainer(peer) }
       },
+      verify: ({ from }, { certificate, peer }) => {
+        checkLocal(from)
+        mesh.host.authority.verify(certificate, peer)
+      },
       relays: ({ from }, { trainer }) => {
         checkLocal(from)
         const own = mesh.capabilities(mesh.peer)?.relays === undefined ? null : mesh.relaysOf(mesh.peer)

@@ -192,10 +192,10 @@ export class Files {
   }
 
   /** Yields the content of a file, which is first fetched from another node if necessary. @throws NotFoundError */
-  async *read(job: LocalJob, name: string, signal?: AbortSignal): AsyncGenerator<Uint8Array> {
+  async *read(job: LocalJob, name: string, signal?: AbortSignal, offset = 0): AsyncGenerator<Uint8Array> {
     const release = this.#old.hold(job, name)
     try {
-      yield* chunks(await this.#find(job, name, signal))
+      yield* chunks(await this.#find(job, name, signal), offset)
     } finally {
       release()
     }

@@ -34,8 +34,8 @@ export async function describe(folder: string, name: string): Promise<Block> {
 }
 
 /** Yields the content of a file in chunks that fit into a frame. */
-export async function* chunks(path: string): AsyncGenerator<Uint8Array> {
-  for await (const chunk of createReadStream(path, { highWaterMark: MAX_BULK_CHUNK })) yield chunk as Uint8Array
+export async function* chunks(path: string, start = 0): AsyncGenerator<Uint8Array> {
+  for await (const chunk of createReadStream(path, { start, highWaterMark: MAX_BULK_CHUNK })) yield chunk as Uint8Array
 }
 
 /**

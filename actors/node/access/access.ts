@@ -1,5 +1,6 @@
 import { z } from 'zod'
 import { AdmissionError, InvalidParametersError, repeat } from '../../../common/index.ts'
+import { describeInvite } from '../../../mesh/admission/index.ts'
 import type { KeyValue } from '../../../mesh/state/index.ts'
 import {
   type AccessService,
@@ -129,6 +130,10 @@ export class Access implements AccessService {
       // The action has been carried out, so the node's own log must do.
       logger.error(`cannot add '${entry.action}' by ${user} to the audit log: ${(error as Error).message}`)
     }
+  }
+
+  describeInvite(token: string): string {
+    return describeInvite(token, this.#init.mesh.host.authority.now())
   }
 
   /** Returns the members that may lack a record. The releases that know no named tokens are left out. */

@@ -86,8 +86,11 @@ export class Inventory {
 
   /** Writes actors without running their code. It can be repeated after a failure. */
   async import(entries: readonly ActorEntry[], { replace = false, signal }: ImportOptions = {}): Promise<ImportResult> {
+    const seen = new Set<string>()
     for (const { address, storage } of entries) {
       const { actor } = parseAddress(address)
+      if (seen.has(address)) throw new InvalidParametersError(`${address} occurs twice in the import; keep only one of the two`)
+      seen.add(address)
       if (this.#init.isBuiltIn(actor)) throw new AdmissionError(`${actor} is one of the nodes' own actors, which cannot be imported`)
       if (storage === 'record' || storage === 'partition') checkName(address)
     }

@@ -104,6 +104,7 @@ for (const [storage, init] of Object.entries(DESIGNS)) {
     const large = encodeEntry({ address: `counter/${key}`, version: 1, state: { n: 7, log: ['x'.repeat(5_000_000)] } })
     t.same(await runtime.inventory.import([large, counter('new', 1)]), { written: 1, unchanged: 0, kept: [large.address], withoutCode: [] })
     t.equal(await runtime.at(Counter, key).call('get'), 5)
+    await t.rejects(runtime.inventory.import([counter('twice', 1), counter('twice', 2)]), /counter\/twice occurs twice/)
     t.match(await runtime.inventory.import([large], { replace: true }), { written: 1 })
     t.equal(await runtime.at(Counter, key).call('get'), 7)
     t.same((await runtime.administration.getState({ actor: 'counter', key })).timers, [])

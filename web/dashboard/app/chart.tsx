@@ -41,6 +41,10 @@ const TOOLTIP_ROWS = 10
 /** With more curves than this, their bands would hide each other. */
 const MAX_BANDS = 6
 const KEYBOARD_POSITIONS = 50
+const AXIS_FONT_SIZE = 11
+const AXIS_GAP = 6
+/** Most labels fit into this width, so that the plots of neighbouring charts line up. */
+const MIN_AXIS_WIDTH = 58
 
 export function Chart(props: ChartProps): VNode {
   const container = useRef<HTMLDivElement>(null)
@@ -120,7 +124,12 @@ function dataOf(curves: Curve[]): uPlot.AlignedData {
 function optionsFor(element: HTMLElement, props: () => ChartProps, onCursor: (x?: number) => void): uPlot.Options {
   const { curves, log } = props()
   const style = getComputedStyle(element)
-  const axis: uPlot.Axis = { stroke: () => style.color, font: `11px ${style.fontFamily}`, ticks: { show: false }, gap: 6 }
+  const axis: uPlot.Axis = {
+    stroke: () => style.color,
+    font: `${AXIS_FONT_SIZE}px ${style.fontFamily}`,
+    ticks: { show: false },
+    gap: AXIS_GAP
+  }
   const series = curves.map(
     ({ color }): uPlot.Series => ({
       facets: [{ scale: 'x' }, { scale: 'y' }],
@@ -151,7 +160,7 @@ function optionsFor(element: HTMLElement, props: () => ChartProps, onCursor: (x?
       {
         ...axis,
         scale: 'y',
-        size: 58,
+        size: (chart, labels) => Math.max(MIN_AXIS_WIDTH, widthOf(chart, labels ?? [], style.fontFamily) + 2 * AXIS_GAP),
         space: 1,
         grid: { stroke: () => style.borderTopColor, width: 1 },
         values: (_, ticks) => ticks.map(props().format),
@@ -181,6 +190,16 @@ function optionsFor(element: HTMLElement, props: () => ChartProps, onCursor: (x?
       ]
     }
   }
+}
+
+/** Returns the width of the longest label of an axis, in CSS pixels. */
+function widthOf({ ctx }: uPlot, labels: string[], fontFamily: string): number {
+  // uPlot remembers the font that it has set, so that must be restored.
+  ctx.save()
+  ctx.font = `${AXIS_FONT_SIZE}px ${fontFamily}`
+  const widths = labels.map(label => ctx.measureText(label).width)
+  ctx.restore()
+  return Math.ceil(Math.max(0, ...widths))
 }
 
 function pixel(chart: uPlot, x: number, y: number): [number, number] {

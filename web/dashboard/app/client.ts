@@ -5,6 +5,7 @@ import type { ErrorBody } from '../../api-types.ts'
 const TOKEN_KEY = 'gradmesh.token'
 const READ_TIMEOUT_MS = 30_000
 const RETRY_MS = 2000
+const END_LINE = '{"type":"end-of-stream"}\n'
 
 /** A failed request. Its `status` is 0 if the server did not answer. */
 export class RequestError extends Error {
@@ -17,7 +18,7 @@ export class RequestError extends Error {
 
   /** Whether the server or its node cannot be reached, as opposed to a fault of this one request. */
   get disconnected(): boolean {
-    return this.status === 0 || this.status === 502 || this.status === 503
+    return this.status === 0 || this.status === 502 || this.status === 503 || this.status === 504
   }
 }
 
@@ -30,19 +31,22 @@ export async function request(method: 'GET' | 'POST', path: string, signal?: Abo
   let response: Response
   let text: string
   try {
-    const headers = { authorization: `Bearer ${localStorage.getItem(TOKEN_KEY) ?? ''}` }
+    const headers = { authorization: `Bearer ${localStorage.getItem(TOKEN_KEY) ?? ''}`, 'gradmesh-end-record': 'true' }
     response = await fetch(`v1/${path}`, { method, headers, signal, cache: 'no-store' })
     text = await response.text()
   } catch {
     throw new RequestError(0, 'The server does not answer.')
   }
-  if (!response.ok) throw new RequestError(response.status, errorMessage(text) ?? `The server answered with status ${response.status}.`)
+  if (!response.ok)
+    throw new RequestError(response.status, errorMessage(text) ?? `A proxy answered with status ${response.status} instead of the node.`)
   return text
 }
 
-/** Parses a stream of JSON lines, which ends with an error if it has failed. */
+/** Parses a stream of JSON lines, which has an error before its end record if it has failed. */
 function parseLines(text: string): unknown[] {
+  if (!text.endsWith(END_LINE)) throw new RequestError(0, 'The answer was cut off.')
   const values = text
+    .slice(0, -END_LINE.length)
     .split('\n')
     .filter(Boolean)
     .map(line => JSON.parse(line))

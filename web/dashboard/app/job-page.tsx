@@ -39,7 +39,7 @@ interface Props {
   hostName: HostName
 }
 
-export function JobPage({ job, jobs, tab, query, hasNode, hostName }: Props): VNode {
+export function JobPage({ job, jobs, tab, query, hasNode, hostName, mayStop }: Props & { mayStop: boolean }): VNode {
   const live = !isFinished(job)
   const training = taskOf(job) === 'train'
   const [loading, setLoading] = useState(true)
@@ -104,7 +104,7 @@ export function JobPage({ job, jobs, tab, query, hasNode, hostName }: Props): VN
             <Progress value={progressOf(job)} /> <small>{Math.floor((progressOf(job) ?? 0) * 100)}%</small>
           </span>
         )}
-        {live && hasNode && <StopButton job={job} />}
+        {live && mayStop && <StopButton job={job} />}
       </div>
       {reason && <Notice tone={job.state === 'failed' ? 'bad' : job.state === 'paused' ? 'warning' : 'neutral'}>{reason}</Notice>}
       {summary.value?.loading && <Notice tone="neutral">Reading the job's history: {plural(summary.value.events, 'event')} so far.</Notice>}

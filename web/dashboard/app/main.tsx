@@ -63,14 +63,22 @@ function App(): VNode {
           <Notice tone="bad">The connection is lost, so this is the last known state. Reconnecting… ({jobs.error.message})</Notice>
         )}
         <Loaded from={{ value: server && jobs.value, error: jobs.error }}>
-          {jobs => <Page key={`${page}/${id}`} {...{ route, jobs, status, hasNode }} />}
+          {jobs => <Page key={`${page}/${id}`} {...{ route, jobs, status, hasNode, server }} />}
         </Loaded>
       </main>
     </>
   )
 }
 
-function Page({ route, jobs, status, hasNode }: { route: Route; jobs: JobStatus[]; status: Polled<NodeStatus>; hasNode: boolean }): VNode {
+interface PageProps {
+  route: Route
+  jobs: JobStatus[]
+  status: Polled<NodeStatus>
+  hasNode: boolean
+  server: ServerInfo | undefined
+}
+
+function Page({ route, jobs, status, hasNode, server }: PageProps): VNode {
   const [failure] = useErrorBoundary(error => console.error(error))
   const { path, query } = route
   const [page = 'jobs', id, tab] = path
@@ -81,12 +89,19 @@ function Page({ route, jobs, status, hasNode }: { route: Route; jobs: JobStatus[
   if (page === 'mesh' && hasNode) return <Loaded from={status}>{status => <MeshPage {...{ status, jobs, query, hostName }} />}</Loaded>
   if (page === 'actors' && hasNode) return <ActorsPage {...{ query, hostName }} />
   const job = page === 'jobs' ? (jobs.find(({ job }) => job === id) ?? jobs.findLast(({ spec }) => spec.name === id)) : undefined
-  if (job !== undefined) return <JobPage {...{ job, jobs, tab, query, hasNode, hostName }} />
+  if (job !== undefined) return <JobPage {...{ job, jobs, tab, query, hasNode, hostName }} mayStop={mayStop(server, job)} />
   return (
     <Empty title={page === 'jobs' ? `There is no job named ${id}` : 'There is no such page'}>
       <a href="#/">Show all jobs</a>
     </Empty>
   )
+}
+
+/** The server's own token has no role, and may do everything. */
+function mayStop(server: ServerInfo | undefined, { owner }: JobStatus): boolean {
+  if (server?.mode !== 'node') return false
+  const { role = 'admin', user } = server
+  return role === 'admin' || (role === 'submit' && user === owner)
 }
 
 function SignIn(): VNode {

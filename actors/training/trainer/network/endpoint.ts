@@ -18,7 +18,9 @@ export async function openEndpoint(init: TrainerInit, identity: ReturnType<typeo
   const relays = new TrainerRelays(node, systemClock, logger)
   const relaysOf = (peer: string) => relays.relaysOf(peer)
   const listening = (listen: string[]) =>
-    withIpv4Fallback(listen, all => createHost({ authority, listen: all, announce, logger, relaysOf }))
+    withIpv4Fallback(listen, all =>
+      createHost({ authority, listen: all, announce, logger, relaysOf, checkChain: chain => node.verify(chain) })
+    )
   const host = await onFreePort(addresses, bulkPorts?.endpoints ?? [0, 0], listening)
   relays.start(host)
   const bound = host.listening().map(address => multiaddr(address))

@@ -1,4 +1,5 @@
-import type { Logger } from '../../../../common/index.ts'
+import { AdmissionError, type Logger, UnreachableError } from '../../../../common/index.ts'
+import type { CertificateChain } from '../../../../mesh/admission/index.ts'
 import type { Remedy, WorkerNotice } from '../../../jobs/index.ts'
 import { Notices } from '../../../jobs/worker-process/index.ts'
 import type { ProcessContext } from '../../../runtime/index.ts'
@@ -30,6 +31,15 @@ export class NodeClient extends Notices {
   certify() {
     const { job, slot, trainer } = this.caller
     return this.node.call('certify', { job, slot, peer: trainer })
+  }
+
+  /** Has the node verify a peer's certificate, because only the node knows of retired keys and revocations. */
+  async verify({ bytes, leaf }: CertificateChain): Promise<void> {
+    await this.node.call('verify', { certificate: bytes, peer: leaf.peer }).catch(cause => {
+      throw cause instanceof AdmissionError
+        ? cause
+        : new UnreachableError(`this trainer's node does not answer: ${cause.message}`, { cause })
+    })
   }
 
   /** Returns the relays through which a trainer can be reached, and those of this trainer's node. */
