@@ -5,13 +5,15 @@ import os
 import re
 import traceback
 from collections.abc import Callable
-from concurrent.futures import BrokenExecutor
 from typing import Any
 
 import torch
 
 _RESOURCE_FAILURE = re.compile(r"out of memory|can't allocate memory|CUDA error: (?!device-side assert)|CUDNN_STATUS|CUBLAS_STATUS")
 _LOST_WORKER = re.compile(r"DataLoader worker \(pid.*\) (is killed|exited unexpectedly)")
+# A DataLoader raises a worker's error again with the worker's traceback as its message.
+_WORKER_ERROR = re.compile(r"Caught \w+ in DataLoader worker process \d+\.\nOriginal Traceback")
+_PRINTED_FRAME = re.compile(r'^  File "(.*)", line (\d+), in (.*)\n(?:  .*\n)*?(?=\S|  File )', re.MULTILINE)
 _DEVICE_FULL = re.compile(r"(CUDA|HIP) error: out of memory|STATUS_\w*ALLOC(ATION)?_FAILED")
 
 # On a trainer, its messages go to the job's log.
@@ -74,13 +76,25 @@ def describe_error(error: BaseException, source: str | None) -> dict[str, Any]:
     if own:
         del report.stack[: report.stack.index(own[0])]
     text = "".join(report.format()).replace(prefix, "")
-    summary = " ".join(f"{type(error).__name__}: {error}".replace(prefix, "").split())[:1000]
+    cause, worker_frames = _original_error(error)
+    own += [frame for frame in worker_frames if frame.filename.startswith(prefix)]
+    summary = " ".join(cause.replace(prefix, "").split())[:1000]
     calls = " > ".join(f"{frame.filename.removeprefix(prefix)}:{frame.lineno} in {frame.name}" for frame in own[-6:])
-    is_resource = isinstance(error, MemoryError | torch.cuda.OutOfMemoryError | BrokenExecutor) or (
+    is_resource = isinstance(error, MemoryError | torch.cuda.OutOfMemoryError) or (
         isinstance(error, RuntimeError) and _RESOURCE_FAILURE.search(summary) is not None
     )
     reply = {"message": f"{summary} ({calls})" if calls else summary, "traceback": text, "isDeviceFull": is_device_full(error)}
     return {"kind": "resource" if is_resource or is_lost_worker(error) or reply["isDeviceFull"] else "exception", **reply}
+
+
+def _original_error(error: BaseException) -> tuple[str, list[traceback.FrameSummary]]:
+    """Returns the type and the message of an error, and its frames in the DataLoader's worker if it was raised in one."""
+    message = str(error)
+    last_traceback = message.rpartition("Traceback (most recent call last):\n")[2]
+    frames = list(_PRINTED_FRAME.finditer(last_traceback))
+    if not _WORKER_ERROR.match(message) or not frames:
+        return f"{type(error).__name__}: {message}", []
+    return last_traceback[frames[-1].end() :], [traceback.FrameSummary(frame[1], int(frame[2]), frame[3]) for frame in frames]
 
 
 def examples(names: list[str], limit: int = 5) -> str:

@@ -3,7 +3,7 @@
 import hashlib
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, default_collate
@@ -19,8 +19,15 @@ from .weighting import IGNORED
 
 _LABEL_KEYS = ("labels", "label", "target", "targets")
 
-# The split, the epoch and the trainer's ids of a batch.
-_Key = tuple[str, int | None, tuple[int, ...]]
+
+class _Key(NamedTuple):
+    """Identifies a batch."""
+
+    split: str
+    epoch: int | None
+    # With a sampler, the trainer's ids are positions in the sampler's order. Otherwise they are the indices of the dataset.
+    ids: tuple[int, ...]
+    indices: tuple[int, ...]
 
 
 class _Splits(Dataset[Any]):
@@ -103,14 +110,22 @@ class OwnData:
         return generator_states() != before
 
     def batch(self, request: Message, signature: Signature, device: torch.device) -> Batch:
-        key, *upcoming = [(part["split"], part.get("epoch"), tuple(part["ids"])) for part in (request, *request.get("upcoming", []))]
+        key, *upcoming = [self._key_of(part) for part in (request, *request.get("upcoming", []))]
         if transfers.has_streams(device) and self._upload_stream is None:
             self._upload_stream = torch.cuda.Stream(device)
         received = self._receive(key, upcoming, device)
         if not isinstance(received, transfers.Upload):
-            return self._batch_of(len(key[2]), _moved(received, device), signature)
-        batch = self._batch_of(len(key[2]), _moved(received.take(), device), signature)
-        return batch.uploaded_from(self._batch_of(len(key[2]), received.on_host, signature))
+            return self._batch_of(len(key.ids), _moved(received, device), signature)
+        batch = self._batch_of(len(key.ids), _moved(received.take(), device), signature)
+        return batch.uploaded_from(self._batch_of(len(key.ids), received.on_host, signature))
+
+    def _key_of(self, request: Message) -> _Key:
+        """A sampler seeds and uses the global generators, so it must not run in the receiving thread while a step draws its dropout."""
+        split, epoch, ids = request["split"], request.get("epoch"), request["ids"]
+        indices = ids
+        if self._sampler is not None and split == "train":
+            indices = self._sampler.order(epoch or 0)[ids].tolist()
+        return _Key(split, epoch, tuple(ids), tuple(indices))
 
     def _receive(self, key: _Key, upcoming: list[_Key], device: torch.device) -> Any:
         # Only the first micro-batch of a step says what is upcoming, and that leaves out the step's other micro-batches.
@@ -141,9 +156,7 @@ class OwnData:
         return batch
 
     def _indices_of(self, key: _Key) -> SeededIndices:
-        """With a sampler, the trainer's ids are positions in the sampler's order. Otherwise they are indices of the dataset."""
-        split, epoch, ids = key
-        indices = self._sampler.order(epoch or 0)[list(ids)].tolist() if self._sampler is not None and split == "train" else ids
+        split, epoch, ids, indices = key
         return SeededIndices([(split, index) for index in indices], [(self._seed, split, epoch, id) for id in ids])
 
     def _sample(self, split: str, index: int) -> Any:
