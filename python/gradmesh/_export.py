@@ -53,7 +53,7 @@ def export(model: Any, example: Any, path: str | os.PathLike[str], *, dynamic_le
 
     record = _describe(torch, model)
     # The newer exporter fails on updates of running statistics, and the older one would apply them to the model. The record has the modes.
-    training = [layer for _, layer in _batch_norms(torch, model) if layer.training]
+    training = [layer for _, layer in _batch_norms(model) if layer.training]
     # A Hugging Face model would also return a cache of keys and values, which training does not use and the exporters cannot express.
     configs = [getattr(module, "config", None) for module in model.modules()]
     caching = [config for config in configs if getattr(config, "use_cache", None) is True]
@@ -131,10 +131,11 @@ def _first_line(error: BaseException) -> str:
     return (str(error).strip() or type(error).__name__).splitlines()[0][:200]
 
 
-def _batch_norms(torch: Any, model: Any) -> list[tuple[str, Any]]:
+def _batch_norms(model: Any) -> list[tuple[str, Any]]:
     """Returns the batch normalization layers that have running statistics, each with the prefix of its tensors' names."""
-    kind = torch.nn.modules.batchnorm._BatchNorm
-    return [(prefix, layer) for prefix, layer in _modules(model) if isinstance(layer, kind) and layer.running_mean is not None]
+    from gradmesh_engine.compat.torch import BatchNorm
+
+    return [(prefix, layer) for prefix, layer in _modules(model) if isinstance(layer, BatchNorm) and layer.running_mean is not None]
 
 
 def _modules(model: Any) -> list[tuple[str, Any]]:
@@ -154,7 +155,7 @@ def _describe(torch: Any, model: Any) -> dict[str, Any]:
         "tied": [group for group in names.values() if len(group) > 1],
         "buffers": [name for name, _ in model.named_buffers(remove_duplicate=False)],
         "padding": {name: module.padding_idx for module in embeddings for name, parameter in parameters if parameter is module.weight},
-        "fixedStatistics": [f"{prefix}running_mean" for prefix, layer in _batch_norms(torch, model) if not layer.training],
+        "fixedStatistics": [f"{prefix}running_mean" for prefix, layer in _batch_norms(model) if not layer.training],
     }
 
 

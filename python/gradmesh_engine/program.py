@@ -81,7 +81,7 @@ class Program:
             raise UsageError(f'{name} in {self.file} must be a list of patterns, such as ["ema.*"], not {patterns!r:.100}')
         return list(patterns)
 
-    def unread_names(self, own_data: bool) -> list[str]:
+    def warnings(self, own_data: bool) -> list[str]:
         """Returns warnings about definitions that look as if they took part in training, but do not."""
         notes = [
             f"the job does not read '{name}' in {self.file}; it reads only '{read}'"

@@ -61,7 +61,7 @@ class Training:
         is_check = settings["mode"] == "check"
         if is_check:
             runner.notes += PYTORCH.warnings(torch.__version__)
-            runner.notes += runner.program.unread_names(own_data=runner.data is not None)
+            runner.notes += runner.program.warnings(own_data=runner.data is not None)
             self._inspect(settings["plan"])
         self._buffers.add_parameters(model, findings.updated, device)
         keras = runner.keras

@@ -8,6 +8,7 @@ import keras
 import torch
 from torch import nn
 
+from ..compat.keras import logits_of, producer_of, seed_states
 from ..errors import UsageError, examples
 
 _CLASS_LOSSES = ("softmax-ce", "soft-ce")
@@ -51,7 +52,7 @@ class KerasModule(_Layer):
         self._loss = loss
         self._activation = _last_activation(model)
         self._has_probabilities = takes_probabilities or self._activation in ("softmax", "sigmoid")
-        self._seeds = [variable for variable in model.variables if variable.name == "seed_generator_state"]
+        self._seeds = seed_states(model)
 
     def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
         return self._run([x])
@@ -74,8 +75,9 @@ class KerasModule(_Layer):
         is_classes = self._loss in _CLASS_LOSSES
         scores = output.float()
         if self._has_probabilities and (is_classes or self._loss == "bce"):
-            if hasattr(output, "_keras_logits") and self._activation == ("softmax" if is_classes else "sigmoid"):
-                scores = output._keras_logits.float()
+            logits = logits_of(output)
+            if logits is not None and self._activation == ("softmax" if is_classes else "sigmoid"):
+                scores = logits.float()
             else:
                 scores = scores.clamp(min=_TINY).log() if is_classes else scores.logit(keras.config.epsilon())
         # The job expects the classes of an image's pixels on the second axis.
@@ -118,11 +120,11 @@ def _arranged(x: torch.Tensor, wanted: Any) -> torch.Tensor:
 def _last_activation(layer: Any) -> str:
     """Returns the name of the function that computes a layer's output."""
     if isinstance(layer, keras.Model):
-        layer = layer.outputs[0]._keras_history.operation
+        layer = producer_of(layer.outputs[0])
         while type(layer).__name__ in _NEUTRAL_LAYERS or getattr(layer, "activation", None) is keras.activations.linear:
             if getattr(layer, "weights", None):
                 break
-            layer = layer.input._keras_history.operation
+            layer = producer_of(layer.input)
         return _last_activation(layer)
     if isinstance(layer, keras.layers.TimeDistributed):
         return _last_activation(layer.layer)

@@ -7,6 +7,7 @@ import torch
 from torch.nn import functional
 
 from ..batches import Batch, Signature
+from ..compat.keras import mask_of
 from ..errors import UsageError
 from ..findings import Findings
 from ..objective import LossSettings, Objective, Result
@@ -29,7 +30,7 @@ class CompiledLoss:
         output, scores, target = outputs["output"], outputs["logits"], batch.target
         wanted, counted = self._labels(output, target)
         # An embedding with mask_zero marks the padding of sequences.
-        if (mask := getattr(output, "_keras_mask", None)) is not None:
+        if (mask := mask_of(output)) is not None:
             counted = counted & mask.reshape(counted.shape)
         values = self._compute(wanted, output.float())
         if values.numel() != counted.numel():

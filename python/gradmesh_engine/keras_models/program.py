@@ -10,6 +10,8 @@ from torch import nn
 
 from ..batches import Signature
 from ..channel import Message
+from ..compat.keras import name_optimizers_portably
+from ..compat.versions import KERAS
 from ..errors import UsageError
 from ..findings import Findings
 from ..objective import LossSettings, Objective
@@ -75,6 +77,9 @@ class KerasProgram(Program):
     def value(self, name: str) -> Any:
         return None
 
+    def warnings(self, own_data: bool) -> list[str]:
+        return KERAS.warnings(keras.__version__)
+
     def build(self, builder: str) -> nn.Module:
         kind = KerasModule if len(self._model.inputs) == 1 else NamedInputsModule
         return kind(self._model, self._settings.get("loss"), self._loss is not None and self._loss.takes_probabilities)
@@ -101,25 +106,9 @@ class KerasProgram(Program):
                 # `load_model` warns of an optimizer without variables.
                 model.optimizer.build(model.trainable_variables)
         temporary = os.path.join(folder, f".{os.getpid()}.{_RESULT_FILE}")
-        _name_optimizers_portably(model)
+        name_optimizers_portably(model)
         keras.saving.save_model(model, temporary)
         with open(temporary, "rb") as file:
             os.fsync(file.fileno())
         os.replace(temporary, os.path.join(folder, _RESULT_FILE))
         return [_RESULT_FILE]
-
-
-def _name_optimizers_portably(model: Any) -> None:
-    """Keras would record the optimizer's subclass for PyTorch, which a Python without PyTorch cannot load."""
-
-    def compile_config() -> dict[str, Any]:
-        config: dict[str, Any] = type(model).get_compile_config(model)
-        for node in objects_in(config):
-            if str(node.get("module")).startswith("keras.src.backend.torch.optimizers"):
-                node.update(module="keras.optimizers", registered_name=None)
-        return config
-
-    model.get_compile_config = compile_config
-    for layer in model.layers:
-        if isinstance(layer, keras.Model):
-            _name_optimizers_portably(layer)
