@@ -4,6 +4,8 @@ import torch._dynamo  # Each forked trainer would otherwise import it for its op
 
 # A forked process cannot use the threads of its parent.
 torch.set_num_threads(1)
+# A DataLoader would notice a dead worker only after five seconds.
+torch.utils.data.dataloader._MultiProcessingDataLoaderIter._try_get_data.__defaults__ = (0.1,)
 
 
 def pytest_configure(config: pytest.Config) -> None:

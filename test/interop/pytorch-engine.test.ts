@@ -1,4 +1,4 @@
-// Starting Python with torch takes seconds, so each job here checks several things, and most cases share one process (cases.py).
+// Starting Python with torch takes seconds, so each job here checks several things. The tests without a mesh are in python/tests.
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -11,7 +11,6 @@ import { test, train } from '../../library/index.ts'
 import { findPython, runPython } from './programs.ts'
 
 const { path: python, skip } = findPython('torch', 'safetensors')
-const hugging = findPython('torch', 'transformers', 'peft')
 const fixture = (name: string) => new URL(`pytorch-engine/${name}`, import.meta.url)
 
 /** Takes three steps with one of the trainer's own optimizers. The second of the two parameters is not used in the second step. */
@@ -28,7 +27,7 @@ function updatesOf(spec: OptimizerSpec) {
   return { spec, initial, steps, parameters: [...parameters], state: [...state] }
 }
 
-t.test('modules, losses, optimizers and datasets behave as in PyTorch', { skip }, async t => {
+t.test("the optimizers for a device give the results of the trainer's own", { skip }, async t => {
   const specs = (['pytorch', 'caffe'] as const).flatMap((form): OptimizerSpec[] => [
     { name: 'sgd', form, l1: 0.1, clipNorm: 1 },
     { name: 'sgd', form, momentum: 0.9, weightDecay: 0.1 },
@@ -38,23 +37,7 @@ t.test('modules, losses, optimizers and datasets behave as in PyTorch', { skip }
   ])
   const updates = join(t.testdir(), 'updates.json')
   await writeFile(updates, JSON.stringify(specs.map(updatesOf)))
-  const report = await runPython(python, fixture('cases.py'), [updates]).catch(error => `${error.stdout}${error.stderr}`)
-  t.match(report, /^Ran [1-9]\d* tests[\s\S]*^OK$/m)
-})
-
-t.test('copies for a GPU overlap the backward pass, and batches arrive through shared memory', { skip }, async t => {
-  const report = await runPython(python, fixture('overlap.py'), []).catch(error => `${error.stdout}${error.stderr}`)
-  t.match(report, /^Ran [1-9]\d* tests[\s\S]*^OK$/m)
-})
-
-t.test('wrapped models, own losses, frozen state, schedulers and samplers train as in a plain loop', { skip: hugging.skip }, async t => {
-  const report = await runPython(hugging.path, fixture('submission.py'), []).catch(error => `${error.stdout}${error.stderr}`)
-  t.match(report, /^Ran [1-9]\d* tests[\s\S]*^OK$/m)
-})
-
-t.test('Hugging Face models and adapters are saved so that from_pretrained loads them', { skip: hugging.skip }, async t => {
-  const report = await runPython(hugging.path, fixture('pretrained.py'), []).catch(error => `${error.stdout}${error.stderr}`)
-  t.match(report, /^Ran [1-9]\d* tests[\s\S]*^OK$/m)
+  t.equal((await runPython(python, fixture('updates.py'), [updates])).trim(), `${specs.length} optimizers agree`)
 })
 
 t.test("a job follows the file's scheduler, sampler and summed loss, and a resumed run keeps what forward changes", { skip }, async t => {

@@ -1,16 +1,13 @@
 """Cuts modules into stages, runs the stages one after another in this process, and compares them with the whole module."""
 
-import sys
 import unittest
 from functools import partial
-from pathlib import Path
 
 import peft
 import torch
 import transformers
 from torch import nn
 
-sys.path.insert(0, str(Path(__file__).parents[3] / "python"))
 from gradmesh_engine.errors import UsageError
 from gradmesh_engine.parts.building import build_on_meta
 from gradmesh_engine.parts.cuts import plan_stages
@@ -201,6 +198,3 @@ class Cuts(unittest.TestCase):
         ]:
             with self.subTest(cuts), self.assertRaisesRegex(UsageError, message):
                 plan_of(partial(Wired, counting), vector_loss, len(cuts) + 1, cuts=cuts)
-
-
-unittest.main(testRunner=unittest.TextTestRunner(sys.stdout))

@@ -3,20 +3,18 @@
 import contextlib
 import os
 import resource
-import sys
 import threading
 import unittest
 from collections import namedtuple
 from unittest import mock
 
 import torch
-from harness import LINEAR, Trainer, samples, submit
-
-# isort: split
 from fake_cuda import FakeCuda
-from gradmesh_engine.read_ahead import ReadAhead
+from file_trainer import LINEAR, Trainer, samples, submit
+from torch.utils.data import DataLoader
 
-from gradmesh_engine.batch_memory import BatchMemory
+from gradmesh_engine.batch_memory import BatchMemory, read_batch
+from gradmesh_engine.reader import BatchReader, SeededIndices, trainer_workers
 from gradmesh_engine.transfers import Transfers
 
 MAIN = threading.main_thread().name
@@ -259,11 +257,10 @@ class Batches(unittest.TestCase):
         kinds = [tokens.T, tokens[:, ::2], tokens[0].expand(2, 4), tokens > 3, images[0, 0].bfloat16(), torch.tensor(2.5), tokens[:0]]
         batch = {"images": images, "same": Pair(tokens, tokens), "kinds": kinds, "sparse": tokens.to_sparse(), "names": ["a", "b"]}
         memory = BatchMemory()
-        region = memory.acquire()
-        structure = memory.write(batch, region)
+        structure = memory.write(batch, region=0)
         self.assertLess(len(structure), images.numel() // 4)
-        received = memory.read(structure, pinned=False)
-        memory.write(torch.zeros_like(images), region)
+        received = read_batch(memory.descriptor, structure, pinned=False)
+        memory.write(torch.zeros_like(images), region=0)
         self.assertEqual(received.pop("names"), batch.pop("names"))
         torch.testing.assert_close(received, batch, rtol=0, atol=0)
         self.assertEqual(received["images"].stride(), images.stride())
@@ -272,29 +269,30 @@ class Batches(unittest.TestCase):
     def test_a_limit_on_file_sizes_does_not_stop_the_workers(self):
         limits = resource.getrlimit(resource.RLIMIT_FSIZE)
         memory = BatchMemory()
-        regions = [memory.acquire(), memory.acquire()]
         resource.setrlimit(resource.RLIMIT_FSIZE, (2**30, limits[1]))
         self.addCleanup(resource.setrlimit, resource.RLIMIT_FSIZE, limits)
-        self.assertEqual(memory.read(memory.write(torch.ones(2), regions[1]), pinned=False).tolist(), [1, 1])
+        self.assertEqual(read_batch(memory.descriptor, memory.write(torch.ones(2), region=1), pinned=False).tolist(), [1, 1])
 
     def test_wrong_guesses_and_errors_do_not_mix_up_batches_or_pile_up(self):
-        def read(key):
-            if key == 7:
-                raise ValueError("seven")
-            return torch.full((2**16,), key)
+        class Keys:
+            def __getitem__(self, key):
+                if key == 7:
+                    raise ValueError("seven")
+                return torch.full((2**16,), key)
 
-        reader = ReadAhead(read, 2)
-        reader.start()
-        self.addCleanup(reader.stop)
+        loader = DataLoader(Keys(), batch_sampler=[], num_workers=2, persistent_workers=True)
+        attributes = trainer_workers(loader, pinned=False)
+        reader = BatchReader(loader, lambda key: SeededIndices([key], [(key,)]), attributes)
+        self.addCleanup(reader.close)
         batches = {}
         for key in range(60):
-            upcoming = [key + 1, 1000 + key][:: 1 if key % 3 else -1]
+            upcoming = [key + 1, 1000 + key][:: 1 if key % 3 else -1].copy
             if key == 7:
                 self.assertRaisesRegex(ValueError, "seven", reader.get, key, upcoming)
             else:
                 batches[key] = reader.get(key, upcoming)
         self.assertEqual({key: batch.unique().tolist() for key, batch in batches.items()}, {key: [key] for key in batches})
-        self.assertLess(os.fstat(reader._memory._descriptor).st_blocks * 512, 20 * 8 * 2**16, "regions are reused")
+        self.assertLess(os.fstat(attributes["collate_fn"]._memory.descriptor).st_blocks * 512, 20 * 8 * 2**16, "regions are reused")
 
     def test_the_next_batch_is_uploaded_by_another_thread_on_another_stream(self):
         code = LINEAR + ROWS
@@ -303,10 +301,10 @@ class Batches(unittest.TestCase):
         expected = [reference.step(batch)["lossSum"] for batch in parts]
         with FakeCuda() as cuda:
             trainer = cuda.adopt(Trainer(code + "num_workers = 1", ownData=True, device="cpu"))
-            reader = trainer.session._runner.data.reader
+            data = trainer.session._runner.data
             losses = [trainer.step(parts[0] | {"upcoming": parts[1:]})["lossSum"]]
             for batch in parts[1:]:
-                reader._next[1].result(60)
+                data._next[1].result(60)
                 uploads = len(cuda.details("upload"))
                 self.assertEqual(uploads, 2 * len(losses) + 2, "the inputs and the labels are on their way before their step")
                 losses.append(trainer.step(batch)["lossSum"])
@@ -315,6 +313,3 @@ class Batches(unittest.TestCase):
         self.assertEqual([thread == MAIN for _, thread in uploads], [True] * 2 + [False] * 4)
         self.assertTrue(all(detail.stream is not cuda.main for detail, _ in uploads))
         self.assertEqual(list(cuda.kept_for.values()), [cuda.main] * 6)
-
-
-unittest.main(testRunner=unittest.TextTestRunner(stream=sys.stdout))

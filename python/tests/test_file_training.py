@@ -1,28 +1,18 @@
-"""Compares the engine's Python side with plain PyTorch. All cases share one process, because importing torch takes seconds.
-
-usage: cases.py UPDATES.json, which holds the results of the trainer's own optimizers
-"""
+"""Compares the training of a model's file with plain PyTorch."""
 
 import copy
-import json
 import os
-import sys
 import unittest
-from pathlib import Path
 
+import pytest
 import torch
-from harness import FOLDER, LINEAR, Trainer, close, entry, flat_gradients, samples, submit
+from file_trainer import FOLDER, LINEAR, Trainer, close, entry, flat_gradients, samples, submit
 from safetensors.torch import save_file
 from torch import nn
 from torch.nn import functional as F
 
-# harness has put the engine on the path.
 from gradmesh_engine.errors import UsageError, describe_error
-from gradmesh_engine.optimizers import JobOptimizer, Update
 from gradmesh_engine.sync_batch_norm import SyncBatchNorm
-from gradmesh_engine.tensors import lay_out
-
-UPDATES = json.loads(Path(sys.argv.pop()).read_text())
 
 # Has tied, frozen, unused and sparse parameters, and buffers of every kind.
 MIXED = """
@@ -136,15 +126,6 @@ class Engine(unittest.TestCase):
                     optimizer.step()
                     schedule.step()
                 close(trainer.exported(), dict(model.state_dict()))
-
-    def test_the_devices_optimizers_give_the_results_of_the_hosts(self):
-        for case in UPDATES:
-            with self.subTest(case["spec"]):
-                weights, state = torch.tensor(case["initial"]), torch.zeros(len(case["state"]))
-                optimizer = JobOptimizer(case["spec"], lay_out([("a", weights[:2]), ("b", weights[2:])]))
-                for rate, gradients, usage in case["steps"]:
-                    optimizer.apply(weights, torch.tensor(gradients, dtype=torch.float32), state, Update(rate, 0.25, usage=usage))
-                close((weights, state), (torch.tensor(case["parameters"]), torch.tensor(case["state"], dtype=torch.float32)))
 
     def test_losses(self):
         x, y = samples(0)
@@ -264,6 +245,52 @@ class Engine(unittest.TestCase):
             workers.step(batch | {"ids": [2]})
         self.assertEqual(describe_error(raised.exception, None)["kind"], "resource")
 
+    def test_an_error_in_a_worker_is_reported_as_without_workers(self):
+        code = f"""
+        {LINEAR}
+        def look_up(index): return {{}}[index]
+        class train_dataset:
+            def __len__(self): return 100
+            def __getitem__(self, index):
+                if index == 1:
+                    look_up(index)
+                try:
+                    return torch.randn(4), look_up(index) if index == 2 else index % 3
+                except KeyError as error:
+                    raise ValueError("a damaged\\n  file") from error
+        """
+        trainers = Trainer(code, ownData=True), Trainer(f"{code}num_workers = 1", ownData=True)
+        for index, expected in ((1, r"^KeyError: 1 \(.* in __getitem__ > .* in look_up\)$"), (2, r"^ValueError: a damaged file \(")):
+            messages = []
+            for trainer in trainers:
+                with pytest.raises((KeyError, ValueError)) as raised:
+                    trainer.step({"split": "train", "epoch": 0, "ids": [index]})
+                messages.append(describe_error(raised.value, trainer.source)["message"].replace(trainer.file.__name__, "net"))
+            self.assertRegex(messages[0], expected)
+            self.assertEqual(messages[1], messages[0])
+
+    def test_reading_ahead_into_the_next_epoch_of_a_sampler_does_not_change_dropout(self):
+        code = """
+        import threading
+        forward_began = threading.Event()
+        class Net(nn.Linear):
+            def forward(self, x):
+                forward_began.set()
+                await_batch()
+                return super().forward(F.dropout(x))
+        def await_batch(): pass
+        def build(): return Net(4, 3)
+        train_dataset = [(torch.randn(4), index % 3) for index in range(8)]
+        class sampler(torch.utils.data.RandomSampler):
+            def set_epoch(self, epoch):
+                if threading.current_thread() is not threading.main_thread():
+                    forward_began.wait(60)
+        """
+        alone, workers = Trainer(code, ownData=True), Trainer(f"{code}num_workers = 1", ownData=True)
+        batch, *upcoming = [{"split": "train", "epoch": epoch, "ids": list(range(8))} for epoch in (0, 1, 2, 3, 4)]
+        workers.file.await_batch = lambda: workers.session._runner.data._next[1].result(60)
+        self.assertEqual(workers.step(batch | {"upcoming": upcoming})["lossSum"], alone.step(batch)["lossSum"])
+
     def test_weights_are_loaded_by_name_and_parameters_are_frozen_by_pattern(self):
         weights = {"path": os.path.join(FOLDER.name, "weights"), "label": "w.safetensors", "strict": False}
         save_file({"weight": torch.ones(3, 4, dtype=torch.bfloat16), "extra": torch.ones(1)}, weights["path"])
@@ -318,6 +345,3 @@ class Engine(unittest.TestCase):
                 trainer.step(trainer.batch(samples(0)[0], torch.arange(6) % 3))
         kinds = [describe_error(error, None)["kind"] for error in (MemoryError(), torch.cuda.OutOfMemoryError(), ValueError())]
         self.assertEqual(kinds, ["resource", "resource", "exception"])
-
-
-unittest.main(testRunner=unittest.TextTestRunner(sys.stdout))

@@ -14,6 +14,8 @@ def peak_growth(run):
     def read(field):
         return 1024 * int(re.search(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())[1])
 
+    # Memory that earlier tests have freed would hide the growth.
+    ctypes.CDLL(None).malloc_trim(0)
     Path("/proc/self/clear_refs").write_text("5")
     before = read("VmRSS")
     run()

@@ -1,7 +1,6 @@
 """Compares modules that are built on the meta device with those that are built in the ordinary way."""
 
 import copy
-import sys
 import threading
 import unittest
 from pathlib import Path
@@ -9,12 +8,11 @@ from pathlib import Path
 import peft
 import torch
 import transformers
-from harness import FOLDER
-from memory import peak_growth
+from file_trainer import FOLDER
+from peak_memory import peak_growth
 from safetensors.torch import save_file
 from torch import nn
 
-# harness has put the engine on the path.
 from gradmesh_engine.errors import UsageError
 from gradmesh_engine.parts.building import build_on_meta
 from gradmesh_engine.parts.deferred import replace_data
@@ -141,6 +139,3 @@ class Building(unittest.TestCase):
             build_on_meta(in_thread)
         with self.assertRaisesRegex(UsageError, "'weight' is on the meta device"):
             build_on_meta(lambda: nn.Linear(2, 2, device="meta"))
-
-
-unittest.main(testRunner=unittest.TextTestRunner(sys.stdout))

@@ -1,4 +1,4 @@
-"""Plays a trainer's part in this process, so that cases can drive the engine's Python side without nodes."""
+"""Plays a trainer's part in this process, so that tests can train a model's file without nodes."""
 
 import os
 import sys
@@ -10,7 +10,6 @@ from pathlib import Path
 import torch
 from safetensors.torch import load_file
 
-sys.path.insert(0, str(Path(__file__).parents[3] / "python"))
 from gradmesh_engine.channel import shared_tensor
 from gradmesh_engine.session import Session
 

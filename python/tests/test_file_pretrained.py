@@ -4,14 +4,13 @@ import contextlib
 import io
 import json
 import os
-import sys
 import unittest
 
 import peft
 import tokenizers
 import torch
 import transformers
-from harness import LINEAR, close, samples, submit
+from file_trainer import LINEAR, close, samples, submit
 from safetensors.torch import load_file
 
 MODELS = """
@@ -161,6 +160,3 @@ class Pretrained(unittest.TestCase):
         trainer = submit(LINEAR, samples(0))
         trainer.exported()
         self.assertFalse(os.path.exists(os.path.join(trainer.source, "pretrained")))
-
-
-unittest.main(testRunner=unittest.TextTestRunner(sys.stdout))

@@ -10,10 +10,9 @@ from pathlib import Path
 from unittest.mock import patch
 
 import torch
-from harness import FOLDER, HEADER, Trainer, samples
-from memory import peak_growth
+from file_trainer import FOLDER, HEADER, Trainer, samples
+from peak_memory import peak_growth
 
-# harness has put the engine on the path.
 from gradmesh_engine.errors import UsageError
 from gradmesh_engine.parts import building, checking
 from gradmesh_engine.session import Session
@@ -151,6 +150,3 @@ class Inference(unittest.TestCase):
         path, scores = self.saved(DEEP), []
         self.assertLess(peak_growth(lambda: scores.append(self.scores(DEEP, path, split=True, parts=8))), 40 * 2**20)
         self.assertEqual(scores, [self.scores(DEEP, path)])
-
-
-unittest.main(testRunner=unittest.TextTestRunner(sys.stdout))

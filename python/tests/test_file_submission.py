@@ -1,17 +1,15 @@
-"""Submits ordinary PyTorch code, and compares how its job trains with a plain loop. All cases share one process."""
+"""Submits ordinary PyTorch code, and compares how its job trains with a plain loop."""
 
 import os
-import sys
 import textwrap
 import unittest
 
 import torch
-from harness import LINEAR, Trainer, close, flat_gradients, samples, submit
+from file_trainer import LINEAR, Trainer, close, flat_gradients, samples, submit
 from safetensors.torch import save_file
 from torch.nn import functional as F
 from torch.utils.data import default_collate
 
-# harness has put the engine on the path.
 from gradmesh_engine.errors import UsageError
 from gradmesh_engine.session import Session
 
@@ -391,6 +389,3 @@ def compute_metrics(prediction):
                 submit(LINEAR + ROWS + code)
         self.assertRegex(submit(f"{LINEAR}{ROWS}criterion = nn.L1Loss()").warnings, "does not read 'criterion'")
         self.assertRegex(submit(f"{LINEAR}sampler = [1]", samples(0)).warnings, "'sampler' in .* is not used")
-
-
-unittest.main(testRunner=unittest.TextTestRunner(sys.stdout))
