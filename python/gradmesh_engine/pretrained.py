@@ -2,6 +2,7 @@
 
 import copy
 import json
+import logging
 import os
 import re
 import shutil
@@ -14,6 +15,7 @@ import torch
 from torch import nn
 from torch.utils.dlpack import from_dlpack
 
+from .compat.transformers import has_added_adapter, tie_patterns
 from .errors import UsageError, describe_error, examples
 from .state_dict import uncompiled
 
@@ -24,6 +26,8 @@ _MAX_FILES = 96
 # The names under which a model's file, or the trained module, can hold what prepares the model's inputs.
 PROCESSOR_NAMES = ("tokenizer", "processor")
 _DESCRIPTION_KEY = "gradmesh.description"
+
+_logger = logging.getLogger(__name__)
 
 
 def is_processor(value: Any) -> bool:
@@ -81,7 +85,8 @@ class Pretrained:
             for processor in self._processors or _tokenizers_of_data(metadata):
                 processor.save_pretrained(scratch)
             names = [f"{FOLDER}/{path.relative_to(scratch)}" for path in Path(scratch).rglob("*") if path.is_file()]
-            if invalid := [name for name in names if not _FILE_NAME.fullmatch(name)] or names[_MAX_FILES:]:
+            invalid = [name for name in names if not _FILE_NAME.fullmatch(name)] or names[_MAX_FILES:]
+            if invalid:
                 raise UsageError(f"a job returns at most {_MAX_FILES} such files, with plain names, which excludes {examples(invalid)}")
             os.replace(scratch, folder)
             return names
@@ -110,11 +115,16 @@ class Pretrained:
 
 def is_adapted(model: Any) -> bool:
     """Whether `save_pretrained` writes an adapter. It does for a `PeftModel`, and for another model after `add_adapter`."""
-    return hasattr(type(model), "get_base_model") or getattr(model, "_hf_peft_config_loaded", False)
+    return _is_peft_model(model) or has_added_adapter(model)
+
+
+def _is_peft_model(model: Any) -> bool:
+    return hasattr(type(model), "get_base_model")
 
 
 def _name_of(model: Any) -> str:
-    return type(model.get_base_model() if hasattr(type(model), "get_base_model") else model).__name__.removeprefix("FSDP")
+    base = model.get_base_model() if _is_peft_model(model) else model
+    return type(base).__name__
 
 
 def _changed_layers(model: Any) -> list[str]:
@@ -147,20 +157,16 @@ def _saved_parameters(model: Any) -> list[nn.Parameter]:
     def is_saved(parts: list[str]) -> bool:
         return any(part in configs or part.startswith("adaption_") for part in parts) or (has_biases and parts[-1] == "bias")
 
-    embeddings = _embeddings(model) if hasattr(type(model), "get_base_model") else []
+    embeddings = _embeddings(model) if _is_peft_model(model) else []
     return [parameter for name, parameter in model.named_parameters() if is_saved(name.split("."))] + embeddings
 
 
 def save_model(model: Any, folder: str, trained: set[int]) -> None:
-    has_trained_embeddings = hasattr(type(model), "get_base_model") and any(id(p) in trained for p in _embeddings(model))
-    model.save_pretrained(
-        folder, state_dict=_separate_tensors(model), **({"save_embedding_layers": True} if has_trained_embeddings else {})
-    )
-
-
-def tie_patterns(model: nn.Module) -> list[str]:
-    """Returns regular expressions for the names of the weights that the model's class ties to others."""
-    return [pattern for module in model.modules() for pattern in getattr(module, "_tied_weights_keys", None) or []]
+    """Calls `save_pretrained`. `trained` has the ids of the trained parameters."""
+    options = {}
+    if _is_peft_model(model) and any(id(parameter) in trained for parameter in _embeddings(model)):
+        options["save_embedding_layers"] = True
+    model.save_pretrained(folder, state_dict=_separate_tensors(model), **options)
 
 
 def _separate_tensors(model: nn.Module) -> dict[str, torch.Tensor]:

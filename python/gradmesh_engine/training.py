@@ -28,7 +28,7 @@ from .compat.torch import BatchNorm
 from .compat.versions import PYTORCH
 from .device_group import DeviceGroup
 from .errors import UsageError, examples, logger
-from .frozen import FrozenState
+from .frozen import FrozenState, fingerprints
 from .inspection import MAX_BACKWARD_PARAMETERS, Inspection
 from .objective import Result
 from .protocol import Apply, Download, Evaluate, Export, Group, Message, Metrics, Place, Rate, Release, Start, Step, Update, encode_number
@@ -156,6 +156,8 @@ class Training:
             "initial": self._initial.fileno(),
             "notes": runner.notes,
         }
+        if trial:
+            description["frozenValues"] = fingerprints(frozen, runner.model.get_parameter)
         if runner.data is not None:
             description["data"] = (
                 runner.describe_data(self._parameters.total <= MAX_BACKWARD_PARAMETERS) if trial else runner.data.summary()

@@ -5,11 +5,9 @@ import multiprocessing
 import multiprocessing.connection
 import tempfile
 import traceback
-import warnings
 from collections.abc import Callable
 
 import torch
-import torch._dynamo  # Each part would otherwise import it for its optimizer.
 
 from gradmesh_engine.errors import UsageError
 from gradmesh_engine.parts import building
@@ -40,8 +38,7 @@ def on_parts(count: int, function: Callable[[QueueMates], object]) -> list:
     """Returns what the function returns on each part. The first error of a part is raised here."""
     queues = [[_FORK.Queue() for _ in range(count)] for _ in range(count)]
     pipes = [_FORK.Pipe(duplex=False) for _ in range(count)]
-    with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".*fork", DeprecationWarning)
+    with tempfile.TemporaryDirectory() as folder:
         arguments = [(function, QueueMates(index, count, queues, folder), pipes[index][1]) for index in range(count)]
         processes = [_FORK.Process(target=_run_part, args=own) for own in arguments]
         try:
@@ -66,7 +63,6 @@ def _collect(readers, sentinels):
 
 
 def _run_part(function, mates, pipe):
-    torch.set_num_threads(1)
     building.defers_in_script = True
     try:
         outcome = (None, function(mates))

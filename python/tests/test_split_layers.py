@@ -1,5 +1,7 @@
 """Layers that only some batches use, mixed types and hooks, in shards and in stages."""
 
+from functools import partial
+
 import pytest
 import torch
 from split_replica import on_parts, train_sharded, train_staged, train_whole
@@ -8,6 +10,8 @@ from torch.testing import assert_close
 
 from gradmesh_engine.errors import UsageError
 from gradmesh_engine.parts.fsdp import ShardDriver
+from gradmesh_engine.parts.link import Link, Parcel, set_parcel
+from gradmesh_engine.parts.schedule import Schedule
 from gradmesh_engine.parts.split import sharded_pieces
 
 _VALUES = torch.randn(16, 2, 5, generator=torch.Generator().manual_seed(0))
@@ -200,3 +204,30 @@ def test_the_hook_of_a_tied_embedding_sees_the_gradients_of_both_layers():
             return self.head(self.embedding(has_image.long()))
 
     assert_close(train_sharded(Tied, loss_of, STEPS), train_whole(Tied, loss_of, STEPS))
+
+
+def test_the_schedule_takes_micro_batches_of_any_number_and_shape_and_alternates_its_passes():
+    model = layers(3)
+    batches = [[_VALUES[:1]], [_VALUES[:size] for size in (3, 1, 2, 5, 4)]]
+
+    def stage(mates):
+        layer, passes = model[mates.index], []
+        layer.weight.register_hook(lambda _: passes.append("B"))
+
+        def forward(inputs, received):
+            passes.append("F")
+            output = layer(inputs if received is None else received)
+            set_parcel(output, Parcel({"needsGradient": True}))
+            return output.square().sum() if mates.index == 2 else output
+
+        schedule = Schedule(Link(mates), mates.index, mates.count, torch.device("cpu"))
+        for batch in batches:
+            for training in (False, True):
+                passes.clear()
+                schedule.run([partial(forward, inputs) for inputs in batch], training)
+        return layer.weight.grad, "".join(passes)
+
+    gradients, orders = zip(*on_parts(3, stage), strict=True)
+    model(torch.cat([inputs for batch in batches for inputs in batch])).square().sum().backward()
+    assert_close(list(gradients), [layer.weight.grad for layer in model])
+    assert orders == ("FFFBFBFBBB", "FFBFBFBFBB", "FBFBFBFBFB")

@@ -1,5 +1,5 @@
 // Resumes runs with their models split in other ways, and compares them with runs that were never split or interrupted.
-import { existsSync, readdirSync, rmSync } from 'node:fs'
+import { existsSync, mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import t, { type Test } from 'tap'
@@ -99,4 +99,38 @@ t.test('a script resumes with its optimizer and its scheduler under another numb
   await succeed('--shard 1 --trainers 1 --steps 6 --resume', run)
   const difference = await distance(run, reference)
   t.ok(difference < 1e-5, `the difference is ${difference}`)
+})
+
+t.test('a resume notices other frozen weights, with any split, and leaves the model alone', { skip }, async t => {
+  const { train, succeed, run, reference: scriptRun } = await trainerOf(t)
+  const common = [
+    'import gradmesh, torch',
+    'def build(): return torch.nn.Sequential(torch.nn.Linear(160, 160).requires_grad_(False), *(torch.nn.Linear(160, 160) for _ in "ab"))',
+    'train_dataset = [(torch.ones(160), 1)] * 4'
+  ]
+  const loop = [
+    'model = gradmesh.build(build)',
+    'optimizer = torch.optim.SGD(model[1:].parameters())',
+    'job = gradmesh.attach(model, optimizer)',
+    'loader = torch.utils.data.DataLoader(train_dataset, 4)',
+    'for epoch in job.epochs(9):',
+    '    for step in job.steps(loader):',
+    '        for x, _ in step: model(x).mean().backward()',
+    '        optimizer.step()'
+  ]
+  const folder = mkdtempSync(join(dirname(run), 'code-'))
+  const [file, script] = [join(folder, 'net.py'), join(folder, 'train.py')]
+  writeFileSync(file, common.join('\n'))
+  writeFileSync(script, [...common, ...loop].join('\n'))
+  await succeed('--shard 2 --trainers 2 --steps 1 --batch 4 --seed 1 --model', file, '--out', run)
+  await succeed('--trainers 1 --steps 1 --seed 1', script, '--out', scriptRun)
+
+  for (const resumed of [run, scriptRun]) {
+    const before = readFileSync(join(resumed, 'model.safetensors'))
+    for (const split of ['--shard 1 --trainers 1', '--pipeline 2 --trainers 2']) {
+      const refusal = await train(`${split} --steps 2 --seed 2 --resume`, resumed)
+      t.match(refusal, { code: 2, output: /other values of the frozen parameters '0.weight' and 1 more.* resume with --seed 1/ }, split)
+    }
+    t.ok(before.equals(readFileSync(join(resumed, 'model.safetensors'))))
+  }
 })

@@ -6,6 +6,7 @@ import { type GroupRecord, type Progress, parseProgress, type Start, stateFiles 
 import { MAX_MODEL_PARTS } from '../job/options/large-models.ts'
 import type { OptimizerSpec } from '../optimizers/index.ts'
 import { STRATEGY_STATE_VERSION } from '../strategies/index.ts'
+import { type FrozenValues, isFrozenValues } from './frozen-values.ts'
 import { isLossScaleState, type LossScaleState } from './loss-scale.ts'
 
 const CHECKPOINT_VERSION = 1
@@ -54,6 +55,8 @@ export interface SavedRun {
   initialLoss?: number
   /** Only a run in float16 has it. */
   lossScale?: LossScaleState
+  /** Only a PyTorch model has it. */
+  frozenValues?: FrozenValues
   /** This field and the following ones are absent if the checkpoint was converted from a Caffe snapshot. */
   optimizer?: OptimizerSpec
   seed?: number
@@ -121,7 +124,7 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
   if (progress === undefined) throw new InvalidParametersError(`${path} is not a valid checkpoint manifest`)
   const stored = manifest as Partial<StoredManifest>
   const { ledger, strategy, founders, taken, initialLoss, lossScale, optimizer, seed, data, preprocessing, spec } = stored
-  const { parts = 0, parameters } = stored
+  const { parts = 0, parameters, frozenValues } = stored
   const isSplit = format === SPLIT_CHECKPOINT_FORMAT
   if (isSplit && !(Number.isInteger(parts) && parts > 0 && parts <= MAX_MODEL_PARTS)) {
     throw new InvalidParametersError(`${path} is not a valid checkpoint manifest: it does not give the number of parts`)
@@ -138,6 +141,7 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
     ...(Number.isFinite(taken) && taken! >= 0 && { taken }),
     ...(Number.isFinite(initialLoss) && { initialLoss }),
     ...(isLossScaleState(lossScale) && { lossScale }),
+    ...(isFrozenValues(frozenValues) && { frozenValues }),
     ...(optimizer && { optimizer }),
     ...(seed !== undefined && { seed }),
     ...(typeof stored.job === 'string' && stored.job.length <= 64 && { job: stored.job }),

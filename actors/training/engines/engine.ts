@@ -148,6 +148,8 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
   readonly choseBuckets?: boolean
   /** The names of the tensors that keep their initial values. A checkpoint in which one of them was trained cannot be resumed. */
   readonly frozen?: ReadonlySet<string>
+  /** Numbers that describe each of those tensors. A checkpoint stores them, and cannot be resumed with others. */
+  readonly frozenValues?: Record<string, string> | undefined
   /** Sentences for the job's log about how this device differs from what the job asked for. */
   readonly warnings?: string[]
   /** Set this if the model cannot fail on the job's data, to skip the trial batches when the job is submitted. */

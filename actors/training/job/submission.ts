@@ -91,7 +91,7 @@ export async function prepareJob(
   const prepare = async (context: PrepareData['context'], options?: PrepareOptions): Promise<string[]> => {
     const isSplit = (given.shard ?? given.pipeline) !== undefined
     const resumed =
-      checkpoint === undefined ? undefined : { folder: checkpoint, optimizer, hasWeights: given.weights !== undefined, isSplit }
+      checkpoint === undefined ? undefined : { folder: checkpoint, optimizer, hasWeights: given.weights !== undefined, isSplit, seed }
     const read = (context: PrepareData['context']) =>
       prepareModel({ ...context, script }, modelFolder, {
         ...preparing,

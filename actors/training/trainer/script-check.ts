@@ -55,7 +55,8 @@ export async function checkScript(run: TrainingRun, initialState: InitialState, 
 /** Gives the script the state of the checkpoint that its job resumes from, and returns warnings. */
 async function load({ job: { spec }, engine, part }: TrainingRun, initialState: InitialState, saved: SavedRun): Promise<string[]> {
   const folder = dirname(saved.state)
-  const warnings = await checkCheckpoint({ folder, optimizer: spec.optimizer, isSplit: part !== undefined }, engine).catch(error => {
+  const request = { folder, optimizer: spec.optimizer, isSplit: part !== undefined, seed: spec.seed }
+  const warnings = await checkCheckpoint(request, engine).catch(error => {
     // The user knows the checkpoint by the path that was given.
     throw error instanceof InvalidParametersError ? new InvalidParametersError(error.message.replaceAll(folder, spec.resume!)) : error
   })

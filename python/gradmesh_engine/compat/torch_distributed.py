@@ -1,6 +1,6 @@
-"""The private names and the patches of `torch.distributed`: process groups, device meshes, `DTensor`, FSDP2 and pipeline stages.
+"""The private names and the patches of `torch.distributed`: process groups, device meshes, `DTensor` and FSDP2.
 
-Importing this module takes about a second, so only jobs with a split model do it.
+Importing this module takes about a second, so only jobs with `--shard` do it.
 """
 
 import contextlib
@@ -91,6 +91,15 @@ def reading_whole_tensors(whole: Callable[[torch.Tensor], torch.Tensor]) -> Iter
 
 
 # FSDP2
+
+
+def keep_class_name(module: nn.Module, original: type) -> None:
+    """Gives the class that `fully_shard` has made for a module the name of the original one.
+
+    Transformers decides from that name how to save a model.
+    """
+    kind = type(module)
+    kind.__name__, kind.__qualname__, kind.__module__ = original.__name__, original.__qualname__, original.__module__
 
 
 class FsdpParameter:
@@ -224,23 +233,3 @@ class _AllGather:
 
     def __call__(self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, **_: Any) -> None:
         self._gather(output_tensor, input_tensor)
-
-
-# Pipelines
-
-
-def stage_of_any_shape(module: nn.Module, index: int, count: int, device: torch.device) -> Any:
-    """Returns a `PipelineStage` with one input and one output, whose shapes may change with each micro-batch.
-
-    PyTorch's stages insist on one shape, because receivers must usually know it in advance.
-    """
-    # This import takes another second.
-    from torch.distributed.pipelining import PipelineStage
-
-    class AnyShapeStage(PipelineStage):
-        def _validate_fwd_outputs(self, outputs: Any) -> None:
-            pass
-
-    example = (torch.empty(0, device="meta"),)
-    inputs = example if index > 0 else ()
-    return AnyShapeStage(module, index, count, device, input_args=inputs, output_args=example)

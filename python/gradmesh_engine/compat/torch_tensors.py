@@ -6,11 +6,10 @@ from typing import Any, TypeVar
 
 import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm as BatchNorm
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves, tree_map_only, tree_unflatten
 
-__all__ = ["BatchNorm", "TreeSpec", "tree_flatten", "tree_leaves", "tree_map_only", "tree_unflatten"]
+__all__ = ["TreeSpec", "tree_flatten", "tree_leaves", "tree_map_only", "tree_unflatten"]
 
 _Wrapper = TypeVar("_Wrapper", bound="WrapperTensor")
 _MISSING = object()
@@ -63,11 +62,6 @@ def share_hooks(source: torch.Tensor, target: torch.Tensor) -> None:
 def has_hooks(tensor: torch.Tensor) -> bool:
     """Whether `register_hook` or `register_post_accumulate_grad_hook` has been called on a tensor."""
     return bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
-
-
-def version_of(tensor: torch.Tensor) -> int:
-    """Returns a number that grows with each write to a tensor, except for those through `data`."""
-    return tensor._version
 
 
 def base_of(tensor: torch.Tensor) -> torch.Tensor | None:
@@ -124,25 +118,9 @@ def is_composite(operator: Any) -> bool:
 # Modules
 
 
-def own_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
-    """Returns the parameters that are attributes of the module itself, including repeated ones."""
-    return dict(module.named_parameters(recurse=False, remove_duplicate=False))
-
-
-def set_parameter(module: nn.Module, key: str, parameter: nn.Parameter) -> None:
-    """Replaces a parameter without calling the module's `__setattr__` or any hook."""
-    module._parameters[key] = parameter
-
-
 def move_own_tensors(module: nn.Module, device: torch.device) -> None:
     """Does what `module.to(device)` does, but not for the module's children."""
     module._apply(lambda tensor: tensor.to(device), recurse=False)
-
-
-def uncompiled_module(module: nn.Module) -> nn.Module:
-    """Returns the module that `torch.compile` has wrapped, and any other as it is."""
-    inner: nn.Module = getattr(module, "_orig_mod", module)
-    return inner
 
 
 @contextlib.contextmanager

@@ -1,16 +1,15 @@
 """Builds a module without holding its parameters, and reads their initial values afterwards, one range of rows at a time."""
 
-import contextlib
 import hashlib
 import math
-import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import TypeVar
 
 import torch
 from torch import nn
 
 from ..channel import Message
+from ..compat.transformers import loading_in_one_thread
 from ..errors import UsageError
 from ..state_dict import match_weights, stored_tensors
 from .deferred import Deferred, Values, replace_data, values_of
@@ -118,7 +117,8 @@ def initial_values_of(model: nn.Module) -> InitialValues:
 
 
 def _record(build: Callable[[], _Module]) -> _Module:
-    with _loading_in_one_thread(), Recorder() as recorder:
+    # The recorder sees only the operators of this thread.
+    with loading_in_one_thread(), Recorder() as recorder:
         model = build()
     if not isinstance(model, nn.Module):
         raise UsageError(f"the function returned a value of type {type(model).__name__}; return a torch.nn.Module")
@@ -152,18 +152,3 @@ def _sources_of(model: nn.Module) -> dict[int, View | torch.Tensor]:
     for parameter in model.parameters():
         sources[id(parameter)] = values_of(parameter).source if isinstance(parameter, Deferred) else parameter.detach()
     return sources
-
-
-@contextlib.contextmanager
-def _loading_in_one_thread() -> Iterator[None]:
-    """Transformers converts weights in a pool of threads, whose operators the recorder would not see."""
-    name = "HF_DEACTIVATE_ASYNC_LOAD"
-    before = os.environ.get(name)
-    os.environ[name] = "1"
-    try:
-        yield
-    finally:
-        if before is None:
-            del os.environ[name]
-        else:
-            os.environ[name] = before

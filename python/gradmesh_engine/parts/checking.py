@@ -13,6 +13,7 @@ from torch import nn
 from ..buffers import Buffers
 from ..channel import Channel, Message
 from ..errors import UsageError, examples
+from ..frozen import fingerprints
 from ..inspection import Inspection
 from ..runner import Runner
 from ..tensors import describe_layout, trained_slots
@@ -32,9 +33,12 @@ class SplitCheck(Training):
         assert initial is not None
         self._whole: Message = {"parameters": describe_layout(trained_slots(model))}
         self._sizes = parameter_sizes(model)
+        frozen = [name for name, parameter in model.named_parameters() if not parameter.requires_grad]
+        # A job that is only measured has one part, and is checked again afterwards.
+        is_measured = settings["split"]["count"] == 1
+        self._whole["frozenValues"] = fingerprints([] if is_measured else frozen, initial.read)
         runner.notes += initial.warnings(f"{settings['builder']}()")
-        # A job that is only measured has one part.
-        if settings["split"]["split"] == "shard" and settings["split"]["count"] > 1:
+        if settings["split"]["split"] == "shard" and not is_measured:
             sharded_pieces(model, 0, settings["split"]["count"])
             runner.notes += sharding_warnings(model)
         with stream_parameters(model, initial, runner.device, MAX_TRIAL_BYTES):

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from ..compat.torch_tensors import BatchNorm
+from ..compat.torch import BatchNorm
 from ..errors import UsageError, examples
 from .calls import Place
 from .trace import Segment, Trace, named_state, trace

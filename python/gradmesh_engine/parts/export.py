@@ -1,4 +1,4 @@
-"""Writes the result of a job whose module is split, and holds at most one tensor at a time.
+"""Writes the result of a job whose module is split, and holds at most one tensor at a time, or one layer if transformers converts it.
 
 The files are those of any other job: `model.safetensors` with the whole `state_dict`, and the folder that pretrained.py describes.
 """
@@ -10,7 +10,9 @@ import os
 import re
 import struct
 import warnings
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -18,10 +20,12 @@ import torch
 from torch import nn
 
 from ..channel import bytes_of
+from ..compat.transformers import in_published_format, save_custom_code, tie_patterns, unsaved_names
 from ..errors import UsageError
-from ..pretrained import Pretrained, is_adapted, save_model, tie_patterns
+from ..pretrained import Pretrained, is_adapted, save_model
 from ..state_dict import header_of, stored_tensors, uncompiled
 from .deferred import replace_data
+from .recipes import File, FileRange, View
 
 # Yields the values of a parameter or a buffer in order, in blocks of any shape.
 Blocks = Callable[[str], Iterable[torch.Tensor]]
@@ -37,7 +41,10 @@ class Exporter:
     """Create it before the module is split or wrapped. It keeps a copy whose parameters are on the meta device."""
 
     def __init__(self, model: nn.Module, processors: Sequence[Any]) -> None:
-        blanks = {id(p): nn.Parameter(torch.empty(p.shape, dtype=p.dtype, device="meta"), p.requires_grad) for p in model.parameters()}
+        blanks: dict[int, Any] = {}
+        for parameter in model.parameters():
+            blank = torch.empty(parameter.shape, dtype=parameter.dtype, device="meta")
+            blanks[id(parameter)] = nn.Parameter(blank, parameter.requires_grad)
         try:
             self._model = copy.deepcopy(model, blanks)
         except (TypeError, RuntimeError) as error:
@@ -134,30 +141,76 @@ class _ResultFile:
                 tensor.data = values.view(tensor.shape)
 
     def _save_shards(self, model: Any, folder: str) -> None:
-        tensors = _without_declared_ties(model)
-        total = sum(tensor.nbytes for tensor in tensors.values())
-        shards = _divide(tensors, max(SHARD_BYTES, total // _MAX_SHARDS))
-        weight_map: dict[str, str] = {}
-        for number, shard in enumerate(shards, 1):
-            name = f"model-{number:05d}-of-{len(shards):05d}.safetensors"
-            with open(os.path.join(folder, name), "wb") as file:
-                file.write(header_of(shard.items(), {}))
-                for tensor in shard.values():
+        """The model's parameters are on the meta device, so converting them gives only the names and the shapes."""
+        tensors = _saved_tensors(model)
+        published = in_published_format(model, tensors)
+        places = _create_shards(published, folder)
+        for name, tensor in published.items():
+            if id(tensor) in self._positions:
+                with places[name].open() as file:
                     _copy_bytes(self._file, self._positions[id(tensor)], tensor.nbytes, file)
+        for group in _conversion_groups(model, tensors, published):
+            values = {name: self._read(tensor) for name, tensor in group.items()}
+            for name, converted in in_published_format(model, values).items():
+                with places[name].open() as file:
+                    _write_values(converted, converted.dtype, file)
+        for path in {place.path for place in places.values()}:
+            with open(path, "r+b") as file:
                 _flush(file)
-            weight_map |= dict.fromkeys(shard, name)
-        with open(os.path.join(folder, _INDEX_FILE), "w") as index:
-            json.dump({"metadata": {"total_size": total}, "weight_map": weight_map}, index, indent=2, sort_keys=True)
+
+    def _read(self, tensor: torch.Tensor) -> torch.Tensor:
+        stored = FileRange(File(self._file.name), self._positions[id(tensor)], tensor.nbytes)
+        return View.dense(stored, tensor.dtype, tuple(tensor.shape)).read()
+
+
+@dataclass
+class _Place:
+    """Where a tensor's values belong."""
+
+    path: str
+    position: int
+
+    def open(self) -> BinaryIO:
+        file = open(self.path, "r+b")  # noqa: SIM115
+        file.seek(self.position)
+        return file
+
+
+def _create_shards(tensors: dict[str, torch.Tensor], folder: str) -> dict[str, _Place]:
+    """Writes the headers of a model's files and their index."""
+    total = sum(tensor.nbytes for tensor in tensors.values())
+    shards = _divide(tensors, max(SHARD_BYTES, total // _MAX_SHARDS))
+    places = {}
+    for number, shard in enumerate(shards, 1):
+        path = Path(folder, f"model-{number:05d}-of-{len(shards):05d}.safetensors")
+        position = path.write_bytes(header_of(shard.items(), {}))
+        for name, tensor in shard.items():
+            places[name] = _Place(str(path), position)
+            position += tensor.nbytes
+    weight_map = {name: os.path.basename(place.path) for name, place in places.items()}
+    index = {"metadata": {"total_size": total}, "weight_map": weight_map}
+    Path(folder, _INDEX_FILE).write_text(json.dumps(index, indent=2, sort_keys=True))
+    return places
+
+
+def _conversion_groups(model: Any, tensors: dict[str, torch.Tensor], published: dict[str, torch.Tensor]) -> list[dict[str, torch.Tensor]]:
+    """Returns the tensors whose values transformers rearranges, such as experts, in groups that it can convert one at a time."""
+    renamed = set(tensors.values()) & set(published.values())
+    rearranged = {name: tensor for name, tensor in tensors.items() if tensor not in renamed}
+    layers: dict[str, dict[str, torch.Tensor]] = {}
+    for name, tensor in rearranged.items():
+        layer = re.match(r".*?\.\d+\.", name)
+        layers.setdefault(layer[0] if layer else "", {})[name] = tensor
+    wanted = {name: tensor.shape for name, tensor in published.items() if tensor not in renamed}
+    found = {name: tensor.shape for layer in layers.values() for name, tensor in in_published_format(model, layer).items()}
+    return list(layers.values()) if found == wanted else [rearranged]
 
 
 def _save_configuration(model: Any, folder: str) -> None:
     """Writes what `save_pretrained` writes besides the weights."""
     model.config.architectures = [type(model).__name__]
     model.config.dtype = model.dtype
-    if model._auto_class is not None:
-        from transformers.dynamic_module_utils import custom_object_save
-
-        custom_object_save(model, folder, config=model.config)
+    save_custom_code(model, folder)
     model.config.save_pretrained(folder)
     # from_pretrained would prefer a model.safetensors that an earlier job of the run has left in remote storage, where nothing is deleted.
     config = Path(folder, "config.json")
@@ -166,13 +219,17 @@ def _save_configuration(model: Any, folder: str) -> None:
         model.generation_config.save_pretrained(folder)
 
 
-def _without_declared_ties(model: nn.Module) -> dict[str, torch.Tensor]:
-    """`from_pretrained` ties the weights again that the model's class declares as tied."""
+def _saved_tensors(model: nn.Module) -> dict[str, torch.Tensor]:
+    """Leaves out the weights that `from_pretrained` ties again, because the model's class declares them as tied."""
     tensors = {uncompiled(name): tensor for name, tensor in model.state_dict(keep_vars=True).items()}
+    for name in unsaved_names(model):
+        tensors.pop(name, None)
     patterns = tie_patterns(model)
-    is_tied = {name: any(re.search(pattern, name) for pattern in patterns) for name in tensors}
-    sources = {id(tensor) for name, tensor in tensors.items() if not is_tied[name]}
-    return {name: tensor for name, tensor in tensors.items() if not (is_tied[name] and id(tensor) in sources)}
+    uses = Counter(tensors.values())
+    for name in sorted(tensors):
+        if uses[tensors[name]] > 1 and any(re.search(pattern, name) for pattern in patterns):
+            uses[tensors.pop(name)] -= 1
+    return tensors
 
 
 def _divide(tensors: dict[str, torch.Tensor], limit: int) -> list[dict[str, torch.Tensor]]:

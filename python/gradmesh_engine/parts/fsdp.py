@@ -23,8 +23,9 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from ..blocks import repeated_blocks
 from ..channel import Message
-from ..compat.torch_distributed import FsdpParameter, FsdpUnit, local_tensor
-from ..compat.torch_tensors import has_hooks, own_parameters, set_parameter, share_hooks
+from ..compat.torch import own_parameters
+from ..compat.torch_distributed import FsdpParameter, FsdpUnit, keep_class_name, local_tensor
+from ..compat.torch_tensors import has_hooks, share_hooks
 from ..errors import UsageError
 from .deferred import attributes_of
 from .reduction import AddGradient, Reduction
@@ -141,9 +142,11 @@ class ShardDriver:
                 values.copy_(read(piece))
             replacement = nn.Parameter(values, whole.requires_grad)
             for layer, key in owners[whole]:
-                set_parameter(layer, key, replacement)
+                own_parameters(layer)[key] = replacement
         scalars = {parameter for parameter in module.parameters() if parameter.ndim == 0}
+        original_class = type(module)
         fully_shard(module, mesh=self.group.mesh, reshard_after_forward=not stays_gathered, ignored_params=scalars)
+        keep_class_name(module, original_class)
         for piece in pieces:
             _inherit(piece.parameter, _current(piece, owners))
         sharded = {_current(piece, owners): piece for piece in pieces if piece.rows is not None}
@@ -209,14 +212,15 @@ def _owners_of(model: nn.Module) -> _Owners:
     owners: _Owners = {}
     for layer in model.modules():
         for key, parameter in own_parameters(layer).items():
-            owners.setdefault(parameter, []).append((layer, key))
+            if parameter is not None:
+                owners.setdefault(parameter, []).append((layer, key))
     return owners
 
 
 def _current(piece: Piece, owners: _Owners) -> nn.Parameter:
     """Returns the parameter that has taken the place of a piece's."""
     layer, key = owners[piece.parameter][0]
-    return own_parameters(layer)[key]
+    return layer.get_parameter(key)
 
 
 def _separate_blocks(model: nn.Module) -> list[nn.Module]:

@@ -9,12 +9,10 @@ import ctypes
 import json
 import struct
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import torch
-from torch import distributed
 
 from ..channel import Message
 from .split import Mates
@@ -22,7 +20,6 @@ from .split import Mates
 _LENGTH = struct.Struct("<I")
 _PIECE_BYTES = 4 << 20
 _STREAMED_VALUES = 1_000_000
-_BACKEND = "gradmesh"
 
 
 @dataclass
@@ -111,63 +108,3 @@ class Link:
 
 def _memory_of(tensor: torch.Tensor) -> memoryview:
     return memoryview((ctypes.c_char * tensor.nbytes).from_address(tensor.data_ptr()) if tensor.nbytes > 0 else b"").cast("B")
-
-
-class _Work(distributed.Work):
-    def __init__(self, finish: Callable[[], None] | None = None) -> None:
-        super().__init__()
-        self._finish = finish
-
-    def wait(self, timeout: Any = None) -> bool:
-        finish, self._finish = self._finish, None
-        if finish is not None:
-            finish()
-        return True
-
-
-class LinkGroup(distributed.ProcessGroup):
-    """The process group for PyTorch's pipeline schedules. It has no connections of its own, so it outlives any failure.
-
-    A receiving tensor takes on the shape and type of the one that was sent. The tensor's parcel travels with it.
-    """
-
-    def __init__(self, link: Link, stage: int, count: int) -> None:
-        super().__init__(stage, count)  # type: ignore[call-arg]
-        self._link = link
-        # PyTorch keeps only the C++ side of a result, which cannot call a Python object that has been freed.
-        self._pending: set[_Work] = set()
-        self._done = _Work()
-
-    def getBackendName(self) -> str:
-        return _BACKEND
-
-    def send(self, tensors: list[torch.Tensor], stage: int, _tag: int) -> _Work:
-        (tensor,) = tensors
-        parcel: Parcel = vars(tensor).pop("parcel", Parcel({}))
-        self._link.send(stage, Parcel(parcel.note, [tensor, *parcel.tensors]))
-        return self._done
-
-    def recv(self, tensors: list[torch.Tensor], stage: int, _tag: int) -> _Work:
-        (tensor,) = tensors
-
-        def finish() -> None:
-            self._pending.discard(work)
-            parcel = self._link.receive(stage)
-            tensor.data = parcel.tensors[0].to(tensor.device)
-            set_parcel(tensor, Parcel(parcel.note, parcel.tensors[1:]))
-
-        work = _Work(finish)
-        self._pending.add(work)
-        return work
-
-    def forget_pending(self) -> None:
-        self._pending.clear()
-
-
-def open_group(link: Link, stage: int, count: int) -> LinkGroup:
-    """Makes the link the default process group, which PyTorch's stages require."""
-    group = LinkGroup(link, stage, count)
-    distributed.Backend.register_backend(_BACKEND, lambda *_: group, devices=["cpu", "cuda"])
-    store = distributed.HashStore()  # type: ignore[attr-defined]
-    distributed.init_process_group(_BACKEND, store=store, rank=stage, world_size=count)
-    return group

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from ..channel import Channel, Message, bytes_of
-from ..compat.torch_tensors import BatchNorm
+from ..compat.torch import BatchNorm
 from ..errors import UsageError, examples
 from ..objective import Result
 from ..runner import Runner

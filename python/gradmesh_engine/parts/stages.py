@@ -1,4 +1,4 @@
-"""`--pipeline` for a model's file. A batch passes through the stages in micro-batches, on PyTorch's 1F1B schedule."""
+"""`--pipeline` for a model's file. A batch passes through the stages in micro-batches."""
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
@@ -9,18 +9,17 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.distributed.pipelining import Schedule1F1B
 
 from ..batches import Batch
 from ..channel import Message
-from ..compat.torch_distributed import stage_of_any_shape
 from ..compat.torch_tensors import has_hooks
 from ..errors import UsageError
 from ..objective import Result
 from ..runner import Runner
 from .cuts import decode_plan, holders_of, plan_stages
 from .deferred import replace_data
-from .link import Link, open_group, parcel_of
+from .link import Link
+from .schedule import Schedule
 from .section import Section
 from .split import Mates, Piece, Split, StepGradients
 from .tied import TiedParameters
@@ -70,14 +69,6 @@ def _micro_batches(runner: Runner, stages: int) -> int:
     return count or _MICRO_BATCHES_PER_STAGE * stages
 
 
-class _Callback(nn.Module):
-    compute: Callable[..., torch.Tensor] | None = None
-
-    def forward(self, *received: torch.Tensor) -> torch.Tensor:
-        assert self.compute is not None
-        return self.compute(*received)
-
-
 class Stages(Split):
     def __init__(self, runner: Runner, settings: Message, mates: Mates) -> None:
         super().__init__(runner, settings, mates)
@@ -94,10 +85,9 @@ class Stages(Split):
         names = list(named_state(runner.model))
         self._foreign_buffers = [names[index] for index in plan.written if users[names[index]][0] != mates.index]
         self._micro_batches = _micro_batches(runner, mates.count) if plan.divides else 1
-        self._link, self._callback = Link(mates), _Callback()
+        self._link = Link(mates)
+        self._schedule = Schedule(self._link, mates.index, mates.count, runner.device)
         self._section: Section | None = None
-        # The latest schedule for training and for evaluation, with its number of micro-batches.
-        self._schedules: dict[bool, tuple[int, Schedule1F1B]] = {}
         # Whether the stages have computed some of the current step's pieces, and what the tied parameters were last lent for.
         self._is_in_step = False
         self._lent_for: str | None = None
@@ -115,7 +105,6 @@ class Stages(Split):
         model, device, mates = self.runner.model, self.runner.device, self.mates
         self._section = Section(model, self._plan, mates.index, device)
         self._tied = TiedParameters(model, self._plan, mates.index, self._link, device)
-        self._group = open_group(self._link, mates.index, mates.count)
         trained = [piece for piece in self.pieces if piece.parameter.requires_grad]
         # A dense gradient of a whole vocabulary for each micro-batch would take more time and memory than the rest of the layer.
         # A hook of the user's expects a dense one.
@@ -127,8 +116,7 @@ class Stages(Split):
             piece.parameter.register_post_accumulate_grad_hook(partial(self._collect, piece.name))
 
     def join(self, request: Message) -> None:
-        self._schedules.clear()
-        self._group.forget_pending()
+        self._schedule.reset()
         self._tied.forget_lent()
         self._is_in_step, self._lent_for = False, None
         self._link.take_waited_ms()
@@ -161,40 +149,16 @@ class Stages(Split):
         self._lent_for = purpose
 
     def _run(self, request: Message, training: bool) -> list[Result]:
-        pending = self._divide(request)
-        # The schedule needs as many micro-batches as there are stages, so empty ones may follow.
-        count = max(len(pending), self.mates.count)
-        if self._schedules.get(training, (0,))[0] != count:
-            stage = stage_of_any_shape(self._callback, self.mates.index, self.mates.count, self.runner.device)
-            self._schedules[training] = count, Schedule1F1B(stage, count, loss_fn=lambda loss, _: loss, scale_grads=False)
-        schedule = self._schedules[training][1]
         results: list[Result] = []
-        self._callback.compute = partial(self._forward, pending, results, training)
-        try:
-            (schedule.step if training else schedule.eval)(target=torch.zeros(count), return_outputs=False)
-        except RuntimeError as error:
-            # PyTorch wraps the model's errors in one that lists the stage's tensors.
-            if error.__cause__ is not None and "ailed to run" in str(error):
-                raise error.__cause__ from None
-            raise
-        finally:
-            self._callback.compute = None
+        computations = [partial(self.runner.compute, batch, own, training) for batch, own in self._divide(request)]
+        self._schedule.run([partial(self._forward, compute, results, training) for compute in computations], training)
         return results
 
-    def _forward(
-        self, pending: list[tuple[Batch, Message]], results: list[Result], training: bool, received: torch.Tensor | None = None
-    ) -> torch.Tensor:
-        """Computes the next micro-batch, and returns its activations or its loss."""
+    def _forward(self, compute: Callable[[], Result], results: list[Result], training: bool, received: torch.Tensor | None) -> torch.Tensor:
+        """Returns a micro-batch's activations. The last stage adds to `results`, and returns the loss."""
         assert self._section is not None
-        output: Result | torch.Tensor = torch.zeros(0)
-        if pending:
-            output = self._section.run(partial(self.runner.compute, *pending.pop(0), training), received)
-        if training and received is not None:
-            if not parcel_of(received).note.get("needsGradient"):
-                received.data = received.new_empty(0)
-            # The schedule sends a gradient even if the loss does not depend on these activations.
-            received.grad = torch.zeros_like(received)
-        if not isinstance(output, Result):
+        output = self._section.run(compute, received)
+        if isinstance(output, torch.Tensor):
             return output
         # The scores of a language model are among the largest tensors of a step.
         keeps_scores = not training and self.runner.program.defines("compute_metrics")

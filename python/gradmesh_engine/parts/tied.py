@@ -9,7 +9,7 @@ from collections.abc import Callable
 import torch
 from torch import nn
 
-from ..compat.torch_tensors import version_of
+from ..compat.torch import version_of
 from .cuts import Plan
 from .deferred import replace_data
 from .link import Link

@@ -60,6 +60,8 @@ class Attached:
                 raise UsageError(f"the parameter '{slot.name}' is {slot.tensor.dtype}; use float32, bfloat16 or float16")
         shared = optimized | {id(p) for value in self.others if isinstance(value, nn.Module) for p in value.parameters()}
         self.frozen: dict[str, torch.Tensor] = {name: p for name, p in named if id(p) not in shared}
+        # Their fingerprints, in a process that checks the script.
+        self.frozen_values: dict[str, str] | None = None
         self.is_on_gpu = any(slot.tensor.is_cuda for slot in self.slots)
         self.is_causal = any(type(module).__name__.endswith(("ForCausalLM", "LMHeadModel")) for module in self.model.modules())
         self._scaler = next((value for value in self.others if hasattr(value, "get_scale")), None)

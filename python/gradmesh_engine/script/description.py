@@ -31,6 +31,7 @@ def describe_model(split: Split, settings: Settings, frozen_sums: dict[str, floa
         "statistics": describe_layout(statistics),
         "frozen": list(attached.frozen),
         "frozenSum": encode_number(sum(frozen_sums.values())),
+        "frozenValues": attached.frozen_values,
         "optimizerSize": 0 if fixed_sizes is None else fixed_sizes["total"],
         "optimizerName": None,
         "optimizerRate": None,

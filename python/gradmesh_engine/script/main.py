@@ -17,6 +17,7 @@ from ..channel import Channel
 from ..compat.torch import forbid_process_groups
 from ..compat.versions import PYTORCH
 from ..errors import IneligibleNodeError, MateLostError, UsageError, logger
+from ..frozen import script_fingerprints
 from ..parts import building
 from ..program import seed_generators
 from ..protocol import Message, from_message
@@ -79,7 +80,10 @@ def attach(objects: Sequence[Any], ranks: int | None = None, check: bool = True)
 def _attach_to_trainer(process: _Process, objects: Sequence[Any], settings: Settings, check: bool) -> Job:
     if process.job is not None:
         raise UsageError("attach() is called twice; pass all objects to one call")
+    # Only the check needs these, and the parameters are still whole now.
+    frozen_values = script_fingerprints(objects) if settings.findings is None else None
     split = process.split = _open_split(process, objects, settings)
+    split.attached.frozen_values = frozen_values
     attached = split.attached
     check_storable(attached.model)
     if split.mates is not None and attached.scales_loss and settings.has_local_steps:

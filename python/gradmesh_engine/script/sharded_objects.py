@@ -16,8 +16,9 @@ from torch.distributed.fsdp import register_fsdp_forward_method
 from torch.distributed.tensor import DTensor, Shard
 
 from ..channel import bytes_of
+from ..compat.torch import own_parameters, uncompiled
 from ..compat.torch_distributed import local_tensor, reading_whole_tensors
-from ..compat.torch_tensors import get_total_norm, own_parameters, replacing_total_norm, tree_map_only, uncompiled_module
+from ..compat.torch_tensors import get_total_norm, replacing_total_norm, tree_map_only
 from ..errors import UsageError
 from ..parts.building import initial_values_of
 from ..parts.deferred import replace_data
@@ -70,7 +71,7 @@ class ShardedObjects:
         self._gathers_state = False
         self._gathered: tuple[Any, dict[nn.Parameter, torch.Tensor]] = (None, {})
 
-        roots = _roots_of([uncompiled_module(module) for module in modules])
+        roots = _roots_of([uncompiled(module) for module in modules])
         moves.finish(roots)
         for root in roots:
             self._shard(root)
@@ -220,7 +221,7 @@ class ShardedObjects:
         # Tied weights stay one tensor.
         known = self._gathered[1]
         for key, parameter in own_parameters(layer).items():
-            if isinstance(state.get(prefix + key), DTensor):
+            if parameter is not None and isinstance(state.get(prefix + key), DTensor):
                 if parameter not in known:
                     known[parameter] = self.whole(parameter)
                 state[prefix + key] = known[parameter]

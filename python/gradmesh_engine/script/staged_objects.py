@@ -15,7 +15,8 @@ from torch import nn
 
 from ..batches import tensors_in
 from ..channel import bytes_of
-from ..compat.torch_tensors import get_total_norm, own_parameters, replacing_total_norm
+from ..compat.torch import own_parameters
+from ..compat.torch_tensors import get_total_norm, replacing_total_norm
 from ..errors import AbortedError, MateLostError, UsageError
 from ..parts.building import InitialValues, initial_values_of
 from ..parts.calls import constant_like
@@ -226,7 +227,7 @@ class StagedObjects:
         known = self._gathered[1]
         for key, parameter in own_parameters(layer).items():
             # With `keep_vars`, the caller wants the parameters themselves.
-            if parameter not in self._names or state.get(prefix + key, parameter) is parameter:
+            if parameter is None or parameter not in self._names or state.get(prefix + key, parameter) is parameter:
                 continue
             if parameter not in known:
                 known[parameter] = self._whole(parameter)
@@ -234,7 +235,9 @@ class StagedObjects:
 
     def _keep_placeholders(self, layer: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
         for key, parameter in own_parameters(layer).items():
-            is_absent = parameter in self._names and self._mates.index not in self._users[self._names[parameter]]
+            if parameter is None or parameter not in self._names:
+                continue
+            is_absent = self._mates.index not in self._users[self._names[parameter]]
             if is_absent and getattr(state.get(prefix + key), "shape", None) == parameter.shape:
                 state[prefix + key] = parameter
 

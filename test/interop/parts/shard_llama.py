@@ -14,6 +14,11 @@ def adapted():
     return peft.get_peft_model(build(), peft.LoraConfig(r=3, target_modules=["q_proj", "v_proj"], task_type="CAUSAL_LM"))
 
 
+def mixed():
+    """PEFT leaves the modules to save in the model's type."""
+    return peft.get_peft_model(build(), peft.LoraConfig(r=3, modules_to_save=["lm_head", "input_layernorm"], task_type="CAUSAL_LM"))
+
+
 def train_dataset():
     tokens = torch.randint(33, (16, 8), generator=torch.Generator().manual_seed(0))
     return [{"input_ids": row, "labels": row} for row in tokens]

@@ -102,7 +102,8 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
     if (description.isLarge) throw new TooLargeError(`${file} has more than ${context.plan?.maxParameters} parameters`)
     const { parameters, statistics, optimizerSize, frozenSum, resident, findings } = description
     const layout = createHash('sha256').update(JSON.stringify(description.whole ?? [parameters, statistics, optimizerSize]))
-    const signature = { layout: layout.digest('hex'), frozenSum: Number(frozenSum), data: description.data, findings }
+    const frozenValues = description.frozenValues ?? submitted?.frozenValues
+    const signature = { layout: layout.digest('hex'), frozenSum: Number(frozenSum), frozenValues, data: description.data, findings }
     if (mode === 'check') await writeSignature(folder, signature)
     // A script compares its samples itself, once it has reached its loader.
     else if (submitted !== undefined) checkSignature(file, submitted, spec.scriptArgs ? { ...signature, data: submitted.data } : signature)
@@ -122,7 +123,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
       summary: [...(await describeSource(code)), ...(part === undefined ? summary : []), ...lines],
       warnings: notes
     })
-    const engine = new PytorchEngine(python, { ...description, choseBuckets }, { ...context, spec }, summary, checked)
+    const engine = new PytorchEngine(python, { ...description, choseBuckets, frozenValues }, { ...context, spec }, summary, checked)
     const { sizes } = description
     return Object.assign(engine, sizes && { measured: { sizes, isResident: optimizerSize !== null || hasDeviceRule(optimizer) } })
   } catch (error) {

@@ -49,6 +49,8 @@ export interface ModuleDescription {
   choseBuckets?: boolean
   frozen: string[]
   frozenSum: number | string
+  /** Only the process that checks the job computes them. */
+  frozenValues?: Engine['frozenValues']
   /** The size of the state of the file's optimizer, if the file has one. */
   optimizerSize: number | null
   /** The tensors in that state. A script has none. */
@@ -87,6 +89,7 @@ export class PytorchEngine implements Engine {
   readonly buckets: number[]
   readonly choseBuckets: boolean
   readonly frozen: ReadonlySet<string>
+  readonly frozenValues: Engine['frozenValues']
   readonly notes: string[]
   readonly summary: string[]
   readonly skipTrial: boolean
@@ -150,6 +153,7 @@ export class PytorchEngine implements Engine {
     this.buckets = description.buckets
     this.choseBuckets = description.choseBuckets === true
     this.frozen = new Set(description.frozen)
+    this.frozenValues = description.frozenValues
     this.notes = description.notes
     this.summary = summary
     this.#ownData = description.data

@@ -14,6 +14,8 @@ export interface Signature {
   layout: string
   /** The sum of the magnitudes of the frozen parameters, which each trainer builds for itself. */
   frozenSum: number
+  /** What the job's checkpoints store about those parameters. */
+  frozenValues?: Record<string, string> | undefined
   data?: OwnDataInfo | undefined
   /** The submitting node's findings, which every trainer follows. A job of release 0.2.0 has none. */
   findings?: string | undefined

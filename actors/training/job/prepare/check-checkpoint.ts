@@ -1,6 +1,7 @@
 import { existsSync } from 'node:fs'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../../common/index.ts'
+import { checkFrozenValues } from '../../checkpoint/frozen-values.ts'
 import { namedRanges } from '../../checkpoint/named-state.ts'
 import { SavedTensors } from '../../checkpoint/part-files.ts'
 import { type SafetensorsFile, streamSafetensors } from '../../checkpoint/safetensors.ts'
@@ -22,6 +23,7 @@ export interface CheckpointRequest {
   hasWeights?: boolean
   /** Whether the job splits its model. The engine that checks it describes the whole model all the same. */
   isSplit?: boolean
+  seed?: number
 }
 
 type Tensors = ReadonlyMap<string, { shape: number[] }>
@@ -73,6 +75,12 @@ function checkOptional({ folder, hasWeights }: CheckpointRequest, tensors: Tenso
   return [`${problem}, so it starts from ${hasWeights ? 'the values in --weights' : 'its initial values'}`]
 }
 
+/** Checks the values that the job takes from the model's code instead of the checkpoint, and returns warnings. */
+function checkUnstored(request: CheckpointRequest, saved: SavedRun, tensors: Tensors, engine: Engine): string[] {
+  const job = { frozenValues: engine.frozenValues, seed: request.seed }
+  return [...checkFrozenValues(request.folder, saved, job, tensors), ...checkOptional(request, tensors, engine)]
+}
+
 /** A stored checkpoint may come from a run that had already diverged. */
 async function checkFinite(path: string, file: SafetensorsFile): Promise<void> {
   for (const name of file.tensors.keys()) {
@@ -109,7 +117,7 @@ async function checkByName(request: CheckpointRequest, saved: SavedRun, engine: 
   const mayFit = hasTiedOptimizer(tensors) && (engine.ownsLoop || (isSplit && saved.parts !== undefined))
   loadableRanges(folder, tensors, mayFit ? ranges.filter(({ arena }) => arena !== 'optimizer') : ranges)
   if (!mayFit) checkNothingIsDropped(folder, tensors, ranges)
-  return checkOptional(request, tensors.tensors, engine)
+  return checkUnstored(request, saved, tensors.tensors, engine)
 }
 
 /**
@@ -134,7 +142,7 @@ export async function checkCheckpoint(request: CheckpointRequest, engine: Engine
     saved.optimizer === undefined || engine.optimizer !== undefined ? optimizer : createOptimizer(saved.optimizer, engine.layout)
   if (JSON.stringify(before.stateParts) === JSON.stringify(optimizer.stateParts)) {
     checkShapes(folder, tensors, engine, optimizer)
-    return checkOptional(request, tensors, engine)
+    return checkUnstored(request, saved, tensors, engine)
   }
   const parts = ({ stateParts }: Optimizer) => [...new Set(stateParts.map(part => part.name))].join(', ') || 'none'
   throw new InvalidParametersError(

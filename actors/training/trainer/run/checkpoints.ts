@@ -52,6 +52,7 @@ export function manifestOf(run: TrainingRun, extra: ExtraFields) {
     spec: job.spec,
     parameters: engine.layout.total,
     scriptFormat: job.script?.format,
+    frozenValues: engine.frozenValues,
     initialLoss: run.initialLoss,
     lossScale: run.scaler?.save(),
     ...extra
