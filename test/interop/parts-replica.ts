@@ -1,12 +1,14 @@
 // Drives the PyTorch engines of a replica's parts in this process, as their trainers would, without a mesh.
 import { mkdtempSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { createArenas, initializeParameters, type TrainerArenas, tensorsOf } from '../../actors/training/engines/arenas.ts'
+import { createArenas, initializeParameters, resizeOptimizer, type TrainerArenas, tensorsOf } from '../../actors/training/engines/arenas.ts'
 import type { Batch, Engine, EngineContext, Outcome } from '../../actors/training/engines/engine.ts'
 import type { ReplicaLink } from '../../actors/training/engines/parts.ts'
 import { pytorchEngine } from '../../actors/training/engines/pytorch/definition.ts'
 import { OWN_DATA } from '../../actors/training/engines/pytorch/names.ts'
 import { UNKNOWN_DATA } from '../../actors/training/engines/pytorch/own-data.ts'
+import type { CheckedScript } from '../../actors/training/engines/pytorch/script.ts'
+import { SCRIPT_FORMAT } from '../../actors/training/job/script-check.ts'
 import { splitOf } from '../../actors/training/job/split.ts'
 import type { JobSpec } from '../../actors/training/service-types.ts'
 import { OptimizerStep } from '../../actors/training/trainer/run/optimizer-step.ts'
@@ -55,21 +57,30 @@ export class Replica {
   readonly #python: string
   readonly #folder: string
   readonly #spec: JobSpec
+  readonly #findings = new Map<string, unknown>()
+  #script: EngineContext['script']
 
   constructor(python: string, parent: string, spec: Partial<JobSpec> & { model: string }) {
     const defaults = { data: OWN_DATA, seed: 1, lr: 0.01, epochs: 1, logEvery: 1, strategy: 'allreduce', schedule: { policy: 'fixed' } }
     this.#python = python
     this.#folder = mkdtempSync(join(parent, 'job-'))
-    this.#spec = { ...defaults, optimizer: { name: 'sgd' }, ...spec } as JobSpec
+    this.#spec = { ...defaults, optimizer: { name: 'sgd' }, ...(spec.scriptArgs && { ownSeed: true }), ...spec } as JobSpec
   }
 
-  /** Checks the job as the submitting node does, opens all parts, and joins the first generation. */
+  /** Checks the job as the submitting node or the first trainers do, opens all parts, and joins the first generation. */
   async start(): Promise<this> {
     for (const { name, content } of await pytorchEngine(this.#python).collect!(this.#spec, '')) {
       writeFileSync(join(this.#folder, name), content as Uint8Array)
     }
-    await (await this.#open({ mode: 'check', plan: { stepSamples: 4 } })).close()
+    const { scriptArgs, pipeline } = this.#spec
+    if (scriptArgs !== undefined) this.#script = { format: SCRIPT_FORMAT, ...(pipeline === undefined && { isUnchecked: true }) }
+    if (!this.#script?.isUnchecked) await (await this.#open({ mode: 'check', plan: { stepSamples: 4 } })).close()
     this.members = await Promise.all(Array.from({ length: splitOf(this.#spec)?.count ?? 1 }, (_, index) => this.#member(index)))
+    if (this.#script?.isUnchecked) {
+      const [checked] = await Promise.all(this.members.map(({ engine }) => engine.script!.check()))
+      this.#script = { format: SCRIPT_FORMAT, signature: JSON.stringify((checked as CheckedScript).signature) }
+    }
+    for (const { engine } of this.members) await engine.script?.store()
     await this.join()
     return this
   }
@@ -88,8 +99,10 @@ export class Replica {
     await engine.close()
     const member = await this.#member(index)
     member.arenas.parameters.set(arenas.parameters)
+    if (engine.script !== undefined) resizeOptimizer(member.arenas, arenas.optimizer.length)
     member.arenas.optimizer.set(arenas.optimizer)
     member.arenas.gradients.set(arenas.gradients)
+    member.engine.script?.invalidate()
     this.members[index] = member
   }
 
@@ -153,7 +166,12 @@ export class Replica {
   #open(context: Pick<EngineContext, 'mode' | 'plan' | 'part'>): Promise<Engine> | Engine {
     const common = { data: { ...UNKNOWN_DATA, upcoming: () => [] }, spec: this.#spec, folder: this.#folder, provider: 'cpu', threads: 1 }
     const log = context.mode === 'check' ? undefined : (_: string, lines: string[]) => void this.log.push(...lines)
-    return pytorchEngine(this.#python).open({ ...common, ...context, log })
+    const agree = async (name: string, value: unknown) => {
+      const isFirst = value !== null && !this.#findings.has(name)
+      if (isFirst) this.#findings.set(name, value)
+      return { value: this.#findings.get(name) ?? null, isFirst }
+    }
+    return pytorchEngine(this.#python).open({ ...common, ...context, log, agree, script: this.#script })
   }
 
   async #member(index: number): Promise<Member> {

@@ -25,6 +25,7 @@ from ..state_dict import check_storable
 from .attached import Attached
 from .job import Job, positive
 from .mesh_trainer import AsynchronousTrainer, MeshTrainer
+from .output import silence
 from .placement import DeferredMoves
 from .replica import Replica
 from .requests import Requests
@@ -186,5 +187,4 @@ def _stated_reason(ending: SystemExit) -> str | None:
 def _silence_other_parts(part: Message | None) -> None:
     """All parts of a replica print the same lines, but only the last stage knows the losses. Errors and warnings still appear."""
     if part is not None and part["index"] != (part["count"] - 1 if part["split"] == "pipeline" else 0):
-        with open(os.devnull, "wb") as null:
-            os.dup2(null.fileno(), 1)
+        silence()

@@ -7,7 +7,7 @@ import os
 import shutil
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
 
 from ..channel import shared_tensor
@@ -16,7 +16,7 @@ from ..protocol import Arena, Describe, Download, Export, Group, Message, Reques
 from ..step_sum import Totals
 from .collectives import Allreduce
 from .description import describe_loop, describe_model
-from .output import early_files, move_output
+from .output import early_files, move_output, silence
 from .requests import Requests
 from .samples import EpochSize, Samples
 from .settings import Settings
@@ -48,8 +48,8 @@ class MeshTrainer(Trainer):
         self._result_files: list[str] = []
         # Whether the script has entered its loop over epochs, and whether it is inside a step.
         self._has_begun = self._is_in_step = False
-        # Whether the script has run code for its description that it must not have run for its steps.
-        self._must_restart = False
+        # It is set if the script has run code for its description that it must not have run for its steps. It then has to restart.
+        self._restore_output: Callable[[], None] | None = None
         self._is_loaded = False
         # The arenas that are out of date because the script has taken a step.
         self._unsaved: set[Arena] = set()
@@ -76,7 +76,8 @@ class MeshTrainer(Trainer):
         """The script goes on to its first step before the job has a group, so it acts as it would alone."""
 
         def require_restart() -> None:
-            self._must_restart = True
+            # What the script prints from here on would be wrong.
+            self._restore_output = self._restore_output or silence()
 
         # The parts of a split model must all take the same path through the script.
         self.is_main = self._split.mates is not None or self.agree("main", True)[1]
@@ -283,7 +284,8 @@ class MeshTrainer(Trainer):
         while True:
             request = self._requests.next()
             self._follow_arena(request)
-            if self._must_restart and not isinstance(request, Describe):
+            if self._restore_output is not None and not isinstance(request, Describe):
+                self._restore_output()
                 self._restart("it has run up to its loader only to be checked")
             if isinstance(request, Start):
                 self._replica.bind(request)
