@@ -10,7 +10,14 @@ import { dataOptions } from './job/plan.ts'
 import { Predictor } from './predictor.ts'
 import { findPytorchRun, PytorchModel, type PytorchRun } from './pytorch-model.ts'
 import { type Interpretation, interpret, keptColumns, predictionsOf, type ScoresInfo, withId } from './scores.ts'
-import { isCaffeNet, openTrainedModel, recoverDescription, type TrainedModel, undescribedWarning } from './trained-model.ts'
+import {
+  isCaffeNet,
+  openTrainedModel,
+  openUndescribed,
+  recoverDescription,
+  type TrainedModel,
+  undescribedWarning
+} from './trained-model.ts'
 import type { InferenceSpec, OutputTensor, ResultBatch, ResultColumn } from './types.ts'
 
 const BATCH = 32
@@ -53,10 +60,10 @@ export async function* predictFiles(
   let scorer: Scorer | undefined
   try {
     for (const file of files) {
-      const dataset = await openDataset(joinUri({ location: resolve(cwd, file), options: [] }), {
-        ...dataOptions(description, { task: 'predict', loss, keep }),
-        signal
-      })
+      const uri = joinUri({ location: resolve(cwd, file), options: [] })
+      const open = (uri: string) => openDataset(uri, { ...dataOptions(description, { task: 'predict', loss, keep }), signal })
+      const isUndescribed = trained !== undefined && description === undefined
+      const dataset = isUndescribed ? (await openUndescribed(trained.onnx, uri, open)).dataset : await open(uri)
       try {
         for (const note of dataset.notes ?? []) onWarning(note)
         scorer ??= await (run === undefined

@@ -2,7 +2,15 @@ import { existsSync, statSync } from 'node:fs'
 import { readdir, readFile, stat } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { GradmeshError, InvalidParametersError, NotFoundError } from '../../common/index.ts'
-import { DESCRIPTION_KEY, describeDataset, type ModelDescription, openInBackground, parseDescription } from '../../datasets/index.ts'
+import {
+  type Dataset,
+  DESCRIPTION_KEY,
+  describeDataset,
+  type ModelDescription,
+  openInBackground,
+  parseDescription,
+  withOptions
+} from '../../datasets/index.ts'
 import type { CaffeInput } from '../../models/index.ts'
 import { isKerasFile, KERAS_RESULT_FILE } from '../training/engines/pytorch/names.ts'
 import { OnnxModel } from './onnx-model.ts'
@@ -88,6 +96,29 @@ export async function recoverDescription(
     warn(`the model's training data cannot be read to recover its preprocessing: ${error.message}`)
     return undefined
   }
+}
+
+/** Opens data for a model without a description, so that its integer inputs get the values as they are. It returns the URI that does so. */
+export async function openUndescribed(
+  onnx: OnnxModel,
+  uri: string,
+  open: (uri: string) => Promise<Dataset>
+): Promise<{ dataset: Dataset; uri: string }> {
+  const inputs = onnx.inputs.map(({ name, type, shape }) => ({ name, isInteger: type.includes('int'), shape: shape.slice(1) }))
+  const dataset = await open(uri)
+  if (inputs.every(input => !input.isInteger)) return { dataset, uri }
+  let options: [string, string][]
+  try {
+    // That module takes long to load, and most models do not need it.
+    options = (await import('../training/hosting.ts')).integerInputOptions(inputs, dataset, true)
+  } catch (error) {
+    await dataset.close()
+    throw error
+  }
+  if (options.length === 0) return { dataset, uri }
+  await dataset.close()
+  const unscaled = withOptions(uri, options)
+  return { dataset: await open(unscaled), uri: unscaled }
 }
 
 export function undescribedWarning(model: string): string {

@@ -31,12 +31,13 @@ import { hashFiles } from './fingerprint.ts'
 import { findKeptFields } from './kept-columns.ts'
 import { noteUnlikeParts, originOf } from './origin.ts'
 import { markPixels } from './pixels.ts'
-import { adaptCleaning, planCleaning } from './plan-cleaning.ts'
+import { adaptCleaning, planCleaning, tableColumns } from './plan-cleaning.ts'
 import { type LabelContext, planLabels } from './plan-labels.ts'
 import { blocksPerWindow, bytesOf } from './record-source.ts'
 import { SelectedRecords } from './selected-records.ts'
 import { columnSplitOption, findSplitColumn, splitByColumn } from './split-by-column.ts'
 import { ruleChooser } from './table-rules.ts'
+import { pretrainedTargetScaling } from './target-scale.ts'
 
 /** Every record of a dataset up to this size is checked before training. In a larger one, a bad record is found when it is read. */
 const CHECKED_BYTES = 128 * 2 ** 20
@@ -241,6 +242,9 @@ async function derivePlan(
       if (pretrained === undefined) for (const message of planNotes) notes.add(message)
       else isTrained = true
       preprocessing.inputs.push(pretrained ?? planned)
+    }
+    if (isTrained && describedBy === undefined && settings.centers !== undefined) {
+      Object.assign(settings, pretrainedTargetScaling(preprocessing.label.fields, tableColumns(preprocessing.inputs)))
     }
     if (preprocessing.inputs.some(input => input.encoding === 'table')) {
       preprocessing.cleaning = describedBy ? adaptCleaning(describedBy, preprocessing.inputs, options) : planCleaning(used, options)

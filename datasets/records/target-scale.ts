@@ -1,6 +1,7 @@
 // Regression targets that are far from 1 make training diverge or stall at the usual learning rates.
 import { isArray } from '../encodings/array.ts'
 import type { LabelSettings, TargetScaling } from '../encodings/labels.ts'
+import type { TableColumn } from '../encodings/table.ts'
 import type { Field, IndexContext } from '../formats/types.ts'
 import type { UriOptions } from '../options.ts'
 import { listNames } from './choose-fields.ts'
@@ -63,6 +64,13 @@ export async function fitTargetScaling(fields: Field[], records: SelectedRecords
     scaling.scales.push(DEVIATIONS_PER_UNIT * Math.sqrt(values.reduce((sum, value) => sum + (value - mean) ** 2, 0) / count) || 1)
   }
   return scaling
+}
+
+/** Returns the scaling that goes with the columns of a fine-tuned model, which hold the past of its targets, if they have them all. */
+export function pretrainedTargetScaling(names: string[], columns: TableColumn[]): TargetScaling | undefined {
+  const found = names.flatMap(name => columns.flatMap(column => (column.name === name && column.kind === 'number' ? [column] : [])))
+  if (found.length !== names.length || found.some(({ mean, std }) => mean === 0 && std === 1)) return undefined
+  return { centers: found.map(({ mean }) => mean), scales: found.map(({ std }) => DEVIATIONS_PER_UNIT * std) }
 }
 
 /** Returns the scale that the forecasts of release 0.3.0 have: the root mean square of the targets, with one digit. */

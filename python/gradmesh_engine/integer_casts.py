@@ -37,7 +37,7 @@ class IntegerCasts(TorchFunctionMode):
         return result
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
-        super().__exit__(kind, error, traceback)
+        super().__exit__(kind, error, traceback)  # type: ignore[no-untyped-call]
         # This replaces the error of an embedding that was given a negative index.
         if self._has_cut:
             raise UsageError(f"the model converts its input to integers, but the data is scaled and has fractions; {self._advice}")

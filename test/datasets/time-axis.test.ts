@@ -197,6 +197,14 @@ t.test('a test reports the errors of both baselines in the units of each target'
   )
 })
 
+t.test('a fine-tuned forecast keeps the scaling of its targets', async t => {
+  const open = opener(t)
+  const rowsFrom = (level: number) => range(20).map(i => `${level + (i % 2) * 2}`)
+  const { inputs } = (await open('y', rowsFrom(10), 'label=y&window=2&horizon=1')).preprocessing!
+  const tuned = await open('y', rowsFrom(50), 'label=y&window=2&horizon=1', { pretrainedInputs: inputs })
+  t.match(tuned.preprocessing!.label.settings, { centers: [11], scales: [4] })
+})
+
 t.test('a run of release 0.3.0 keeps its order, its samples and its scaling', async t => {
   const open = opener(t)
   const rows = range(40).map(i => `${day(39 - i)},${i === 39 ? '' : 1013 + (i % 3)}`)

@@ -25,7 +25,7 @@ import { feedsOf } from '../feeds.ts'
 import { DATA_FILE_FEATURE } from '../onnx-model.ts'
 import { findPytorchRun, PARTS_FEATURE, PytorchModel, type PytorchRun, type PytorchSettings } from '../pytorch-model.ts'
 import { interpret, keptColumns, type ScoresInfo } from '../scores.ts'
-import { isCaffeNet, openTrainedModel, recoverDescription, undescribedWarning } from '../trained-model.ts'
+import { isCaffeNet, openTrainedModel, openUndescribed, recoverDescription, undescribedWarning } from '../trained-model.ts'
 import { CODE_FILE, dataOptions, MODEL_FILE, PLAN_FILE, type Plan, WEIGHTS_FILE } from './plan.ts'
 import type { InferenceRecord } from './records.ts'
 
@@ -67,14 +67,17 @@ async function openOnnx(given: Spec, { folder, signal, warnings, requires }: Sub
   const description = trained && (await recoverDescription(trained, unshared, warning => warnings.push(warning)))
   // Without a description, the data's preset decides what the model receives.
   const isPresetOpen = description === undefined && given.data !== undefined
-  const data = isPresetOpen ? withPreset(named, { isShared: folders.manifest !== undefined }) : named
-  const dataset = await openInBackground(data, { ...folders, ...dataOptions(description, { ...given, loss }), signal, locate: startOf })
+  const uri = isPresetOpen ? withPreset(named, { isShared: folders.manifest !== undefined }) : named
+  const openData = (uri: string) =>
+    openInBackground(uri, { ...folders, ...dataOptions(description, { ...given, loss }), signal, locate: startOf })
+  const isUndescribed = trained !== undefined && description === undefined
+  const { dataset, uri: data } = isUndescribed ? await openUndescribed(trained.onnx, uri, openData) : { dataset: await openData(uri), uri }
   try {
     const { onnx } = trained ?? (await open(dataset))
     if (onnx.data !== undefined) requires.push(DATA_FILE_FEATURE)
     for (const layer of given.layers ?? []) onnx.layerValue(layer)
     return {
-      ...{ dataset, data, loss, description, isUndescribed: trained !== undefined && description === undefined },
+      ...{ dataset, data, loss, description, isUndescribed },
       async check(batch) {
         feedsOf(onnx, dataset, batch)
         return onnx

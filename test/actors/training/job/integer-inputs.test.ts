@@ -3,6 +3,8 @@ import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { create, toBinary } from '@bufbuild/protobuf'
 import t from 'tap'
+import type { OnnxModel } from '../../../../actors/inference/onnx-model.ts'
+import { openUndescribed } from '../../../../actors/inference/trained-model.ts'
 import type { Submission } from '../../../../actors/jobs/index.ts'
 import { inspectData } from '../../../../actors/training/job/data.ts'
 import { DATA_RULES_FEATURE } from '../../../../actors/training/job/features.ts'
@@ -58,6 +60,13 @@ t.test('an integer input gets its columns as they are, and the other inputs get 
   t.same((await inspect(model, 'a.csv', { resumed: { dataUri: joined.spec.data } })).values, joined.values)
   await t.rejects(inspect(onnxWith({ price: INT64, item: INT64 }), 'a.csv'), { exitCode: 2, message: /fractions in column 'price'/ })
   await t.rejects(inspect('mlp', 'a.csv?unscaled=iten'), { exitCode: 2, message: /'unscaled' names 'iten'.*item/ })
+})
+
+t.test('so does that of a model that is applied without a description', async t => {
+  const onnx = { inputs: [{ name: 'item', type: 'int64', shape: [-1, 1] }] } as unknown as OnnxModel
+  const { dataset, uri } = await openUndescribed(onnx, join(folder, 'a.csv?input=item'), uri => openDataset(uri))
+  t.teardown(() => dataset.close())
+  t.same([[...(await dataset.train.load([1, 2])).inputs.data.data], uri.endsWith('unscaled=item')], [[7, 21], true])
 })
 
 t.test('an integer input of a Keras model gets the bytes of images', async t => {
