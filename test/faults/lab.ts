@@ -52,7 +52,7 @@ export class Lab {
     const { output } = await this.mesh(owner, 'run', '--json', '--detach', ...size, ...flags, script, '--', ...args)
     const submitted = jsonLines(output).find(record => record.type === 'submitted')
     if (submitted === undefined) throw new Error(`the job was not submitted: ${output}`)
-    return new LabJob(this, submitted.job)
+    return new LabJob(this, submitted.job, output)
   }
 
   /** Returns the arguments that keep a script running, and a function that lets it end. */
@@ -64,11 +64,14 @@ export class Lab {
 
 export class LabJob {
   readonly id: string
+  /** What the command printed that submitted the job. */
+  readonly submission: string
   readonly #lab: Lab
   readonly #watch: Watch
 
-  constructor(lab: Lab, id: string) {
+  constructor(lab: Lab, id: string, submission = '') {
     this.id = id
+    this.submission = submission
     this.#lab = lab
     this.#watch = new Watch(lab.client, id)
   }

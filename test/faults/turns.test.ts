@@ -2,10 +2,10 @@
 import { join } from 'node:path'
 import t from 'tap'
 import { prometheusMetrics } from '../../web/prometheus.ts'
-import { Cluster, ended, jsonLines, until } from '../processes/cluster.ts'
-import { Lab, skip } from './lab.ts'
+import { Cluster, ended, jsonLines, spec, until } from '../processes/cluster.ts'
+import { Lab, LabJob, skip } from './lab.ts'
 
-t.setTimeout(900_000)
+t.setTimeout(1_800_000)
 const lab = new Lab(await Cluster.create(t))
 const START = /start (\d+) at step (\d+)/
 const startsOf = (job: { logged(pattern: RegExp): RegExpExecArray[] }) => job.logged(START).map(([, restarts]) => Number(restarts))
@@ -49,6 +49,25 @@ t.test('a higher priority takes the device after a signal, and the log says what
   }
 })
 
+t.test('a training job and a script that saves take turns, and each continues where it was', { skip }, async t => {
+  const gate = lab.gate('turns')
+  const script = await lab.run('alice', ['--slice', '1s'], [...gate.args, '--save-every', '20'])
+  await script.logs(START)
+  const bob = lab.client.onBehalfOf({ name: 'bob', role: 'admin' })
+  const training = new LabJob(lab, (await bob.submit(spec({ trainers: 1, epochs: 10_000, slice: 1000 }))).job)
+  // A turn is as long as 20 starts, which take a while on a busy machine.
+  for (const job of [script, training]) await job.reaches('to end its turn', ({ preempted }) => preempted > 0, 600_000)
+  const [, savedAt] = await training.logs(/the job is saved at step (\d+), so no work is lost/)
+  await until('the script to start again', () => startsOf(script).length === 2)
+  gate.open()
+  t.match(
+    [await script.ended(), script.hasRightSum(), Number(script.logged(START)[1]![2]) > 0],
+    [{ state: 'done', preempted: 1 }, true, true]
+  )
+  await training.reaches('to continue', ({ state, step }) => state === 'running' && step > Number(savedAt))
+  await bob.stop(training.id)
+})
+
 t.test('a job stops at its time limit, and keeps what it has saved', { skip }, async t => {
   const job = await lab.run('carol', ['--time-limit', '6s'], ['--steps', '100000', '--save-on-signal'])
   const status = await job.ended()
@@ -64,6 +83,7 @@ t.test('a drain moves a script when it has saved, waits for one that has not, an
   const onA = await lab.run('alice', ['--where', 'at=a'], lab.gate('on-a').args)
   await Promise.all([stays.logs(START), onA.logs(START)])
   const moves = await lab.run('bob', [], [...gate.args, '--save-every', '20'])
+  t.match(moves.submission, /losing one pauses this job.*third such node.*--on-split continue.*mesh recover \w+ --force/)
   await moves.logs(/saved 1 file/)
   lab.gate('on-a').open()
   await onA.ended()

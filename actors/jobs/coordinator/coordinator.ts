@@ -276,7 +276,7 @@ export class JobCoordinator implements LocalCoordinator {
     const now = this.#node.clock.now()
     const { slots } = this.usage
     this.#count(slots.length, now - this.#countedAt)
-    if (slots.length > 0 || this.trainers !== undefined) this.#turns.pass(now - this.#countedAt, slots, this.#firstStep())
+    this.#turns.pass(now - this.#countedAt, slots, this.#firstStep())
     this.#countedAt = now
     if (view !== this.#view) {
       this.#view = view

@@ -11,8 +11,6 @@ export class TurnMeter {
   readonly #job: LocalJob
   readonly #state: CoordinatorState
   #turn: Turn | undefined
-  /** Whether the job has been seen without devices. Until then, a turn may have begun under an earlier coordinator. */
-  #hasWaited = false
   #ranMs = 0
   #earlierTurnsMs = 0
   #stopMs: number | undefined
@@ -68,7 +66,8 @@ export class TurnMeter {
     }
     const [s, account] = [this.#state, this.#job.usage?.account]
     if (this.#turn === undefined) {
-      this.#turn = (this.#hasWaited ? undefined : account?.turn) ?? FRESH_TURN
+      // Workers that this coordinator has not started are in a turn that an earlier one has measured so far.
+      this.#turn = (s.trainers.size > 0 ? account?.turn : undefined) ?? FRESH_TURN
       this.#earlierTurnsMs = Math.max(0, (account?.ran ?? 0) - this.#turn.heldMs)
     }
     if (this.#hasRestarted()) this.#turn = { ...FRESH_TURN, ...(this.#saveId !== undefined && { saveId: this.#saveId }) }
@@ -107,7 +106,6 @@ export class TurnMeter {
   }
 
   #end(): void {
-    this.#hasWaited = true
     this.#turn = undefined
     this.#saveId = undefined
     this.#ranks = undefined
