@@ -82,7 +82,7 @@ t.test('a drain moves a script when it has saved, waits for one that has not, an
   const stays = await lab.run('alice', ['--where', 'at=b'], gate.args)
   const onA = await lab.run('alice', ['--where', 'at=a'], lab.gate('on-a').args)
   await Promise.all([stays.logs(START), onA.logs(START)])
-  const moves = await lab.run('bob', [], [...gate.args, '--save-every', '20'])
+  const moves = await lab.run('bob', [], [...gate.args, '--save-every', '20', '--save-on-signal'])
   t.match(moves.submission, /losing one pauses this job.*third such node.*--on-split continue.*mesh recover \w+ --force/)
   await moves.logs(/saved 1 file/)
   lab.gate('on-a').open()

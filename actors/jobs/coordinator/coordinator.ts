@@ -102,6 +102,7 @@ export class JobCoordinator implements LocalCoordinator {
     this.#state.waitForSlowNodes = outline.generations?.waitForSlowNodes ?? false
     this.#state.replica = outline.generations?.replica
     this.#state.idles = outline.idles
+    this.#state.runsScript = this.#state.synchronous && job.saving === 'by itself'
     this.#state.mayDeadlock = outline.mayDeadlock
     this.#state.group = job.group
     this.#turns = new TurnMeter(job, this.#state)

@@ -241,10 +241,22 @@ function reconcile(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   for (const [slot, { node }] of s.evictions) if (!s.alive.includes(node)) s.evictions.delete(slot)
   // A new coordinator first waits for the heartbeats of running trainers. Only after that can it tell which are missing.
   if (isListening(s, env.now) || s.requeueing) return []
+  if (leavesAllSlots(s, env.now)) {
+    const waits = 'it moves to other devices'
+    s.requeueing = true
+    return [...enter(s, 'waiting', waits, []), { type: 'requeue', waits }]
+  }
   const effects = reconcileSlots(s, env)
   if (s.share.slots.length === 0) return effects
   effects.push(...(s.synchronous ? regroup(s, env) : begin(s, env)))
   return effects
+}
+
+/** Whether a script gets other slots for all of its ranks. It must stop first, because new ranks would not wait for its last snapshot. */
+function leavesAllSlots(s: CoordinatorState, now: number): boolean {
+  if (!s.runsScript || s.share.slots.length === 0) return false
+  const ranks = s.group?.members.flatMap(member => s.trainers.get(member.trainer) ?? []) ?? []
+  return ranks.length > 0 && ranks.every(e => !isAllocated(s, e.member.slot) && now - e.first >= SETTLE_MS)
 }
 
 /** Starts trainers in the slots that are allocated to the job, and stops those in other slots. */

@@ -90,6 +90,8 @@ export class CoordinatorState {
   reached = { origin: 0, step: 0 }
   /** Whether the workers wait for requests, so that they may make no steps. */
   idles?: boolean
+  /** Whether the workers run a script, whose state is in its snapshots and cannot be handed from one worker to another. */
+  runsScript = false
   /** Names the user's code that is at fault if the trainers wait for each other forever. */
   mayDeadlock?: string | undefined
   /** When the trainers last changed or reported a fault. Waiting is normal for a while after that. */

@@ -87,7 +87,7 @@ export class TurnMeter {
   /** Whether a script is about to restart on other devices. */
   #isMoving(slots: readonly string[]): boolean {
     const s = this.#state
-    if (!this.#isScript() || s.group === undefined) return false
+    if (!s.runsScript || s.group === undefined) return false
     const ranks = s.group.members.map(member => member.slot)
     return slots.some(slot => !isAllocated(s, slot) || !ranks.includes(slot))
   }
@@ -95,14 +95,10 @@ export class TurnMeter {
   /** Whether a script has just been started again on other workers, which costs it another start. */
   #hasRestarted(): boolean {
     const s = this.#state
-    if (!this.#isScript() || s.phase !== 'running') return false
+    if (!s.runsScript || s.phase !== 'running') return false
     const before = this.#ranks
     this.#ranks = s.group?.members.map(member => member.trainer).join()
     return before !== undefined && before !== this.#ranks
-  }
-
-  #isScript(): boolean {
-    return this.#state.synchronous && this.#job.saving === 'by itself'
   }
 
   #end(): void {

@@ -283,11 +283,12 @@ export class Leader {
   /** Takes a snapshot. It returns false if a file has changed or a node has failed meanwhile, so that a later one must be tried. */
   async #replicate(snapshots: Snapshots, listings: Entry[][]): Promise<boolean> {
     try {
-      const hasWork = snapshots.pending(listings).length > 0
+      // The script keeps working while its snapshot is copied.
+      const [hasWork, takenAt] = [snapshots.pending(listings).length > 0, performance.now()]
       const entries = await snapshots.take(listings)
       this.#fullAt = undefined
       if (hasWork) {
-        this.#savedAt = performance.now()
+        this.#savedAt = takenAt
         this.#init.onSaved()
       }
       if (entries !== undefined) this.#init.log('info', `saved ${describeFiles(entries)} from ${CHECKPOINT_VARIABLE}`)

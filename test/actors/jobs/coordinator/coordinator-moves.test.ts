@@ -105,3 +105,12 @@ t.test('an asynchronous job continues without a trainer that can reach no other'
   ])
   t.same([...world.state.trainers.keys()], ['t-a', 't-b'])
 })
+
+t.test('a script that moves to another node is stopped before it starts there, so that its last snapshot counts', async t => {
+  const world = running(['a'], { trainers: 1 })
+  world.state.runsScript = true
+  const share = { slots: [{ node: 'b', device: 'cpu:0', free: true }], fit: ['b/cpu:0'] }
+  const types = (effects: { type: string }[]) => effects.map(({ type }) => type).filter(type => type !== 'phase')
+  t.same(types([...world.step({ type: 'view', alive: ['a', 'b'], share }), ...world.pass(1000)]), ['requeue'])
+  t.same(types(world.step({ type: 'requeued', slots: ['a/cpu:0'] })), ['start'])
+})
