@@ -96,8 +96,10 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
       const line = event.message === undefined || event.message === event.state ? event.state : `${event.state}: ${plain(event.message)}`
       return [...(event.state === 'done' ? stageLines(view.stages) : []), line].flatMap(always)
     }
-    case 'log':
-      return event.level === 'debug' ? [] : always(`${plain(event.host ?? shortPeerId(event.node))}: ${plain(event.message)}`)
+    case 'log': {
+      const line = `${plain(event.host ?? shortPeerId(event.node))}: ${plain(event.message)}`
+      return event.level === 'debug' ? [] : always(event.level === 'warn' ? `warning: ${line}` : line)
+    }
     case 'checkpoint':
       return [{ text: `checkpoint ${plain(event.name)} at step ${event.step}`, live: false }]
   }

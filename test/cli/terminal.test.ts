@@ -151,7 +151,7 @@ t.test('the progress line says why a job is not progressing', async t => {
   t.equal(view.state, 'running')
   t.same(take({ type: 'log', level: 'debug', message: 'chatter', node: 'n' }), [])
   t.same(take({ type: 'log', level: 'info', message: 'printed', node: 'n' }), ['n: printed'])
-  t.same(take({ type: 'log', level: 'warn', message: 'slow disk', node: 'n' }), ['n: slow disk'])
+  t.same(take({ type: 'log', level: 'warn', message: 'slow disk', node: 'n' }), ['warning: n: slow disk'])
   t.same(take({ type: 'epoch', job, epoch: 0, committed: 60_000, duplicated: 64 }), [
     'epoch 1: 60,000 samples committed, 64 of them trained twice'
   ])
