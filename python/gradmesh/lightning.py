@@ -1,11 +1,13 @@
 """Lets `mesh train SCRIPT.py` run a script that uses Lightning's Trainer. See docs/train/attach.md."""
 
+import contextlib
 import importlib
 import importlib.util
 import math
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
+from unittest import mock
 
 import torch
 
@@ -92,7 +94,9 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             batch = module._apply_batch_transfer_handler(module._on_before_batch_transfer(self.precision_plugin.convert_input(batch)))
             # `self.log` infers the number of samples from this.
             module.trainer._results.batch, module.trainer._results.batch_size = batch, None
-            output = super().training_step(batch, *args, **kwargs)
+            # The means of an epoch must not include the trials.
+            with mock.patch.object(module, "log") if self._step.is_trial else contextlib.nullcontext():
+                output = super().training_step(batch, *args, **kwargs)
             loss = output.get("loss") if isinstance(output, Mapping) else output
             if loss is None:
                 self._step.weight = 0

@@ -1,5 +1,8 @@
 """The parts of a divided batch add up to the whole, or the job says that they do not."""
 
+import collections
+
+import numpy
 import pytest
 import torch
 from local_job import LocalJob, train, train_through_churn
@@ -8,6 +11,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
+import gradmesh
 from gradmesh_engine.script import division
 
 
@@ -214,3 +218,35 @@ def test_a_script_that_fails_on_the_checks_batches_still_trains():
         assert_same(job.finish(), FixedSize().plain())
     (warning,) = job.warnings
     assert "could not be checked" in warning and "failed on a batch of 8 samples with RuntimeError" in warning
+
+
+class Meter:
+    def __init__(self):
+        self.sum, self.values = 0.0, []
+
+
+@pytest.mark.parametrize("on_trainer", [False, True])
+def test_the_check_leaves_the_scripts_counters_alone(on_trainer):
+    def counted(is_script):
+        problem = Problem()
+        problem.set_up()
+        seen, total, classes, meter = 0, torch.zeros(()), numpy.zeros(2), Meter()
+        sums = collections.defaultdict(float)
+        job = gradmesh.attach(problem.model, problem.optimizer) if is_script else None
+        for _ in job.epochs(1) if job else range(1):
+            for step in job.steps(problem.loader, 4) if job else ([batch] for batch in problem.loader):
+                for inputs, labels in step:
+                    loss = problem.loss((inputs, labels))
+                    loss.backward()
+                    seen += len(labels)
+                    total += loss.detach() * len(labels)
+                    classes += labels.bincount(minlength=2).numpy()
+                    sums["loss"] += loss.item() * len(labels)
+                    meter.sum += loss.item() * len(labels)
+                    meter.values += labels.tolist()
+                problem.optimizer.step()
+                problem.optimizer.zero_grad()
+        return [seen, float(total), *classes.tolist(), sums["loss"], meter.sum, *meter.values]
+
+    actual = train(lambda: counted(True))[0] if on_trainer else counted(True)
+    assert actual == pytest.approx(counted(False), abs=1e-4)

@@ -35,6 +35,8 @@ export async function checkScript(run: TrainingRun, initialState: InitialState, 
     const change = await findDataChange(saved, ownDataset(own.signature.data))
     checkResumePoint(spec.resume!, saved, spec, change)
     if (change !== undefined) warnings.push(change.description)
+    const { steps = Number.POSITIVE_INFINITY } = run.job.spec
+    if (saved.progress.step >= steps) warnings.push(`the run has already reached its limit of ${steps} steps; raise --steps to train on`)
   }
 
   const agreed = (await node.agree(CHECK_FINDING, { ...own, warnings: [...own.warnings, ...warnings] })).value as CheckedScript

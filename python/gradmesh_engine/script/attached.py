@@ -137,7 +137,10 @@ class Attached:
         """The next step starts from empty gradients. A loss scaler skips the optimizer on purpose if they are not finite."""
         gradients = [] if self._has_stepped else self._gradients()
         if gradients and all(gradient.isfinite().all() for gradient in gradients):
-            raise UsageError("no optimizer used the gradients of a step; to accumulate them, raise the batch size and set micro_batch_size")
+            raise UsageError(
+                "no optimizer used the gradients of a step; step an attached one after each inner loop, and do not replace it; "
+                "to accumulate gradients, raise the batch size and set micro_batch_size"
+            )
 
     def _gradients(self) -> list[torch.Tensor]:
         return [slot.tensor.grad for slot in self.slots if slot.tensor.grad is not None]

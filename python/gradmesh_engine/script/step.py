@@ -14,6 +14,7 @@ from ..compat.torch import intercepting_backward
 from ..errors import AbortedError, UsageError, logger
 from ..program import seed_generators
 from .collectives import Allreduce
+from .counters import restoring_counters
 from .division import DivisionCheck, Verdict, Weighting, unchecked
 from .samples import MicroBatch, Samples
 from .split import Split
@@ -273,7 +274,7 @@ class StepRunner:
             for trial in trials:
                 computation = Computation(step, trial.micro_batch, 0, trial.count, is_only, True, runs_backward=check.runs_backward)
                 seed_generators(self._state.randomness.seed, "trial", cuda=self._attached.is_on_gpu)
-                with check.observing(trial):
+                with restoring_counters(), check.observing(trial):
                     trial.loss, _ = yield from self._compute(computation, trial.batch)
                 trial.own_weight = step.own_weight
                 self._drop_step()
