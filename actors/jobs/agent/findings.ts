@@ -5,8 +5,9 @@ import type { Mesh } from '../../../mesh/index.ts'
 import { Coordinator } from '../actors.ts'
 import { follow } from '../events/follow.ts'
 import type { Submission } from '../kind.ts'
+import type { JobQueue } from '../queue/job-queue.ts'
 import { CHECK_FINDING, checkRecord, decodeOrUndefined, type Finding, findingSchema, RECORD_FORMAT, RECORD_TTL_MS } from '../records.ts'
-import type { AgentComponents } from './agent.ts'
+import type { Retention } from '../retention/retention.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
 
 const CALL_TIMEOUT_MS = 3000
@@ -83,7 +84,11 @@ export function learnCheck({ mesh, logger }: AgentContext, job: LocalJob): void 
  * @returns undefined unless the job has been checked in this way
  * @throws InvalidParametersError if the check has failed, in which case the job is deleted
  */
-export async function awaitCheck(node: AgentComponents, id: string, signal?: AbortSignal): Promise<Checked | undefined> {
+export async function awaitCheck(
+  node: AgentContext & { queue: JobQueue; retention: Retention },
+  id: string,
+  signal?: AbortSignal
+): Promise<Checked | undefined> {
   const job = node.jobs.get(id)
   if (job === undefined) return undefined
   const isPending = () => job.kind.check?.isPending(job.record) === true && !node.stopping.aborted
