@@ -1,6 +1,7 @@
 """Plays a trainer's part in this process, so that tests can train a model's file without nodes."""
 
 import os
+import resource
 import sys
 import tempfile
 import textwrap
@@ -12,6 +13,10 @@ from safetensors.torch import load_file
 
 from gradmesh_engine.channel import shared_tensor
 from gradmesh_engine.session import Session
+
+# A session keeps its arenas and pipes until the process ends, and the tests open hundreds of sessions.
+_MAX_FILES = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+resource.setrlimit(resource.RLIMIT_NOFILE, (_MAX_FILES, _MAX_FILES))
 
 FOLDER = tempfile.TemporaryDirectory()
 HEADER = "import torch\nfrom torch import nn\nfrom torch.nn import functional as F\n"
