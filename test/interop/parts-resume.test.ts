@@ -104,11 +104,12 @@ t.test('a script resumes with its optimizer and its scheduler under another numb
 t.test('a resume notices other frozen weights, with any split, and leaves the model alone', { skip }, async t => {
   const { train, succeed, run, reference: scriptRun } = await trainerOf(t)
   const common = [
-    'import gradmesh, torch',
+    'import torch',
     'def build(): return torch.nn.Sequential(torch.nn.Linear(160, 160).requires_grad_(False), *(torch.nn.Linear(160, 160) for _ in "ab"))',
     'train_dataset = [(torch.ones(160), 1)] * 4'
   ]
   const loop = [
+    'import gradmesh',
     'model = gradmesh.build(build)',
     'optimizer = torch.optim.SGD(model[1:].parameters())',
     'job = gradmesh.attach(model, optimizer)',
