@@ -58,7 +58,12 @@ export class Retention {
   start(): () => void {
     const { clock, logger } = this.#init
     const sweep = () => this.#sweep().catch(error => logger.warn(`cannot apply the retention rules: ${error.message}`))
-    return repeat(clock, SWEEP_INTERVAL_MS, sweep)
+    // Walking large folders must not delay the rules, which use the sizes of the last measurement.
+    const measure = () => this.#measure().catch(error => logger.warn(`cannot measure the jobs' folders: ${error.message}`))
+    const stops = [sweep, measure].map(task => repeat(clock, SWEEP_INTERVAL_MS, task))
+    return () => {
+      for (const stop of stops) stop()
+    }
   }
 
   /** Call it when a job has ended or its marks have changed. */
@@ -125,6 +130,7 @@ export class Retention {
 
   async changeSettings(change: Partial<RetentionSettings>): Promise<void> {
     this.marks.changeSettings(change)
+    await this.#measure()
     await this.#sweep()
   }
 
@@ -172,7 +178,6 @@ export class Retention {
   async #sweep(): Promise<void> {
     const { mesh, jobs, logger } = this.#init
     this.marks.restore()
-    await this.#measure()
     for (const job of [...jobs.values()]) if (job.result !== undefined && this.#mustDelete(job)) await this.#delete(job)
     // A node that is cut off, or whose mesh is still starting, may not have heard of a pin.
     const unreachable = mesh.members().filter(member => member.state === 'dead').length
