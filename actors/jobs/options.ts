@@ -89,7 +89,7 @@ export const queueOptions = group('Scheduling', {
     value: '<time>',
     to: 'spec',
     onResume: 'reset',
-    help: 'save and stop the job when it has run for this long, such as 12h; time in the queue does not count'
+    help: 'save and stop the job when it has held devices for this long, such as 12h; its start counts too'
   },
   where: {
     type: labels,

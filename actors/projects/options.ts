@@ -19,7 +19,7 @@ export const projectOptions = group('Python projects', {
     type: listOf(string()),
     value: '<name[=value]>',
     appliesTo: ['module', 'keras', 'script'],
-    help: "pass an environment variable to the job's Python code, without storing its value; may be repeated"
+    help: "pass an environment variable to the job's Python code, without storing it in the job's record; may be repeated"
   },
   requirements: {
     type: string(),

@@ -65,7 +65,8 @@ async function predictSingleFiles(context: Context, given: string, files: string
 }
 
 function describe(prediction: unknown, scores: number[], { kind, loss, classNames }: Interpretation): string {
-  if (kind === 'regression') return scores.map(significant).join(', ')
+  // Four digits would hide the changes of a large value, such as an air pressure.
+  if (kind === 'regression') return scores.map(score => (Math.abs(score) < 100 ? significant(score) : score.toPrecision(6))).join(', ')
   if (kind === 'multi-label' && classNames?.length === scores.length) {
     return classNames.flatMap((name, i) => (scores[i]! > 0.5 ? [`${name} (${percent(scores[i]!, 1)})`] : [])).join(', ') || 'no class'
   }

@@ -54,7 +54,7 @@ class Http:
     def download(self, route: str, file: IO[bytes]) -> None:
         """Writes a file of the server into `file`. A download that is cut off continues where it was."""
         received = failures = 0
-        etag = None
+        etag: str | None = None
         while True:
             headers = {"Range": f"bytes={received}-", "If-Range": etag} if etag and received else {}
             try:
