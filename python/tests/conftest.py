@@ -4,6 +4,8 @@ import torch._dynamo  # Each forked trainer would otherwise import it for its op
 
 # A forked process cannot use the threads of its parent.
 torch.set_num_threads(1)
+# Autograd counts the devices once. If fake tensors have added one by then, it starts a thread, and no fork can run a backward pass.
+torch.zeros((), requires_grad=True).backward()
 # A DataLoader would notice a dead worker only after five seconds.
 torch.utils.data.dataloader._MultiProcessingDataLoaderIter._try_get_data.__defaults__ = (0.1,)
 
