@@ -33,6 +33,8 @@ const ORDER = [
   'model/reference.ts',
   'job/options',
   'job/spec.ts',
+  'job/applicable.ts',
+  'job/effective-settings.ts',
   'engines/parts.ts',
   'job/split.ts',
   'service-types.ts',

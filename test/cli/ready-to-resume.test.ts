@@ -15,7 +15,8 @@ t.test("Ctrl-C while --resume fetches a job's newer files leaves nothing half wr
   await node.stop('job-1')
   const asked = Promise.withResolvers<void>()
   node.file = async function* () {
-    yield Buffer.from('a beginning')
+    // The route stops reading at the file's length.
+    yield Buffer.from('a')
     asked.resolve()
     await new Promise(() => {})
   }

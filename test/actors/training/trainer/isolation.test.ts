@@ -21,7 +21,8 @@ async function outcomeOf(isolation: 'cut off' | 'alone' | undefined, dead: strin
   const node = host(nodeActor(agent as never), 'a', 'a', silentLogger)
   const notify = (notice: WorkerNotice) => node.call('notice', { job: record.job, slot: 'a/cpu:0', trainer: 't', notice })
   const divergence = new DivergenceDetector([], false)
-  const run = { job: record, divergence, watchdog: {}, batches: {}, memory: {}, engine: {} }
+  const arenas = { parameters: new Float32Array(1), optimizer: new Float32Array(0), state: new Float32Array(0) }
+  const run = { job: record, arenas, divergence, watchdog: {}, batches: {}, memory: {}, engine: {} }
   const reporter = new Reporter(run as never, { self: 't' } as never, { peer: 'a', notify } as never, silentLogger)
   reporter.onDiverged = () => isolation
   divergence.checkLoss(7, Number.NaN, 8)
