@@ -240,6 +240,8 @@ export interface EngineContext {
     maxParameters?: number
     /** The bytes of the devices that will probably run the stages of a pipeline. */
     stageMemory?: number[] | undefined
+    /** Whether the replicas take local steps, so that their objects differ between two averaging rounds. */
+    hasLocalSteps?: boolean | undefined
   }
   /** With `train`: the part of the model to hold, if the job splits it. Opening the engine must not wait for the other parts. */
   part?: Part | undefined

@@ -10,6 +10,7 @@ import { createOptimizer } from '../../optimizers/index.ts'
 import { loadPlugins } from '../../plugins/load.ts'
 import { isPlugin } from '../../plugins/references.ts'
 import type { JobSpec } from '../../service-types.ts'
+import { strategyNamed } from '../../strategies/index.ts'
 import { checkCheckpoint } from './check-checkpoint.ts'
 import type { PrepareData, PreparedModel, PrepareProcess } from './prepare.ts'
 import { writeRestored } from './restore.ts'
@@ -22,7 +23,8 @@ let prepared: { request: PrepareData; engine: Engine }
 
 async function prepare(request: PrepareData): Promise<PreparedModel> {
   const { context, folder, snapshot, checkpoint, engines } = request
-  const { model, optimizer } = context.spec as JobSpec
+  const { model, optimizer, strategy } = context.spec as JobSpec
+  const { plan } = context
   loadPlugins(context.spec, folder)
   const name = modelFileName(model)
   const definition = await engineNamed(context.spec.engine, engines)
@@ -33,6 +35,7 @@ async function prepare(request: PrepareData): Promise<PreparedModel> {
   try {
     const opened = await definition.open({
       ...context,
+      ...(plan && { plan: { ...plan, hasLocalSteps: strategy !== undefined && strategyNamed(strategy).rounds } }),
       folder,
       python: request.python,
       mode: 'check',

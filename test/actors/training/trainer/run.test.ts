@@ -256,7 +256,7 @@ t.test('a large state is saved, evaluated and exported in place, and the next ge
   const { parameters } = run.arenas
   const abortOnceStarted = () => (parameters[0] === 7 ? setImmediate(abortOnceStarted) : generation.abort())
   abortOnceStarted()
-  await t.rejects(restoreCheckpoint(run, path, progress, true, generation.signal))
+  await t.rejects(restoreCheckpoint(run, path, progress, true, { signal: generation.signal }))
   t.notOk(run.initialised, 'a partly restored state does not count')
   await restoreCheckpoint(run, path, progress, true)
   t.equal(await run.hash(), hash)
