@@ -267,7 +267,8 @@ t.test('Ctrl-C while fetch writes a file leaves nothing half written', async t =
   const { w, node } = await working(t)
   const asked = Promise.withResolvers<void>()
   node.file = async function* () {
-    yield Buffer.from('a beginning')
+    // The route stops reading at the file's length.
+    yield Buffer.from('a')
     asked.resolve()
     await new Promise(() => {})
   }
