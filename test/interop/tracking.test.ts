@@ -53,7 +53,7 @@ async function serve(t: Test, cwd: string, args: string[]): Promise<string> {
 
 /** Writes a job that reports `losses` from step `first` on into a run folder. */
 function writeJob(folder: RunFolder, job: string, first: number, losses: number[], time: number): void {
-  folder.begin(job, spec(), new Date(time))
+  folder.begin({ job, spec: spec() }, new Date(time))
   const fields = { job, trainer: 'a', rank: 0, epoch: 0, samples: 0, samplesPerSecond: 1, bytesSent: 0, computeMs: 1, exchangeMs: 1, time }
   for (const [i, loss] of losses.entries()) folder.append({ type: 'metrics', ...fields, step: first + i, loss })
   folder.append({ type: 'state', job, state: 'stopped' })
