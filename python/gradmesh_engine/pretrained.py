@@ -1,4 +1,4 @@
-"""Saves the Hugging Face models in a trained module as a folder that `from_pretrained` loads. Other modules get no such folder."""
+"""Saves the models of transformers, PEFT, diffusers and sentence-transformers in a trained module as a folder that their library loads."""
 
 import copy
 import json
@@ -75,7 +75,8 @@ class Pretrained:
         folder, scratch = os.path.join(run_folder, FOLDER), os.path.join(run_folder, f".{FOLDER}-{os.getpid()}")
         shutil.rmtree(folder, ignore_errors=True)
         try:
-            sys.modules["transformers"].logging.disable_progress_bar()
+            if "transformers" in sys.modules:
+                sys.modules["transformers"].logging.disable_progress_bar()
             for name, model in self._models.items():
                 place = scratch if len(self._models) == 1 else os.path.join(scratch, name)
                 if write is None:
@@ -97,11 +98,10 @@ class Pretrained:
             return []
 
     def _find(self, module: nn.Module, name: str) -> None:
-        kinds = {kind.__name__ for kind in type(module).__mro__}
-        if kinds & {"PreTrainedModel", "PeftModel"}:
+        if is_transformers_model(module) or _is_diffusers_model(module) or _is_sentence_model(module):
             if not any(id(p) in self._trained for p in module.parameters()) or any(module is known for known in self._models.values()):
                 return
-            changed = [] if is_adapted(module) else _changed_layers(module)
+            changed = [] if is_adapted(module) or _is_sentence_model(module) else _changed_layers(module)
             if not changed:
                 self._models[uncompiled(f"{name}.").rstrip(".")] = module
                 return
@@ -111,6 +111,23 @@ class Pretrained:
             )
         for key, child in module.named_children():
             self._find(child, f"{name}.{key}".lstrip("."))
+
+
+def _has_base(module: nn.Module, package: str, *names: str) -> bool:
+    return any(kind.__name__ in names and kind.__module__.startswith(package) for kind in type(module).__mro__)
+
+
+def is_transformers_model(module: nn.Module) -> bool:
+    return _has_base(module, "", "PreTrainedModel", "PeftModel")
+
+
+def _is_diffusers_model(module: nn.Module) -> bool:
+    return _has_base(module, "diffusers.", "ModelMixin")
+
+
+def _is_sentence_model(module: nn.Module) -> bool:
+    """Such a model has a tokenizer and layers such as the pooling around its model of transformers."""
+    return _has_base(module, "sentence_transformers.", "BaseModel", "SentenceTransformer", "CrossEncoder")
 
 
 def is_adapted(model: Any) -> bool:
@@ -131,7 +148,8 @@ def _changed_layers(model: Any) -> list[str]:
     """Returns the tensors that a model built from the config would lack, add, or have in another shape."""
     try:
         with torch.device("meta"):
-            built = type(model)(copy.deepcopy(model.config))
+            config = copy.deepcopy(model.config)
+            built = type(model).from_config(config) if _is_diffusers_model(model) else type(model)(config)
     except Exception:
         return []  # A class that needs further arguments gets them from whoever calls from_pretrained.
     first, second = ({(uncompiled(name), tensor.shape) for name, tensor in each.state_dict().items()} for each in (model, built))
@@ -163,10 +181,30 @@ def _saved_parameters(model: Any) -> list[nn.Parameter]:
 
 def save_model(model: Any, folder: str, trained: set[int]) -> None:
     """Calls `save_pretrained`. `trained` has the ids of the trained parameters."""
+    if not is_transformers_model(model):
+        return _save_other_model(model, folder)
     options = {}
     if _is_peft_model(model) and any(id(parameter) in trained for parameter in _embeddings(model)):
         options["save_embedding_layers"] = True
     model.save_pretrained(folder, state_dict=_separate_tensors(model), **options)
+
+
+def _save_other_model(model: Any, folder: str) -> None:
+    """These libraries take no `state_dict`, so the model's own parameters get separate storages meanwhile."""
+    views = [(p, p.data) for p in model.parameters() if p.untyped_storage().nbytes() > p.nbytes]
+    try:
+        for parameter, view in views:
+            parameter.data = from_dlpack(view)
+        if _is_sentence_model(model):
+            # To write a model card, it would run the model and ask the hub.
+            model.save_pretrained(folder, create_model_card=False)
+        elif is_adapted(model):
+            model.save_lora_adapter(folder, adapter_name=next(iter(model.peft_config)))
+        else:
+            model.save_pretrained(folder)
+    finally:
+        for parameter, view in views:
+            parameter.data = view
 
 
 def _separate_tensors(model: nn.Module) -> dict[str, torch.Tensor]:

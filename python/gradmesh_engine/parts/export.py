@@ -22,7 +22,7 @@ from torch import nn
 from ..channel import bytes_of
 from ..compat.transformers import in_published_format, save_custom_code, tie_patterns, unsaved_names
 from ..errors import UsageError
-from ..pretrained import Pretrained, is_adapted, save_model
+from ..pretrained import Pretrained, is_adapted, is_transformers_model, save_model
 from ..state_dict import header_of, stored_tensors, uncompiled
 from .deferred import replace_data
 from .recipes import File, FileRange, View
@@ -118,7 +118,7 @@ class _ResultFile:
         self._file, self._positions, self._trained = file, positions, trained
 
     def save_model(self, model: Any, folder: str) -> None:
-        if is_adapted(model):
+        if is_adapted(model) or not is_transformers_model(model):
             self._map_tensors(model)
             save_model(model, folder, self._trained)
         else:
@@ -127,7 +127,7 @@ class _ResultFile:
             self._save_shards(model, folder)
 
     def _map_tensors(self, model: nn.Module) -> None:
-        """PEFT picks the tensors to save, and only those are read. Nothing writes to them."""
+        """The library picks the tensors to save, and only those are read. Nothing writes to them."""
         memory = mmap.mmap(self._file.fileno(), 0, access=mmap.ACCESS_READ)
         for tensor in [*model.parameters(), *model.buffers()]:
             if id(tensor) not in self._positions or tensor.numel() == 0:
