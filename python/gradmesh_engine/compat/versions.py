@@ -27,5 +27,6 @@ class TestedVersions:
 
 PYTORCH = TestedVersions("PyTorch", (2, 10), (2, 16))
 TRANSFORMERS = TestedVersions("transformers", (5, 17), (5, 27))
+ACCELERATE = TestedVersions("Accelerate", (1, 16), (1, 16))
 KERAS = TestedVersions("Keras", (3, 16), (3, 16))
 LIGHTNING = TestedVersions("Lightning", (2, 6), (2, 6))

@@ -2,6 +2,7 @@
 
 import gc
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Any
 
@@ -22,6 +23,21 @@ _PARAMETER_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 _WATCHED_VALUES = 1024
 
 
+class FrameworkState(ABC):
+    """What an adapter attaches for its framework. Unlike other attached objects, it may be missing in the checkpoint of a run."""
+
+    @abstractmethod
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the same on all trainers."""
+
+    @abstractmethod
+    def load_state_dict(self, state: dict[str, Any]) -> None: ...
+
+    def schedulers(self) -> list[Any]:
+        """Returns the schedulers that this state includes."""
+        return []
+
+
 class Attached:
     """A module is trained if an attached optimizer has one of its parameters. All other objects are shared through `state_dict()`.
 
@@ -32,7 +48,8 @@ class Attached:
     def __init__(self, objects: Sequence[Any], places_frozen: bool = True) -> None:
         # A tokenizer has no state to share. It is only saved with the model.
         self.processors = [value for value in objects if is_processor(value)]
-        objects = [value for value in objects if not is_processor(value)]
+        self.framework = next((value for value in objects if isinstance(value, FrameworkState)), None)
+        objects = _without_accelerate([value for value in objects if not is_processor(value) and value is not self.framework])
         for value in objects:
             if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
                 raise UsageError(f"attach() takes objects with state_dict() and load_state_dict(), which a {type(value).__name__} lacks")
@@ -167,7 +184,7 @@ class Attached:
             objects = _living_instances(kinds)
             for value in filter(self._is_forgotten, objects):
                 raise UsageError(f"the script's {type(value).__name__} is not attached; pass it to attach() too")
-        states = [value.state_dict() for value in self.others]
+        states = [value.state_dict() for value in [*self.others, self.framework] if value is not None]
         known = {tensor.data_ptr() for tensor in tensors_in([list(self.model.parameters()), states])}
         for value in objects:
             if isinstance(value, nn.Module) and any(p.data_ptr() not in known for p in _own_parameters(value)):
@@ -176,7 +193,8 @@ class Attached:
     def _is_forgotten(self, value: Any) -> bool:
         if isinstance(value, nn.Module):
             return False
-        if any(value is known for other in self.others for known in (other, *inner_schedulers(other))):
+        others = self.others + ([] if self.framework is None else self.framework.schedulers())
+        if any(value is known for other in others for known in (other, *inner_schedulers(other))):
             return False
         if isinstance(value, GradScaler):
             return value.is_enabled()
@@ -203,6 +221,20 @@ class Attached:
 
     def _stepped(self, *_: Any) -> None:
         self._has_stepped = True
+
+
+def _without_accelerate(objects: list[Any]) -> list[Any]:
+    """Replaces the optimizers and schedulers that Accelerate has prepared with those that they wrap, and adds its loss scaler."""
+    unwrapped, scalers = [], {}
+    for value in objects:
+        if type(value).__name__ == "AcceleratedOptimizer":
+            if value.gradient_state.num_steps > 1:
+                raise UsageError("the job accumulates gradients itself; to keep gradient_accumulation_steps, use gradmesh.accelerate")
+            if value.scaler is not None:
+                scalers[id(value.scaler)] = value.scaler
+            value = value.optimizer
+        unwrapped.append(value.scheduler if type(value).__name__ == "AcceleratedScheduler" else value)
+    return unwrapped + [scaler for scaler in scalers.values() if not any(scaler is value for value in unwrapped)]
 
 
 def _living_instances(kinds: tuple[type, ...]) -> list[Any]:

@@ -80,7 +80,9 @@ class Job:
             self._samples.close()
         self._trainer.end()
 
-    def steps(self, loader: Any, micro_batch_size: int | None = None, steps_per_epoch: int | None = None) -> Iterator[Step]:
+    def steps(
+        self, loader: Any, micro_batch_size: int | None = None, steps_per_epoch: int | None = None, phases: int = 1
+    ) -> Iterator[Step]:
         """Yields the remaining steps of an epoch. Call it once in each epoch.
 
         A step is one batch of the loader, which the trainers divide. With `--ranks N`, it is N whole batches.
@@ -89,6 +91,8 @@ class Job:
             loader: A DataLoader, or an object that wraps one.
             micro_batch_size: The most samples that a trainer computes at once.
             steps_per_epoch: The length of an epoch for an IterableDataset, which then starts again whenever it ends.
+            phases: Gives each batch to this many consecutive steps, with the same random numbers. `step.phase` counts them from 0.
+                A GAN updates its discriminator in the first, and then its generator in the second.
 
         Raises:
             UsageError: If the trainers cannot share the loader, or the script leaves a step before its last micro-batch.
@@ -104,7 +108,7 @@ class Job:
         if self.ranks is not None and micro_batch_size is not None:
             raise UsageError("with --ranks, a batch is never cut; omit micro_batch_size, lower the loader's batch size and raise --ranks")
         sizes = _optional_positive("micro_batch_size", micro_batch_size), _optional_positive("steps_per_epoch", steps_per_epoch)
-        return self.steps_with(loader, StepLayout(*sizes, ranks=self.ranks))
+        return self.steps_with(loader, StepLayout(*sizes, ranks=self.ranks, phases=positive("phases", phases)))
 
     def steps_with(self, loader: Any, layout: StepLayout) -> Iterator[Step]:
         """Like `steps`, for the adapters of frameworks."""
@@ -116,7 +120,8 @@ class Job:
         while state.epoch == state.position.epoch and not self._is_over and trainer.wait_for_step():
             # The code around the inner loop must draw the same numbers on all trainers.
             seed_generators(state.randomness.seed, "step", self.step, cuda=state.attached.is_on_gpu)
-            step = Step(self.step, lambda step: self.runner.run(step, samples))
+            phase = state.position.samples // samples.size.batch_size % layout.phases
+            step = Step(self.step, lambda step: self.runner.run(step, samples), phase)
             yield step
             if not step.is_complete:
                 raise UsageError("a step ended before its last micro-batch; loop over each step with 'for batch in step', to the end")
@@ -208,6 +213,8 @@ class Job:
         is_stream = isinstance(data_loader.dataset, IterableDataset)
         if layout.steps_per_epoch is not None and not is_stream:
             raise UsageError("steps_per_epoch applies only to an IterableDataset; give the sampler that length, or pass max_steps")
+        if layout.phases > 1 and (is_stream or self._settings.volatile):
+            raise UsageError("phases need a dataset with indices and a synchronous strategy; let the optimizers take turns by step.number")
         is_drawn = state.is_ahead_of_script
         self._trainer.enter_steps()
         if not is_stream:

@@ -41,6 +41,11 @@ class LoggedValues:
             yield step, {name: float(total) / count for name, (at, total, count) in sums.items() if at == step}
 
 
+def numbers_in(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns those of a framework's logged values that `job.log` takes."""
+    return {name: value for name, value in values.items() if hasattr(value, "__float__") and getattr(value, "ndim", 0) == 0}
+
+
 def _number(name: str, value: Any) -> Any:
     if isinstance(value, torch.Tensor) and value.numel() == 1:
         return value.detach().float().reshape(())

@@ -55,6 +55,11 @@ _process: _Process | None = None
 is_loading_model_file = False
 
 
+def is_on_trainer() -> bool:
+    """Whether `mesh train` runs the script."""
+    return _process is not None
+
+
 def requested_ranks() -> int | None:
     """Returns the number of ranks that the job's flag or the environment asks for."""
     if _process is not None and _process.settings.ranks is not None:

@@ -36,6 +36,8 @@ class Randomness:
         self.seed = torch.initial_seed() if uses_own else job_seed
         # It rises when orders that were drawn before are no longer valid.
         self.revision = 0
+        # An epoch ends after this many batches, and the sampler draws nothing for the others.
+        self.max_batches: int | None = None
         # The states at the start of some epochs.
         self._starts: dict[int, _States] = {}
         self._epoch_seed: int | None = None
@@ -80,7 +82,7 @@ class Randomness:
             # A DataLoader draws the seed of its workers before its order.
             if current == 0 or not loader.persistent_workers:
                 torch.empty((), dtype=torch.int64, device="cpu").random_(generator=loader.generator)
-            batches = _batches_of(loader)
+            batches = _batches_of(loader, self.max_batches)
             self._starts[current + 1] = _states_of(_generators_of(loader))
         self._starts = {known: states for known, states in self._starts.items() if known == 0 or abs(known - epoch) <= 2}
         self._left = {name: generator.initial_seed() for name, generator in _generators_of(loader).items()}
@@ -96,7 +98,7 @@ class Randomness:
         """Returns an order that does not depend on the script's seeds."""
         with _preserving(_generators_of(loader)):
             seed_samplers(_samplers_of(loader), self.job_seed, epoch)
-            return _batches_of(loader)
+            return _batches_of(loader, self.max_batches)
 
     def state_at(self, epoch: int) -> dict[str, Any]:
         """Returns what another trainer needs to continue in this epoch."""
@@ -132,8 +134,10 @@ def _generators_of(loader: DataLoader[Any]) -> dict[str, torch.Generator]:
     return generators
 
 
-def _batches_of(loader: DataLoader[Any]) -> list[list[Any]]:
+def _batches_of(loader: DataLoader[Any], max_batches: int | None) -> list[list[Any]]:
     assert loader.batch_sampler is not None
+    if max_batches is not None:
+        return [list(batch) for batch in itertools.islice(loader.batch_sampler, max_batches)]
     # A sampler may repeat the samples of a small dataset often, but not this often.
     limit = 2**20 + 16 * len(loader.dataset) if hasattr(loader.dataset, "__len__") else None
     batches = [list(batch) for batch in itertools.islice(loader.batch_sampler, limit)]

@@ -39,11 +39,19 @@ class StepLayout:
     micro_batch_size: int | None = None
     # For an IterableDataset that starts again whenever it ends.
     steps_per_epoch: int | None = None
-    # With `ranks`, a step has `accumulation` whole batches for each rank. Otherwise it is one batch, which the trainers divide.
+    # With `ranks`, a step has `accumulation` whole batches for each rank. Otherwise the trainers divide that many batches.
     ranks: int | None = None
     accumulation: int = 1
     # Whether the script defines its loss on a micro-batch instead of on the step's batch, as Hugging Face's Trainer does.
     has_micro_batch_loss: bool = False
+    # Whether a last step with fewer batches is still divided by `accumulation`, as in Lightning and Accelerate.
+    shrinks_short_step: bool = False
+    # An epoch has only this many of the batches of a loader with a sampler.
+    max_batches: int | None = None
+    # A batch is cut only between groups of this many samples.
+    group_size: int = 1
+    # The number of consecutive steps that have the same samples.
+    phases: int = 1
 
     @property
     def batches(self) -> int:
@@ -96,7 +104,13 @@ class Samples(ABC):
         """Returns the samples of some of the job's positions in one step. A batch of another size is divided in the same proportions."""
         batch = self.batch_at(epoch, start)
         origin, positions = self._step_around(start)
-        return batch[(start - origin) * len(batch) // positions : (end - origin) * len(batch) // positions]
+        size = self.layout.group_size
+        groups = math.ceil(len(batch) / size)
+        return batch[(start - origin) * groups // positions * size : (end - origin) * groups // positions * size]
+
+    def batches_at(self, epoch: int, position: int) -> list[range]:
+        """Returns the loader's batches in the step that has one of the job's positions."""
+        return [range(*batch) for batch in itertools.pairwise(self.edges(epoch, position // self.size.batch_size))]
 
     def ranks_at(self, epoch: int, start: int, end: int) -> list[list[MicroBatch]]:
         """Returns the batches of each rank that belongs to some of the job's positions in one step.
@@ -104,11 +118,11 @@ class Samples(ABC):
         Rank 0 comes last, because only its batches change the buffers, and the others must not see that.
         """
         assert self.layout.ranks is not None
-        batches = list(itertools.pairwise(self.edges(epoch, start // self.size.batch_size)))
+        batches = self.batches_at(epoch, start)
         ranks = min(self.layout.ranks, len(batches))
         origin, positions = self._step_around(start)
         own = [rank for rank in reversed(range(ranks)) if start <= origin + rank * positions // ranks < end]
-        return [[MicroBatch(epoch, range(*batch), rank) for batch in batches[rank::ranks]] for rank in own]
+        return [[MicroBatch(epoch, batch, rank) for batch in batches[rank::ranks]] for rank in own]
 
     def get(self, micro_batch: MicroBatch, upcoming: Callable[[], Iterable[MicroBatch]] = tuple) -> Any:
         """Returns what the loader yields for these samples."""
@@ -176,6 +190,7 @@ class IndexedSamples(Samples):
         batch_sampler = self.data_loader.batch_sampler
         check_unsharded([batch_sampler, getattr(batch_sampler, "sampler", None)])
         self._on_trainer = on_trainer
+        randomness.max_batches = layout.max_batches
         self._orders: dict[tuple[int, int], _Order] = {}
         self.size, self.summary = self._measure(self._order(epoch), known)
         attributes = trainer_workers(self.data_loader, self.data_loader.pin_memory) if on_trainer else {}
@@ -183,10 +198,11 @@ class IndexedSamples(Samples):
 
     def edges(self, epoch: int, step: int) -> list[int]:
         edges, batches = self._order(epoch).edges, self.layout.batches
-        steps = math.ceil((len(edges) - 1) / batches)
+        steps = math.ceil((len(edges) - 1) / batches) * self.layout.phases
         if steps != self.size.steps:
             raise UsageError(f"the loader gives {steps} steps in epoch {epoch + 1}, but it must always give {self.size.steps}")
-        return edges[step * batches : (step + 1) * batches + 1]
+        first = step // self.layout.phases * batches
+        return edges[first : first + batches + 1]
 
     def check_repeatable(self, epoch: int) -> None:
         check_repeatable(self._order(epoch).indices, _Order.of(self._randomness.draw_order(self.data_loader, epoch)).indices)
@@ -206,9 +222,9 @@ class IndexedSamples(Samples):
         return self._digest_of((indices[:: len(indices) // 1000 + 1].tolist(),), samples)
 
     def _measure(self, order: _Order, known: EpochSize | None) -> tuple[EpochSize, list[str]]:
-        samples = len(order.indices)
-        edges = [*order.edges[: -1 : self.layout.batches], samples]
-        sizes = [end - start for start, end in itertools.pairwise(edges)]
+        edges = [*order.edges[: -1 : self.layout.batches], len(order.indices)]
+        sizes = [end - start for start, end in itertools.pairwise(edges) for _ in range(self.layout.phases)]
+        samples = sum(sizes)
         if all(size == sizes[0] for size in sizes[:-1]) and sizes[-1] <= sizes[0]:
             return EpochSize(samples, sizes[0]), []
         # The job's steps have one size. The last is full too, because otherwise a few trainers could get all of a large batch.

@@ -44,6 +44,8 @@ class ScriptState:
         }
         if self._settings.fixed_sizes is None:
             state["frozen"] = attached.frozen_slots()
+        if self._settings.fixed_sizes is None and attached.framework is not None:
+            state["framework"] = attached.framework.state_dict()
         if self.randomness.uses_own:
             state["randomness"] = self.randomness.state_at(self.position.epoch)
         return state
@@ -65,6 +67,8 @@ class ScriptState:
         may_share = not (self._settings.volatile or self.is_ahead_of_script)
         for value, own in zip(self.attached.others, state["objects"], strict=True):
             value.load_state_dict(own if may_share and isinstance(value, torch.optim.Optimizer) else copy.deepcopy(own))
+        if "framework" in state and self.attached.framework is not None:
+            self.attached.framework.load_state_dict(copy.deepcopy(state["framework"]))
         if "frozen" in state:
             self.attached.freeze_slots(state["frozen"])
         if self.randomness.uses_own and "randomness" in state:

@@ -32,14 +32,17 @@ class Step:
 
     Attributes:
         number: The number of steps before this one, over all epochs.
+        phase: With `phases`: the number of earlier steps that have had the same samples.
         offset: The index of the current micro-batch's first sample in the result of `job.all_gather`.
         loss: After the inner loop: the loss of the whole step, which is the same on all trainers.
         is_trial: Whether the current micro-batch only serves to check how the loss depends on the division of a batch.
     """
 
-    def __init__(self, number: int, run: Callable[["Step"], Generator[Any, None, None]]) -> None:
-        self.number = number
+    def __init__(self, number: int, run: Callable[["Step"], Generator[Any, None, None]], phase: int = 0) -> None:
+        self.number, self.phase = number, phase
         self.offset = 0
+        # How often the inner loop has begun, and which of the step's batches the current micro-batch belongs to.
+        self.attempts = self.batch_index = 0
         self.loss = math.nan
         self.is_trial = self.is_complete = False
         self.default_weight: float = 0
@@ -74,8 +77,10 @@ class Computation:
     is_only: bool
     is_last: bool
     # The weight of a summed loss, which turns it into a mean of which the step's total weight is its number of samples.
-    sum_weight: int | None = None
+    sum_weight: float | None = None
     runs_backward: bool = True
+    # It makes the batches of a step count equally, whatever their sizes.
+    batch_weight: float = 1
     # Whether the script has called `job.all_gather`, and the weights with which the gathered rows have got their gradients.
     gathers: bool = False
     gathered_weights: set[float] = field(default_factory=set)
@@ -114,6 +119,7 @@ class StepRunner:
         self._replica.averages_buffers = samples.layout.ranks is None
         self.own_samples = 0
         while isinstance(request := trainer.next_in_step(samples), Share):
+            step.attempts += 1
             try:
                 yield from self._compute_share(step, samples, request)
                 trainer.report(self._replica.sum.totals, self._split.report())
@@ -148,10 +154,15 @@ class StepRunner:
 
         self._attached.clear_gradients()
         replica.begin_step(share.is_local)
-        if self._remaining_checks > 0 and self._divides(samples, batch, micro_batches):
+        if self._remaining_checks > 0 and self._divides(samples, positions.start, batch, micro_batches):
             yield from self._find_weighting(step, samples, batch, micro_batches, following)
-        sum_weight = None
-        if self._weighting.is_sum:
+        batches = samples.batches_at(positions.epoch, positions.start)
+        # The gradient of a short step is scaled by this.
+        fullness = math.ceil(len(batches) / (layout.ranks or 1)) / layout.accumulation if layout.shrinks_short_step else 1
+        sum_weight: float | None = None
+        if self._weighting.is_sum and len(batches) > 1:
+            sum_weight = len(batch.positions) / len(batches)
+        elif self._weighting.is_sum:
             sum_weight = min(len(batch.positions), layout.micro_batch_size or 0) if layout.has_micro_batch_loss else len(batch.positions)
         totals, self.own_samples = replica.sum.totals, 0
         count = len(samples.locate(*positions[:3]))
@@ -159,6 +170,8 @@ class StepRunner:
         for index, micro_batch in enumerate(micro_batches):
             offset, is_last = micro_batch.positions.start - batch.positions.start, index == len(micro_batches) - 1
             computation = Computation(step, micro_batch, offset, len(batch.positions), len(micro_batches) == 1, is_last, sum_weight)
+            step.batch_index = next(index for index, own in enumerate(batches) if micro_batch.positions.start in own)
+            computation.batch_weight = len(batches[0]) / len(batches[step.batch_index])
             values = samples.get(micro_batch, following(index + 1))
             # Dropout depends only on the seed and the samples, so a resumed run repeats it.
             seed_generators(self._state.randomness.seed, micro_batch.epoch, micro_batch.positions, cuda=self._attached.is_on_gpu)
@@ -168,13 +181,14 @@ class StepRunner:
             totals.add(loss * weight if weight > 0 else 0, weight)
             self.own_samples += 0 if micro_batch.is_filler else len(micro_batch.positions)
             is_whole_sum = computation.is_only and self._split.mates is None and weight > 0 and sum_weight in (None, count)
-            if not (is_whole_sum and replica.keep_gradients()):
+            if not (is_whole_sum and fullness == 1 and replica.keep_gradients()):
                 replica.add_gradients(weight)
 
         if micro_batches:
             self._split.end_step()
         if sum_weight is not None:
             totals.weight = count
+        totals.weight, totals.loss_sum = totals.weight / fullness, totals.loss_sum / fullness
         totals.samples = positions.end - positions.start
         replica.finish_step()
 
@@ -184,7 +198,9 @@ class StepRunner:
             return self._split.assign(samples.ranks_at(epoch, start, end))
         edges = [start + (end - start) * piece // pieces for piece in range(pieces + 1)]
         ranges = [samples.locate(epoch, *piece) for piece in itertools.pairwise(edges) if piece[0] < piece[1]]
-        return [part for own in ranges for part in self._split.divide(MicroBatch(epoch, own), samples.layout.micro_batch_size)]
+        batches = samples.batches_at(epoch, start)
+        ranges = [range(max(own.start, batch.start), min(own.stop, batch.stop)) for own in ranges for batch in batches]
+        return [part for own in ranges if own for part in self._split.divide(MicroBatch(epoch, own), samples.layout.micro_batch_size)]
 
     def _compute(self, computation: Computation, values: Any) -> Generator[Any, None, tuple[float, float]]:
         """Lets the script compute a micro-batch, and returns the mean loss and the weight of the gradients that the slots then have."""
@@ -200,7 +216,8 @@ class StepRunner:
 
         # DistributedDataParallel gives all ranks the same weight, and keeps only the buffers of rank 0.
         count, is_rank = len(micro_batch.positions), micro_batch.rank is not None
-        step.own_weight, step.default_weight = None, 1 if is_rank else self._weighting.weight_of(values, count, attached.is_causal)
+        step.own_weight = None
+        step.default_weight = 1 if is_rank else computation.batch_weight * self._weighting.weight_of(values, count, attached.is_causal)
         keeps_buffers = not (step.is_trial or micro_batch.is_filler or micro_batch.rank)
         self.computing = computation
         step.offset = 0 if self.group() is None else computation.offset
@@ -231,14 +248,15 @@ class StepRunner:
 
     # The check of the loss
 
-    def _divides(self, samples: Samples, batch: MicroBatch, micro_batches: list[MicroBatch]) -> bool:
+    def _divides(self, samples: Samples, position: int, batch: MicroBatch, micro_batches: list[MicroBatch]) -> bool:
         """Whether the script computes its loss on other samples than it would alone."""
         layout = samples.layout
         if layout.ranks is not None or len(batch.positions) < 2 or not micro_batches:
             return False
         if self._split.divides_batches:
             return True
-        whole = self._split.divide(batch, layout.micro_batch_size) if layout.has_micro_batch_loss else [batch]
+        batches = [MicroBatch(batch.epoch, positions) for positions in samples.batches_at(batch.epoch, position)]
+        whole = self._split.divide(batch, layout.micro_batch_size) if layout.has_micro_batch_loss else batches
         return any(micro_batch not in whole for micro_batch in micro_batches)
 
     def _find_weighting(

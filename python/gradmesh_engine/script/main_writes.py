@@ -1,0 +1,45 @@
+"""Lets the next main trainer write the files that the previous one may have taken with it."""
+
+import contextlib
+from collections.abc import Callable, Generator
+from typing import Any
+
+from .job import Job
+from .step import Step
+
+
+class MainWrites:
+    """Only the main trainer writes a framework's files, but the state of all trainers names them.
+
+    The files reach the other nodes before the next step is committed. Until then the weights stay as they are, so a trainer that becomes
+    the main one meanwhile can write the same files. Each write must therefore be safe to repeat.
+    """
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._pending: list[Callable[[], object]] = []
+
+    def do(self, write: Callable[[], object]) -> None:
+        """Calls `write` now on the main trainer, and on another one if it becomes that in time."""
+        self._pending.append(write)
+        self.catch_up()
+
+    def catch_up(self) -> None:
+        if self._job.is_main:
+            pending, self._pending = self._pending, []
+            for write in pending:
+                write()
+
+    def watch(self, step: Step) -> Step:
+        """Makes the loop over a step catch up, because the main trainer can change before any of its micro-batches."""
+        step.micro_batches = self._around(step, step.micro_batches)
+        return step
+
+    def _around(self, step: Step, micro_batches: Generator[Any, None, None]) -> Generator[Any, None, None]:
+        with contextlib.closing(micro_batches):
+            for batch in micro_batches:
+                if not step.is_trial:
+                    self.catch_up()
+                yield batch
+        self.catch_up()
+        self._pending = []

@@ -1,0 +1,128 @@
+"""Scripts with Accelerate end like the same loop with the stock Accelerator."""
+
+from pathlib import Path
+
+import pytest
+import torch
+from local_job import ScriptError, train, train_through_churn
+from problems import Problem, assert_same, samples
+from torch import nn
+from torch.nn import functional
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+
+accelerate = pytest.importorskip("accelerate")
+
+from safetensors.torch import load_file  # noqa: E402
+
+import gradmesh.accelerate  # noqa: E402
+
+
+@pytest.fixture(autouse=True)
+def in_a_new_process_state(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    yield
+    accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
+    accelerate.state.GradientState._reset_state()
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return zip(*samples(), strict=True)
+
+
+class Run:
+    """An epoch has 10 batches, of which the last has one sample. The last of its 4 steps has only that batch."""
+
+    def __init__(self, kind, dataset=None, reduction="mean"):
+        torch.manual_seed(0)
+        project = accelerate.utils.ProjectConfiguration("project", automatic_checkpoint_naming=True, total_limit=2)
+        self.accelerator = kind(cpu=True, gradient_accumulation_steps=3, project_config=project)
+        model = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+        order = torch.Generator().manual_seed(1)
+        loader = DataLoader(dataset or TensorDataset(*samples()), 4, shuffle=dataset is None, generator=order)
+        prepared = self.accelerator.prepare(model, optimizer, scheduler, loader, DataLoader(TensorDataset(*samples(11)), 4))
+        self.model, self.optimizer, self.scheduler, self.loader, self.validation = prepared
+        self.reduction = reduction
+
+    def backward(self, batch):
+        self.accelerator.backward(functional.cross_entropy(self.model(batch[0]), batch[1], reduction=self.reduction))
+
+    def update(self):
+        if self.accelerator.sync_gradients:
+            self.accelerator.clip_grad_norm_(self.model.parameters(), 2)
+        self.optimizer.step()
+        self.scheduler.step()
+        self.optimizer.zero_grad()
+
+    def result(self):
+        outputs = torch.cat([self.accelerator.gather_for_metrics(self.model(inputs).detach()) for inputs, _ in self.validation])
+        saved = {str(path): load_file(path) for path in Path("project").rglob("*.safetensors")}
+        return {"weights": self.model.state_dict(), "outputs": outputs, "saved": saved}
+
+    def stock(self):
+        for _ in range(3):
+            for batch in self.loader:
+                with self.accelerator.accumulate(self.model):
+                    self.backward(batch)
+                    self.update()
+            self.accelerator.save_state()
+        return self.result()
+
+    def script(self):
+        for _ in self.accelerator.epochs(3):
+            for step in self.accelerator.steps(self.loader):
+                for batch in step:
+                    with self.accelerator.accumulate(self.model):
+                        self.backward(batch)
+                self.update()
+            self.accelerator.save_state()
+        return self.result()
+
+
+@pytest.mark.parametrize("options", [{}, {"reduction": "sum"}, {"dataset": Stream()}])
+def test_accumulation_clipping_and_saved_states_equal_the_stock_ones(options, tmp_path, monkeypatch):
+    result, warnings = train_through_churn(lambda: Run(gradmesh.accelerate.Accelerator, **options).script())
+    alone = Run(gradmesh.accelerate.Accelerator, **options).script()
+    (tmp_path / "stock").mkdir()
+    monkeypatch.chdir("stock")
+    expected = Run(accelerate.Accelerator, **options).stock()
+    assert len(expected["saved"]) == 2
+    assert_same(alone, expected)
+    assert_same(result, expected)
+    assert warnings == []
+
+
+def test_clipping_a_part_of_the_gradient_is_refused():
+    class Early(Run):
+        def backward(self, batch):
+            super().backward(batch)
+            self.accelerator.clip_grad_norm_(self.model.parameters(), 2)
+
+    with pytest.raises(ScriptError, match="clip them after that loop"):
+        train(lambda: Early(gradmesh.accelerate.Accelerator).script())
+
+
+class Prepared(Problem):
+    accumulation = 1
+
+    def make_others(self):
+        accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=self.accumulation)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.9)
+        self.model, self.optimizer, self.loader, scheduler = accelerator.prepare(self.model, self.optimizer, self.loader, scheduler)
+        return [scheduler]
+
+    def after_step(self):
+        self.others[0].step()
+
+
+def test_attach_takes_what_the_stock_accelerator_has_prepared():
+    assert_same(train_through_churn(Prepared().script)[0], Prepared().plain())
+
+
+def test_attach_refuses_the_accumulation_of_the_stock_accelerator():
+    problem = Prepared()
+    problem.accumulation = 2
+    with pytest.raises(ScriptError, match=r"use gradmesh\.accelerate"):
+        train(problem.script)
