@@ -9,6 +9,8 @@ export type LocalMesh = LocalNode & Pick<EmbeddedNode, 'keepFiles'>
 
 /** The commands' interface to the process and the machine. Tests provide their own. */
 export interface World {
+  /** Opens standard input. */
+  stdin?(): NodeJS.ReadableStream
   stdout: Sink
   stderr: Sink
   env: NodeJS.ProcessEnv

@@ -1,10 +1,16 @@
-import { isFinal, type JobEvent, type JobStatus } from '../actors/training/service-types.ts'
+import { setTimeout as sleep } from 'node:timers/promises'
+import { isFinal, type JobEvent, type JobStatus, type NodeService } from '../actors/training/service-types.ts'
 import { type FollowInit, followJob } from '../library/commands.ts'
 import { createView, type JobView, observe, progressLine } from './terminal/job-view.ts'
 import type { Output } from './terminal/output.ts'
+import { ScriptView } from './terminal/script-view.ts'
+
+const POLL_INTERVAL_MS = 100
 
 export interface ShowJobInit extends FollowInit {
   output: Output
+  /** Shows what a script prints. @default one for the main trainer's output */
+  script?: ScriptView
   /** Replaces each event before it is used. */
   rewrite?(event: JobEvent): JobEvent
   /** Receives each event before it is shown. */
@@ -14,7 +20,14 @@ export interface ShowJobInit extends FollowInit {
 }
 
 /** Prints a job's events as they arrive, until the job ends. @returns the final view of the job */
-export async function showJob({ output, rewrite, onEvent, reportsFailure, ...init }: ShowJobInit): Promise<JobView> {
+export async function showJob({
+  output,
+  script = new ScriptView(output),
+  rewrite,
+  onEvent,
+  reportsFailure,
+  ...init
+}: ShowJobInit): Promise<JobView> {
   const { source, job, signal } = init
   const readLength = async () => {
     const { spec, epochSize }: JobStatus = await source.service.job(job, { signal })
@@ -27,13 +40,43 @@ export async function showJob({ output, rewrite, onEvent, reportsFailure, ...ini
     if (event.type === 'generation' && view.epochSize === 0) Object.assign(view, await readLength())
     onEvent?.(event)
     output.record(event)
-    const lines = observe(view, event)
+    const before = script.liveLine
+    const lines = script.observe(event)?.map(text => ({ text, live: true })) ?? observe(view, event)
     // Update the live line first, because it is redrawn below each printed line. The job's final state is printed below the live line.
-    if (event.type === 'state' && isFinal(event.state)) output.endLive()
-    else output.setLive(progressLine(view, output.columns - 1))
+    if (!(event.type === 'state' && isFinal(event.state)))
+      output.setLive(script.liveLine ?? progressLine(view, output.columns - 1), script.liveLine !== before)
+    else if (before === undefined) output.endLive()
+    else output.clearLive()
     if (reportsFailure && event.type === 'state' && event.state === 'failed') continue
     for (const { text, live } of lines) if (live || !output.live) output.line(text)
   }
   output.endLive()
   return view
+}
+
+/** Shows what a script prints on an embedded node while its submission waits for the check, which lasts until its first step. */
+export async function showDuringCheck<T>(node: NodeService, output: Output, script: ScriptView, submission: Promise<T>): Promise<T> {
+  const checked = new AbortController()
+  const { signal } = checked
+  const show = async (): Promise<void> => {
+    let job: string | undefined
+    while (job === undefined) job = await sleep(POLL_INTERVAL_MS, undefined, { signal }).then(async () => (await node.jobs())[0]?.job)
+    for await (const event of node.follow(job, { signal })) {
+      const lines = script.observe(event)
+      if (lines === undefined) continue
+      if (script.liveLine === undefined) output.clearLive()
+      else output.setLive(script.liveLine, true)
+      output.lines(lines)
+    }
+  }
+  // The submission reports a failure, and lines that are missed here are shown after it.
+  const showing = show().catch(() => {})
+  try {
+    return await submission
+  } finally {
+    checked.abort()
+    await showing
+    output.clearLive()
+    script.rewind()
+  }
 }

@@ -32,6 +32,7 @@ export async function main(args: string[]): Promise<void> {
 
 function world(): World {
   return {
+    stdin: () => process.stdin,
     stdout: process.stdout,
     stderr: process.stderr,
     env: process.env,

@@ -29,7 +29,7 @@ export async function* followJob({ source, job, live, next, signal }: FollowInit
     const received = new Map<number | string, number>()
     try {
       for await (const event of source.service.follow(job, { live, signal })) {
-        const key = event.type === 'metrics' ? event.trainer : keyOf(event)
+        const key = seriesOf(event) ?? keyOf(event)
         const times = (received.get(key) ?? 0) + 1
         received.set(key, times)
         if (times <= (yielded.get(key) ?? 0)) continue
@@ -47,6 +47,12 @@ export async function* followJob({ source, job, live, next, signal }: FollowInit
       source.service = other
     }
   }
+}
+
+/** Returns the name of the series for an event that is one of very many: a trainer's metrics, or the states of its progress bars. */
+function seriesOf(event: JobEvent): string | undefined {
+  if (event.type === 'metrics') return event.trainer
+  return event.type === 'log' && event.printed?.isUnfinished ? event.node : undefined
 }
 
 /** Returns a 53-bit hash of the event that does not depend on the order of its fields. */

@@ -18,6 +18,7 @@ import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundErr
 import { quote } from '../common/text/index.ts'
 import { writeAtomically, writeAtomicallySync } from '../disk/index.ts'
 import { makeFolder } from '../mesh/state/index.ts'
+import { PRINTED_FOLDER, saveScriptOutput } from './script-output.ts'
 import { TensorBoardWriter } from './tracking/tensorboard.ts'
 
 /** The version of the folder's layout and of `config.json`, whose `version` field names the release instead. */
@@ -58,6 +59,7 @@ export class RunFolder {
   readonly #metrics: number
   readonly #tensorboard: TensorBoardWriter
   /** Whether the metrics may end in the middle of a line. */
+  #isScript = false
   #cut = false
   /** The content id of each downloaded file, by name. */
   readonly #fetched = new Map<string, string>()
@@ -134,6 +136,7 @@ export class RunFolder {
   }
 
   writeConfig(config: RunConfig): void {
+    this.#isScript = config.spec.scriptArgs !== undefined
     const stored = { formatVersion: FORMAT_VERSION, ...config, spec: withoutSecrets(effectiveSettings(config.spec)) }
     writeRunFile(join(this.path, CONFIG), [`${JSON.stringify(stored, null, 2)}\n`])
   }
@@ -187,6 +190,7 @@ export class RunFolder {
    * @throws NotFoundError if the model does not become available
    */
   async finish(service: NodeService, job: string, done: boolean, options: SyncOptions = {}): Promise<JobFile[]> {
+    if (this.#isScript) await saveScriptOutput(service, job, join(this.path, PRINTED_FOLDER), options)
     for (let left = FINISH_ATTEMPTS; ; left--) {
       const files = await this.sync(service, job, options)
       const awaitsCheckpoint = stepOf(this.checkpoint) < this.#announced && left > FINISH_ATTEMPTS - CHECKPOINT_ATTEMPTS

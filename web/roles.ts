@@ -11,7 +11,7 @@ const READ = [
   'GET /metrics',
   'GET /v1/jobs',
   'GET /v1/jobs/*',
-  'GET /v1/jobs/*/(events|summary|series|logs|files)',
+  'GET /v1/jobs/*/(events|summary|series|logs|output|files)',
   'GET /v1/jobs/*/files/*',
   'GET /v1/(retention|actors|deployments|processes|policy)',
   'GET /v1/actors/*/log'

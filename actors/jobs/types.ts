@@ -149,8 +149,33 @@ export type JobEvent =
       host?: string
       /** Set on the warning that the history is incomplete: the peer ids of the nodes whose events are missing. */
       absent?: string[]
+      /** Set if a script has printed the line. */
+      printed?: PrintedBy
     }
   | { type: 'checkpoint'; job: string; step: number; name: string }
+
+/** Where a line of a script's output comes from, and how it looked. */
+export interface PrintedBy {
+  /** The device of the trainer on its node. */
+  device: string
+  /** The rank of a script of `mesh run`. The event's message begins with it. */
+  rank?: number
+  /** Whether the trainer was the main one, or had rank 0. */
+  isMain: boolean
+  /** The line with its tabs and colour codes, if it differs from the event's message. */
+  text?: string
+  isTraceback?: boolean
+  /** Set on the current state of a line that still changes, such as a progress bar. It replaces the one before, and is empty at the end. */
+  isUnfinished?: boolean
+}
+
+/** A piece of all that a trainer's script has printed, or a warning that some trainers' output is missing. */
+export type OutputPiece = { type: 'output'; trainer: string; text: string } | { type: 'warning'; message: string }
+
+/** Returns the name by which a trainer's output is known. It is also a valid name for a file. */
+export function trainerName(host: string, device: string): string {
+  return `${host}-${device}`.replace(/[^\p{L}\p{N}_.-]+/gu, '-').replace(/^[.-]+/, '')
+}
 
 /** An output file of a job: a part of a checkpoint, a manifest, or the exported model. */
 export interface JobFile {

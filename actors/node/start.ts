@@ -24,7 +24,7 @@ import {
 import { nativeReport } from '../../native/index.ts'
 import { inferenceKind, modelActor, servingKind } from '../inference/hosting.ts'
 import { Model } from '../inference/model-actor-type.ts'
-import { featuresOf, type JobKind, NodeAgent, RESOURCES_FEATURE, RETENTION_FEATURE, version } from '../jobs/index.ts'
+import { featuresOf, type JobKind, NodeAgent, OUTPUT_FEATURE, RESOURCES_FEATURE, RETENTION_FEATURE, version } from '../jobs/index.ts'
 import { RecentDelay } from '../jobs/worker-process/index.ts'
 import {
   Actors,
@@ -201,7 +201,7 @@ async function run(
     {
       state,
       release: version,
-      features: [...featuresOf(kinds), MODEL_FEATURE, RETENTION_FEATURE, RESOURCES_FEATURE],
+      features: [...featuresOf(kinds), MODEL_FEATURE, RETENTION_FEATURE, RESOURCES_FEATURE, OUTPUT_FEATURE],
       devices,
       fabrics: allowedFabrics(await findFabrics(), options.fabrics),
       logger,

@@ -4,7 +4,7 @@ import { randomUUID } from 'node:crypto'
 import { once } from 'node:events'
 import { createRequire } from 'node:module'
 import { constants, tmpdir } from 'node:os'
-import { dirname, join } from 'node:path'
+import { delimiter, dirname, join } from 'node:path'
 import type { Duplex, Readable } from 'node:stream'
 import { finished } from 'node:stream/promises'
 import { setTimeout as sleep } from 'node:timers/promises'
@@ -56,12 +56,14 @@ export class JobProcess {
   constructor({ python, env: own, folder, memory, args, cwd, defaults, hasChannel }: JobProcessInit) {
     const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
     const temporary = temporaryFolderOf(folder ?? randomUUID())
-    const env = {
+    const env: NodeJS.ProcessEnv = {
       // The kernels of torch.compile would otherwise be in the temporary folder, and be compiled again after each restart.
       TORCHINDUCTOR_CACHE_DIR: join(tmpdir(), `torchinductor_${process.env['LOGNAME'] ?? process.env['USER'] ?? process.getuid?.()}`),
+      PYTHONBREAKPOINT: 'gradmesh_breakpoint.pause',
       ...defaults,
       ...jobEnvironment({ TMPDIR: temporary, ...own })
     }
+    env['PYTHONPATH'] = [env['PYTHONPATH'], join(root, 'python/gradmesh_engine/debugger')].filter(Boolean).join(delimiter)
     this.mask = new SecretMask(process.env, own)
     this.#memory = memory
     this.#cgroup = JobCgroup.create(memory)

@@ -24,7 +24,7 @@ export function jobEnvironment(own: NodeJS.ProcessEnv = {}, node: NodeJS.Process
 /** Replaces the values of the variables that look like secrets. */
 export class SecretMask {
   readonly #pattern: RegExp | undefined
-  readonly #longest: number
+  readonly #longestFirst: string[]
 
   constructor(...environments: NodeJS.ProcessEnv[]) {
     const secrets = environments.flatMap(env => Object.entries(env).flatMap(([name, value = '']) => secretsIn(name, value)))
@@ -32,7 +32,7 @@ export class SecretMask {
     const lines = secrets.flatMap(secret => secret.split(/[\r\n]+/).map(line => line.trim())).filter(line => !SETTING.test(line))
     const spellings = lines.flatMap(line => [line, JSON.stringify(line).slice(1, -1), encodeURIComponent(line.toWellFormed())])
     const longestFirst = [...new Set(spellings)].sort((a, b) => b.length - a.length)
-    this.#longest = longestFirst[0]?.length ?? 0
+    this.#longestFirst = longestFirst
     const literals = longestFirst.map(text => text.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&'))
     this.#pattern = literals.length === 0 ? undefined : new RegExp(literals.join('|'), 'g')
   }
@@ -50,8 +50,9 @@ export class SecretMask {
       decodeStrings: false,
       transform: (chunk: string, _, done) => {
         const text = held + chunk
-        // The end of an unfinished line may be the start of a secret.
-        let end = Math.max(text.lastIndexOf('\n') + 1, text.lastIndexOf('\r') + 1, text.length - this.#longest)
+        // The end of an unfinished line may be the start of a secret. Nothing else is held back, or progress bars would be cut off.
+        let end = Math.max(text.lastIndexOf('\n') + 1, text.lastIndexOf('\r') + 1, text.length - this.#longestFirst[0]!.length)
+        while (end < text.length && !this.#longestFirst.some(secret => secret.startsWith(text.slice(end)))) end++
         for (const { index, 0: secret } of text.matchAll(pattern)) if (index < end) end = Math.max(end, index + secret.length)
         if (/[\ud800-\udbff]/.test(text[end - 1] ?? '')) end--
         held = text.slice(end)

@@ -19,6 +19,7 @@ import type {
   JobEvent,
   JobFile,
   JobRecovery,
+  OutputPiece,
   PersonUsage,
   RetentionSettings,
   RetentionStatus,
@@ -220,6 +221,8 @@ export interface NodeService {
    * state. If `live` is false, it ends after the events that have been reported so far.
    */
   follow(id: string, options?: FollowOptions): AsyncIterable<JobEvent>
+  /** Yields all that a job's script has printed so far, one trainer after another. Every node of gradmesh's own has it. */
+  output?(id: string, options?: CallOptions): AsyncIterable<OutputPiece>
   /** Checkpoints the job and stops it. It resolves once the job has stopped. */
   stop(id: string, options?: StopOptions): Promise<void>
   /** Lists the job's files on all nodes. */

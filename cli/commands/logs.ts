@@ -1,33 +1,67 @@
 import type { Command } from 'commander'
+import { InvalidParametersError } from '../../common/index.ts'
 import { plain } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import type { ControlClient } from '../control/client.ts'
 import { otherNode } from '../control/discover.ts'
 import { showJob } from '../follow.ts'
 import { untilInterrupted } from '../interrupt.ts'
-import { nodeCommand } from '../options.ts'
+import { nodeCommand, text } from '../options.ts'
 import { HostLookup } from '../terminal/hosts.ts'
+import { ALL_TRAINERS_FLAG, ScriptView } from '../terminal/script-view.ts'
 
 export function logsCommand(context: Context): Command {
   return nodeCommand('logs', "follow a job's progress or an actor's log on any node; Ctrl-C does not stop the job")
     .argument('<job|actor>', "a job's id, as listed by mesh jobs, or an actor's address, NAME/KEY, or NAME/ for all its keys")
     .option('--no-follow', 'print the log so far and exit')
-    .action(async (job, { node, follow }) => {
+    .option(...ALL_TRAINERS_FLAG)
+    .option('--whole', "print all that a script has printed so far, from each trainer's file, and exit")
+    .flag('--trainer <name>', 'like --whole, for one trainer, such as gpu1-gpu-0', text)
+    .action(async (job, { node, follow, allTrainers, whole, trainer }) => {
       // An actor's address always contains a slash, and a job id never does.
       const isActor = job.includes('/')
+      if (isActor && (allTrainers || whole || trainer !== undefined))
+        throw new InvalidParametersError('--all-trainers, --whole and --trainer apply to jobs, not to actors')
       const { client } = await context.node(node, isActor ? {} : { job })
       await untilInterrupted(context, async signal => {
         if (isActor) return await showActor(context, client, job, { live: follow, signal })
+        if (whole || trainer !== undefined) return await showWholeOutput(context, client, job, trainer, signal)
         await showJob({
           source: { service: client },
           job,
           output: context.output,
+          script: new ScriptView(context.output, allTrainers),
           live: follow,
           next: () => otherNode(context, job),
           signal
         })
       })
     })
+}
+
+/** Prints the files with a script's output, each below its trainer's name. @param only - the one trainer to print, without its name */
+async function showWholeOutput({ output }: Context, client: ControlClient, job: string, only: string | undefined, signal: AbortSignal) {
+  const trainers = new Set<string>()
+  let rest = ''
+  for await (const piece of client.output(job, { signal })) {
+    if (piece.type === 'warning') {
+      output.warn(piece.message)
+      continue
+    }
+    if (!trainers.has(piece.trainer)) {
+      rest = ''
+      if (only === undefined) output.line(`${trainers.size > 0 ? '\n' : ''}==> ${plain(piece.trainer)} <==`)
+    }
+    trainers.add(piece.trainer)
+    if (only !== undefined && piece.trainer !== only) continue
+    output.record(piece)
+    const lines = (rest + piece.text).split('\n')
+    rest = lines.pop()!
+    if (lines.length > 0) output.line(lines.map(line => output.foreign(line)).join('\n'))
+  }
+  if (trainers.size === 0) output.warn(`no running node has output of a script for job ${job}`)
+  else if (only !== undefined && !trainers.has(only))
+    throw new InvalidParametersError(`job ${job} has no output of a trainer named '${only}'; use one of ${[...trainers].join(', ')}`)
 }
 
 /** Prints an actor's log. `since` leaves out older lines. */

@@ -7,13 +7,14 @@ import { jobOptions, type NodeService } from '../../actors/training/service-type
 import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { dashed, type OptionValues, pick, string, valuesFor } from '../../common/options/index.ts'
 import { bytes, counted, quote } from '../../common/text/index.ts'
-import { localOptions, resultOptions } from '../../library/commands.ts'
+import { localOptions, PRINTED_FOLDER, resultOptions, saveScriptOutput } from '../../library/commands.ts'
 import type { Context, LocalMesh } from '../context.ts'
 import { otherNode } from '../control/discover.ts'
 import { showJob } from '../follow.ts'
 import { withNode } from '../inference-run.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, atNode, checkEmbedded, nodeCommand } from '../options.ts'
+import { ALL_TRAINERS_FLAG, ScriptView } from '../terminal/script-view.ts'
 
 const { module: moduleOption, ...ownOptions } = scriptOptions
 const runOptions = {
@@ -25,7 +26,7 @@ const runOptions = {
   ...pick(localOptions, 'embedded', 'python')
 }
 
-type Flags = OptionValues<typeof runOptions & typeof scriptOptions> & { node?: string }
+type Flags = OptionValues<typeof runOptions & typeof scriptOptions> & { node?: string; allTrainers?: boolean }
 
 export function runCommand(context: Context): Command {
   const command = nodeCommand(
@@ -36,6 +37,7 @@ export function runCommand(context: Context): Command {
     .argument('<script>', 'a Python file, or with -m a module')
     .argument('[args...]', "the script's own arguments, after --")
     .option('-m, --module', moduleOption.help)
+    .option(...ALL_TRAINERS_FLAG)
   addFlags(command, runOptions)
   // Command lines that were written for torchrun often have these spellings.
   for (const name of ['nprocPerNode', 'maxRestarts'] as const) {
@@ -91,7 +93,8 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
     }
     const source = { service }
     const next = async () => (embedded === undefined ? otherNode(context, job) : undefined)
-    const { state, message = 'no reason was given' } = await showJob({ source, job, output, next, signal, reportsFailure: true })
+    const script = new ScriptView(output, flags.allTrainers)
+    const { state, message = 'no reason was given' } = await showJob({ source, job, output, script, next, signal, reportsFailure: true })
     // An embedded node deletes its files when it closes.
     const keepFiles = () => embedded && output.warn(`the script's own files are kept in ${embedded.keepFiles(job)}/saved`)
     const hasSaved = await showSaved(context, source.service, job, out, signal).catch(error => {
@@ -118,6 +121,10 @@ export async function showSaved(
   out: string,
   signal: AbortSignal
 ): Promise<boolean> {
+  // The folder itself is the script's, and `--resume` gives it back to the script.
+  const printed = `${out}.${PRINTED_FOLDER}`
+  if ((await saveScriptOutput(service, job, printed, { signal, warn: output.warn })) > 0)
+    output.line(`the script's output is in ${printed}`)
   const saved = await fetchSaved(service, job, out, { signal })
   const { state, finished } = await service.job(job, { signal })
   if (finished !== undefined) await service.markFetched(job, { signal })

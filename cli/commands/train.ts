@@ -21,15 +21,17 @@ import { applyConfigurationFile } from '../configuration.ts'
 import { type Context, runContext } from '../context.ts'
 import { findNode, otherNode } from '../control/discover.ts'
 import { type Embedded, embed } from '../control/embedded.ts'
-import { showJob } from '../follow.ts'
+import { showDuringCheck, showJob } from '../follow.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, addNegations, atNode, checkEmbedded, nodeCommand, text } from '../options.ts'
 import { readyToResume } from '../ready-to-resume.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import { copyLines, type JobView } from '../terminal/job-view.ts'
+import { ALL_TRAINERS_FLAG, ScriptView } from '../terminal/script-view.ts'
 
 export interface TrainFlags extends RunFlags {
+  allTrainers?: boolean
   node?: string
 }
 
@@ -47,6 +49,7 @@ export function trainCommand(context: Context): Command {
     .argument('[script]', 'a Python script that calls gradmesh.attach(), instead of --model and --data (docs/train/attach.md)')
     .argument('[args...]', "the script's own arguments, after --")
     .flag('--config <file>', 'read flags from this YAML file; those on the command line take precedence', text)
+    .option(...ALL_TRAINERS_FLAG)
   addNegations(addFlags(command, withKindsInHelp(trainOptions)), trainOptions)
   return command.action(async (script: string | undefined, args: string[]) => {
     await applyConfigurationFile(command, context.cwd)
@@ -86,7 +89,11 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
         try {
           const spec = await withChosenStrategy(context, target.service, asked, signal)
           if (spec.requirements !== undefined) context.output.line(`preparing an environment for ${spec.requirements}`)
-          const { job, warnings, data, model = [], settings } = await target.service.submit(spec, { signal })
+          const script = new ScriptView(context.output, flags.allTrainers)
+          let submission = target.service.submit(spec, { signal })
+          if (target.embedded && spec.scriptArgs && context.output.live)
+            submission = showDuringCheck(target.service, context.output, script, submission)
+          const { job, warnings, data, model = [], settings } = await submission
           begun = true
           if (data !== undefined) context.output.lines(dataLines(data))
           context.output.lines(model)
@@ -104,7 +111,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
             if (target.embedded === undefined) stopFollowing(context, `${job}${atNode(flags.node)}`, following)
             else stopJob(context, target, job, following)
           }
-          const view = await followInto(context, target, job, folder, AbortSignal.any([signal, following.signal]), flags.mlflow)
+          const view = await followInto(context, target, job, folder, AbortSignal.any([signal, following.signal]), script, flags.mlflow)
           await remote.finish()
           conclude(context, flags, spec, view, folder, remote)
         } finally {
@@ -161,6 +168,7 @@ async function followInto(
   job: string,
   folder: RunFolder,
   signal: AbortSignal,
+  script: ScriptView,
   mlflow?: string
 ): Promise<JobView> {
   const recorder = new RunRecorder(folder, target, job, { signal, mlflow, warn: context.output.warn })
@@ -169,6 +177,7 @@ async function followInto(
     source: target,
     job,
     output: context.output,
+    script,
     next: async () => (target.embedded === undefined ? otherNode(context, job) : undefined),
     signal,
     reportsFailure: true,

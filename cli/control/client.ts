@@ -13,6 +13,7 @@ import type {
   JobStatus,
   NodeService,
   NodeStatus,
+  OutputPiece,
   RestoreResult,
   Revocation,
   Role
@@ -85,6 +86,11 @@ export class ControlClient implements NodeService {
     const { from = 0, live = true, signal } = options
     const path = `${jobPath(id)}/events?from=${from}&live=${live}${options.times ? '&times=true' : ''}`
     for await (const event of this.#node.lines<JobEvent>({ method: 'GET', path, signal })) yield restoreNaN(event)
+  }
+
+  async *output(id: string, { signal }: CallOptions = {}): AsyncGenerator<OutputPiece> {
+    const call = { method: 'GET', path: `${jobPath(id)}/output`, signal } as const
+    yield* this.#node.linesOf<OutputPiece>(await this.#node.send(call).catch(explainMissingRoute), call)
   }
 
   async *file(id: string, name: string, { purpose, offset, ...options }: FileOptions = {}): AsyncGenerator<Uint8Array> {

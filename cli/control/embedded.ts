@@ -6,6 +6,7 @@ import { hash32 } from '../../common/index.ts'
 import { makeFolder } from '../../mesh/state/index.ts'
 import { socketPath } from '../../web/client/index.ts'
 import type { Context, LocalMesh } from '../context.ts'
+import { serveDebugger } from '../debugger.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 import { ControlClient } from './client.ts'
 import { isDead } from './discover.ts'
@@ -31,7 +32,9 @@ export async function embed(context: Context, options: StartEmbeddedOptions, wit
   for (const warning of node.warnings) output.warn(warning)
   // The command does not need the socket, which fails if the home folder is read-only or its path is too long.
   const control = await serveEmbedded(stateBase, node).catch(error => void output.warn(`${withoutSocket}: ${error.message}`))
-  return { node, control, close: () => Promise.resolve(control?.close()).then(() => node.close()) }
+  const withoutDebugger = (error: Error) => void output.warn(`breakpoint() will be skipped: ${error.message}`)
+  const closeDebugger = options.python === undefined ? undefined : await serveDebugger(context, node).catch(withoutDebugger)
+  return { node, control, close: () => Promise.all([control?.close(), closeDebugger?.()]).then(() => node.close()) }
 }
 
 /**

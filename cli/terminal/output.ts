@@ -1,6 +1,6 @@
-import { styleText } from 'node:util'
+import { stripVTControlCharacters, styleText } from 'node:util'
 import { toWireError } from '../../common/index.ts'
-import { cut, plain } from '../../common/text/index.ts'
+import { cutColoured, plain, withColours } from '../../common/text/index.ts'
 
 /** The part of a writable stream that the commands use. Both `process.stdout` and test doubles implement it. */
 export interface Sink {
@@ -36,6 +36,7 @@ export class Output {
   readonly #init: OutputInit
   #liveText = ''
   #drawn = false
+  #isPrompting = false
   #lastDraw = Number.NEGATIVE_INFINITY
 
   constructor(init: OutputInit) {
@@ -103,12 +104,36 @@ export class Output {
     return this.#colours(sink) ? styleText(style, text, { validateStream: false }) : text
   }
 
-  /** Shows `text` as the live line, redrawn ten times a second at most. */
-  setLive(text: string): void {
-    if (!this.live) return
+  /** Returns a line from another program without what could control the terminal. It keeps its colours if they are enabled. */
+  foreign(text: string): string {
+    const safe = withColours(text)
+    return this.#colours(this.#init.stdout) ? safe : stripVTControlCharacters(safe)
+  }
+
+  /** Prints a text that ends in a prompt, and hides the live line until `read` has returned the answer. */
+  async prompt<T>(text: string, read: () => Promise<T>): Promise<T> {
+    this.clearLive()
+    this.#isPrompting = true
+    this.#init.stdout.write(text)
+    try {
+      return await read()
+    } finally {
+      this.#isPrompting = false
+    }
+  }
+
+  /** Erases the live line. */
+  clearLive(): void {
+    if (this.#drawn) this.#init.stdout.write('\r\u001b[2K')
+    this.#drawn = false
+  }
+
+  /** Shows `text` as the live line. It is redrawn ten times a second at most, unless `isUrgent` is set. */
+  setLive(text: string, isUrgent = false): void {
+    if (!this.live || this.#isPrompting) return
     this.#liveText = text
     const now = this.#init.now()
-    if (now - this.#lastDraw < REDRAW_INTERVAL_MS) return
+    if (!isUrgent && now - this.#lastDraw < REDRAW_INTERVAL_MS) return
     this.#lastDraw = now
     this.#draw()
   }
@@ -123,7 +148,7 @@ export class Output {
   }
 
   #draw(): void {
-    this.#init.stdout.write(`\r\u001b[2K${cut(this.#liveText, this.columns - 1)}`)
+    this.#init.stdout.write(`\r\u001b[2K${cutColoured(this.#liveText.replaceAll('\t', ' '), this.columns - 1)}`)
     this.#drawn = true
   }
 

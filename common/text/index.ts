@@ -84,6 +84,27 @@ export function plain(text: string): string {
   return stripVTControlCharacters(text).replace(/\p{Cc}/gu, ' ')
 }
 
+// biome-ignore lint/suspicious/noControlCharactersInRegex: a colour code begins with one
+const COLOUR_CODE = /(\x1b\[[\d;:]*m)/
+
+/** Like {@link plain}, but keeps tabs and colour codes. The colours end with the text. */
+export function withColours(text: string): string {
+  const parts = text.split(COLOUR_CODE).map((part, i) => (i % 2 === 1 ? part : part.split('\t').map(plain).join('\t')))
+  return parts.join('') + (parts.length > 1 ? '\x1b[0m' : '')
+}
+
+/** Like {@link cut}, for text whose colour codes take no room. */
+export function cutColoured(text: string, columns: number): string {
+  const parts = text.split(COLOUR_CODE)
+  const shown = cut(parts.filter((_, i) => i % 2 === 0).join(''), columns)
+  let at = 0
+  const visible = (part: string): string => {
+    at += part.length
+    return shown.slice(at - part.length, at)
+  }
+  return parts.map((part, i) => (i % 2 === 1 ? part : visible(part))).join('')
+}
+
 /** Truncates `text` to `columns` characters, ending in an ellipsis. The text must not contain colour codes. */
 export function cut(text: string, columns: number): string {
   return text.length <= columns ? text : `${text.slice(0, Math.max(0, columns - 1))}…`

@@ -37,14 +37,11 @@ class MateLostError(BaseException):
 
 
 def log_to_node(notify: Callable[[str, Any], None]) -> None:
-    """Sends the engine's warnings to the job's log as such. Its other messages are printed, like those of the model's code."""
+    """Sends the engine's messages to the job's log, where they are shown for every trainer."""
 
     class Handler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            if record.levelno >= logging.WARNING:
-                notify("warn", record.getMessage())
-            else:
-                print(record.getMessage())
+            notify("warn" if record.levelno >= logging.WARNING else "info", record.getMessage())
 
     logger.handlers = [Handler()]
     logger.propagate = False

@@ -108,6 +108,7 @@ t.test('records have the keys that the documentation promises', async t => {
     'sweep',
     'test',
     'saved',
+    'output',
     'predictions',
     'features',
     'prediction',

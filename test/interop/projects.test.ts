@@ -69,7 +69,7 @@ t.test('a project', { skip }, async t => {
   })
 
   await t.test('runs with its requirements, and the node with other packages is named', async t => {
-    const { code, output } = await mesh(['run', ...requirements, '--nnodes', '2', 'src/greet.py'])
+    const { code, output } = await mesh(['run', ...requirements, '--nnodes', '2', '--all-trainers', 'src/greet.py'])
     t.equal(code, 0, output)
     t.match(output, /needs a node that was started with --allow-requirements/)
     t.match(output, '[rank 1] hello')

@@ -28,7 +28,7 @@ function lines(watch: Watch, pattern: RegExp) {
 t.test('without a node, an Accelerate module runs on two local processes and gets its variables', { skip }, async t => {
   const out = join(cluster.folder, 'accelerated')
   const flags = ['--python', python, '--nproc_per_node=2', '--project', project, '--env', 'TOKEN', '--out', out]
-  const { code, output } = await mesh(['run', ...flags, '-m', 'accelerated'], { TOKEN: 'secret' })
+  const { code, output } = await mesh(['run', ...flags, '--all-trainers', '-m', 'accelerated'], { TOKEN: 'secret' })
   t.equal(code, 0, output)
   t.match(output, '[rank 1] world 2, token 6')
   t.ok((await distance(out, 20)) < 1e-5)

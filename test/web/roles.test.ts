@@ -15,7 +15,7 @@ const READ = [
   ...['server', 'ping', 'status', 'links', 'jobs', 'retention', 'actors', 'deployments', 'processes', 'policy'].map(
     name => `GET /v1/${name}`
   ),
-  ...['', '/events', '/summary', '/series', '/logs', '/files', '/files/x'].map(rest => `GET ${JOB}${rest}`),
+  ...['', '/events', '/summary', '/series', '/logs', '/output', '/files', '/files/x'].map(rest => `GET ${JOB}${rest}`),
   'GET /v1/actors/x/log',
   'GET /metrics',
   'POST /v1/session'

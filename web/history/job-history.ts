@@ -106,6 +106,7 @@ export class JobHistory {
         this.#note({ ...at, type: 'checkpoint', step: event.step, text: event.name })
         break
       case 'log':
+        if (event.printed?.isUnfinished) break
         this.#logged++
         if (this.#log.push({ ...at, level: event.level, message: event.message, node: event.node, host: event.host }) > MAX_ENTRIES)
           this.#log.shift()

@@ -1,10 +1,10 @@
 import { Hono } from 'hono'
-import { type DrainOptions, isFinal, type JobEvent, type NodeService } from '../../actors/training/service-types.ts'
+import { type DrainOptions, isFinal, type JobEvent, type NodeService, type OutputPiece } from '../../actors/training/service-types.ts'
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
 import { managedJob, mayManage, requestedJob } from '../callers.ts'
 import { sendDownload } from '../downloads.ts'
 import { closingError, type Env, jsonBody, type RequestContext, sendResult } from '../http.ts'
-import { sendLines } from '../streams.ts'
+import { sendLines, started } from '../streams.ts'
 import { actorRoutes } from './actors.ts'
 import { backupRoutes } from './backup.ts'
 import { submissionRoutes } from './submissions.ts'
@@ -56,6 +56,7 @@ export function nodeRoutes(): Hono<Env> {
   app.get('/ping', c => c.json({ pid: process.pid }))
   app.get('/status', c => sendResult(c, c.var.node.status({ signal: c.var.signal })))
   app.post('/links', async c => sendResult(c, c.var.node.measureLinks({ ...(await jsonBody(c)), signal: c.var.signal })))
+  app.get(`${JOB}/output`, async c => sendLines(c, await started(outputOf(c, await requestedJob(c)))))
   app.post(`${JOB}/stop`, async c => sendResult(c, c.var.node.stop(await managed(c), { caller: c.var.caller, signal: c.var.signal })))
   app.post(`${JOB}/recover`, async c =>
     sendResult(c, c.var.node.recoverJob(await requestedJob(c), { force: (await jsonBody(c)).force === true, signal: c.var.signal }))
@@ -104,6 +105,10 @@ export function nodeRoutes(): Hono<Env> {
   // Leaving closes this server too. No signal is passed, so that the shutdown does not abort the call that caused it.
   app.post('/leave', c => sendResult(c, c.var.node.leave()))
   return app
+}
+
+async function* outputOf({ var: { node, signal } }: RequestContext, job: string): AsyncGenerator<OutputPiece> {
+  yield* node.output?.(job, { signal }) ?? []
 }
 
 /** Streams a job's events until the job ends. */

@@ -2,6 +2,7 @@ import { repeat } from '../../../common/index.ts'
 import { overload } from '../../../mesh/index.ts'
 import { requiredBy, supports } from '../compatibility.ts'
 import { serveFollow } from '../events/follow.ts'
+import { serveOutput } from '../events/whole-output.ts'
 import { forgetOrphanedRegisters } from '../files/cleanup.ts'
 import { Files } from '../files/file-exchange.ts'
 import { jobActor } from '../job-actor.ts'
@@ -83,7 +84,8 @@ export class NodeAgent {
       ...node.files.start(),
       ...hostCoordinators(node, coordinator),
       forgetOrphanedRegisters(mesh.agreement, id => jobs.has(id), node.clock),
-      serveFollow(node)
+      serveFollow(node),
+      serveOutput(node)
     ]
   }
 

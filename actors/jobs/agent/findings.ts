@@ -119,7 +119,7 @@ async function logLater({ mesh, clock, closed }: AgentContext, job: LocalJob, is
 async function lastOutput(mesh: Mesh, job: LocalJob): Promise<string[]> {
   const [output, errors] = [new Set<string>(), new Set<string>()]
   for await (const event of follow(mesh, job, { live: false })) {
-    if (event.type !== 'log' || event.level === 'warn' || event.message === job.result?.message) continue
+    if (event.type !== 'log' || event.level === 'warn' || event.level === 'debug' || event.message === job.result?.message) continue
     const lines = event.level === 'error' ? errors : output
     lines.add(event.message)
   }

@@ -5,6 +5,7 @@ import { readJobRecord } from '../compatibility.ts'
 import { absentHistoryWarning } from '../events/absent-history.ts'
 import { follow } from '../events/follow.ts'
 import { eventWithHostNames } from '../events/host-names.ts'
+import { wholeOutput } from '../events/whole-output.ts'
 import { withReplaced } from '../files/upload-folder.ts'
 import { memberStatus, samplesOf } from '../records.ts'
 import {
@@ -16,6 +17,7 @@ import {
   type JobEvent,
   type JobFile,
   type JobRecovery,
+  type OutputPiece,
   type RetentionSettings,
   type RetentionStatus,
   type StopOptions,
@@ -79,6 +81,10 @@ export class JobService<Status extends AnyJobStatus> {
       const time = options.times && { time: job.result.finished }
       yield { type: 'state', job: job.record.job, state, ...time, ...(message === '' ? {} : { message: mesh.withHostNames(message) }) }
     }
+  }
+
+  async *output(id: string, { signal }: CallOptions = {}): AsyncIterable<OutputPiece> {
+    yield* wholeOutput(this.#node.mesh, await this.#find(id), signal)
   }
 
   async stop(id: string, options: StopOptions = {}): Promise<void> {

@@ -3,20 +3,25 @@ import type { LocalJob } from '../agent/local-job.ts'
 import { offersOf } from '../files/offers.ts'
 import type { JobEvent } from '../types.ts'
 
-/**
- * Returns a warning if nodes that may have recorded events of a job are not running. Each node keeps only its own events, so the job's
- * history has gaps until they return.
- */
-export function absentHistoryWarning(
-  mesh: Pick<Mesh, 'peer' | 'alive' | 'records'>,
-  job: Pick<LocalJob, 'record' | 'kind' | 'group'>
-): JobEvent | undefined {
+type Members = Pick<Mesh, 'peer' | 'alive' | 'records'>
+type Job = Pick<LocalJob, 'record' | 'kind' | 'group'>
+
+/** Returns the nodes that may have taken part in a job and are not running. */
+export function absentNodes(mesh: Members, job: Job): string[] {
   const { record, group } = job
   const holders = offersOf(mesh, job).map(offer => offer.holder)
   const involved = new Set([...record.voters, ...(group?.voters ?? []), ...holders])
   const alive = mesh.alive()
-  const absent = [...involved].filter(peer => !alive.includes(peer)).sort()
+  return [...involved].filter(peer => !alive.includes(peer)).sort()
+}
+
+/**
+ * Returns a warning if nodes that may have recorded events of a job are not running. Each node keeps only its own events, so the job's
+ * history has gaps until they return.
+ */
+export function absentHistoryWarning(mesh: Members, job: Job): JobEvent | undefined {
+  const absent = absentNodes(mesh, job)
   if (absent.length === 0) return undefined
-  const message = `the history of job ${record.job} may be incomplete: events recorded on ${absent.join(', ')} are available only while that node runs`
+  const message = `the history of job ${job.record.job} may be incomplete: events recorded on ${absent.join(', ')} are available only while that node runs`
   return { type: 'log', level: 'warn', message, node: mesh.peer, absent }
 }

@@ -11,6 +11,15 @@ const metric = z
   .number()
   .nullable()
   .transform(value => value ?? Number.NaN)
+/** Whoever shows its `text` must remove the control characters that are not colours. */
+const printed = z.looseObject({
+  device: id,
+  rank: count.optional(),
+  isMain: z.boolean(),
+  text: z.string().max(4000).optional(),
+  isTraceback: z.boolean().optional(),
+  isUnfinished: z.boolean().optional()
+})
 const states = ['waiting', 'starting', 'running', 'paused', 'stopping', 'done', 'failed', 'stopped', 'skipped'] as const
 
 /** A job event from another node. Unknown fields, which a later release may add, are preserved. */
@@ -61,7 +70,13 @@ const eventSchema = z.discriminatedUnion('type', [
   z.looseObject({ type: z.literal('paused'), job: id, missing: z.array(id).max(MAX_TRAINERS), message: text }),
   z.looseObject({ type: z.literal('resumed'), job: id }),
   z.looseObject({ type: z.literal('state'), job: id, state: z.enum(states), message: text.optional() }),
-  z.looseObject({ type: z.literal('log'), level: z.enum(['debug', 'info', 'warn', 'error']), message: text, node: id }),
+  z.looseObject({
+    type: z.literal('log'),
+    level: z.enum(['debug', 'info', 'warn', 'error']),
+    message: text,
+    node: id,
+    printed: printed.optional()
+  }),
   z.looseObject({ type: z.literal('checkpoint'), job: id, step: count, name: id })
 ])
 

@@ -1,7 +1,7 @@
 import { join } from 'node:path'
 import { FencedError, UnreachableError } from '../../../common/index.ts'
+import type { ScriptOutput } from '../../jobs/worker-process/index.ts'
 import type { Entry } from '../../projects/index.ts'
-import type { Log } from '../../training/engines/pytorch/index.ts'
 import { RESUME_FILE, type ScriptRecord } from '../records.ts'
 import type { Counts, Exit, LeaderCalls, Prepared, ScriptInit, Start } from './calls.ts'
 import { CheckpointFolder } from './checkpoint-folder.ts'
@@ -20,7 +20,7 @@ export interface AttemptInit {
   project: Project
   /** Returns the local path of a snapshot, which the node fetches if necessary. */
   locate(snapshot: string): Promise<string>
-  log: Log
+  output: ScriptOutput
 }
 
 /** One rank's part in one start of the script. It carries out the calls of the leader. */
@@ -70,13 +70,14 @@ export class Attempt {
   }
 
   async start(start: Start): Promise<void> {
-    const { record, worker, project, ranks, self, log } = this.#init
+    const { record, worker, project, ranks, self, output } = this.#init
     this.#checkNotOver()
     this.#port?.release()
     this.counts = start.counts
     const command = commandOf(record, worker, project, { ranks, self, start, checkpointFolder: this.#folder.path })
-    const prefixed = (line: string): string => `[rank ${self.rank}] ${line.replace(/^\[rank\d+\]: /, '')}`
-    this.#process ??= new ScriptProcess({ ...command, log: (level, lines) => log(level, lines.map(prefixed)) })
+    output.rank = self.rank
+    output.isMain = self.rank === 0
+    this.#process ??= new ScriptProcess({ ...command, output })
   }
 
   async poll(withFolder: boolean): Promise<ReturnType<LeaderCalls['poll']>> {

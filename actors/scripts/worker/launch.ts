@@ -20,7 +20,7 @@ export function commandOf(
   { gpus, threads }: ScriptInit,
   { source, cwd, python, env, folder, memory }: Project,
   place: { ranks: readonly Rank[]; self: Rank; start: Start; checkpointFolder: string }
-): Omit<ScriptProcessInit, 'log'> {
+): Omit<ScriptProcessInit, 'output'> {
   const { script, args, module } = record.spec
   const { ranks, self, start } = place
   // A script selects its GPU by its local rank, so it sees those of all ranks on its node.

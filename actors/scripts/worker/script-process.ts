@@ -1,17 +1,17 @@
+import type { ScriptOutput } from '../../jobs/worker-process/index.ts'
 import { JobProcess, type JobProcessInit } from '../../projects/index.ts'
-import { type Log, PythonOutput } from '../../training/engines/pytorch/index.ts'
+import { PythonOutput, RANK_PREFIX, TRACEBACK } from '../../training/engines/pytorch/index.ts'
 import type { Exit } from './calls.ts'
 
 /** How long a script may take to end after SIGTERM, for example to save a checkpoint. */
 export const STOP_GRACE_MS = 10_000
 /** The end of the standard error that is searched for the cause of a failure. */
 const ERROR_TAIL_LENGTH = 8000
-const TRACEBACK = 'Traceback (most recent call last)'
 /** A traceback at most this long before an exit is taken for its cause. */
 const TEARDOWN_MS = 10_000
 
 export interface ScriptProcessInit extends JobProcessInit {
-  log: Log
+  output: ScriptOutput
 }
 
 /** One rank of a script. Neither it nor the processes that it starts outlive this process. */
@@ -21,9 +21,9 @@ export class ScriptProcess {
   readonly #child: JobProcess
   readonly #ended: Promise<Exit>
 
-  constructor({ log, ...init }: ScriptProcessInit) {
+  constructor({ output, ...init }: ScriptProcessInit) {
     this.#child = new JobProcess(init)
-    this.#ended = this.#watch(log).then(exit => (this.exit = exit))
+    this.#ended = this.#watch(output).then(exit => (this.exit = exit))
   }
 
   /** Sends SIGTERM, and SIGKILL if the script has not ended after {@link STOP_GRACE_MS}. */
@@ -33,9 +33,9 @@ export class ScriptProcess {
     return await this.#ended.finally(() => clearTimeout(timer))
   }
 
-  async #watch(log: Log): Promise<Exit> {
+  async #watch(script: ScriptOutput): Promise<Exit> {
     const child = this.#child
-    const output = new PythonOutput([child.stdout, child.stderr], log)
+    const output = new PythonOutput([child.stdout, child.stderr], { script, mask: text => child.mask.text(text) })
     let errors = ''
     let tracebackAt = 0
     child.stderr.on('data', chunk => {
@@ -56,7 +56,7 @@ export class ScriptProcess {
 
 /** Returns the line of the last exception, or else the last line. Libraries often print warnings after a traceback. */
 function causeIn(errors: string): string {
-  const lines = errors.split(/[\r\n]/).map(line => line.replace(/^\[rank\d+\]: /, ''))
+  const lines = errors.split(/[\r\n]/).map(line => line.replace(RANK_PREFIX, ''))
   const start = lines.findLastIndex(line => line.startsWith(TRACEBACK))
   const exception = start < 0 ? undefined : lines.slice(start + 1).find(line => /^\S/.test(line))
   return (exception ?? lines.findLast(line => line.trim() !== '') ?? '').trim().slice(0, 1000)

@@ -6,7 +6,8 @@ import { createIdentity } from '../../../mesh/index.ts'
 import { Coordinator } from '../../jobs/actors.ts'
 import type { FrozenState, LastCheckpoint, WorkerState } from '../../jobs/index.ts'
 import { FRESH_START, groupRecord } from '../../jobs/records.ts'
-import { Heartbeats, Notices, RecentDelay } from '../../jobs/worker-process/index.ts'
+import type { JobEvent } from '../../jobs/types.ts'
+import { Heartbeats, Notices, RecentDelay, ScriptOutput } from '../../jobs/worker-process/index.ts'
 import { openEnvironment, PROJECT_FILE, unpackProject, warnOfOtherPackages, warnOfStaleFiles } from '../../projects/index.ts'
 import type { ProcessContext } from '../../runtime/index.ts'
 import type { Log } from '../../training/engines/pytorch/index.ts'
@@ -30,6 +31,7 @@ const FETCH_TIMEOUT_MS = 3_600_000
 export class Worker extends Notices {
   readonly #context: ProcessContext<ScriptInit>
   readonly #record: ScriptRecord
+  readonly #output: ScriptOutput
   readonly #delay = new RecentDelay()
   /** Attempts replace one another in turn. */
   readonly #inTurn = pLimit(1)
@@ -49,6 +51,8 @@ export class Worker extends Notices {
     super(context, record.job, createIdentity().peer)
     this.#context = context
     this.#record = record
+    const { folder, slot } = context.argument
+    this.#output = new ScriptOutput({ job: record.job, folder, node: context.self, slot, send: events => this.#send(events) })
     this.#open().catch(error => this.fail(error.message, 'elsewhere'))
   }
 
@@ -115,7 +119,7 @@ export class Worker extends Notices {
       const locate = async (checkpoint: string) =>
         (await this.node.call('locate', { job, checkpoint }, { deadline: FETCH_TIMEOUT_MS })).state
       const worker = this.#context.argument
-      const attempt = new Attempt({ id, generation, ranks, self, record: this.#record, worker, project, locate, log: this.#log })
+      const attempt = new Attempt({ id, generation, ranks, self, record: this.#record, worker, project, locate, output: this.#output })
       this.#attempt = attempt
       const snapshots = await this.node.call('checkpoints', { job })
       return { ...(await attempt.reservePort()), snapshots, ...(this.#counts && { counts: this.#counts }) }
@@ -199,8 +203,9 @@ export class Worker extends Notices {
     return worker.call(method, ...([request, options] as never))
   }
 
-  readonly #log: Log = (level, lines) => {
-    const events = lines.map(message => ({ type: 'log' as const, level, message, node: this.#context.self }))
-    this.notify({ type: 'events', events }).catch(error => console.error(`${lines.length} log lines were lost: ${error.message}`))
+  readonly #log: Log = (level, lines) => this.#send(lines.map(message => ({ type: 'log', level, message, node: this.#context.self })))
+
+  #send(events: JobEvent[]): void {
+    this.notify({ type: 'events', events }).catch(error => console.error(`${events.length} log lines were lost: ${error.message}`))
   }
 }

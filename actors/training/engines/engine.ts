@@ -1,5 +1,7 @@
 /** The interface between a trainer and the code that runs its model. See docs/internals/engines.md. */
+
 import type { DataBatch, DatasetInfo } from '../../../datasets/index.ts'
+import type { ScriptOutput } from '../../jobs/worker-process/index.ts'
 import type { OptimizerTensor } from '../checkpoint/named-state.ts'
 import type { ModelContext, ModelFile, OpenedModel } from '../model/source.ts'
 import type { Optimizer, SchedulePosition } from '../optimizers/index.ts'
@@ -271,6 +273,8 @@ export interface EngineContext {
   python?: { python: string; env: Record<string, string>; folder?: string | undefined; memory?: number | undefined } | undefined
   /** Adds lines to the job's log. It is absent unless a trainer opens the engine. */
   log?(level: 'info' | 'warn' | 'error', lines: string[]): void
+  /** For a script on a trainer: takes what it prints. */
+  output?: ScriptOutput | undefined
   /** Adds named values to the job's charts. It is absent unless a trainer opens the engine. */
   logValues?(step: number, values: Record<string, number>): void
   signal?: AbortSignal

@@ -4,7 +4,8 @@ import { nativeReport } from '../../../native/index.ts'
 import type { HeartbeatReply } from '../../jobs/actors.ts'
 import type { CheckpointRequest, FrozenState, LastCheckpoint, WorkerState } from '../../jobs/index.ts'
 import { groupRecord, type Progress } from '../../jobs/records.ts'
-import { RecentDelay } from '../../jobs/worker-process/index.ts'
+import type { JobEvent } from '../../jobs/types.ts'
+import { RecentDelay, ScriptOutput } from '../../jobs/worker-process/index.ts'
 import { openEnvironment, warnOfOtherPackages } from '../../projects/index.ts'
 import type { ProcessContext } from '../../runtime/index.ts'
 import { readSavedRun, synchronousManifestFields } from '../checkpoint/saved-run.ts'
@@ -277,10 +278,11 @@ export class Trainer implements CoordinatedTrainer {
     if (gpu !== undefined) await holdDevice(gpu)
     setMatmulThreads(threads)
     const saved = resume && (await readSavedRun(resume))
-    const log: RunInit['log'] = (level, lines) => {
-      const events = lines.map(message => ({ type: 'log' as const, level, message, node: this.#node.peer }))
-      this.#node.notify({ type: 'events', events }).catch(error => logger.warn(`${lines.length} log lines were lost: ${error.message}`))
+    const { peer: node, slot } = this.#node
+    const send = (events: JobEvent[]): void => {
+      this.#node.notify({ type: 'events', events }).catch(error => logger.warn(`${events.length} log lines were lost: ${error.message}`))
     }
+    const log: RunInit['log'] = (level, lines) => send(lines.map(message => ({ type: 'log', level, message, node })))
     const logValues: RunInit['logValues'] = (step, values) =>
       this.#loaded?.reporter.event({ type: 'values', job: this.#record.job, step, values, time: Date.now() })
     const { spec, submitter } = this.#record
@@ -295,12 +297,13 @@ export class Trainer implements CoordinatedTrainer {
       python,
       job: this.#record,
       provider,
-      slot: this.#node.slot,
+      slot,
       cudaGpus: init.cudaGpus,
       part: this.#part,
       threads,
       folder,
       log,
+      output: spec.scriptArgs && new ScriptOutput({ job: this.#record.job, folder, node, slot, send }),
       logValues,
       agree: (name, value) => this.#node.agree(name, value),
       ...data,

@@ -23,6 +23,7 @@ from ..program import seed_generators
 from ..protocol import Message, from_message
 from ..state_dict import check_storable
 from .attached import Attached
+from .ending import run_exit_handlers
 from .job import Job, positive
 from .mesh_trainer import AsynchronousTrainer, MeshTrainer
 from .output import silence
@@ -135,9 +136,14 @@ def run_script(channel: Channel, received: list[Message]) -> NoReturn:
             advice = "add that, or run the script with mesh run" if process.job is None else "loop over job.epochs() and job.steps()"
             missing = "calling gradmesh.attach()" if process.job is None else "taking a step"
             raise UsageError(f"{process.settings.file} ended without {missing}; {advice}")
+        run_exit_handlers()
         process.trainer.finish()
     except BaseException as error:
-        requests.fail_forever(_recover(process, error))
+        failure = _recover(process, error)
+        # A trainer that has lost its replica is restarted, so its script has not ended.
+        if not isinstance(failure, MateLostError):
+            run_exit_handlers()
+        requests.fail_forever(failure)
 
 
 def _recover(process: _Process, error: BaseException) -> BaseException:

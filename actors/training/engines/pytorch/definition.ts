@@ -53,7 +53,9 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   const spec = context.spec as JobSpec
   const { seed, lr, optimizer, loss, freeze, ignoreLabel, labelSmoothing, syncBatchNorm, deterministic, weights } = spec
   const { exchange, recompute } = spec
-  const { part, script, agree } = context
+  const { part, script, agree, output } = context
+  // Until the job has a main trainer, the output of the first one to start is shown. A job of release 0.3.0 cannot agree on that.
+  if (output && agree && script && script.format > 1) output.isMain = (await agree(`output${part?.index ?? ''}`, true)).isFirst
   const split = context.plan?.measures ? { split: 'shard', count: 1 } : splitOf(spec)
   const ownData = isOwnData(spec.data)
   const code = join(folder, codeFileName(spec.model))
@@ -74,6 +76,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
       threads,
       deterministic,
       log,
+      output,
       logValues,
       agree,
       signal

@@ -2,7 +2,7 @@
 
 export { checkPython, pythonIsMissing } from './interpreter.ts'
 export { type LaunchInit, launch } from './launch.ts'
-export { type Log, PythonOutput } from './output.ts'
+export { type Log, PythonOutput, RANK_PREFIX, TRACEBACK } from './output.ts'
 export { checkOwnDataOptions, type OwnDataInfo, ownDataset, samplesOf } from './own-data.ts'
 export type { PythonProcess } from './process.ts'
 export { Staging } from './shared-memory.ts'

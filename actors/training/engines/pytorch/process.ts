@@ -21,6 +21,8 @@ import type { ReplicaLink } from '../parts.ts'
 import { type Log, PythonOutput } from './output.ts'
 
 const HEAD_BYTES = 8
+/** The first script to ask for this finding is the main one until the job's first step. */
+const MAIN_FINDING = 'main'
 /** How long a failure waits for the output that was printed before it, which arrives through another pipe. */
 const OUTPUT_DELAY_MS = 50
 
@@ -38,6 +40,7 @@ export interface PythonInit extends Omit<JobPython, 'env'> {
   deterministic?: boolean | undefined
   /** Receives what the process prints, and tracebacks. Without it, they are appended to the message of an error. */
   log?: Log | undefined
+  output?: EngineContext['output']
   logValues?: EngineContext['logValues'] | undefined
   agree?: EngineContext['agree'] | undefined
 }
@@ -74,6 +77,7 @@ interface StepSide {
   }
   notices: {
     ready(from: number): void
+    info(message: string): void
     warn(message: string): void
     logValues(logged: { step: number; values: Record<string, number | string> }): void
   }
@@ -89,6 +93,7 @@ export class PythonProcess {
   readonly #child: JobProcess
   readonly #socket: Duplex
   readonly #output: PythonOutput
+  readonly #script: EngineContext['output']
   readonly #peer: Peer<PythonSide, StepSide>
   readonly #exited = Promise.withResolvers<void>()
   #chunks: Buffer[] = []
@@ -97,7 +102,7 @@ export class PythonProcess {
   #step: PendingStep = {}
   #pipes: number[] = []
 
-  constructor({ python, env: variables, folder, memory, cwd, threads, deterministic, log, logValues, agree }: PythonInit) {
+  constructor({ python, env: variables, folder, memory, cwd, threads, deterministic, log, output, logValues, agree }: PythonInit) {
     const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
     // cuBLAS gives the same results in every run only with a fixed workspace.
     const defaults = { ...DEFAULT_ENVIRONMENT, ...(deterministic && { CUBLAS_WORKSPACE_CONFIG: ':4096:8' }) }
@@ -113,7 +118,12 @@ export class PythonProcess {
     const args = [join(root, 'python/gradmesh_engine/__main__.py')]
     this.#child = new JobProcess({ python, env, folder, memory, args, cwd, defaults, hasChannel: true })
     this.#socket = this.#child.channel
-    this.#output = new PythonOutput([this.#child.stdout, this.#child.stderr], log)
+    this.#output = new PythonOutput([this.#child.stdout, this.#child.stderr], {
+      log,
+      script: output,
+      mask: text => this.#child.mask.text(text)
+    })
+    this.#script = output
     const port = {
       send: (message: Message) => void this.#socket.write(encodeFrame(message)),
       listen: (receive: (message: Message) => void) => void this.#socket.on('data', chunk => this.#readFrames(chunk, receive))
@@ -124,10 +134,16 @@ export class PythonProcess {
         send: ({ part, wait, data }) => this.#send(part, data, wait),
         receive: ({ part }) => this.#onLink(link => link.receive(part)),
         resize: ({ floats, moving }) => this.#answer(() => this.onResize?.(floats, moving)),
-        agree: ({ name, value }) => this.#answer(() => agree?.(name, value))
+        agree: ({ name, value }) =>
+          this.#answer(async () => {
+            const finding = await agree?.(name, value)
+            if (name === MAIN_FINDING) this.#setMain(finding?.isFirst === true)
+            return finding
+          })
       },
       notices: {
         ready: from => this.#ready(from),
+        info: message => log?.('info', [this.#child.mask.text(message)]),
         warn: message => log?.('warn', [this.#child.mask.text(message)]),
         logValues: ({ step, values }) =>
           logValues?.(step, Object.fromEntries(Object.entries(values).map(([name, value]) => [name, Number(value)])))
@@ -151,10 +167,16 @@ export class PythonProcess {
   async call<T>({ type, ...fields }: Request, callbacks: StepCallbacks = {}): Promise<{ result: T; payload: Buffer }> {
     const step: PendingStep = { ...callbacks }
     this.#step = step
+    if (type === 'step' || type === 'update' || type === 'export') this.#setMain(type === 'export' || fields['isMain'] === true)
     const { result, payload } = await this.#peer.call(type, fields).catch(error => {
       // A process that cannot continue must be restarted, whatever has caused that.
       throw error instanceof CrashedError && step.link !== undefined ? error : (step.failure?.error ?? error)
     })
+    if (type === 'export' && this.#script !== undefined) {
+      // The script has ended, and this process is killed when the job does.
+      await sleep(OUTPUT_DELAY_MS)
+      this.#output.flush()
+    }
     if (step.sends !== undefined) await Promise.all(step.sends)
     if (step.failure !== undefined) throw step.failure.error
     return { result: result as T, payload }
@@ -188,6 +210,10 @@ export class PythonProcess {
     this.#peer.close(new CrashedError('the Python process has been closed'))
     this.#child.kill('SIGKILL')
     await this.#exited.promise
+  }
+
+  #setMain(isMain: boolean): void {
+    if (this.#script !== undefined) this.#script.isMain = isMain
   }
 
   #ready(from: number): void {

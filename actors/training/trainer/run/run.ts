@@ -55,6 +55,7 @@ export interface RunInit extends DataFolders {
   folder: string
   /** Adds the engine's output to the job's log. */
   log?: EngineContext['log']
+  output?: EngineContext['output']
   logValues?: EngineContext['logValues']
   agree?: EngineContext['agree']
   signal?: AbortSignal
@@ -185,7 +186,7 @@ export class TrainingRun {
     const state = strategy.create(spec.strategyOptions)
     const definition = await engineNamed(spec.engine, init.engines)
     const engine = await definition.open({
-      ...{ spec, data: loader.dataset, folder: join(init.folder, 'model'), mode: 'train', python: init.python },
+      ...{ spec, data: loader.dataset, folder: join(init.folder, 'model'), mode: 'train', python: init.python, output: init.output },
       ...{ provider: init.provider, threads: init.threads, buckets: strategy.stages?.(state), signal: init.signal },
       ...{ log: init.log, logValues: init.logValues, agree: init.agree, script: init.job.script, ...(init.part && { part: init.part }) },
       // Unless all ranks step together, parameters from other trainers can arrive during a computation.

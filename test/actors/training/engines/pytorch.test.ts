@@ -76,10 +76,10 @@ t.test('a trainer whose code builds another model than the submitting node does 
 t.test('a flood of output is cut and counted, and a traceback still gets through', async t => {
   const stream = new PassThrough()
   const logged: Record<string, string[]> = { info: [], warn: [], error: [] }
-  const output = new PythonOutput([stream], (level, lines) => logged[level].push(...lines))
+  const output = new PythonOutput([stream], { log: (level, lines) => logged[level].push(...lines) })
   stream.emit('data', 'half ')
-  stream.emit('data', `a line\r${'more\n'.repeat(2999)}`)
+  stream.emit('data', `a line\n${'more\n'.repeat(2999)}`)
   t.equal(output.explain('it failed', 'Traceback\n  here\n'), 'it failed')
-  t.same([logged['info'][0], logged['info'].length, logged['error']], ['half a line', 1000, ['Traceback', '  here']])
-  t.match(logged['warn'], [/^2000 lines/])
+  t.same([logged['info'][0], logged['info'].length, logged['error']], ['half a line', 1100, ['Traceback', '  here']])
+  t.match(logged['warn'], [/^1900 lines/])
 })

@@ -1,0 +1,51 @@
+import { type JobEvent, trainerName } from '../../actors/training/service-types.ts'
+import { plain, shortPeerId } from '../../common/text/index.ts'
+import type { Output } from './output.ts'
+
+export const ALL_TRAINERS_FLAG = ['--all-trainers', 'show what a script prints on every trainer, and not only on the main one'] as const
+
+/** Shows what a script prints: the main trainer's lines as they are, and those of the others with their source. */
+export class ScriptView {
+  readonly #output: Output
+  readonly #showsAll: boolean
+  /** The line that a trainer is still writing, such as a progress bar. */
+  #unfinished: { source: string; text: string } | undefined
+  /** The number of events that have been shown, and of those that will come once more. */
+  #seen = 0
+  #repeated = 0
+
+  constructor(output: Output, showsAll = false) {
+    this.#output = output
+    this.#showsAll = showsAll
+  }
+
+  /** The text that takes the place of the job's own progress line, if there is any. */
+  get liveLine(): string | undefined {
+    return this.#unfinished?.text
+  }
+
+  /** Announces that the job's events will be given again from the first one. */
+  rewind(): void {
+    this.#repeated = this.#seen
+  }
+
+  /** Returns the lines to print for an event, or undefined if it is not a script's output. */
+  observe(event: JobEvent): string[] | undefined {
+    // A trainer that dies cannot end its line.
+    if (event.type === 'generation' || event.type === 'paused' || event.type === 'state') this.#unfinished = undefined
+    if (event.type !== 'log' || event.printed === undefined) return undefined
+    if (this.#repeated-- > 0) return []
+    this.#seen++
+    const { device, rank, isMain, isTraceback, isUnfinished, text = event.message } = event.printed
+    const source = trainerName(plain(event.host ?? shortPeerId(event.node)), device)
+    const shown = this.#output.foreign(text)
+    if (isUnfinished) {
+      if (text !== '') this.#unfinished = { source, text: shown }
+      else if (this.#unfinished?.source === source) this.#unfinished = undefined
+      return []
+    }
+    if (!(isMain || isTraceback || this.#showsAll)) return []
+    const line = isMain && !this.#showsAll ? shown : `${source}: ${rank === undefined ? '' : `[rank ${rank}] `}${shown}`
+    return [event.level === 'warn' ? `warning: ${line}` : line]
+  }
+}
