@@ -7,6 +7,7 @@ import {
   defaultOptimizer,
   type EffectiveSettings,
   type JobSpec,
+  type JobStatus,
   jobOptions,
   parseModelReference,
   weightsFileName
@@ -149,9 +150,12 @@ function projectSpec({ cwd, env = process.env }: RunContext, flags: RunFlags, ea
 }
 
 /** @throws GradmeshError if a finished run has less accuracy than `--min-accuracy` asks for, or has none */
-export function checkAccuracy(accuracy = 0, minAccuracy = 0): void {
-  if (accuracy < minAccuracy)
-    throw new GradmeshError(`the test accuracy ${percent(accuracy)} is below --min-accuracy ${percent(minAccuracy)}`)
+export function checkAccuracy({ accuracy = 0, score }: Pick<JobStatus, 'accuracy' | 'score'>, minAccuracy = 0, isScript = false): void {
+  if (isScript && minAccuracy > 0 && !score?.higherIsBetter)
+    throw new GradmeshError('--min-accuracy needs a script that reports its accuracy with job.score(..., higher_is_better=True)')
+  const [name, value] = score?.higherIsBetter ? [score.name, score.value] : ['test accuracy', accuracy]
+  if (minAccuracy > 0 && value < minAccuracy)
+    throw new GradmeshError(`the ${name} ${percent(value)} is below --min-accuracy ${percent(minAccuracy)}`)
 }
 
 /** @throws InvalidParametersError if a flag differs from a setting that a resumed run cannot change */

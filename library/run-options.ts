@@ -33,9 +33,7 @@ export const resultOptions = group('Results and resuming', {
   minAccuracy: {
     type: number({ from: 0, to: 1 }),
     value: '<a>',
-    appliesTo: NOT_SCRIPTS,
-    instead: { script: 'let the script check its own result and exit with an error' },
-    help: 'fail if the final test accuracy is below this value, from 0 to 1'
+    help: "fail if the final test accuracy, or a script's score, is below this value, from 0 to 1"
   },
   detach: { type: boolean, help: 'submit the job and exit; mesh fetch gets its results (requires a running node)' }
 })

@@ -39,6 +39,8 @@ export interface Run {
   accuracy?: number
   /** The loss on the test split, or else the training loss. */
   loss?: number
+  /** What a script has passed to `job.score` for this model. */
+  score?: JobStatus['score']
   /** What `strategy: 'auto'` chose, and why. */
   choice?: StrategyChoice
 }
@@ -79,10 +81,10 @@ export async function train(options: TrainOptions & { detach?: boolean }): Promi
       if (folder === undefined) return { job }
       folder.begin({ job, spec, settings }, new Date(), resumed)
       const recorder = new RunRecorder(folder, { service }, job, { warn, mlflow: options.mlflow })
-      const { state, message, step, accuracy, loss } = await record(service, job, recorder, session, options)
+      const { state, message, step, accuracy, loss, score } = await record(service, job, recorder, session, options)
       if (state === 'done') {
-        checkAccuracy(accuracy, options.minAccuracy)
-        return { job, out: folder.path, model: folder.model as string, step, accuracy, loss, ...(choice && { choice }) }
+        checkAccuracy({ accuracy, score }, options.minAccuracy, spec.scriptArgs !== undefined)
+        return { job, out: folder.path, model: folder.model as string, step, accuracy, loss, ...(score && { score }), ...(choice && { choice }) }
       }
       const advice = folder.checkpoint === undefined ? '' : `; to continue it, pass resume: '${folder.path}'`
       const ending = state === 'failed' ? `failed: ${causeOf(message ?? 'no reason was given')}` : `was ${state}`

@@ -90,6 +90,13 @@ const jobRecordSchema = z.object({ ...jobRecordFields, spec: z.object(commonSpec
 /** A submitted job of any kind. The record is immutable, signed by the submitting node, and replicated on every node. */
 export type AnyJobRecord = z.infer<typeof jobRecordSchema>
 
+export const MAX_SCORE_NAME = 256
+
+/** A value that a script has passed to `job.score`. */
+export const scriptScoreSchema = z.object({ name: z.string().max(MAX_SCORE_NAME), value: z.number(), higherIsBetter: z.boolean(), step: count })
+
+export type Score = z.infer<typeof scriptScoreSchema>
+
 /** The result of a job. It is replicated as a `job-control` record with the key `JOB/result`. */
 export const jobResultSchema = z.object({
   state: z.enum(['done', 'failed', 'stopped', 'skipped']),
@@ -99,6 +106,7 @@ export const jobResultSchema = z.object({
   accuracy: z.number().optional(),
   loss: z.number().optional(),
   testLoss: z.number().optional(),
+  score: scriptScoreSchema.optional(),
   /** The total time that the worker which finished the job spent waiting for data. */
   dataWaitMs: z.number().optional(),
   /** The name of the checkpoint from which a stopped or failed job can be resumed. */
@@ -315,7 +323,8 @@ export const heartbeatSchema = z.object({
   work: workSchema.optional(),
   score: scoreSchema.optional(),
   /** The latest test loss. It is not part of `score`, in which release 0.2.0 requires an accuracy. */
-  tested: z.object({ step: count, loss: metric }).optional()
+  tested: z.object({ step: count, loss: metric }).optional(),
+  scriptScore: scriptScoreSchema.optional()
 })
 
 /** The status report that a trainer periodically sends to its coordinator. */

@@ -40,6 +40,8 @@ export interface AnyJobStatus {
   testLoss?: number
   /** The test accuracy of the last evaluation, in [0, 1]. It is absent if the loss does not define correct predictions. */
   accuracy?: number
+  /** What a script has last passed to `job.score`. Once the job is done, it is the score of the exported model. */
+  score?: { name: string; value: number; higherIsBetter: boolean; step: number }
   /** The throughput, summed over all trainers. */
   samplesPerSecond?: number
   /** The device time that the job has used, summed over its devices. */

@@ -2,7 +2,7 @@
  * The contract between a node and a worker, which is the process that runs a job on one device. A trainer is the worker of a training job.
  * Records and calls say `trainer` for a worker of any kind, because all releases share those names.
  */
-import type { Progress, VoterReport } from './records.ts'
+import type { JobResult, Progress, VoterReport } from './records.ts'
 import type { EventLoopDelay, JobEvent, TrainerStatus } from './types.ts'
 
 /** The arguments that every worker process gets. They must be plain data, because they are sent over IPC. */
@@ -81,7 +81,7 @@ export type WorkerNotice =
   /** These files, named relative to the job's folder, are complete and may be fetched. */
   | { type: 'files'; names: string[] }
   /** The job is done and its results have been written. */
-  | { type: 'finished'; accuracy?: number; loss?: number; testLoss?: number; samples: number; step: number; dataWaitMs?: number }
+  | ({ type: 'finished' } & Pick<JobResult, 'accuracy' | 'loss' | 'testLoss' | 'score' | 'samples' | 'step' | 'dataWaitMs'>)
   /**
    * The worker cannot continue. `mends` is the public name of the remedy. `alone` says that it knows no other worker, and that its
    * failure says nothing about any that run on the other side of a partition. `certain` says that this device would fail again,

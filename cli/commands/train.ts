@@ -188,12 +188,12 @@ async function followInto(
       evaluated ||= event.type === 'evaluation'
     }
   })
-  const { step, loss, accuracy, dataWaitMs, spec: submitted } = await target.service.job(job, { signal })
+  const { step, loss, accuracy, score, dataWaitMs, spec: submitted } = await target.service.job(job, { signal })
   // The last metrics can be several steps older than a failure, and a resumed run that was already complete has none.
   if (view.state === 'failed' || view.step === 0) view.step = Math.max(view.step, step)
-  Object.assign(view, { dataWaitMs, trainingLoss: evaluated ? undefined : loss })
+  Object.assign(view, { dataWaitMs, score, trainingLoss: evaluated ? undefined : loss })
   // The result is that of the exported model, which need not be the last one that was evaluated.
-  if (view.state === 'done' && (submitted.keepBest ?? submitted.earlyStop) !== undefined)
+  if (view.state === 'done' && submitted.scriptArgs === undefined && (submitted.keepBest ?? submitted.earlyStop) !== undefined)
     Object.assign(view, { accuracy, trainingLoss: undefined })
   await recorder.finish(view.state === 'done', target.embedded?.node)
   return view
@@ -205,7 +205,7 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
   const { checkpoint } = folder
   const out = remote.show(folder.path)
   const model = state === 'done' ? folder.model && remote.show(folder.model) : null
-  output.record({ type: 'result', job, state, accuracy: view.accuracy ?? null, step, out, model, dataWaitMs: view.dataWaitMs })
+  output.record({ type: 'result', job, state, accuracy: view.accuracy ?? null, score: view.score, step, out, model, dataWaitMs: view.dataWaitMs })
   const resume = `${resumeCommand(context, flags, out)}${envFlags(spec)}${pluginsOf(spec).length > 0 ? ' --allow-plugins' : ''}`
   if (state === 'failed') {
     const failure = `job ${job} failed: ${message ?? 'no reason was given'}`
@@ -219,11 +219,12 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
   }
   output.lines(copyLines(view))
   if (view.accuracy !== undefined) output.line(`test accuracy ${percent(view.accuracy)}`)
+  else if (view.score !== undefined) output.line(`${view.score.name} ${significant(view.score.value)}`)
   else if (view.trainingLoss !== undefined) output.line(`training loss ${significant(view.trainingLoss)}`)
   output.line(`model ${model}`)
   for (const name of ['pretrained', 'output'])
     if (existsSync(join(folder.path, name))) output.line(`${name} ${remote.show(join(folder.path, name))}`)
-  checkAccuracy(view.accuracy, flags.minAccuracy)
+  checkAccuracy(view, flags.minAccuracy, spec.scriptArgs !== undefined)
 }
 
 /** The command that resumes the run in `out` in the same place. The run folder does not store these flags. */

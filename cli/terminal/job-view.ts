@@ -1,4 +1,4 @@
-import type { JobEvent, JobState } from '../../actors/training/service-types.ts'
+import type { JobEvent, JobState, JobStatus } from '../../actors/training/service-types.ts'
 import { bytes, count, counted, percent, perSecond, plain, shortPeerId, significant, time } from '../../common/text/index.ts'
 
 type Metrics = Extract<JobEvent, { type: 'metrics' }>
@@ -22,6 +22,8 @@ export interface JobView {
   state: JobState
   epoch: number
   step: number
+  /** The score of a script's model, once the job has ended. */
+  score?: JobStatus['score']
   /** Latest metrics of each trainer of the current generation. */
   trainers: Map<string, Metrics>
   /** The bytes that each trainer on a GPU, also of an earlier generation, has copied to and from it. */

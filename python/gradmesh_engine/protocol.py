@@ -58,6 +58,11 @@ class Describe(Request):
 
 
 @dataclass(kw_only=True)
+class Locate(Request):
+    """Asks a script where its state is in the job, and what it has decided."""
+
+
+@dataclass(kw_only=True)
 class Step(Request):
     """Computes micro-batch `index` of a step's `pieces`. A script gets one request for all of them."""
 
@@ -93,6 +98,8 @@ class Update(Request):
     gradient_norm: float | None = None
     # For a script: the number of trainers that run the code after this step together.
     ranks: int | None = None
+    # The index of this trainer among them.
+    rank: int = 0
     is_main: bool = False
 
 
@@ -141,6 +148,8 @@ class Export(Request):
     metadata: dict[str, str]
     parameters: Place | None = None
     checkpoint: list[str] | None = None
+    # What precedes the names of the model's tensors in that checkpoint.
+    prefix: str = ""
 
 
 @dataclass(kw_only=True)

@@ -163,6 +163,9 @@ class LocalJob:
         settings: Fields of the request `open`, such as `ranks`.
     """
 
+    # Whether the sums between two steps fail, as they do when the group changes.
+    interrupts_sums = False
+
     def __init__(self, script, trainers=1, checkpoint=None, **settings):
         self._temporary = tempfile.TemporaryDirectory()
         self.script, self.folder = script, Path(self._temporary.name)
@@ -196,7 +199,8 @@ class LocalJob:
     @property
     def is_finished(self):
         limits = self.loop["data"]["script"]
-        return self.epoch >= limits["epochs"] or self.step == limits["maxSteps"]
+        steps = self.step - self.course["emptySteps"]
+        return self.epoch >= limits["epochs"] or steps == limits["maxSteps"] or self.course["hasStopped"]
 
     def agree(self, name, value):
         is_first = value is not None and name not in self._findings
@@ -255,6 +259,14 @@ class LocalJob:
             state = self.checkpoint()
             for trainer in trainers[1:]:
                 trainer.load(state)
+        for trainer in trainers:
+            trainer.request("locate")
+        self._follow(_replies(trainers)[0]["course"])
+
+    def _follow(self, course):
+        self.course = course
+        if course["epoch"] > self.epoch:
+            self.epoch, self.position = course["epoch"], 0
 
     def _open(self, count, **settings):
         trainers = [Trainer(self, **settings) for _ in range(count)]
@@ -289,20 +301,21 @@ class LocalJob:
 
     def _update(self):
         total = torch.stack([trainer.gradients.values for trainer in self.trainers]).sum(0)
-        loss_sum, weight, _, samples = total[-4:].tolist()
+        loss_sum, weight = total[-4:-2].tolist()
         self.losses.append(loss_sum / weight if weight else None)
         progress, place = {"step": self.step, "epoch": self.epoch}, "host" if len(self.trainers) > 1 else "device"
         for rank, trainer in enumerate(self.trainers):
             trainer.gradients.values.copy_(total)
             fields = dict(rate=0, denominator=weight, gradients=place, progress=progress, ranks=len(self.trainers), isMain=rank == 0)
-            trainer.request("update", **fields)
-        _replies(self.trainers)
-        self.step, self.position = self.step + 1, self.position + int(samples)
-        if self.position == self.loop["data"]["count"]:
+            trainer.request("update", rank=rank, **fields)
+        reply, *_ = _replies(self.trainers, self.interrupts_sums)
+        self.step, self.position = self.step + 1, self.position + self.loop["data"]["script"]["batchSize"]
+        if self.position >= self.loop["data"]["count"]:
             self.epoch, self.position = self.epoch + 1, 0
+        self._follow(reply["course"])
 
 
-def _replies(trainers):
+def _replies(trainers, interrupts_sums=False):
     """Waits for the reply of each trainer, and sums the vectors that they ask for meanwhile."""
     replies = {}
     while len(replies) < len(trainers):
@@ -310,7 +323,8 @@ def _replies(trainers):
         vectors = {trainer: event for trainer, event in events.items() if isinstance(event, torch.Tensor)}
         replies |= {trainer: event for trainer, event in events.items() if trainer not in vectors}
         for trainer in vectors:
-            trainer.answer(sum(vectors.values()).numpy().tobytes())
+            total = sum(vectors.values())
+            trainer.answer((total.fill_(torch.nan) if interrupts_sums else total).numpy().tobytes())
     return [replies[trainer] for trainer in trainers]
 
 

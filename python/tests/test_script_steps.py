@@ -288,8 +288,6 @@ def mistaken(mistake):
                 optimizer.step()
         if mistake == "mean on main" and job.is_main:
             job.mean(1)
-        if mistake == "break":
-            break
         if mistake == "exception":
             print(1 / 0)
 
@@ -306,7 +304,6 @@ def mistaken(mistake):
         ("early step", r"optimizer\.step\(\) ran inside the loop"),
         ("no step", "no optimizer used the gradients"),
         ("mean on main", r"only some of the trainers have called job\.mean"),
-        ("break", "ended after 5 steps, before its last epoch"),
         ("exception", "ZeroDivisionError: division by zero"),
     ],
 )

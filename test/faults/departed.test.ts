@@ -19,11 +19,12 @@ t.test(
     await hosts.deployCounter(a)
     for (let key = 0; key < 10; key++) t.equal(await counter(a, `k${key}`, 'add'), 1)
     const jobs: string[] = []
-    for (let i = 0; i < 2; i++) {
-      const { job, warnings } = await a.client.submit(longJob({ trainers: 2, slice: 2000 }))
+    for (const priority of [0, 1]) {
+      const { job, warnings } = await a.client.submit(longJob({ trainers: 3, priority }))
       t.same(warnings, [])
+      await jobReaches(a, job, `job ${job} to train`, status => status.step > 0)
       jobs.push(job)
     }
-    for (const job of jobs) await jobReaches(a, job, `job ${job} to train and give way`, status => status.step > 0 && status.preempted > 0)
+    await jobReaches(a, jobs[0]!, 'the first job to give way', status => status.preempted > 0)
   }
 )

@@ -87,12 +87,12 @@ export class JobCompletion {
   }
 
   /** Returns a job's progress from its coordinator or, if that does not answer, from the last decided generation. */
-  async #progress(job: LocalJob): Promise<Pick<JobResult, 'step' | 'samples' | 'loss' | 'testLoss' | 'accuracy'>> {
+  async #progress(job: LocalJob): Promise<Pick<JobResult, 'step' | 'samples' | 'loss' | 'testLoss' | 'accuracy' | 'score'>> {
     try {
-      const { progress, samples, loss, testLoss, accuracy } = await this.#init.runtime
+      const { progress, samples, loss, testLoss, accuracy, score } = await this.#init.runtime
         .at(Coordinator, job.record.job)
         .call('status', null, { deadline: COORDINATOR_TIMEOUT_MS, idempotent: true })
-      return { step: progress.step, samples, loss, testLoss, accuracy }
+      return { step: progress.step, samples, loss, testLoss, accuracy, score }
     } catch {
       const resume = job.group?.resume ?? FRESH_START
       return { step: resume.step, samples: samplesOf(resume, job.outline.epochSize) }

@@ -217,6 +217,7 @@ export class JobService<Status extends AnyJobStatus> {
       const testLoss = result.testLoss ?? (result.state === 'done' && result.accuracy !== undefined ? result.loss : undefined)
       if (testLoss !== undefined) status.testLoss = testLoss
       if (result.accuracy !== undefined) status.accuracy = result.accuracy
+      if (result.score !== undefined) status.score = result.score
       if (result.dataWaitMs !== undefined) status.dataWaitMs = result.dataWaitMs
       status.finished = result.finished
       if (result.checkpoint !== undefined) status.checkpoint = result.checkpoint

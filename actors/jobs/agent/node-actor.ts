@@ -98,8 +98,8 @@ async function handleNotice(init: NodeActorInit, job: LocalJob, slot: string, no
     case 'files':
       return await init.files.offer(job, notice.names)
     case 'finished': {
-      const { step, samples, accuracy, loss, testLoss, dataWaitMs } = notice
-      return await init.completion.conclude(job, { ...ended('done', ''), step, samples, accuracy, loss, testLoss, dataWaitMs })
+      const { step, samples, accuracy, loss, testLoss, score, dataWaitMs } = notice
+      return await init.completion.conclude(job, { ...ended('done', ''), step, samples, accuracy, loss, testLoss, score, dataWaitMs })
     }
     case 'failed':
       if (notice.mends === 'nothing' && !(notice.alone && isCutOff(init.mesh, job))) return init.completion.fail(job, notice.message)

@@ -9,9 +9,10 @@ export class JobMetrics {
   /** The latest evaluation. It is kept when the trainer that reported it is gone. */
   #score: Heartbeat['score']
   #tested: Heartbeat['tested']
+  #scriptScore: Heartbeat['scriptScore']
 
   /** @param live - the job's live trainers; the metrics of all others are dropped */
-  record({ member, work, score, tested, overdue }: Heartbeat, live: { size: number; has(trainer: string): boolean }): void {
+  record({ member, work, score, tested, scriptScore, overdue }: Heartbeat, live: { size: number; has(trainer: string): boolean }): void {
     if (work !== undefined) this.#work.set(member.trainer, work)
     if (this.#work.size > live.size) for (const trainer of this.#work.keys()) if (!live.has(trainer)) this.#work.delete(trainer)
     if (overdue === undefined) this.#overdue.delete(member.trainer)
@@ -19,6 +20,7 @@ export class JobMetrics {
     for (const trainer of this.#overdue.keys()) if (!live.has(trainer)) this.#overdue.delete(trainer)
     if (score !== undefined && score.step >= (this.#score?.step ?? 0)) this.#score = score
     if (tested !== undefined && tested.step >= (this.#tested?.step ?? 0)) this.#tested = tested
+    if (scriptScore !== undefined && scriptScore.step >= (this.#scriptScore?.step ?? 0)) this.#scriptScore = scriptScore
   }
 
   /** Returns the live trainers that seem to hang, each with a message that says so. */
@@ -30,7 +32,7 @@ export class JobMetrics {
   of(
     trainers: Iterable<string>,
     samples: number
-  ): Pick<CoordinatorStatus, 'samples' | 'loss' | 'testLoss' | 'accuracy' | 'samplesPerSecond'> {
+  ): Pick<CoordinatorStatus, 'samples' | 'loss' | 'testLoss' | 'accuracy' | 'score' | 'samplesPerSecond'> {
     const work = [...trainers].flatMap(trainer => this.#work.get(trainer) ?? [])
     const losses = work.flatMap(w => w.loss ?? [])
     const sum = (values: number[]) => values.reduce((total, value) => total + value, 0)
@@ -39,6 +41,7 @@ export class JobMetrics {
       ...(work.length > 0 && { samplesPerSecond: sum(work.map(w => w.samplesPerSecond)) }),
       ...(losses.length > 0 && { loss: sum(losses) / losses.length }),
       ...(this.#tested && { testLoss: this.#tested.loss }),
+      ...(this.#scriptScore && { score: this.#scriptScore }),
       ...(this.#score && { accuracy: this.#score.accuracy })
     }
   }

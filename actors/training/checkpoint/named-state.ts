@@ -5,6 +5,7 @@
  * | --- | --- |
  * | `NAME` | A parameter or a running statistic |
  * | `@missed/NAME` | The number of updates that left the parameter out |
+ * | `@best/NAME` | One of the above in the best model so far. An unsplit checkpoint has all of them in one tensor, `@best`. |
  * | `@optimizer/KEY/NAME` | The optimizer's state for a parameter, such as `@optimizer/mean/head.weight` |
  * | `@optimizer/KEY` | State that is the same for all parameters, such as the step count |
  * | `@strategy/N/NAME` | Array N of the strategy's state, such as DiLoCo's outer momentum |
@@ -15,6 +16,9 @@ import type { StatePart } from '../optimizers/index.ts'
 
 /** The name of the statistic that `Engine.tracksUsage` describes. */
 export const USAGE_NAME = '@missed'
+
+export const BEST_NAME = '@best'
+export const BEST_PREFIX = `${BEST_NAME}/`
 
 /** A tensor of a layout. With `whole`, it is the rows from `row` on of a larger one. */
 export interface PlacedRows {

@@ -5,14 +5,15 @@
  * shape and the first row of each tensor that is a slice. A tensor that several parts hold is in each of their files, so a part that
  * restarts reads only its own. python/gradmesh_engine/parts/export.py reads the files too.
  */
+import { createReadStream } from 'node:fs'
 import { z } from 'zod'
 import { MalformedError } from '../../../common/index.ts'
-import { writeAtomically } from '../../../disk/index.ts'
 import { createOptimizer, type OptimizerSpec } from '../optimizers/index.ts'
-import { type NamedRange, namedRanges, optimizerTensorsOf, type PlacedRows, sizeOf, startOf, USAGE_NAME } from './named-state.ts'
-import { encodeSafetensors, type SafetensorsFile, streamSafetensors } from './safetensors.ts'
+import { BEST_NAME, BEST_PREFIX, type NamedRange, namedRanges, optimizerTensorsOf, type PlacedRows, sizeOf, startOf, USAGE_NAME } from './named-state.ts'
+import { type SafetensorsFile, type StreamedTensor, streamSafetensors, writeSafetensors } from './safetensors.ts'
 
 const ROWS_KEY = 'rows'
+const CHUNK_BYTES = 2 ** 23
 /** The metadata key under which an unsplit checkpoint lists the tensors of an engine's own optimizer. */
 export const OPTIMIZER_KEY = 'optimizer'
 
@@ -27,25 +28,30 @@ type Arenas = Record<NamedRange['arena'], Float32Array>
  * Writes ranges of the arenas without copying them.
  *
  * @param onRead - called when the arenas may change again, which is before the file is flushed to the disk
+ * @param further - rows that are not in the arenas
  */
-export async function writePartFile(path: string, ranges: readonly NamedRange[], arenas: Arenas, onRead?: () => void): Promise<void> {
+export async function writePartFile(
+  path: string,
+  ranges: readonly NamedRange[],
+  arenas: Arenas,
+  onRead?: () => void,
+  further: { tensors: (PlacedRows & StreamedTensor)[]; metadata: Record<string, string> } = { tensors: [], metadata: {} }
+): Promise<void> {
   const tensors = ranges.map(({ name, shape, arena, offset, size }) => ({
     name,
     shape,
     data: arenas[arena].subarray(offset, offset + size)
   }))
-  const rows = Object.fromEntries(ranges.flatMap(({ name, whole }) => (whole === undefined ? [] : [[name, whole]])))
-  function* content(): Generator<Uint8Array> {
-    yield* encodeSafetensors(tensors, { [ROWS_KEY]: JSON.stringify(rows) })
-    onRead?.()
-  }
-  await writeAtomically(path, content())
+  const rows = Object.fromEntries([...ranges, ...further.tensors].flatMap(({ name, whole }) => (whole === undefined ? [] : [[name, whole]])))
+  await writeSafetensors(path, [...tensors, ...further.tensors], { ...further.metadata, [ROWS_KEY]: JSON.stringify(rows) }, onRead)
 }
 
 /** The values from `start` to `end` of a whole tensor, which begin at `offset` of the tensor `stored` in a file. */
 interface Piece {
   path: string
   stored: string
+  /** The position of that tensor's first byte in the file. */
+  position: number
   offset: number
   start: number
   end: number
@@ -89,7 +95,7 @@ export class SavedTensors {
   }
 
   /** Fills ranges of the arenas, with which there must be no problem. Nothing is written once `signal` has been aborted. */
-  async load(ranges: readonly NamedRange[], arenas: Arenas, signal?: AbortSignal): Promise<void> {
+  async load(ranges: readonly NamedRange[], arenas: Partial<Arenas>, signal?: AbortSignal): Promise<void> {
     const reads = ranges.flatMap(range => this.#piecesOf(range).map(piece => ({ range, piece })))
     for (const [path, own] of Map.groupBy(reads, ({ piece }) => piece.path)) {
       await streamSafetensors(path, async file => {
@@ -97,10 +103,20 @@ export class SavedTensors {
           const first = range.offset + piece.start - startOf(range)
           for await (const { offset, values } of file.chunks(piece.stored, piece.offset, piece.end - piece.start)) {
             signal?.throwIfAborted()
-            arenas[range.arena].set(values, first + offset)
+            arenas[range.arena]!.set(values, first + offset)
           }
         }
       })
+    }
+  }
+
+  /** Yields the values of a range, with which there must be no problem. */
+  async *chunks(range: PlacedRows): AsyncGenerator<Float32Array> {
+    for (const { path, position, offset, start, end } of this.#piecesOf(range)) {
+      const first = position + 4 * offset
+      const bytes = { start: first, end: first + 4 * (end - start) - 1, highWaterMark: CHUNK_BYTES }
+      // A chunk of a file is whole, except at the file's end, and has a buffer of its own or starts at a multiple of 8 bytes.
+      for await (const chunk of createReadStream(path, bytes)) yield new Float32Array(chunk.buffer, chunk.byteOffset, chunk.length / 4)
     }
   }
 
@@ -128,10 +144,10 @@ export class SavedTensors {
 
   #addPart(path: string, file: SafetensorsFile): void {
     const rows = new Map(Object.entries(parseMetadata(path, file, ROWS_KEY, rowsSchema)))
-    for (const [name, { shape }] of file.tensors) {
+    for (const [name, { shape, start: position }] of file.tensors) {
       const whole = rows.get(name)
       const start = startOf({ whole })
-      this.#add(name, whole?.shape ?? shape, { path, stored: name, offset: 0, start, end: start + sizeOf(shape) })
+      this.#add(name, whole?.shape ?? shape, { path, stored: name, position, offset: 0, start, end: start + sizeOf(shape) })
     }
   }
 
@@ -164,12 +180,16 @@ export class SavedTensors {
       optimizer: { floats: floatsOf('@optimizer'), tensors },
       strategy: { floats: floatsOf('@strategy'), arrays: arrays * floats <= floatsOf('@strategy') ? arrays : 0 }
     })
+    const best = file.tensors.get(BEST_NAME)
     const usage = model.find(({ name }) => name === USAGE_NAME)
     for (const { name, shape, arena, offset, size } of ranges) {
       let place = { stored: name, offset: 0 }
       if (arena !== 'parameters') place = { stored: arena === 'state' ? '@strategy' : '@optimizer', offset }
       else if (name.startsWith(`${USAGE_NAME}/`)) place = { stored: USAGE_NAME, offset: offset - usage!.offset }
-      this.#add(name, shape, { path, ...place, start: 0, end: size })
+      const piece = { path, start: 0, end: size }
+      this.#add(name, shape, { ...piece, ...place, position: file.tensors.get(place.stored)!.start })
+      if (arena === 'parameters' && best !== undefined && floatsOf(BEST_NAME) === floats)
+        this.#add(BEST_PREFIX + name, shape, { ...piece, stored: BEST_NAME, position: best.start, offset })
     }
   }
 }

@@ -16,15 +16,38 @@ export interface TypedTensor extends Omit<NamedTensor, 'data'> {
   dtype?: string
 }
 
+/** A float32 tensor to write whose values need not be in memory. A chunk may overwrite the previous one. */
+export interface StreamedTensor extends Omit<NamedTensor, 'data'> {
+  chunks: Iterable<Float32Array> | AsyncIterable<Float32Array>
+}
+
 /** The limit that the safetensors format sets on the size of a header. */
 const MAX_HEADER_BYTES = 100_000_000
 
 /**
  * Writes a safetensors file: the header length as 8 little-endian bytes, a JSON header, and the tensors in order. The file appears at
  * `path` only after it is complete and flushed to disk.
+ *
+ * @param onRead - called when the tensors' memory may change again, which is before the file is flushed
  */
-export async function writeSafetensors(path: string, tensors: Iterable<TypedTensor>, metadata: Record<string, string> = {}): Promise<void> {
-  await writeAtomically(path, encodeSafetensors(tensors, metadata))
+export async function writeSafetensors(
+  path: string,
+  tensors: Iterable<TypedTensor | StreamedTensor>,
+  metadata: Record<string, string> = {},
+  onRead?: () => void
+): Promise<void> {
+  const list = [...tensors]
+  const bytesOf = (data: ArrayBufferView) => new Uint8Array(data.buffer, data.byteOffset, data.byteLength)
+  const sized = list.map(tensor => ({ ...tensor, bytes: 'data' in tensor ? tensor.data.byteLength : tensor.shape.reduce((a, b) => a * b, 4) }))
+  async function* content(): AsyncGenerator<Uint8Array> {
+    yield* encodeHeader(sized, metadata)
+    for (const tensor of list) {
+      if ('data' in tensor) yield bytesOf(tensor.data)
+      else for await (const chunk of tensor.chunks) yield bytesOf(chunk)
+    }
+    onRead?.()
+  }
+  await writeAtomically(path, content())
 }
 
 /** Returns the parts of a safetensors file, which refer to the tensors' memory. */

@@ -1,6 +1,7 @@
 /** The interface between a trainer and the code that runs its model. See docs/internals/engines.md. */
 
 import type { DataBatch, DatasetInfo } from '../../../datasets/index.ts'
+import type { Score } from '../../jobs/records.ts'
 import type { ScriptOutput } from '../../jobs/worker-process/index.ts'
 import type { OptimizerTensor } from '../checkpoint/named-state.ts'
 import type { ModelContext, ModelFile, OpenedModel } from '../model/source.ts'
@@ -88,11 +89,29 @@ export interface ResidentUpdate extends Pick<StepOptions, 'isMain'> {
   /** The job's position before this step. */
   progress?: SchedulePosition | undefined
   /** For an engine that {@link Engine.ownsLoop}: lets the code between two steps sum values like {@link StepOptions.allreduce}. */
-  ranks?: { count: number; allreduce(values: Float32Array | Float64Array): Promise<void> } | undefined
+  ranks?: { count: number; index: number; allreduce(values: Float32Array | Float64Array): Promise<void> } | undefined
+}
+
+/** Where a script is after `step` steps of its job, and what it has decided. */
+export interface ScriptCourse {
+  step: number
+  /** It is ahead of the job's if the script has ended an epoch early. */
+  epoch: number
+  hasStopped: boolean
+  /** The steps that the script has left before their inner loop. They do not count for the job's limit. */
+  emptySteps: number
+  /** The latest score. Its value may be NaN. */
+  score: Score | undefined
 }
 
 /** The calls for an engine that runs a user's training loop. */
 export interface ScriptControl {
+  /** The course as of the script's latest step, or of {@link locate}. */
+  readonly course: ScriptCourse | undefined
+  /** A score that the script has reported after its last epoch. */
+  readonly finalScore: Score | undefined
+  /** Brings `course` up to date with a state that the host has written to the arenas. */
+  locate(): Promise<void>
   /** Lets the script run up to its first step, from the state in the arenas, and returns what it has found there as JSON. */
   check(): Promise<object>
   /** Writes the script's state to the arenas. If the `optimizer` arena is empty, that is the state which the script itself starts from. */
@@ -215,8 +234,10 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
    *
    * Of a split model, only the first {@link Part} is called, and `checkpoint` has the paths of the files of all parts. An engine that
    * {@link Engine.ownsLoop} is instead called on all parts of a replica, of which the first writes the files.
+   *
+   * @param prefix - what precedes the names of the model's tensors in `checkpoint`
    */
-  export(folder: string, parameters: Float32Array, metadata: Record<string, string>, checkpoint?: string[]): Promise<string[]>
+  export(folder: string, parameters: Float32Array, metadata: Record<string, string>, checkpoint?: string[], prefix?: string): Promise<string[]>
   close(): void | Promise<void>
 }
 

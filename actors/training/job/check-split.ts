@@ -41,7 +41,6 @@ function conflictOf(spec: ResolvedSpec): string | undefined {
   if (spec.exchange === 'device') return '--exchange device, because replicas exchange their gradients on the host; remove it'
   if (spec.balance) return '--balance, because all replicas get equal shares of a step; remove it'
   if (spec.syncBatchNorm) return '--sync-batch-norm; remove it'
-  if (spec.keepBest !== undefined) return '--keep-best or --early-stop, which keep a second copy of the model; use --checkpoint-every'
   if (spec.resume?.endsWith('.solverstate')) return '--snapshot, which only a Caffe net can resume from; remove it'
   if (optimizer.groups !== undefined) return "the optimizer's groups; return a torch.optim optimizer from the model file's optimizer()"
   if (spec.shard !== undefined && (WHOLE_TENSOR_OPTIMIZERS.includes(optimizer.name) || isPlugin(optimizer.name))) {

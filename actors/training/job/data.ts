@@ -160,7 +160,9 @@ export function checkPreprocessing(saved: SavedRun['preprocessing'], dataset: Da
 }
 
 /** @throws InvalidParametersError if the job should keep its best model, but cannot measure which one that is */
-function checkBestModel({ keepBest, earlyStop, loss }: ResolvedSpec, { test, targets }: Dataset): void {
+function checkBestModel({ keepBest, earlyStop, loss, scriptArgs }: ResolvedSpec, { test, targets }: Dataset): void {
+  if (scriptArgs !== undefined) return
+  if (keepBest === 'score') throw new InvalidParametersError('only a script reports a score; pass --keep-best loss or --keep-best accuracy')
   if (keepBest !== undefined && test.count === 0) {
     const flag = earlyStop === undefined ? '--keep-best' : '--early-stop'
     throw new InvalidParametersError(`${flag} needs a test split; pass --test-data or --test-fraction`)

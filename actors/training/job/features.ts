@@ -79,6 +79,9 @@ export const KERAS_FEATURE = 'model:keras'
 /** The feature of a job that resumes from the checkpoint of a split model, which release 0.2.0 cannot read. */
 export const SPLIT_CHECKPOINT_FEATURE = 'checkpoint:split'
 
+/** The feature of a split job that keeps its best model, which release 0.3.0 cannot do. */
+const SPLIT_BEST_FEATURE = 'best:split'
+
 /** The feature of a job with initial weights in a safetensors file, which release 0.1.0 would ignore. */
 const SAFETENSORS_FEATURE = 'weights:safetensors'
 
@@ -105,6 +108,7 @@ export function supportedFeatures(): string[] {
     SAFETENSORS_FEATURE,
     HDFS_FEATURE,
     SPLIT_CHECKPOINT_FEATURE,
+    SPLIT_BEST_FEATURE,
     ...Object.keys(jobSpecSchema.shape).map(field => `field:${field}`),
     ...[...strategies.keys()].map(name => `strategy:${name}`),
     ...optimizerNames.flatMap(name => withSettings(`optimizer:${name}`, settingsOf(name))),
@@ -122,6 +126,7 @@ export function requiredFeatures(spec: JobSpec): string[] {
     ...(spec.engine === undefined ? [] : [`engine:${spec.engine}`]),
     ...(spec.engine === PYTORCH_ENGINE && isKerasFile(spec.model) ? [KERAS_FEATURE] : []),
     ...(spec.scriptArgs === undefined ? [] : [SCRIPT_FEATURE]),
+    ...(spec.keepBest !== undefined && (spec.shard ?? spec.pipeline) !== undefined ? [SPLIT_BEST_FEATURE] : []),
     ...(spec.requirements === undefined ? [] : [REQUIREMENTS_FEATURE]),
     ...(isSafetensors(spec.weights) ? [SAFETENSORS_FEATURE] : []),
     ...storageFeatures(spec.data),

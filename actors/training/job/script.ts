@@ -22,6 +22,12 @@ export function checkScript(spec: ResolvedSpec): void {
     )
   }
   checkRanks(spec.ranks, spec.strategy)
+  if (spec.keepBest !== undefined && !strategyNamed(spec.strategy).synchronous) {
+    throw new InvalidParametersError(
+      `under ${spec.strategy}, the weights change while a script scores them, so --keep-best and --early-stop do not apply; ` +
+        'let the script save its best model and call job.stop()'
+    )
+  }
   if ('average-optimizer' in spec.strategyOptions) {
     throw new InvalidParametersError('the option average-optimizer does not apply to a script, whose optimizer is its own; remove it')
   }

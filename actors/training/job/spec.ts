@@ -67,7 +67,7 @@ export function resolveSpec(given: PartialSpec): ResolvedSpec {
     throw new InvalidParametersError('give exactly one of batch (per trainer) and globalBatch (all trainers together)')
   }
   const spec = { ...specDefaults(jobOptions), strategyOptions: {}, ...withoutImplied(jobOptions, given) } as ResolvedSpec
-  if (spec.earlyStop !== undefined) spec.keepBest ??= 'loss'
+  if (spec.earlyStop !== undefined) spec.keepBest ??= spec.scriptArgs === undefined ? 'loss' : 'score'
   if (spec.lora !== undefined) spec.loraAlpha ??= spec.lora
   return spec
 }

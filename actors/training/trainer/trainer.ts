@@ -167,7 +167,7 @@ export class Trainer implements CoordinatedTrainer {
     const extra =
       this.#asynchronous?.checkpoint() ?? (record ? synchronousManifestFields(record) : { strategy: { name: this.#record.spec.strategy } })
     const written = await this.#stopTimeout.after(async () => {
-      await initialState.refreshBest()
+      await initialState.refreshBest({ keepsNewer: run.part !== undefined })
       return await reporter.saveState(extra)
     })
     return { ...written, samples: (this.#asynchronous ?? run).samples }

@@ -58,10 +58,12 @@ class Exporter:
         # The parameters and buffers that `write` asks for, in that order.
         self.names = list(dict.fromkeys(self._names[id(tensor)] for tensor in self._tensors.values() if id(tensor) in self._names))
 
-    def from_checkpoint(self, paths: list[str], initial: Callable[[str], torch.Tensor], path: str, metadata: dict[str, str]) -> list[str]:
-        """Like `write`, with the tensors in the files of all parts, and the initial values of the others."""
+    def from_checkpoint(
+        self, paths: list[str], initial: Callable[[str], torch.Tensor], path: str, metadata: dict[str, str], prefix: str = ""
+    ) -> list[str]:
+        """Like `write`, with the tensors that the files of all parts have under a prefix, and the initial values of the others."""
         checkpoint = _Checkpoint(paths)
-        return self.write(path, metadata, lambda name: checkpoint.blocks(name) if name in checkpoint else [initial(name)])
+        return self.write(path, metadata, lambda name: checkpoint.blocks(prefix + name) if prefix + name in checkpoint else [initial(name)])
 
     def write(self, path: str, metadata: dict[str, str], blocks: Blocks) -> list[str]:
         """Writes the module's file, and returns the names of the further files next to it."""

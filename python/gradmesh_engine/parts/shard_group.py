@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import asdict
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -58,7 +58,8 @@ class ShardGroup(dist.ProcessGroup):
     def __init__(self, mates: Mates, device: torch.device) -> None:
         if torch.__version__ < "2.10":
             raise IneligibleNodeError(f"--shard needs PyTorch 2.10 or newer, but this node has {torch.__version__}; upgrade it")
-        super().__init__(mates.index, mates.count)  # type: ignore[call-arg]
+        # PyTorch's type stubs lack the constructor without a store.
+        cast(Any, super()).__init__(mates.index, mates.count)
         self.device = device
         self._mates = mates
         self._name = f"gradmesh-{uuid.uuid4().hex}"

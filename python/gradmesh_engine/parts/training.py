@@ -149,7 +149,8 @@ class PartTraining(Training):
         """Writes the whole module from the last checkpoint. Only the first part is asked."""
         assert self._exporter is not None and self._runner.initial is not None and request.checkpoint is not None
         metadata = request.metadata | self._findings.as_metadata()
-        return {"files": self._exporter.from_checkpoint(request.checkpoint, self._runner.initial.read, request.path, metadata)}
+        files = self._exporter.from_checkpoint(request.checkpoint, self._runner.initial.read, request.path, metadata, request.prefix)
+        return {"files": files}
 
     def _scores_of_replica(self, results: list[Result]) -> Iterator[tuple[torch.Tensor | None, torch.Tensor | None]]:
         """Yields the scores and the labels of all parts, so that each part arrives at the same metrics."""

@@ -17,19 +17,27 @@ def _sum(allreduce: Allreduce, values: torch.Tensor, caller: int = 0) -> tuple[t
     return None if sums[-1].isnan() else (sums[:-1].view(values.shape), int(sums[-1]))
 
 
-def mean(allreduce: Allreduce, value: torch.Tensor, weight: float, callers: int | None) -> torch.Tensor:
-    """`callers` is the number of trainers that must take part. Within a step it is None, because some may have no samples."""
+def mean(allreduce: Allreduce, value: torch.Tensor, weight: float, callers: int | None, name: str, may_be_fewer: bool) -> torch.Tensor:
+    """Returns the weighted mean of the trainers' values.
+
+    Args:
+        callers: The number of trainers that must take part. Within a step it is None, because some may have no samples.
+        name: The script's call, for messages.
+        may_be_fewer: Whether this trainer has left a loop, which the others may not have done.
+    """
     own = value.detach().to("cpu", torch.float64).flatten()
     # A trainer without samples may have NaN.
     weighted = own * weight if weight > 0 else torch.zeros_like(own)
     result = _sum(allreduce, torch.cat([weighted, own.new_tensor([weight])]), int(callers is not None))
     if result is None:
         if callers is not None:
-            logger.info("job.mean() returns this trainer's own value once, because the group of trainers has changed during the call")
+            logger.info(f"{name} uses this trainer's own value once, because the group of trainers has changed during the call")
         return value.detach()
     sums, count = result
     if count != (callers or 0):
-        raise UsageError("only some of the trainers have called job.mean(); call it outside of conditions such as 'if job.is_main'")
+        if may_be_fewer:
+            return value.detach()
+        raise UsageError(f"only some of the trainers have called {name}; call it outside of conditions such as 'if job.is_main'")
     return (sums[:-1] / sums[-1]).view(value.shape).to(value)
 
 

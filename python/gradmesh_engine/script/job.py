@@ -1,17 +1,22 @@
 """The loops that a script sees."""
 
+import inspect
 import math
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch.utils.data import IterableDataset
 
+from ..compat.interpreter import is_left_on_purpose
 from ..errors import UsageError
 from ..program import seed_generators
 from ..reader import data_loader_in
 from . import collectives
+from .course import Score
+from .evaluation import Batches, Evaluators, evaluate
 from .samples import IndexedSamples, Samples, StepLayout
 from .settings import Settings
 from .split import Split
@@ -19,6 +24,19 @@ from .state import ScriptState
 from .step import Step, StepRunner
 from .stream import StreamSamples
 from .trainer import Limits, Trainer
+
+
+_UNFINISHED_STEP = "a step ended before its last micro-batch; loop over each step with 'for batch in step', to the end"
+
+
+@dataclass
+class _StepLoop:
+    """The script's loop over the steps of an epoch, until it has been ended properly."""
+
+    epoch: int
+    samples: Samples
+    # The step that the script has been given last.
+    step: Step | None = None
 
 
 class Job:
@@ -36,11 +54,14 @@ class Job:
         self.runner = StepRunner(state, split, trainer, checks_loss)
         self._limits: Limits | None = None
         self._samples: Samples | None = None
+        self._step_loop: _StepLoop | None = None
+        # Whether the script is in its loop over epochs, has asked for steps in this epoch, and has called `stop`.
+        self._is_training = self._has_steps = self._wants_stop = False
 
     @property
     def step(self) -> int:
         """The number of steps whose gradients are complete, over all epochs."""
-        return self._state.position.step
+        return self._state.steps_taken
 
     @property
     def is_main(self) -> bool:
@@ -54,28 +75,51 @@ class Job:
         return self._trainer.output_dir
 
     def epochs(self, count: int, max_steps: int | None = None) -> Iterator[int]:
-        """Yields the numbers of the epochs, from 0 or from the epoch in which this trainer joins.
+        """Yields the numbers of the epochs, from 0 or from the epoch in which this trainer joins. `break` ends the job.
 
         Args:
             count: The number of epochs of the whole job.
             max_steps: Ends the job after this many steps, also within an epoch.
 
         Raises:
-            UsageError: If it is called twice, or the script leaves an epoch before its last step.
+            UsageError: If it is called twice, or an epoch does not call `steps`.
         """
         if self._limits is not None:
             raise UsageError("job.epochs() is called twice; a job has one loop over its epochs")
         self._limits = Limits(positive("the number of epochs", count), _optional_positive("max_steps", max_steps))
         state = self._state
-        state.randomness.begin()
+        state.begin(count, max_steps)
         self._trainer.begin(self._limits)
+        self._is_training = True
         while state.position.epoch < count and not self._is_over and self._trainer.wait_for_epoch():
             state.epoch = epoch = state.position.epoch
             state.randomness.begin_epoch(epoch)
-            yield epoch
+            self._has_steps = False
+            try:
+                yield epoch
+            except GeneratorExit:
+                # The code after the loop must wait until the job has ended, and this is the only call before it.
+                if is_left_on_purpose(inspect.currentframe()):
+                    self._while_closing(self.end_loops)
+                raise
+            self._end_step_loop()
             if state.position.epoch == epoch and not self._is_over:
-                raise UsageError(f"epoch {epoch + 1} ended before its last step; to end earlier, pass max_steps to job.epochs()")
+                if not self._has_steps:
+                    raise UsageError(f"epoch {epoch + 1} ended without a step; loop over job.steps(loader) in each epoch")
+                state.skip_rest_of_epoch()
             state.epoch = None
+        self.end_loops()
+
+    def end_loops(self) -> None:
+        """Ends the training where the script is, and returns when the code after the last epoch may run."""
+        if not self._is_training:
+            return
+        self._end_step_loop()
+        self._is_training = False
+        assert self._limits is not None
+        if self._state.position.epoch < self._limits.epochs and not self._is_at_limit:
+            self._state.stop()
+        self._state.epoch = None
         if self._samples is not None:
             self._samples.close()
         self._trainer.end()
@@ -83,7 +127,7 @@ class Job:
     def steps(
         self, loader: Any, micro_batch_size: int | None = None, steps_per_epoch: int | None = None, phases: int = 1
     ) -> Iterator[Step]:
-        """Yields the remaining steps of an epoch. Call it once in each epoch.
+        """Yields the remaining steps of an epoch. Call it once in each epoch. `break` ends the epoch.
 
         A step is one batch of the loader, which the trainers divide. With `--ranks N`, it is N whole batches.
 
@@ -115,21 +159,105 @@ class Job:
         state, trainer = self._state, self._trainer
         if state.epoch != state.position.epoch:
             raise UsageError("call job.steps(loader) once in each round of a loop over job.epochs(n)")
-        epoch, samples = state.position.epoch, self._samples_of(loader, layout)
+        self._end_step_loop()
+        loop = self._step_loop = _StepLoop(state.position.epoch, self._samples_of(loader, layout))
+        self._has_steps = True
         trainer.report_logged()
         while state.epoch == state.position.epoch and not self._is_over and trainer.wait_for_step():
             # The code around the inner loop must draw the same numbers on all trainers.
             seed_generators(state.randomness.seed, "step", self.step, cuda=state.attached.is_on_gpu)
-            phase = state.position.samples // samples.size.batch_size % layout.phases
-            step = Step(self.step, lambda step: self.runner.run(step, samples), phase)
-            yield step
-            if not step.is_complete:
-                raise UsageError("a step ended before its last micro-batch; loop over each step with 'for batch in step', to the end")
+            index = state.position.samples // loop.samples.size.batch_size
+            loop.step = Step(self.step, index, lambda step: self.runner.run(step, loop.samples), index % layout.phases)
+            try:
+                yield loop.step
+            except GeneratorExit:
+                if self._step_loop is loop and is_left_on_purpose(inspect.currentframe()):
+                    self._while_closing(self._end_step_loop)
+                raise
+            if not loop.step.is_complete:
+                raise UsageError(_UNFINISHED_STEP)
             state.attached.check_gradients_were_used()
-        samples.end_epoch()
-        if isinstance(samples, IndexedSamples):
-            state.randomness.end_epoch(samples.data_loader, epoch)
-        trainer.report_logged()
+            loop.step = None
+        self._end_step_loop()
+
+    def stop(self) -> None:
+        """Ends the job after the current step. The loop over steps ends, the rest of the epoch's code runs, and the job gets its model.
+
+        Example::
+
+            for epoch in job.epochs(100):
+                train_one_epoch(job)
+                if validate(model) < 0.01:
+                    job.stop()
+        """
+        computing = self.runner.computing
+        if computing is None or not computing.step.is_trial:
+            self._wants_stop = True
+
+    def score(self, value: Any, name: str = "score", higher_is_better: bool = False) -> bool:
+        """Reports the result of a validation, for `--keep-best`, `--early-stop` and `--min-accuracy`. All trainers must call it.
+
+        The main trainer's value counts, and is also logged. The job's score is the first name that is reported, or the one that
+        `--keep-best` names. Other names are only logged.
+
+        Args:
+            value: A number, or a tensor with one element.
+            name: The name in the charts and in the job's status.
+            higher_is_better: True for an accuracy, and false for a loss.
+
+        Returns:
+            Whether this is the best value of the job's score so far.
+
+        Raises:
+            UsageError: If the job keeps its best model, and this is called before the end of a step's inner loop.
+
+        Example::
+
+            if job.score(accuracy, "accuracy", higher_is_better=True) and job.is_main:
+                torch.save(model.state_dict(), "best.pt")
+        """
+        state, settings = self._state, self._settings
+        if self.runner.computing is not None or (settings.keep_best is not None and self._is_in_step):
+            raise UsageError("call job.score() after a step's inner loop and its optimizer's step, and not before or inside that loop")
+        self.log({name: value})
+        if not state.course.follows(name, settings.keep_best) or state.is_ahead_of_script:
+            return False
+        number = self._mean(float(value), float(self.is_main or settings.has_local_steps), "job.score()")
+        score = Score(name, number, bool(higher_is_better), state.position.step)
+        if self._trainer.is_stopped or (self._limits is not None and not self._is_training):
+            self._trainer.final_score = score
+            return score.beats(state.course.best)
+        is_best = state.course.add(score)
+        # Replicas that take local steps have different scores, and the best model is the main one's.
+        decides = self.is_main or not settings.has_local_steps
+        if decides and settings.early_stop is not None and state.course.scores_since_best >= settings.early_stop:
+            self.stop()
+        return is_best
+
+    def evaluate(self, function: Callable[[Any], Any], loader: Iterable[Any]) -> list[Any]:
+        """Calls a function on each batch of a loader, and divides those calls among the trainers. All trainers must call it.
+
+        No batch is cut, repeated or left out, even if a trainer fails meanwhile.
+
+        Args:
+            function: Returns tensors, numbers or strings, or lists, tuples and dictionaries of them. It must have no other effect.
+            loader: Any iterable that gives the same batches on all trainers. Of a DataLoader, each trainer reads only its own.
+
+        Returns:
+            The results of all batches in the loader's order, on every trainer.
+
+        Example::
+
+            model.eval()
+            with torch.no_grad():
+                counts = job.evaluate(lambda batch: (model(batch[0]).argmax(1) == batch[1]).sum().item(), test_loader)
+            accuracy = sum(counts) / len(test_loader.dataset)
+        """
+        if self.runner.computing is not None:
+            raise UsageError("call job.evaluate() between two steps, and not inside the loop over a step's micro-batches")
+        randomness, on_gpu = self._state.randomness, self._state.attached.is_on_gpu
+        with randomness.set_aside(self.step, on_gpu):
+            return evaluate(function, Batches(loader, randomness.seed, self._trainer.is_on_mesh, on_gpu), self._evaluators())
 
     def mean(self, value: Any, weight: float | None = None) -> Any:
         """Returns the weighted mean of a value over the trainers, without a gradient. All of them must call it.
@@ -138,8 +266,6 @@ class Job:
             value: A number or a tensor. The result is of the same kind.
             weight: This trainer's weight. The default is its number of samples in the current micro-batch, or else in the latest step.
         """
-        tensor = value.detach() if isinstance(value, torch.Tensor) else torch.tensor(value, dtype=torch.float64)
-        tensor = tensor if tensor.is_floating_point() else tensor.double()
         computing = self.runner.computing
         if computing is not None and self.ranks is not None:
             raise UsageError("with --ranks, a trainer computes its batches one after another; call job.mean() after the inner loop")
@@ -147,10 +273,7 @@ class Job:
             weight = self.runner.own_samples if computing is None else len(computing.micro_batch.positions)
         if not 0 <= weight < math.inf:
             raise UsageError(f"the weight in job.mean() is {weight}; it must be a finite number of at least 0")
-        group = self.runner.group()
-        if group is not None:
-            tensor = collectives.mean(group[0], tensor, float(weight), group[1] or None)
-        return tensor if isinstance(value, torch.Tensor) else tensor.tolist()
+        return self._mean(value, float(weight), "job.mean()")
 
     def all_gather(self, rows: torch.Tensor) -> torch.Tensor:
         """Returns the rows of all trainers in the order of the batch. It is differentiable.
@@ -198,11 +321,61 @@ class Job:
         if self.is_main:
             self._trainer.logged.add(self.step, values)
 
+    def _mean(self, value: Any, weight: float, name: str) -> Any:
+        tensor = value.detach() if isinstance(value, torch.Tensor) else torch.tensor(value, dtype=torch.float64)
+        tensor = tensor if tensor.is_floating_point() else tensor.double()
+        group = self.runner.group()
+        if group is not None:
+            has_left_steps = self._step_loop is None and self._has_steps and self._state.epoch == self._state.position.epoch
+            tensor = collectives.mean(group[0], tensor, weight, group[1] or None, name, has_left_steps)
+        return tensor if isinstance(value, torch.Tensor) else tensor.tolist()
+
+    def _evaluators(self) -> Evaluators | None:
+        """The parts of a replica must compute the same batches. Those of a pipeline could not agree on which are missing."""
+        replicas, mates = self._trainer.replicas(is_computing=False), self._split.mates
+        if replicas is None or replicas[1] == 1 or (mates is not None and not self._split.divides_batches):
+            return None
+        allreduce, _ = self._split.over_all_trainers(replicas[0], is_filler=mates is not None and mates.index > 0)
+        return None if allreduce is None else Evaluators(allreduce, self._trainer.replica_index(), replicas[1])
+
+    @property
+    def _is_in_step(self) -> bool:
+        step = self._step_loop and self._step_loop.step
+        return step is not None and not step.is_complete
+
+    @property
+    def _is_at_limit(self) -> bool:
+        assert self._limits is not None
+        limits = (self._limits.max_steps, self._settings.steps)
+        return self._trainer.is_stopped or any(limit is not None and self.step >= limit for limit in limits)
+
     @property
     def _is_over(self) -> bool:
         assert self._limits is not None
         max_steps = self._limits.max_steps
-        return self._trainer.is_stopped or (max_steps is not None and self.step >= max_steps)
+        has_stopped = self._wants_stop or self._state.has_stopped or self._trainer.is_stopped
+        return has_stopped or (max_steps is not None and self.step >= max_steps)
+
+    def _end_step_loop(self) -> None:
+        """Runs as soon as it is known that the script has left its loop over steps."""
+        loop, self._step_loop = self._step_loop, None
+        if loop is None:
+            return
+        if loop.step is not None and not loop.step.has_begun:
+            self.runner.leave_out(loop.step, loop.samples)
+        elif loop.step is not None and not loop.step.is_complete:
+            raise UsageError(_UNFINISHED_STEP)
+        loop.samples.end_epoch()
+        if isinstance(loop.samples, IndexedSamples):
+            self._state.randomness.end_epoch(loop.samples.data_loader, loop.epoch)
+        self._trainer.report_logged()
+
+    def _while_closing(self, action: Callable[[], None]) -> None:
+        """Python ignores the exceptions of a generator that `break` closes."""
+        try:
+            action()
+        except Exception as error:
+            self._trainer.fail(error)
 
     def _samples_of(self, loader: Any, layout: StepLayout) -> Samples:
         """A script may build a new loader for each epoch."""

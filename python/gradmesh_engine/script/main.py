@@ -136,6 +136,8 @@ def run_script(channel: Channel, received: list[Message]) -> NoReturn:
             advice = "add that, or run the script with mesh run" if process.job is None else "loop over job.epochs() and job.steps()"
             missing = "calling gradmesh.attach()" if process.job is None else "taking a step"
             raise UsageError(f"{process.settings.file} ended without {missing}; {advice}")
+        assert process.job is not None
+        process.job.end_loops()
         run_exit_handlers()
         process.trainer.finish()
     except BaseException as error:

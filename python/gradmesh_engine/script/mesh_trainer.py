@@ -12,9 +12,10 @@ from typing import Any, NoReturn
 
 from ..channel import shared_tensor
 from ..errors import AbortedError, IneligibleNodeError, MateLostError, UsageError, examples, logger
-from ..protocol import Arena, Describe, Download, Export, Group, Message, Request, Squares, Start, Step, Update, encode_number
+from ..protocol import Arena, Describe, Download, Export, Group, Locate, Message, Request, Squares, Start, Step, Update, encode_number
 from ..step_sum import Totals
 from .collectives import Allreduce
+from .course import Course, Score
 from .description import describe_loop, describe_model
 from .output import early_files, move_output, silence
 from .requests import Requests
@@ -84,15 +85,16 @@ class MeshTrainer(Trainer):
         self._split.run_alone(require_restart)
         position, limits = self._state.position, self._limits
         step_limits = [limit for limit in (limits.max_steps, self._settings.steps) if limit is not None]
-        if position.epoch >= limits.epochs or any(position.step >= limit for limit in step_limits):
+        state = self._state
+        if position.epoch >= limits.epochs or state.has_stopped or any(state.steps_taken >= limit for limit in step_limits):
             # A run that is resumed after its last step would not reach its loader.
-            self._state.position, self._state.is_ahead_of_script = Position(), False
-            self._state.randomness.begin()
+            state.position, state.course, state.is_ahead_of_script = Position(), Course(), False
+            state.randomness.begin()
             require_restart()
 
     def wait_for_epoch(self) -> bool:
         self._warn_of_early_output()
-        return self._settings.steps is None or self._state.position.step < self._settings.steps
+        return self._settings.steps is None or self._state.steps_taken < self._settings.steps
 
     def enter_steps(self) -> None:
         # The loaded state includes the effects of the code that the script has just run on it.
@@ -128,6 +130,8 @@ class MeshTrainer(Trainer):
 
     def end(self) -> None:
         if not self.is_stopped:
+            if isinstance(self._requests.pending, Describe):
+                raise UsageError("the script has left its loop over job.epochs() before its first step")
             self._warn_of_early_output()
             self.report_logged()
             self._finish_update()
@@ -140,18 +144,22 @@ class MeshTrainer(Trainer):
         self.is_main = True
 
     def _wait_for_export(self) -> None:
-        assert isinstance(self._wait(), Export), "the job has no more steps than the script"
+        if not isinstance(self._wait(), Export):
+            raise UsageError("the script has left its loop over job.epochs() on this trainer before it took a step, but the others go on")
+
+    def fail(self, error: BaseException) -> None:
+        self._requests.fail_forever(self._split.explain(error))
 
     def finish(self) -> NoReturn:
         """Delivers the results once the script has ended."""
         request = self._requests.pending
         if not (self.is_stopped and isinstance(request, Export)):
-            steps = self._state.position.step
-            raise UsageError(f"the script ended after {steps} steps, before its last epoch; do not leave the loop over job.epochs()")
+            raise UsageError("the script ended without taking a step; loop over job.epochs() and job.steps()")
         self.report_logged()
         if self._split.mates is not None and self._split.mates.index > 0:
             shutil.rmtree(self.output_dir, ignore_errors=True)
-        self._requests.reply({"files": self._result_files + move_output(self.output_dir, os.path.dirname(request.path))})
+        files = self._result_files + move_output(self.output_dir, os.path.dirname(request.path))
+        self._requests.reply({"files": files, "finalScore": _encode_score(self.final_score)})
         # A new generation asks for the results again if this one ends before the job does.
         self._follow_arena(self._requests.next())
         self._requests.restart_script(self._arena.place)
@@ -222,7 +230,14 @@ class MeshTrainer(Trainer):
             # The optimizers' state moves into the arena now, so that it never takes twice the memory for long.
             self._has_moved_optimizers = True
             self._store_state()
-        self._requests.reply({"rate": self._attached.rate()})
+        self._requests.reply({"rate": self._attached.rate()} | self._course())
+
+    def _course(self) -> Message:
+        """Returns the fields of a reply from which the trainer learns what the script has decided. See `ScriptCourse` in engine.ts."""
+        state = self._state
+        position, course = state.position, state.course
+        decisions = {"hasStopped": state.has_stopped, "emptySteps": course.empty_steps, "score": _encode_score(course.latest)}
+        return {"course": {"step": position.step, "epoch": position.epoch, **decisions}}
 
     # The script's calls
 
@@ -233,6 +248,10 @@ class MeshTrainer(Trainer):
         if update is None:
             return None
         return (self._channel.allreduce, update.ranks) if update.ranks else (None, 1)
+
+    def replica_index(self) -> int:
+        update = self._pending_update()
+        return 0 if update is None else update.rank
 
     def agree(self, name: str, value: Any) -> tuple[Any, bool]:
         answer = self._channel.ask("agree", {"name": name, "value": value})
@@ -309,6 +328,8 @@ class MeshTrainer(Trainer):
     def _answer(self, request: Request) -> Message:
         if isinstance(request, Group):
             return self._replica.answer_group(request)
+        if isinstance(request, Locate):
+            return self._course()
         if isinstance(request, Squares):
             return {"squares": encode_number(self._split.gradient_squares(request))}
         # A script that has yet to run anything on a loaded state would forget that it is ahead of it.
@@ -378,6 +399,12 @@ class MeshTrainer(Trainer):
         self._requests.restart_script(self._arena.place)
 
 
+def _encode_score(score: Score | None) -> Message | None:
+    if score is None:
+        return None
+    return {"name": score.name, "value": encode_number(score.value), "higherIsBetter": score.higher_is_better, "step": score.step}
+
+
 class AsynchronousTrainer(MeshTrainer):
     """The script takes whole steps on a copy of the parameters, and the trainer adds the change to its replica."""
 
@@ -418,7 +445,7 @@ class AsynchronousTrainer(MeshTrainer):
         if self._has_change:
             self._has_change = False
             self._replica.store_change()
-            self._requests.reply(self._outcome(self._replica.sum.totals))
+            self._requests.reply(self._outcome(self._replica.sum.totals) | self._course())
 
     def _wait_for_export(self) -> None:
         """A script that has taken all its steps can only be given samples that another trainer has trained on too. It skips them."""

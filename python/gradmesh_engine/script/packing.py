@@ -35,10 +35,11 @@ class PackedState:
 
     Args:
         fixed_sizes: The sizes of the `text` part and of the `total` arena, in a job that release 0.3.0 has submitted.
+        origin: What error messages call the state.
     """
 
-    def __init__(self, state: Any, fixed_sizes: dict[str, int] | None = None) -> None:
-        self._encoder = _Encoder()
+    def __init__(self, state: Any, fixed_sizes: dict[str, int] | None = None, origin: str = "an attached object's state_dict()") -> None:
+        self._encoder = _Encoder(origin)
         self._text = self._encoder.text(state)
         # The text has room to grow, so that the tensors after it rarely move.
         self._text_floats = _TEXT_UNIT * 2 ** (2 * len(self._text) // _TEXT_UNIT).bit_length()
@@ -112,7 +113,8 @@ def unpack(arena: torch.Tensor, distribute: Distribute = lambda local, _shape: l
 
 
 class _Encoder:
-    def __init__(self) -> None:
+    def __init__(self, origin: str) -> None:
+        self._origin = origin
         # Each tensor, with the range of its values.
         self.tensors: list[tuple[torch.Tensor, int, int]] = []
         self.size = 0
@@ -138,7 +140,7 @@ class _Encoder:
             return [kind, *(self._encode(item, name) for item in value)]
         if type(value).__module__ == "numpy":
             return value.item() if value.ndim == 0 else ["array", self._tensor(torch.as_tensor(value.copy()))]
-        raise UsageError(f"'{name}' in an attached object's state_dict() is a {kind}; use only tensors, numbers, strings, lists and dicts")
+        raise UsageError(f"'{name}' in {self._origin} is a {kind}; use only tensors, numbers, strings, lists and dicts")
 
     def _distributed(self, tensor: Any, name: object) -> list[Any]:
         # Importing this takes a second, which a script with a `DTensor` has spent already.
@@ -148,7 +150,7 @@ class _Encoder:
         if placement.is_replicate():
             return ["replicated", self._tensor(local_tensor(tensor))]
         if not placement.is_shard(0):
-            raise UsageError(f"'{name}' in an attached object's state_dict() is a DTensor with {placement}; call full_tensor() on it")
+            raise UsageError(f"'{name}' in {self._origin} is a DTensor with {placement}; call full_tensor() on it")
         row = min(len(tensor), -(-len(tensor) // mesh.size()) * mesh.get_rank())
         return ["rows", list(tensor.shape), row, self._tensor(local_tensor(tensor))]
 

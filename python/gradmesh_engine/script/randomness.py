@@ -52,6 +52,13 @@ class Randomness:
         seed_generators(self.seed, "epoch", epoch)
         self._epoch_seed = torch.initial_seed()
 
+    @contextlib.contextmanager
+    def set_aside(self, step: int, on_gpu: bool) -> Iterator[None]:
+        """Encloses code in which the trainers draw different numbers. Afterwards their generators are equal again."""
+        with _preserving({}):
+            yield
+            seed_generators(self.seed, "aside", step, cuda=on_gpu)
+
     def follow_script(self, loader: DataLoader[Any], epoch: int, is_drawn: bool) -> None:
         """Takes over the generators that are new, or that the script has seeded since the previous epoch.
 

@@ -29,6 +29,9 @@ class Settings:
     # The job's limit of steps, and the number of steps between two reports.
     steps: int | None = None
     log_every: int = 1
+    # The values of `--keep-best` and `--early-stop`.
+    keep_best: str | None = None
+    early_stop: int | None = None
     # Whether the job is asynchronous, and whether it averages its replicas only every few steps.
     volatile: bool = False
     has_local_steps: bool = False

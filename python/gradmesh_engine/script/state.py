@@ -2,6 +2,7 @@
 
 import copy
 import dataclasses
+import hashlib
 from dataclasses import dataclass
 from typing import Any
 
@@ -9,6 +10,7 @@ import torch
 
 from ..errors import UsageError
 from .attached import Attached
+from .course import Course
 from .randomness import Randomness
 from .settings import Settings
 
@@ -27,10 +29,44 @@ class ScriptState:
         self.attached, self._settings = attached, settings
         self.randomness = Randomness(settings.seed, settings.own_seed, reads_any_epoch=settings.volatile)
         self.position = Position()
+        self.course = Course()
+        # A stop holds as long as the run has the arguments and the limits from which this is computed.
+        self._terms = ""
         # The epoch whose code the script is running.
         self.epoch: int | None = None
         # Whether the loaded state includes the effects of the code before the epoch's first step, which this script has yet to run.
         self.is_ahead_of_script = False
+
+    @property
+    def steps_taken(self) -> int:
+        """The number of steps as the script counts them."""
+        return self.position.step - self.course.empty_steps
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether the script has left its loop over epochs before the job's limits."""
+        return self.course.stopped_with == self._terms
+
+    def begin(self, epochs: int, max_steps: int | None) -> None:
+        """Runs when the script enters its loop over epochs."""
+        settings = self._settings
+        terms = (epochs, max_steps, settings.steps, settings.script_args, settings.early_stop)
+        self._terms = hashlib.sha256(repr(terms).encode()).hexdigest()[:16]
+        self.randomness.begin()
+
+    def stop(self) -> None:
+        self._check_may_leave()
+        self.course.stopped_with, self.epoch = self._terms, None
+
+    def skip_rest_of_epoch(self) -> None:
+        self._check_may_leave()
+        if self._settings.volatile:
+            raise UsageError("an asynchronous strategy trains whole epochs, so the script cannot end one early; use allreduce or diloco")
+        self.position.epoch, self.position.samples = self.position.epoch + 1, 0
+
+    def _check_may_leave(self) -> None:
+        if self._settings.fixed_sizes is not None:
+            raise UsageError("the script cannot leave a loop early in this job, which release 0.3.0 has submitted; resume it")
 
     def collect(self) -> dict[str, Any]:
         """Returns the state, which packing.py writes to the `optimizer` arena."""
@@ -44,6 +80,7 @@ class ScriptState:
         }
         if self._settings.fixed_sizes is None:
             state["frozen"] = attached.frozen_slots()
+            state["course"] = self.course.encode()
         if self._settings.fixed_sizes is None and attached.framework is not None:
             state["framework"] = attached.framework.state_dict()
         if self.randomness.uses_own:
@@ -54,6 +91,8 @@ class ScriptState:
         """Whether a script that has entered its loops can take a state. It cannot go back, or move to another step."""
         if state is None:
             return False
+        if (state.get("course", {}).get("stopped_with") == self._terms) != self.has_stopped:
+            return False
         return Position(**state["position"]) == self.position and (state["isInEpoch"] or self.epoch is None)
 
     def restore(self, state: dict[str, Any]) -> None:
@@ -63,6 +102,8 @@ class ScriptState:
         if len(state["objects"]) != len(self.attached.others):
             raise UsageError("the script attaches other objects than when its run was saved; attach the same ones, or start a new run")
         self.position = Position(**state["position"])
+        self.course = Course.decode(state.get("course", {}))
+        self.course.forget_other_than(self._settings.keep_best)
         # An optimizer takes over the tensors that it is given, so on a CPU its state stays in the arena.
         may_share = not (self._settings.volatile or self.is_ahead_of_script)
         for value, own in zip(self.attached.others, state["objects"], strict=True):

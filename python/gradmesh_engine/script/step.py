@@ -32,19 +32,20 @@ class Step:
 
     Attributes:
         number: The number of steps before this one, over all epochs.
+        index: The number of steps before this one in its epoch.
         phase: With `phases`: the number of earlier steps that have had the same samples.
         offset: The index of the current micro-batch's first sample in the result of `job.all_gather`.
         loss: After the inner loop: the loss of the whole step, which is the same on all trainers.
         is_trial: Whether the current micro-batch only serves to check how the loss depends on the division of a batch.
     """
 
-    def __init__(self, number: int, run: Callable[["Step"], Generator[Any, None, None]], phase: int = 0) -> None:
-        self.number, self.phase = number, phase
+    def __init__(self, number: int, index: int, run: Callable[["Step"], Generator[Any, None, None]], phase: int = 0) -> None:
+        self.number, self.index, self.phase = number, index, phase
         self.offset = 0
         # How often the inner loop has begun, and which of the step's batches the current micro-batch belongs to.
         self.attempts = self.batch_index = 0
         self.loss = math.nan
-        self.is_trial = self.is_complete = False
+        self.is_trial = self.has_begun = self.is_complete = False
         self.default_weight: float = 0
         self.own_weight: float | None = None
         self.micro_batches = run(self)
@@ -114,6 +115,7 @@ class StepRunner:
     def run(self, step: Step, samples: Samples) -> Generator[Any, None, None]:
         """Yields this trainer's micro-batches, again after a failure, and then gives the parameters the gradients of all trainers."""
         trainer = self._trainer
+        step.has_begun = True
         self._attached.check_trained_are_placed()
         self._attached.clear_gradients()
         self._replica.averages_buffers = samples.layout.ranks is None
@@ -128,7 +130,21 @@ class StepRunner:
                 trainer.report_abort(error)
         step.loss = self._replica.install(request)
         self._split.begin_update(request)
+        self._complete(step, samples)
 
+    def leave_out(self, step: Step, samples: Samples) -> None:
+        """Takes a step without samples. The job has begun it, but the script has left the loop before the inner one."""
+        trainer, replica = self._trainer, self._replica
+        while isinstance(request := trainer.next_in_step(samples), Share):
+            replica.begin_step(request.is_local)
+            replica.finish_step()
+            trainer.report(replica.sum.totals, self._split.report())
+        replica.install(request)
+        self._attached.clear_gradients()
+        self._state.course.empty_steps += 1
+        self._complete(step, samples)
+
+    def _complete(self, step: Step, samples: Samples) -> None:
         position = self._state.position
         position.step += 1
         position.samples += samples.size.batch_size
@@ -136,7 +152,7 @@ class StepRunner:
             position.epoch, position.samples = position.epoch + 1, 0
         step.is_complete = True
         # The code after the inner loop must draw the same numbers on all trainers.
-        seed_generators(self._state.randomness.seed, "update", position.step, cuda=self._attached.is_on_gpu)
+        seed_generators(self._state.randomness.seed, "update", self._state.steps_taken, cuda=self._attached.is_on_gpu)
 
     def _compute_share(self, step: Step, samples: Samples, share: Share) -> Iterator[Any]:
         """Adds up the gradients of this trainer's micro-batches."""

@@ -9,6 +9,7 @@ from ..errors import AbortedError
 from ..protocol import Message, Update
 from ..step_sum import Totals
 from .collectives import Allreduce
+from .course import Score
 from .logged import LoggedValues
 from .samples import EpochSize, Samples
 from .state import ScriptState
@@ -59,6 +60,8 @@ class Trainer(ABC):
     def __init__(self, state: ScriptState) -> None:
         self._state = state
         self.logged = LoggedValues()
+        # A score that the code after the last epoch has reported.
+        self.final_score: Score | None = None
 
     @abstractmethod
     def begin(self, limits: Limits) -> None:
@@ -97,12 +100,20 @@ class Trainer(ABC):
         """Returns how to sum over the replicas and how many must take part, or None if other trainers may be elsewhere in the script."""
         return None
 
+    def replica_index(self) -> int:
+        """Returns the place of this trainer's replica among those of `replicas`, between two steps."""
+        return 0
+
     def agree(self, name: str, value: Any) -> tuple[Any, bool]:
         """Returns the first value that any trainer of the job has given under a name, and whether that is this one. None only asks."""
         return value, True
 
     def report_logged(self) -> None:  # noqa: B027
         """Passes on what the script has logged."""
+
+    def fail(self, error: BaseException) -> None:
+        """Ends the script with an error that cannot be raised in it, because it has occurred while a generator was closed."""
+        raise error
 
     def end(self) -> None:  # noqa: B027
         """Returns when the code after the last epoch may run."""

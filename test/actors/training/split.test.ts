@@ -36,7 +36,6 @@ t.test('options that cannot be right for a split model are refused in one line',
     [{ shard: 'auto', strategy: 'gossip' }, /--strategy gossip; choose one of allreduce/],
     [{ shard: 2, backupWorkers: 1 }, /--backup-workers/],
     [{ shard: 2, aggregate: 'median' }, /--aggregate/],
-    [{ shard: 2, earlyStop: 2 }, /--early-stop/],
     [{ shard: 2, syncBatchNorm: true }, /--sync-batch-norm/],
     [{ shard: 2, optimizer: 'lamb' }, /needs whole tensors/]
   ]

@@ -136,9 +136,11 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
 }
 
 /** Returns the further fields that python/gradmesh_engine/script/settings.py reads. */
-function scriptSettings({ scriptArgs, logEvery, steps, ranks, ownSeed, strategy }: JobSpec, script: EngineContext['script']): object {
+function scriptSettings(spec: JobSpec, script: EngineContext['script']): object {
+  const { scriptArgs, logEvery, steps, ranks, ownSeed, strategy, keepBest, earlyStop } = spec
   const hasLocalSteps = strategyNamed(strategy).rounds === true
-  return { scriptArgs, logEvery, steps, ranks, ownSeed: ownSeed === true, hasLocalSteps, scriptFormat: script?.format ?? 1 }
+  const given = { scriptArgs, logEvery, steps, ranks, keepBest, earlyStop }
+  return { ...given, ownSeed: ownSeed === true, hasLocalSteps, scriptFormat: script?.format ?? 1 }
 }
 
 /** Returns the `plan` that python/gradmesh_engine/inspection.py reads. */

@@ -2,6 +2,7 @@ import { closeSync, openSync } from 'node:fs'
 import { join } from 'node:path'
 import pLimit from 'p-limit'
 import { invariant } from '../../../../common/index.ts'
+import { MAX_SCORE_NAME, type Score } from '../../../jobs/records.ts'
 import { createOptimizer, type Optimizer, type SchedulePosition } from '../../optimizers/index.ts'
 import type { JobSpec } from '../../service-types.ts'
 import { strategyNamed } from '../../strategies/index.ts'
@@ -16,6 +17,7 @@ import type {
   ResidentArena,
   ResidentState,
   ScriptControl,
+  ScriptCourse,
   StepOptions,
   TensorLayout
 } from '../engine.ts'
@@ -78,8 +80,9 @@ export interface ModuleDescription {
 }
 
 type Copied = NonNullable<Engine['copied']>
-/** What the replies to steps and updates report besides. Only a script has a `rate`. */
-type Counters = { copied?: Copied; rate?: number | null }
+/** What the replies to steps and updates report besides. Only a script has a `rate` and a `course`. */
+type Counters = { copied?: Copied; rate?: number | null; course?: Omit<ScriptCourse, 'score'> & { score: SentScore } }
+type SentScore = (Omit<Score, 'value'> & { value: number | string }) | null
 type Computed = Omit<Outcome, 'lossSum' | 'correct'> & { lossSum: number | string; correct: number | null; waitMs?: number } & Counters
 
 /** The trainer's side of a module that a Python process has built. python/gradmesh_engine/training.py is the other side. */
@@ -124,6 +127,7 @@ export class PytorchEngine implements Engine {
   #evaluated: { parameters: Float32Array; at: number } | undefined
   /** The learning rate of a script's next step. */
   #scriptRate: number | undefined
+  readonly #reported: { course?: ScriptCourse; finalScore?: Score | undefined } = {}
   /** The connection to the replica's other parts in the latest generation. */
   #link: ReplicaLink | undefined
   #closed = false
@@ -184,7 +188,7 @@ export class PytorchEngine implements Engine {
       this.resident = {
         update: ({ ranks, ...update }) =>
           this.#onDevice(
-            { type: 'update', ...update, ranks: ranks?.count },
+            { type: 'update', ...update, ranks: ranks?.count, rank: ranks?.index },
             { allreduce: withoutInterruptions(ranks?.allreduce), link: linkForUpdate(this.#link) }
           ),
         download: arena => this.#onDevice({ type: 'download', arena }),
@@ -232,19 +236,20 @@ export class PytorchEngine implements Engine {
     )
   }
 
-  async export(folder: string, parameters: Float32Array, metadata: Record<string, string>, checkpoint?: string[]): Promise<string[]> {
+  async export(folder: string, parameters: Float32Array, metadata: Record<string, string>, checkpoint?: string[], prefix = ''): Promise<string[]> {
     const { result } = await this.#inTurn(() =>
-      this.#python.call<{ files?: string[] }>(
+      this.#python.call<{ files?: string[]; finalScore?: SentScore }>(
         {
           type: 'export',
           ...(this.ownsLoop && this.#takeStale()),
           path: join(folder, RESULT_FILE),
           metadata,
-          ...(checkpoint === undefined ? this.#hold(parameters, false) : { checkpoint })
+          ...(checkpoint === undefined ? this.#hold(parameters, false) : { checkpoint, prefix })
         },
         { link: this.#link }
       )
     )
+    this.#reported.finalScore = scoreOf(result.finalScore)
     // All parts of a replica run the end of a script, and the first one has its files.
     if (this.ownsLoop && this.#partIndex > 0) return []
     return [RESULT_FILE, ...checkOutputFiles(result.files ?? [], folder)]
@@ -261,7 +266,17 @@ export class PytorchEngine implements Engine {
   }
 
   #scriptControl(checked: (loop: LoopDescription) => Promise<object>): ScriptControl {
+    const reported = this.#reported
     return {
+      get course() {
+        return reported.course
+      },
+      get finalScore() {
+        return reported.finalScore
+      },
+      locate: async () => {
+        if (reported.course === undefined || this.#stale.has('optimizer')) await this.#onDevice({ type: 'locate' })
+      },
       check: async () => {
         const stale = this.#takeStale()
         return await checked((await this.#inTurn(() => this.#python.call<LoopDescription>({ type: 'describe', ...stale }))).result)
@@ -313,10 +328,10 @@ export class PytorchEngine implements Engine {
   }
 
   async #compute(request: Request, callbacks?: StepCallbacks): Promise<Outcome> {
-    const { lossSum, correct, copied, rate, waitMs, ...rest } = (await this.#python.call<Computed>(request, callbacks)).result
+    const { lossSum, correct, copied, rate, course, waitMs, ...rest } = (await this.#python.call<Computed>(request, callbacks)).result
     this.classifies ||= correct !== null
     if (waitMs !== undefined && request.type === 'step') this.stageWaitMs = (this.stageWaitMs ?? 0) + waitMs
-    this.#count({ copied, rate })
+    this.#count({ copied, rate, course })
     return { ...rest, lossSum: Number(lossSum), correct: correct ?? 0 }
   }
 
@@ -333,7 +348,8 @@ export class PytorchEngine implements Engine {
     return result
   }
 
-  #count({ copied, rate }: Counters): void {
+  #count({ copied, rate, course }: Counters): void {
+    if (course !== undefined) this.#reported.course = { ...course, score: scoreOf(course.score) }
     this.copied &&= copied
     this.#scriptRate = rate ?? this.#scriptRate
   }
@@ -342,6 +358,7 @@ export class PytorchEngine implements Engine {
   #takeStale(): object {
     const stale = [...this.#stale]
     this.#stale.clear()
+    if (stale.includes('optimizer')) delete this.#reported.course
     return { stale, ...(stale.includes('optimizer') && this.ownsLoop && { optimizer: placeOf(this.#arenas!.optimizer) }) }
   }
 
@@ -379,6 +396,10 @@ function linkForUpdate(link: ReplicaLink | undefined): ReplicaLink | undefined {
   if (link === undefined) return undefined
   const { folder, signal } = link
   return { folder, signal, send: (part, data) => link.send(part, data).catch(() => {}), receive: part => link.receive(part) }
+}
+
+function scoreOf(sent: SentScore | undefined): Score | undefined {
+  return sent ? { ...sent, name: sent.name.slice(0, MAX_SCORE_NAME), value: Number(sent.value) } : undefined
 }
 
 function layoutOf(tensors: Tensors): TensorLayout {

@@ -176,18 +176,16 @@ export const progressOptions = group('Evaluation, checkpoints and metrics', {
     help: 'evaluate on the test set at this interval'
   },
   keepBest: {
-    type: oneOf('loss', 'accuracy'),
+    type: oneOf('loss', 'accuracy', 'score'),
     value: '<metric>',
     to: 'spec',
-    appliesTo: NOT_SCRIPTS,
-    help: 'export the model with the best test loss or accuracy, not the last one'
+    help: "export the model with the best test loss or accuracy, or with a script's best score, and not the last one"
   },
   earlyStop: {
     type: integer(1),
     value: '<evaluations>',
     to: 'spec',
-    appliesTo: NOT_SCRIPTS,
-    help: 'end after this many evaluations without improvement, and export the best model, by default by its loss'
+    help: "end after this many evaluations without improvement, and export the best model, by default by its loss or a script's score"
   },
   checkpointEvery: {
     type: integer(1),

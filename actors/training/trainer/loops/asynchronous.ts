@@ -77,6 +77,9 @@ export class AsynchronousSession implements TrainingLoop {
   readonly #scriptState: ScriptState | undefined
   /** The trainers that have stopped this one, each with a function to call when it is gone. */
   readonly #collectors = new Map<string, () => void>()
+  #finishing: Promise<void> | undefined
+  /** Whether a script has stopped the job, on this trainer or another. */
+  #isStoppedByScript = false
   #exportingBest: Promise<void> | undefined
   #boundaryTasks: BoundaryTasks | undefined
   /** For each round in which this trainer collects replicas, the callbacks that receive their weights. */
@@ -170,7 +173,7 @@ export class AsynchronousSession implements TrainingLoop {
 
   /** The training loop. It never waits at a barrier, and returns when the session ends. After the last epoch, `#finish` writes the model. */
   async #train(): Promise<void> {
-    const { run } = this.#init
+    const { run, reporter } = this.#init
     const { signal } = this.#ended
     const executor = this.#executor
     for (let step = await executor.nextStep(); step !== undefined; step = await executor.nextStep()) {
@@ -210,6 +213,9 @@ export class AsynchronousSession implements TrainingLoop {
       for await (const updates of executor.exchange(gradients)) {
         for (const update of updates) if (update.type === 'apply') this.apply(update)
       }
+      const course = run.engine.script?.course
+      if (run.device.isMain) reporter.scored(course?.score)
+      if (course?.hasStopped) this.#stopWithScript()
     }
   }
 
@@ -326,6 +332,9 @@ export class AsynchronousSession implements TrainingLoop {
       case 'stop':
         void this.#stopFor(from)
         break
+      case 'finish':
+        if (running) this.#stopWithScript()
+        break
       case 'stopped':
         this.#barrier.answered(from, message.step)
         break
@@ -404,6 +413,21 @@ export class AsynchronousSession implements TrainingLoop {
     device.changed(['parameters'])
   }
 
+  /** Ends the job with the mean of the replicas as they are. The samples of an unfinished range are not counted. */
+  #stopWithScript(): void {
+    if (this.#isStoppedByScript) return
+    this.#isStoppedByScript = true
+    this.#range = undefined
+    this.#announceFinish()
+    this.#finishing ??= this.#stopTraining()
+      .then(() => this.#finish())
+      .catch(error => this.#failed(error))
+  }
+
+  #announceFinish(): void {
+    for (const trainer of this.#connected()) this.#init.peers.send(trainer, { type: 'finish' })
+  }
+
   /** Stops training because another trainer saves the job. */
   async #stopFor(collector: string): Promise<void> {
     const { run, peers } = this.#init
@@ -470,7 +494,7 @@ export class AsynchronousSession implements TrainingLoop {
         this.#epochOver(effect.epoch)
         break
       case 'finished':
-        void this.#finish().catch(error => this.#failed(error))
+        this.#finishing ??= this.#finish().catch(error => this.#failed(error))
         break
     }
   }
@@ -560,6 +584,8 @@ export class AsynchronousSession implements TrainingLoop {
     for (let round = 1; !signal.aborted; round++) {
       // The other trainers keep waiting, because the next one in order takes over if the evaluator dies.
       if (!this.#isEvaluator()) {
+        // The evaluator may have joined since.
+        if (this.#isStoppedByScript) this.#announceFinish()
         // The pause rejects only when the session ends, which also ends the loop.
         await pause(clock, 200, signal).catch(() => {})
         continue
@@ -574,7 +600,7 @@ export class AsynchronousSession implements TrainingLoop {
       const { replicas, missing } = model
       if (missing > 0) reporter.warn(`the final model averages ${replicas} of ${replicas + missing} replicas; the others did not arrive`)
       await this.#withParameters(() => this.#adopt(model.mean))
-      this.#epochReports.reportAll()
+      if (!this.#isStoppedByScript) this.#epochReports.reportAll()
       const report = (evaluation: Evaluation | undefined) =>
         reporter.evaluation(this.#ledger.spec.epochs - 1, run.progress.step, evaluation, minAccuracy(worst, evaluation?.accuracy))
       if (run.best !== undefined) {

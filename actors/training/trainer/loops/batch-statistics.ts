@@ -108,7 +108,8 @@ export class BatchStatistics {
   after(step: number) {
     const between = step + 0.5
     const allreduce = (values: Float32Array | Float64Array) => this.allreduce(between, values)
-    return { count: this.#generation.record.members.length, allreduce, finish: () => this.#leave(between) }
+    const { record, rank } = this.#generation
+    return { count: record.members.length, index: rank, allreduce, finish: () => this.#leave(between) }
   }
 
   #leave(step: number): void {

@@ -84,6 +84,12 @@ export class Replica {
     return Math.sqrt(await this.#sum(squares))
   }
 
+  /** Returns whether all parts have passed the same number. */
+  async areEqual(own: number): Promise<boolean> {
+    const first = await this.#sum(this.#init.run.part!.index === 0 ? own : 0)
+    return (await this.#sum(Number(own !== first))) === 0
+  }
+
   /** Prepares a step, and applies it once all trainers have prepared it. If the generation ends first, the next one settles it. */
   async commit(step: Omit<PreparedStep, 'origin'>): Promise<void> {
     this.#rule.prepare(step)

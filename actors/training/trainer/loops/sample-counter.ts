@@ -30,6 +30,16 @@ export class SampleCounter {
     return progress
   }
 
+  /** Ends the epoch after the latest step. Its remaining samples count as missing. Returns the epoch's count if that is known already. */
+  skipRestOfEpoch(before: Progress): { progress: Progress; epochs: EpochCount[] } {
+    const { step, epoch, position, counted, missing = 0 } = before
+    const progress = { step, epoch: epoch + 1, position: 0, counted, missing: missing + this.#epochSize - position }
+    const uncommitted = this.#steps.at(-1)
+    if (uncommitted === undefined) return { progress, epochs: [{ epoch, samples: this.#countedAt(before) }] }
+    uncommitted.endsEpoch = true
+    return { progress, epochs: [] }
+  }
+
   /** Returns the samples that were assigned to the ranks in each step since the last commit. */
   assigned(): number[] {
     return this.#steps.map(step => step.assigned)

@@ -12,7 +12,7 @@ import { type ExchangeStrategy, type Group, strategyNamed, view } from '../../st
 import type { Announcements } from '../network/ask-peers.ts'
 import type { TrainerMessage } from '../network/messages.ts'
 import type { BestModel } from '../run/best-model.ts'
-import { evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
+import { agreeOnBest, evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
 import { type Due, dueAt, evaluatedEpoch } from '../session/step-boundaries.ts'
 import { type Apply, StrategyExecutor, type TrainingLoop, type Update } from '../session/strategy-executor.ts'
 import { Balancer } from './balancer.ts'
@@ -26,6 +26,7 @@ import { EpochAnnouncements } from './epoch-announcements.ts'
 import type { Generation } from './generations-core.ts'
 import { Replica } from './replica.ts'
 import { type EpochCount, SampleCounter } from './sample-counter.ts'
+import { compareDecisions, decisionOf } from './script-course.ts'
 import { isScriptStart, startFromFirstTrainer } from './script-start.ts'
 import { acquireState, sendState } from './state-transfer.ts'
 import { StepTimes } from './step-times.ts'
@@ -67,8 +68,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   readonly #backups: number
   /** The trainer that reports epochs, evaluates the model and writes checkpoints. Of a split model, it holds the first part. */
   readonly #evaluator: string
-  /** Whether this trainer is that one, or holds another part of its replica. */
-  readonly #evaluates: boolean
+  /** Whether this trainer is that one, or holds another part of its replica. It also is if only this trainer's script has stopped. */
+  #evaluates: boolean
   /** It is present if the model is split. */
   readonly #replica: Replica | undefined
   /** With a split model: the update that would commit the current step or round. It has to wait for the other parts. */
@@ -83,7 +84,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   readonly #epochs: EpochAnnouncements
   /** It is absent with averaging rounds, which leave all replicas equal, and with backup workers, which update on the host. */
   readonly #drift: DriftCheck | undefined
-  /** It is present if the job synchronizes batch normalization, or if a script's ranks take each step together. */
+  /** It is present if the job synchronizes batch normalization, and for a script. */
   readonly #statistics: BatchStatistics | undefined
   /** It is present if the job splits its steps by the speed of the ranks. */
   readonly #balancer: Balancer | undefined
@@ -136,7 +137,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#epochs = before === undefined ? new EpochAnnouncements(init) : before.#epochs
     if (!this.#rounds && this.#backups === 0)
       this.#drift = new DriftCheck(init, generation, before === undefined ? undefined : before.#drift)
-    if (spec.syncBatchNorm || (run.engine.ownsLoop && !this.#rounds))
+    if (spec.syncBatchNorm || (run.engine.ownsLoop && !this.#rounds) || run.engine.script !== undefined)
       this.#statistics = new BatchStatistics(init, generation, before === undefined ? undefined : before.#statistics)
     if (before !== undefined) before.#native?.close()
     generation.signal.addEventListener('abort', () => this.#stop())
@@ -169,7 +170,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     await this.#statistics?.begin()
     if (run.engine.ownsLoop) {
       run.device.isMain = this.#evaluates
-      run.device.sumsAfter = this.#statistics?.after.bind(this.#statistics)
+      run.device.sumsAfter = this.#statistics && (step => this.#sumsAfter(step))
     }
     const others = this.#trainers().toSpliced(rank, 1)
     const buckets = run.part ? [0] : await agreeOnBuckets(run.engine, this.#init.chosenBuckets, others, signal)
@@ -179,6 +180,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     if (!triesDevices) await this.#chooseBackend(group)
     await acquireState(this.#init, this.generation)
     if (isScriptStart(run, whole.resume)) await startFromFirstTrainer(this.#init, this.#trainers(), generation, signal)
+    await run.engine.script?.locate()
     // A script that has ended answers no further call.
     if (deviceGroups !== undefined && !run.finished) await deviceGroups.leave()
     signal.throwIfAborted()
@@ -188,6 +190,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     run.device.localGradients = this.#rounds || (members.length === 1 && this.#native !== undefined)
     run.memory.replicas = members.length
     this.#catchUp()
+    this.#followScript()
     if (this.#rounds) this.#committed.commit()
     this.generation.shareState(to => sendState(this.#init, this.generation, to, this.#committed.arenas ?? run.arenas))
     // A script may restart to reach the starting state, so the devices form their groups only now.
@@ -219,9 +222,18 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const executor = this.#executor
     const replica = this.#replica
     if (replica !== undefined) await replica.join()
+    if (replica !== undefined && run.best !== undefined && this.#evaluates)
+      await agreeOnBest(this.#init, run.best, value => replica.areEqual(value), signal)
+    // With local steps, the ranks may start from states in which only some scripts have stopped.
+    if (run.engine.script !== undefined) await this.#sumsAfter(run.progress.step).finish()
     // The strategy asks for a step once the previous one has been applied and no peer reads the gradients any more.
     while ((await executor.nextStep()) !== undefined) {
       this.#times.stepRequested()
+      if (run.engine.script !== undefined) {
+        await run.device.idle()
+        if (signal.aborted) return
+        this.#followScript()
+      }
 
       // Checkpoint and evaluate. With backup workers, more steps can be applied meanwhile, so this repeats until it has caught up.
       for (let handled = -1; handled !== run.progress.step && !signal.aborted; ) {
@@ -254,7 +266,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
       // Run the forward and backward pass. The exchange of each gradient bucket starts as soon as the bucket is ready.
       this.#times.computeStarted()
-      const allreduce = this.#statistics?.allreduce.bind(this.#statistics, step.step)
+      const allreduce = this.#rounds && run.engine.ownsLoop ? undefined : this.#statistics?.allreduce.bind(this.#statistics, step.step)
       const onHost = this.#hasBuckets ? (from: number) => executor.event({ type: 'ready', ...step, from }) : undefined
       const onReady = this.#twoLevel === undefined ? onHost : this.#twoLevel.onReady
       const computing = run.compute(batch, { onReady, signal, allreduce, pieces })
@@ -284,6 +296,33 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       }
       if (replica !== undefined) await this.#commitWithParts(replica)
     }
+  }
+
+  /** Returns the sums for a script's code after a step. At its end, the ranks compare what their scripts have decided. */
+  #sumsAfter(step: number) {
+    const { run } = this.#init
+    const { finish, ...ranks } = this.#statistics!.after(step)
+    const { record, whole, rank } = this.generation
+    const evaluator = record.members.findIndex(({ trainer }) => [trainer, ...matesOf(whole, trainer).map(m => m.trainer)].includes(this.#evaluator))
+    return {
+      ranks: this.#rounds ? undefined : ranks,
+      finish: async () => {
+        const exporter = await compareDecisions(decisionOf(run.course, run.progress.epoch), { ...ranks, step, rank, evaluator })
+        this.#evaluates ||= exporter === rank
+        finish()
+      }
+    }
+  }
+
+  /** Takes over the score of a script, and ends the epoch if the script has. */
+  #followScript(): void {
+    const { run, reporter } = this.#init
+    const { course, progress } = run
+    if (this.#evaluates) reporter.scored(course?.score)
+    if (course === undefined || course.epoch <= progress.epoch) return
+    const skipped = this.#counter.skipRestOfEpoch(progress)
+    run.progress = skipped.progress
+    this.#endEpochs(skipped.epochs)
   }
 
   apply(update: Apply): void {
@@ -338,8 +377,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     run.progress = counted.progress
     this.#drift?.applied()
     const updateMs = this.#times.updateFinished()
-    // A local step without samples has no loss to report.
-    if (this.#rounds && samples === 0) return
+    // A step without samples has no loss to report.
+    if (samples === 0 && (this.#rounds || run.engine.ownsLoop)) return this.#endEpochs(counted.epochs)
     reporter.applied({
       rank: run.part === undefined ? rank : rank * run.part.count + run.part.index,
       epoch: before.epoch,
@@ -369,10 +408,18 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const { run, reporter, peers } = this.#init
     const { progress, finished } = run
     const { step } = progress
-    // Between averaging rounds the replicas differ, so these tasks wait until the round is committed.
-    if (this.#rounds && step !== this.#committed.step) return
+    const hasScore = run.freshScore !== undefined && run.best?.isImprovedBy(run.freshScore) === true
+    // Between averaging rounds the replicas differ, so these tasks wait until the round is committed, unless a script has ended the job.
+    if (this.#rounds && step !== this.#committed.step && !finished) {
+      if (!hasScore || !this.#evaluates) return
+      await run.device.toHost()
+      const { signal } = this.generation
+      const due = { checkpoint: false, evaluate: true }
+      return await evaluateForBest(this.#init, run.best!, { due, isLast: false, manifest: undefined, report: () => {}, signal })
+    }
     const due = dueAt(run.job.spec, this.#lastBoundary ?? step - 1, step, this.#endedEpoch !== undefined)
     due.checkpoint ||= reporter.isRetryDue
+    if (run.engine.ownsLoop && run.best !== undefined) due.evaluate = hasScore
     const epoch = evaluatedEpoch(progress, this.#endedEpoch)
     this.#lastBoundary = step
     this.#endedEpoch = undefined
@@ -381,6 +428,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       await run.device.toHost()
       if (this.generation.signal.aborted) return
     }
+    // The state from which a script ends its job must not be rolled back.
+    if (this.#rounds && step !== this.#committed.step) this.#committed.commit()
     if (run.best !== undefined) return await this.#evaluateForBest(run.best, { ...due, evaluate: due.evaluate || finished }, epoch)
     // With backup workers, the other ranks keep applying steps meanwhile, so the parameters are copied.
     const copy = this.#backups > 0 && due.evaluate ? run.arenas.parameters.slice() : undefined
@@ -396,20 +445,20 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   }
 
   async #evaluateForBest(best: BestModel, due: Due, epoch: number): Promise<void> {
-    if (this.#checkedBest && !due.checkpoint && !due.evaluate) return
+    const { run, reporter, peers } = this.#init
+    if ((this.#checkedBest || run.engine.ownsLoop) && !due.checkpoint && !due.evaluate) return
     this.#checkedBest = true
-    const { run, reporter } = this.#init
     const { record, signal } = this.generation
     const { progress, finished } = run
     await evaluateForBest(this.#init, best, {
       due,
       isLast: finished,
       manifest: () => synchronousManifestFields(record),
-      report: evaluation => reporter.evaluation(epoch, progress.step, evaluation),
+      report: evaluation => this.#evaluator === peers.self && reporter.evaluation(epoch, progress.step, evaluation),
       signal
     })
     this.#stoppedEarly = best.stopsEarly
-    if (finished || best.stopsEarly) await finishWithBest(this.#init, best)
+    if (finished || best.stopsEarly) await finishWithBest(this.#init, best, run.samples, signal)
   }
 
   message(from: string, message: TrainerMessage): void {

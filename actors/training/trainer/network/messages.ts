@@ -37,6 +37,8 @@ export type TrainerMessage =
   | { type: 'stop' }
   /** Answers `stop` with the job's step number, as the sender knows it. */
   | { type: 'stopped'; step: number }
+  /** Says that a script has stopped its asynchronous job. */
+  | { type: 'finish' }
   | StatisticsMessage
   | DriftMessage
   | VoteMessage
@@ -47,7 +49,7 @@ export type TrainerMessage =
  * The first byte of a message is an index into this list. `stop` and `stopped` are sent as `state` with a body, which an asynchronous
  * trainer of 0.2.0 ignores. An unknown kind would make it close the channel.
  */
-const kinds = ['strategy', 'state', 'ledger', 'final', 'weight', 'statistics', 'drift', 'vote', 'replica', 'halt'] as const
+const kinds = ['strategy', 'state', 'ledger', 'final', 'weight', 'statistics', 'drift', 'vote', 'replica', 'halt', 'finish'] as const
 
 function bodyOf(message: TrainerMessage): Uint8Array {
   const float64s = (...values: number[]) => new Uint8Array(Float64Array.from(values).buffer)
@@ -88,6 +90,8 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
       return body.length === 0 ? { type, generation: number } : decodeStop(body)
     case 'halt':
       return { type, generation: number, step: decodeStep(type, body) }
+    case 'finish':
+      return { type }
     case 'final':
       return { type, round: number }
     case 'weight': {

@@ -5,8 +5,9 @@ import { GradmeshError } from '../../../../common/index.ts'
 import { preprocessingDigests, withResplit } from '../../../../datasets/index.ts'
 import { writeAtomically } from '../../../../disk/index.ts'
 import { checkpointName, type Progress } from '../../../jobs/records.ts'
+import { BEST_NAME } from '../../checkpoint/named-state.ts'
 import { OPTIMIZER_KEY } from '../../checkpoint/part-files.ts'
-import { streamSafetensors, writeSafetensors } from '../../checkpoint/safetensors.ts'
+import { type StreamedTensor, streamSafetensors, writeSafetensors } from '../../checkpoint/safetensors.ts'
 import { CHECKPOINT_FORMAT, type CheckpointExtra } from '../../checkpoint/saved-run.ts'
 import { resizeOptimizer, type StateArenas, sharedCopy, tensorsOf, usageSize } from '../../engines/arenas.ts'
 import { checkShapes } from '../../job/prepare/check-checkpoint.ts'
@@ -78,13 +79,14 @@ async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFie
         ...tensorsOf(engine).map(({ name, shape, offset, size }) => ({ name, shape, data: parameters.subarray(offset, offset + size) })),
         { name: '@optimizer', shape: [optimizer.length], data: optimizer },
         ...(state.length > 0 ? [{ name: '@strategy', shape: [state.length], data: state }] : []),
-        ...(best?.tensors ?? [])
+        ...(best?.tensors.length ? [{ name: BEST_NAME, shape: [parameters.length], chunks: joined(best.tensors) }] : [])
       ],
       { ...best?.metadata, ...(engine.optimizerTensors && { [OPTIMIZER_KEY]: JSON.stringify(engine.optimizerTensors) }) }
     )
     const own = engine.snapshot?.(trainedState(trained, engine, run.step.optimizer.stateParts)) ?? []
     for (const { name, parts } of own) await writeAtomically(join(folder, name), parts)
     await writeAtomically(join(folder, 'manifest.json'), JSON.stringify(manifest, null, 2) + '\n')
+    await best?.wrote(join(folder, 'state.safetensors'), { parameters: engine.layout.total })
     const names = ['state.safetensors', ...own.map(f => f.name), 'manifest.json']
     return { name, step, files: names.map(file => `checkpoints/${name}/${file}`) }
   } catch (error) {
@@ -92,6 +94,10 @@ async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFie
     if (!existsSync(join(folder, 'manifest.json'))) await rm(folder, { recursive: true, force: true })
     throw error
   }
+}
+
+async function* joined(tensors: readonly StreamedTensor[]): AsyncGenerator<Float32Array> {
+  for (const { chunks } of tensors) yield* chunks
 }
 
 /** Computes the loss of parameters that are about to be saved; see `DivergenceDetector.checkProbe`. */

@@ -22,7 +22,7 @@ export class DeviceSync {
   /** Whether a script should print and log here. The training loop sets it on the trainer that will also export the model. */
   isMain: boolean | undefined
   /** Returns the sums that a script may ask for while it applies a step. The training loop sets it for each generation. */
-  sumsAfter: ((step: number) => NonNullable<ResidentUpdate['ranks']> & { finish(): void }) | undefined
+  sumsAfter: ((step: number) => { ranks: ResidentUpdate['ranks']; finish(): Promise<void> }) | undefined
   readonly #resident: ResidentState | undefined
   readonly #canKeepGradients: boolean
   readonly #half: boolean
@@ -85,12 +85,11 @@ export class DeviceSync {
     const { keepGradients, ...options } = this.stepOptions
     const gradients = keepGradients ? 'device' : 'host'
     const sums = progress && this.sumsAfter?.(progress.step + 1)
-    const ranks = sums && {
-      count: sums.count,
-      allreduce: (values: Float32Array | Float64Array) => this.#watchdog?.exempt(sums.allreduce(values)) ?? sums.allreduce(values)
-    }
+    const exempt = (waiting: Promise<void>) => this.#watchdog?.exempt(waiting) ?? waiting
+    const ranks = sums?.ranks && { ...sums.ranks, allreduce: (values: Float32Array | Float64Array) => exempt(sums.ranks!.allreduce(values)) }
     const update = { rate, denominator, gradients, ...options, ...(progress && { progress }), ...(ranks && { ranks }) } as const
-    void this.#track(this.#resident.update(gradientNorm === undefined ? update : { ...update, gradientNorm }).then(sums?.finish))
+    const updating = this.#resident.update(gradientNorm === undefined ? update : { ...update, gradientNorm })
+    void this.#track(updating.then(() => sums && exempt(sums.finish())))
   }
 
   /** Resolves when the engine has finished all updates and copies, and rejects if one has failed. */

@@ -11,6 +11,7 @@ import {
 } from '../../../../datasets/index.ts'
 import { writeAtomically } from '../../../../disk/index.ts'
 import { actor, type Handlers } from '../../../runtime/index.ts'
+import { BEST_PREFIX } from '../../checkpoint/named-state.ts'
 import { sharedCopy } from '../../engines/arenas.ts'
 import type { Engine } from '../../engines/engine.ts'
 import type { Evaluation } from '../definition.ts'
@@ -121,10 +122,10 @@ export async function exportRun(
   await checkFinite(run, progress.step, { parameters })
   const score: Record<string, string> = accuracy === undefined ? {} : { accuracy: String(accuracy) }
   await mkdir(folder, { recursive: true })
-  const step = String(run.best?.model?.step ?? progress.step)
+  const step = String(run.best?.history?.step ?? progress.step)
   const description = JSON.stringify(describeDataset(withResplit(run.dataset, job.isResplit), job.spec.loss))
   const metadata = { job: job.job, step, ...score, data: job.spec.data, [DESCRIPTION_KEY]: description }
-  const names = await run.engine.export(folder, parameters, metadata, checkpoint)
+  const names = await run.engine.export(folder, parameters, metadata, checkpoint, run.best?.history && BEST_PREFIX)
   if (!names.some(name => /^model\.\w+$/.test(name))) {
     throw new InvalidParametersError(
       `the engine exported [${names.join(', ')}]; its main file must be called model.EXT, such as model.json`

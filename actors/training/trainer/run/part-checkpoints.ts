@@ -40,18 +40,20 @@ export function writePart(run: TrainingRun, { index, count }: Part, extra: Check
   const { parameters, optimizer, state: strategy } = run.arenas
   const arenas = { parameters, optimizer, state: strategy }
   const { step } = run.progress
+  const best = run.best?.save()
   let written = Promise.resolve()
   const readArenas = async () => {
     await checkFinite(run, step, arenas)
     await mkdir(join(run.folder, folder), { recursive: true })
     await new Promise<void>((onRead, reject) => {
-      written = writePartFile(join(run.folder, state), rangesOf(run), arenas, onRead)
+      written = writePartFile(join(run.folder, state), rangesOf(run), arenas, onRead, best)
       written.catch(reject)
     })
   }
   const read = whileUnchanged(run, readArenas, extra.generation)
   const files = read.then(async () => {
     await written
+    await best?.wrote(join(run.folder, state), { parts: count })
     if (index > 0) return [state]
     await writeAtomically(join(run.folder, manifest), `${JSON.stringify(fields, null, 2)}\n`)
     return [state, manifest]

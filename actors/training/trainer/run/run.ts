@@ -3,8 +3,9 @@ import { isDeepStrictEqual } from 'node:util'
 import pLimit from 'p-limit'
 import { InvalidParametersError, MalformedError, systemClock } from '../../../../common/index.ts'
 import { type DataFolders, type Dataset, type Loader, openLoader, preprocessingDigests } from '../../../../datasets/index.ts'
-import { type Progress, samplesOf } from '../../../jobs/records.ts'
+import { type Progress, type Score, samplesOf } from '../../../jobs/records.ts'
 import { startOf } from '../../../runtime/index.ts'
+import { type NamedRange, namedRanges } from '../../checkpoint/named-state.ts'
 import { accumulate } from '../../engines/accumulate.ts'
 import {
   createArenas,
@@ -15,12 +16,13 @@ import {
   type TrainerArenas,
   tensorsOf
 } from '../../engines/arenas.ts'
-import type { Batch, Engine, EngineArenas, EngineContext, Outcome, ScriptControl, StepOptions } from '../../engines/engine.ts'
+import type { Batch, Engine, EngineArenas, EngineContext, Outcome, ScriptControl, ScriptCourse, StepOptions } from '../../engines/engine.ts'
 import type { Part } from '../../engines/parts.ts'
 import { isOwnData, PYTORCH_ENGINE } from '../../engines/pytorch/names.ts'
 import { OwnDataLoader, UNCHECKED_DATA } from '../../engines/pytorch/own-data.ts'
 import { readOwnDataInfo } from '../../engines/pytorch/signature.ts'
 import { engineNamed } from '../../engines/registry.ts'
+import { stateLayoutOf } from '../../engines/state-layout.ts'
 import type { JobRecord } from '../../job/records.ts'
 import { pretrainedInputsOf } from '../../model/pretrained-inputs.ts'
 import { matricesOf, strategyNamed } from '../../strategies/index.ts'
@@ -116,7 +118,7 @@ export class TrainingRun {
     this.job = job
     this.folder = folder
     this.part = part
-    this.best = BestModel.of(job)
+    this.best = BestModel.of(this)
     this.dataset = loader.dataset
     this.watchdog = new Watchdog(systemClock, spec.stepTimeout)
     this.memory = new MemoryLimit({ spec, provider, folder, slot })
@@ -239,16 +241,36 @@ export class TrainingRun {
     return parameters === this.#host.parameters
   }
 
-  /** Whether the job has reached its limit of epochs or steps. */
+  /** Returns the tensors of the `parameters` arena, in their order. */
+  ranges(): NamedRange[] {
+    return namedRanges(stateLayoutOf(this.engine, this.step.optimizer)).filter(({ arena }) => arena === 'parameters')
+  }
+
+  /** What a script has decided up to the run's step, once its engine has reported that. */
+  get course(): ScriptCourse | undefined {
+    const course = this.engine.script?.course
+    return course?.step === this.progress.step ? course : undefined
+  }
+
+  /** The score that a script has reported for the run's present parameters. */
+  get freshScore(): Score | undefined {
+    const score = this.course?.score
+    return score?.step === this.progress.step ? score : undefined
+  }
+
+  /** Whether the job has reached its limit of epochs or steps, or its script has stopped it. */
   get finished(): boolean {
-    const { epochs, steps = Number.POSITIVE_INFINITY } = this.job.spec
-    return this.progress.epoch >= epochs || this.progress.step >= steps
+    return this.progress.epoch >= this.job.spec.epochs || this.#stepsLeft <= 0 || this.course?.hasStopped === true
+  }
+
+  get #stepsLeft(): number {
+    const { steps = Number.POSITIVE_INFINITY } = this.job.spec
+    return steps + (this.engine.script?.course?.emptySteps ?? 0) - this.progress.step
   }
 
   /** Whether the next step is the job's last, given whether that step ends its epoch. */
   isLast(epochEnds: boolean): boolean {
-    const { epochs, steps = Number.POSITIVE_INFINITY } = this.job.spec
-    return (epochEnds && this.progress.epoch + 1 >= epochs) || this.progress.step + 1 >= steps
+    return (epochEnds && this.progress.epoch + 1 >= this.job.spec.epochs) || this.#stepsLeft <= 1
   }
 
   /** The samples committed so far, over all epochs. */

@@ -1,7 +1,5 @@
-import { join } from 'node:path'
 import { GradmeshError, NotFoundError, TooLargeError } from '../../../../common/index.ts'
 import { readSavedRun, type SavedRun, statePaths } from '../../checkpoint/saved-run.ts'
-import { usageSize } from '../../engines/arenas.ts'
 import type { NodeClient } from '../network/node-client.ts'
 import { type RestoreOptions, restoreCheckpoint } from '../run/checkpoints.ts'
 import { restoreByName } from '../run/part-checkpoints.ts'
@@ -13,6 +11,8 @@ export class InitialState {
   readonly #node: NodeClient
   /** The checkpoint that {@link load} restores. */
   saved: SavedRun | undefined
+  /** The checkpoint of an earlier job that this one resumes. */
+  readonly #resumed: SavedRun | undefined
   loading = false
   /** Whether {@link saved} is a checkpoint of this job, of which a part needs only its own file. */
   #isOwn = false
@@ -24,7 +24,7 @@ export class InitialState {
   constructor(run: TrainingRun, node: NodeClient, saved?: SavedRun) {
     this.#run = run
     this.#node = node
-    this.saved = saved
+    this.saved = this.#resumed = saved
   }
 
   /** Chooses one of the job's own checkpoints. The node fetches it if necessary. */
@@ -68,15 +68,20 @@ export class InitialState {
     if (events.length > 0) await this.#node.notify({ type: 'events', events })
   }
 
-  /** Brings the run's best model up to date with the newest checkpoint, which another trainer or an earlier job may have written. */
-  async refreshBest(): Promise<void> {
-    const { best, job, folder, engine } = this.#run
+  /**
+   * Brings the run's best model up to date with the newest checkpoint, which another trainer or an earlier job may have written.
+   *
+   * @param keepsNewer - whether to keep the state of a later checkpoint, whose other parts the node does not know yet
+   */
+  async refreshBest({ keepsNewer = false } = {}): Promise<void> {
+    const { best, part } = this.#run
     if (best === undefined) return
-    const size = engine.layout.total + engine.statistics.total
+    const formOf = ({ parts, parameters }: SavedRun) => ({ parts, parameters })
     for (const name of await this.#node.checkpoints()) {
-      if (name === this.#bestAsOf) return
+      if (name === this.#bestAsOf || (keepsNewer && name < (this.#bestAsOf ?? ''))) return
       try {
-        await best.load((await this.#node.locate(name)).state, size, usageSize(engine))
+        const saved = await readSavedRun(await this.#node.locate(name, part?.index))
+        await best.load([saved.state], formOf(saved))
         this.#bestAsOf = name
         return
       } catch (error) {
@@ -84,10 +89,9 @@ export class InitialState {
         if (!(error instanceof NotFoundError)) throw error
       }
     }
-    // The checkpoint of a split model has no best model.
-    if (this.#bestAsOf === undefined && job.resume?.some(({ name }) => name === 'resume/state.safetensors')) {
-      await best.load(join(folder, 'resume/state.safetensors'), size, usageSize(engine))
-    }
+    const resumed = this.#resumed
+    // A Caffe snapshot has no best model.
+    if (this.#bestAsOf === undefined && resumed?.state.endsWith('.safetensors')) await best.load(statePaths(resumed), formOf(resumed))
     this.#bestAsOf ??= ''
   }
 

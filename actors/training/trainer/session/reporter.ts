@@ -1,6 +1,6 @@
 import pLimit from 'p-limit'
 import { InvalidParametersError, type Logger, systemClock } from '../../../../common/index.ts'
-import type { Heartbeat } from '../../../jobs/records.ts'
+import type { Heartbeat, Score } from '../../../jobs/records.ts'
 import { type Handle, host } from '../../../runtime/index.ts'
 import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
 import { isDivergence, isOutOfMemory } from '../../failure-message.ts'
@@ -59,7 +59,7 @@ export class Reporter {
   /** The training losses of the latest epoch, weighted by their samples. Their mean is the result of a job without a test split. */
   #epochLoss = { epoch: -1, sum: 0, samples: 0 }
   /** The latest metrics and accuracy, which each heartbeat passes on to the coordinator. */
-  readonly latest: Pick<Heartbeat, 'work' | 'score' | 'tested'> = {}
+  readonly latest: Pick<Heartbeat, 'work' | 'score' | 'tested' | 'scriptScore'> = {}
   /** Called when the run has diverged. It returns whether this trainer is `cut off` from the job's other trainers, or `alone`. */
   onDiverged: (() => 'cut off' | 'alone' | undefined) | undefined
 
@@ -163,6 +163,11 @@ export class Reporter {
     this.event({ type: 'evaluation', job: this.#run.job.job, epoch, step, ...evaluation, ...local })
   }
 
+  /** Passes a script's latest score on to the job's status. */
+  scored(score: Score | undefined): void {
+    if (score !== undefined && Number.isFinite(score.value)) this.latest.scriptScore = score
+  }
+
   /** Adds a warning to the job's log. */
   warn(message: string): void {
     this.event({ type: 'log', level: 'warn', message, node: this.#node.peer })
@@ -237,9 +242,12 @@ export class Reporter {
     if (names === undefined) return
     await this.#node.notify({ type: 'files', names })
     await this.#flushing
-    const { step } = this.#run.progress
+    const { progress, engine, best } = this.#run
+    const { step } = progress
+    const score = engine.script?.finalScore ?? best?.history?.score ?? engine.script?.course?.score ?? this.latest.scriptScore
     await this.#node.notify({
       type: 'finished',
+      ...(Number.isFinite(score?.value) && { score }),
       ...evaluation,
       testLoss: tested?.loss,
       samples,

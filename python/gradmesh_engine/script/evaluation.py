@@ -1,0 +1,135 @@
+"""Divides the batches of a validation among the trainers, for `job.evaluate`."""
+
+import hashlib
+import itertools
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch.utils.data import IterableDataset
+
+from ..errors import UsageError
+from ..program import seed_generators
+from ..reader import BatchReader, SeededIndices, data_loader_in, trainer_workers
+from . import packing
+from .collectives import Allreduce
+
+# Each trainer sends all others a float64 for each of these floats. With more results, computing them again is faster.
+_MAX_SHARED_FLOATS = 2**24
+
+
+@dataclass(frozen=True)
+class Evaluators:
+    """The replicas that run the same code between two steps, and the index of this trainer's."""
+
+    allreduce: Allreduce
+    index: int
+    count: int
+
+
+class Batches:
+    """The batches of a loader, each with the same random numbers on any trainer. Only those that are asked for are read, if possible."""
+
+    def __init__(self, loader: Iterable[Any], seed: int, on_trainer: bool, on_gpu: bool) -> None:
+        self._loader, self._seed, self._on_trainer, self._on_gpu = loader, seed, on_trainer, on_gpu
+        seed_generators(seed, "evaluation")
+        self._indices = _indices_of(loader)
+        # The number of batches. That of a stream is known once it has been read.
+        self.count = None if self._indices is None else len(self._indices)
+
+    def digest(self) -> int:
+        """Returns a number that differs if another trainer's loader has other batches."""
+        text = repr(self._indices if self._indices is not None else self.count)
+        return int.from_bytes(hashlib.sha256(text.encode()).digest()[:6], "little")
+
+    def apply(self, function: Callable[[Any], Any], is_wanted: Callable[[int], bool]) -> dict[int, Any]:
+        """Returns the function's results for some of the batches, by their numbers."""
+        results = {}
+        for number, batch in self._read(is_wanted):
+            seed_generators(self._seed, "evaluation", number, cuda=self._on_gpu)
+            results[number] = function(batch)
+        return results
+
+    def _read(self, is_wanted: Callable[[int], bool]) -> Iterator[tuple[int, Any]]:
+        if self._indices is None:
+            return self._read_stream(is_wanted)
+        return self._read_indexed(self._indices, [number for number in range(len(self._indices)) if is_wanted(number)])
+
+    def _read_indexed(self, indices: list[list[Any]], numbers: list[int]) -> Iterator[tuple[int, Any]]:
+        data_loader = data_loader_in(self._loader)
+        attributes = trainer_workers(data_loader, data_loader.pin_memory) if self._on_trainer else {}
+
+        def seeded(number: int) -> SeededIndices:
+            return SeededIndices(indices[number], [(self._seed, "evaluation", "batch", number)])
+
+        reader = BatchReader(self._loader, seeded, attributes)
+        try:
+            for place, number in enumerate(numbers, 1):
+                yield number, reader.get(number, lambda place=place: itertools.islice(numbers, place, None))  # type: ignore[misc]
+            reader.end_epoch()
+        finally:
+            reader.close()
+
+    def _read_stream(self, is_wanted: Callable[[int], bool]) -> Iterator[tuple[int, Any]]:
+        seed_generators(self._seed, "evaluation")
+        self.count = 0
+        for batch in self._loader:
+            if is_wanted(self.count):
+                yield self.count, batch
+            self.count += 1
+            # A stream that shuffles must not depend on which batches this trainer has computed.
+            seed_generators(self._seed, "evaluation", "batch", self.count)
+
+
+def evaluate(function: Callable[[Any], Any], batches: Batches, evaluators: Evaluators | None) -> list[Any]:
+    """Returns the results of all batches. This trainer computes its share, and then all that no other trainer has delivered."""
+    results: dict[int, Any] = {}
+    if evaluators is not None:
+        results = batches.apply(function, lambda number: number % evaluators.count == evaluators.index)
+        results = _exchange(results, batches.digest(), evaluators) | results
+    if len(results) != batches.count:
+        results |= batches.apply(function, lambda number: number not in results)
+    ordered = [results[number] for number in range(len(results))]
+    if evaluators is None:
+        # A script that works alone must also work on several trainers.
+        _packed(ordered[:1])
+    return ordered
+
+
+def _exchange(own: dict[int, Any], digest: int, evaluators: Evaluators) -> dict[int, Any]:
+    """Returns the results of the other trainers. It lacks those of one that is elsewhere in the script, and all after a failure."""
+    packed = _packed(own)
+    headers = torch.zeros(evaluators.count, 2, dtype=torch.float64)
+    headers[evaluators.index] = headers.new_tensor([packed.floats, digest])
+    headers = evaluators.allreduce(headers.flatten()).view(headers.shape)
+    if headers.isnan().any() or headers[:, 0].sum() > _MAX_SHARED_FLOATS:
+        return {}
+    sizes = [int(size) for size in headers[:, 0]]
+    # The last value shows whether the sum was interrupted, since a result may be NaN too.
+    values = torch.zeros(sum(sizes) + 1)
+    place = values[:-1].split(sizes)[evaluators.index]
+    packed.write(place, place, [])
+    values = evaluators.allreduce(values.double()).float()
+    if values[-1].isnan():
+        return {}
+    results: dict[int, Any] = {}
+    for index, part in enumerate(values[:-1].split(sizes)):
+        if index != evaluators.index and headers[index, 1] == digest:
+            results |= packing.unpack(part)
+    return results
+
+
+def _packed(results: Any) -> packing.PackedState:
+    return packing.PackedState(results, origin="a result of the function in job.evaluate()")
+
+
+def _indices_of(loader: Iterable[Any]) -> list[list[Any]] | None:
+    """Returns None unless the loader can read chosen batches."""
+    try:
+        data_loader = data_loader_in(loader)
+    except UsageError:
+        return None
+    if isinstance(data_loader.dataset, IterableDataset) or data_loader.batch_sampler is None:
+        return None
+    return [list(batch) for batch in data_loader.batch_sampler]
