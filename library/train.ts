@@ -84,7 +84,16 @@ export async function train(options: TrainOptions & { detach?: boolean }): Promi
       const { state, message, step, accuracy, loss, score } = await record(service, job, recorder, session, options)
       if (state === 'done') {
         checkAccuracy({ accuracy, score }, options.minAccuracy, spec.scriptArgs !== undefined)
-        return { job, out: folder.path, model: folder.model as string, step, accuracy, loss, ...(score && { score }), ...(choice && { choice }) }
+        return {
+          job,
+          out: folder.path,
+          model: folder.model as string,
+          step,
+          accuracy,
+          loss,
+          ...(score && { score }),
+          ...(choice && { choice })
+        }
       }
       const advice = folder.checkpoint === undefined ? '' : `; to continue it, pass resume: '${folder.path}'`
       const ending = state === 'failed' ? `failed: ${causeOf(message ?? 'no reason was given')}` : `was ${state}`

@@ -19,6 +19,8 @@ const MODEL_FILES = {
   onnx: ['model.onnx', /^model\.onnx(\.data)?$/],
   pytorch: [RESULT_FILE, /^model(\.safetensors|\.description\.json|\/(?!weights\.safetensors$)\w[\w.-]*)$/]
 } as const
+/** The files that say what the model of a script takes. See pretrained-run.ts. */
+const PRETRAINED_SETTINGS = /^pretrained\/(config|tokenizer|tokenizer_config|preprocessor_config)\.json$/
 
 export interface InferenceOptions extends Omit<InferenceSpec, 'kind' | 'task' | 'trainers'>, ResultOptions {
   /** The number of devices. @default all */
@@ -70,12 +72,14 @@ export async function withJobModel<T>(
   if (kind !== undefined) throw new InvalidParametersError(`job ${job} has no model, because it is not a training job`)
   if (state !== 'done') throw new InvalidParametersError(`job ${job} has no model, because its state is ${state}; give a job that is done`)
   const [main, wanted] = MODEL_FILES[(spec as { engine?: string }).engine === PYTORCH_ENGINE ? 'pytorch' : 'onnx']
-  const names = (await service.files(job, { signal })).map(file => file.name).filter(name => wanted.test(name))
+  const names = (await service.files(job, { signal }))
+    .map(file => file.name)
+    .filter(name => wanted.test(name) || PRETRAINED_SETTINGS.test(name))
   if (!names.includes(main)) throw new NotFoundError(`no running node has a ${main} of job ${job}; give its run folder instead`)
   const folder = await makeJobModelFolder(job)
   const reading: FileOptions = { signal, purpose }
   try {
-    await mkdir(join(folder, 'model'))
+    for (const name of ['model', 'pretrained']) await mkdir(join(folder, name))
     for (const name of names) await writeFile(join(folder, name), service.file(job, name, reading))
     await writeFile(join(folder, 'config.json'), JSON.stringify({ job, spec }))
     return await use(folder)

@@ -23,8 +23,9 @@ import {
   Staging,
   samplesOf
 } from '../training/engines/pytorch/index.ts'
-import { codeFileName, isKerasFile, isOwnData, PYTORCH_ENGINE, RESULT_FILE } from '../training/engines/pytorch/names.ts'
+import { codeFileName, isKerasFile, isOwnData, OWN_DATA, PYTORCH_ENGINE, RESULT_FILE } from '../training/engines/pytorch/names.ts'
 import type { JobSpec } from '../training/service-types.ts'
+import { type Architecture, readPretrainedRun } from './pretrained-run.ts'
 import type { InferenceSpec, OutputTensor } from './types.ts'
 
 /** The settings of a training job that decide what its file builds, what it takes and which labels count. */
@@ -35,10 +36,9 @@ export interface PytorchSettings extends Pick<JobSpec, 'seed' | 'ignoreLabel'> {
   parts?: number | 'auto' | undefined
   /** For a Keras model: the job's loss, and whether that only stands for the compiled one. */
   keras?: { loss: string | undefined; isCompiled: boolean }
+  /** For a script's run: how to build its model of transformers, in place of the run's code. */
+  architecture?: Architecture
 }
-
-/** The feature of a job whose model has `parts`. A node without it would load the whole model. */
-export const PARTS_FEATURE = 'field:shard'
 
 export interface PytorchRun {
   /** The paths of the packed code or the Keras file, and of the trained weights. */
@@ -90,23 +90,25 @@ export async function findPytorchRun(path: string, options: RunOptions = {}): Pr
       `--${shard ? 'shard' : 'pipeline'} needs the folder or the job of a PyTorch run, not ${path}; remove it`
     )
   }
-  if (spec.scriptArgs !== undefined) {
-    throw new InvalidParametersError(
-      `${path} was trained by a script, which alone can run its model; load its ${RESULT_FILE} in Python, and write an ONNX file with gradmesh.export`
-    )
-  }
+  const script = spec.scriptArgs === undefined ? undefined : await readPretrainedRun(folder)
   if (options.weights !== undefined) throw new InvalidParametersError(`${path} has weights of its own; remove --weights`)
-  const [code, weights, described] = [join('model', codeFileName(spec.model)), RESULT_FILE, DESCRIPTION_FILE].map(name => {
+  const find = (name: string) => {
     if (existsSync(join(folder, name))) return join(folder, name)
     throw new NotFoundError(`${folder} has no ${name}; give the folder of a run that is done, or finish this one with mesh train --resume`)
-  }) as [string, string, string]
+  }
+  const [code, weights] = [find(join('model', codeFileName(spec.model))), find(RESULT_FILE)]
+  const parts = shard ?? pipeline ?? spec.shard ?? spec.pipeline ?? 1
+  const common = { seed: spec.seed, ignoreLabel: spec.ignoreLabel, ...(parts !== 1 && { parts }) }
+  if (script !== undefined) {
+    const { architecture, ...described } = script
+    return { code, weights, settings: { ...common, architecture }, data: OWN_DATA, ...described }
+  }
+  const described = find(DESCRIPTION_FILE)
   const description = parseDescription(await readFile(described, 'utf8'), described)
   const { data, loss } = description
-  const parts = shard ?? pipeline ?? spec.shard ?? spec.pipeline ?? 1
   const settings = {
-    ...{ seed: spec.seed, ignoreLabel: spec.ignoreLabel },
+    ...common,
     ...(isOwnData(data) && { ownInputs: description.inputs }),
-    ...(parts !== 1 && { parts }),
     ...(isKerasFile(spec.model) && { keras: { loss, isCompiled: spec.compiled?.includes('loss') === true } })
   }
   return { code, weights, settings, description: isOwnData(data) ? undefined : description, data, loss }
@@ -169,17 +171,19 @@ export class PytorchModel {
   /** @throws InvalidParametersError if there is no interpreter, or if the model's code fails */
   static async open(init: PytorchModelInit): Promise<PytorchModel> {
     const { run, spec, ownData } = init
+    if (ownData && run.settings.architecture !== undefined)
+      throw new InvalidParametersError('only the script can read its own data; name a file or a folder with --data')
     if (init.python === undefined) throw run.settings.keras ? pythonIsMissing('a Keras model', 'runs on PyTorch') : pythonIsMissing()
     const settings = run.description?.preprocessing.inputs[0]?.settings as { vocabulary?: number } | undefined
     const { keras } = run.settings
     const loss = spec.loss ?? keras?.loss
     const { python, description } = await launch<{ data?: OwnDataInfo }>(
-      { ...init, python: init.python, code: run.code, isKeras: keras !== undefined },
+      { ...init, python: init.python, code: run.code, isKeras: keras !== undefined, isPacked: run.settings.architecture === undefined },
       {
         ...{ mode: 'infer', ...run.settings, loss, ownData, inputs: [] },
         ...(keras && { compiled: keras.isCompiled && loss === keras.loss ? ['loss'] : [] }),
         ...(run.settings.parts !== undefined && { split: true, freeBytes: availableMemory(), isTrial: init.isTrial && !spec.layers }),
-        weights: { path: run.weights, label: RESULT_FILE, strict: true },
+        weights: { path: run.weights, label: RESULT_FILE, strict: true, prefix: run.settings.architecture?.prefix },
         mayBeTokens: settings?.vocabulary !== undefined
       }
     )

@@ -52,7 +52,10 @@ export interface HeartbeatReply {
 
 /** The state of a job as its coordinator sees it. */
 export interface CoordinatorStatus
-  extends Pick<AnyJobStatus, 'state' | 'generation' | 'members' | 'samples' | 'loss' | 'testLoss' | 'accuracy' | 'score' | 'samplesPerSecond'> {
+  extends Pick<
+    AnyJobStatus,
+    'state' | 'generation' | 'members' | 'samples' | 'loss' | 'testLoss' | 'accuracy' | 'score' | 'samplesPerSecond'
+  > {
   message: string
   progress: Progress
   /** The trainers that seem to hang, because a task of theirs is overdue. */

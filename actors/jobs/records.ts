@@ -93,7 +93,12 @@ export type AnyJobRecord = z.infer<typeof jobRecordSchema>
 export const MAX_SCORE_NAME = 256
 
 /** A value that a script has passed to `job.score`. */
-export const scriptScoreSchema = z.object({ name: z.string().max(MAX_SCORE_NAME), value: z.number(), higherIsBetter: z.boolean(), step: count })
+export const scriptScoreSchema = z.object({
+  name: z.string().max(MAX_SCORE_NAME),
+  value: z.number(),
+  higherIsBetter: z.boolean(),
+  step: count
+})
 
 export type Score = z.infer<typeof scriptScoreSchema>
 

@@ -205,7 +205,17 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
   const { checkpoint } = folder
   const out = remote.show(folder.path)
   const model = state === 'done' ? folder.model && remote.show(folder.model) : null
-  output.record({ type: 'result', job, state, accuracy: view.accuracy ?? null, score: view.score, step, out, model, dataWaitMs: view.dataWaitMs })
+  output.record({
+    type: 'result',
+    job,
+    state,
+    accuracy: view.accuracy ?? null,
+    score: view.score,
+    step,
+    out,
+    model,
+    dataWaitMs: view.dataWaitMs
+  })
   const resume = `${resumeCommand(context, flags, out)}${envFlags(spec)}${pluginsOf(spec).length > 0 ? ' --allow-plugins' : ''}`
   if (state === 'failed') {
     const failure = `job ${job} failed: ${message ?? 'no reason was given'}`

@@ -6,7 +6,7 @@ import type { TensorSpec } from '../types.ts'
 import { stackArrays } from './array.ts'
 import type { BadRecord, Encoding } from './types.ts'
 
-const DEFAULT_MAX_LENGTH = 512
+export const DEFAULT_MAX_LENGTH = 512
 /** A limit must leave space for the special tokens of a pair of texts. */
 const MAX_LENGTHS = { min: 8, max: 2 ** 20 }
 /** The number of records that are tokenized to learn how long the texts are. */

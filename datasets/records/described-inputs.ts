@@ -43,6 +43,7 @@ export function matchFields(
     const { name, encoding } = input
     const needed = encoding === 'table' ? (input.settings as TableSettings).columns.map(column => column.name) : input.fields
     const named = (single ? given[0] : given.find(other => other.name === name))?.fields
+    if (encoding === 'text' && needed.length === 0) return { name, fields: named ?? anyText(fields, namedLabels, source, note) }
     if (named?.length === needed.length && named.some(field => !needed.includes(field.name))) return { name, fields: named }
     const missing = needed.filter(column => findField(named ?? fields, column) === undefined)
     if (missing.length === 0) return { name, fields: needed.map(column => findField(fields, column)!) }
@@ -74,6 +75,19 @@ export function matchFields(
   const labels = defaultLabels(unused)
   if (labels.length > 0 && labels[0]!.role !== 'label') note(`${listNames(labels)} is taken for the label; --label chooses another column`)
   return { inputs, labels }
+}
+
+/** Chooses the text for a model that does not know the names of its columns. Two columns may be a pair or not, so that is not guessed. */
+function anyText(fields: Field[], labels: Field[], source: string, note: LabelContext['note']): Field[] {
+  const texts = fields.filter(field => field.type === 'string')
+  const others = texts.filter(field => !labels.includes(field) && !defaultLabels(texts).includes(field))
+  const chosen = defaultInputs(others.length > 0 ? others : texts, true)[0]!.fields
+  if (chosen.length !== 1) {
+    const columns = `its columns are ${listNames(fields)}`
+    throw new InvalidParametersError(`name the text column of ${source} with --input, or the two of a pair with --input A,B; ${columns}`)
+  }
+  if (others.length > 1) note(`${listNames(chosen)} is taken for the text; --input chooses another column, or a pair`)
+  return chosen
 }
 
 /**

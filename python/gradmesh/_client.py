@@ -118,28 +118,41 @@ class Client:
         data: "Data | None" = None,
         *,
         test_data: "Data | None" = None,
+        script: "Location | None" = None,
+        args: Sequence[object] = (),
         on_event: Callable[[Record], object] | None = None,
         **options: Any,
     ) -> Run:
         """Trains a model and waits for it. `on_event` receives each record that `mesh train --json` prints.
 
         An interrupt or an exception in `on_event` stops the job with a checkpoint. Raises JobError if the job fails or is stopped.
+
+        In place of `model` and `data`, `script` names a file that calls `gradmesh.attach`, and `args` are its arguments::
+
+            run = client.train(script="train.py", args=["--lr", 0.001], trainers=4, out="runs/first")
         """
         _refuse_detach(options)
         # The uploads are kept, because `test` and `resume` read the run's data again.
         options = self._with_data(self._training_uploads, {**options, "model": model}, data=data, test_data=test_data)
-        result = self._command("train", [], options, on_event)["result"]
+        result = self._command("train", _script_arguments(script, args), options, on_event)["result"]
         if self._is_remote and options.get("share_data"):
             self._runs_with_uploads.add(result["out"])
-        return Run(result["job"], result["out"], result["model"], result["step"], result["accuracy"])
+        return Run(result["job"], result["out"], result["model"], result["step"], result["accuracy"], result.get("score", {}).get("value"))
 
     def submit(
-        self, model: "Location | None" = None, data: "Data | None" = None, *, test_data: "Data | None" = None, **options: Any
+        self,
+        model: "Location | None" = None,
+        data: "Data | None" = None,
+        *,
+        test_data: "Data | None" = None,
+        script: "Location | None" = None,
+        args: Sequence[object] = (),
+        **options: Any,
     ) -> str:
         """Submits a training job and returns its id at once. Uploaded data stays on the server until the server stops."""
         with ExitStack() as uploads:
             options = self._with_data(uploads, {**options, "model": model, "detach": True}, data=data, test_data=test_data)
-            job: str = self._command("train", [], options)["submitted"]["job"]
+            job: str = self._command("train", _script_arguments(script, args), options)["submitted"]["job"]
             uploads.pop_all()
         return job
 
@@ -335,6 +348,14 @@ class Client:
 def _refuse_detach(options: Record) -> None:
     if options.get("detach"):
         raise InvalidParametersError("this call waits for its result, so it has no option detach; use submit() to train in the background")
+
+
+def _script_arguments(script: "Location | None", args: Sequence[object]) -> list[str]:
+    if isinstance(args, str):
+        raise InvalidParametersError(f"args must be a list with one item for each argument, such as {args.split()}")
+    if script is None and args:
+        raise InvalidParametersError("args are the arguments of a script; name that with script=")
+    return [] if script is None else [os.fspath(script), *map(str, args)]
 
 
 def _path_of(model: Model) -> str:

@@ -30,6 +30,8 @@ class Run:
     step: int
     accuracy: float | None
     """The accuracy on the test split, from 0 to 1, if there is such a split and the loss defines correct predictions."""
+    score: float | None = None
+    """The value that a script has passed to `job.score` for this model."""
 
 
 @dataclass(frozen=True)

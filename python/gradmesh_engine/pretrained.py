@@ -47,6 +47,11 @@ class Pretrained:
         self._refusals: list[str] = []
         self._find(module, "")
 
+    @property
+    def models(self) -> dict[str, nn.Module]:
+        """The models by their names in the module."""
+        return self._models
+
     def summary(self, without_tokenizer: str) -> list[str]:
         """Says what the folder will hold. `without_tokenizer` ends the line if a model takes tokens and no tokenizer is known."""
         if not self._models:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
+from .architecture import ArchitectureProgram
 from .arguments import batch_of_arguments, describe_arguments
 from .batches import Batch, Signature, shared_batch, tensors_in
 from .blocks import recompute_activations
@@ -38,7 +39,11 @@ class Runner:
             from .keras_models import program as keras_program
 
             self.keras = keras_program.KerasProgram(settings)
-        self.program = program = self.keras or Program(settings["source"], settings["file"], settings["seed"])
+        if "architecture" in settings:
+            self.program: Program = ArchitectureProgram(settings)
+        else:
+            self.program = self.keras or Program(settings["source"], settings["file"], settings["seed"])
+        program = self.program
         findings = Findings() if settings["mode"] == "check" else decode_findings(settings.get("findings"))
         # A job that release 0.2.0 submitted may also have trainers of that release, so all must train as those do.
         self.has_findings = findings is not None
@@ -59,7 +64,7 @@ class Runner:
         check_storable(model)
         weights = settings.get("weights")
         load = load_weights if self.initial is None else self.initial.load
-        self.notes = [] if weights is None else load(model, weights["path"], weights["label"], weights["strict"])
+        self.notes = [] if weights is None else load(model, weights["path"], weights["label"], weights["strict"], weights.get("prefix", ""))
         # Sentences on how the module is trained, which are no warnings.
         self.summary: list[str] = [] if self.keras is None else self.keras.summary()
         if settings["mode"] == "infer":
@@ -91,6 +96,8 @@ class Runner:
 
     def own_arguments(self) -> list[Message]:
         """Describes how the module was called on the file's dataset. For a model of release 0.2.0, this has to read that dataset."""
+        if isinstance(self.program, ArchitectureProgram):
+            return self.program.arguments(self.model)
         if (arguments := self.objective.findings.arguments) is not None:
             return arguments
         data = OwnData(self.program, None, use_sampler=False)

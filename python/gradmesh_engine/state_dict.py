@@ -97,15 +97,22 @@ def save_weights(model: nn.Module, path: str, metadata: dict[str, str]) -> None:
     os.replace(temporary, path)
 
 
-def load_weights(model: nn.Module, path: str, label: str, strict: bool) -> list[str]:
+def load_weights(model: nn.Module, path: str, label: str, strict: bool, prefix: str = "") -> list[str]:
     """Loads tensors by name, and returns notes on those that have no counterpart. `label` names the file in messages."""
-    given, notes = match_weights(model, _read(path, label), label, strict)
+    given, notes = match_weights(model, _read(path, label), label, strict, prefix)
     model.load_state_dict(given, strict=False)
     return notes
 
 
-def match_weights(model: nn.Module, stored: dict[str, _Stored], label: str, strict: bool) -> tuple[dict[str, _Stored], list[str]]:
-    """Returns the tensors of a file by the module's names for them, and notes on those that have no counterpart."""
+def match_weights(
+    model: nn.Module, stored: dict[str, _Stored], label: str, strict: bool, prefix: str = ""
+) -> tuple[dict[str, _Stored], list[str]]:
+    """Returns the tensors of a file by the module's names for them, and notes on those that have no counterpart.
+
+    With a `prefix`, the module is the submodule of that name in the file.
+    """
+    if prefix:
+        stored = {uncompiled(name).removeprefix(prefix): tensor for name, tensor in stored.items() if uncompiled(name).startswith(prefix)}
     own = model.state_dict(keep_vars=True)
     # torch.compile adds a part to the names, which should not keep weights from loading with or without it.
     own_names = {uncompiled(name): name for name in own}

@@ -27,7 +27,8 @@ t.test('a script validates, keeps its best model and stops early', { skip, timeo
   const train = (flags: string, out: string, args: string[] = []) => succeed(`${file} ${flags} --out`, out, ['--', ...args])
   const stock = await runAlone(python, at('stock'), [file, '--stock'])
   const bestScore = Number(readFileSync(join(stock, 'score'), 'utf8'))
-  const isBest = (run: string, { score }: Record<string, any>) => distance(at(run), stock) < 1e-5 && Math.abs(score.value - bestScore) < 1e-5
+  const isBest = (run: string, { score }: Record<string, any>) =>
+    distance(at(run), stock) < 1e-5 && Math.abs(score.value - bestScore) < 1e-5
 
   await t.test('--early-stop through the death of the main trainer, and a resume with more patience', async t => {
     const { result, events } = await train('--early-stop 2', 'early', ['--crash-once', at('crashed')])
@@ -59,14 +60,22 @@ t.test('a script validates, keeps its best model and stops early', { skip, timeo
   })
 
   await t.test('local steps stop within a round', async t => {
-    const { result, output } = await train('--strategy local-sgd --period 7 --early-stop 1', 'local')
+    const { result, output } = await train('--strategy local-sgd --strategy-option h=7 --early-stop 1', 'local')
     t.has(result, { step: 15, score: { step: 10 } })
     t.match(output, 'the exported model is that of step 10, which had the best val_loss')
   })
 
   await t.test('gossip stops, and --min-accuracy needs an accuracy', async t => {
-    const { code, output } = await run(`${file} --strategy gossip --min-accuracy 0.5 --out`, 'gossip', ['--', '--whole-epochs', '--last-epoch', '1'])
-    t.match(jsonLines(output).find(event => event.type === 'result'), { state: 'done', score: { name: 'val_loss' } })
+    const { code, output } = await run(`${file} --strategy gossip --min-accuracy 0.5 --out`, 'gossip', [
+      '--',
+      '--whole-epochs',
+      '--last-epoch',
+      '1'
+    ])
+    t.match(
+      jsonLines(output).find(event => event.type === 'result'),
+      { state: 'done', score: { name: 'val_loss' } }
+    )
     t.ok(existsSync(at('gossip/output/values.json')))
     t.equal(code, 1)
     t.match(output, '--min-accuracy needs a script that reports its accuracy')

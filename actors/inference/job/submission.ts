@@ -19,11 +19,12 @@ import { MAX_PARTS } from '../../jobs/coordinator/parts.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { startOf } from '../../runtime/index.ts'
 import { checkOwnDataOptions } from '../../training/engines/pytorch/index.ts'
-import { isOwnData, PYTORCH_ENGINE } from '../../training/engines/pytorch/names.ts'
-import { DATA_PRESET_FEATURE, DATA_RULES_FEATURE, KERAS_FEATURE, NEW_TABLES_FEATURE, storageFeatures } from '../../training/hosting.ts'
+import { isOwnData } from '../../training/engines/pytorch/names.ts'
+import { DATA_PRESET_FEATURE, DATA_RULES_FEATURE, NEW_TABLES_FEATURE, storageFeatures } from '../../training/hosting.ts'
 import { feedsOf } from '../feeds.ts'
 import { DATA_FILE_FEATURE } from '../onnx-model.ts'
-import { findPytorchRun, PARTS_FEATURE, PytorchModel, type PytorchRun, type PytorchSettings } from '../pytorch-model.ts'
+import { featuresOf } from '../pytorch-features.ts'
+import { findPytorchRun, PytorchModel, type PytorchRun, type PytorchSettings } from '../pytorch-model.ts'
 import { interpret, keptColumns, type ScoresInfo } from '../scores.ts'
 import { isCaffeNet, openTrainedModel, openUndescribed, recoverDescription, undescribedWarning } from '../trained-model.ts'
 import { CODE_FILE, dataOptions, MODEL_FILE, PLAN_FILE, type Plan, WEIGHTS_FILE } from './plan.ts'
@@ -103,8 +104,7 @@ async function openPytorch(given: Spec, submission: Submission, folders: DataFol
   try {
     const dataset =
       model.dataset ?? (await openInBackground(data, { ...folders, ...dataOptions(description, spec), signal, locate: startOf }))
-    submission.requires.push(`engine:${PYTORCH_ENGINE}`, ...(run.settings.parts === undefined ? [] : [PARTS_FEATURE]))
-    if (run.settings.keras !== undefined) submission.requires.push(KERAS_FEATURE)
+    submission.requires.push(...featuresOf(run.settings))
     return {
       ...{ dataset, data, loss, description, isUndescribed: description === undefined, pytorch: run.settings },
       check: async batch => ({ scores: Object.values((await model.run(batch)).outputs)[0]! }),

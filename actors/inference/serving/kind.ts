@@ -3,12 +3,12 @@ import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { type JobKind, parseSpec, type Submission, type WorkerCalls } from '../../jobs/index.ts'
 import { moduleUrl, processActor } from '../../runtime/index.ts'
-import { PYTORCH_ENGINE } from '../../training/engines/pytorch/names.ts'
-import { DATA_RULES_FEATURE, KERAS_FEATURE, NEW_TABLES_FEATURE, pinnedTo } from '../../training/hosting.ts'
+import { DATA_RULES_FEATURE, NEW_TABLES_FEATURE, pinnedTo } from '../../training/hosting.ts'
 import { CODE_FILE, WEIGHTS_FILE } from '../job/plan.ts'
 import { jobOfModelFolder } from '../job-model-folder.ts'
 import { DATA_FILE_FEATURE } from '../onnx-model.ts'
-import { findPytorchRun, PARTS_FEATURE, type PytorchRun } from '../pytorch-model.ts'
+import { featuresOf } from '../pytorch-features.ts'
+import { findPytorchRun, type PytorchRun } from '../pytorch-model.ts'
 import { interpret } from '../scores.ts'
 import { openTrainedModel } from '../trained-model.ts'
 import { ServedModule } from './pytorch.ts'
@@ -93,9 +93,7 @@ async function storeOnnx(spec: Spec, { folder, signal, warnings, requires }: Sub
 async function storePytorch(spec: Spec, { folder, signal, requires }: Submission, run: PytorchRun, python?: string): Promise<Stored> {
   const device = { provider: 'cpu', threads: 1, scratch: join(folder, 'model') }
   const signature = await ServedModule.inspect({ python, run, ...device, signal }, spec.model, run.loss)
-  requires.push(`engine:${PYTORCH_ENGINE}`, PYTORCH_SERVING_FEATURE)
-  if (run.settings.parts !== undefined) requires.push(PARTS_FEATURE)
-  if (run.settings.keras !== undefined) requires.push(KERAS_FEATURE)
+  requires.push(...featuresOf(run.settings), PYTORCH_SERVING_FEATURE)
   await copyFile(run.code, join(folder, CODE_FILE))
   // A hard link would let a rewritten run change a model that is being served.
   await copyFile(run.weights, join(folder, WEIGHTS_FILE), constants.COPYFILE_FICLONE)

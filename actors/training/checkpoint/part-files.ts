@@ -9,7 +9,17 @@ import { createReadStream } from 'node:fs'
 import { z } from 'zod'
 import { MalformedError } from '../../../common/index.ts'
 import { createOptimizer, type OptimizerSpec } from '../optimizers/index.ts'
-import { BEST_NAME, BEST_PREFIX, type NamedRange, namedRanges, optimizerTensorsOf, type PlacedRows, sizeOf, startOf, USAGE_NAME } from './named-state.ts'
+import {
+  BEST_NAME,
+  BEST_PREFIX,
+  type NamedRange,
+  namedRanges,
+  optimizerTensorsOf,
+  type PlacedRows,
+  sizeOf,
+  startOf,
+  USAGE_NAME
+} from './named-state.ts'
 import { type SafetensorsFile, type StreamedTensor, streamSafetensors, writeSafetensors } from './safetensors.ts'
 
 const ROWS_KEY = 'rows'
@@ -42,7 +52,9 @@ export async function writePartFile(
     shape,
     data: arenas[arena].subarray(offset, offset + size)
   }))
-  const rows = Object.fromEntries([...ranges, ...further.tensors].flatMap(({ name, whole }) => (whole === undefined ? [] : [[name, whole]])))
+  const rows = Object.fromEntries(
+    [...ranges, ...further.tensors].flatMap(({ name, whole }) => (whole === undefined ? [] : [[name, whole]]))
+  )
   await writeSafetensors(path, [...tensors, ...further.tensors], { ...further.metadata, [ROWS_KEY]: JSON.stringify(rows) }, onRead)
 }
 

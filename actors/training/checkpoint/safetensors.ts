@@ -38,7 +38,10 @@ export async function writeSafetensors(
 ): Promise<void> {
   const list = [...tensors]
   const bytesOf = (data: ArrayBufferView) => new Uint8Array(data.buffer, data.byteOffset, data.byteLength)
-  const sized = list.map(tensor => ({ ...tensor, bytes: 'data' in tensor ? tensor.data.byteLength : tensor.shape.reduce((a, b) => a * b, 4) }))
+  const sized = list.map(tensor => ({
+    ...tensor,
+    bytes: 'data' in tensor ? tensor.data.byteLength : tensor.shape.reduce((a, b) => a * b, 4)
+  }))
   async function* content(): AsyncGenerator<Uint8Array> {
     yield* encodeHeader(sized, metadata)
     for (const tensor of list) {
@@ -162,6 +165,11 @@ export async function readAnySafetensors(path: string): Promise<Map<string, { sh
 /** Returns the types, shapes and byte ranges of a file's tensors without reading them. @throws MalformedError */
 export function listSafetensors(path: string): Promise<Map<string, Entry>> {
   return withFile(path, async (_, { entries }) => entries)
+}
+
+/** @throws MalformedError */
+export function readSafetensorsMetadata(path: string): Promise<Record<string, string>> {
+  return withFile(path, async (_, { metadata }) => ({ ...(metadata as Record<string, string>) }))
 }
 
 /** Checks a file's header without reading its tensors. @throws MalformedError */

@@ -237,7 +237,13 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
    *
    * @param prefix - what precedes the names of the model's tensors in `checkpoint`
    */
-  export(folder: string, parameters: Float32Array, metadata: Record<string, string>, checkpoint?: string[], prefix?: string): Promise<string[]>
+  export(
+    folder: string,
+    parameters: Float32Array,
+    metadata: Record<string, string>,
+    checkpoint?: string[],
+    prefix?: string
+  ): Promise<string[]>
   close(): void | Promise<void>
 }
 

@@ -76,6 +76,9 @@ export const SCRIPT_FEATURE = 'script:2'
 /** The feature of a job that trains or applies a Keras model, which release 0.2.0 cannot load. */
 export const KERAS_FEATURE = 'model:keras'
 
+/** The feature of a job that applies the model of a script's run, which release 0.3.0 cannot build. */
+export const ARCHITECTURE_FEATURE = 'model:architecture'
+
 /** The feature of a job that resumes from the checkpoint of a split model, which release 0.2.0 cannot read. */
 export const SPLIT_CHECKPOINT_FEATURE = 'checkpoint:split'
 
@@ -104,6 +107,7 @@ export function supportedFeatures(): string[] {
     PYTORCH_FINDINGS_FEATURE,
     SCRIPT_FEATURE,
     KERAS_FEATURE,
+    ARCHITECTURE_FEATURE,
     FIXED_BATCH_FEATURE,
     SAFETENSORS_FEATURE,
     HDFS_FEATURE,

@@ -40,7 +40,7 @@ export async function readTokenizerFile(context: IndexContext & InferenceHints):
   return parseTokenizer(new TextDecoder().decode(await storage.read(file, 0, file.size, { signal })), file.displayName)
 }
 
-function parseTokenizer(json: string, name: string): TokenizerFile {
+export function parseTokenizer(json: string, name: string): TokenizerFile {
   try {
     const { model, added_tokens: tokens = [], padding, truncation } = JSON.parse(json)
     const added = new Map<string, number>(tokens.map(({ content, id }: { content: string; id: number }) => [content, id]))

@@ -54,9 +54,9 @@ class InitialValues:
             source = source[rows]
         return source.detach().to("cpu", dtype, copy=True, memory_format=torch.contiguous_format)
 
-    def load(self, model: nn.Module, path: str, label: str, strict: bool) -> list[str]:
+    def load(self, model: nn.Module, path: str, label: str, strict: bool, prefix: str = "") -> list[str]:
         """Does what `load_weights` does, but only notes where the parameters are in the file."""
-        stored, notes = match_weights(model, stored_tensors(path, label), label, strict)
+        stored, notes = match_weights(model, stored_tensors(path, label), label, strict, prefix)
         file = File(path)
         others = {}
         for name, tensor in stored.items():

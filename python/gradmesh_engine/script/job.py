@@ -25,7 +25,6 @@ from .step import Step, StepRunner
 from .stream import StreamSamples
 from .trainer import Limits, Trainer
 
-
 _UNFINISHED_STEP = "a step ended before its last micro-batch; loop over each step with 'for batch in step', to the end"
 
 

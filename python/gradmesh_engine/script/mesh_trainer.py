@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
 
+from ..architecture import architecture_metadata
 from ..channel import shared_tensor
 from ..errors import AbortedError, IneligibleNodeError, MateLostError, UsageError, examples, logger
 from ..protocol import Arena, Describe, Download, Export, Group, Locate, Message, Request, Squares, Start, Step, Update, encode_number
@@ -140,6 +141,7 @@ class MeshTrainer(Trainer):
         assert isinstance(request, Export)
         # The code at the end of an epoch may have changed the model if the job has a limit of steps.
         self._replica.load(shared_tensor(request.parameters))
+        request.metadata |= architecture_metadata(self._attached.pretrained().models)
         self._result_files = self._split.save_result(request)
         self.is_main = True
 

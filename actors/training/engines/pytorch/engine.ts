@@ -236,7 +236,13 @@ export class PytorchEngine implements Engine {
     )
   }
 
-  async export(folder: string, parameters: Float32Array, metadata: Record<string, string>, checkpoint?: string[], prefix = ''): Promise<string[]> {
+  async export(
+    folder: string,
+    parameters: Float32Array,
+    metadata: Record<string, string>,
+    checkpoint?: string[],
+    prefix = ''
+  ): Promise<string[]> {
     const { result } = await this.#inTurn(() =>
       this.#python.call<{ files?: string[]; finalScore?: SentScore }>(
         {

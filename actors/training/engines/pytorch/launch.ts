@@ -9,6 +9,8 @@ export interface LaunchInit extends Omit<PythonInit, 'cwd'> {
   /** The path of the packed code, or with `isKeras` of a Keras file. */
   code: string
   isKeras?: boolean
+  /** It is false if the module is built without the code. @default true */
+  isPacked?: boolean
   /** The folder to unpack the code in. @default that of the packed code */
   scratch?: string | undefined
   provider: string
@@ -28,9 +30,9 @@ export function deviceOf(provider: string, exchange?: string): string | undefine
 
 /** @param settings - the fields of the `open` request that python/gradmesh_engine/runner.py and training.py read */
 export async function launch<Description>(init: LaunchInit, settings: { mode: string; [field: string]: unknown }) {
-  const { code, scratch, provider, threads, deterministic, signal, isKeras } = init
+  const { code, scratch, provider, threads, deterministic, signal, isKeras, isPacked = true } = init
   const inPlace: UnpackedSource = { source: dirname(code), file: basename(code), builder: '', cwd: dirname(code) }
-  const { cwd, project, ...source } = isKeras ? inPlace : await unpackSource(code, scratch)
+  const { cwd, project, ...source } = isKeras || !isPacked ? inPlace : await unpackSource(code, scratch)
   if (project !== undefined && init.log !== undefined) await warnOfStaleFiles({ source: source.source, cwd }, init.log)
   const python = new PythonProcess({ ...init, cwd })
   const abort = () => void python.close()

@@ -303,7 +303,9 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const { run } = this.#init
     const { finish, ...ranks } = this.#statistics!.after(step)
     const { record, whole, rank } = this.generation
-    const evaluator = record.members.findIndex(({ trainer }) => [trainer, ...matesOf(whole, trainer).map(m => m.trainer)].includes(this.#evaluator))
+    const evaluator = record.members.findIndex(({ trainer }) =>
+      [trainer, ...matesOf(whole, trainer).map(m => m.trainer)].includes(this.#evaluator)
+    )
     return {
       ranks: this.#rounds ? undefined : ranks,
       finish: async () => {
@@ -378,7 +380,10 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#drift?.applied()
     const updateMs = this.#times.updateFinished()
     // A step without samples has no loss to report.
-    if (samples === 0 && (this.#rounds || run.engine.ownsLoop)) return this.#endEpochs(counted.epochs)
+    if (samples === 0 && (this.#rounds || run.engine.ownsLoop)) {
+      this.#endEpochs(counted.epochs)
+      return
+    }
     reporter.applied({
       rank: run.part === undefined ? rank : rank * run.part.count + run.part.index,
       epoch: before.epoch,

@@ -131,7 +131,11 @@ export class BestModel {
    * Returns the additions to a checkpoint's safetensors file, and a function to call with that file once it is written.
    * A later {@link record} does not change them.
    */
-  save(): { tensors: (NamedRange & StreamedTensor)[]; metadata: Record<string, string>; wrote(path: string, form: SavedForm): Promise<void> } {
+  save(): {
+    tensors: (NamedRange & StreamedTensor)[]
+    metadata: Record<string, string>
+    wrote(path: string, form: SavedForm): Promise<void>
+  } {
     const state = this.#state
     if (state === undefined) return { tensors: [], metadata: {}, wrote: async () => {} }
     const { history, parameters } = state
@@ -170,7 +174,10 @@ export class BestModel {
 
   #keep(step: number, result: Pick<History, 'evaluation' | 'score'>, parameters: Float32Array): void {
     const data = this.#owner.job.fingerprint.digest
-    this.#state = { history: { version: HISTORY_VERSION, metric: this.#metric, data, step, ...result, lastStep: step, since: 0 }, parameters }
+    this.#state = {
+      history: { version: HISTORY_VERSION, metric: this.#metric, data, step, ...result, lastStep: step, since: 0 },
+      parameters
+    }
   }
 
   #ranges(): NamedRange[] {

@@ -86,7 +86,10 @@ export class DeviceSync {
     const gradients = keepGradients ? 'device' : 'host'
     const sums = progress && this.sumsAfter?.(progress.step + 1)
     const exempt = (waiting: Promise<void>) => this.#watchdog?.exempt(waiting) ?? waiting
-    const ranks = sums?.ranks && { ...sums.ranks, allreduce: (values: Float32Array | Float64Array) => exempt(sums.ranks!.allreduce(values)) }
+    const ranks = sums?.ranks && {
+      ...sums.ranks,
+      allreduce: (values: Float32Array | Float64Array) => exempt(sums.ranks!.allreduce(values))
+    }
     const update = { rate, denominator, gradients, ...options, ...(progress && { progress }), ...(ranks && { ranks }) } as const
     const updating = this.#resident.update(gradientNorm === undefined ? update : { ...update, gradientNorm })
     void this.#track(updating.then(() => sums && exempt(sums.finish())))

@@ -30,7 +30,11 @@ t.test('a job stops after the given number of evaluations without improvement', 
 t.test('an unsplit checkpoint passes the best model on, unless the metric or the data has changed', async t => {
   const path = join(t.testdir(), 'state.safetensors')
   const history = { version: 1, metric: 'loss', data: 'a', step: 1, evaluation: { loss: 1 }, lastStep: 2, since: 1 }
-  const tensors = Object.entries({ w: [9, 9], '@best': [7, 8] }).map(([name, data]) => ({ name, shape: [2], data: Float32Array.from(data) }))
+  const tensors = Object.entries({ w: [9, 9], '@best': [7, 8] }).map(([name, data]) => ({
+    name,
+    shape: [2],
+    data: Float32Array.from(data)
+  }))
   await writeSafetensors(path, tensors, { best: JSON.stringify(history) })
   const others = [
     ...[create({ earlyStop: 1 }), create({ earlyStop: 2 }), create({ earlyStop: 2 }, 'a', row(1))],
