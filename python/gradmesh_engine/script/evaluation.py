@@ -38,17 +38,17 @@ class Batches:
         # The number of batches. That of a stream is known once it has been read.
         self.count = None if self._indices is None else len(self._indices)
 
-    def digest(self) -> int:
-        """Returns a number that differs if another trainer's loader has other batches."""
+    def digest(self) -> str:
+        """Returns a value that differs if another trainer's loader has other batches."""
         text = repr(self._indices if self._indices is not None else self.count)
-        return int.from_bytes(hashlib.sha256(text.encode()).digest()[:6], "little")
+        return hashlib.sha256(text.encode()).hexdigest()
 
-    def apply(self, function: Callable[[Any], Any], is_wanted: Callable[[int], bool]) -> dict[int, Any]:
+    def apply(self, function: Callable[[int, Any], Any], is_wanted: Callable[[int], bool]) -> dict[int, Any]:
         """Returns the function's results for some of the batches, by their numbers."""
         results = {}
         for number, batch in self._read(is_wanted):
             seed_generators(self._seed, "evaluation", number, cuda=self._on_gpu)
-            results[number] = function(batch)
+            results[number] = function(number, batch)
         return results
 
     def _read(self, is_wanted: Callable[[int], bool]) -> Iterator[tuple[int, Any]]:
@@ -82,12 +82,15 @@ class Batches:
             seed_generators(self._seed, "evaluation", "batch", self.count)
 
 
-def evaluate(function: Callable[[Any], Any], batches: Batches, evaluators: Evaluators | None) -> list[Any]:
+def evaluate(function: Callable[[int, Any], Any], batches: Batches, evaluators: Evaluators | None) -> list[Any]:
     """Returns the results of all batches. This trainer computes its share, and then all that no other trainer has delivered."""
     results: dict[int, Any] = {}
     if evaluators is not None:
-        results = batches.apply(function, lambda number: number % evaluators.count == evaluators.index)
-        results = _exchange(results, batches.digest(), evaluators) | results
+        own = batches.apply(function, lambda number: number % evaluators.count == evaluators.index)
+        digest = batches.digest()
+        for delivered in gather((digest, own), evaluators):
+            if delivered is not None and delivered[0] == digest:
+                results |= delivered[1]
     if len(results) != batches.count:
         results |= batches.apply(function, lambda number: number not in results)
     ordered = [results[number] for number in range(len(results))]
@@ -97,27 +100,23 @@ def evaluate(function: Callable[[Any], Any], batches: Batches, evaluators: Evalu
     return ordered
 
 
-def _exchange(own: dict[int, Any], digest: int, evaluators: Evaluators) -> dict[int, Any]:
-    """Returns the results of the other trainers. It lacks those of one that is elsewhere in the script, and all after a failure."""
+def gather(own: Any, evaluators: Evaluators) -> list[Any]:
+    """Returns each replica's value. It has None for one that is elsewhere in the script, and for all others after a failure."""
     packed = _packed(own)
-    headers = torch.zeros(evaluators.count, 2, dtype=torch.float64)
-    headers[evaluators.index] = headers.new_tensor([packed.floats, digest])
-    headers = evaluators.allreduce(headers.flatten()).view(headers.shape)
-    if headers.isnan().any() or headers[:, 0].sum() > _MAX_SHARED_FLOATS:
-        return {}
-    sizes = [int(size) for size in headers[:, 0]]
+    sizes = torch.zeros(evaluators.count, dtype=torch.float64)
+    sizes[evaluators.index] = packed.floats
+    sizes = evaluators.allreduce(sizes)
+    alone = [own if index == evaluators.index else None for index in range(evaluators.count)]
+    if sizes.isnan().any() or sizes.sum() > _MAX_SHARED_FLOATS:
+        return alone
     # The last value shows whether the sum was interrupted, since a result may be NaN too.
-    values = torch.zeros(sum(sizes) + 1)
-    place = values[:-1].split(sizes)[evaluators.index]
+    values, lengths = torch.zeros(int(sizes.sum()) + 1), sizes.long().tolist()
+    place = values[:-1].split(lengths)[evaluators.index]
     packed.write(place, place, [])
     values = evaluators.allreduce(values.double()).float()
     if values[-1].isnan():
-        return {}
-    results: dict[int, Any] = {}
-    for index, part in enumerate(values[:-1].split(sizes)):
-        if index != evaluators.index and headers[index, 1] == digest:
-            results |= packing.unpack(part)
-    return results
+        return alone
+    return [own if index == evaluators.index else packing.unpack(part) for index, part in enumerate(values[:-1].split(lengths))]
 
 
 def _packed(results: Any) -> packing.PackedState:

@@ -16,7 +16,7 @@ from ..program import seed_generators
 from ..reader import data_loader_in
 from . import collectives
 from .course import Score
-from .evaluation import Batches, Evaluators, evaluate
+from .evaluation import Batches, Evaluators, evaluate, gather
 from .samples import IndexedSamples, Samples, StepLayout
 from .settings import Settings
 from .split import Split
@@ -252,11 +252,20 @@ class Job:
                 counts = job.evaluate(lambda batch: (model(batch[0]).argmax(1) == batch[1]).sum().item(), test_loader)
             accuracy = sum(counts) / len(test_loader.dataset)
         """
+        return self.evaluate_numbered(lambda _number, batch: function(batch), loader)
+
+    def evaluate_numbered(self, function: Callable[[int, Any], Any], loader: Iterable[Any]) -> list[Any]:
+        """Like `evaluate`, for the adapters of frameworks. The function also gets the batch's number."""
         if self.runner.computing is not None:
             raise UsageError("call job.evaluate() between two steps, and not inside the loop over a step's micro-batches")
         randomness, on_gpu = self._state.randomness, self._state.attached.is_on_gpu
         with randomness.set_aside(self.step, on_gpu):
             return evaluate(function, Batches(loader, randomness.seed, self._trainer.is_on_mesh, on_gpu), self._evaluators())
+
+    def gather(self, value: Any) -> list[Any]:
+        """For the adapters: returns the values of those replicas that deliver one between two steps. After a failure, that is only this."""
+        evaluators = self._evaluators()
+        return [value] if evaluators is None else [other for other in gather(value, evaluators) if other is not None]
 
     def mean(self, value: Any, weight: float | None = None) -> Any:
         """Returns the weighted mean of a value over the trainers, without a gradient. All of them must call it.
