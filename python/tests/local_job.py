@@ -5,6 +5,7 @@ the engine's real code, over its real channel and shared memory. This file stand
 gradients, and copies the state to a trainer that joins.
 """
 
+import atexit
 import gc
 import json
 import os
@@ -127,6 +128,8 @@ class Trainer:
         script = self._job.script
         # The engine looks through all objects that are not frozen, which would copy the memory of this process.
         gc.freeze()
+        # The engine runs the exit handlers, and those of this process would delete its temporary folders.
+        atexit._clear()
         channel = Channel(self._other_end.fileno(), self._other_end.fileno())
         log_to_node(channel.notify)
 
