@@ -22,7 +22,7 @@ const blocksIn = (...languages: string[]) => blocks.filter(block => languages.in
 const placeOf = (block: Block) => `${block.page}:${block.line}`
 
 t.test('every code block names a language that the checks know', async t => {
-  const known = ['sh', 'ts', 'js', 'python', 'yaml', 'json', 'csv', 'ini', 'text', 'mermaid']
+  const known = ['sh', 'ts', 'js', 'python', 'yaml', 'json', 'csv', 'ini', 'text', 'diff', 'mermaid']
   t.same(blocks.filter(block => !known.includes(block.language)).map(placeOf), [])
 })
 
