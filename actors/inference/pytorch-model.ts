@@ -98,7 +98,7 @@ export async function findPytorchRun(path: string, options: RunOptions = {}): Pr
   }
   const [code, weights] = [find(join('model', codeFileName(spec.model))), find(RESULT_FILE)]
   const parts = shard ?? pipeline ?? spec.shard ?? spec.pipeline ?? 1
-  const common = { seed: spec.seed, ignoreLabel: spec.ignoreLabel, ...(parts !== 1 && { parts }) }
+  const common = { seed: spec.seed ?? 1, ignoreLabel: spec.ignoreLabel, ...(parts !== 1 && { parts }) }
   if (script !== undefined) {
     const { architecture, ...described } = script
     return { code, weights, settings: { ...common, architecture }, data: OWN_DATA, ...described }
