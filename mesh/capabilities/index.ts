@@ -24,4 +24,4 @@ export { findGpus, type GpuQuery, type GpuUse, measureGpus, parseNvidiaSmi } fro
 export { CAPABILITIES, type CapabilityBoard, createCapabilityBoard, nodesOutOfStep } from './publish.ts'
 export { threadsOf } from './threads.ts'
 export { type Capabilities, type Device, type Fabric, isPytorchOnly, PYTORCH_PROVIDER, usable } from './types.ts'
-export { onlyVisible, ROCM_PREFIX } from './visible-gpus.ts'
+export { onlyVisible, onlyVisibleByNumber, ROCM_PREFIX } from './visible-gpus.ts'

@@ -18,6 +18,22 @@ export function onlyVisible(gpus: readonly { id?: string; uuid: string }[], env 
   return { HIP_VISIBLE_DEVICES: visible, CUDA_VISIBLE_DEVICES: visible }
 }
 
+/**
+ * Like {@link onlyVisible}, but with numbers where those are exact, because some libraries cannot read UUIDs. They are not exact with MIG,
+ * and an operator who lists UUIDs may have a reason.
+ *
+ * @param all - the UUIDs of all GPUs of the node
+ */
+export function onlyVisibleByNumber(
+  gpus: readonly { id: string; uuid: string }[],
+  all: string[],
+  env = process.env
+): Record<string, string> {
+  const hasNumbers = all.every(uuid => uuid.startsWith('GPU-')) && !/GPU-|MIG-/.test(env['CUDA_VISIBLE_DEVICES'] ?? '')
+  if (!hasNumbers) return onlyVisible(gpus, env)
+  return { CUDA_VISIBLE_DEVICES: gpus.map(({ id }) => id.slice('gpu:'.length)).join(), CUDA_DEVICE_ORDER: 'PCI_BUS_ID' }
+}
+
 /** A physical GPU and its MIG instances, if it has any. */
 export interface Gpu {
   device: Device

@@ -119,9 +119,14 @@ class FileOptimizer:
     It works on stand-ins for the module's parameters, because a strategy may update the parameters while the module computes with a copy.
     The state begins with a flag that says whether a step has been taken, because a `torch.optim` state need not start as zeros. The scalars
     follow, and then the other tensors.
+
+    Args:
+        is_resident: Whether `apply` gets gradients that nobody else reads, so that it may change them.
     """
 
-    def __init__(self, program: Program, model: nn.Module, parameters: Parameters, settings: Message, device: torch.device) -> None:
+    def __init__(
+        self, program: Program, model: nn.Module, parameters: Parameters, settings: Message, device: torch.device, is_resident: bool
+    ) -> None:
         make, lr = program.value("optimizer"), settings["lr"]
         try:
             inspect.signature(make).bind(model, lr)
@@ -171,7 +176,21 @@ class FileOptimizer:
         self._entries = self._find_entries()
         self._scalars = 1 + sum(len(entry.slot.shape) == 0 for entry in self._entries)
         self.size = self._entries[-1].slot.end if self._entries else 1
+        # Fused optimizers count their steps on the GPU.
+        scalars = [entry for entry in self._entries if not entry.slot.shape]
+        self._counts_on_device = bool(scalars) and all(entry.device.type != "cpu" and entry.dtype == torch.float32 for entry in scalars)
+        # Their own first step would create a second copy of their state, which starts as zeros.
+        self._starts_from_zeros = type(optimizer) in (torch.optim.Adam, torch.optim.AdamW) and not any(self._initial)
         optimizer.state.clear()
+        for stand_in, slot, _ in self._stand_ins:
+            stand_in.grad, stand_in.data = None, stand_in.new_zeros(()).expand(slot.shape)
+        self._is_resident = is_resident
+        if is_resident:
+            self._use_gradients(self._gradients.new_zeros(()).expand(parameters.total))
+
+    def _use_gradients(self, gradients: torch.Tensor) -> None:
+        self._gradients = gradients
+        self._stand_ins = [(stand_in, slot, slot.view(gradients)) for stand_in, slot, _ in self._stand_ins]
 
     def describe_state(self) -> list[Message]:
         """Lists the tensors in the flat state, by their keys and the names of their parameters."""
@@ -221,10 +240,12 @@ class FileOptimizer:
             self._weights = weights
             for stand_in, slot, _ in self._stand_ins:
                 stand_in.data = slot.view(weights)
+        if self._is_resident and self._gradients.data_ptr() != gradients.data_ptr():
+            self._use_gradients(gradients)
         mean_gradients(gradients, update, self._clip_norm, out=self._gradients)
         scalars, views = self._views_of(state)
         # PyTorch keeps step counts on the host, and one copy for all of them is much faster than one for each.
-        scalars.copy_(state[: self._scalars])
+        scalars.copy_(state[: len(scalars)])
         used, fresh = self._trained, set()
         if update.usage is not None:
             usage = {slot.name: value for slot, value in zip(self._slots, update.usage, strict=True)}
@@ -234,6 +255,11 @@ class FileOptimizer:
         # A parameter that has missed every step so far has only zeros, and must start as in the first step.
         fresh -= {entry.parameter for entry, view in entries if entry.parameter in fresh and view.any()}
         fresh = fresh if scalars[0] > 0 else used
+        if self._starts_from_zeros:
+            for entry, view in entries:
+                if entry.parameter in fresh:
+                    view.zero_()
+            fresh = set()
         self._reset(fresh)
         for entry, view in entries:
             if entry.parameter not in fresh:
@@ -246,12 +272,12 @@ class FileOptimizer:
             if value is not view:
                 view.copy_(value if entry.number is None else torch.tensor(value))
         scalars[0] = 1
-        state[: self._scalars].copy_(scalars)
+        state[: len(scalars)].copy_(scalars)
 
     def _views_of(self, state: torch.Tensor) -> tuple[torch.Tensor, list[torch.Tensor]]:
         if self._views is None or self._views[0] != state.data_ptr():
-            scalars = torch.zeros(self._scalars)
-            views = [entry.slot.view(state if entry.slot.shape else scalars) for entry in self._entries]
+            scalars = torch.zeros(1 if self._counts_on_device else self._scalars)
+            views = [entry.slot.view(state if entry.slot.shape or self._counts_on_device else scalars) for entry in self._entries]
             self._views = (state.data_ptr(), scalars, views)
         return self._views[1:]
 

@@ -113,7 +113,7 @@ class Training:
             return runner.keras.optimizer(self._parameters.slots, runner.notes)
         place = runner.device if self.resident else torch.device("cpu")
         frozen = FrozenState(runner.model) if settings["mode"] == "check" else None
-        optimizer = optimizers.FileOptimizer(runner.program, runner.model, self._parameters, settings, place)
+        optimizer = optimizers.FileOptimizer(runner.program, runner.model, self._parameters, settings, place, self.resident)
         if runner.has_findings:
             optimizer.use_scheduler(self._findings)
         if unused := optimizer.unused:
@@ -169,9 +169,13 @@ class Training:
         self._host = {name: shared_tensor(place) for name, place in places.items()}
         device = self._runner.device
         copies = {"parameters": self._on_device or self._volatile, "gradients": self._on_device, "optimizer": self.resident}
-        self._own = {name: torch.zeros_like(host, device=device) if copies[name] else host for name, host in self._host.items()}
+        self._own: dict[str, torch.Tensor] = {}
+        for name, host in self._host.items():
+            self._own[name] = torch.zeros_like(host, device=device) if copies[name] else host
+            if name == "parameters":
+                # This frees the module's own tensors before the other arrays are allocated.
+                self._parameters.bind(self._own[name])
         self._statistics_before = torch.zeros(self._buffers.total, device=device)
-        self._parameters.bind(self._own["parameters"])
         self._sum.bind(self._own["gradients"])
         self._hook_gradients()
         return {}

@@ -1,6 +1,6 @@
 /** Decides the command, the working directory and the environment of a rank. */
 import { delimiter, dirname, isAbsolute, join } from 'node:path'
-import { onlyVisible } from '../../../mesh/index.ts'
+import { onlyVisibleByNumber } from '../../../mesh/index.ts'
 import type { JobPython, ProjectCopy } from '../../projects/index.ts'
 import type { ScriptRecord } from '../records.ts'
 import { CHECKPOINT_VARIABLE } from '../types.ts'
@@ -50,7 +50,7 @@ export function commandOf(
       PYTHONPATH: prepend(source, 'PYTHONPATH'),
       PYTHONUNBUFFERED: '1',
       PYTHONIOENCODING: 'utf-8:backslashreplace',
-      ...onlyVisible(visible),
+      ...onlyVisibleByNumber(visible, Object.values(gpus)),
       [CHECKPOINT_VARIABLE]: place.checkpointFolder
     }
   }

@@ -73,9 +73,10 @@ export async function workingProviders(device: Pick<Device, 'id' | 'kind' | 'uui
   return working
 }
 
-/** Returns the environment variables that restrict a process to one GPU. WebGPU ignores them. */
+/** Returns the environment variables that restrict a process to one GPU, or on a CPU to none. WebGPU ignores them. */
 export function pinnedTo({ id, kind, uuid }: Pick<Device, 'kind' | 'uuid'> & { id?: string }): Record<string, string> {
-  return kind === 'gpu' && uuid !== undefined ? onlyVisible([{ id, uuid }]) : {}
+  if (kind === 'cpu') return { CUDA_VISIBLE_DEVICES: '', HIP_VISIBLE_DEVICES: '' }
+  return uuid === undefined ? {} : onlyVisible([{ id, uuid }])
 }
 
 /**

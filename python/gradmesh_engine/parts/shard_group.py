@@ -12,6 +12,7 @@ import contextlib
 import enum
 import json
 import logging
+import math
 import os
 import threading
 import time
@@ -32,6 +33,11 @@ from ..errors import AbortedError, IneligibleNodeError, MateLostError, UsageErro
 from .proposals import PROPOSAL_BITS, Address, Proposals
 from .split import Mates
 
+_SLOW_FIRST_SUM = timedelta(seconds=60)
+_HANGING_FIRST_SUM = (
+    "the GPUs have not finished their first sum after a minute; the usual cause is that ACS or the IOMMU blocks direct copies between "
+    "them, so turn those off in the BIOS, or start the node with NCCL_P2P_DISABLE=1"
+)
 _POLL = timedelta(milliseconds=50)
 _CONNECTING = timedelta(minutes=2)
 # The trainer's watchdog decides when a step has taken too long.
@@ -118,8 +124,12 @@ class ShardGroup(dist.ProcessGroup):
         # The library waits for the other parts, and cannot be interrupted.
         thread = threading.Thread(target=open_group, daemon=True)
         thread.start()
+        warn_at = time.monotonic() + _SLOW_FIRST_SUM.total_seconds() if self.device.type == "cuda" else math.inf
         while not opening.done():
             thread.join(_POLL.total_seconds())
+            if time.monotonic() > warn_at:
+                warn_at = math.inf
+                _logger.warning(_HANGING_FIRST_SUM)
             if self._has_ended() or self._has_lost_mate():
                 raise AbortedError
         error = opening.exception()

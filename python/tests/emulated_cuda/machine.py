@@ -18,10 +18,11 @@ _Result = TypeVar("_Result")
 # The module search path comes first, because the function's module is imported while the call is unpickled.
 _CALLER = """
 import pickle, sys
+path = sys.argv[1]
 sys.path[:0] = pickle.load(sys.stdin.buffer)
 function, arguments = pickle.load(sys.stdin.buffer)
 result = function(*arguments)
-with open(sys.argv[1], "wb") as file:
+with open(path, "wb") as file:
     pickle.dump(result, file)
 """
 

@@ -9,6 +9,7 @@ import {
   findDevices,
   findFabrics,
   findGpus,
+  onlyVisibleByNumber,
   parseNvidiaSmi,
   threadsOf,
   usable
@@ -188,6 +189,15 @@ t.test('CUDA_VISIBLE_DEVICES limits a node to the listed GPUs', async t => {
   t.equal((await left(`${one},${other},${one}`)).length, 2)
   writeFileSync(command, '#!/bin/sh\necho "0, GPU-8f6e1c1a, NVIDIA H100, [Insufficient Permissions]"\n')
   t.same(await left(one!), ['gpu:0'], 'also where the whole is not told of')
+})
+
+t.test('a script gets its GPUs by number, unless numbers could mean other GPUs', async t => {
+  const gpus = [3, 1].map(index => ({ id: `gpu:${index}`, uuid: `GPU-${index}` }))
+  const all = ['GPU-1', 'GPU-3']
+  t.same(onlyVisibleByNumber(gpus, all, { CUDA_VISIBLE_DEVICES: '1,3' }), { CUDA_VISIBLE_DEVICES: '3,1', CUDA_DEVICE_ORDER: 'PCI_BUS_ID' })
+  t.same(onlyVisibleByNumber(gpus, [...all, 'MIG-a'], {}), { CUDA_VISIBLE_DEVICES: 'GPU-3,GPU-1' })
+  t.same(onlyVisibleByNumber(gpus, all, { CUDA_VISIBLE_DEVICES: 'GPU-1,GPU-3' }), { CUDA_VISIBLE_DEVICES: 'GPU-3,GPU-1' })
+  t.same(onlyVisibleByNumber([], all, {}).CUDA_VISIBLE_DEVICES, '')
 })
 
 t.test("active fabrics are read from the kernel's device class, by link layer", async t => {

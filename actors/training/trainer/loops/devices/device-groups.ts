@@ -20,6 +20,9 @@ const LIBRARY_BYTES = 16
 /** The folder in the job's folder where a node's trainers meet, and the file in it that says not to try another group. */
 const FOLDER = '.device-groups'
 const HUNG_FILE = 'hung'
+const HUNG_REASON =
+  "a group of this node's devices hung or crashed while it formed; on GPUs, the usual cause is that ACS or the IOMMU blocks direct copies " +
+  'between them, so turn those off in the BIOS, or start the node with NCCL_P2P_DISABLE=1'
 
 export interface DeviceGroupsInit extends Pick<SessionInit, 'run' | 'peers' | 'reporter' | 'clock' | 'logger'> {
   /** Asks a question that only releases with device groups have. */
@@ -139,7 +142,7 @@ export class DeviceGroups {
     if (engine.deviceExchange === undefined || engine.resident === undefined || !engine.accumulates) {
       return ordinary('this engine cannot sum them on this device with this optimizer')
     }
-    if (existsSync(join(folder, FOLDER, HUNG_FILE))) return { reason: "a group of this node's devices hung or crashed while it formed" }
+    if (existsSync(join(folder, FOLDER, HUNG_FILE))) return { reason: HUNG_REASON }
     this.#isProbing = true
     try {
       const library = await engine.deviceExchange.probe()
