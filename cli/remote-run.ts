@@ -3,6 +3,7 @@ import { mkdir, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { basename, dirname, join, relative, resolve } from 'node:path'
 import pLimit from 'p-limit'
+import { RUN_FOLDERS } from '../actors/snapshots/index.ts'
 import { GradmeshError, InvalidParametersError, NotFoundError } from '../common/index.ts'
 import { quote } from '../common/text/index.ts'
 import type { FileEntry } from '../datasets/index.ts'
@@ -285,7 +286,9 @@ export class RemoteRun {
       throw new InvalidParametersError(`${url} holds no complete checkpoint to resume from; start a new run with another --out`)
     for (const file of files) {
       const { name } = file
-      if (name !== CONFIG && !(inPlace && name === METRICS) && !['model', `checkpoints/${step}`].includes(dirname(name))) continue
+      const isScriptFile = Object.values(RUN_FOLDERS).some(own => name.startsWith(`${own}/`))
+      if (!isScriptFile && name !== CONFIG && !(inPlace && name === METRICS) && !['model', `checkpoints/${step}`].includes(dirname(name)))
+        continue
       await download(transfer, file, join(folder, name))
       if (inPlace) this.#transferred.set(name, await versionOf(join(folder, name)))
     }

@@ -1,8 +1,10 @@
 import { closeSync, existsSync, openSync, readdirSync, readFileSync, readSync, rmdirSync, rmSync, statSync, writeFileSync } from 'node:fs'
 import { basename, dirname, join } from 'node:path'
 import { StringDecoder } from 'node:string_decoder'
+import { snapshotOf } from '../actors/jobs/records.ts'
 import { version } from '../actors/jobs/version.ts'
 import { withoutSecrets } from '../actors/projects/options.ts'
+import { type Destination, fetchSnapshot, type ProjectFiles } from '../actors/snapshots/index.ts'
 import {
   type CallOptions,
   type EffectiveSettings,
@@ -47,6 +49,8 @@ export interface RunConfig {
 export interface SyncOptions extends CallOptions {
   /** Called once for each checkpoint that is skipped because no live node has all of its files. */
   warn?(message: string): void
+  /** The project into which {@link RunFolder.finish} copies what a script has written there. */
+  destination?: Destination | undefined
 }
 
 /**
@@ -56,6 +60,8 @@ export interface SyncOptions extends CallOptions {
 export class RunFolder {
   /** An absolute path. */
   readonly path: string
+  /** What a script has written in its project. It is known once the run has finished. */
+  projectFiles: ProjectFiles = { written: [], delivered: [] }
   readonly #metrics: number
   readonly #tensorboard: TensorBoardWriter
   /** Whether the metrics may end in the middle of a line. */
@@ -160,6 +166,7 @@ export class RunFolder {
     const left = new Set<string>()
     for (const file of files.toSorted((a, b) => (key(a) < key(b) ? -1 : 1))) {
       const folder = dirname(file.name)
+      if (snapshotOf(file.name) !== undefined) continue
       if (left.has(folder) || this.#fetched.get(file.name) === file.cid) continue
       // The checkpoint that the job started from would be a second copy, or older than one that the folder has.
       if (folder === 'resume' && this.checkpoint !== undefined) continue
@@ -198,7 +205,10 @@ export class RunFolder {
         this.#removeEarlierWeights()
         await this.#describeModel()
       }
-      if (done ? this.model !== undefined : !awaitsCheckpoint) return files
+      if (done ? this.model !== undefined : !awaitsCheckpoint) {
+        await this.#fetchScriptFiles(service, job, options)
+        return files
+      }
       if (left === 0) {
         throw new NotFoundError(
           `job ${job} is done, but no live node has its model: fetch it when the node that wrote it is back; ` +
@@ -220,6 +230,7 @@ export class RunFolder {
     const folder = RunFolder.resume(path)
     try {
       await folder.sync(service, job, options)
+      await folder.#fetchScriptFiles(service, job, options)
     } finally {
       folder.close()
     }
@@ -252,6 +263,10 @@ export class RunFolder {
       rmdirSync(at)
       if (at === this.#made) return
     }
+  }
+
+  async #fetchScriptFiles(service: NodeService, job: string, options: SyncOptions): Promise<void> {
+    this.projectFiles = await fetchSnapshot(service, job, this.path, { ...options, isNewer: name => this.#fetched.has(name) })
   }
 
   /** A resumed run replaces its result. The earlier job may have stored the weights in other files, which a loader could then prefer. */

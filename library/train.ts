@@ -1,5 +1,6 @@
 import { writeFile } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
+import { destinationOf } from '../actors/snapshots/index.ts'
 import { causeOf, isFinal, type JobEvent, type JobStatus, type NodeService, usableTrainers } from '../actors/training/index.ts'
 import { pluginsOf } from '../actors/training/plugins/references.ts'
 import { GradmeshError, InvalidParametersError } from '../common/index.ts'
@@ -76,11 +77,12 @@ export async function train(options: TrainOptions & { detach?: boolean }): Promi
       })
       const choice = asked.strategy === 'auto' ? await chooseStrategy(service, asked, { signal, warn }) : undefined
       const spec = withChoice(asked, choice)
+      const destination = destinationOf(spec, { cwd: context.cwd, isNamed: options.model !== undefined })
       const { job, warnings, settings } = await service.submit(spec, { signal })
       for (const warning of warnings) warn(warning)
       if (folder === undefined) return { job }
       folder.begin({ job, spec, settings }, new Date(), resumed)
-      const recorder = new RunRecorder(folder, { service }, job, { warn, mlflow: options.mlflow })
+      const recorder = new RunRecorder(folder, { service }, job, { warn, mlflow: options.mlflow, destination })
       const { state, message, step, accuracy, loss, score } = await record(service, job, recorder, session, options)
       if (state === 'done') {
         checkAccuracy({ accuracy, score }, options.minAccuracy, spec.scriptArgs !== undefined)

@@ -35,8 +35,10 @@ export const modules: Record<string, Module> = {
     light: ['types.ts', 'version.ts', 'records.ts', 'actors.ts', 'coordinator/parts.ts', 'ledger/index.ts']
   },
   'actors/projects': { imports: ['common', 'common/options', 'common/text', 'native'], light: ['options.ts'] },
+  'actors/snapshots': { imports: ['common', 'common/text', 'actors/jobs', 'actors/projects'] },
   'actors/training': {
     imports: [
+      'actors/snapshots',
       'actors/projects',
       'common/options',
       'common',
@@ -69,7 +71,17 @@ export const modules: Record<string, Module> = {
     light: ['client.ts', 'types.ts', 'serving/index.ts']
   },
   'actors/scripts': {
-    imports: ['actors/projects', 'common/options', 'common', 'common/text', 'mesh', 'actors/runtime', 'actors/jobs', 'actors/training'],
+    imports: [
+      'actors/snapshots',
+      'actors/projects',
+      'common/options',
+      'common',
+      'common/text',
+      'mesh',
+      'actors/runtime',
+      'actors/jobs',
+      'actors/training'
+    ],
     light: ['types.ts', 'results.ts']
   },
   'actors/node': {
@@ -105,6 +117,7 @@ export const modules: Record<string, Module> = {
   },
   library: {
     imports: [
+      'actors/snapshots',
       'actors/projects',
       'common/options',
       'common/protobuf',
@@ -129,6 +142,7 @@ export const modules: Record<string, Module> = {
   },
   cli: {
     imports: [
+      'actors/snapshots',
       'actors/projects',
       'actors/scripts',
       'common/options',

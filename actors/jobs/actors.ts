@@ -131,6 +131,11 @@ export type NodeCalls = {
   locate(request: { job: string; checkpoint: string; part?: number }): { state: string; manifest: string }
   /** Returns the names of a job's complete checkpoints on all nodes, newest first. Only the node's own trainers may call this. */
   checkpoints(request: { job: string }): string[]
+  /**
+   * Returns the local paths of the chain of a snapshot, or else of the newest one, and fetches them if necessary. Only the node's own
+   * workers may call this.
+   */
+  snapshot(request: { job: string; id?: string }): string[]
   /** Like the coordinator's `agree`. Without a text, it returns the finding that this node knows. Only its own trainers may call this. */
   agree(request: { job: string; slot: string; name: string; text: string | null }): Finding | null
   /** Returns false if this node is shutting down. Nodes that shut down use it to find out which nodes remain. */

@@ -14,6 +14,7 @@ import type { AnyJobStatus, CommonSpec } from './types.ts'
 export * from './checkpoint-names.ts'
 export * from './progress.ts'
 export * from './replica-members.ts'
+export * from './snapshot-names.ts'
 
 const name = z.string().min(1).max(256)
 /** How long the mesh keeps the records of a job and its result, in milliseconds. */

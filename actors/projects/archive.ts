@@ -2,9 +2,11 @@
  * Stores a folder as one file, so that it is replicated and fetched like any other file of a job. The archive is a safetensors file with
  * one tensor of bytes for each file. Its metadata lists the files, folders and symbolic links in order.
  */
+import { constants } from 'node:buffer'
 import { createReadStream } from 'node:fs'
-import { lutimes, mkdir, open, symlink } from 'node:fs/promises'
+import { lutimes, mkdir, open, stat, symlink } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
+import { buffer } from 'node:stream/consumers'
 import { checkFormatVersion, MalformedError } from '../../common/index.ts'
 
 const ARCHIVE_VERSION = 1
@@ -24,10 +26,26 @@ export interface Entry {
   target?: string
 }
 
+/** What an archive holds, and where. */
+export interface ArchiveIndex {
+  entries: Entry[]
+  /** The position of each entry's content in the archive. */
+  offsets: number[]
+  /** The paths that it removes from the archives which it continues. */
+  removed: string[]
+}
+
 /** Yields an archive. `read` must yield exactly the bytes of a file. */
-export async function* archiveOf(entries: readonly Entry[], read: (file: Entry) => AsyncIterable<Uint8Array>): AsyncGenerator<Uint8Array> {
+export async function* archiveOf(
+  entries: readonly Entry[],
+  read: (file: Entry) => AsyncIterable<Uint8Array>,
+  removed: readonly string[] = []
+): AsyncGenerator<Uint8Array> {
   const files = entries.filter(entry => entry.type === 'file')
-  const header: Record<string, unknown> = { __metadata__: { version: String(ARCHIVE_VERSION), entries: JSON.stringify(entries) } }
+  const metadata = { version: String(ARCHIVE_VERSION), entries: JSON.stringify(entries) }
+  const header: Record<string, unknown> = {
+    __metadata__: removed.length === 0 ? metadata : { ...metadata, removed: JSON.stringify(removed) }
+  }
   let offset = 0
   for (const { path, bytes } of files) {
     header[`./${path}`] = { dtype: 'U8', shape: [bytes], data_offsets: [offset, offset + bytes] }
@@ -87,7 +105,7 @@ export async function extractArchive(
   }
   try {
     const headerBytes = Number((await read(8)).readBigUInt64LE())
-    const entries = parseEntries(headerBytes > maxHeaderBytes ? '' : String(await read(headerBytes)))
+    const { entries } = parseHeader(headerBytes > maxHeaderBytes ? '' : String(await read(headerBytes)))
     check?.(entries)
     await mkdir(folder, { recursive: true })
     for (const { path, type, bytes, executable, target = '' } of entries) {
@@ -112,13 +130,28 @@ export async function extractArchive(
   }
 }
 
-function parseEntries(header: string): Entry[] {
+/** Reads the header of an archive. @throws MalformedError if the archive is damaged, or if an entry would be outside its folder */
+export async function readArchiveIndex(path: string): Promise<ArchiveIndex> {
+  const read = (start: number, bytes: number) => buffer(createReadStream(path, { start, end: start + bytes - 1 }))
+  const { size } = await stat(path)
+  const headerBytes = size < 8 ? 0 : Number((await read(0, 8)).readBigUInt64LE())
+  const isValid = headerBytes > 0 && headerBytes <= Math.min(size, constants.MAX_STRING_LENGTH)
+  const { entries, removed } = parseHeader(isValid ? String(await read(8, headerBytes)) : '')
+  const offsets = [8 + headerBytes]
+  for (const { type, bytes } of entries) offsets.push(offsets.at(-1)! + (type === 'file' ? bytes : 0))
+  if (offsets.pop() !== size) throw new MalformedError('the archive of a folder is truncated')
+  return { entries, offsets, removed }
+}
+
+function parseHeader(header: string): Omit<ArchiveIndex, 'offsets'> {
   let version: unknown
   let entries: Entry[]
+  let removed: string[]
   try {
     const { __metadata__: metadata } = JSON.parse(header)
     version = Number(metadata.version)
     entries = [...JSON.parse(metadata.entries)]
+    removed = [...JSON.parse(metadata.removed ?? '[]')]
   } catch (cause) {
     throw new MalformedError('the file is not the archive of a folder', { cause })
   }
@@ -133,5 +166,5 @@ function parseEntries(header: string): Entry[] {
       throw new MalformedError(`the archive of a folder has an invalid entry: ${JSON.stringify(entry).slice(0, 200)}`)
     }
   }
-  return entries
+  return { entries, removed }
 }

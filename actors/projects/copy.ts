@@ -20,10 +20,26 @@ export async function extractOnce(archive: string, folder: string): Promise<void
   await createFolderAtomically(folder, async scratch => void (await extractArchive(createReadStream(archive), scratch)))
 }
 
-/** @param origin - the project's folder on the submitting machine */
-export async function unpackProject(archive: string, source: string, origin: string): Promise<ProjectCopy> {
+/**
+ * @param origin - the project's folder on the submitting machine
+ * @param upload - the folder of the job's upload, which is deleted when the job ends, so that no script may work in it
+ */
+export async function unpackProject(archive: string, source: string, origin: string, upload?: string): Promise<ProjectCopy> {
   await extractOnce(archive, source)
-  return { source, cwd: existsSync(origin) ? origin : source }
+  const isUploaded = upload !== undefined && origin.startsWith(upload)
+  return { source, cwd: !isUploaded && existsSync(origin) ? origin : source }
+}
+
+/** Returns a script's arguments with `cwd` in place of the project's path on the user's machine, as in `--out=/srv/project/out`. */
+export function withLocalPaths(args: readonly string[], { origin, cwd }: { origin: string; cwd: string }, upload = ''): string[] {
+  const project = origin.startsWith(upload) ? origin.slice(upload.length) : origin
+  return args.map(argument => {
+    const start = argument.startsWith('/') ? 0 : argument.indexOf('=') + 1
+    const isInProject = `${argument.slice(start)}/`.startsWith(`${project}/`)
+    // A file that has not travelled may still be at its own path.
+    const local = cwd + argument.slice(start + project.length)
+    return isInProject && (existsSync(local) || !existsSync(argument.slice(start))) ? argument.slice(0, start) + local : argument
+  })
 }
 
 /** Warns if a script would read files from its working directory that have another content than the submitted one. */

@@ -7,12 +7,13 @@
  * const entries = await listProject('/srv/project')
  * await writeAtomically(join(folder, PROJECT_FILE), archiveOfFolder('/srv/project', entries))
  */
-export { archiveOf, archiveOfFolder, type Entry, extractArchive } from './archive.ts'
-export { type ProjectCopy, unpackProject, warnOfStaleFiles } from './copy.ts'
+export { type ArchiveIndex, archiveOf, archiveOfFolder, type Entry, extractArchive, readArchiveIndex } from './archive.ts'
+export { type ProjectCopy, unpackProject, warnOfStaleFiles, withLocalPaths } from './copy.ts'
 export * from './environment.ts'
 export { JobProcess, type JobProcessInit } from './job-process.ts'
-export { listFolder, totalBytes, unreadable } from './listing.ts'
+export { ENTRIES_PER_TURN, entryAt, listFolder, totalBytes, unreadable } from './listing.ts'
 export * from './options.ts'
-export { checkScriptTravels, describeProject, listProject } from './project.ts'
+export { checkScriptTravels, describeProject, isPrivateName, listProject } from './project.ts'
 export { packRequirements } from './requirements.ts'
 export { jobEnvironment } from './secrets.ts'
+export type { Log } from './warnings.ts'

@@ -1,25 +1,34 @@
-import { lstat, readdir, readlink } from 'node:fs/promises'
+import { lstatSync, readlinkSync } from 'node:fs'
+import { readdir } from 'node:fs/promises'
 import { dirname, isAbsolute, join, relative } from 'node:path'
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import { InvalidParametersError, TooLargeError } from '../../common/index.ts'
 import type { Entry } from './archive.ts'
 
 /** A listing must fit into one message between nodes. */
 export const MAX_ENTRIES = 10_000
+/** A listing blocks the thread for this many entries at a time, which is much faster than waiting for each. */
+export const ENTRIES_PER_TURN = 64
 
 /**
  * Lists a folder's files, folders and symbolic links, each folder before its content. It leaves out entries that disappear meanwhile.
  *
  * @param accepts - decides whether to list an entry, and to enter a folder
- * @throws TooLargeError if there are more than {@link MAX_ENTRIES}
+ * @throws TooLargeError if there are more than `maxEntries`
  */
-export async function listFolder(folder: string, accepts: (entry: Entry) => boolean | Promise<boolean> = () => true): Promise<Entry[]> {
+export async function listFolder(
+  folder: string,
+  accepts: (entry: Entry) => boolean | Promise<boolean> = () => true,
+  maxEntries = MAX_ENTRIES
+): Promise<Entry[]> {
   const entries: Entry[] = []
   const visit = async (parent: string): Promise<void> => {
     const names = await readdir(join(folder, parent)).catch(unlessGone)
-    for (const name of names?.sort() ?? []) {
-      const entry = await entryAt(folder, join(parent, name)).catch(unlessGone)
+    for (const [i, name] of (names ?? []).sort().entries()) {
+      if ((i + 1) % ENTRIES_PER_TURN === 0) await nextTurn()
+      const entry = entryAt(folder, join(parent, name))
       if (entry === undefined || !(await accepts(entry))) continue
-      if (entries.push(entry) > MAX_ENTRIES) throw new TooLargeError(`${folder} has more than ${MAX_ENTRIES} files, such as ${entry.path}`)
+      if (entries.push(entry) > maxEntries) throw new TooLargeError(`${folder} has more than ${maxEntries} files, such as ${entry.path}`)
       if (entry.type === 'folder') await visit(entry.path)
     }
   }
@@ -37,18 +46,26 @@ export function unreadable(cause: NodeJS.ErrnoException): never {
   throw new InvalidParametersError(`${cause.path} cannot be read; fix its permissions, or list it in .meshignore`, { cause })
 }
 
-/** Returns undefined for a socket, a pipe or a device. */
-async function entryAt(folder: string, path: string): Promise<Entry | undefined> {
+/**
+ * Returns undefined for a socket, a pipe or a device, and if there is nothing at that path.
+ *
+ * @param options.keepsTarget - leaves the target of a link as it is
+ */
+export function entryAt(folder: string, path: string, { keepsTarget = false } = {}): Entry | undefined {
   const absolute = join(folder, path)
-  const found = await lstat(absolute)
-  const modified = found.mtimeMs
-  if (found.isFile()) return { path, type: 'file', bytes: found.size, modified, ...((found.mode & 0o100) !== 0 && { executable: true }) }
-  if (found.isDirectory()) return { path, type: 'folder', bytes: 0, modified }
-  if (!found.isSymbolicLink()) return undefined
-  const target = await readlink(absolute)
-  // The folder has another path on each node, so a link within it must be relative.
-  const isInside = isAbsolute(target) && target.startsWith(`${folder}/`)
-  return { path, type: 'link', bytes: 0, modified, target: isInside ? relative(dirname(absolute), target) : target }
+  try {
+    const found = lstatSync(absolute)
+    const modified = found.mtimeMs
+    if (found.isFile()) return { path, type: 'file', bytes: found.size, modified, ...((found.mode & 0o100) !== 0 && { executable: true }) }
+    if (found.isDirectory()) return { path, type: 'folder', bytes: 0, modified }
+    if (!found.isSymbolicLink()) return undefined
+    const target = readlinkSync(absolute)
+    // The folder has another path on each node, so a link within it must be relative.
+    const isInside = !keepsTarget && isAbsolute(target) && target.startsWith(`${folder}/`)
+    return { path, type: 'link', bytes: 0, modified, target: isInside ? relative(dirname(absolute), target) : target }
+  } catch (error) {
+    return unlessGone(error as NodeJS.ErrnoException)
+  }
 }
 
 function unlessGone(error: NodeJS.ErrnoException): undefined {

@@ -17,6 +17,10 @@ const IGNORE_FILES = ['.gitignore', '.meshignore']
 const EXCLUDED = /^(\.env(\..*)?|.+\.env|\.envrc|\.ssh|\.aws|\.netrc|\.git|__pycache__|node_modules)$/
 const ADVICE = 'list data and results in .gitignore or .meshignore, or name a smaller folder with --project'
 
+export function isPrivateName(name: string): boolean {
+  return EXCLUDED.test(name)
+}
+
 /** @throws TooLargeError that names the largest part of the folder, or InvalidParametersError if the folder cannot be read */
 export async function listProject(folder: string): Promise<Entry[]> {
   const found = isAbsolute(folder) ? await stat(folder).catch(() => undefined) : undefined
@@ -47,7 +51,7 @@ export async function listProject(folder: string): Promise<Entry[]> {
 
   const entries = await listFolder(folder, async ({ path, type }) => {
     const absolute = join(folder, path)
-    if (EXCLUDED.test(basename(path)) || isIgnored(absolute, type === 'folder' ? '/' : '')) return false
+    if (isPrivateName(basename(path)) || isIgnored(absolute, type === 'folder' ? '/' : '')) return false
     if (type !== 'folder') return true
     await readRules(absolute)
     return !isPythonEnvironment(absolute) && !isOwnFolder(absolute)

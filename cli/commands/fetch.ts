@@ -2,6 +2,7 @@ import { resolve } from 'node:path'
 import type { Command } from 'commander'
 import { type InferenceSpec, isInferenceJob } from '../../actors/inference/types.ts'
 import { isScriptJob } from '../../actors/scripts/types.ts'
+import { describeProjectFiles, destinationOf } from '../../actors/snapshots/index.ts'
 import { causeOf } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
@@ -78,14 +79,17 @@ async function download(
       folder.append(event)
       if (event.type === 'log' && event.absent !== undefined) warn(event.message)
     }
-    const files = await folder.finish(client, job, status.state === 'done', { warn, signal })
+    const destination = destinationOf(status.spec, { cwd: context.cwd, since: status.submitted })
+    const files = await folder.finish(client, job, status.state === 'done', { warn, signal, destination })
     await remote.finish()
     for (const file of files) {
       context.output.record({ type: 'file', ...file })
       context.output.line(`${file.name}  ${bytes(file.bytes)}`)
     }
+    context.output.lines(describeProjectFiles(folder.projectFiles, remote.show(folder.path)))
     context.output.line(`job ${job} (${status.state}) is in ${remote.show(folder.path)}`)
-    if (status.state === 'failed') warn(`job ${job} has no model because it failed: ${causeOf(status.message ?? 'no reason was given')}`)
+    const failed = folder.model === undefined ? 'has no model because it failed' : 'failed after its last epoch'
+    if (status.state === 'failed') warn(`job ${job} ${failed}: ${causeOf(status.message ?? 'no reason was given')}`)
   } finally {
     folder.close()
   }

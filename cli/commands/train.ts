@@ -2,6 +2,7 @@ import { existsSync } from 'node:fs'
 import { join, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { envFlags } from '../../actors/projects/options.ts'
+import { type Destination, describeProjectFiles, destinationOf } from '../../actors/snapshots/index.ts'
 import {
   causeOf,
   isDivergence,
@@ -89,6 +90,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
         try {
           const spec = await withChosenStrategy(context, target.service, asked, signal)
           if (spec.requirements !== undefined) context.output.line(`preparing an environment for ${spec.requirements}`)
+          const destination = destinationOf(spec, { cwd: context.cwd, isNamed: flags.scriptArgs !== undefined })
           const script = new ScriptView(context.output, flags.allTrainers)
           let submission = target.service.submit(spec, { signal })
           if (target.embedded && spec.scriptArgs && context.output.live)
@@ -111,7 +113,10 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
             if (target.embedded === undefined) stopFollowing(context, `${job}${atNode(flags.node)}`, following)
             else stopJob(context, target, job, following)
           }
-          const view = await followInto(context, target, job, folder, AbortSignal.any([signal, following.signal]), script, flags.mlflow)
+          const view = await followInto(context, target, job, folder, AbortSignal.any([signal, following.signal]), script, {
+            mlflow: flags.mlflow,
+            destination
+          })
           await remote.finish()
           conclude(context, flags, spec, view, folder, remote)
         } finally {
@@ -169,9 +174,9 @@ async function followInto(
   folder: RunFolder,
   signal: AbortSignal,
   script: ScriptView,
-  mlflow?: string
+  options: { mlflow?: string; destination?: Destination }
 ): Promise<JobView> {
-  const recorder = new RunRecorder(folder, target, job, { signal, mlflow, warn: context.output.warn })
+  const recorder = new RunRecorder(folder, target, job, { signal, ...options, warn: context.output.warn })
   let evaluated = false
   const view = await showJob({
     source: target,
@@ -217,7 +222,9 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
     dataWaitMs: view.dataWaitMs
   })
   const resume = `${resumeCommand(context, flags, out)}${envFlags(spec)}${pluginsOf(spec).length > 0 ? ' --allow-plugins' : ''}`
+  output.lines(describeProjectFiles(folder.projectFiles, out))
   if (state === 'failed') {
+    if (folder.model !== undefined) output.line(`the script failed after its last epoch; its model is ${remote.show(folder.model)}`)
     const failure = `job ${job} failed: ${message ?? 'no reason was given'}`
     if (checkpoint !== undefined) throw new GradmeshError(withResumeAdvice(failure, checkpoint, `${resume}${resumeFlags(message, spec)}`))
     throw new GradmeshError(isDivergence(message) ? `${failure}; there is no checkpoint to resume from` : failure)

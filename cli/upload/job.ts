@@ -4,6 +4,7 @@ import { basename, dirname, isAbsolute, join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { listFolder, listProject, packRequirements, REQUIREMENTS_FILE } from '../../actors/projects/index.ts'
 import { SCRIPT_KIND } from '../../actors/scripts/types.ts'
+import { RUN_FOLDERS } from '../../actors/snapshots/index.ts'
 import { parseModuleName } from '../../actors/training/engines/pytorch/names.ts'
 import { bundlePlugin } from '../../actors/training/plugins/index.ts'
 import { parseReference, pluginsOf, withPluginPaths } from '../../actors/training/plugins/references.ts'
@@ -45,6 +46,8 @@ export async function withUpload(given: Spec, signal?: AbortSignal): Promise<{ s
     else if (resume.endsWith('.solverstate')) await addModel(archive, resume, signal)
     else await addFiles(archive, resume)
     spec.resume = uploaded(resume)
+    const ownFolders = given.scriptArgs === undefined ? [] : Object.values(RUN_FOLDERS).map(name => join(resume, '../..', name))
+    for (const folder of ownFolders.filter(existsSync)) archive.addFolder(folder, await listFolder(folder))
   }
   if (requirements !== undefined) {
     // A node takes a file of this name for requirements that have been packed with the files that they name.

@@ -50,8 +50,8 @@ t.test(
     while (replica.steps < 6) await replica.step(batch())
 
     const out = join(folder, 'out')
-    t.same(await exportInto(replica, out), [['model.safetensors', 'output/during.pt', 'output/result.json'], [], []])
-    const difference = largestDifference(readJson(join(out, 'output/result.json')), readJson(join(folder, 'alone.json')))
+    t.same(await exportInto(replica, out), [['model.safetensors'], [], []])
+    const difference = largestDifference(readJson(replica.outputFile('result.json')), readJson(join(folder, 'alone.json')))
     t.ok(difference < 1e-5, `the results differ by ${difference}`)
     const printed = replica.log.filter(line => line.startsWith('the last micro-batch'))
     t.match(printed.join('\n'), /^(the last micro-batch had the loss \d.*\n?){2}$/, 'only one stage prints')

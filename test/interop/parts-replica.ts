@@ -174,6 +174,11 @@ export class Replica {
     return pytorchEngine(this.#python).open({ ...common, ...context, log, agree, script: this.#script })
   }
 
+  /** Returns the path of a file in the first part's `job.output_dir`. */
+  outputFile(name: string): string {
+    return join(this.#folder, 'output-0', name)
+  }
+
   async #member(index: number): Promise<Member> {
     const split = splitOf(this.#spec)
     const engine = await this.#open({ mode: 'train', part: split && { ...split, index } })

@@ -70,6 +70,8 @@ export class LocalJob {
   readonly files = new Map<string, Block>()
   /** For a split model, the oldest checkpoint that is still needed. `Files` keeps it up to date. */
   oldestKept: string | undefined
+  /** The chain of the newest snapshot that this node holds. `Files` keeps it up to date. */
+  snapshotChain: string[] | undefined
   group: GroupRecord | undefined
   result: JobResult | undefined
   stopping = false

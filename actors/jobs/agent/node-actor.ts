@@ -70,6 +70,10 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
         checkLocal(from)
         return completeCheckpoints(init.files.list(jobNamed(jobs, job)).map(file => file.name))
       },
+      snapshot: ({ from }, { job, id }) => {
+        checkLocal(from)
+        return init.files.snapshotPaths(jobNamed(jobs, job), id)
+      },
       agree: ({ from }, { job, slot, name, text }) => {
         checkLocal(from)
         return agreeOn(init, jobNamed(jobs, job), name, text === null ? undefined : { slot, text })

@@ -6,6 +6,8 @@ import type { Agreement } from '../../../mesh/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { checkpointFiles, checkpointOf, isSplitCheckpoint } from '../checkpoint-names.ts'
 import { parseGenerationKey } from '../records.ts'
+import { snapshotOf } from '../snapshot-names.ts'
+import { cacheFileOf } from './file-store.ts'
 import { completeCheckpoints } from './offers.ts'
 
 /** How many of a job's newest checkpoints a node offers while the job runs, and after it has ended. */
@@ -24,7 +26,7 @@ const ENDED_MARKER = 'ended'
 const UNKNOWN_JOB_TTL_MS = 180 * 86_400_000
 const ENDED_JOB_TTL_MS = 14 * 86_400_000
 /** Matches the entries of a job's folder that hold its results. */
-const RESULTS = /^(model\..+|checkpoints|parts|result\.json)$/
+const RESULTS = /^(model\..+|checkpoints|snapshots|parts|result\.json)$/
 /** A checkpoint is kept this long after it became old or was last read, because a client or trainer may be about to copy it. */
 const GRACE_PERIOD_MS = 60_000
 
@@ -43,8 +45,10 @@ export function oldestKept(holdings: readonly ReadonlySet<string>[], hasEnded: b
   return complete[Math.max(OFFERED_SPLIT_CHECKPOINTS - 1, newestCopied)]
 }
 
-/** Whether a file belongs to a checkpoint that is too old for this node to offer. */
-export function isOld(job: Pick<LocalJob, 'files' | 'result' | 'oldestKept'>, name: string): boolean {
+/** Whether a file belongs to a checkpoint or a snapshot that is too old for this node to offer. */
+export function isOld(job: Pick<LocalJob, 'files' | 'result' | 'oldestKept' | 'snapshotChain'>, name: string): boolean {
+  const { snapshotChain: chain = [] } = job
+  if (snapshotOf(name) !== undefined) return name < (chain.at(-1) ?? '') && !chain.includes(name)
   const checkpoint = checkpointOf(name)
   if (checkpoint === undefined) return false
   if (isSplitCheckpoint(checkpoint)) return checkpoint < (job.oldestKept ?? '')
@@ -59,7 +63,13 @@ interface Use {
   old: boolean
 }
 
-/** Deletes the checkpoints that this node no longer offers, except while they are being read. */
+/** Returns what is deleted as a whole if a file is old: the folder of its checkpoint, or the file of a snapshot. */
+function unitOf(name: string): string | undefined {
+  const checkpoint = checkpointOf(name)
+  return checkpoint === undefined ? snapshotOf(name) && name : `checkpoints/${checkpoint}`
+}
+
+/** Deletes the checkpoints and snapshots that this node no longer offers, except while they are being read. */
 export class OldCheckpoints {
   readonly #clock: Clock
   readonly #uses = new WeakMap<LocalJob, Map<string, Use>>()
@@ -70,9 +80,9 @@ export class OldCheckpoints {
 
   /** Protects the checkpoint that contains the file `name` from deletion. Returns a function that ends the protection. */
   hold(job: LocalJob, name: string): () => void {
-    const checkpoint = checkpointOf(name)
-    if (checkpoint === undefined) return () => {}
-    const use = this.#use(job, checkpoint)
+    const unit = unitOf(name)
+    if (unit === undefined) return () => {}
+    const use = this.#use(job, unit)
     use.readers++
     return () => {
       use.readers--
@@ -83,21 +93,22 @@ export class OldCheckpoints {
   async remove(job: LocalJob): Promise<void> {
     const now = this.#clock.now()
     const old = [...job.files.keys()].filter(name => isOld(job, name))
-    for (const checkpoint of new Set(old.map(name => checkpointOf(name)!))) {
-      const use = this.#use(job, checkpoint)
+    for (const [unit, names] of Map.groupBy(old, name => unitOf(name)!)) {
+      const use = this.#use(job, unit)
       if (!use.old) Object.assign(use, { old: true, at: now })
       if (use.readers > 0 || now - use.at < GRACE_PERIOD_MS) continue
-      for (const name of old) if (checkpointOf(name) === checkpoint) job.files.delete(name)
-      this.#uses.get(job)?.delete(checkpoint)
-      await rm(join(job.folder, 'checkpoints', checkpoint), { recursive: true, force: true })
+      for (const name of names) job.files.delete(name)
+      this.#uses.get(job)?.delete(unit)
+      await rm(join(job.folder, unit), { recursive: true, force: true })
+      await rm(cacheFileOf(join(job.folder, unit)), { force: true })
     }
   }
 
-  #use(job: LocalJob, checkpoint: string): Use {
+  #use(job: LocalJob, unit: string): Use {
     const uses = this.#uses.get(job) ?? new Map<string, Use>()
     this.#uses.set(job, uses)
-    const use = uses.get(checkpoint) ?? { readers: 0, at: 0, old: false }
-    uses.set(checkpoint, use)
+    const use = uses.get(unit) ?? { readers: 0, at: 0, old: false }
+    uses.set(unit, use)
     return use
   }
 }

@@ -11,6 +11,7 @@ import { lastRecordTtl, RETENTION_FEATURE } from '../agent/record-expiry.ts'
 import { checkpointFiles, checkpointOf, isSplitCheckpoint } from '../checkpoint-names.ts'
 import { nodesSupporting, supports } from '../compatibility.ts'
 import { type Block, decodeOrUndefined, FRESH_START, RECORD_TTL_MS, type Start } from '../records.ts'
+import { snapshotChain, snapshotOf } from '../snapshot-names.ts'
 import { isOld, markEnded, OldCheckpoints, oldestKept, removeForgotten } from './cleanup.ts'
 import { chunks, describe, pathOf, store } from './file-store.ts'
 import { checkMissing, completeCheckpoints, isExchanged, offersOf, readOffer } from './offers.ts'
@@ -27,10 +28,17 @@ const MISSING_HOLDER_TIMEOUT_MS = 60_000
 /** How often a fetch tries all holders of a file, and the initial delay between two attempts. */
 const FETCH_ATTEMPTS = 4
 const RETRY_DELAY_MS = 100
+/** How often a node looks whether it has heard of a snapshot or of its copy. A script waits for both. */
+const OFFER_POLL_MS = 10
 
 const requestSchema = z.object({ job: z.string().max(256), cid: z.string().max(128) })
 
 type FilesInit = Pick<AgentContext, 'mesh' | 'logger' | 'folder' | 'jobs' | 'closed'>
+
+/** A node that holds a later snapshot no longer offers an earlier one. */
+function replaces(offered: string, name: string): boolean {
+  return snapshotOf(offered) !== undefined && snapshotOf(name) !== undefined && offered > name
+}
 
 /** Distributes the files of jobs. It announces local files by content id, fetches files from their holders, and keeps replicas. */
 export class Files {
@@ -171,14 +179,19 @@ export class Files {
     const files = this.held(job)
     const { mesh } = this.#init
     const alive = new Set(mesh.alive())
+    const available = snapshotChain(files.keys())
     for (const { holder, blocks } of offersOf(mesh, job)) {
       if (alive.has(holder) || holder === mesh.peer) continue
-      const known = { files, result: job.result, oldestKept: job.oldestKept }
+      const known = { files, result: job.result, oldestKept: job.oldestKept, snapshotChain: available }
       for (const block of blocks) if (!files.has(block.name) && !isOld(known, block.name)) files.set(block.name, block)
     }
     const complete = completeCheckpoints(files.keys())
     const isUsable = (checkpoint = '') => !isSplitCheckpoint(checkpoint) || complete.includes(checkpoint)
-    return [...files.values()].filter(({ name }) => isUsable(checkpointOf(name))).sort((a, b) => (a.name < b.name ? -1 : 1))
+    const snapshots = [...available, ...snapshotChain(files.keys())]
+    const isCurrent = (name: string) => snapshotOf(name) === undefined || snapshots.includes(name)
+    return [...files.values()]
+      .filter(({ name }) => isUsable(checkpointOf(name)) && isCurrent(name))
+      .sort((a, b) => (a.name < b.name ? -1 : 1))
   }
 
   /** Returns the files that this node or another live node holds, by name. */
@@ -236,6 +249,34 @@ export class Files {
   }
 
   /**
+   * Returns the local paths of a snapshot's chain, and fetches them if necessary.
+   *
+   * @param id - a snapshot that another node has just offered; a later one may take its place. @default the newest that a live node holds
+   * @throws NotFoundError
+   */
+  async snapshotPaths(job: LocalJob, id = ''): Promise<string[]> {
+    await this.#discovering.get(job)
+    const end = performance.now() + REPLICA_TIMEOUT_MS
+    for (;;) {
+      const held = this.held(job)
+      const chain = snapshotChain(held.keys())
+      const isRecent = (snapshotOf(chain.at(-1) ?? '') ?? '') >= id
+      const hasTime = performance.now() < end && !this.#init.closed.aborted
+      try {
+        if (!isRecent) throw new NotFoundError(`no live node holds the latest files of job ${job.record.job}`)
+        const isNew = chain.some(name => !job.files.has(name))
+        const paths = await Promise.all(chain.map(name => this.#fetch(job, held.get(name)!)))
+        if (isNew) this.#announce(job)
+        return paths
+      } catch (error) {
+        // The offer may still be on its way, or a newer snapshot may have replaced this one.
+        if (!(error instanceof NotFoundError) || !hasTime) throw error
+        await sleep(OFFER_POLL_MS)
+      }
+    }
+  }
+
+  /**
    * Returns the point from which the job resumes if no trainer holds its state: its newest checkpoint, or else its original start. Every
    * generation change waits for this, so only manifests are fetched. Trainers that need the tensors request them later.
    *
@@ -263,13 +304,17 @@ export class Files {
     const { mesh } = this.#init
     const live = () => nodesSupporting(mesh, job.record.requires).filter(peer => peer !== mesh.peer && (nodes?.includes(peer) ?? true))
     const has = () =>
-      offersOf(mesh, job).some(({ holder, blocks }) => live().includes(holder) && names.every(name => blocks.some(b => b.name === name)))
+      offersOf(mesh, job).some(
+        ({ holder, blocks }) => live().includes(holder) && names.every(name => blocks.some(b => b.name === name || replaces(b.name, name)))
+      )
     const end = performance.now() + REPLICA_TIMEOUT_MS
-    while (!this.#init.closed.aborted && !has() && live().length > 0 && performance.now() < end) await sleep(RETRY_DELAY_MS)
+    const pollMs = names.some(snapshotOf) ? OFFER_POLL_MS : RETRY_DELAY_MS
+    while (!this.#init.closed.aborted && !has() && live().length > 0 && performance.now() < end) await sleep(pollMs)
     return has()
   }
 
   #updateOldestKept(job: LocalJob): void {
+    job.snapshotChain = snapshotChain(job.files.keys())
     if (![...job.files.keys()].some(name => isSplitCheckpoint(checkpointOf(name) ?? ''))) return
     const { mesh } = this.#init
     const others = new Set(mesh.alive().filter(peer => peer !== mesh.peer))

@@ -18,11 +18,15 @@ export function pathOf(folder: string, name: string): string {
 /** The content id of a file of at least this size is cached in a hidden file next to it. */
 const MIN_CACHED_BYTES = 2 ** 20
 
+export function cacheFileOf(path: string): string {
+  return join(dirname(path), `.${basename(path)}.cid`)
+}
+
 /** Returns the size and content id (CIDv1, raw, sha2-256) of a job's file. A large file is hashed again only if it has changed. */
 export async function describe(folder: string, name: string): Promise<Block> {
   const path = pathOf(folder, name)
   const { size, mtimeMs } = await stat(path)
-  const cacheFile = join(dirname(path), `.${basename(path)}.cid`)
+  const cacheFile = cacheFileOf(path)
   const [bytes, time, known, end] = size < MIN_CACHED_BYTES ? [] : (await readFile(cacheFile, 'utf8').catch(() => '')).split(' ')
   if (known !== undefined && end === '.' && bytes === String(size) && time === String(mtimeMs)) return { name, cid: known, bytes: size }
   const hash = createHash('sha256')

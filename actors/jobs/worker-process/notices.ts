@@ -31,6 +31,16 @@ export class Notices {
     await this.node.call('notice', { ...this.caller, notice }, waitsForFiles ? { deadline: NOTICE_TIMEOUT_MS } : {})
   }
 
+  /** Announces one of the job's files. For a result, it also waits until another node has a copy. */
+  offer(name: string): Promise<void> {
+    return this.notify({ type: 'files', names: [name] })
+  }
+
+  /** Returns the local paths of the chain of a snapshot, or else of the newest one. */
+  locateSnapshot(id?: string): Promise<string[]> {
+    return this.node.call('snapshot', { job: this.caller.job, ...(id !== undefined && { id }) }, { deadline: NOTICE_TIMEOUT_MS })
+  }
+
   /** Reports that the job's packages cannot be installed. That fails the job, unless it already runs and can do without this node. */
   async failToInstall(error: Error): Promise<undefined> {
     // A coordinator that does not answer fails the job later if no node can run it.

@@ -120,6 +120,24 @@ export interface ScriptControl {
   invalidate(): void
 }
 
+/** Where a script works on a trainer, and what becomes of the files that it writes. */
+export interface ScriptFolders {
+  readonly cwd: string
+  readonly outputDir: string
+  /** The script's arguments, with this node's paths. */
+  readonly args: string[]
+  /** The file in which the script notes what it writes, unless the job takes no snapshots. */
+  readonly journal: string | undefined
+  /** Adds the files that other trainers have saved. */
+  update(): Promise<void>
+  /** Gives the other trainers what the script has written. */
+  save(): Promise<void>
+  /** Saves the files of a script that has ended, and returns the names of those that it has put into the job's folder. */
+  finish(): Promise<string[]>
+  /** Offers files in the job's folder although the script has failed. */
+  keep(names: string[]): Promise<void>
+}
+
 /** The places of named tensors in a flat array. Offsets and sizes count floats. The multipliers scale the learning rate and weight decay. */
 export interface TensorLayout {
   total: number
@@ -292,6 +310,8 @@ export interface EngineContext {
   localUpdates?: boolean | undefined
   /** For a script: its field of the job's record. */
   script?: { format: number; isUnchecked?: true | undefined; signature?: string | undefined } | undefined
+  /** For a script on a trainer. */
+  folders?: ScriptFolders | undefined
   /** For a script: returns the first value that any trainer of the job has given under a name. A value of null only asks for that. */
   agree?(name: string, value: unknown): Promise<{ value: unknown; isFirst: boolean }>
   /** Asks the engine to record where each operator ran, in JSON files whose paths start with this. They are complete after `close`. */

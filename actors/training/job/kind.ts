@@ -1,6 +1,7 @@
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { JobKind } from '../../jobs/index.ts'
+import { SNAPSHOT_FILE } from '../../jobs/records.ts'
 import { envFlags, environmentsFor, REQUIREMENTS_FEATURE, VARIABLES_FILE } from '../../projects/index.ts'
 import { readManifest, resumePointOf } from '../checkpoint/saved-run.ts'
 import { pinnedTo } from '../engines/probe.ts'
@@ -56,7 +57,7 @@ export function trainingKind(
     records: jobRecord,
     worker: Trainer,
     // An engine exports the model as `model.EXT`, and any companion files as `model.EXT.*`.
-    resultFiles: new RegExp(`^model\\.\\w[\\w.-]{0,99}$|${OUTPUT_FILE.source}`),
+    resultFiles: new RegExp(`^model\\.\\w[\\w.-]{0,99}$|${OUTPUT_FILE.source}|${SNAPSHOT_FILE.source}`),
     otherFiles:
       /^(environment\.json|model\/\w[\w.-]{0,99}|resume\/((state|part-\d{1,3}-of-\d{1,3})\.safetensors|manifest\.json)|(checkpoints\/\d{1,16}|resume)\/\w[\w.-]{0,150}\.(caffemodel|solverstate))$/,
     secretFiles: [VARIABLES_FILE],

@@ -1,11 +1,12 @@
 // Turns a submitted training job into its record. The files next to this one hold the steps.
 import { copyFile, mkdir, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
-import { join } from 'node:path'
+import { basename, dirname, join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { DataSummary } from '../../../datasets/index.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { type Block, type jobRecordFields, MANIFEST_FILE, stateFiles } from '../../jobs/records.ts'
 import { packEnvironment, withoutSecrets } from '../../projects/index.ts'
+import { packSnapshot } from '../../snapshots/index.ts'
 import { readManifest, readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
 import { inspectKeras, scalingWarnings, withCompiledSettings } from '../engines/pytorch/keras.ts'
 import { isKerasFile, PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
@@ -86,6 +87,9 @@ export async function prepareJob(
     delete given.ownSeed
     given.seed = manifest.seed
   }
+  // A run's checkpoints are in its folder, next to the files of its script.
+  if (given.scriptArgs !== undefined && checkpoint !== undefined && basename(dirname(checkpoint)) === 'checkpoints')
+    await submission.addInputs(await packSnapshot(dirname(dirname(checkpoint)), folder, ['project', 'output']))
   let ownOptimizer: boolean | undefined
   const script = given.scriptArgs && { format: manifest === undefined ? SCRIPT_FORMAT : (manifest.scriptFormat ?? 1) }
   const prepare = async (context: PrepareData['context'], options?: PrepareOptions): Promise<string[]> => {

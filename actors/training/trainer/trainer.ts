@@ -31,6 +31,7 @@ import { loadJobPlugins } from './plugins.ts'
 import { processLogger } from './process-logger.ts'
 import { type RunInit, TrainingRun } from './run/run.ts'
 import { checkScript, remedyAfterLoading } from './script-check.ts'
+import { ScriptFiles } from './script-files.ts'
 import { type CoordinatedTrainer, CoordinatorClient, type TrainingReport } from './session/coordinator-client.ts'
 import { InitialState } from './session/initial-state.ts'
 import { Reporter } from './session/reporter.ts'
@@ -62,6 +63,7 @@ export class Trainer implements CoordinatedTrainer {
   readonly #activity = new Activity()
   #phase: 'opening' | 'ready' | 'training' | 'frozen' | 'stopped' | 'failed' = 'opening'
   #loaded: Loaded | undefined
+  #scriptFiles: ScriptFiles | undefined
   #synchronous: SynchronousSession | undefined
   #asynchronous: AsynchronousSession | undefined
   /** For a split model: the stop of the current generation's replica, and its checkpoint once it has begun. */
@@ -86,7 +88,10 @@ export class Trainer implements CoordinatedTrainer {
     peers.on('alone', () => this.#coordinator.reportUnreachable())
     peers.on('stall', peer => this.#coordinator.reportStall(peer))
     // The result of a failed job takes its step from the coordinator, which may have last heard of it many steps ago.
-    node.beforeJobFails = () => this.#coordinator.heartbeats.send()
+    node.beforeJobFails = async () => {
+      await this.#saveScriptFiles()
+      await this.#coordinator.heartbeats.send()
+    }
     node.failed.addEventListener('abort', () => {
       this.#phase = 'failed'
       this.#generations.current?.end()
@@ -153,6 +158,7 @@ export class Trainer implements CoordinatedTrainer {
     if (unlessBlocked && (await this.#loaded?.run.watchdog.isBlocked())) return null
     if (this.#loaded?.run.initialised !== true) throw new GradmeshError('this trainer has no state to write yet')
     const { run, reporter, initialState } = this.#loaded
+    await this.#saveScriptFiles()
     if (run.part !== undefined) {
       await this.#generationBegun()
       return await this.#stopWithReplica(run)
@@ -242,7 +248,8 @@ export class Trainer implements CoordinatedTrainer {
 
   #message(from: string, message: TrainerMessage, logger: Logger): void {
     const session = this.#synchronous ?? this.#asynchronous
-    if (message.type !== 'halt') session?.message(from, message)
+    if (message.type === 'snapshot') void this.#scriptFiles?.received(from, message)
+    else if (message.type !== 'halt') session?.message(from, message)
     else if (this.#partStop?.received(from, message) && this.#lastPartCheckpoint === undefined) {
       // The part that was asked reports a failure.
       this.#stopWithReplica(this.#loaded!.run).catch(error => logger.debug(`the last checkpoint was not written: ${error.message}`))
@@ -266,6 +273,11 @@ export class Trainer implements CoordinatedTrainer {
     this.#phase = 'stopped'
     this.#lastPartCheckpoint = this.#stopTimeout.after(async () => ({ ...(await stop.save()), samples: run.samples }))
     return await this.#lastPartCheckpoint
+  }
+
+  /** The logs of a script that is about to end may be newer than its last snapshot. */
+  async #saveScriptFiles(): Promise<void> {
+    if (this.#loaded?.run.device.isMain && (this.#part?.index ?? 0) === 0) await this.#scriptFiles?.saveAlone()
   }
 
   #progress(): Progress {
@@ -293,7 +305,12 @@ export class Trainer implements CoordinatedTrainer {
       if (python === undefined) return
       void warnOfOtherPackages(python, { self: this.#node.peer, submitter }, options)
     }
+    if (spec.scriptArgs !== undefined) {
+      const generation = () => this.#generations.current
+      this.#scriptFiles = await ScriptFiles.open({ record: this.#record, folder, node: this.#node, peers: this.#peers, log, generation })
+    }
     const run = await TrainingRun.open({
+      folders: this.#scriptFiles,
       python,
       job: this.#record,
       provider,

@@ -69,7 +69,7 @@ class Job:
 
     @property
     def output_dir(self) -> str:
-        """The folder for the files that the code after the last epoch writes. It becomes `output` in the run's folder."""
+        """A folder for results, which becomes `output` in the run's folder. Its path differs on each trainer."""
         os.makedirs(self._trainer.output_dir, exist_ok=True)
         return self._trainer.output_dir
 

@@ -24,6 +24,7 @@ from ..protocol import Message, from_message
 from ..state_dict import check_storable
 from .attached import Attached
 from .ending import run_exit_handlers
+from .files import ScriptFiles
 from .job import Job, positive
 from .mesh_trainer import AsynchronousTrainer, MeshTrainer
 from .output import silence
@@ -45,6 +46,7 @@ class _Process:
 
     requests: Requests
     settings: Settings
+    files: ScriptFiles
     moves: DeferredMoves | None = None
     job: Job | None = None
     split: Split | None = None
@@ -103,7 +105,8 @@ def _attach_to_trainer(process: _Process, objects: Sequence[Any], settings: Sett
 
         process.trainer = PlanningTrainer(state, split, process.requests, settings, summary)
     else:
-        process.trainer = (AsynchronousTrainer if settings.volatile else MeshTrainer)(state, split, process.requests, settings, summary)
+        kind = AsynchronousTrainer if settings.volatile else MeshTrainer
+        process.trainer = kind(state, split, process.requests, settings, summary, process.files)
     # Trainers of release 0.3.0 would weight their micro-batches as before.
     checks_loss = check and settings.mode == "train" and settings.fixed_sizes is None
     process.job = Job(state, split, process.trainer, settings, checks_loss)
@@ -129,7 +132,8 @@ def run_script(channel: Channel, received: list[Message]) -> NoReturn:
     """Runs the script of the request `open`, and answers the trainer's requests until the process ends."""
     global _process
     requests = Requests(channel, received)
-    _process = process = _Process(requests, from_message(Settings, received[0]))
+    settings = from_message(Settings, received[0])
+    _process = process = _Process(requests, settings, ScriptFiles(channel, settings))
     try:
         _run(process)
         if not isinstance(process.trainer, MeshTrainer):

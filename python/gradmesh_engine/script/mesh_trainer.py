@@ -3,8 +3,6 @@
 import contextlib
 import dataclasses
 import gc
-import os
-import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -12,13 +10,14 @@ from typing import Any, NoReturn
 
 from ..architecture import architecture_metadata
 from ..channel import shared_tensor
-from ..errors import AbortedError, IneligibleNodeError, MateLostError, UsageError, examples, logger
+from ..errors import AbortedError, IneligibleNodeError, MateLostError, UsageError, logger
 from ..protocol import Arena, Describe, Download, Export, Group, Locate, Message, Request, Squares, Start, Step, Update, encode_number
 from ..step_sum import Totals
 from .collectives import Allreduce
 from .course import Course, Score
 from .description import describe_loop, describe_model
-from .output import early_files, move_output, silence
+from .files import ScriptFiles
+from .output import silence
 from .requests import Requests
 from .samples import EpochSize, Samples
 from .settings import Settings
@@ -38,12 +37,14 @@ class MeshTrainer(Trainer):
     is_main = False
     is_on_mesh = True
 
-    def __init__(self, state: ScriptState, split: Split, requests: Requests, settings: Settings, summary: list[str]) -> None:
+    def __init__(
+        self, state: ScriptState, split: Split, requests: Requests, settings: Settings, summary: list[str], files: ScriptFiles
+    ) -> None:
         super().__init__(state)
         self._split, self._requests, self._settings, self._summary = split, requests, settings, summary
         self._attached, self._replica, self._channel = split.attached, split.replica, requests.channel
         self._arena = StateArena(requests.channel, settings, split.distribute)
-        self.output_dir = os.path.join(os.path.dirname(settings.scratch), f".output-{os.getpid()}")
+        self._files, self.output_dir = files, files.output_dir
         self._frozen_sums = self._attached.frozen_sums()
         self._initial = tempfile.TemporaryFile(dir=settings.scratch)  # noqa: SIM115
         self._samples: Samples | None = None
@@ -55,7 +56,7 @@ class MeshTrainer(Trainer):
         self._is_loaded = False
         # The arenas that are out of date because the script has taken a step.
         self._unsaved: set[Arena] = set()
-        self._has_moved_optimizers = self._has_warned_of_output = False
+        self._has_moved_optimizers = False
         # The request `join` or `export` for which the parts of a split model have last connected.
         self._connected: Request | None = None
         self._started = 0.0
@@ -94,7 +95,6 @@ class MeshTrainer(Trainer):
             require_restart()
 
     def wait_for_epoch(self) -> bool:
-        self._warn_of_early_output()
         return self._settings.steps is None or self._state.steps_taken < self._settings.steps
 
     def enter_steps(self) -> None:
@@ -133,7 +133,6 @@ class MeshTrainer(Trainer):
         if not self.is_stopped:
             if isinstance(self._requests.pending, Describe):
                 raise UsageError("the script has left its loop over job.epochs() before its first step")
-            self._warn_of_early_output()
             self.report_logged()
             self._finish_update()
             self._wait_for_export()
@@ -143,6 +142,7 @@ class MeshTrainer(Trainer):
         self._replica.load(shared_tensor(request.parameters))
         request.metadata |= architecture_metadata(self._attached.pretrained().models)
         self._result_files = self._split.save_result(request)
+        self._channel.notify("saved", self._result_files)
         self.is_main = True
 
     def _wait_for_export(self) -> None:
@@ -158,10 +158,7 @@ class MeshTrainer(Trainer):
         if not (self.is_stopped and isinstance(request, Export)):
             raise UsageError("the script ended without taking a step; loop over job.epochs() and job.steps()")
         self.report_logged()
-        if self._split.mates is not None and self._split.mates.index > 0:
-            shutil.rmtree(self.output_dir, ignore_errors=True)
-        files = self._result_files + move_output(self.output_dir, os.path.dirname(request.path))
-        self._requests.reply({"files": files, "finalScore": _encode_score(self.final_score)})
+        self._requests.reply({"files": self._result_files, "finalScore": _encode_score(self.final_score)})
         # A new generation asks for the results again if this one ends before the job does.
         self._follow_arena(self._requests.next())
         self._requests.restart_script(self._arena.place)
@@ -232,6 +229,7 @@ class MeshTrainer(Trainer):
             # The optimizers' state moves into the arena now, so that it never takes twice the memory for long.
             self._has_moved_optimizers = True
             self._store_state()
+        self._files.after_step(self.is_main)
         self._requests.reply({"rate": self._attached.rate()} | self._course())
 
     def _course(self) -> Message:
@@ -262,15 +260,6 @@ class MeshTrainer(Trainer):
     def report_logged(self) -> None:
         for step, values in self.logged.take():
             self._channel.notify("logValues", {"step": step, "values": {name: encode_number(value) for name, value in values.items()}})
-
-    def _warn_of_early_output(self) -> None:
-        names = [] if self._has_warned_of_output else early_files(self.output_dir)
-        if names:
-            self._has_warned_of_output = True
-            logger.warning(
-                f"the script has written {examples(names, 2)} to job.output_dir before its last epoch, but only this trainer has "
-                "such files, so a failure or a join can lose them; keep a best model in an attached copy, and save it after the loop"
-            )
 
     # Requests
 
@@ -417,7 +406,6 @@ class AsynchronousTrainer(MeshTrainer):
     _has_copy = False
 
     def wait_for_epoch(self) -> bool:
-        self._warn_of_early_output()
         self.report_logged()
         self._finish_update()
         request = self._wait()
@@ -447,6 +435,7 @@ class AsynchronousTrainer(MeshTrainer):
         if self._has_change:
             self._has_change = False
             self._replica.store_change()
+            self._files.after_step(self.is_main)
             self._requests.reply(self._outcome(self._replica.sum.totals) | self._course())
 
     def _wait_for_export(self) -> None:

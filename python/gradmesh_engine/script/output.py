@@ -1,4 +1,4 @@
-"""The folder in which a script on a trainer writes its results, and its standard output."""
+"""The standard output of a script on a trainer."""
 
 import os
 import sys
@@ -18,19 +18,3 @@ def silence() -> Callable[[], None]:
         os.close(original)
 
     return restore
-
-
-def move_output(output_dir: str, job_folder: str) -> list[str]:
-    """Moves the files in `output_dir` to `output` in the job's folder, and returns their names relative to that."""
-    names = []
-    for parent, _, files in os.walk(output_dir):
-        for file in sorted(files):
-            name = os.path.join("output", os.path.relpath(os.path.join(parent, file), output_dir))
-            os.makedirs(os.path.dirname(os.path.join(job_folder, name)), exist_ok=True)
-            os.replace(os.path.join(parent, file), os.path.join(job_folder, name))
-            names.append(name)
-    return names
-
-
-def early_files(output_dir: str) -> list[str]:
-    return sorted(os.listdir(output_dir)) if os.path.isdir(output_dir) else []

@@ -17,6 +17,9 @@ class Settings:
     source: str = ""
     file: str = ""
     script_args: list[str] = field(default_factory=list)
+    # The trainer's `job.output_dir`, and the file in which the script notes what it writes if the job takes snapshots.
+    output_dir: str | None = None
+    journal: str | None = None
     # With `check`, the submitting node only looks where a pipeline can be cut.
     mode: Literal["train", "check"] = "train"
     threads: int = 1

@@ -53,7 +53,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   const spec = context.spec as JobSpec
   const { seed, lr, optimizer, loss, freeze, ignoreLabel, labelSmoothing, syncBatchNorm, deterministic, weights } = spec
   const { exchange, recompute } = spec
-  const { part, script, agree, output } = context
+  const { part, script, agree, output, folders } = context
   // Until the job has a main trainer, the output of the first one to start is shown. A job of release 0.3.0 cannot agree on that.
   if (output && agree && script && script.format > 1) output.isMain = (await agree(`output${part?.index ?? ''}`, true)).isFirst
   const split = context.plan?.measures ? { split: 'shard', count: 1 } : splitOf(spec)
@@ -79,6 +79,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
       output,
       logValues,
       agree,
+      folders,
       signal
     },
     {
@@ -87,6 +88,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
       ...(part && { buckets: 1 }),
       ...(isKeras && { compiled: spec.compiled ?? [], ownRules: strategyNamed(spec.strategy).ownRules }),
       ...(spec.scriptArgs && scriptSettings(spec, script)),
+      ...(folders && { scriptArgs: folders.args, outputDir: folders.outputDir, journal: folders.journal }),
       // Some operators have no 16-bit kernel for the CPU of the node that checks the job.
       precision: mode === 'check' ? undefined : spec.precision,
       weights: weights === undefined ? undefined : { path: join(folder, WEIGHTS_FILE), label: basename(weights), strict: false },

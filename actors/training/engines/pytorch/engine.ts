@@ -18,6 +18,7 @@ import type {
   ResidentState,
   ScriptControl,
   ScriptCourse,
+  ScriptFolders,
   StepOptions,
   TensorLayout
 } from '../engine.ts'
@@ -28,7 +29,7 @@ import { deviceOf } from './launch.ts'
 import { RESULT_FILE } from './names.ts'
 import { type OwnDataInfo, type SampleRequest, type ScriptShare, samplesOf } from './own-data.ts'
 import { type PythonProcess, type Request, readFully, type StepCallbacks } from './process.ts'
-import { checkOutputFiles, type LoopDescription, scriptOptimizer, withoutInterruptions } from './script.ts'
+import { type LoopDescription, scriptOptimizer, withoutInterruptions } from './script.ts'
 import { placeOf, Staging } from './shared-memory.ts'
 
 /** The parameters of an evaluation are freed by the first step that starts this long after it. */
@@ -119,6 +120,7 @@ export class PytorchEngine implements Engine {
   readonly #data: { upcoming?(): SampleRequest[]; upcomingShares?(): ScriptShare[] }
   readonly #initial: number
   readonly #partIndex: number
+  readonly #folders: ScriptFolders | undefined
   readonly #inTurn = pLimit(1)
   readonly #staging = { batch: new Staging(), evaluated: new Staging(), gradients: new Staging() }
   /** The arenas that have changed on the host since the last request. */
@@ -143,6 +145,7 @@ export class PytorchEngine implements Engine {
     const { spec, data, provider } = context
     this.#python = python
     this.#partIndex = context.part?.index ?? 0
+    this.#folders = context.folders
     this.layout = layoutOf(description.parameters)
     this.statistics = layoutOf(description.statistics)
     this.ownsLoop = spec.scriptArgs !== undefined
@@ -243,7 +246,14 @@ export class PytorchEngine implements Engine {
     checkpoint?: string[],
     prefix = ''
   ): Promise<string[]> {
-    const { result } = await this.#inTurn(() =>
+    // All parts of a replica run the end of a script, and the first one has its files.
+    const hasFiles = !this.ownsLoop || this.#partIndex === 0
+    await this.#folders?.update()
+    let saved: string[] | undefined
+    const onSaved = (names: string[]) => {
+      saved = [RESULT_FILE, ...names]
+    }
+    const exporting = this.#inTurn(() =>
       this.#python.call<{ files?: string[]; finalScore?: SentScore }>(
         {
           type: 'export',
@@ -252,13 +262,18 @@ export class PytorchEngine implements Engine {
           metadata,
           ...(checkpoint === undefined ? this.#hold(parameters, false) : { checkpoint, prefix })
         },
-        { link: this.#link }
+        { link: this.#link, onSaved }
       )
     )
-    this.#reported.finalScore = scoreOf(result.finalScore)
-    // All parts of a replica run the end of a script, and the first one has its files.
-    if (this.ownsLoop && this.#partIndex > 0) return []
-    return [RESULT_FILE, ...checkOutputFiles(result.files ?? [], folder)]
+    try {
+      const { result } = await exporting
+      this.#reported.finalScore = scoreOf(result.finalScore)
+      return hasFiles ? [RESULT_FILE, ...(result.files ?? []), ...((await this.#folders?.finish()) ?? [])] : []
+    } catch (error) {
+      // A script has saved the model before its code after the last epoch runs.
+      if (hasFiles && saved !== undefined) await this.#folders?.keep(saved)
+      throw error
+    }
   }
 
   async close(): Promise<void> {

@@ -31,8 +31,10 @@ export function deviceOf(provider: string, exchange?: string): string | undefine
 /** @param settings - the fields of the `open` request that python/gradmesh_engine/runner.py and training.py read */
 export async function launch<Description>(init: LaunchInit, settings: { mode: string; [field: string]: unknown }) {
   const { code, scratch, provider, threads, deterministic, signal, isKeras, isPacked = true } = init
-  const inPlace: UnpackedSource = { source: dirname(code), file: basename(code), builder: '', cwd: dirname(code) }
-  const { cwd, project, ...source } = isKeras || !isPacked ? inPlace : await unpackSource(code, scratch)
+  const folder = dirname(code)
+  const inPlace: UnpackedSource = { source: folder, file: basename(code), builder: '', cwd: folder, origin: folder }
+  const { cwd: usual, project, origin: _, ...source } = isKeras || !isPacked ? inPlace : await unpackSource(code, scratch)
+  const cwd = init.folders?.cwd ?? usual
   if (project !== undefined && init.log !== undefined) await warnOfStaleFiles({ source: source.source, cwd }, init.log)
   const python = new PythonProcess({ ...init, cwd })
   const abort = () => void python.close()

@@ -43,6 +43,7 @@ export interface PythonInit extends Omit<JobPython, 'env'> {
   output?: EngineContext['output']
   logValues?: EngineContext['logValues'] | undefined
   agree?: EngineContext['agree'] | undefined
+  folders?: EngineContext['folders']
 }
 
 export interface Request {
@@ -71,19 +72,22 @@ interface StepSide {
     allreduce(call: { data: Buffer }): Uint8Array
     send(call: { part: number; wait: boolean; data: Buffer }): Uint8Array
     receive(call: { part: number }): Uint8Array
-    /** These two answer with JSON. */
+    /** These three answer with JSON. */
     resize(call: { floats: number; moving: number }): Uint8Array
     agree(call: { name: string; value: unknown }): Uint8Array
+    saveFiles(call: object): Uint8Array
   }
   notices: {
     ready(from: number): void
     info(message: string): void
     warn(message: string): void
+    /** A script has written the trained model and these further files. */
+    saved(names: string[]): void
     logValues(logged: { step: number; values: Record<string, number | string> }): void
   }
 }
 
-export type StepCallbacks = Pick<StepOptions, 'onReady' | 'allreduce'> & { link?: ReplicaLink | undefined }
+export type StepCallbacks = Pick<StepOptions, 'onReady' | 'allreduce'> & { link?: ReplicaLink | undefined; onSaved?(names: string[]): void }
 type PendingStep = StepCallbacks & { failure?: { error: unknown }; sends?: Promise<unknown>[] }
 
 /** The process answers one request at a time, so the caller must wait for each reply. It ends when this process does. */
@@ -102,7 +106,7 @@ export class PythonProcess {
   #step: PendingStep = {}
   #pipes: number[] = []
 
-  constructor({ python, env: variables, folder, memory, cwd, threads, deterministic, log, output, logValues, agree }: PythonInit) {
+  constructor({ python, env: variables, folder, memory, cwd, threads, deterministic, log, output, logValues, agree, folders }: PythonInit) {
     const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
     // cuBLAS gives the same results in every run only with a fixed workspace.
     const defaults = { ...DEFAULT_ENVIRONMENT, ...(deterministic && { CUBLAS_WORKSPACE_CONFIG: ':4096:8' }) }
@@ -139,10 +143,12 @@ export class PythonProcess {
             const finding = await agree?.(name, value)
             if (name === MAIN_FINDING) this.#setMain(finding?.isFirst === true)
             return finding
-          })
+          }),
+        saveFiles: () => this.#answer(() => folders?.save())
       },
       notices: {
         ready: from => this.#ready(from),
+        saved: names => this.#step.onSaved?.(names),
         info: message => log?.('info', [this.#child.mask.text(message)]),
         warn: message => log?.('warn', [this.#child.mask.text(message)]),
         logValues: ({ step, values }) =>

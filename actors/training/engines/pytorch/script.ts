@@ -3,24 +3,11 @@ import { InvalidParametersError } from '../../../../common/index.ts'
 import { add } from '../../../../native/index.ts'
 import type { Optimizer } from '../../optimizers/index.ts'
 import type { StepOptions } from '../engine.ts'
-import { KERAS_RESULT_FILE } from './names.ts'
 import type { OwnDataInfo } from './own-data.ts'
 import type { Signature } from './signature.ts'
 
-/** Matches the files of `job.output_dir` and of python/gradmesh_engine/pretrained.py, by their names in the job's folder. */
+/** Matches the files of python/gradmesh_engine/pretrained.py and those of `job.output_dir` that a job offers one by one. */
 export const OUTPUT_FILE = /^(output|pretrained)(\/\w[\w.-]{0,99}){1,4}$/
-const MAX_OUTPUT_FILES = 48
-
-/** @throws InvalidParametersError if a file could not be downloaded under its name */
-export function checkOutputFiles(names: string[], folder: string): string[] {
-  const invalid = names.find(name => !OUTPUT_FILE.test(name) && name !== KERAS_RESULT_FILE)
-  const count = names.filter(name => name.startsWith('output/')).length
-  if (invalid === undefined && count <= MAX_OUTPUT_FILES) return names
-  throw new InvalidParametersError(
-    `job.output_dir has ${invalid ?? `${count} files`}, but a job can return only ${MAX_OUTPUT_FILES} files in up to three levels of ` +
-      `folders, with letters, digits, '_', '.' and '-' in their names; they are in ${folder}/output`
-  )
-}
 
 /** The reply to `describe`. For a pipeline, it is part of the reply to `open` on the submitting node. */
 export interface LoopDescription {

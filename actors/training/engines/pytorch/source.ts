@@ -48,6 +48,8 @@ export interface UnpackedSource {
   builder: string
   /** The working directory, which is the file's original folder if this machine has it. */
   cwd: string
+  /** That original folder. */
+  origin: string
   /** It is set if the folder is a whole project. */
   project?: true
 }
@@ -151,13 +153,14 @@ function importedNames(code: string, withRelative: boolean): string[] {
 /**
  * Writes packed code into the folder `.source` next to it. Several processes may do this at the same time.
  *
+ * @param upload - the folder of the job's upload
  * @throws MalformedError if the file does not hold packed code
  */
-export async function unpackSource(path: string, parent = dirname(path)): Promise<UnpackedSource> {
+export async function unpackSource(path: string, parent = dirname(path), upload?: string): Promise<UnpackedSource> {
   const { file, builder, origin, project, files } = parseSource(path, String(await read(path)))
   const source = join(parent, '.source')
   if (project !== undefined) {
-    return { ...(await unpackProject(join(dirname(path), PROJECT_FILE), source, origin)), file, builder, project: true }
+    return { ...(await unpackProject(join(dirname(path), PROJECT_FILE), source, origin, upload)), file, builder, origin, project: true }
   }
   if (!existsSync(source)) {
     await createFolderAtomically(source, async scratch => {
@@ -167,7 +170,7 @@ export async function unpackSource(path: string, parent = dirname(path)): Promis
       }
     })
   }
-  return { source, file, builder, cwd: existsSync(origin) ? origin : source }
+  return { source, file, builder, origin, cwd: existsSync(origin) ? origin : source }
 }
 
 function parseSource(path: string, text: string): z.infer<typeof sourceSchema> {

@@ -180,6 +180,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     if (!triesDevices) await this.#chooseBackend(group)
     await acquireState(this.#init, this.generation)
     if (isScriptStart(run, whole.resume)) await startFromFirstTrainer(this.#init, this.#trainers(), generation, signal)
+    if (run.folders !== undefined) await run.folders.update()
     await run.engine.script?.locate()
     // A script that has ended answers no further call.
     if (deviceGroups !== undefined && !run.finished) await deviceGroups.leave()

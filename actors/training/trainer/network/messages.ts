@@ -13,6 +13,9 @@ export type VoteMessage = { type: 'vote'; generation: number; values: Float32Arr
 /** Says that a part of a split model has stopped for good at `step`, and asks the other parts of its replica to do the same. */
 export type HaltMessage = { type: 'halt'; generation: number; step: number }
 
+/** Announces a snapshot of a script's files, or confirms that the sender has applied it. */
+export type SnapshotMessage = { type: 'snapshot'; id: string; isApplied: boolean }
+
 const REPLICA_TOPICS = ['data', 'term', 'prepared'] as const
 
 /**
@@ -44,12 +47,26 @@ export type TrainerMessage =
   | VoteMessage
   | ReplicaMessage
   | HaltMessage
+  | SnapshotMessage
 
 /**
  * The first byte of a message is an index into this list. `stop` and `stopped` are sent as `state` with a body, which an asynchronous
  * trainer of 0.2.0 ignores. An unknown kind would make it close the channel.
  */
-const kinds = ['strategy', 'state', 'ledger', 'final', 'weight', 'statistics', 'drift', 'vote', 'replica', 'halt', 'finish'] as const
+const kinds = [
+  'strategy',
+  'state',
+  'ledger',
+  'final',
+  'weight',
+  'statistics',
+  'drift',
+  'vote',
+  'replica',
+  'halt',
+  'finish',
+  'snapshot'
+] as const
 
 function bodyOf(message: TrainerMessage): Uint8Array {
   const float64s = (...values: number[]) => new Uint8Array(Float64Array.from(values).buffer)
@@ -60,6 +77,7 @@ function bodyOf(message: TrainerMessage): Uint8Array {
   if (message.type === 'vote') return float64s(...message.values)
   if (message.type === 'replica') return float64s(REPLICA_TOPICS.indexOf(message.topic), message.value)
   if (message.type === 'drift') return Buffer.concat([float64s(message.step), Buffer.from(message.hash)])
+  if (message.type === 'snapshot') return Buffer.from(`${Number(message.isApplied)}${message.id}`)
   return 'body' in message ? message.body : new Uint8Array(0)
 }
 
@@ -92,6 +110,11 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
       return { type, generation: number, step: decodeStep(type, body) }
     case 'finish':
       return { type }
+    case 'snapshot': {
+      const [, isApplied, id] = /^([01])([0-9a-f]{20})$/.exec(Buffer.from(body).toString()) ?? []
+      if (id === undefined) throw new MalformedError(`malformed snapshot message of ${body.length} bytes`)
+      return { type, id, isApplied: isApplied === '1' }
+    }
     case 'final':
       return { type, round: number }
     case 'weight': {

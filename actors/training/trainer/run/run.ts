@@ -60,6 +60,7 @@ export interface RunInit extends DataFolders {
   output?: EngineContext['output']
   logValues?: EngineContext['logValues']
   agree?: EngineContext['agree']
+  folders?: EngineContext['folders']
   signal?: AbortSignal
 }
 
@@ -81,6 +82,8 @@ export class TrainingRun {
   dataset: Dataset
   readonly batches: BatchReader
   readonly engine: Engine
+  /** It is set for a script. */
+  readonly folders: EngineContext['folders']
   /** It is set if the engine and the arenas hold only a part of the model. */
   readonly part: Part | undefined
   readonly step: OptimizerStep
@@ -113,11 +116,12 @@ export class TrainingRun {
   /** Computations are serialized, because one that an ended generation started still writes to the same arena. */
   readonly #inTurn = pLimit(1)
 
-  private constructor({ job, folder, provider, slot, part }: RunInit, loader: Loader, engine: Engine) {
+  private constructor({ job, folder, provider, slot, part, folders }: RunInit, loader: Loader, engine: Engine) {
     const { spec } = job
     this.job = job
     this.folder = folder
     this.part = part
+    this.folders = folders
     this.best = BestModel.of(this)
     this.dataset = loader.dataset
     this.watchdog = new Watchdog(systemClock, spec.stepTimeout)
@@ -191,6 +195,7 @@ export class TrainingRun {
       ...{ spec, data: loader.dataset, folder: join(init.folder, 'model'), mode: 'train', python: init.python, output: init.output },
       ...{ provider: init.provider, threads: init.threads, buckets: strategy.stages?.(state), signal: init.signal },
       ...{ log: init.log, logValues: init.logValues, agree: init.agree, script: init.job.script, ...(init.part && { part: init.part }) },
+      folders: init.folders,
       // Unless all ranks step together, parameters from other trainers can arrive during a computation.
       volatile: !strategy.synchronous || (strategy.backups?.(state) ?? 0) > 0,
       localUpdates: strategy.localUpdates,

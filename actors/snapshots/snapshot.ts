@@ -1,0 +1,121 @@
+/** Reads and writes the archives of a snapshot. actors/jobs/snapshot-names.ts says how they form a chain. */
+import { randomBytes } from 'node:crypto'
+import { createReadStream } from 'node:fs'
+import { mkdir } from 'node:fs/promises'
+import { basename, dirname, join } from 'node:path'
+import { writeAtomically } from '../../disk/index.ts'
+import { MAX_FILE_BYTES, snapshotFile, snapshotOf } from '../jobs/records.ts'
+import { type ArchiveIndex, archiveOf, type Entry, readArchiveIndex, totalBytes } from '../projects/index.ts'
+
+/** This leaves room for the archive's header. */
+export const MAX_SNAPSHOT_BYTES = MAX_FILE_BYTES - 2 ** 29
+/** A node can offer only a few hundred files of a job. */
+const MAX_CHAIN_LENGTH = 128
+/** A new archive takes in those at the end of the chain while they hold less than this, so that logs do not lengthen the chain. */
+const MAX_MERGED_BYTES = 2 ** 24
+/** The number of a file's earlier versions that a snapshot remembers. */
+const MAX_EARLIER_VERSIONS = 256
+
+/** A version of a file, a folder or a link. Its path begins with `project/` or `output/`. */
+export interface Version extends Entry {
+  /** When the job's earlier versions were modified. A file with one of these times is not the user's work. */
+  earlier?: number[]
+}
+
+/** A version, and where its content is. */
+export interface Stored {
+  entry: Version
+  file: string
+  offset: number
+}
+
+interface Link extends ArchiveIndex {
+  file: string
+}
+
+export async function* readStored({ entry, file, offset }: Stored): AsyncGenerator<Uint8Array> {
+  if (entry.bytes > 0) yield* createReadStream(file, { start: offset, end: offset + entry.bytes - 1, highWaterMark: 2 ** 20 })
+}
+
+/** Everything that a script had written at one time. */
+export class Snapshot {
+  static readonly EMPTY = new Snapshot([])
+  readonly files = new Map<string, Stored>()
+  readonly #chain: Link[]
+
+  private constructor(chain: Link[]) {
+    this.#chain = chain
+    for (const { file, entries, removed, offsets } of chain) {
+      for (const path of removed) this.files.delete(path)
+      for (const [i, entry] of entries.entries()) this.files.set(entry.path, { entry, file, offset: offsets[i]! })
+    }
+  }
+
+  /** @param files - the paths of a chain, oldest first @param known - a snapshot whose archives need not be read again */
+  static async read(files: readonly string[], known = Snapshot.EMPTY): Promise<Snapshot> {
+    const read = async (file: string) => known.#chain.find(link => link.file === file) ?? { file, ...(await readArchiveIndex(file)) }
+    return new Snapshot(await Promise.all(files.map(read)))
+  }
+
+  /** It is empty for {@link EMPTY}. */
+  get id(): string {
+    return idOf(this.#chain.at(-1)) ?? ''
+  }
+
+  get bytes(): number {
+    return totalBytes(Array.from(this.files.values(), ({ entry }) => entry))
+  }
+
+  /**
+   * Writes the snapshot that follows this one into a job's folder.
+   *
+   * @param generation - the snapshots of a later generation sort after those of a worker that was cut off in an earlier one
+   * @param verify - is called when the files have been copied, and throws to discard the archive
+   * @returns the new snapshot, and the name of its file in the job's folder
+   */
+  async write(
+    { folder, generation }: { folder: string; generation: number },
+    { changed, removed }: { changed: readonly Stored[]; removed: readonly string[] },
+    verify?: () => Promise<void>
+  ): Promise<{ snapshot: Snapshot; name: string }> {
+    const files = new Map(this.files)
+    for (const path of removed) files.delete(path)
+    for (const stored of changed) files.set(stored.entry.path, { ...stored, entry: this.#withHistory(stored.entry) })
+    const kept = this.#chain.slice(0, this.#lengthToKeep([...files.values()]))
+    const keptFiles = new Set(kept.map(link => link.file))
+    const own = [...files.keys()].sort().flatMap(path => (keptFiles.has(files.get(path)!.file) ? [] : files.get(path)!.entry))
+    const gone = [...new Snapshot(kept).files.keys()].filter(path => !files.has(path))
+
+    const order = Math.max(generation * 1e8, Number(this.id.slice(0, 16))) + 1
+    const name = snapshotFile(String(order).padStart(16, '0') + randomBytes(2).toString('hex'), idOf(kept.at(-1)))
+    const file = join(folder, name)
+    async function* content(): AsyncGenerator<Uint8Array> {
+      yield* archiveOf(own, ({ path }) => readStored(files.get(path)!), gone)
+      await verify?.()
+    }
+    await mkdir(dirname(file), { recursive: true })
+    await writeAtomically(file, content(), { mode: 0o600 })
+    return { snapshot: await Snapshot.read([...keptFiles, file], this), name }
+  }
+
+  #withHistory(entry: Entry): Version {
+    const before = this.files.get(entry.path)?.entry
+    if (before === undefined) return entry
+    return { ...entry, earlier: [...(before.earlier ?? []), before.modified].slice(-MAX_EARLIER_VERSIONS) }
+  }
+
+  /** Returns how many archives the next chain keeps. It starts anew once half of what it stores has been replaced or deleted. */
+  #lengthToKeep(files: readonly Stored[]): number {
+    const byArchive = Map.groupBy(files, ({ file }) => file)
+    const live = this.#chain.map(({ file }) => totalBytes((byArchive.get(file) ?? []).map(({ entry }) => entry)))
+    let length = this.#chain.length
+    for (let merged = 0; length > 0 && merged + live[length - 1]! <= MAX_MERGED_BYTES; length--) merged += live[length - 1]!
+    const stored = totalBytes(this.#chain.slice(0, length).flatMap(link => link.entries))
+    const needed = live.slice(0, length).reduce((sum, bytes) => sum + bytes, 0)
+    return length >= MAX_CHAIN_LENGTH || stored > 2 * needed ? 0 : length
+  }
+}
+
+function idOf(link: Link | undefined): string | undefined {
+  return link && snapshotOf(`snapshots/${basename(link.file)}`)
+}

@@ -1,0 +1,76 @@
+"""Patches the functions that write files from C++ or Rust, for which Python has no audit events. It imports none of their libraries."""
+
+import functools
+import sys
+from collections.abc import Callable, Sequence
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+# The module and the name of each function, and the position and the name of its parameter for the path.
+NATIVE_WRITERS = [
+    ("torch.serialization", "save", 1, "f"),
+    ("torch", "save", 1, "f"),
+    ("torch.jit", "save", 1, "f"),
+    ("safetensors", "serialize_file", 1, "filename"),
+    ("cv2", "imwrite", 0, "filename"),
+    ("soundfile", "write", 0, "file"),
+    ("pyarrow.parquet", "write_table", 1, "where"),
+]
+
+
+class _AfterImport:
+    """A finder for `sys.meta_path` that calls functions with modules as soon as those have run."""
+
+    def __init__(self) -> None:
+        self.patches: dict[str, Callable[[ModuleType], None]] = {}
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name not in self.patches:
+            return None
+        later = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        spec = next(filter(None, (finder.find_spec(name, path, target) for finder in later)), None)
+        if spec is None or spec.loader is None:
+            return spec
+        run = spec.loader.exec_module
+
+        def run_and_patch(module: ModuleType) -> None:
+            run(module)
+            if module.__name__ == name:
+                self.patches[name](module)
+
+        spec.loader.exec_module = run_and_patch  # type: ignore[method-assign]
+        return spec
+
+
+_finder = _AfterImport()
+
+
+def after_import(name: str, patch: Callable[[ModuleType], None]) -> None:
+    """Calls `patch` with a module once the script has imported it, before other modules can copy its names."""
+    if name in sys.modules:
+        return patch(sys.modules[name])
+    _finder.patches[name] = patch
+    if _finder not in sys.meta_path:
+        sys.meta_path.insert(0, _finder)
+
+
+def report_native_writes(report: Callable[[Any], None]) -> None:
+    """Calls `report` with the path, or the open file, that one of these functions is about to write to."""
+    # A function that has two names must stay one object, or it could not be pickled.
+    wrappers: dict[Callable[..., Any], Callable[..., Any]] = {}
+
+    def patch(name: str, position: int, keyword: str, module: ModuleType) -> None:
+        original = getattr(module, name, None)
+        if original is None or original in wrappers.values():
+            return
+
+        @functools.wraps(original)
+        def write(*args: Any, **kwargs: Any) -> Any:
+            report(args[position] if len(args) > position else kwargs.get(keyword))
+            return original(*args, **kwargs)
+
+        setattr(module, name, wrappers.setdefault(original, write))
+
+    for module, *function in NATIVE_WRITERS:
+        after_import(module, functools.partial(patch, *function))

@@ -1,0 +1,28 @@
+"""Has the trainer save the files that a script writes. actors/training/trainer/script-files.ts is the other side."""
+
+import os
+
+from ..channel import Channel
+from ..writes import Pace, Writes
+from .settings import Settings
+
+
+class ScriptFiles:
+    """Watches what the script writes from now on. It does nothing unless the trainer has named a journal."""
+
+    def __init__(self, channel: Channel, settings: Settings) -> None:
+        self._channel = channel
+        self._pace: Pace | None = None
+        part = 0 if settings.part is None else settings.part["index"]
+        self.output_dir = settings.output_dir or os.path.join(settings.scratch, f"output-{part}")
+        # Of a split model, only the first part's files count.
+        self._is_first_part = part == 0
+        if settings.journal is not None:
+            writes = Writes(settings.journal, [os.getcwd(), settings.source, self.output_dir], settings.script_args)
+            writes.install()
+            self._pace = Pace(writes)
+
+    def after_step(self, is_main: bool) -> None:
+        """Returns when the other trainers have what the main one has written. The trainer must be waiting for a reply."""
+        if self._pace is not None and is_main and self._is_first_part:
+            self._pace.after_step(lambda: self._channel.ask("saveFiles", {}))
