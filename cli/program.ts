@@ -51,6 +51,7 @@ import { trainCommand } from './commands/train.ts'
 import { uiCommand } from './commands/ui.ts'
 import { undeployCommand } from './commands/undeploy.ts'
 import { usageCommand } from './commands/usage.ts'
+import { verifyCommand } from './commands/verify.ts'
 import type { Context, World } from './context.ts'
 import { requireNode } from './control/discover.ts'
 import { INTERRUPTED } from './interrupt.ts'
@@ -60,6 +61,7 @@ const commands = [
   joinCommand,
   trainCommand,
   runCommand,
+  verifyCommand,
   testCommand,
   predictCommand,
   featuresCommand,

@@ -99,7 +99,7 @@ def save_weights(model: nn.Module, path: str, metadata: dict[str, str]) -> None:
 
 def load_weights(model: nn.Module, path: str, label: str, strict: bool, prefix: str = "") -> list[str]:
     """Loads tensors by name, and returns notes on those that have no counterpart. `label` names the file in messages."""
-    given, notes = match_weights(model, _read(path, label), label, strict, prefix)
+    given, notes = match_weights(model, read_tensors(path, label), label, strict, prefix)
     model.load_state_dict(given, strict=False)
     return notes
 
@@ -167,7 +167,7 @@ def stored_tensors(path: str, label: str) -> dict[str, StoredTensor]:
         raise UsageError(f"{label} is not a complete safetensors file; write it with safetensors.torch.save_model") from None
 
 
-def _read(path: str, label: str) -> dict[str, torch.Tensor]:
+def read_tensors(path: str, label: str) -> dict[str, torch.Tensor]:
     stored = stored_tensors(path, label)
     with open(path, "rb") as file:
         memory = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)

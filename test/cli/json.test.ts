@@ -109,6 +109,7 @@ t.test('records have the keys that the documentation promises', async t => {
     'test',
     'saved',
     'output',
+    'verdict',
     'predictions',
     'features',
     'prediction',

@@ -34,7 +34,7 @@ def restoring_counters() -> Iterator[None]:
     snapshot = _Snapshot()
     frame: FrameType | None = sys._getframe()
     while frame is not None:
-        if _is_own(frame.f_code.co_filename):
+        if is_own(frame.f_code.co_filename):
             snapshot.add_frame(frame)
         frame = frame.f_back
     yield
@@ -75,7 +75,7 @@ class _Snapshot:
         items = list(mapping.items())
         for _, value in items:
             self._add(value, depth + 1)
-        return {key: value for key, value in items if _is_counter(value)}
+        return {key: value for key, value in items if is_counter(value)}
 
     def _add(self, value: Any, depth: int) -> None:
         if depth > _MAX_DEPTH or id(value) in self._seen:
@@ -89,8 +89,8 @@ class _Snapshot:
             keys = set(value)
             self._add_mapping(value, depth)
             # A `defaultdict` gets its keys when they are first used.
-            self._undo.append(lambda: [value.pop(key) for key in set(value) - keys if _is_counter(value[key]) or type(value[key]) is list])
-        elif _has_own_class(value):
+            self._undo.append(lambda: [value.pop(key) for key in set(value) - keys if is_counter(value[key]) or type(value[key]) is list])
+        elif has_own_class(value):
             if isinstance(value, nn.Module):
                 # The step itself takes care of these.
                 self._seen |= {id(own_parameters(value)), id(own_buffers(value))}
@@ -121,7 +121,7 @@ class _Snapshot:
         self._undo.append(restore)
 
 
-def _is_counter(value: Any) -> bool:
+def is_counter(value: Any) -> bool:
     return isinstance(value, numbers.Number) or _is_array(value)
 
 
@@ -132,12 +132,12 @@ def _is_array(value: Any) -> bool:
     return numpy is not None and type(value) is numpy.ndarray and value.size <= _MAX_VALUES
 
 
-def _has_own_class(value: Any) -> bool:
+def has_own_class(value: Any) -> bool:
     name = type(value).__module__
     if isinstance(value, type) or not hasattr(value, "__dict__") or not isinstance(name, str):
         return False
-    return name == "__main__" or name.startswith(_METRIC_MODULES) or _is_own(getattr(sys.modules.get(name), "__file__", None) or "<")
+    return name == "__main__" or name.startswith(_METRIC_MODULES) or is_own(getattr(sys.modules.get(name), "__file__", None) or "<")
 
 
-def _is_own(path: str) -> bool:
+def is_own(path: str) -> bool:
     return not (path.startswith(_LIBRARIES) or "site-packages" in path or "dist-packages" in path)

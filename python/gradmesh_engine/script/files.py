@@ -3,6 +3,8 @@
 import os
 
 from ..channel import Channel
+from ..verify import FOLDER_VARIABLE
+from ..verify.mirror import MirroredWrites
 from ..writes import Pace, Writes
 from .settings import Settings
 
@@ -18,7 +20,8 @@ class ScriptFiles:
         # Of a split model, only the first part's files count.
         self._is_first_part = part == 0
         if settings.journal is not None:
-            writes = Writes(settings.journal, [os.getcwd(), settings.source, self.output_dir], settings.script_args)
+            watched = settings.journal, [os.getcwd(), settings.source, self.output_dir], settings.script_args
+            writes = MirroredWrites(os.environ[FOLDER_VARIABLE], *watched) if FOLDER_VARIABLE in os.environ else Writes(*watched)
             writes.install()
             self._pace = Pace(writes)
 

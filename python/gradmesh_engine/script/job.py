@@ -162,7 +162,7 @@ class Job:
         loop = self._step_loop = _StepLoop(state.position.epoch, self._samples_of(loader, layout))
         self._has_steps = True
         trainer.report_logged()
-        while state.epoch == state.position.epoch and not self._is_over and trainer.wait_for_step():
+        while state.epoch == state.position.epoch and not self._is_over and self._wait_for_step():
             # The code around the inner loop must draw the same numbers on all trainers.
             seed_generators(state.randomness.seed, "step", self.step, cuda=state.attached.is_on_gpu)
             index = state.position.samples // loop.samples.size.batch_size
@@ -328,6 +328,10 @@ class Job:
         values = self._split.values_to_log(values)
         if self.is_main:
             self._trainer.logged.add(self.step, values)
+
+    def _wait_for_step(self) -> bool:
+        """Runs when the script's code between two steps has ended. `mesh verify` pauses here."""
+        return self._trainer.wait_for_step()
 
     def _mean(self, value: Any, weight: float, name: str) -> Any:
         tensor = value.detach() if isinstance(value, torch.Tensor) else torch.tensor(value, dtype=torch.float64)

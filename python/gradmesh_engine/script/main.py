@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 
 import torch
 
+from .. import verify
 from ..blocks import recompute_activations
 from ..channel import Channel
 from ..compat.torch import forbid_process_groups
@@ -109,7 +110,12 @@ def _attach_to_trainer(process: _Process, objects: Sequence[Any], settings: Sett
         process.trainer = kind(state, split, process.requests, settings, summary, process.files)
     # Trainers of release 0.3.0 would weight their micro-batches as before.
     checks_loss = check and settings.mode == "train" and settings.fixed_sizes is None
-    process.job = Job(state, split, process.trainer, settings, checks_loss)
+    if verify.FOLDER_VARIABLE in os.environ:
+        from ..verify.observer import ObservedJob
+
+        process.job = ObservedJob(os.environ[verify.FOLDER_VARIABLE], state, split, process.trainer, settings, checks_loss)
+    else:
+        process.job = Job(state, split, process.trainer, settings, checks_loss)
     return process.job
 
 

@@ -1,0 +1,4 @@
+"""The Python side of `mesh verify`. docs/internals/attach.md describes how its runs are made and compared."""
+
+# A script is being verified if this variable is set. It names the folder of the verification.
+FOLDER_VARIABLE = "GRADMESH_VERIFY"

@@ -1,0 +1,195 @@
+"""A job that records what its script does, and brings about the failures that the command has planned."""
+
+import contextlib
+import dataclasses
+import itertools
+import math
+import os
+import random
+import signal
+import sys
+import time
+import uuid
+from collections.abc import Callable, Generator, Iterator, Mapping
+from pathlib import Path
+from typing import Any, Literal
+
+import torch
+from torch import nn
+from torch.utils.data import IterableDataset
+
+from ..compat.torch import BatchNorm, without_compiling
+from ..reader import data_loader_in
+from ..script.job import Job
+from ..script.noise import ConstantNoise
+from ..script.samples import Samples, StepLayout
+from ..script.settings import Settings
+from ..script.split import Split
+from ..script.state import ScriptState
+from ..script.step import Step, StepRunner
+from ..script.trainer import Trainer
+from .records import Plan, Record
+from .values import Values, leaves
+from .variables import script_variables, unattached_values
+
+# The steps are spread over this many epochs, so that the code between two epochs runs before and after each failure.
+_EPOCHS = 4
+_POLL_SECONDS = 0.02
+
+
+class Observer:
+    """Writes the records of one trainer."""
+
+    def __init__(self, folder: Path, state: ScriptState, trainer: Trainer) -> None:
+        self.plan = Plan.read(folder)
+        self._folder, self._attached, self._trainer = folder, state.attached, trainer
+        self._role = "joined" if self.plan.role == "first" and (folder / "killed").exists() else self.plan.role
+        self._process, self._numbers = uuid.uuid4().hex, itertools.count()
+        self._noise = ConstantNoise()
+        self._draws_in_python = False
+        if self._role == "joined":
+            _wait_until((folder / "continue-joining").exists)
+
+    def record(self, step: int, kind: Literal["gradient", "log", "state"], values: dict[str, Values]) -> None:
+        attached = self._attached
+        facts = {
+            "device": "GPU" if attached.is_on_gpu else "CPU",
+            "has_half": self._noise.has_half or any(slot.tensor.dtype != torch.float32 for slot in attached.slots),
+            "draws_numbers": self._draws_in_python or self._noise.is_random,
+            "normalizes_batches": any(isinstance(layer, BatchNorm) and layer.training for layer in attached.model.modules()),
+        }
+        Record(self._process, self._role, self._trainer.is_main, step, kind, values, facts).write(self._folder, next(self._numbers))
+
+    def record_state(self, step: int) -> None:
+        attached, variables = self._attached, script_variables()
+        names = {id(value): name for name, value in reversed(variables.items())}
+        values: dict[str, Values] = {
+            "parameters": dict(leaves("", {slot.name: slot.tensor for slot in attached.slots})),
+            "buffers": dict(leaves("", dict(attached.model.named_buffers()))),
+            "optimizers": {},
+            "objects": {},
+        }
+        others = [value for value in (*attached.others, attached.framework) if value is not None]
+        for index, value in enumerate(others):
+            is_unique = sum(type(other) is type(value) for other in others) == 1
+            name = names.get(id(value), type(value).__name__ + ("" if is_unique else str(index)))
+            values["optimizers" if isinstance(value, torch.optim.Optimizer) else "objects"].update(leaves(name, value.state_dict()))
+        modules = [module for module in (attached.model, *others) if isinstance(module, nn.Module)]
+        shared = [tensor for module in modules for tensor in (*module.parameters(), *module.buffers())]
+        values["variables"] = unattached_values(variables, [*(value for value in others if value not in modules), *shared])
+        self.record(step, "state", values)
+
+    @contextlib.contextmanager
+    def computing(self) -> Iterator[None]:
+        """Encloses the script's code for a part of a batch. Dropout depends on how the batch is divided, so it is made constant."""
+        before = _python_generators()
+        with without_compiling(), self._noise:
+            yield
+        self._draws_in_python |= _python_generators() != before
+
+    def kill_if_due(self, step: int) -> None:
+        if step != self.plan.kill_after or not self._trainer.is_main or (self._folder / "killed").exists():
+            return
+        _wait_until(lambda: len(list(self._folder.glob(f"reached-{step}-*"))) >= self.plan.trainers)
+        (self._folder / "killed").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    def reach_end_of_step(self, step: int) -> None:
+        """Runs after the code between two steps. The group changes only here, because `job.mean` is not exact while it does."""
+        if self.plan.role == "first":
+            (self._folder / f"reached-{step}-{self._process}").touch()
+        if step in self.plan.pauses:
+            _wait_until((self._folder / f"continue-{step}").exists)
+
+    def follow_reference(self, step: Step) -> None:
+        """Records how far a step's gradient is from that of the reference, and then replaces it with that.
+
+        Optimizers such as Adam amplify rounding errors until they look like mistakes. With the same gradients, all else must be equal.
+        """
+        number, parameters = step.number + 1, {slot.name: slot.tensor for slot in self._attached.slots}
+        path = self._folder / f"gradient-{number}.pt"
+        if self._role == "reference":
+            gradients = {name: parameter.grad for name, parameter in parameters.items() if parameter.grad is not None}
+            torch.save((gradients, step.loss), path)
+            self.record(number, "gradient", {"loss": {"step.loss": step.loss}})
+        elif path.exists():
+            gradients, loss = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
+            errors = {name: _replace_gradient(parameter, gradients.get(name)) for name, parameter in parameters.items()}
+            worst = max(errors, key=lambda name: errors[name][0])
+            distance, norm = (math.hypot(*column) for column in zip(*errors.values(), strict=True))
+            error = distance / norm if 0 < distance < math.inf else distance
+            self.record(number, "gradient", {"loss": {"step.loss": step.loss}, "error": {worst: error}})
+            step.loss = loss
+
+
+def _replace_gradient(parameter: torch.Tensor, expected: torch.Tensor | None) -> tuple[float, float]:
+    """Returns the norm of the change, and the larger of the two norms."""
+    actual = parameter.grad
+    parameter.grad = None if expected is None else torch.empty_like(parameter).copy_(expected)
+    old, new = (parameter.new_zeros(()).float() if gradient is None else gradient.float() for gradient in (actual, parameter.grad))
+    if not (old.isfinite().all() and new.isfinite().all()):
+        # Whether a scaled loss overflows depends on the division of the batch, and the script skips such a step.
+        return (0, 0) if not new.isfinite().all() else (math.inf, 0)
+    return float((old - new).norm()), max(float(old.norm()), float(new.norm()))
+
+
+def _wait_until(condition: Callable[[], bool]) -> None:
+    while not condition():
+        time.sleep(_POLL_SECONDS)
+
+
+def _python_generators() -> object:
+    numpy = sys.modules.get("numpy")
+    return random.getstate(), numpy and (numpy.random.get_state()[1].tobytes(), numpy.random.get_state()[2])
+
+
+class ObservedRunner(StepRunner):
+    observer: Observer
+
+    def run(self, step: Step, samples: Samples) -> Generator[Any, None, None]:
+        self.observer.record_state(step.number)
+        self.observer.kill_if_due(step.number)
+        with contextlib.closing(super().run(step, samples)) as micro_batches:
+            for batch in micro_batches:
+                with self.observer.computing() if samples.layout.ranks is None and not step.is_trial else contextlib.nullcontext():
+                    yield batch
+        self.observer.follow_reference(step)
+
+
+class ObservedJob(Job):
+    """The job of a script under `mesh verify`."""
+
+    def __init__(self, folder: str, state: ScriptState, split: Split, trainer: Trainer, settings: Settings, checks_loss: bool) -> None:
+        super().__init__(state, split, trainer, settings, checks_loss)
+        self.runner = runner = ObservedRunner(state, split, trainer, checks_loss)
+        self._observer = runner.observer = Observer(Path(folder), state, trainer)
+        self._shortens_epochs = False
+
+    def steps(self, *args: Any, **kwargs: Any) -> Iterator[Step]:
+        # A framework counts the steps of an epoch itself, and its adapter does not call this.
+        self._shortens_epochs = True
+        return super().steps(*args, **kwargs)
+
+    def steps_with(self, loader: Any, layout: StepLayout) -> Iterator[Step]:
+        if self._shortens_epochs and self._limits is not None:
+            steps = math.ceil(self._observer.plan.steps / min(self._limits.epochs, _EPOCHS))
+            if isinstance(data_loader_in(loader).dataset, IterableDataset):
+                layout = dataclasses.replace(layout, steps_per_epoch=min(steps, layout.steps_per_epoch or steps))
+            else:
+                layout = dataclasses.replace(layout, max_batches=math.ceil(steps / layout.phases) * layout.batches)
+        return super().steps_with(loader, layout)
+
+    def log(self, values: Mapping[str, Any]) -> None:
+        super().log(values)
+        # Inside the inner loop, a value is meant to describe one trainer's samples.
+        if self.is_main and self.runner.computing is None:
+            self._observer.record(self.step, "log", {"logged": dict(leaves("", {name: float(value) for name, value in values.items()}))})
+
+    def _wait_for_step(self) -> bool:
+        self._observer.reach_end_of_step(self.step)
+        return super()._wait_for_step()
+
+    def end_loops(self) -> None:
+        if self._is_training:
+            self._observer.record_state(self.step)
+        super().end_loops()

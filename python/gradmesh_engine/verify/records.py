@@ -1,0 +1,64 @@
+"""What the trainers of a verification write down, in a folder that they share with the command."""
+
+import json
+import os
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal
+
+import torch
+
+from .values import Values
+
+# The trainer of the reference run, one of the other run's first trainers, the one that joins after the kill, or one of the resumed job.
+Role = Literal["reference", "first", "joined", "resumed"]
+
+
+@dataclass
+class Plan:
+    """What the command wants of the current job. cli/verify/runs.ts writes it."""
+
+    role: Role
+    steps: int
+    trainers: int
+    # The main trainer is killed in the step after this one.
+    kill_after: int | None = None
+    # After these steps, the trainers wait until the command has arranged the join or the stop.
+    pauses: list[int] = field(default_factory=list)
+
+    @classmethod
+    def read(cls, folder: Path) -> "Plan":
+        fields = json.loads((folder / "plan.json").read_text())
+        return cls(fields["role"], fields["steps"], fields["trainers"], fields.get("killAfter"), fields.get("pauses", []))
+
+
+@dataclass
+class Record:
+    """What one trainer has seen at one point.
+
+    Attributes:
+        step: The number of steps whose gradients are complete.
+        kind: The `gradient` of that step, a call of `log` after it, or the `state` when the next step begins.
+        values: The values of each group, such as `parameters` or `variables`.
+    """
+
+    process: str
+    role: Role
+    is_main: bool
+    step: int
+    kind: Literal["gradient", "log", "state"]
+    values: dict[str, Values]
+    # What may explain a difference.
+    facts: dict[str, Any] = field(default_factory=dict)
+
+    def write(self, folder: Path, number: int) -> None:
+        path = folder / "records" / f"{self.process}-{number:06}"
+        # A trainer may be killed at any time.
+        torch.save(vars(self), path.with_suffix(".part"))
+        os.replace(path.with_suffix(".part"), path.with_suffix(".pt"))
+
+
+def read_records(folder: Path) -> list[Record]:
+    """Returns all records in the order of their steps."""
+    records = [Record(**torch.load(path, weights_only=True)) for path in sorted((folder / "records").glob("*.pt"))]
+    return sorted(records, key=lambda record: (record.step, ("gradient", "log", "state").index(record.kind), not record.is_main))

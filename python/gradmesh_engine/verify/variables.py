@@ -1,0 +1,59 @@
+"""Looks at the variables of a running script, to name its attached objects and to find the state that it has not attached."""
+
+import itertools
+import sys
+from collections import deque
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any
+
+from torch import nn
+
+from ..script.counters import has_own_class, is_counter, is_own
+from .values import Values, leaves
+
+_MAX_DEPTH = 3
+# Larger containers are data. Of a module, this many tensors are enough to see that it has changed.
+_MAX_ITEMS = 32
+_MAX_VALUES = 2000
+
+
+def script_variables() -> dict[str, Any]:
+    """Returns the variables of the script's own functions among the callers. Inner ones hide outer ones."""
+    variables: dict[str, Any] = {}
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if is_own(frame.f_code.co_filename):
+            variables = {**frame.f_globals, **frame.f_locals, **variables}
+        frame = frame.f_back
+    return {name: value for name, value in variables.items() if not name.startswith("__")}
+
+
+def unattached_values(variables: dict[str, Any], attached: list[Any]) -> Values:
+    """Returns the numbers and the small arrays that the variables lead to, apart from those of attached objects."""
+    seen = {id(value) for value in attached}
+
+    def visit(name: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:
+        if is_counter(value):
+            yield from leaves(name, value)
+            return
+        if depth > _MAX_DEPTH or id(value) in seen:
+            return
+        seen.add(id(value))
+        children: list[tuple[str, Any]] = []
+        if type(value) in (list, deque, set):
+            yield f"len({name})", len(value)
+            children = [] if type(value) is set or len(value) > _MAX_ITEMS else [(f"{name}[{i}]", item) for i, item in enumerate(value)]
+        elif isinstance(value, dict):
+            children = [(f"{name}[{key!r}]", item) for key, item in itertools.islice(value.items(), _MAX_ITEMS)]
+        elif issubclass(type(value), nn.Module):
+            for key, tensor in itertools.islice(itertools.chain(value.named_parameters(), value.named_buffers()), _MAX_ITEMS):
+                if id(tensor) not in seen:
+                    yield from leaves(f"{name}.{key}", tensor)
+        if has_own_class(value):
+            children += [(f"{name}.{key}", item) for key, item in vars(value).items() if not key.startswith("_")]
+        for child in children:
+            yield from visit(*child, depth + 1)
+
+    found = (pair for name, value in variables.items() for pair in visit(name, value, 0))
+    return dict(itertools.islice(found, _MAX_VALUES))
