@@ -197,7 +197,11 @@ export class RunFolder {
    * @throws NotFoundError if the model does not become available
    */
   async finish(service: NodeService, job: string, done: boolean, options: SyncOptions = {}): Promise<JobFile[]> {
-    if (this.#isScript) await saveScriptOutput(service, job, join(this.path, PRINTED_FOLDER), options)
+    if (this.#isScript) {
+      await saveScriptOutput(service, job, join(this.path, PRINTED_FOLDER), options)
+      const { score } = await service.job(job, options)
+      if (score !== undefined) this.writeConfig({ ...readConfig(this.path), score })
+    }
     for (let left = FINISH_ATTEMPTS; ; left--) {
       const files = await this.sync(service, job, options)
       const awaitsCheckpoint = stepOf(this.checkpoint) < this.#announced && left > FINISH_ATTEMPTS - CHECKPOINT_ATTEMPTS

@@ -175,7 +175,7 @@ async function runsIn(root: string): Promise<string[]> {
   return names.map(name => join(root, name)).filter(path => existsSync(join(path, CONFIG)))
 }
 
-async function readConfig(path: string): Promise<{ spec: JobSpec; started?: string; fetched?: string }> {
+async function readConfig(path: string): Promise<{ spec: JobSpec; started?: string; fetched?: string } & Pick<JobStatus, 'score'>> {
   try {
     const config = JSON.parse(await readFile(join(path, CONFIG), 'utf8'))
     if (typeof config?.spec?.model !== 'string') throw new Error('it describes no job')
@@ -186,10 +186,10 @@ async function readConfig(path: string): Promise<{ spec: JobSpec; started?: stri
 }
 
 async function readStatus(job: string, path: string, size: number, modified: number): Promise<JobStatus> {
-  const { spec, started, fetched } = await readConfig(path)
+  const { spec, started, fetched, score } = await readConfig(path)
   const submitted = Date.parse(started ?? fetched ?? '') || modified
   const zeros = { generation: 0, step: 0, epoch: 0, samples: 0, epochSize: 0, deviceSeconds: 0, preempted: 0 }
-  const status: JobStatus = { job, spec, state: 'running', members: [], submitted, ...zeros }
+  const status: JobStatus = { job, spec, state: 'running', members: [], submitted, ...zeros, ...(score && { score }) }
   let testLoss: number | undefined
   let reportedAt = modified
   // Such a run exports its best model, whose evaluation may be anywhere in the file.

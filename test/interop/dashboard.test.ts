@@ -363,3 +363,35 @@ t.test(
     t.same(problems, [])
   }
 )
+
+t.test(
+  "the list shows a script's loss and score, from a node and from its run folder",
+  { ...options, skip: skip || python.skip },
+  async t => {
+    const cluster = await Cluster.create(t)
+    await cluster.join('first', ['--python', python.path])
+    const [script, runs, node] = ['project/train.py', 'runs', 'first'].map(name => join(cluster.folder, name)) as [string, string, string]
+    await mkdir(join(cluster.folder, 'project'))
+    await writeFile(
+      script,
+      `import torch, gradmesh
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(1):
+    for step in job.steps(torch.utils.data.DataLoader(torch.ones(4, 1))):
+        for x in step:
+            (0 * model(x) + 1.25).mean().backward()
+        optimizer.step()
+    job.score(0.625, "f1", higher_is_better=True)
+`
+    )
+    await ended(cluster.command(['train', script, '--node', node, '--out', join(runs, 'one')]).child)
+    for (const source of [['--node', node], [runs]]) {
+      const { page, problems } = await open(t, (await serve(cluster, source)).dashboard)
+      await card(page, 'Finished').getByText('f1 0.625').waitFor()
+      t.match(await card(page, 'Finished').innerText(), /Training loss\s+Score[^]*\s1\.250*\s+f1 0\.625/i)
+      t.same(problems, [])
+    }
+  }
+)

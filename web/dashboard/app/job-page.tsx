@@ -146,6 +146,7 @@ function Headline({ job, hasNode }: { job: JobStatus; hasNode: boolean }): VNode
     <Stats
       items={[
         ['Training loss', job.loss !== job.testLoss && number(job.loss)],
+        ['Score', job.score !== undefined && number(job.score.value), job.score?.name],
         ['Test loss', number(job.testLoss)],
         ['Test accuracy', percent(job.accuracy)],
         ['Step', training && count(job.step), steps === undefined ? undefined : `of ${count(steps)}`],

@@ -92,10 +92,25 @@ export function JobsPage({ jobs, query, hasNode }: { jobs: JobStatus[]; query: U
   const owner: Column<JobStatus> = { title: 'Owner', class: 'minor', sort: job => job.owner ?? '', cell: job => job.owner }
   const first = jobs.some(job => job.owner !== undefined) ? [select, name, owner, state] : [select, name, state]
   const submitted = numberColumn<JobStatus>('Submitted', job => job.submitted || undefined, dateTime, 'minor')
+  // A script with its own loop has no test set. It has a training loss, and the score that it reports.
+  const hasOwnLoop = (job: JobStatus): boolean => job.spec.scriptArgs !== undefined
+  const scriptResults: Column<JobStatus>[] = [
+    numberColumn('Training loss', job => (hasOwnLoop(job) ? job.loss : undefined), number, 'minor'),
+    {
+      title: 'Score',
+      class: 'number',
+      sort: job => job.score?.value,
+      cell: ({ score }) => (score ? `${score.name} ${number(score.value)}` : '–')
+    }
+  ]
+  const testResults: Column<JobStatus>[] = [
+    numberColumn('Test loss', job => job.testLoss ?? reports.get(job.job)?.loss, number, 'minor'),
+    numberColumn('Accuracy', job => job.accuracy ?? reports.get(job.job)?.accuracy, percent)
+  ]
   const results = [
     numberColumn<JobStatus>('Step', job => (taskOf(job) === 'train' ? job.step : undefined), count, 'minor'),
-    numberColumn<JobStatus>('Test loss', job => job.testLoss ?? reports.get(job.job)?.loss, number, 'minor'),
-    numberColumn<JobStatus>('Accuracy', job => job.accuracy ?? reports.get(job.job)?.accuracy, percent)
+    ...(jobs.some(hasOwnLoop) ? scriptResults : []),
+    ...(jobs.every(hasOwnLoop) ? [] : testResults)
   ]
   const resources = [
     numberColumn<JobStatus>('Memory', job => job.resources?.memoryBytes, bytes, 'minor'),
