@@ -390,7 +390,7 @@ for epoch in job.epochs(1):
     for (const source of [['--node', node], [runs]]) {
       const { page, problems } = await open(t, (await serve(cluster, source)).dashboard)
       await card(page, 'Finished').getByText('f1 0.625').waitFor()
-      t.match(await card(page, 'Finished').innerText(), /Training loss\s+Score[^]*\s1\.250*\s+f1 0\.625/i)
+      t.match(await card(page, 'Finished').innerText(), /Training loss\s+Score[\s\S]*\s1\.250*\s+f1 0\.625/i)
       t.same(problems, [])
     }
   }

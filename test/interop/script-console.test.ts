@@ -61,7 +61,7 @@ t.test('in a terminal, a script has its colours, a moving bar, a debugger and it
   await ended(child)
   t.equal(child.exitCode, 0, output)
   t.equal(output.split('\x1b[32mloading').length, 2, 'the coloured line appears once')
-  t.match(output, /\(Pdb\) [^]*3333/)
+  t.match(output, /\(Pdb\) [\s\S]*3333/)
   const kept = output.split('\r\n').map(line => line.split('\r\x1b[2K').at(-1)!)
   t.match(
     kept.filter(line => /\d%\|/.test(line)),
@@ -89,7 +89,7 @@ t.test('on two nodes', { skip }, async t => {
     t.equal((await mesh('logs', 'two', '--all-trainers')).output.match(/-cpu-0: step 8$/gm)?.length, 2)
     await mesh('fetch', 'two', '--out', join(cluster.folder, 'fetched'))
     const files = read('fetched/printed/*.log')
-    t.match(files, { length: 2, 0: /with \*\*\*\n[^]*step 8\n/, 1: /with \*\*\*\n[^]*step 8\n/ })
+    t.match(files, { length: 2, 0: /with \*\*\*\n[\s\S]*step 8\n/, 1: /with \*\*\*\n[\s\S]*step 8\n/ })
     t.same(read('two/printed/*.log'), files)
   })
 
