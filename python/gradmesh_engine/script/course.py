@@ -66,8 +66,8 @@ class Course:
 
     @classmethod
     def decode(cls, fields: dict[str, Any]) -> "Course":
-        scores = {name: Score(**fields[name]) for name in ("latest", "best") if fields.get(name) is not None}
-        return cls(**fields | scores)
+        scores: dict[str, Any] = {name: Score(**fields[name]) for name in ("latest", "best") if fields.get(name) is not None}
+        return cls(**(fields | scores))
 
 
 def _has_name(name: str, wanted: str | None) -> bool:

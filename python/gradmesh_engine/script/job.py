@@ -352,7 +352,7 @@ class Job:
 
     @property
     def _is_in_step(self) -> bool:
-        step = self._step_loop and self._step_loop.step
+        step = None if self._step_loop is None else self._step_loop.step
         return step is not None and not step.is_complete
 
     @property
