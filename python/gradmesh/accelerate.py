@@ -72,8 +72,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         return self.__epochs(count, max_steps)
 
     def __epochs(self, count: int, max_steps: int | None) -> Iterator[int]:
-        yield from self.job.epochs(count, max_steps)
-        self.__writes.catch_up()
+        try:
+            yield from self.job.epochs(count, max_steps)
+        finally:
+            self.__writes.catch_up()
 
     def steps(self, loader: Any, steps_per_epoch: int | None = None, phases: int = 1) -> Iterator[Step]:
         """Yields the remaining steps of an epoch, as `job.steps` does. A loop over a step gives this trainer's micro-batches."""

@@ -1,36 +1,40 @@
-"""Lets `mesh train SCRIPT.py` run a script that uses Lightning's Trainer. See docs/train/attach.md."""
+"""Lets `mesh train SCRIPT.py` run a script that uses Lightning's Trainer. See docs/train/frameworks.md."""
 
 import contextlib
-import importlib
-import importlib.util
+import copy
+import functools
 import math
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 from unittest import mock
 
 import torch
+from torch.utils.data import IterableDataset
 
 from gradmesh_engine.compat.versions import LIGHTNING
 from gradmesh_engine.errors import UsageError, logger
+from gradmesh_engine.reader import data_loader_in
 from gradmesh_engine.script.job import Job
-from gradmesh_engine.script.main import requested_ranks
+from gradmesh_engine.script.logged import numbers_in
+from gradmesh_engine.script.main import is_on_trainer, requested_ranks
+from gradmesh_engine.script.main_writes import MainWrites
+from gradmesh_engine.script.samples import StepLayout
 from gradmesh_engine.script.step import Step
 
 from ._attach import attach
+from ._lightning_logs import Entry, LogRecorder, MainLoggers, merged, set_rank
+from ._lightning_package import has_own_hook, imported, lightning
+from ._lightning_state import TrainerProgress
 
-# Lightning is published under two names, whose classes do not mix. The one that the script has imported takes precedence.
-_NAMES = ("lightning.pytorch", "pytorch_lightning")
-_INSTALLED = _NAMES[0] if importlib.util.find_spec("lightning") else _NAMES[1]
-_lightning: Any = importlib.import_module(next((name for name in _NAMES if name in sys.modules), _INSTALLED))
-_strategies: Any = importlib.import_module(f"{_lightning.__name__}.strategies")
+_callbacks: Any = imported("callbacks")
+_strategies: Any = imported("strategies")
 
 
-class _Steps:
-    """Stands for the training loader. Lightning gets one empty batch per step, and only `training_step` sees the samples."""
+class _StandIn:
+    """Stands for a loader. Lightning gets an empty tensor for each batch, and only the strategy sees the samples."""
 
-    def __init__(self, count: int, iterate: Callable[[], Iterator[Any]]) -> None:
-        self._count, self._iterate = count, iterate
+    def __init__(self, loader: Any, count: int, iterate: Callable[[], Iterator[Any]]) -> None:
+        self._loader, self._count, self._iterate = loader, count, iterate
 
     def __len__(self) -> int:
         return self._count
@@ -38,12 +42,20 @@ class _Steps:
     def __iter__(self) -> Iterator[Any]:
         return self._iterate()
 
+    @property
+    def dataset(self) -> Any:
+        return self._loader.dataset
+
+    @property
+    def batch_size(self) -> Any:
+        return self._loader.batch_size
+
 
 class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
     """Pass it as `Trainer(strategy=Strategy())`. The training loader's batch size is that of all trainers together.
 
     With `--ranks N`, it is that of each of N processes instead, as with `strategy="ddp"`. This class uses private names of Lightning,
-    which python/tests/test_frameworks.py lists.
+    which python/tests/test_frameworks.py lists. Its own names start with two underscores, so that they cannot collide with those.
     """
 
     job: Job | None = None
@@ -51,105 +63,309 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
 
     def __init__(self, device: str | None = None) -> None:
         super().__init__(device or ("cuda:0" if torch.cuda.is_available() else "cpu"))
-        self._loader: Any = None
+        # Whether the job is in its loops. The code after them runs on one trainer, as in a single process.
+        self.__is_training = False
+        # What the batches of a divided validation have logged, of those that Lightning has yet to ask for.
+        self.__validated: list[list[Entry]] = []
+        self.__changes = contextlib.ExitStack()
+
+    @property
+    def __trainer(self) -> Any:
+        return self.lightning_module.trainer
+
+    # The start and the end
+
+    def setup_environment(self) -> None:
+        super().setup_environment()
+        trainer = self.__trainer
+        if trainer.state.fn == "fit":
+            # Lightning would start the loggers now, on all trainers.
+            self.__logs_hyperparameters = trainer.enable_autolog_hparams
+            self.__changes.enter_context(mock.patch.object(trainer, "enable_autolog_hparams", False))
+            self.__changes.callback(set_rank, True)
+            set_rank(not is_on_trainer())
+
+    def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
+        if name == "pre_setup" and self.__trainer.state.fn == "fit":
+            set_rank(True)
+
+    def process_dataloader(self, dataloader: Any) -> Any:
+        trainer = self.__trainer
+        if not trainer.training:
+            is_divided = trainer.state.fn == "fit" and is_on_trainer() and _only_logs(trainer) and _has_length(dataloader)
+            return _StandIn(dataloader, len(dataloader), functools.partial(self.__validate, dataloader)) if is_divided else dataloader
+        self.__loader = dataloader
+        if _has_length(dataloader):
+            self.__batches = math.ceil(len(dataloader) / (requested_ranks() or 1))
+        elif isinstance(trainer.limit_train_batches, int):
+            self.__batches = trainer.limit_train_batches
+        else:
+            raise UsageError("the training loader has no length; set limit_train_batches to the number of batches in an epoch")
+        return _StandIn(dataloader, self.__batches, self.__run_epoch)
+
+    def on_train_start(self) -> None:
+        module, trainer = self.lightning_module, self.__trainer
+        for warning in LIGHTNING.warnings(lightning.__version__):
+            logger.warning(warning)
+        _check(trainer)
+        schedulers = [config.scheduler for config in self.lr_scheduler_configs]
+        scalers = filter(None, [getattr(self.precision_plugin, "scaler", None)])
+        self.__progress = TrainerProgress(trainer)
+        self.job = job = attach(module, *self.optimizers, *schedulers, *scalers, self.__progress)
+        if job.is_split and _averagers(trainer):
+            raise UsageError("Lightning cannot average the weights of a split model; remove the callback, or omit --shard and --pipeline")
+        self.__writes, self.__recorder = MainWrites(job), LogRecorder(module)
+        self.__loggers = MainLoggers(trainer, self.__writes, self.__logs_hyperparameters)
+        self.__changes.callback(self.__loggers.close)
+        loop = trainer.fit_loop
+        self.__changes.enter_context(mock.patch.object(loop, "on_advance_end", functools.partial(self.__end_epoch, loop.on_advance_end)))
+
+        self.__accumulation = trainer.accumulate_grad_batches
+        steps_per_epoch = math.ceil(trainer.num_training_batches / self.__accumulation)
+        max_steps = trainer.max_steps if trainer.max_steps > 0 else None
+        # StochasticWeightAveraging may add an epoch for the batch normalization, which runs after the job's last step.
+        max_epochs = min([trainer.max_epochs, *(getattr(callback, "_max_epochs", math.inf) for callback in _averagers(trainer))])
+        self.__epoch_count = max_epochs if max_epochs >= 0 else math.ceil(trainer.max_steps / steps_per_epoch)
+        self.__epochs = job.epochs(self.__epoch_count, max_steps)
+        self.__is_training, self.__is_cut_short = True, False
+        epoch = next(self.__epochs, None)
+        # A trainer that joins starts with Lightning's counters at zero.
+        first_epoch = next(known for known in (epoch, self.__progress.epoch, self.__epoch_count) if known is not None)
+        for tracker in (loop.epoch_progress.current, loop.epoch_progress.total):
+            _advance(tracker, first_epoch)
+        _advance(loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total, job.step)
+        loop.epoch_loop._batches_that_stepped = job.step
+        self.__loggers.is_resumed = self.__progress.step > 0
+        self.__loggers.follow(job.is_main)
+        if epoch is None:
+            self.__end_job()
+
+    def __end_job(self) -> None:
+        assert self.job is not None
+        trainer = self.__trainer
+        self.job.end_loops()
+        self.__is_training = False
+        self.__loggers.follow(True)
+        self.__writes.catch_up()
+        if trainer.current_epoch < self.__epoch_count or trainer.max_epochs < 0:
+            trainer.should_stop = True
+            self.__changes.enter_context(mock.patch.object(trainer.fit_loop, "min_epochs", 0))
+            self.__changes.enter_context(mock.patch.object(trainer.fit_loop.epoch_loop, "min_steps", None))
+
+    def on_train_end(self) -> None:
+        assert self.job is not None
+        trainer = self.__trainer
+        # These may have given the module other weights, such as their average.
+        if _averagers(trainer) or any(has_own_hook(value, "on_train_end".__eq__) for value in (self.lightning_module, *trainer.callbacks)):
+            self.job.replace_result()
+
+    def teardown(self) -> None:
+        self.__is_training = False
+        self.__changes.close()
+        super().teardown()
+
+    # An epoch
+
+    def __run_epoch(self) -> Iterator[Any]:
+        if not self.__is_training:
+            yield from self.__loader
+            return
+        assert self.job is not None
+        trainer, ranks = self.__trainer, self.job.ranks
+        if trainer.accumulate_grad_batches != self.__accumulation:
+            raise UsageError("accumulate_grad_batches has changed, but the job's steps must keep their size; remove its scheduler")
+        batches = trainer.num_training_batches
+        limits: dict[str, Any] = {}
+        if not isinstance(data_loader_in(self.__loader).dataset, IterableDataset):
+            limits["max_batches"] = batches * (ranks or 1) if batches < self.__batches else None
+        elif batches < self.__batches or not _has_length(self.__loader):
+            limits["steps_per_epoch"] = math.ceil(batches / self.__accumulation)
+        layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, shrinks_short_step=True, **limits)
+        self.__steps = self.job.steps_with(self.__loader, layout)
+        progress = trainer.fit_loop.epoch_loop.batch_progress
+        for step in self.__steps:
+            self.__step = self.__writes.watch(step)
+            self.__loggers.follow(self.job.is_main)
+            done = step.index * self.__accumulation
+            if progress.total.ready == 0:
+                _advance(progress.current, done)
+                _advance(progress.total, trainer.current_epoch * batches + done)
+                trainer.fit_loop._data_fetcher.fetched += done
+            for _ in range(min(self.__accumulation, batches - done)):
+                yield torch.empty(0)
+        # Lightning asks for more batches than the job has only if the job ends early.
+        self.__is_cut_short = True
+
+    def __end_epoch(self, run_hooks: Callable[[], None]) -> None:
+        """Takes the place of the end of Lightning's epoch, so that the job has ended before the callbacks' `on_train_end`."""
+        if not self.__is_training:
+            return run_hooks()
+        # A further checkpoint could replace the best one that a resumed run will expect.
+        if not self.__is_cut_short:
+            run_hooks()
+            self.__progress.epoch_logs = []
+        fit_loop = self.__trainer.fit_loop
+        has_stopped = self.__is_cut_short or (self.__trainer.should_stop and fit_loop._can_stop_early)
+        if has_stopped or next(self.__epochs, None) is None:
+            self.__end_job()
+
+    # A step
+
+    def training_step(self, _empty: Any, *args: Any, **kwargs: Any) -> Any:
+        """The first of Lightning's batches in a step computes all of them. Each then logs what belongs to it."""
+        if not self.__is_training:
+            return super().training_step(_empty, *args, **kwargs)
+        step, progress = self.__step, self.__progress
+        if not step.is_complete:
+            self.__compute(step, args, kwargs)
+        if progress.has_loaded_logs:
+            progress.has_loaded_logs = False
+            self.__recorder.log(progress.epoch_logs)
+        entries = self.__logged.get(self.__trainer.fit_loop.batch_idx % self.__accumulation, [])
+        self.__recorder.log(entries)
+        of_epoch = [entry | {"weight": entry["size"]} for entry in entries if entry["options"].get("on_epoch")]
+        progress.epoch_logs = merged(progress.epoch_logs + of_epoch)
+        mean = torch.tensor(step.loss, device=self.root_device)
+        return {**self.__output, "loss": mean} if isinstance(self.__output, Mapping) else mean
+
+    def __compute(self, step: Step, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        assert self.job is not None
+        module, first_index = self.lightning_module, self.__trainer.fit_loop.batch_idx
+        logged: list[tuple[int, int, list[Entry]]] = []
+        self.__output: Any = None
+        for batch in step:
+            batch = self.__to_device(batch)
+            index = step.batch_index // (self.job.ranks or 1)
+            # The means of an epoch must not include the trials.
+            with mock.patch.object(module, "log") if step.is_trial else self.__recorder.recording():
+                self.__output = output = super().training_step(batch, *[first_index + index for _ in args], **kwargs)
+            loss = output.get("loss") if isinstance(output, Mapping) else output
+            if loss is None:
+                step.weight = 0
+            else:
+                hook = module._current_fx_name
+                super().backward(loss, self.optimizers[0])
+                module._current_fx_name = hook
+            computing = self.job.runner.computing
+            if not (step.is_trial or computing is None or computing.micro_batch.is_filler):
+                logged.append((step.attempts, index, self.__recorder.entries(batch, loss, step.weight)))
+        self.__loggers.follow(self.job.is_main)
+        self.__gradients = [(parameter, parameter.grad) for parameter in module.parameters() if parameter.grad is not None]
+        for parameter, _ in self.__gradients:
+            parameter.grad = None
+        by_index: dict[int, list[Entry]] = {}
+        for own in self.job.gather([(index, entries) for attempt, index, entries in logged if attempt == step.attempts]):
+            for index, entries in own:
+                by_index.setdefault(index, []).extend(entries)
+        self.__logged = {index: merged(entries) for index, entries in by_index.items()}
+
+    def __to_device(self, batch: Any) -> Any:
+        module = self.lightning_module
+        return module._apply_batch_transfer_handler(module._on_before_batch_transfer(self.precision_plugin.convert_input(batch)))
+
+    def backward(self, closure_loss: torch.Tensor, *_args: Any, **_kwargs: Any) -> torch.Tensor:
+        """Lightning clears the gradients after `training_step`, so they are put back here."""
+        for parameter, gradient in self.__gradients:
+            parameter.grad = gradient
+        self.__gradients = []
+        return closure_loss
+
+    # Validation
+
+    def __validate(self, loader: Any) -> Iterator[Any]:
+        trainer = self.__trainer
+        if self.job is None or not self.__is_training or list(trainer.num_val_batches) != [len(loader)]:
+            yield from loader
+            return
+        signatures = imported("utilities.signature_utils")
+        takes_index = signatures.is_param_in_hook_signature(self.lightning_module.validation_step, "batch_idx", min_args=2)
+
+        def compute(index: int, batch: Any) -> list[Entry]:
+            batch = self.__to_device(batch)
+            with self.__recorder.recording():
+                super(Strategy, self).validation_step(batch, *([index] if takes_index else []))
+            return self.__recorder.entries(batch)
+
+        self.__validated = self.job.evaluate_numbered(compute, loader)
+        for _ in range(len(self.__validated)):
+            yield torch.empty(0)
+
+    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
+        if self.__validated:
+            return self.__recorder.log(self.__validated.pop(0))
+        return super().validation_step(*args, **kwargs)
+
+    def on_validation_end(self) -> None:
+        if self.job is None:
+            return
+        trainer = self.__trainer
+        metrics = {name: float(value) for name, value in numbers_in(trainer.callback_metrics).items()}
+        self.job.log(metrics)
+        if not self.__is_training:
+            return
+        self.__progress.metrics = metrics = self.job.from_main(metrics)
+        monitors = [*trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks]
+        monitor = next((callback for callback in monitors if getattr(callback, "monitor", None) in metrics), None)
+        if monitor is not None:
+            self.job.score(metrics[monitor.monitor], monitor.monitor, higher_is_better=monitor.mode == "max")
+
+    # What the main trainer decides and writes
 
     @property
     def is_global_zero(self) -> bool:
         return self.job is None or self.job.is_main
 
-    def process_dataloader(self, dataloader: Any) -> Any:
-        if not self.lightning_module.trainer.training:
-            return dataloader
-        self._loader = dataloader
-        self._steps_per_epoch = math.ceil(len(dataloader) / (requested_ranks() or 1))
-        return _Steps(self._steps_per_epoch, self._run_epoch)
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
+        return bool(self.job.from_main(bool(decision))) if self.job is not None and self.__is_training else decision
 
-    def on_train_start(self) -> None:
-        module = self.lightning_module
-        trainer = module.trainer
-        for warning in LIGHTNING.warnings(_lightning.__version__):
-            logger.warning(warning)
-        self._check(trainer)
-        schedulers = [config.scheduler for config in self.lr_scheduler_configs]
-        scalers = filter(None, [getattr(self.precision_plugin, "scaler", None)])
-        self.job = job = attach(module, *self.optimizers, *schedulers, *scalers)
-        max_steps = trainer.max_steps if trainer.max_steps > 0 else None
-        epochs = trainer.max_epochs if trainer.max_epochs >= 0 else math.ceil(trainer.max_steps / self._steps_per_epoch)
-        self._epochs = job.epochs(epochs, max_steps)
-        self._epoch = next(self._epochs, None)
-        self._steps: Iterator[Step] = iter(())
-        # A trainer that joins starts with Lightning's counters at zero.
-        loop = trainer.fit_loop
-        for tracker in (loop.epoch_progress.current, loop.epoch_progress.total):
-            _advance(tracker, epochs if self._epoch is None else self._epoch)
-        _advance(loop.epoch_loop.batch_progress.total, job.step)
-        _advance(loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total, job.step)
-        loop.epoch_loop._batches_that_stepped = job.step
-        trainer.should_stop = self._epoch is None
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        """Lightning's callbacks broadcast their decisions, and paths, which must stay each trainer's own."""
+        return self.reduce_boolean_decision(obj) if isinstance(obj, bool) else obj
 
-    def training_step(self, _empty: Any, *args: Any, **kwargs: Any) -> Any:
-        module = self.lightning_module
-        output: Any = None
-        for batch in self._step:
-            batch = module._apply_batch_transfer_handler(module._on_before_batch_transfer(self.precision_plugin.convert_input(batch)))
-            # `self.log` infers the number of samples from this.
-            module.trainer._results.batch, module.trainer._results.batch_size = batch, None
-            # The means of an epoch must not include the trials.
-            with mock.patch.object(module, "log") if self._step.is_trial else contextlib.nullcontext():
-                output = super().training_step(batch, *args, **kwargs)
-            loss = output.get("loss") if isinstance(output, Mapping) else output
-            if loss is None:
-                self._step.weight = 0
-                continue
-            hook = module._current_fx_name
-            super().backward(loss, self.optimizers[0])
-            module._current_fx_name = hook
-        self._gradients = [(parameter, parameter.grad) for parameter in module.parameters() if parameter.grad is not None]
-        for parameter, _ in self._gradients:
-            parameter.grad = None
-        mean = torch.tensor(self._step.loss, device=self.root_device)
-        return {**output, "loss": mean} if isinstance(output, Mapping) else mean
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        if self.__is_training and not self.is_global_zero and self.__trainer.fit_loop._should_accumulate():
+            # The optimizer is about to change the tensors.
+            checkpoint = copy.deepcopy(checkpoint)
+        self.__write(functools.partial(super().save_checkpoint, checkpoint, filepath, storage_options))
 
-    def backward(self, closure_loss: torch.Tensor, *_args: Any, **_kwargs: Any) -> torch.Tensor:
-        """Lightning clears the gradients after `training_step`, so they are put back here."""
-        for parameter, gradient in self._gradients:
-            parameter.grad = gradient
-        self._gradients = []
-        return closure_loss
+    def remove_checkpoint(self, filepath: Any) -> None:
+        self.__write(functools.partial(super().remove_checkpoint, filepath))
 
-    def on_validation_end(self) -> None:
-        if self.job is not None:
-            self.job.log(self.lightning_module.trainer.callback_metrics)
+    def __write(self, write: Callable[[], None]) -> None:
+        # Reading a split model's tensors needs all parts of its replica, which may not become the main one at the same time.
+        if self.job is not None and self.__is_training and not self.job.is_split:
+            self.__writes.do(write)
+        else:
+            write()
 
-    def on_train_end(self) -> None:
-        if next(self._steps, None) is not None or next(self._epochs, None) is not None:
-            raise UsageError("a callback has stopped the Trainer before the job's last step; remove it, and limit the job with max_steps")
 
-    def _run_epoch(self) -> Iterator[Any]:
-        assert self.job is not None
-        trainer = self.lightning_module.trainer
-        if self._epoch != trainer.current_epoch:
-            next(self._steps, None)
-            self._epoch = next(self._epochs, None)
-        if self._epoch is not None:
-            done = self.job.step % self._steps_per_epoch
-            _advance(trainer.fit_loop.epoch_loop.batch_progress.current, done)
-            trainer.fit_loop._data_fetcher.fetched += done
-            self._steps = self.job.steps(self._loader)
-            for self._step in self._steps:  # noqa: B020
-                yield torch.empty(0)
-        # Lightning asks for more batches than the job has only if the job ends early.
-        trainer.should_stop = True
+def _check(trainer: Any) -> None:
+    if not trainer.lightning_module.automatic_optimization:
+        raise UsageError("gradmesh.lightning needs automatic optimization; write the loop with gradmesh.attach(), or use mesh run")
+    if len(trainer.fit_loop._combined_loader.flattened) != 1:
+        raise UsageError("gradmesh.lightning trains on one DataLoader; combine the datasets, or use mesh run")
+    if trainer.ckpt_path is not None:
+        raise UsageError("ckpt_path does not apply; continue a run with mesh train --resume")
 
-    def _check(self, trainer: Any) -> None:
-        if not self.lightning_module.automatic_optimization:
-            raise UsageError("gradmesh.lightning needs automatic optimization; write the loop with gradmesh.attach(), or use mesh run")
-        if trainer.accumulate_grad_batches != 1:
-            raise UsageError("accumulate_grad_batches does not apply; multiply the loader's batch size by it, and pass --accumulate")
-        if len(trainer.fit_loop._combined_loader.flattened) != 1 or trainer.num_training_batches != self._steps_per_epoch:
-            raise UsageError("gradmesh.lightning trains on all batches of one DataLoader; remove limit_train_batches and further loaders")
-        if trainer.ckpt_path is not None:
-            raise UsageError("ckpt_path does not apply; continue a run with mesh train --resume")
+
+def _has_length(loader: Any) -> bool:
+    try:
+        return len(loader) >= 0
+    except (TypeError, NotImplementedError):
+        return False
+
+
+def _averagers(trainer: Any) -> list[Any]:
+    return [own for own in trainer.callbacks if isinstance(own, _callbacks.WeightAveraging | _callbacks.StochasticWeightAveraging)]
+
+
+def _only_logs(trainer: Any) -> bool:
+    """Whether a validation step can have no effect on the metrics but through `self.log`, so that any trainer can compute it."""
+    module = trainer.lightning_module
+    if any(kind.__module__.startswith("torchmetrics.") for layer in module.modules() for kind in type(layer).__mro__):
+        return False
+    owners = [module, *trainer.callbacks, *filter(None, [trainer.datamodule])]
+    return not any(has_own_hook(owner, lambda name: name.startswith(("on_", "transfer_batch"))) for owner in owners)
 
 
 def _advance(tracker: Any, count: int) -> None:

@@ -1,10 +1,11 @@
 """Scripts with Accelerate end like the same loop with the stock Accelerator."""
 
+import shutil
 from pathlib import Path
 
 import pytest
 import torch
-from local_job import ScriptError, train, train_through_churn
+from local_job import LocalJob, ScriptError, train, train_through_churn
 from problems import Problem, assert_same, samples
 from torch import nn
 from torch.nn import functional
@@ -92,6 +93,28 @@ def test_accumulation_clipping_and_saved_states_equal_the_stock_ones(options, tm
     assert_same(alone, expected)
     assert_same(result, expected)
     assert warnings == []
+
+
+def test_the_next_main_trainer_saves_a_state_that_never_left_the_previous_one_also_after_a_break():
+    class Stopping(Run):
+        def script(self):
+            for _ in self.accelerator.epochs(3):
+                for step in self.accelerator.steps(self.loader):
+                    for batch in step:
+                        self.backward(batch)
+                    self.update()
+                    if step.number == 1:
+                        break
+                self.accelerator.save_state()
+                break
+            return self.result()
+
+    with LocalJob(lambda: Stopping(gradmesh.accelerate.Accelerator).script(), 2) as job:
+        job.run().trainers.pop(0).kill()
+        shutil.rmtree(job.folder / "project")
+        result = job.finish()
+    assert job.step == 2
+    assert_same(result["saved"], {"project/checkpoints/checkpoint_0/model.safetensors": dict(result["weights"])})
 
 
 def test_clipping_a_part_of_the_gradient_is_refused():

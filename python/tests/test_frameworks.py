@@ -1,9 +1,11 @@
 """The adapters give the results of Hugging Face's Trainer and of Lightning, alone and under torchrun."""
 
 import inspect
+import re
 
 import pytest
 import torch
+from emulated_cuda import machine_or_skip
 from local_job import train, train_through_churn
 from problems import assert_same, distance, samples
 from processes import under_torchrun
@@ -12,12 +14,13 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 transformers = pytest.importorskip("transformers")
-pytest.importorskip("accelerate")
+accelerate = pytest.importorskip("accelerate")
 lightning = pytest.importorskip("pytorch_lightning")
 
 # These classes are imported on first use, which would happen again in every forked process.
 from transformers import GPT2Config, GPT2LMHeadModel, TrainingArguments  # noqa: E402
 
+import gradmesh.accelerate  # noqa: E402
 import gradmesh.hf  # noqa: E402
 import gradmesh.lightning  # noqa: E402
 
@@ -54,13 +57,13 @@ def embedding_model(trainer_class, **options):
 
 
 def run_trainer(trainer_class, model, dataset, **options):
-    quiet = {"save_strategy": "no", "disable_tqdm": True, "report_to": [], "use_cpu": True}
+    quiet = {"save_strategy": "no", "disable_tqdm": True, "report_to": [], "use_cpu": not torch.cuda.is_available()}
     sizes = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 2, "num_train_epochs": 3}
     # Adam would amplify the rounding errors of the keys' biases, whose true gradients are zero.
     arguments = TrainingArguments("unused", optim="sgd", learning_rate=0.1, warmup_steps=3, **quiet, **sizes | options)
     trainer = trainer_class(model, arguments, train_dataset=dataset)
     trainer.train()
-    return {"steps": torch.tensor(trainer.state.global_step), **model.state_dict()}
+    return {"steps": torch.tensor(trainer.state.global_step), **model.cpu().state_dict()}
 
 
 @pytest.mark.parametrize("options", [{"count": 50}, {"max_steps": 11, "seed": 7}])
@@ -92,6 +95,16 @@ def test_the_trainer_with_ranks_ends_like_the_stock_one_under_torchrun(problem):
 def test_the_trainer_warns_of_in_batch_negatives_without_ranks():
     _, warnings = train(lambda: embedding_model(gradmesh.hf.Trainer, gradient_accumulation_steps=1), 2)
     assert len(warnings) == 1 and "--ranks" in warnings[0]
+
+
+def on_trainers_that_see_all_gpus():
+    return train(lambda: language_model(gradmesh.hf.Trainer, max_steps=4), 2)
+
+
+def test_the_trainer_keeps_its_batch_size_on_a_node_with_several_gpus(tmp_path):
+    result, warnings = machine_or_skip(tmp_path, gpus=2).call(on_trainers_that_see_all_gpus)
+    assert_same(result, language_model(transformers.Trainer, max_steps=4))
+    assert warnings == []
 
 
 class Classifier(lightning.LightningModule):
@@ -142,15 +155,32 @@ def test_lightning_with_ranks_ends_like_its_ddp_strategy():
     assert_same(train_through_churn(lambda: run_lightning(gradmesh.lightning.Strategy("cpu")), ranks=2)[0], expected)
 
 
+@pytest.mark.parametrize(
+    ("adapter", "base"),
+    [
+        (gradmesh.hf.TrainerMixin, transformers.Trainer),
+        (gradmesh.lightning.Strategy, lightning.strategies.SingleDeviceStrategy),
+        (gradmesh.accelerate.Accelerator, accelerate.Accelerator),
+    ],
+)
+def test_the_names_that_an_adapter_adds_cannot_collide_with_those_of_its_framework_or_of_a_subclass(adapter, base):
+    """Python makes a name with two leading underscores unique to its class."""
+    attribute = re.compile(r"self\.(\w+)(?=(?:: [^=\n]+)? = |, self\.)")
+    own = {name for name in (*attribute.findall(inspect.getsource(adapter)), *vars(adapter)) if "__" not in name}
+    source = "".join(inspect.getsource(kind) for kind in base.__mro__ if kind is not object)
+    inherited = {*dir(base), *re.findall(r"self\.(\w+)", source)}
+    assert own - inherited - {"_abc_impl"} == ({"job", "epochs", "steps"} if base is accelerate.Accelerator else {"job"})
+
+
 def test_the_trainer_has_each_private_method_that_the_adapter_overrides():
     """An override of a method that no longer exists would silently do nothing."""
-    overridden = {"_run_epoch", "_finalize_training", "_load_rng_state", "_save_checkpoint"}
+    overridden = {"_run_epoch", "_finalize_training", "_load_rng_state", "_save_checkpoint", "_maybe_log_save_evaluate", "_evaluate"}
     assert overridden <= set(vars(transformers.Trainer)) & set(vars(gradmesh.hf.TrainerMixin))
     replaced = {"epoch", "steps_in_epoch", "resume_from_checkpoint", "epochs_trained", "train_dataloader", "steps_trained_in_current_epoch"}
     assert replaced <= set(inspect.signature(transformers.Trainer._run_epoch).parameters)
 
 
-@pytest.mark.parametrize("name", ["_train_batch_size", "_globalstep_last_logged"])
+@pytest.mark.parametrize("name", ["_train_batch_size", "_globalstep_last_logged", "_tr_loss", "_total_loss_scalar"])
 def test_the_trainer_has_each_private_attribute_that_the_adapter_sets(name):
     assert f"self.{name}" in inspect.getsource(transformers.Trainer)
 
@@ -163,7 +193,7 @@ def test_lightning_has_each_private_attribute_that_the_adapter_uses():
             loop = trainer.fit_loop
             found["counters"] = (loop.epoch_loop._batches_that_stepped, loop._data_fetcher.fetched > 0)
             found["loaders"] = len(loop._combined_loader.flattened)
-            found["names"] = {"batch", "batch_size"} <= set(vars(trainer._results)) and "_current_fx_name" in vars(module)
+            found["names"] = "_current_fx_name" in vars(module) and loop._can_stop_early and not loop._should_accumulate()
             found["batch"] = module._apply_batch_transfer_handler(module._on_before_batch_transfer([1]))
 
     run_lightning("auto", callbacks=[Probe()], max_steps=3)

@@ -120,7 +120,7 @@ def gather(own: Any, evaluators: Evaluators) -> list[Any]:
 
 
 def _packed(results: Any) -> packing.PackedState:
-    return packing.PackedState(results, origin="a result of the function in job.evaluate()")
+    return packing.PackedState(results, origin="a result of the function in job.evaluate()").without_room()
 
 
 def _indices_of(loader: Iterable[Any]) -> list[list[Any]] | None:

@@ -263,9 +263,26 @@ class Job:
             return evaluate(function, Batches(loader, randomness.seed, self._trainer.is_on_mesh, on_gpu), self._evaluators())
 
     def gather(self, value: Any) -> list[Any]:
-        """For the adapters: returns the values of those replicas that deliver one between two steps. After a failure, that is only this."""
-        evaluators = self._evaluators()
-        return [value] if evaluators is None else [other for other in gather(value, evaluators) if other is not None]
+        """For the adapters: returns the values of those trainers that deliver one between two steps. After a failure, that is only this.
+
+        A stage of a pipeline gets those of the same stage in the other replicas.
+        """
+        group, mates = self.runner.group(), self._split.mates
+        if group is None or group[1] <= 1:
+            return [value]
+        index = self._trainer.replica_index()
+        if mates is not None and self._split.divides_batches:
+            index = (index * mates.count + mates.index) % group[1]
+        return [other for other in gather(value, Evaluators(group[0], index, group[1])) if other is not None]
+
+    def from_main(self, value: Any) -> Any:
+        """For the adapters: returns the main trainer's value between two steps, or this trainer's own after a failure."""
+        return next(iter(self.gather(value if self.is_main else None)), value)
+
+    def replace_result(self) -> None:
+        """For the adapters: makes the module's present weights the run's model, in the code after the last epoch."""
+        if not self.is_split:
+            self._trainer.save_result()
 
     def mean(self, value: Any, weight: float | None = None) -> Any:
         """Returns the weighted mean of a value over the trainers, without a gradient. All of them must call it.

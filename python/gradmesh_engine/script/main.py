@@ -64,6 +64,11 @@ def is_on_trainer() -> bool:
     return _process is not None
 
 
+def project_folders() -> list[str]:
+    """Returns the working directory and the copy of the project, which each trainer has in a place of its own."""
+    return [os.getcwd(), *([] if _process is None else [os.path.realpath(_process.settings.source)])]
+
+
 def requested_ranks() -> int | None:
     """Returns the number of ranks that the job's flag or the environment asks for."""
     if _process is not None and _process.settings.ranks is not None:

@@ -141,9 +141,13 @@ class MeshTrainer(Trainer):
         # The code at the end of an epoch may have changed the model if the job has a limit of steps.
         self._replica.load(shared_tensor(request.parameters))
         request.metadata |= architecture_metadata(self._attached.pretrained().models)
-        self._result_files = self._split.save_result(request)
-        self._channel.notify("saved", self._result_files)
+        self.save_result()
         self.is_main = True
+
+    def save_result(self) -> None:
+        assert isinstance(self._requests.pending, Export)
+        self._result_files = self._split.save_result(self._requests.pending)
+        self._channel.notify("saved", self._result_files)
 
     def _wait_for_export(self) -> None:
         if not isinstance(self._wait(), Export):

@@ -50,6 +50,12 @@ class PackedState:
         if len(self._text) > self._text_floats or _HEAD + self._text_floats + self._encoder.size > self.floats:
             raise UsageError("the state of the attached objects has outgrown this job, which release 0.3.0 has submitted; resume it")
 
+    def without_room(self) -> "PackedState":
+        """Makes the text part no larger than the text, for a value that is sent only once."""
+        self.floats -= self._text_floats - len(self._text)
+        self._text_floats = len(self._text)
+        return self
+
     def write(self, arena: torch.Tensor, before: torch.Tensor, shared: list[torch.Tensor]) -> None:
         """Writes the state. Equal states give equal arenas.
 

@@ -115,6 +115,9 @@ class Trainer(ABC):
         """Ends the script with an error that cannot be raised in it, because it has occurred while a generator was closed."""
         raise error
 
+    def save_result(self) -> None:  # noqa: B027
+        """Writes the run's model after the last epoch."""
+
     def end(self) -> None:  # noqa: B027
         """Returns when the code after the last epoch may run."""
 

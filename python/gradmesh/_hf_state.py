@@ -1,0 +1,91 @@
+"""The state of Hugging Face's Trainer and of its callbacks, which a trainer needs when it joins or resumes."""
+
+import json
+import os
+from typing import Any
+
+from transformers.trainer_callback import ExportableState
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
+
+from gradmesh_engine.script.attached import FrameworkState
+from gradmesh_engine.script.job import Job
+
+
+class TrainerProgress(FrameworkState):
+    """The logs have durations, and values of one trainer's samples. They count only once all trainers have taken the main one's."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self.is_loaded = False
+        # The step of the Trainer's latest checkpoint.
+        self.saved_step: int | None = None
+        # The number of entries of the history that are the same on all trainers, and the number of tokens up to them.
+        self._shared_entries = self._shared_tokens = 0
+
+    def checkpoint_at(self, step: int) -> str:
+        return os.path.join(self._trainer.args.output_dir, f"{PREFIX_CHECKPOINT_DIR}-{step}")
+
+    def take_from_main(self, job: Job) -> None:
+        """Replaces the new entries of the history, and what the Trainer has decided from them. All trainers must call it."""
+        state, control = self._trainer.state, self._trainer.control
+        own = [state.log_history[self._shared_entries :], state.num_input_tokens_seen, self._decisions(), control.should_training_stop]
+        entries, state.num_input_tokens_seen, decisions, control.should_training_stop = json.loads(job.from_main(_to_json(own)))
+        state.log_history[self._shared_entries :] = entries
+        if not job.is_main:
+            self._load_decisions(decisions)
+        self._shared_entries, self._shared_tokens = len(state.log_history), state.num_input_tokens_seen
+
+    def state_dict(self) -> dict[str, Any]:
+        trainer = self._trainer
+        return {
+            "history": _to_json(trainer.state.log_history[: self._shared_entries]),
+            "decisions": _to_json(self._decisions()),
+            "tokens": self._shared_tokens,
+            "epoch": trainer.state.epoch,
+            "savedStep": self.saved_step,
+            "loggedStep": trainer._globalstep_last_logged,
+            "losses": [trainer._total_loss_scalar, trainer._tr_loss.item()],
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        trainer = self._trainer
+        trainer.state.log_history = json.loads(state["history"])
+        self._shared_entries = len(trainer.state.log_history)
+        self._load_decisions(json.loads(state["decisions"]))
+        self._shared_tokens = trainer.state.num_input_tokens_seen = state["tokens"]
+        trainer.state.epoch, self.saved_step, trainer._globalstep_last_logged = state["epoch"], state["savedStep"], state["loggedStep"]
+        trainer._total_loss_scalar = state["losses"][0]
+        trainer._tr_loss.fill_(state["losses"][1])
+        self.is_loaded = True
+
+    def _decisions(self) -> dict[str, Any]:
+        state = self._trainer.state
+        return {
+            "bestMetric": state.best_metric,
+            "bestStep": state.best_global_step,
+            # Its folder may be elsewhere on another trainer.
+            "bestCheckpoint": state.best_model_checkpoint and os.path.basename(state.best_model_checkpoint),
+            "callbacks": {name: callback.state().get("attributes", {}) for name, callback in self._callbacks().items()},
+        }
+
+    def _load_decisions(self, decisions: dict[str, Any]) -> None:
+        state, best = self._trainer.state, decisions["bestCheckpoint"]
+        state.best_metric, state.best_global_step = decisions["bestMetric"], decisions["bestStep"]
+        state.best_model_checkpoint = best and os.path.join(self._trainer.args.output_dir, best)
+        for name, callback in self._callbacks().items():
+            for attribute, value in decisions["callbacks"].get(name, {}).items():
+                setattr(callback, attribute, value)
+
+    def _callbacks(self) -> dict[str, Any]:
+        """Returns the callbacks that have a state, by their class and their number among those of that class."""
+        callbacks: dict[str, Any] = {}
+        for callback in self._trainer.callback_handler.callbacks:
+            if isinstance(callback, ExportableState):
+                number = sum(type(known) is type(callback) for known in callbacks.values())
+                callbacks[f"{type(callback).__name__} {number}"] = callback
+        return callbacks
+
+
+def _to_json(value: Any) -> str:
+    """A tensor or an array becomes a number or a list, and any other object its text."""
+    return json.dumps(value, default=lambda item: item.tolist() if hasattr(item, "tolist") else str(item))

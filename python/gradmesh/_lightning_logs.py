@@ -1,0 +1,151 @@
+"""Gives `self.log` the values of the whole batch, and lets only the main trainer use Lightning's loggers."""
+
+import csv
+import functools
+import inspect
+import numbers
+import os
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest import mock
+
+import torch
+
+from gradmesh_engine.script.main_writes import MainWrites
+
+from ._lightning_package import imported
+
+# A call of `self.log` as JSON: its `name`, `value`, `weight`, `size` in samples, and further arguments as `options`.
+Entry = dict[str, Any]
+_REDUCTIONS = {torch.mean: "mean", torch.sum: "sum", torch.max: "max", torch.min: "min", "avg": "mean"}
+_KEPT_ROWS = 10_000
+
+
+class LogRecorder:
+    """Notes the numbers that a module logs, so that they can be logged later on any trainer. A torchmetrics object is logged at once."""
+
+    def __init__(self, module: Any) -> None:
+        self._module, self._log = module, module.log
+        self._signature = inspect.signature(module.log)
+        self._calls: list[tuple[Any, dict[str, Any]]] = []
+        # The compiler would take a new function for a reason to compile again.
+        self._note = torch.compiler.disable(self._note_call)
+
+    @contextmanager
+    def recording(self) -> Iterator[None]:
+        self._calls = []
+        with mock.patch.object(self._module, "log", self._note):
+            yield
+
+    def entries(self, batch: Any, loss: Any = None, loss_weight: float = 0) -> list[Entry]:
+        """Returns the recorded calls. The loss counts as it does in the step's gradient, and other values by their samples."""
+        entries = []
+        for value, options in self._calls:
+            name, size = options.pop("name"), options.pop("batch_size", None) or _size_of(batch)
+            weight = loss_weight if value is loss else float(size)
+            number = float(value.detach() if isinstance(value, torch.Tensor) else value)
+            entries.append({"name": name, "value": number, "weight": weight, "size": int(size), "options": options})
+        self._calls = []
+        return entries
+
+    def log(self, entries: Iterable[Entry]) -> None:
+        for entry in entries:
+            self._log(entry["name"], entry["value"], batch_size=entry["size"], **entry["options"])
+
+    def _note_call(self, *args: Any, **kwargs: Any) -> None:
+        options = dict(self._signature.bind(*args, **kwargs).arguments)
+        value, reduction = options.pop("value"), options.get("reduce_fx", "mean")
+        options["reduce_fx"] = _REDUCTIONS.get(reduction, reduction)
+        is_number = isinstance(value, numbers.Number) or (isinstance(value, torch.Tensor) and value.numel() == 1)
+        if is_number and options["reduce_fx"] in _REDUCTIONS.values():
+            self._calls.append((value, options))
+        else:
+            self._log(*args, **kwargs)
+
+
+def merged(entries: Iterable[Entry]) -> list[Entry]:
+    """Returns one entry for each name, reduced as the module has asked for."""
+    totals: dict[str, Entry] = {}
+    for entry in entries:
+        total = totals.get(entry["name"])
+        if total is None or total["weight"] == 0:
+            totals[entry["name"]] = dict(entry)
+        elif entry["weight"] > 0:
+            values, weight = (total["value"], entry["value"]), total["weight"] + entry["weight"]
+            mean = (values[0] * total["weight"] + values[1] * entry["weight"]) / weight
+            reduced = {"mean": mean, "sum": sum(values), "max": max(values), "min": min(values)}
+            total |= {"value": reduced[entry["options"]["reduce_fx"]], "weight": weight, "size": total["size"] + entry["size"]}
+    return list(totals.values())
+
+
+def _size_of(batch: Any) -> int:
+    try:
+        return int(imported("utilities.data").extract_batch_size(batch))
+    except imported("utilities.exceptions").MisconfigurationException:
+        # Lightning needs the size only for a mean over the epoch. Batches without a tensor count equally.
+        return 1
+
+
+def set_rank(is_main: bool) -> None:
+    """Loggers, and whatever else has `rank_zero_only`, work only in a process whose rank is 0."""
+    imported("utilities.rank_zero").rank_zero_only.rank = int(not is_main)
+
+
+class MainLoggers:
+    """The loggers start on a trainer when it becomes the main one, and continue in the folder of the previous one."""
+
+    def __init__(self, trainer: Any, writes: MainWrites, logs_hyperparameters: bool) -> None:
+        self._trainer, self._writes, self._logs_hyperparameters = trainer, writes, logs_hyperparameters
+        self._is_started = False
+        # Whether the job had taken steps before this script began.
+        self.is_resumed = False
+        # For each CSV logger, the latest rows that another trainer was to write.
+        self._unwritten: dict[int, deque[tuple[dict[str, Any], int]]] = defaultdict(lambda: deque(maxlen=_KEPT_ROWS))
+        for logger in trainer.loggers:
+            logger.log_metrics = functools.partial(self._log_metrics, logger)
+
+    def follow(self, is_main: bool) -> None:
+        set_rank(is_main)
+        was_started, self._is_started = self._is_started, is_main
+        if not is_main or was_started:
+            return
+        for logger in self._trainer.loggers:
+            if isinstance(logger, imported("loggers").CSVLogger):
+                self._continue_file(logger)
+        if self._logs_hyperparameters:
+            imported("loggers.utilities")._log_hyperparams(self._trainer)
+
+    def close(self) -> None:
+        set_rank(True)
+        for logger in self._trainer.loggers:
+            vars(logger).pop("log_metrics", None)
+
+    def _log_metrics(self, logger: Any, metrics: dict[str, Any], step: int | None = None) -> None:
+        def write() -> None:
+            self.follow(is_main=True)
+            type(logger).log_metrics(logger, metrics, step)
+
+        if self._is_started or not isinstance(logger, imported("loggers").CSVLogger):
+            self._writes.do(write)
+        elif step is not None:
+            self._unwritten[id(logger)].append((dict(metrics), step))
+
+    def _continue_file(self, logger: Any) -> None:
+        """A new writer would delete the file, and must know its columns. A run that has logged nothing yet does start anew."""
+        path, rows = os.path.join(logger.log_dir, "metrics.csv"), []
+        if (self.is_resumed or self._trainer.global_step > 0) and os.path.isfile(path):
+            with open(path, newline="") as file:
+                reader = csv.DictReader(file)
+                rows, columns = list(reader), list(reader.fieldnames or ())
+            with mock.patch.object(imported("loggers.csv_logs").ExperimentWriter, "_check_log_dir_exists"):
+                logger.experiment.metrics_keys = columns
+        # The file reaches the other nodes only every few seconds.
+        last_step = int(rows[-1]["step"]) if rows else -1
+        last_names = [{name for name in row if row[name]} for row in rows if row["step"] == str(last_step)]
+        prefix = logger._prefix and logger._prefix + logger.LOGGER_JOIN_CHAR
+        for metrics, step in self._unwritten.pop(id(logger), ()):
+            if step > last_step or (step == last_step and {"step", *(prefix + name for name in metrics)} not in last_names):
+                type(logger).log_metrics(logger, metrics, step)
+                logger.save()

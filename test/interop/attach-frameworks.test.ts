@@ -1,0 +1,35 @@
+import { globSync, rmSync, writeFileSync } from 'node:fs'
+import { join } from 'node:path'
+import t from 'tap'
+import { distance, runAlone, script } from './attach/helpers.ts'
+import { findPython } from './programs.ts'
+import { separateNodes } from './separate-nodes.ts'
+
+const { path: python, skip } = findPython('torch', 'transformers', 'accelerate', 'pytorch_lightning', 'trl', 'sentence_transformers')
+const TIMEOUT_MS = 600_000
+const FRAMEWORKS = ['hugging_face', 'lightning', 'accelerate', 'grpo', 'sentences']
+t.setTimeout(FRAMEWORKS.length * TIMEOUT_MS)
+
+const filesIn = (project: string) => globSync('out/**', { cwd: project }).sort()
+
+for (const framework of FRAMEWORKS) {
+  t.test(`${framework} survives the main trainer's node, and ends with the stock weights, best model and files`, { skip }, async t => {
+    t.setTimeout(TIMEOUT_MS)
+    const files = { 'train.py': script('frameworks.py') }
+    const { cluster, project, start, destroy } = await separateNodes(t, { python, files })
+    const pause = join(cluster.folder, 'pause')
+    writeFileSync(pause, '')
+    const job = await start('train', 'train.py', '--out', 'runs/a', '--', framework, '--pause-while', pause)
+    await destroy(await job.nodeThatPrinted(/the main trainer pauses/))
+    rmSync(pause)
+    const { code, text } = await job.ended
+    t.equal(code, 0, text)
+    t.notMatch(JSON.stringify(job.watch.events), 'resynchronized')
+
+    const stock = await runAlone(python, join(cluster.folder, 'stock'), [script('frameworks.py'), framework, '--stock'])
+    t.ok(filesIn(stock).length > 3)
+    t.same(filesIn(project), filesIn(stock))
+    const difference = distance(project, stock)
+    t.ok(difference < 1e-5, `the difference is ${difference}`)
+  })
+}
