@@ -73,6 +73,6 @@ t.test("Hugging Face's Trainer trains in two stages as the stock one does, and s
   while (replica.steps < 12) await replica.step(nextBatch(replica, 50, 8))
   const [files] = await exportInto(replica, join(folder, 'run'))
   t.ok(files!.includes('pretrained/model.safetensors.index.json'), files!.join(' '))
-  const difference = distance(join(folder, 'run'), stock)
+  const difference = distance(replica.outputFile('values.json'), stock)
   t.ok(difference < 1e-5, `the weights differ by ${difference}`)
 })

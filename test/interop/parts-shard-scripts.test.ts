@@ -77,7 +77,7 @@ t.test(
     const [stock] = await Promise.all([runAlone(python, join(folder, 'stock'), [model, '--epochs', '2', '--stock']), replica.start()])
     const files = await runToEnd(replica, join(folder, 'run'), { count: 50, batch: 8, steps: 12 })
     t.ok(files.includes('pretrained/model.safetensors.index.json'), files.join(' '))
-    const difference = distance(join(folder, 'run'), stock)
+    const difference = distance(replica.outputFile('values.json'), stock)
     t.ok(difference < 1e-5, `the weights differ by ${difference}`)
   }
 )
@@ -88,6 +88,6 @@ t.test('a Lightning module trains in shards as with the stock Trainer', { skip: 
   t.teardown(() => replica.close())
   const [stock] = await Promise.all([runAlone(python, join(folder, 'stock'), [model, '--stock']), replica.start()])
   await runToEnd(replica, join(folder, 'run'), { count: 57, batch: 8, steps: 24 })
-  const difference = distance(join(folder, 'run'), stock)
+  const difference = distance(replica.outputFile('values.json'), stock)
   t.ok(difference < 1e-5, `the weights differ by ${difference}`)
 })

@@ -22,9 +22,10 @@ export async function runAlone(python: string, folder: string, args: string[]): 
   return folder
 }
 
-/** Returns the largest difference between the numbers that two runs of a script have written. */
+/** Returns the largest difference between the numbers that two runs of a script have written. Each is a run's folder or the file. */
 export function distance(first: string, second: string): number {
-  const [a, b] = [first, second].map((folder): number[] => JSON.parse(readFileSync(join(folder, 'output/values.json'), 'utf8')))
+  const paths = [first, second].map(path => (path.endsWith('.json') ? path : join(path, 'output/values.json')))
+  const [a, b] = paths.map((path): number[] => JSON.parse(readFileSync(path, 'utf8')))
   return a!.length === b!.length ? Math.max(...a!.map((value, i) => Math.abs(value - b![i]!))) : Number.POSITIVE_INFINITY
 }
 
