@@ -78,7 +78,7 @@ time.sleep(600)`
     t.match((await prometheusMetrics(await b.client.status())).text, /^gradmesh_job_memory_bytes\{.*job_name="hog"\} \d{9}$/m)
     t.match((await mesh('retention')).output, /hog +40(\.0)? MB +not ended/)
     await a.client.stop('hog')
-    const { output } = await mesh('logs', 'hog')
+    const { output } = await mesh('logs', 'hog', '--all-trainers')
     const folders = Array.from(output.matchAll(/temporary (\S+)/g), ([, path]) => path!)
     t.equal(new Set(folders).size, 2)
     await until('the temporary folders to be deleted', () => !folders.some(path => existsSync(path)))
