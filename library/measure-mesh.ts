@@ -87,7 +87,8 @@ function rdmaGbps({ fabrics }: MemberStatus): number {
 
 /** Returns a job that takes a few steps of `spec` on the same devices. Its trainers meet only once, and then send almost nothing. */
 function timingJob({ balance, maxBatch, ...spec }: JobSpec, trainers: number): JobSpec {
-  const { after, resume, syncBatchNorm, keepBest, earlyStop, checkpointEvery, evaluateEvery, evaluateFirst, ...same } = spec
+  const { after, resume, syncBatchNorm, keepBest, earlyStop, checkpointEvery, checkpointInterval, evaluateEvery, evaluateFirst, ...same } =
+    spec
   const steps = WARM_UP_STEPS + TIMED_STEPS
   return {
     ...same,

@@ -194,6 +194,13 @@ export const progressOptions = group('Evaluation, checkpoints and metrics', {
     to: 'spec',
     help: 'checkpoint interval, in steps of the trainer that writes them'
   },
+  checkpointInterval: {
+    type: duration(1000, 365 * 86_400_000),
+    value: '<time>',
+    defaultHelp: '15m, unless --checkpoint-every is given',
+    to: 'spec',
+    help: 'also write a checkpoint when this much time has passed since the last one'
+  },
   restartEpoch: {
     type: boolean,
     implied: false,

@@ -536,7 +536,9 @@ export class AsynchronousSession implements TrainingLoop {
     queueMicrotask(() => {
       // A joining trainer has nothing to evaluate before its first step.
       const trains = run.initialised && this.#stoppingTraining === undefined && !this.#ended.signal.aborted
-      if (trains) this.#boundaryTasks?.after(run.progress.step, this.#init.reporter.isRetryDue)
+      const { reporter } = this.#init
+      if (trains)
+        this.#boundaryTasks?.after(run.progress.step, reporter.isRetryDue || (reporter.isCheckpointOverdue && this.#isEvaluator()))
     })
   }
 

@@ -90,6 +90,14 @@ export class Replica {
     return (await this.#sum(Number(own !== first))) === 0
   }
 
+  /** Whether the time for a checkpoint has come on any part. All parts must ask at each step, and get the same answer. */
+  async isCheckpointOverdue(): Promise<boolean> {
+    const { run, reporter } = this.#init
+    // Any other job may have parts of release 0.3.0, which would not answer.
+    if (run.job.script === undefined && run.job.spec.checkpointInterval === undefined) return false
+    return (await this.#sum(Number(reporter.isCheckpointOverdue))) > 0
+  }
+
   /** Prepares a step, and applies it once all trainers have prepared it. If the generation ends first, the next one settles it. */
   async commit(step: Omit<PreparedStep, 'origin'>): Promise<void> {
     this.#rule.prepare(step)

@@ -430,6 +430,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#lastBoundary = step
     this.#endedEpoch = undefined
     if (!this.#evaluates) return
+    const isOverdue = this.#replica === undefined ? reporter.isCheckpointOverdue : await this.#replica.isCheckpointOverdue()
+    due.checkpoint ||= isOverdue && step > 0
     if (!run.device.current && (due.checkpoint || due.evaluate || finished)) {
       await run.device.toHost()
       if (this.generation.signal.aborted) return

@@ -13,6 +13,7 @@ import { type EvaluatorCalls, evaluatorArgument, evaluatorOn } from '../run/eval
 import type { TrainingRun } from '../run/run.ts'
 import { CheckpointRetries, writeProblem } from './checkpoint-retries.ts'
 import { PartSaver } from './part-saver.ts'
+import { checkpointIntervalMs } from './step-boundaries.ts'
 
 /** When more events than this wait to be sent to the node, the oldest are dropped. */
 const MAX_QUEUED_EVENTS = 4096
@@ -50,6 +51,8 @@ export class Reporter {
   #reportedLinks = ''
   #flushing: Promise<void> | undefined
   #failedPermanently = false
+  /** When this trainer started, or last tried to write a checkpoint. */
+  #savedAt = performance.now()
   readonly #writing = pLimit(1)
   /** It is present if this trainer holds a part of the model. */
   readonly partSaver: PartSaver | undefined
@@ -186,13 +189,16 @@ export class Reporter {
    * part of a model is written in the background, so await {@link stateReleased} before the next exchange or update.
    */
   saveState(extra: CheckpointExtra): Promise<{ name: string; step: number }> {
-    return this.#writing(async () => {
+    const saving = this.#writing(async () => {
       if (this.partSaver !== undefined) return await this.partSaver.start(extra)
       const { name, step, files } = await this.#run.device.onHost(['parameters', 'optimizer'], () => writeCheckpoint(this.#run, extra))
       this.retries.succeeded()
       await this.#node.notify({ type: 'files', names: files })
       this.event({ type: 'checkpoint', job: this.#run.job.job, step, name })
       return { name, step }
+    })
+    return saving.finally(() => {
+      this.#savedAt = performance.now()
     })
   }
 
@@ -214,6 +220,11 @@ export class Reporter {
   /** Whether a checkpoint that has failed should be tried again. The parts of a split model must all save the same step, so they do not. */
   get isRetryDue(): boolean {
     return this.partSaver === undefined && this.retries.isDue
+  }
+
+  /** Whether the job's interval has passed since the last checkpoint. */
+  get isCheckpointOverdue(): boolean {
+    return performance.now() - this.#savedAt >= checkpointIntervalMs(this.#run.job.spec)
   }
 
   /** Resolves when no checkpoint reads the arenas in the background. */

@@ -1,6 +1,8 @@
 import type { Progress } from '../../../jobs/records.ts'
 import type { JobSpec } from '../../service-types.ts'
 
+const DEFAULT_CHECKPOINT_INTERVAL_MS = 15 * 60_000
+
 /** The tasks that are due at a step boundary. */
 export interface Due {
   checkpoint: boolean
@@ -23,6 +25,14 @@ export function dueAt(
     checkpoint: checkpointEvery === undefined ? epochEnded : step > 0 && passed(checkpointEvery),
     evaluate: evaluateEvery === undefined ? epochEnded : (step > 0 || evaluateFirst) && passed(evaluateEvery)
   }
+}
+
+/** Returns the longest time between two checkpoints. Without it, a job with one long epoch would have none until its end. */
+export function checkpointIntervalMs({
+  checkpointInterval,
+  checkpointEvery
+}: Pick<JobSpec, 'checkpointInterval' | 'checkpointEvery'>): number {
+  return checkpointInterval ?? (checkpointEvery === undefined ? DEFAULT_CHECKPOINT_INTERVAL_MS : Number.POSITIVE_INFINITY)
 }
 
 /**
