@@ -270,7 +270,8 @@ export class RunFolder {
   }
 
   async #fetchScriptFiles(service: NodeService, job: string, options: SyncOptions): Promise<void> {
-    this.projectFiles = await fetchSnapshot(service, job, this.path, { ...options, isNewer: name => this.#fetched.has(name) })
+    const isNewer = (name: string) => this.#fetched.has(name)
+    this.projectFiles = await fetchSnapshot(service, job, this.path, { ...options, replaces: true, isNewer })
   }
 
   /** A resumed run replaces its result. The earlier job may have stored the weights in other files, which a loader could then prefer. */

@@ -35,7 +35,7 @@ export const modules: Record<string, Module> = {
     light: ['types.ts', 'version.ts', 'records.ts', 'actors.ts', 'coordinator/parts.ts', 'ledger/index.ts']
   },
   'actors/projects': { imports: ['common', 'common/options', 'common/text', 'native'], light: ['options.ts'] },
-  'actors/snapshots': { imports: ['common', 'common/text', 'actors/jobs', 'actors/projects'] },
+  'actors/snapshots': { imports: ['common', 'common/text', 'actors/jobs', 'actors/projects'], light: ['logs.ts'] },
   'actors/training': {
     imports: [
       'actors/snapshots',

@@ -68,6 +68,8 @@ export interface Submission {
   readonly workers: number
   /** The devices of the mesh that could run the job. */
   readonly devices?: readonly EligibleDevice[]
+  /** Returns the host names of the nodes of those devices that lack a feature. */
+  nodesWithout?(feature: string): string[]
   /** One-line warnings for the user. The kind may add to them. */
   readonly warnings: string[]
   /** The features that the job needs. The kind may add those that depend on the job's inputs. */

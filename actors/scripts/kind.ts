@@ -2,12 +2,12 @@ import { MAX_TRAINERS } from '../../common/index.ts'
 import { specDefaults, withoutImplied } from '../../common/options/index.ts'
 import type { Device } from '../../mesh/index.ts'
 import { type JobKind, parseSpec } from '../jobs/index.ts'
-import { FRESH_START } from '../jobs/records.ts'
+import { FRESH_START, SNAPSHOT_FILE } from '../jobs/records.ts'
 import { type EnvironmentSpec, environmentsFor, type NodePython, REQUIREMENTS_FEATURE, VARIABLES_FILE } from '../projects/index.ts'
 import { pythonIsMissing } from '../training/engines/pytorch/index.ts'
 import { type ScriptRecord, scriptRecord, submittedSchema } from './records.ts'
 import { prepareJob } from './submission.ts'
-import { SCRIPT_KIND, scriptOptions } from './types.ts'
+import { FILES_FEATURE, SCRIPT_KIND, scriptOptions } from './types.ts'
 import { type ScriptInit, ScriptWorker } from './worker/calls.ts'
 
 /** The feature of a node that was started with `--python`. */
@@ -33,11 +33,14 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
     name: SCRIPT_KIND,
     records: scriptRecord,
     worker: ScriptWorker,
-    // A job's result is its last snapshot.
-    resultFiles: /^checkpoints\/\d{16}\/(state\.safetensors|manifest\.json)$/,
+    // A job's results are the last snapshots of its checkpoint folder and of its project.
+    resultFiles: new RegExp(`^checkpoints/\\d{16}/(state\\.safetensors|manifest\\.json)$|${SNAPSHOT_FILE.source}`),
     otherFiles: /^((project|resume|requirements)\.safetensors|(environment|packages)\.json)$/,
     secretFiles: [VARIABLES_FILE],
-    features: python === undefined ? [] : [PYTHON_FEATURE, MEMORY_FEATURE, ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])],
+    features:
+      python === undefined
+        ? []
+        : [PYTHON_FEATURE, MEMORY_FEATURE, FILES_FEATURE, ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])],
     checkpoints: {
       readStart: async () => FRESH_START,
       failureMessage: ({ job }, cause) => `${cause}; to get what it has saved, run: mesh fetch ${job} --out DIR`
@@ -51,10 +54,11 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
       const [min, max] = [nnodes.min * least, nnodes.max * most].map(count => Math.min(count, MAX_TRAINERS)) as [number, number]
       return { ...spec, trainers: min === max ? min : min === 1 && max === MAX_TRAINERS ? 'all' : { min, max } }
     },
-    requiredFeatures: ({ requirements, memory }) => [
+    requiredFeatures: ({ requirements, memory, restartArgs }) => [
       PYTHON_FEATURE,
       ...(requirements === undefined ? [] : [REQUIREMENTS_FEATURE]),
-      ...(memory === undefined ? [] : [MEMORY_FEATURE])
+      ...(memory === undefined ? [] : [MEMORY_FEATURE]),
+      ...(restartArgs === undefined ? [] : [FILES_FEATURE])
     ],
     filesOf: ({ project, resume, requirements }) => [project, resume, requirements],
     nodeLayout: ({ nnodes, nprocPerNode }) => ({ ...nnodes, devices: nprocPerNode === 'auto' ? 'all' : nprocPerNode }),

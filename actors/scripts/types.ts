@@ -1,6 +1,6 @@
 // The options and the public types of script jobs. Commands import this file, so it loads nothing heavy.
 import { MAX_SLOTS, MAX_TRAINERS } from '../../common/index.ts'
-import { boolean, integer, type SpecFields, string, valueType, wrongValue } from '../../common/options/index.ts'
+import { boolean, integer, listOf, type SpecFields, string, valueType, wrongValue } from '../../common/options/index.ts'
 import type { AnyJobStatus, CommonSpec } from '../jobs/types.ts'
 import { boundaryOptions, type EnvironmentSpec } from '../projects/options.ts'
 
@@ -11,6 +11,12 @@ export const CHECKPOINT_VARIABLE = 'GRADMESH_CHECKPOINT_DIR'
 
 /** How the message of a job begins if it has failed because of the size of that folder. */
 export const NOT_REPLICABLE = `${CHECKPOINT_VARIABLE} cannot be replicated`
+
+/** How it begins if what the script has written in its project cannot be saved. */
+export const FILES_NOT_SAVED = "the script's files cannot be saved"
+
+/** The feature of a node that keeps what a script writes in its project, which release 0.3.0 does not. */
+export const FILES_FEATURE = 'script:files'
 
 /** A range of nodes, which a flag gives as `N` or `MIN:MAX`. */
 const nodeRange = valueType<{ min: number; max: number }>(
@@ -59,8 +65,20 @@ export const scriptOptions = {
     to: 'spec',
     help: 'how often to restart the script after it fails; restarts because nodes come or go do not count'
   },
+  restartArg: {
+    type: listOf(string(1, 4096), { max: 64 }),
+    value: '<arg>',
+    to: 'spec',
+    storedAs: 'restartArgs',
+    help: 'a further argument for the script once it has saved something, such as --restart-arg=--resume; may be repeated'
+  },
   module: { type: boolean, to: 'spec', help: 'run SCRIPT as a module, like python -m' },
-  resume: { type: string(1, 4096), value: '<dir>', to: 'spec', help: `start with a copy of this folder in ${CHECKPOINT_VARIABLE}` },
+  resume: {
+    type: string(1, 4096),
+    value: '<dir>',
+    to: 'spec',
+    help: `start with the files of an earlier job's --out, or with a copy of any folder in ${CHECKPOINT_VARIABLE}`
+  },
   ...boundaryOptions
 } as const
 

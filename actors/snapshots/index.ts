@@ -7,9 +7,9 @@
  * const id = await first.save()
  * await second.update(id)
  */
+export { isLog } from './logs.ts'
 export { openForWriting } from './open-files.ts'
 export { isSameVersion, placeFile } from './place.ts'
 export * from './results.ts'
-export { MAX_SNAPSHOT_BYTES, readStored, Snapshot } from './snapshot.ts'
+export { MAX_SNAPSHOT_BYTES, Snapshot } from './snapshot.ts'
 export { type SnapshotStore, WorkingFolder } from './working-folder.ts'
-export { type Change, isLog } from './written-files.ts'

@@ -45,6 +45,8 @@ export function destinationOf(
 
 export interface FetchOptions {
   destination?: Destination | undefined
+  /** Whether to remove the run's earlier copy of the project's files, of which the script may have deleted some since. */
+  replaces?: boolean
   /** The files in the run's folder that have a later version than the snapshot. */
   isNewer?(name: string): boolean
   warn?: ((message: string) => void) | undefined
@@ -67,8 +69,7 @@ export async function fetchSnapshot(service: Service, job: string, out: string, 
   const scratch = await mkdtemp(join(out, '.snapshot-'))
   try {
     const { files } = await download(service, job, names, scratch, options)
-    // An earlier job of this run may have left files that the script has deleted since.
-    await rm(join(out, PROJECT_FILES), { recursive: true, force: true })
+    if (options.replaces) await rm(join(out, PROJECT_FILES), { recursive: true, force: true })
     const inProject: [string, Stored][] = []
     for (const name of [...files.keys()].sort()) {
       const [, top, path = ''] = /^(project|output)\/(.+)$/s.exec(name) ?? []

@@ -8,7 +8,7 @@ import { MAX_FILE_BYTES, snapshotFile, snapshotOf } from '../jobs/records.ts'
 import { type ArchiveIndex, archiveOf, type Entry, readArchiveIndex, totalBytes } from '../projects/index.ts'
 
 /** This leaves room for the archive's header. */
-export const MAX_SNAPSHOT_BYTES = MAX_FILE_BYTES - 2 ** 29
+export const MAX_SNAPSHOT_BYTES = MAX_FILE_BYTES - 2 ** 27
 /** A node can offer only a few hundred files of a job. */
 const MAX_CHAIN_LENGTH = 128
 /** A new archive takes in those at the end of the chain while they hold less than this, so that logs do not lengthen the chain. */

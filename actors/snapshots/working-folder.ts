@@ -5,11 +5,12 @@ import pLimit from 'p-limit'
 import { MalformedError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
 import { type Entry, entryAt, type Log, readArchiveIndex } from '../projects/index.ts'
+import { isLog } from './logs.ts'
 import { openForWriting } from './open-files.ts'
 import { extendFile, isSameVersion, mayReplace, placeFile } from './place.ts'
 import { named } from './results.ts'
 import { MAX_SNAPSHOT_BYTES, Snapshot, type Stored } from './snapshot.ts'
-import { type Change, type Folders, isLog, isText, WrittenFiles } from './written-files.ts'
+import { type Change, type Folders, isText, OUTSIDE_PROJECT, WrittenFiles } from './written-files.ts'
 
 /** How often a snapshot is tried while files change during the copy. */
 const SAVE_ATTEMPTS = 3
@@ -40,7 +41,7 @@ export interface SaveOptions {
   generation?: number
   /** The snapshot to build on. @default the newest one that the node knows of */
   after?: string | undefined
-  /** Whether the script has ended or waits at a barrier, so that files which are still open count as complete. */
+  /** Whether the script has ended, so that files which are still open count as complete. */
   isSettled?: boolean
   /** The paths that reach the user in another way. */
   omit?: readonly string[]
@@ -60,19 +61,26 @@ export class WorkingFolder {
   /** The paths that have been left out, with the reason if the job's log does not have it yet. */
   readonly #leftOut = new Map<string, string | undefined>()
 
-  private constructor(init: WorkingFolderInit, submitted: Entry[]) {
+  private constructor(init: WorkingFolderInit & { journal: string }, submitted: Entry[]) {
     this.#init = init
-    this.journal = join(init.folder, '.journal')
+    this.journal = init.journal
     this.#written = new WrittenFiles(init, this.journal, submitted, init.since, (path, reason) => this.#leaveOut(path, reason))
   }
 
   static async open(init: WorkingFolderInit): Promise<WorkingFolder> {
     if (init.output !== undefined) await mkdir(init.output, { recursive: true })
-    const [source, cwd, output] = await Promise.all([realpath(init.source), realpath(init.cwd), init.output && realpath(init.output)])
-    const folder = new WorkingFolder({ ...init, source, cwd, output }, (await readArchiveIndex(init.project)).entries)
+    const [source, cwd, jobFolder] = await Promise.all([realpath(init.source), realpath(init.cwd), realpath(init.folder)])
+    const output = init.output && (await realpath(init.output))
+    const real = { source, cwd, output, journal: join(jobFolder, '.journal') }
+    const folder = new WorkingFolder({ ...init, ...real }, (await readArchiveIndex(init.project)).entries)
     await appendFile(folder.journal, '')
     await folder.#written.readRules()
     return folder
+  }
+
+  /** The id of the snapshot that the folders hold, or '' if there is none. */
+  get snapshotId(): string {
+    return this.#snapshot.id
   }
 
   /** The entries of the snapshot that the folders hold. */
@@ -277,11 +285,13 @@ export class WorkingFolder {
   }
 
   #reportLeftOut(): void {
-    const { cwd, output, node, log } = this.#init
+    const { source, cwd, output, node, log } = this.#init
     const unreported = [...this.#leftOut].flatMap(([path, reason]) => (reason === undefined ? [] : { path, reason }))
     for (const [reason, own] of Map.groupBy(unreported, ({ reason }) => reason)) {
       const files = own.map(({ path }) => path.replace(/^(project|output)\//, (_, top) => `${top === 'project' ? cwd : output}/`))
-      log('warn', [`${named(files)} will stay on ${node} and not return with the job, because ${reason}`])
+      // A machine with the original folder is usually the user's own, or shares its disks.
+      const level = reason === OUTSIDE_PROJECT && cwd !== source ? 'info' : 'warn'
+      log(level, [`${named(files)} will stay on ${node} and not return with the job, because ${reason}`])
     }
     for (const { path } of unreported) this.#leftOut.set(path, undefined)
   }

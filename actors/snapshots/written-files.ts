@@ -11,10 +11,11 @@ import { basename, dirname, join, relative } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import ignore, { type Ignore } from 'ignore'
 import { ENTRIES_PER_TURN, type Entry, entryAt, isPrivateName, type ProjectCopy } from '../projects/index.ts'
+import { isLog } from './logs.ts'
 import { isSameVersion } from './place.ts'
 import type { Stored } from './snapshot.ts'
 
-const LOG = /(^|\/)events\.out\.tfevents[^/]*$|\.(log|out|err|wandb)$|(^|\/)(logs?|metrics)\.(txt|csv|jsonl)$/
+export const OUTSIDE_PROJECT = "it is outside the project's folder"
 /** Python's caches, and the temporary files of place.ts. Nobody misses them, so they are not named as left out. */
 const UNMENTIONED = /^(__pycache__|\.cache|\.gradmesh-.*\.part|\.nfs[0-9a-f]{16,})$/
 /** A file is taken for text if it has no null byte among this many. */
@@ -29,11 +30,6 @@ export interface Change extends Stored {
 export interface Folders extends ProjectCopy {
   /** The trainer's `job.output_dir`. */
   output?: string | undefined
-}
-
-/** Logs grow all the time. They are copied as far as they go, and do not delay a snapshot. */
-export function isLog(path: string): boolean {
-  return LOG.test(path)
 }
 
 export async function isText({ entry, file }: Stored): Promise<boolean> {
@@ -122,8 +118,10 @@ export class WrittenFiles {
     this.#journalBytes += complete.length
     for (const record of String(complete).split('\0').slice(0, -1)) {
       const [kind, file] = [record[0], record.slice(1)]
-      if (kind === 'o') this.#leaveOut(file, "it is outside the project's folder")
+      if (kind === 'o') this.#leaveOut(file, OUTSIDE_PROJECT)
       if (kind === 'o' || cwd === source || !file.startsWith(join(cwd, '/'))) continue
+      // The job's own folder may be inside the project.
+      if (file.startsWith(`${dirname(this.#journal)}/`)) continue
       const parts = relative(cwd, file).split('/')
       if (parts.some(part => UNMENTIONED.test(part))) continue
       const levels = kind === 't' ? Number.POSITIVE_INFINITY : Number(kind === 'd')

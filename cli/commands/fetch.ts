@@ -30,8 +30,12 @@ export function fetchCommand(context: Context): Command {
       const { client } = await context.node(node, { job: name })
       const status = await client.job(name)
       if (isInferenceJob(status)) return await abortable(context, signal => fetchResults(context, client, status, out, signal))
-      if (isScriptJob(status))
-        return void (await abortable(context, signal => showSaved(context, client, status.job, resolve(context.cwd, out), signal)))
+      if (isScriptJob(status)) {
+        const destination = destinationOf(status.spec, { cwd: context.cwd, since: status.submitted })
+        return void (await abortable(context, signal =>
+          showSaved(context, client, status.job, resolve(context.cwd, out), signal, destination)
+        ))
+      }
       if (status.kind !== undefined)
         throw new InvalidParametersError(`job ${status.job} is a ${status.kind} job, which has no run to fetch`)
       const fetch = (local: { out: string }, remote: RemoteRun) =>

@@ -2,7 +2,15 @@ import { basename, relative, resolve } from 'node:path'
 import { type Command, Option } from 'commander'
 import { environmentSpec, projectFolder, projectOptions } from '../../actors/projects/options.ts'
 import { checkOutputFolder, fetchSaved } from '../../actors/scripts/results.ts'
-import { CHECKPOINT_VARIABLE, NOT_REPLICABLE, SCRIPT_KIND, type ScriptSpec, scriptOptions } from '../../actors/scripts/types.ts'
+import {
+  CHECKPOINT_VARIABLE,
+  FILES_NOT_SAVED,
+  NOT_REPLICABLE,
+  SCRIPT_KIND,
+  type ScriptSpec,
+  scriptOptions
+} from '../../actors/scripts/types.ts'
+import { type Destination, describeProjectFiles, destinationOf, fetchSnapshot } from '../../actors/snapshots/index.ts'
 import { jobOptions, type NodeService } from '../../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { dashed, type OptionValues, pick, string, valuesFor } from '../../common/options/index.ts'
@@ -20,7 +28,12 @@ const { module: moduleOption, ...ownOptions } = scriptOptions
 const runOptions = {
   ...ownOptions,
   ...projectOptions,
-  out: { type: string(), value: '<dir>', defaultHelp: 'runs/SCRIPT-JOB', help: `where to put the final content of ${CHECKPOINT_VARIABLE}` },
+  out: {
+    type: string(),
+    value: '<dir>',
+    defaultHelp: 'runs/SCRIPT-JOB',
+    help: `where to put the final content of ${CHECKPOINT_VARIABLE}, and a copy of the script's other files`
+  },
   ...pick(resultOptions, 'detach'),
   ...pick(jobOptions, 'priority', 'slice', 'timeLimit', 'where', 'after', 'wait', 'onSplit', 'name'),
   ...pick(localOptions, 'embedded', 'python')
@@ -73,6 +86,7 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
   const trainers = typeof flags.nprocPerNode === 'number' ? flags.nprocPerNode : 'all'
   const submitAndFollow = async (service: NodeService, embedded: LocalMesh | undefined, signal: AbortSignal): Promise<void> => {
     if (spec.requirements !== undefined) output.line(`preparing an environment for ${spec.requirements}`)
+    const destination = destinationOf(spec, { cwd, isNamed: true })
     const { job, warnings, model = [] } = await service.submit(spec as never, { signal })
     output.lines(model)
     for (const warning of warnings) output.warn(warning)
@@ -96,12 +110,12 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
     const script = new ScriptView(output, flags.allTrainers)
     const { state, message = 'no reason was given' } = await showJob({ source, job, output, script, next, signal, reportsFailure: true })
     // An embedded node deletes its files when it closes.
-    const keepFiles = () => embedded && output.warn(`the script's own files are kept in ${embedded.keepFiles(job)}/saved`)
-    const hasSaved = await showSaved(context, source.service, job, out, signal).catch(error => {
+    const keepFiles = () => embedded && output.warn(`the script's own files are kept in ${embedded.keepFiles(job)}, in saved and project`)
+    const hasSaved = await showSaved(context, source.service, job, out, signal, destination).catch(error => {
       keepFiles()
       throw error
     })
-    if (message.startsWith(NOT_REPLICABLE)) keepFiles()
+    if ([NOT_REPLICABLE, FILES_NOT_SAVED].some(start => message.startsWith(start))) keepFiles()
     if (state !== 'done' && hasSaved) output.line(`to continue from there, repeat the command with --resume ${quote(out)}`)
     if (state === 'failed') throw new GradmeshError(`job ${job} failed: ${message.replace(/; to get what it has saved, run: .*$/, '')}`)
     if (state !== 'done') context.exitCode ||= 1
@@ -119,17 +133,21 @@ export async function showSaved(
   service: NodeService,
   job: string,
   out: string,
-  signal: AbortSignal
+  signal: AbortSignal,
+  destination: Destination | undefined
 ): Promise<boolean> {
   // The folder itself is the script's, and `--resume` gives it back to the script.
   const printed = `${out}.${PRINTED_FOLDER}`
   if ((await saveScriptOutput(service, job, printed, { signal, warn: output.warn })) > 0)
     output.line(`the script's output is in ${printed}`)
   const saved = await fetchSaved(service, job, out, { signal })
+  const inProject = await fetchSnapshot(service, job, out, { destination, warn: output.warn, signal })
+  const hasSaved = saved !== undefined || inProject.written.length > 0
   const { state, finished } = await service.job(job, { signal })
   if (finished !== undefined) await service.markFetched(job, { signal })
-  output.record({ type: 'saved', job, state, out: saved === undefined ? null : out, files: saved?.files ?? 0, bytes: saved?.bytes ?? 0 })
-  if (saved === undefined) output.line(`the script has saved nothing in ${CHECKPOINT_VARIABLE}`)
-  else output.line(`wrote ${counted(saved.files, 'file')} (${bytes(saved.bytes)}) to ${out}`)
-  return saved !== undefined
+  output.record({ type: 'saved', job, state, out: hasSaved ? out : null, files: saved?.files ?? 0, bytes: saved?.bytes ?? 0 })
+  if (!hasSaved) output.line(`the script has saved nothing in ${CHECKPOINT_VARIABLE} or in its project`)
+  if (saved !== undefined) output.line(`wrote ${counted(saved.files, 'file')} (${bytes(saved.bytes)}) to ${out}`)
+  output.lines(describeProjectFiles(inProject, out))
+  return hasSaved
 }

@@ -11,6 +11,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from .compat.writers import report_native_writes
@@ -26,9 +27,7 @@ _EVENTS = frozenset({"open", *_CREATING_EVENTS, *_REMOVING_EVENTS, *_STARTING_EV
 _MIN_PAUSE_SECONDS = 10
 _MAX_PAUSE_SECONDS = 300
 _PAUSE_PER_COST = 100
-# Snapshots that the script waits for may take this share of its time, after the first seconds. The time for large copies does not count.
-_WAITING_SHARE = 0.02
-_FREE_WAITING_SECONDS = 10
+# The time for copying large files does not count against an allowance.
 _MAX_COUNTED_SECONDS = 0.3
 
 
@@ -48,7 +47,7 @@ class Writes:
         self._folders = tuple(os.path.join(os.path.realpath(folder), "") for folder in folders)
         self._temporary = os.path.join(os.path.realpath(os.environ.get("TMPDIR", "/tmp")), "")
         values = (argument.rpartition("=")[2] for argument in arguments)
-        self._named = tuple(os.path.join(os.path.realpath(value), "") for value in values if value.startswith("/"))
+        self._named = tuple(os.path.join(os.path.realpath(value), "") for value in values if value.startswith(("/", "../")))
         self._noted: set[str] = set()
 
     def install(self) -> None:
@@ -88,9 +87,9 @@ class Writes:
             if "__pycache__" in path:
                 return
             if not self._is_in_project(path):
-                is_meant = not os.path.isabs(given) or os.path.join(path, "").startswith(self._named)
-                if is_meant and letter == "f" and not path.startswith("/dev/"):
-                    self._append("o" + path)
+                named = [folder[:-1] for folder in self._named if os.path.join(path, "").startswith(folder)]
+                if (named or not os.path.isabs(given)) and letter == "f" and not path.startswith("/dev/"):
+                    self._append("o" + (named[0] if named else path))
                 return
             if (appends or letter == "d") and os.path.exists(path):
                 self.has_appended |= appends
@@ -112,34 +111,46 @@ class Writes:
         self._noted.add(record)
 
 
+@dataclass
+class _Allowance:
+    """How long a script may wait for the snapshots of one kind of change: some seconds, and then a share of its running time."""
+
+    seconds: float
+    share: float
+    is_wanted: bool = False
+
+    def is_due(self, running_seconds: float) -> bool:
+        return self.is_wanted and self.seconds + self.share * running_seconds >= 0
+
+
 class Pace:
     """Decides after which steps a script waits for a snapshot of its files.
 
-    A new or replaced file is saved at once. A log, or a file that is written after every step, waits for the next regular snapshot.
+    A change is saved at once while that costs little. A file that is replaced after every step waits for the next regular snapshot.
     """
 
     def __init__(self, writes: Writes, clock: Callable[[], float] = time.monotonic) -> None:
         self._writes, self._clock = writes, clock
         self._started = clock()
         self._regular_at = self._started + _MIN_PAUSE_SECONDS
-        self._waited = 0.0
+        # A busy log must not use up the time that checkpoints need.
+        self._for_files, self._for_logs = _Allowance(10, 0.02), _Allowance(2, 0.01)
         self._previous: set[str] = set()
-        self._is_urgent = False
 
     def after_step(self, save: Callable[[], object]) -> None:
         """Calls `save` if a snapshot is due."""
-        paths = self._writes.paths
+        self._for_files.is_wanted |= not self._writes.paths <= self._previous
+        self._for_logs.is_wanted |= self._writes.has_appended
+        self._previous = self._writes.paths
         self._writes.clear()
-        self._is_urgent |= not paths <= self._previous
-        self._previous = paths
         now = self._clock()
-        is_urgent = self._is_urgent and self._waited <= _FREE_WAITING_SECONDS + _WAITING_SHARE * (now - self._started)
-        if not is_urgent and now < self._regular_at:
+        due = [allowance for allowance in (self._for_files, self._for_logs) if allowance.is_due(now - self._started)]
+        if not due and now < self._regular_at:
             return
-        self._is_urgent = False
+        self._for_files.is_wanted = self._for_logs.is_wanted = False
         save()
         cost = self._clock() - now
-        if is_urgent:
-            self._waited += min(cost, _MAX_COUNTED_SECONDS)
+        if due:
+            due[0].seconds -= min(cost, _MAX_COUNTED_SECONDS)
         else:
             self._regular_at = now + cost + min(max(_MIN_PAUSE_SECONDS, _PAUSE_PER_COST * cost), _MAX_PAUSE_SECONDS)

@@ -2,7 +2,7 @@ import { randomBytes } from 'node:crypto'
 import { join } from 'node:path'
 import { AbortedError, InvalidParametersError, markAlsoInvalid, NotFoundError } from '../../../common/index.ts'
 import { Job } from '../actors.ts'
-import { describeOutdated, kindFeatures, kindNamed, OWNERS_FEATURE, releaseOf, TURNS_FEATURE } from '../compatibility.ts'
+import { describeOutdated, kindFeatures, kindNamed, OWNERS_FEATURE, releaseOf, supports, TURNS_FEATURE } from '../compatibility.ts'
 import { oneLossPauses, votersOf } from '../coordinator/group.ts'
 import { uploadFolderOf } from '../files/upload-folder.ts'
 import type { EligibleDevice } from '../kind.ts'
@@ -74,7 +74,9 @@ export async function submitJob(
       .slots()
       .filter(slot => serves(slot, { where: scheduling.where, requires }))
       .map(({ node, device, memory }): EligibleDevice => ({ node, kind: device.startsWith('gpu:') ? 'gpu' : 'cpu', memory }))
-    const prepared = await kind.prepare(spec, { folder, workers, devices, warnings, requires, details, signal, addInputs, ...access })
+    const nodesWithout = (feature: string) => devices.flatMap(({ node }) => (supports(mesh, node, [feature]) ? [] : mesh.hostName(node)))
+    const submission = { folder, workers, devices, nodesWithout, warnings, requires, details, signal, addInputs, ...access }
+    const prepared = await kind.prepare(spec, submission)
     if (signal?.aborted) throw new AbortedError('the submission of the job was cancelled')
     // The nodes that will probably host the first workers vote on the first generation. Preparing may have added features or taken long.
     const hosts = place(node, demandOf(kind, prepared.spec), requires, { wait: spec.wait, isPrepared: true })

@@ -17,6 +17,7 @@ import { releaseOf, supports } from '../compatibility.ts'
 import type { Files } from '../files/file-exchange.ts'
 import { completeCheckpoints } from '../files/offers.ts'
 import { diskBytesOf } from '../resources.ts'
+import { snapshotChain, snapshotOf } from '../snapshot-names.ts'
 import type { KeepReason, RetentionSettings, RetentionStatus } from '../types.ts'
 import { RetentionRecords } from './records.ts'
 import { type EndedJob, HOW_TO_MAKE_ROOM, MAX_KEPT_JOBS, planDeletions, spaceWarnings, totalBytes } from './rules.ts'
@@ -286,17 +287,18 @@ export class Retention {
     if (result === undefined) return false
     // The files of a job that is done count even if no node offers them, because the node that has them may return.
     if (result.state === 'done' || result.checkpoint !== undefined) return true
+    if (this.#init.files.list(job).some(({ name }) => snapshotOf(name) !== undefined)) return true
     return job.kind.checkpoints !== undefined && result.step > 0 && this.#resultsOf(job).length > 0
   }
 
-  /** Returns the content ids of a job's results: its result files if it is done, and otherwise its newest checkpoint. */
+  /** Returns the content ids of a job's results: its result files if it is done, and otherwise its newest checkpoint and snapshot. */
   #resultsOf(job: LocalJob): string[] {
     const files = this.#init.files.list(job)
     if (job.result?.state === 'done') return files.filter(({ name }) => job.kind.resultFiles.test(name)).map(file => file.cid)
     const names = files.map(file => file.name)
     const [newest] = completeCheckpoints(names)
-    if (newest === undefined || newest < (job.result?.checkpoint ?? '')) return []
-    const needed = checkpointFiles(newest, names)
+    if ((newest ?? '') < (job.result?.checkpoint ?? '')) return []
+    const needed = [...(newest === undefined ? [] : checkpointFiles(newest, names)), ...snapshotChain(names)]
     return files.filter(({ name }) => needed.includes(name)).map(file => file.cid)
   }
 

@@ -1,14 +1,20 @@
 import { join } from 'node:path'
-import { FencedError, UnreachableError } from '../../../common/index.ts'
+import { setTimeout as sleep } from 'node:timers/promises'
+import { FencedError, invariant, NotFoundError, UnreachableError } from '../../../common/index.ts'
 import type { ScriptOutput } from '../../jobs/worker-process/index.ts'
 import type { Entry } from '../../projects/index.ts'
 import { RESUME_FILE, type ScriptRecord } from '../records.ts'
 import type { Counts, Exit, LeaderCalls, Prepared, ScriptInit, Start } from './calls.ts'
 import { CheckpointFolder } from './checkpoint-folder.ts'
 import { commandOf, type Project } from './launch.ts'
+import type { RankFiles } from './rank-files.ts'
 import type { Rank } from './ranks-core.ts'
 import { probeHosts, type ReservedPort, reservePort } from './routes.ts'
 import { ScriptProcess } from './script-process.ts'
+
+/** How often, and at which interval, a node asks for a snapshot of which it has not heard yet. */
+const LOCATE_ATTEMPTS = 100
+const LOCATE_INTERVAL_MS = 100
 
 export interface AttemptInit {
   id: string
@@ -18,6 +24,8 @@ export interface AttemptInit {
   record: ScriptRecord
   worker: ScriptInit
   project: Project
+  /** It is absent if nodes of release 0.3.0 may take part in the job. */
+  files: RankFiles | undefined
   /** Returns the local path of a snapshot, which the node fetches if necessary. */
   locate(snapshot: string): Promise<string>
   output: ScriptOutput
@@ -49,6 +57,11 @@ export class Attempt {
     return this.#process !== undefined && this.#process.exit === undefined
   }
 
+  get files(): RankFiles {
+    invariant(this.#init.files !== undefined, "a leader asks for the working folder only if the job's record requires that feature")
+    return this.#init.files
+  }
+
   async reservePort(): Promise<Pick<Prepared, 'hosts' | 'port'>> {
     const { announce = [], listen } = this.#init.worker
     this.#port = await reservePort([...announce, ...listen], this.id)
@@ -70,11 +83,11 @@ export class Attempt {
   }
 
   async start(start: Start): Promise<void> {
-    const { record, worker, project, ranks, self, output } = this.#init
+    const { record, worker, project, ranks, self, output, files } = this.#init
     this.#checkNotOver()
     this.#port?.release()
     this.counts = start.counts
-    const command = commandOf(record, worker, project, { ranks, self, start, checkpointFolder: this.#folder.path })
+    const command = commandOf(record, worker, project, { ranks, self, start, checkpointFolder: this.#folder.path, files })
     output.rank = self.rank
     output.isMain = self.rank === 0
     this.#process ??= new ScriptProcess({ ...command, output })
@@ -84,7 +97,25 @@ export class Attempt {
     if (this.#process === undefined) throw new UnreachableError('the script has not been started')
     // The exit is read first, so that the listing has everything that a script wrote before it ended.
     const { exit } = this.#process
-    return { ...(exit && { exit }), ...(withFolder && { folder: await this.#folder.scan() }) }
+    if (!withFolder) return { ...(exit && { exit }) }
+    return { ...(exit && { exit }), ...(await this.#init.files?.poll()), folder: await this.#folder.scan() }
+  }
+
+  saveFiles(after: string, isSettled: boolean): Promise<string | null> {
+    return this.files.save({ after, isSettled, generation: this.generation })
+  }
+
+  async merge(snapshot: string, listing: Entry[]): Promise<Entry[]> {
+    for (let attempt = 1; ; attempt++) {
+      try {
+        const archive = await this.#init.locate(snapshot)
+        this.#checkNotOver()
+        return await this.#folder.merge(archive, listing)
+      } catch (error) {
+        if (!(error instanceof NotFoundError) || attempt === LOCATE_ATTEMPTS) throw error
+        await sleep(LOCATE_INTERVAL_MS)
+      }
+    }
   }
 
   read(path: string, offset: number, length: number): Promise<Uint8Array> {

@@ -1,6 +1,6 @@
 /**
  * The calls between the workers of a script job. Each device has a worker, which runs the script as one rank. The worker of rank 0 leads
- * its generation (see leader.ts), and the first worker on each node looks after that node's checkpoint folder.
+ * its generation (see leader.ts), and the first worker on each node looks after that node's folders.
  */
 import type { GenerationCalls, WorkerCalls, WorkerInit } from '../../jobs/index.ts'
 import type { Entry, NodePython } from '../../projects/index.ts'
@@ -54,8 +54,19 @@ export interface FolderState {
   open: string[]
 }
 
+/** What a node's ranks have written in their project since its last snapshot: only `text`, or other files that are `busy` or `done`. */
+export type Writing = 'nothing' | 'text' | 'busy' | 'done'
+
+/** The snapshot that a node's working folder holds, and whether it has other files than logs. */
+export interface Restored {
+  id: string
+  hasFiles: boolean
+}
+
 export interface Start {
   counts: Counts
+  /** Whether the script finds files that it has saved earlier. */
+  resumes?: boolean
   /** The address and port of each rank. */
   cluster: { host: string; port: number }[]
 }
@@ -68,13 +79,23 @@ export type LeaderCalls = {
   /** Replaces the content of the node's checkpoint folder with a snapshot, or with what the job began with. */
   restore(request: Addressed & { snapshot: string | null }): Entry[]
   start(request: Addressed & Start): void
-  /** Returns how the rank has ended, and with `folder` also the state of the checkpoint folder. */
-  poll(request: Addressed & { folder: boolean }): { exit?: Exit; folder?: FolderState }
+  /** Returns how the rank has ended, and with `folder` also the state of the node's folders and the barriers that wait for them. */
+  poll(request: Addressed & { folder: boolean }): { exit?: Exit; folder?: FolderState; writing?: Writing; barriers?: string[] }
+  /** This call and the next three are made only in a job that requires `FILES_FEATURE`. See `CheckpointFolder.merge`. */
+  merge(request: Addressed & { snapshot: string; listing: Entry[] }): Entry[]
+  /** Brings the node's working folder up to a snapshot, or else to the newest. With `discards`, it also drops what no snapshot has. */
+  updateFiles(request: Addressed & { id?: string; discards: boolean }): Restored
+  /** Adds the changes in the node's working folder to the snapshot `after`, and returns the new id if there are any. */
+  saveFiles(request: Addressed & { after: string; isSettled: boolean }): string | null
+  /** Lets the ranks at these barriers continue. */
+  release(request: Addressed & { barriers: string[] }): void
   read(request: Addressed & { path: string; offset: number; length: number }): Uint8Array
   stop(request: Addressed): Exit | null
   /** Asks a leader to stop the script and take a last snapshot. It returns false if that takes longer, and must then be repeated. */
   suspend(request: Addressed): boolean
 }
+
+export type Request<Method extends keyof LeaderCalls> = Omit<Parameters<LeaderCalls[Method]>[0], keyof Addressed>
 
 export type ScriptCalls = WorkerCalls & GenerationCalls & LeaderCalls
 

@@ -1,13 +1,11 @@
 import { createReadStream } from 'node:fs'
-import { mkdir, open, readdir, readFile, readlink, realpath, rm } from 'node:fs/promises'
+import { mkdir, open, realpath, rm, rmdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { NotFoundError } from '../../../common/index.ts'
-import { type Entry, extractArchive, listFolder } from '../../projects/index.ts'
+import { type Entry, entryAt, extractArchive, listFolder } from '../../projects/index.ts'
+import { isLog, isSameVersion, openForWriting, placeFile, Snapshot } from '../../snapshots/index.ts'
 import type { FolderState } from './calls.ts'
-import { changedPaths, isLog } from './merge-core.ts'
-
-/** The bits of a descriptor's flags that are set if it is open for writing. */
-const WRITE_ACCESS = 0o3
+import { byPath, changedPaths, isUnchanged } from './merge-core.ts'
 
 /** The folder in which the ranks of one node save their checkpoints. */
 export class CheckpointFolder {
@@ -25,6 +23,33 @@ export class CheckpointFolder {
     if (archive !== undefined) await extractArchive(createReadStream(archive, { highWaterMark: 2 ** 20 }), this.path)
     this.#last = { entries: await listFolder(this.path), open: [] }
     return this.#last.entries
+  }
+
+  /**
+   * Makes the folder equal to a snapshot while the script runs. It keeps this node's logs, and what has changed since the snapshot.
+   *
+   * @param listing - the folder's entries when the snapshot was taken
+   * @returns that listing with the changes that were made here
+   */
+  async merge(archive: string, listing: readonly Entry[]): Promise<Entry[]> {
+    const { files } = await Snapshot.read([archive])
+    const entries = byPath(listing)
+    const isAsListed = (path: string): boolean => {
+      const local = entryAt(this.path, path)
+      return local === undefined ? !entries.has(path) : isUnchanged(entries.get(path), local)
+    }
+    for (const { path, type } of listing.toReversed()) {
+      if (files.get(path)?.entry.type === type || !isAsListed(path)) continue
+      // A folder stays if it has new files.
+      await (type === 'folder' ? rmdir(join(this.path, path)).catch(() => {}) : rm(join(this.path, path)))
+      entries.delete(path)
+    }
+    for (const [path, stored] of files) {
+      if (isSameVersion(stored.entry, entries.get(path)) || (isLog(path) && entries.has(path)) || !isAsListed(path)) continue
+      await placeFile(this.path, path, stored)
+      entries.set(path, entryAt(this.path, path) ?? stored.entry)
+    }
+    return [...entries.values()]
   }
 
   async scan(): Promise<FolderState> {
@@ -50,18 +75,6 @@ export class CheckpointFolder {
 
   async #openForWriting(): Promise<string[]> {
     const prefix = `${await realpath(this.path)}/`
-    const paths = new Set<string>()
-    // These reads fail for the processes of other users, and for processes and descriptors that have just gone.
-    const inspect = async (pid: string, descriptor: string): Promise<void> => {
-      const target = await readlink(`/proc/${pid}/fd/${descriptor}`).catch(() => '')
-      if (!target.startsWith(prefix) || target.endsWith(' (deleted)') || isLog(target)) return
-      const [, flags = '0'] = /^flags:\s*(\d+)/m.exec(await readFile(`/proc/${pid}/fdinfo/${descriptor}`, 'utf8').catch(() => '')) ?? []
-      if ((Number.parseInt(flags, 8) & WRITE_ACCESS) !== 0) paths.add(target.slice(prefix.length))
-    }
-    for (const pid of (await readdir('/proc')).filter(name => /^\d+$/.test(name))) {
-      const descriptors = await readdir(`/proc/${pid}/fd`).catch(() => [])
-      await Promise.all(descriptors.map(descriptor => inspect(pid, descriptor)))
-    }
-    return [...paths]
+    return [...(await openForWriting(path => path.startsWith(prefix) && !isLog(path)))].map(path => path.slice(prefix.length))
   }
 }

@@ -1,10 +1,12 @@
 /** Decides the command, the working directory and the environment of a rank. */
+import { createRequire } from 'node:module'
 import { delimiter, dirname, isAbsolute, join } from 'node:path'
 import { onlyVisibleByNumber } from '../../../mesh/index.ts'
-import type { JobPython, ProjectCopy } from '../../projects/index.ts'
+import { type JobPython, type ProjectCopy, withLocalPaths } from '../../projects/index.ts'
 import type { ScriptRecord } from '../records.ts'
 import { CHECKPOINT_VARIABLE } from '../types.ts'
 import type { ScriptInit, Start } from './calls.ts'
+import type { RankFiles } from './rank-files.ts'
 import { type Rank, rankEnvironment } from './ranks-core.ts'
 import { interfaceOf } from './routes.ts'
 import type { ScriptProcessInit } from './script-process.ts'
@@ -19,10 +21,18 @@ export function commandOf(
   record: ScriptRecord,
   { gpus, threads }: ScriptInit,
   { source, cwd, python, env, folder, memory }: Project,
-  place: { ranks: readonly Rank[]; self: Rank; start: Start; checkpointFolder: string }
+  place: { ranks: readonly Rank[]; self: Rank; start: Start; checkpointFolder: string; files?: RankFiles | undefined }
 ): Omit<ScriptProcessInit, 'output'> {
-  const { script, args, module } = record.spec
-  const { ranks, self, start } = place
+  const { script, module, project: origin, restartArgs = [] } = record.spec
+  const { ranks, self, start, files } = place
+  const args = withLocalPaths([...record.spec.args, ...(start.resumes ? restartArgs : [])], { origin, cwd }, record.upload?.folder)
+  const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
+  // python/gradmesh_engine/startup/sitecustomize.py reads this.
+  const writes = files && {
+    journal: files.working.journal,
+    folders: [cwd, source, place.checkpointFolder],
+    ...(ranks.some(({ node }) => node !== self.node) && { barriers: files.barriers })
+  }
   // A script selects its GPU by its local rank, so it sees those of all ranks on its node.
   const devices = ranks.filter(({ node }) => node === self.node).map(({ node, slot }) => slot.slice(node.length + 1))
   const visible = devices.filter(id => id in gpus).map(id => ({ id, uuid: gpus[id]! }))
@@ -47,7 +57,8 @@ export function commandOf(
       ...rankEnvironment(record, ranks, self, start),
       // The programs of the interpreter's environment, such as ninja, are found as if that had been activated.
       ...(isAbsolute(python) && { PATH: prepend(dirname(python), 'PATH') }),
-      PYTHONPATH: prepend(source, 'PYTHONPATH'),
+      PYTHONPATH: prepend([...(writes ? [join(root, 'python/gradmesh_engine/startup')] : []), source].join(delimiter), 'PYTHONPATH'),
+      ...(writes && { GRADMESH_WRITES: JSON.stringify(writes) }),
       PYTHONUNBUFFERED: '1',
       PYTHONIOENCODING: 'utf-8:backslashreplace',
       ...onlyVisibleByNumber(visible, Object.values(gpus)),

@@ -3,18 +3,21 @@
  * but holds nothing that the job needs: if it dies, the next generation has another rank 0, which starts from the newest snapshot.
  */
 import { randomUUID } from 'node:crypto'
+import { once } from 'node:events'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { FencedError, InvalidParametersError, NotFoundError, TooLargeError } from '../../../common/index.ts'
 import { bytes, counted, time } from '../../../common/text/index.ts'
 import type { WorkerNotice } from '../../jobs/index.ts'
 import { type Entry, totalBytes } from '../../projects/index.ts'
+import { isLog } from '../../snapshots/index.ts'
 import type { ScriptRecord } from '../records.ts'
-import { CHECKPOINT_VARIABLE, NOT_REPLICABLE } from '../types.ts'
-import type { Addressed, Counts, Exit, LeaderCalls, Prepared, Start } from './calls.ts'
+import { CHECKPOINT_VARIABLE, FILES_FEATURE, FILES_NOT_SAVED, NOT_REPLICABLE } from '../types.ts'
+import type { Counts, Exit, LeaderCalls, Prepared, Request, Start, Writing } from './calls.ts'
 import { changedPaths } from './merge-core.ts'
 import { membersOf, type Rank } from './ranks-core.ts'
 import { STOP_GRACE_MS } from './script-process.ts'
 import { Snapshots } from './snapshots.ts'
+import { WorkingFolders } from './working-folders.ts'
 
 /** A snapshot is taken once no checkpoint folder has changed for this long. */
 const POLL_INTERVAL_MS = 500
@@ -28,7 +31,7 @@ const SETTLE_TIMEOUT_MS = 30_000
 const WARN_AFTER_MS = 60_000
 /** The delay before a snapshot for which a disk had no room is tried again. */
 const FULL_DISK_RETRY_MS = 10_000
-/** How often the snapshot of a script that has succeeded is tried while every rank answers. */
+/** How often the snapshot of a script that has succeeded, or that waits at a barrier, is tried while every rank answers. */
 const FINAL_SNAPSHOT_ATTEMPTS = 3
 
 export interface LeaderInit {
@@ -51,8 +54,6 @@ export interface LeaderInit {
   log(level: 'info' | 'warn', message: string): void
 }
 
-type Request<Method extends keyof LeaderCalls> = Omit<Parameters<LeaderCalls[Method]>[0], keyof Addressed>
-
 /** What one poll of all ranks has found. */
 interface Survey {
   /** The ranks that have answered. */
@@ -63,6 +64,9 @@ interface Survey {
   listings: Entry[][] | undefined
   /** Whether no file is open for writing, and none has changed since the previous poll. */
   isQuiet: boolean
+  /** What each node has written in the project, and the barriers at which ranks wait for their files. */
+  writing: Writing[]
+  barriers: string[]
 }
 
 /** How an attempt has ended: with success, with its first failure, or with neither because it was stopped or has lost a rank. */
@@ -76,6 +80,10 @@ export class Leader {
   readonly #init: LeaderInit
   /** The first rank of each node. */
   readonly #nodes: Rank[]
+  /** It is absent if nodes of release 0.3.0 may take part in the job. */
+  readonly #working: WorkingFolders | undefined
+  /** Why the last snapshot of the working folders has failed, if it has. */
+  #workingError: Error | undefined
   readonly #ending = new AbortController()
   /** Why the latest snapshot has failed, if it has. */
   #snapshotError: Error | undefined
@@ -88,6 +96,8 @@ export class Leader {
   constructor(init: LeaderInit, after?: Promise<void>) {
     this.#init = init
     this.#nodes = init.ranks.filter(rank => rank.localRank === 0)
+    if (init.record.requires?.includes(FILES_FEATURE))
+      this.#working = new WorkingFolders(this.#nodes.length, (node, method, request) => this.#transfer(node, method, request))
     this.ended = Promise.resolve(after).then(() => this.#lead())
   }
 
@@ -141,11 +151,12 @@ export class Leader {
   /** Gives every node the newest snapshot, and starts the script on all ranks. */
   async #start(prepared: Prepared[], counts: Counts): Promise<Snapshots> {
     const { ranks, folder, nextSnapshotName, notify, log } = this.#init
-    const [cluster, restored] = await Promise.all([this.#findRoutes(prepared), this.#restore(prepared)])
+    const [cluster, restored, hasFiles] = await Promise.all([this.#findRoutes(prepared), this.#restore(prepared), this.#working?.restore()])
+    const resumes = hasFiles || restored[0]!.some(({ path, type }) => type === 'file' && !isLog(path))
     this.#ending.signal.throwIfAborted()
     const files = restored[0]!.length === 0 ? '' : `, with ${describeFiles(restored[0]!)} in ${CHECKPOINT_VARIABLE}`
     log('info', `starting ${counted(ranks.length, 'process', 'processes')} on ${counted(this.#nodes.length, 'node')}${files}`)
-    await Promise.all(ranks.map(rank => this.#call(rank, 'start', { cluster, counts })))
+    await Promise.all(ranks.map(rank => this.#call(rank, 'start', { cluster, counts, resumes })))
     const list = (rank: Rank) => this.#call(rank, 'poll', { folder: true }).then(({ folder }) => folder!.entries)
     return new Snapshots(
       {
@@ -153,6 +164,7 @@ export class Leader {
         nextName: nextSnapshotName,
         list: () => Promise.all(this.#nodes.map(list)),
         read: (node, part) => this.#call(this.#nodes[node]!, 'read', part, 60_000),
+        merge: (node, request) => this.#transfer(node, 'merge', request),
         offer: names => notify({ type: 'files', names })
       },
       restored
@@ -212,6 +224,11 @@ export class Leader {
       const failed = exits.find(exit => exit.code !== 0)
       // A process that a signal has killed may have left a truncated file, which must not replace a whole one.
       if (exits.length === ranks.length || failed?.signal) break
+      if (listings !== undefined && survey.barriers.length > 0 && failed === undefined && !this.isEnding) {
+        await this.#passBarriers(snapshots, survey)
+        continue
+      }
+      const isWriting = listings !== undefined && !(await this.#saveWorkingIfDue(survey, failed !== undefined || this.isEnding))
       const pending = listings === undefined ? [] : snapshots.pending(listings)
       const mayRetry = performance.now() - (this.#fullAt ?? Number.NEGATIVE_INFINITY) >= FULL_DISK_RETRY_MS
       const isSaved = pending.length === 0 || (isQuiet && mayRetry && (await this.#replicate(snapshots, listings!)))
@@ -223,7 +240,7 @@ export class Leader {
       }
       if (failed === undefined && !this.isEnding) continue
       stopAt = Math.min(stopAt, performance.now() + SETTLE_TIMEOUT_MS)
-      if (isSaved || this.#fullAt !== undefined || performance.now() > stopAt) break
+      if ((isSaved && !isWriting) || this.#fullAt !== undefined || performance.now() > stopAt) break
     }
 
     const failed = survey.exits.find(exit => exit.code !== 0)
@@ -239,8 +256,47 @@ export class Leader {
     if (isComplete && !(await this.#replicate(snapshots, last.listings))) {
       log('warn', `the latest changes to ${CHECKPOINT_VARIABLE} are not replicated: ${this.#snapshotError?.message}`)
     }
+    if (last.exits.every(exit => exit.signal === null)) await this.#saveWorking(true)
     if (failed === undefined) this.#reportLoss()
     return failed
+  }
+
+  /** Gives every node what the ranks have written, and then lets those continue that wait for it. */
+  async #passBarriers(snapshots: Snapshots, { barriers }: Survey): Promise<void> {
+    let isShared = false
+    for (let attempt = 1; !isShared && attempt <= FINAL_SNAPSHOT_ATTEMPTS; attempt++) {
+      // The other nodes may have been listed just before their ranks reached the barrier.
+      const { listings } = await this.#survey(undefined)
+      if (listings === undefined) return
+      isShared = snapshots.pending(listings).length === 0 || (await this.#replicate(snapshots, listings))
+    }
+    const problem = isShared ? await snapshots.share().catch((error: Error) => error) : this.#snapshotError
+    const error = (await this.#saveWorking(false)) ? problem : this.#workingError
+    // The script restarts if a node is lost, and must not go on with some of its files.
+    if ((await this.#survey(undefined)).listings === undefined || (error !== undefined && this.isEnding)) return
+    if (error !== undefined) this.#init.log('warn', `the script passes a barrier, but not all nodes have its files: ${error.message}`)
+    await Promise.allSettled(this.#nodes.map(rank => this.#call(rank, 'release', { barriers })))
+  }
+
+  /** Returns false while the script is in the middle of writing to its project. @param isLast - whether the script is about to be stopped */
+  async #saveWorkingIfDue({ writing }: Survey, isLast: boolean): Promise<boolean> {
+    const isBusy = writing.includes('busy')
+    const isDue = this.#working?.isDue(writing) || (isLast && !isBusy && writing.some(state => state !== 'nothing'))
+    // Only a script that is told to resume is known to continue from the files in its project.
+    if (isDue && (await this.#saveWorking(false)) && writing.includes('done') && this.#init.record.spec.restartArgs !== undefined) {
+      this.#savedAt = performance.now()
+      this.#init.onSaved()
+    }
+    return !isBusy
+  }
+
+  /** Takes a snapshot of the working folders, and returns whether that has succeeded. */
+  async #saveWorking(isSettled: boolean): Promise<boolean> {
+    const before = this.#workingError
+    this.#workingError = (await this.#working?.save(isSettled).catch((error: Error) => error)) ?? undefined
+    if (this.#workingError !== undefined && before === undefined)
+      this.#init.log('warn', `the script's latest files in its project are not saved: ${this.#workingError.message}`)
+    return this.#workingError === undefined
   }
 
   #reportLoss(): void {
@@ -254,8 +310,11 @@ export class Leader {
    */
   async #saveResult(snapshots: Snapshots, survey: Survey): Promise<Outcome> {
     for (let attempt = 1; survey.listings !== undefined; attempt++) {
-      if (attempt > FINAL_SNAPSHOT_ATTEMPTS) throw new InvalidParametersError(`${NOT_REPLICABLE}: ${this.#snapshotError?.message}`)
-      if (await this.#replicate(snapshots, survey.listings)) return 'succeeded'
+      if (attempt > FINAL_SNAPSHOT_ATTEMPTS) {
+        const inProject = this.#workingError && `${FILES_NOT_SAVED}: ${this.#workingError.message}`
+        throw new InvalidParametersError(inProject ?? `${NOT_REPLICABLE}: ${this.#snapshotError?.message}`)
+      }
+      if ((await this.#saveWorking(true)) && (await this.#replicate(snapshots, survey.listings))) return 'succeeded'
       await sleep(this.#fullAt === undefined ? POLL_INTERVAL_MS : FULL_DISK_RETRY_MS)
       survey = await this.#survey(survey)
     }
@@ -277,7 +336,9 @@ export class Leader {
     const isAtRest = ({ entries, open }: (typeof folders)[number], node: number) =>
       open.length === 0 && before !== undefined && changedPaths(before[node]!, entries).length === 0
     const listings = errors.length === 0 ? folders.map(folder => folder.entries) : undefined
-    return { present: answers.map(({ rank }) => rank), exits, listings, isQuiet: listings !== undefined && folders.every(isAtRest) }
+    const isQuiet = listings !== undefined && folders.every(isAtRest)
+    const [writing, barriers] = [answers.flatMap(answer => answer.writing ?? []), answers.flatMap(answer => answer.barriers ?? [])]
+    return { present: answers.map(({ rank }) => rank), exits, listings, isQuiet, writing, barriers }
   }
 
   /** Takes a snapshot. It returns false if a file has changed or a node has failed meanwhile, so that a later one must be tried. */
@@ -317,6 +378,20 @@ export class Leader {
   ): Promise<ReturnType<LeaderCalls[Method]>> {
     const addressed = { ...request, trainer: to.trainer, attempt: this.attempt } as Parameters<LeaderCalls[Method]>[0]
     return this.#init.call(to, method, addressed, { deadline, ...(signal && { signal }) })
+  }
+
+  /** Makes a call that may copy large files. The last snapshot of a generation that has ended gets a limited time. */
+  async #transfer<Method extends keyof LeaderCalls>(node: number, method: Method, request: Request<Method>) {
+    const done = new AbortController()
+    const ended = this.isEnding ? Promise.resolve() : once(this.#ending.signal, 'abort', { signal: done.signal })
+    // The wait rejects when the call has returned first.
+    ended
+      .then(() => sleep(SETTLE_TIMEOUT_MS, undefined, { signal: done.signal }))
+      .then(
+        () => done.abort(),
+        () => {}
+      )
+    return await this.#call(this.#nodes[node]!, method, request, TRANSFER_TIMEOUT_MS, done.signal).finally(() => done.abort())
   }
 
   #callUnlessEnding<Method extends keyof LeaderCalls>(to: Rank, method: Method, request: Request<Method>) {

@@ -1,15 +1,9 @@
 /** Decides what a snapshot holds, given that each node has its own checkpoint folder. */
 import type { Entry } from '../../projects/index.ts'
-
-/** Logs grow all the time. They are copied as far as they go, but they neither cause nor delay a snapshot. */
-const LOG = /(^|\/)events\.out\.tfevents[^/]*$|\.(log|out|err|wandb)$|(^|\/)(logs?|metrics)\.(txt|csv|jsonl)$/
+import { isLog } from '../../snapshots/logs.ts'
 
 /** The entries of a snapshot by path, each with the index of the node to copy it from. */
 export type Holders = ReadonlyMap<string, number>
-
-export function isLog(path: string): boolean {
-  return LOG.test(path)
-}
 
 /** Whether an entry has the same content as before. A folder's time changes with every temporary file, so it does not count. */
 export function isUnchanged(before: Entry | undefined, after: Entry | undefined): boolean {

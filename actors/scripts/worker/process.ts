@@ -27,6 +27,10 @@ serve((context: ProcessContext<ScriptInit>) => {
       start: ({ state, from }, request) => state.attempt(from, request).start(request),
       poll: ({ state, from }, request) => state.attempt(from, request).poll(request.folder),
       read: ({ state, from }, request) => state.attempt(from, request).read(request.path, request.offset, request.length),
+      merge: ({ state, from }, request) => state.attempt(from, request).merge(request.snapshot, request.listing),
+      updateFiles: ({ state, from }, request) => state.attempt(from, request).files.update(request.id, request.discards),
+      saveFiles: ({ state, from }, request) => state.attempt(from, request).saveFiles(request.after, request.isSettled),
+      release: ({ state, from }, request) => state.attempt(from, request).files.release(request.barriers),
       stop: ({ state, from }, request) => state.attempt(from, request).stop(),
       suspend: ({ state }, request) => state.suspend(request)
     } satisfies Handlers<Worker, ScriptCalls>

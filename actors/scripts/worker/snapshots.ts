@@ -4,14 +4,12 @@ import { join } from 'node:path'
 import { MAX_BULK_CHUNK, MalformedError, TooLargeError } from '../../../common/index.ts'
 import { bytes } from '../../../common/text/index.ts'
 import { writeAtomically } from '../../../disk/index.ts'
-import { MAX_FILE_BYTES } from '../../jobs/records.ts'
 import { archiveOf, type Entry, totalBytes } from '../../projects/index.ts'
-import { byPath, changedPaths, type Holders, isLog, isUnchanged, mergeChanges } from './merge-core.ts'
+import { isLog, MAX_SNAPSHOT_BYTES } from '../../snapshots/index.ts'
+import { byPath, changedPaths, type Holders, isUnchanged, mergeChanges } from './merge-core.ts'
 
 /** The number of chunks of a file that are requested at once. */
 const CHUNKS_IN_FLIGHT = 16
-/** This leaves room for the archive's header. */
-const MAX_SNAPSHOT_BYTES = MAX_FILE_BYTES - 2 ** 27
 
 export interface SnapshotsInit {
   /** The job's folder on this node. */
@@ -21,6 +19,8 @@ export interface SnapshotsInit {
   /** Lists the checkpoint folder of every node. */
   list(): Promise<Entry[][]>
   read(node: number, part: { path: string; offset: number; length: number }): Promise<Uint8Array>
+  /** Adds to a node's folder what the others have contributed to a snapshot, and returns its listing with that. */
+  merge(node: number, request: { snapshot: string; listing: Entry[] }): Promise<Entry[]>
   /** Announces files of the job, and waits until another node has a copy. */
   offer(names: string[]): Promise<void>
 }
@@ -31,6 +31,8 @@ export class Snapshots {
   /** Each node's listing at the last snapshot. */
   #listings: Entry[][]
   #holders: Holders
+  /** The last snapshot, unless all nodes have its files. */
+  #unshared: string | undefined
 
   /** @param restored - each node's listing before the script started */
   constructor(init: SnapshotsInit, restored: Entry[][]) {
@@ -58,7 +60,8 @@ export class Snapshots {
     const size = totalBytes(entries)
     if (size > MAX_SNAPSHOT_BYTES) throw new TooLargeError(`it has ${bytes(size)}, and the limit is ${bytes(MAX_SNAPSHOT_BYTES)}`)
 
-    const name = `checkpoints/${this.#init.nextName()}`
+    const snapshot = this.#init.nextName()
+    const name = `checkpoints/${snapshot}`
     const folder = join(this.#init.folder, name)
     await mkdir(folder, { recursive: true })
     try {
@@ -77,7 +80,19 @@ export class Snapshots {
     await this.#init.offer([`${name}/state.safetensors`, `${name}/manifest.json`])
     this.#listings = listings
     this.#holders = holders
+    this.#unshared = snapshot
     return entries
+  }
+
+  /** Gives every node the files of the last snapshot. */
+  async share(): Promise<void> {
+    const snapshot = this.#unshared
+    if (snapshot === undefined) return
+    const merge = async (listing: Entry[], node: number): Promise<void> => {
+      this.#listings[node] = await this.#init.merge(node, { snapshot, listing })
+    }
+    await Promise.all(this.#listings.map(merge))
+    this.#unshared = undefined
   }
 
   async *#read(node: number, { path, bytes }: Entry): AsyncGenerator<Uint8Array> {

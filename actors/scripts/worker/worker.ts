@@ -10,14 +10,16 @@ import type { JobEvent } from '../../jobs/types.ts'
 import { Heartbeats, Notices, RecentDelay, ScriptOutput } from '../../jobs/worker-process/index.ts'
 import { openEnvironment, PROJECT_FILE, unpackProject, warnOfOtherPackages, warnOfStaleFiles } from '../../projects/index.ts'
 import type { ProcessContext } from '../../runtime/index.ts'
+import { WorkingFolder } from '../../snapshots/index.ts'
 import type { Log } from '../../training/engines/pytorch/index.ts'
 import { holdDevice } from '../../training/trainer/device-hold.ts'
 import { type ScriptRecord, scriptRecord } from '../records.ts'
-import { CHECKPOINT_VARIABLE } from '../types.ts'
+import { CHECKPOINT_VARIABLE, FILES_FEATURE } from '../types.ts'
 import { Attempt } from './attempt.ts'
 import { type Addressed, type Counts, type LeaderCalls, type Prepared, type ScriptInit, ScriptWorker } from './calls.ts'
 import type { Project } from './launch.ts'
 import { Leader, type LeaderInit } from './leader.ts'
+import { RankFiles } from './rank-files.ts'
 import { isComplete, membersOf, type Rank, ranksOf } from './ranks-core.ts'
 
 /** A call of `suspend` returns after this long, so that its caller notices if the leader has become unreachable. */
@@ -36,6 +38,7 @@ export class Worker extends Notices {
   /** Attempts replace one another in turn. */
   readonly #inTurn = pLimit(1)
   #project: Project | undefined
+  #files: RankFiles | undefined
   #generation = 0
   #ranks: Rank[] = []
   #leader: Leader | undefined
@@ -119,7 +122,18 @@ export class Worker extends Notices {
       const locate = async (checkpoint: string) =>
         (await this.node.call('locate', { job, checkpoint }, { deadline: FETCH_TIMEOUT_MS })).state
       const worker = this.#context.argument
-      const attempt = new Attempt({ id, generation, ranks, self, record: this.#record, worker, project, locate, output: this.#output })
+      const attempt = new Attempt({
+        id,
+        generation,
+        ranks,
+        self,
+        record: this.#record,
+        worker,
+        project,
+        files: this.#files,
+        locate,
+        output: this.#output
+      })
       this.#attempt = attempt
       const snapshots = await this.node.call('checkpoints', { job })
       return { ...(await attempt.reservePort()), snapshots, ...(this.#counts && { counts: this.#counts }) }
@@ -160,9 +174,14 @@ export class Worker extends Notices {
     void heartbeats.run(this.failed)
     const gpu = argument.gpus[slot.slice(self.length + 1)]
     if (gpu !== undefined) await holdDevice(gpu)
-    const { spec, submitter } = this.#record
+    const { spec, submitter, submitted, upload, requires } = this.#record
     const options = { folder: argument.folder, log: this.#log }
-    const copy = await unpackProject(join(argument.folder, PROJECT_FILE), join(argument.folder, 'project'), spec.project)
+    const project = join(argument.folder, PROJECT_FILE)
+    const copy = await unpackProject(project, join(argument.folder, 'project'), spec.project, upload?.folder)
+    if (requires?.includes(FILES_FEATURE)) {
+      const working = await WorkingFolder.open({ ...copy, ...options, project, since: submitted, node: self, store: this })
+      this.#files = new RankFiles(working, argument.folder)
+    }
     const python = await openEnvironment(spec, argument.python, options).catch(error => this.failToInstall(error))
     if (python === undefined) return
     await Promise.all([warnOfStaleFiles(copy, this.#log), warnOfOtherPackages(python, { self, submitter }, options)])

@@ -181,6 +181,7 @@ export class Trainer implements CoordinatedTrainer {
 
   /** Hands over what only this trainer holds. Call it before a planned shutdown. In a synchronous job, every rank has the same state. */
   async leave(): Promise<void> {
+    await this.#saveScriptFiles()
     await this.#asynchronous?.leave()
   }
 

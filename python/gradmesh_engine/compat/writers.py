@@ -72,5 +72,10 @@ def report_native_writes(report: Callable[[Any], None]) -> None:
 
         setattr(module, name, wrappers.setdefault(original, write))
 
-    for module, *function in NATIVE_WRITERS:
-        after_import(module, functools.partial(patch, *function))
+    for module, name, position, keyword in NATIVE_WRITERS:
+        after_import(module, functools.partial(patch, name, position, keyword))
+
+
+def default_store(c10d: ModuleType) -> Any:
+    """Returns the store of the default process group, given the module `torch.distributed.distributed_c10d`."""
+    return c10d._get_default_store()

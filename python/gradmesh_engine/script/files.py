@@ -15,6 +15,7 @@ class ScriptFiles:
     def __init__(self, channel: Channel, settings: Settings) -> None:
         self._channel = channel
         self._pace: Pace | None = None
+        self._was_main = False
         part = 0 if settings.part is None else settings.part["index"]
         self.output_dir = settings.output_dir or os.path.join(settings.scratch, f"output-{part}")
         # Of a split model, only the first part's files count.
@@ -27,5 +28,13 @@ class ScriptFiles:
 
     def after_step(self, is_main: bool) -> None:
         """Returns when the other trainers have what the main one has written. The trainer must be waiting for a reply."""
-        if self._pace is not None and is_main and self._is_first_part:
-            self._pace.after_step(lambda: self._channel.ask("saveFiles", {}))
+        was_main, self._was_main = self._was_main, is_main
+        if self._pace is None or not self._is_first_part:
+            return
+        if is_main:
+            self._pace.after_step(self._save)
+        elif was_main:
+            self._save()
+
+    def _save(self) -> None:
+        self._channel.ask("saveFiles", {})

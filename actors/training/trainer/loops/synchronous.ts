@@ -168,6 +168,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     await this.#drift?.begin()
     run.device.updateOnHost = this.#strategy.ownRules === true
     await this.#statistics?.begin()
+    const hasWritten = run.device.isMain === true && !this.#evaluates && (run.part?.index ?? 0) === 0
     if (run.engine.ownsLoop) {
       run.device.isMain = this.#evaluates
       run.device.sumsAfter = this.#statistics && (step => this.#sumsAfter(step))
@@ -180,7 +181,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     if (!triesDevices) await this.#chooseBackend(group)
     await acquireState(this.#init, this.generation)
     if (isScriptStart(run, whole.resume)) await startFromFirstTrainer(this.#init, this.#trainers(), generation, signal)
-    if (run.folders !== undefined) await run.folders.update()
+    // The logs of a trainer that was the main one may be newer than their snapshot, and its successor will add to them.
+    if (run.folders !== undefined) await (hasWritten ? run.folders.save() : run.folders.update())
     await run.engine.script?.locate()
     // A script that has ended answers no further call.
     if (deviceGroups !== undefined && !run.finished) await deviceGroups.leave()

@@ -1,0 +1,75 @@
+import { mkdir, readdir, rm } from 'node:fs/promises'
+import { basename, join } from 'node:path'
+import { setTimeout as sleep } from 'node:timers/promises'
+import { isLog, openForWriting, type WorkingFolder } from '../../snapshots/index.ts'
+import type { Restored, Writing } from './calls.ts'
+
+/** A search is followed by a pause of this many times its duration, so that a large project costs little. */
+const PAUSE_PER_SEARCH = 20
+/** A poll reports the previous result if a search takes longer. */
+const SEARCH_WAIT_MS = 1000
+
+/** Watches the working folder of one node's ranks for their leader, and the barriers at which they wait for their files. */
+export class RankFiles {
+  readonly working: WorkingFolder
+  /** A rank that waits at a barrier has a file in this folder. See python/gradmesh_engine/barriers.py. */
+  readonly barriers: string
+  #writing: Writing = 'nothing'
+  /** The binary files that had changed at the last search. */
+  #signature = ''
+  #search: Promise<void> | undefined
+  #searchAt = 0
+
+  constructor(working: WorkingFolder, jobFolder: string) {
+    this.working = working
+    this.barriers = join(jobFolder, '.barriers')
+  }
+
+  /** @param discards - whether the script has been stopped, so that what no snapshot has may be incomplete */
+  async update(id: string | undefined, discards: boolean): Promise<Restored> {
+    await (discards ? this.working.restore(id) : this.working.update(id))
+    if (discards) {
+      await rm(this.barriers, { recursive: true, force: true })
+      await mkdir(this.barriers)
+    }
+    const hasFiles = this.working.entries.some(({ path, type }) => type === 'file' && !isLog(path))
+    return { id: this.working.snapshotId, hasFiles }
+  }
+
+  async save(options: { after: string | undefined; generation: number; isSettled: boolean }): Promise<string | null> {
+    await this.#search
+    const id = await this.working.save(options)
+    this.#writing = 'nothing'
+    return id ?? null
+  }
+
+  async poll(): Promise<{ writing: Writing; barriers: string[] }> {
+    if (performance.now() >= this.#searchAt) this.#search ??= this.#find()
+    await Promise.race([this.#search, sleep(SEARCH_WAIT_MS, undefined, { ref: false })])
+    return { writing: this.#writing, barriers: await readdir(this.barriers) }
+  }
+
+  async release(barriers: readonly string[]): Promise<void> {
+    for (const name of barriers) await rm(join(this.barriers, basename(name)), { force: true })
+  }
+
+  async #find(): Promise<void> {
+    const started = performance.now()
+    try {
+      const { changed, removed } = await this.working.changes()
+      const binary = changed.filter(({ entry, isText }) => entry.type === 'file' && !isText)
+      const signature = JSON.stringify(binary.map(({ entry }) => entry))
+      const files = new Set(binary.map(({ file }) => file))
+      if (binary.length === 0) this.#writing = changed.length + removed.length > 0 ? 'text' : 'nothing'
+      else if (signature !== this.#signature) this.#writing = 'busy'
+      else this.#writing = (await openForWriting(path => files.has(path))).size > 0 ? 'busy' : 'done'
+      this.#signature = signature
+    } catch {
+      // The snapshot that this causes reports the error.
+      this.#writing = 'text'
+    } finally {
+      this.#searchAt = performance.now() + PAUSE_PER_SEARCH * (performance.now() - started)
+      this.#search = undefined
+    }
+  }
+}

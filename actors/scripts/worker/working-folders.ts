@@ -1,0 +1,58 @@
+/** The leader's side of what the ranks write in their project. actors/snapshots does the work on each node. */
+import type { LeaderCalls, Request, Writing } from './calls.ts'
+
+/** Logs and other texts are saved this often, unless a snapshot is taken anyway. */
+const TEXT_INTERVAL_MS = 10_000
+/** After this long, the files that are complete are saved without one that stays open or keeps changing. */
+const BUSY_TIMEOUT_MS = 30_000
+
+type Call = <Method extends 'updateFiles' | 'saveFiles'>(
+  node: number,
+  method: Method,
+  request: Request<Method>
+) => Promise<ReturnType<LeaderCalls[Method]>>
+
+export class WorkingFolders {
+  readonly #nodes: number[]
+  readonly #call: Call
+  #id = ''
+  #savedAt = performance.now()
+  #busySince: number | undefined
+
+  constructor(nodes: number, call: Call) {
+    this.#nodes = Array.from({ length: nodes }, (_, node) => node)
+    this.#call = call
+  }
+
+  /** Gives every node the newest snapshot that any of them knows of, and returns whether that has other files than logs. */
+  async restore(): Promise<boolean> {
+    const known = await Promise.all(this.#nodes.map(node => this.#call(node, 'updateFiles', { discards: false })))
+    this.#id = known.reduce((newest, { id }) => (id > newest ? id : newest), '')
+    const restored = await Promise.all(this.#nodes.map(node => this.#call(node, 'updateFiles', { id: this.#id, discards: true })))
+    return restored[0]!.hasFiles
+  }
+
+  /** Whether it is time for a snapshot, given what each node is doing. */
+  isDue(writing: readonly Writing[]): boolean {
+    const now = performance.now()
+    this.#busySince = writing.includes('busy') ? (this.#busySince ?? now) : undefined
+    if (this.#busySince !== undefined) return now - Math.max(this.#busySince, this.#savedAt) > BUSY_TIMEOUT_MS
+    return writing.includes('done') || (writing.includes('text') && now - this.#savedAt > TEXT_INTERVAL_MS)
+  }
+
+  /**
+   * Lets each node add its changes, and then gives all nodes the result.
+   *
+   * @param isSettled - whether files that are still open count as complete
+   */
+  async save(isSettled: boolean): Promise<void> {
+    const before = this.#id
+    try {
+      for (const node of this.#nodes) this.#id = (await this.#call(node, 'saveFiles', { after: this.#id, isSettled })) ?? this.#id
+      if (this.#id !== before)
+        await Promise.all(this.#nodes.map(node => this.#call(node, 'updateFiles', { id: this.#id, discards: false })))
+    } finally {
+      this.#savedAt = performance.now()
+    }
+  }
+}

@@ -1,0 +1,42 @@
+"""Runs at the start of each Python process under `mesh run`, which puts this folder on PYTHONPATH. It watches what the script writes."""
+
+import importlib
+import importlib.machinery
+import importlib.util
+import json
+import os
+import sys
+
+# It holds the JSON of actors/scripts/worker/launch.ts.
+VARIABLE = "GRADMESH_WRITES"
+# The script may import a copy of the package that pip has installed, which may be of another release.
+PACKAGE = "_gradmesh_engine"
+
+
+def watch_writes(package_folder: str) -> None:
+    settings = json.loads(os.environ[VARIABLE])
+    spec = importlib.machinery.ModuleSpec(PACKAGE, None, is_package=True)
+    spec.submodule_search_locations = [package_folder]
+    sys.modules[PACKAGE] = importlib.util.module_from_spec(spec)
+    writes = importlib.import_module(f"{PACKAGE}.writes").Writes(settings["journal"], settings["folders"], sys.argv[1:])
+    writes.install()
+    if "barriers" in settings:
+        share = importlib.import_module(f"{PACKAGE}.barriers").share_files_at_barriers
+        after_import = importlib.import_module(f"{PACKAGE}.compat.writers").after_import
+        after_import("torch.distributed.distributed_c10d", lambda c10d: share(c10d, writes, settings["barriers"]))
+
+
+def main() -> None:
+    folder = os.path.dirname(os.path.abspath(__file__))
+    sys.path[:] = [entry for entry in sys.path if entry != folder]
+    # The script may start an older Python too.
+    if VARIABLE in os.environ and sys.hexversion >= 0x03090000:
+        watch_writes(os.path.dirname(folder))
+    # This module hides the environment's own.
+    hidden = importlib.machinery.PathFinder.find_spec("sitecustomize")
+    if hidden is not None and hidden.loader is not None:
+        sys.modules["sitecustomize"] = importlib.util.module_from_spec(hidden)
+        hidden.loader.exec_module(sys.modules["sitecustomize"])
+
+
+main()
