@@ -38,6 +38,7 @@ def linear(bias):
         ("history.csv", "\ufeffepoch,seconds,loss\r\n1,3.2,0.5\r\n", "epoch,seconds,loss\n1,7.9,0.5000001\n"),
         ("notes.txt", "2026-01-02 10:00:01 loss 0.5 in 3.2 s, time: 4\n", "2026-01-02 10:00:59 loss 0.5000001 in 11.0 s, time: 9\n"),
         ("last.ckpt", {"folder": "/a/b", "weight": torch.ones(30)}, {"folder": "/c", "weight": torch.ones(30)}),
+        ("state.pt", {"history": '[{"eval_runtime": 1}]'}, {"history": '[{"eval_runtime": 2}]'}),
         ("arguments.bin", argparse.Namespace(folder="a"), argparse.Namespace(folder="b")),
         ("model.safetensors", linear(1), linear(1)),
         ("runs/events.out.tfevents.1", b"\xff", None),

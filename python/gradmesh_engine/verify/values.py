@@ -1,5 +1,6 @@
 """Reduces nested state to small values by name, and tells whether two of them agree."""
 
+import json
 import math
 import numbers
 import re
@@ -47,9 +48,19 @@ def leaves(name: str, value: Any) -> Iterator[tuple[str, Any]]:
             yield name, _sketch(torch.tensor(value.astype("float64")))
     elif isinstance(value, numbers.Real):
         yield name, int(value) if isinstance(value, numbers.Integral) else float(value)
+    elif isinstance(value, str) and (parsed := _parse_json(value)) is not None:
+        yield from leaves(name, parsed)
     # Each trainer has its own folders.
     elif value is None or (isinstance(value, str) and not value.startswith("/")):
         yield name, value and str(value)
+
+
+def _parse_json(text: str) -> Any:
+    """The adapters keep their frameworks' logs as JSON, with times among the values. It returns None for other text."""
+    try:
+        return json.loads(text) if text.startswith(("[", "{")) else None
+    except ValueError:
+        return None
 
 
 def _sketch(tensor: torch.Tensor) -> Any:

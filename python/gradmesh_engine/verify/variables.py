@@ -50,10 +50,15 @@ def unattached_values(variables: dict[str, Any], attached: list[Any]) -> Values:
             for key, tensor in itertools.islice(itertools.chain(value.named_parameters(), value.named_buffers()), _MAX_ITEMS):
                 if id(tensor) not in seen:
                     yield from leaves(f"{name}.{key}", tensor)
-        if has_own_class(value):
+        if has_own_class(value) and not _extends_framework(type(value)):
             children += [(f"{name}.{key}", item) for key, item in vars(value).items() if not key.startswith("_")]
         for child in children:
             yield from visit(*child, depth + 1)
 
     found = (pair for name, value in variables.items() for pair in visit(name, value, 0))
     return dict(itertools.islice(found, _MAX_VALUES))
+
+
+def _extends_framework(kind: type) -> bool:
+    """The attributes of a subclass of a framework's Trainer are the adapter's concern."""
+    return any(base.__module__.startswith(("gradmesh.", "transformers.trainer")) for base in kind.__mro__)
