@@ -13,7 +13,7 @@ import torch
 from gradmesh_engine.compat.versions import ACCELERATE
 from gradmesh_engine.errors import UsageError, logger
 from gradmesh_engine.script.attached import FrameworkState
-from gradmesh_engine.script.job import Job
+from gradmesh_engine.script.job import Job, positive
 from gradmesh_engine.script.logged import numbers_in
 from gradmesh_engine.script.main_writes import MainWrites
 from gradmesh_engine.script.samples import StepLayout
@@ -84,7 +84,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             ranks=self.job.ranks,
             accumulation=self.gradient_accumulation_steps,
             shrinks_short_step=True,
-            phases=phases,
+            phases=positive("phases", phases),
         )
         for step in self.job.steps_with(loader, layout):
             yield self.__writes.watch(step)
