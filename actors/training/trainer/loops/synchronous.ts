@@ -323,8 +323,9 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   #followScript(): void {
     const { run, reporter } = this.#init
     const { course, progress } = run
-    if (this.#evaluates) reporter.scored(course?.score)
-    if (course === undefined || course.epoch <= progress.epoch) return
+    if (course === undefined) return
+    if (this.#evaluates) reporter.scored(course.score)
+    if (course.epoch <= progress.epoch) return
     const skipped = this.#counter.skipRestOfEpoch(progress)
     run.progress = skipped.progress
     this.#endEpochs(skipped.epochs)
