@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { z } from 'zod'
 import { InvalidParametersError, MalformedError } from '../../common/index.ts'
 import { describeImageModel, describeTextModel, type ModelDescription, type ModelLabels } from '../../datasets/index.ts'
-import { readSafetensorsMetadata } from '../training/checkpoint/safetensors.ts'
+import { readSafetensorsMetadata } from '../training/engines/pytorch/index.ts'
 import { RESULT_FILE } from '../training/engines/pytorch/names.ts'
 
 /** python/gradmesh_engine/architecture.py writes this key into the metadata of the weights. */
