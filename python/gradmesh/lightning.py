@@ -136,7 +136,8 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         _advance(loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total, job.step)
         loop.epoch_loop._batches_that_stepped = job.step
         self.__loggers.is_resumed = self.__progress.step > 0
-        self.__loggers.follow(job.is_main)
+        # The loggers start at the first step. A trainer that shares the folder would otherwise find theirs, and choose the next version.
+        set_rank(job.is_main)
         if epoch is None:
             self.__end_job()
 

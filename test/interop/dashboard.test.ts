@@ -150,7 +150,7 @@ t.test('finished runs are shown without a node', options, async t => {
   t.same((await card(page, 'Results').locator('th').allInnerTexts()).slice(5), ['lr'], 'only the setting that differs is listed')
 
   await page.setViewportSize({ width: 360, height: 700 })
-  await page.waitForFunction('document.documentElement.scrollWidth <= 360')
+  await until('the page to fit', () => page.evaluate<boolean>('document.documentElement.scrollWidth <= 360'))
 
   server.child.kill('SIGKILL')
   await ended(server.child)
@@ -323,7 +323,7 @@ t.test("a chart's axis is wide enough for its labels", options, async t => {
     }
   }`)
   await follow(page, 'slow')
-  await page.waitForFunction('"150,000 ms" in edges')
+  await until('the axis to be drawn', () => page.evaluate<boolean>('"150,000 ms" in edges'))
   t.ok((await page.evaluate<number>('edges["150,000 ms"]')) >= 0)
 })
 
