@@ -205,6 +205,9 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if not self.__is_cut_short:
             run_hooks()
             self.__progress.epoch_logs = []
+            # The epoch's means arrive after its validation.
+            assert self.job is not None
+            self.__progress.metrics = self.job.from_main(self.__metrics())
         fit_loop = self.__trainer.fit_loop
         has_stopped = self.__is_cut_short or (self.__trainer.should_stop and fit_loop._can_stop_early)
         if has_stopped or next(self.__epochs, None) is None:
@@ -300,7 +303,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if self.job is None:
             return
         trainer = self.__trainer
-        metrics = {name: float(value) for name, value in numbers_in(trainer.callback_metrics).items()}
+        metrics = self.__metrics()
         self.job.log(metrics)
         if not self.__is_training:
             return
@@ -309,6 +312,9 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         monitor = next((callback for callback in monitors if getattr(callback, "monitor", None) in metrics), None)
         if monitor is not None:
             self.job.score(metrics[monitor.monitor], monitor.monitor, higher_is_better=monitor.mode == "max")
+
+    def __metrics(self) -> dict[str, float]:
+        return {name: float(value) for name, value in numbers_in(self.__trainer.callback_metrics).items()}
 
     # What the main trainer decides and writes
 

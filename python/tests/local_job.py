@@ -128,6 +128,7 @@ class Trainer:
         script = self._job.script
         # The engine looks through all objects that are not frozen, which would copy the memory of this process.
         gc.freeze()
+        gc.freeze = gc.unfreeze = lambda: None
         # The engine runs the exit handlers, and those of this process would delete its temporary folders.
         atexit._clear()
         channel = Channel(self._other_end.fileno(), self._other_end.fileno())
