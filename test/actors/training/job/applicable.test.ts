@@ -26,7 +26,7 @@ const refusal = (name: string) => ({ exitCode: 2, message: new RegExp(`^--${dash
 t.test('a script takes only the options that have an effect on it', async t => {
   const accepted = `model engine steps ranks accumulate strategy strategyOption codec stages exchange seed deterministic threads stepTimeout
     shard pipeline cut recompute checkpointEvery logEvery trainers priority slice timeLimit where after wait onSplit name project env requirements memory out
-    resume allowPlugins mlflow detach embedded python dataRoot engineModule`.split(/\s+/)
+    keepBest earlyStop minAccuracy checkpointInterval resume allowPlugins mlflow detach embedded python dataRoot engineModule`.split(/\s+/)
   const others = Object.keys(trainOptions).filter(name => !accepted.includes(name) && name !== 'solver')
   for (const name of others) t.throws(() => specOf('script', { [name]: 'given' }), refusal(name), name)
   t.throws(() => specOf('script', { epochs: 3 }), refusal('epochs'), 'a flag is refused even if it has its default value')
