@@ -64,8 +64,8 @@ export class RunFolder {
   projectFiles: ProjectFiles = { written: [], delivered: [] }
   readonly #metrics: number
   readonly #tensorboard: TensorBoardWriter
-  /** Whether the metrics may end in the middle of a line. */
   #isScript = false
+  /** Whether the metrics may end in the middle of a line. */
   #cut = false
   /** The content id of each downloaded file, by name. */
   readonly #fetched = new Map<string, string>()

@@ -14,5 +14,5 @@ t.test('a process with nothing else to do waits for a model that is announced af
     const [file] = await RunFolder.create(process.argv[1]).finish(service, 'job', true)
     console.log(file.name, listings)`
   const args = ['--experimental-strip-types', '--input-type=module', '--eval', program, t.testdir()]
-  t.equal((await promisify(execFile)(process.execPath, args)).stdout, 'model.bin 2\n')
+  t.equal((await promisify(execFile)(process.execPath, args)).stdout, 'model.bin 3\n', "the third listing looks for a script's files")
 })
