@@ -90,7 +90,11 @@ def _values_in(path: Path) -> Values | None:
 def _values_in_archive(path: Path) -> Values:
     """Reads a file of `torch.save` without running its code. If it has objects of other classes, only its tensors' bytes count."""
     try:
-        return dict(leaves("", torch.load(path, map_location="cpu", weights_only=True)))
+        content = torch.load(path, map_location="cpu", weights_only=True)
+        if isinstance(content, dict) and "pytorch-lightning_version" in content:
+            # These count the calls that one process has made. The checkpoint's `epoch` and `global_step` are those of the run.
+            content.pop("loops", None)
+        return dict(leaves("", content))
     except (pickle.UnpicklingError, RuntimeError):
         with zipfile.ZipFile(path) as archive:
             is_torch = any(name.endswith("/data.pkl") for name in archive.namelist())
