@@ -76,6 +76,8 @@ function userEnvironment(): NodeJS.ProcessEnv {
     ONNXRUNTIME_NODE_INSTALL: 'skip',
     // The clone that npm makes needs the same packages as this checkout, so they are usually in the cache.
     npm_config_prefer_offline: 'true',
+    // npm also applies this limit, which is five minutes by default, to `git clone`. On a busy machine, that may take longer.
+    npm_config_fetch_timeout: String(COMMAND_TIMEOUT_MS),
     // npm 12 needs both permissions.
     npm_config_allow_git: 'all',
     npm_config_dangerously_allow_all_scripts: 'true'
