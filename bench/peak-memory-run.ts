@@ -52,8 +52,16 @@ export function usageOf(root: number): Usage {
 
 export const gigabytes = (bytes: number): string => (bytes / 1e9).toFixed(2)
 
+interface PeakOptions {
+  env?: Record<string, string>
+  timeline?: boolean
+  /** No samples are taken while it returns false. */
+  isSampled?(): boolean
+}
+
 /** Runs a command with one compute thread, and returns the highest total of its memory. */
-export async function peakOf(command: string, args: string[], { env = {}, timeline = false } = {}): Promise<number> {
+export async function peakOf(command: string, args: string[], options: PeakOptions = {}): Promise<number> {
+  const { env = {}, timeline = false, isSampled = () => true } = options
   const child = spawn(command, args, { env: { ...process.env, OMP_NUM_THREADS: '1', ...env }, stdio: ['ignore', 'pipe', 'pipe'] })
   const start = performance.now()
   const log = (line: string) => timeline && console.log(`${((performance.now() - start) / 1000).toFixed(1).padStart(6)} s  ${line}`)
@@ -65,6 +73,7 @@ export async function peakOf(command: string, args: string[], { env = {}, timeli
     })
   }
   const timer = setInterval(() => {
+    if (!isSampled()) return
     const { total, processes, shared } = usageOf(child.pid!)
     peak = Math.max(peak, total)
     if (Math.abs(total - shown) < TIMELINE_STEP_BYTES) return

@@ -4,7 +4,7 @@
  *
  *   npm run bench -- script [--models resnet20,gpt2] [--repeats 3] [--timeline]
  */
-import { copyFileSync, mkdirSync, mkdtempSync, readFileSync, rmSync } from 'node:fs'
+import { copyFileSync, existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
@@ -24,7 +24,7 @@ const COLUMNS = { 'first step, s': 1, 'steps/s': 2, 'peak memory, GB': 2 }
 const { path: python, skip } = findPython('torch', 'transformers')
 if (skip) throw new Error(skip)
 
-/** Returns the figures in the order of COLUMNS. */
+/** Returns the figures in the order of COLUMNS. Sampling the memory takes CPU time, so it begins when the first step has ended. */
 async function measure(system: 'gradmesh' | 'torchrun', model: string, steps: number): Promise<number[]> {
   const folder = mkdtempSync(join(tmpdir(), 'gradmesh-script-'))
   try {
@@ -33,7 +33,9 @@ async function measure(system: 'gradmesh' | 'torchrun', model: string, steps: nu
     copyFileSync(join(import.meta.dirname, 'script/train.py'), script)
     copyFileSync(join(import.meta.dirname, 'networks.py'), join(folder, 'project/networks.py'))
     const args = [model, String(steps), times]
-    const options = { env: { XDG_STATE_HOME: folder, GLOO_SOCKET_IFNAME: 'lo' }, timeline: values.timeline }
+    // An installed PyTorch has its bytecode, and a clone of gradmesh gets it at its first start.
+    const env = { XDG_STATE_HOME: folder, GLOO_SOCKET_IFNAME: 'lo', PYTHONDONTWRITEBYTECODE: '' }
+    const options = { env, timeline: values.timeline, isSampled: () => values.timeline || existsSync(times) }
     const flags = [
       '--project',
       join(folder, 'project'),

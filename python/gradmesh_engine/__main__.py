@@ -1,5 +1,6 @@
 """The entry point of the process. It prepares the process before it imports torch, which takes seconds."""
 
+import gc
 import importlib
 import os
 import signal
@@ -16,6 +17,8 @@ def main() -> None:
     path = [entry for entry in sys.path if entry != folder]
     # A copy of these packages that pip has installed may be of another release.
     sys.path[:] = [os.path.dirname(folder), *path]
+    # The imports create half a million objects that live as long as the process, so the garbage collector need not visit them.
+    gc.disable()
     try:
         from gradmesh_engine.channel import Channel
         from gradmesh_engine.errors import log_to_node
@@ -32,6 +35,8 @@ def main() -> None:
             from gradmesh_engine.session import Session
     finally:
         sys.path[:] = path
+    gc.freeze()
+    gc.enable()
     if is_script:
         script.run_script(channel, received)
     script.is_loading_model_file = True

@@ -17,7 +17,7 @@ TOLERANCE, HALF_TOLERANCE = 1e-3, 5e-2
 SAMPLES, FEW_SAMPLES = 8, 4
 SMALL_MODEL_PARAMETERS = 2**24
 # About this many elements of a gradient are compared, so that a check needs little memory.
-_COMPARED_ELEMENTS = 2**20
+_COMPARED_ELEMENTS = 2**18
 
 
 def is_index(value: Any) -> bool:

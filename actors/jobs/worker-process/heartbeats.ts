@@ -27,6 +27,7 @@ export class Heartbeats {
   readonly #source: HeartbeatSource
   /** The coordinator's latest description of a job that has no generations. A reply omits what has not changed since `version`. */
   lastReply: HeartbeatReply = {}
+  #pause = new AbortController()
 
   constructor(coordinator: Handle<CoordinatorCalls>, source: HeartbeatSource) {
     this.#coordinator = coordinator
@@ -36,9 +37,17 @@ export class Heartbeats {
   /** Sends heartbeats until `signal` is aborted, or else until the process exits. */
   async run(signal?: AbortSignal): Promise<void> {
     while (!signal?.aborted) {
+      if (this.#pause.signal.aborted) this.#pause = new AbortController()
       await this.send()
-      await sleep(Math.min(MAX_INTERVAL_MS, scaledByLoad(this.#source.isWaiting() ? WAITING_INTERVAL_MS : INTERVAL_MS)))
+      const ms = Math.min(MAX_INTERVAL_MS, scaledByLoad(this.#source.isWaiting() ? WAITING_INTERVAL_MS : INTERVAL_MS))
+      // The only error is the abort of `sendSoon`.
+      await sleep(ms, undefined, { signal: this.#pause.signal }).catch(() => {})
     }
+  }
+
+  /** Skips the pause before the next heartbeat. */
+  sendSoon(): void {
+    this.#pause.abort()
   }
 
   async send(): Promise<void> {

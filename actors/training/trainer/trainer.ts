@@ -200,7 +200,7 @@ export class Trainer implements CoordinatedTrainer {
   }
 
   get waiting(): boolean {
-    return this.#phase === 'opening' || this.#phase === 'ready' || this.#phase === 'frozen'
+    return this.#phase === 'ready' || this.#phase === 'frozen'
   }
 
   currentGroup() {
@@ -346,6 +346,7 @@ export class Trainer implements CoordinatedTrainer {
     }
     this.#phase = 'ready'
     this.#delay.reset()
+    this.#coordinator.heartbeats.sendSoon()
     this.#enterGeneration()
   }
 

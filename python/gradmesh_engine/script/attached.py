@@ -1,6 +1,7 @@
 """Sorts the objects that a script has attached, and checks that the script uses them in a way that trainers can share."""
 
 import gc
+import itertools
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -238,10 +239,9 @@ def _without_accelerate(objects: list[Any]) -> list[Any]:
 
 
 def _living_instances(kinds: tuple[type, ...]) -> list[Any]:
-    """The imported libraries have a million objects, but only a few thousand types."""
+    """The imported libraries have a million objects. Unlike a comprehension, these iterators visit them without running Python code."""
     objects = gc.get_objects()
-    wanted = {id(kind) for kind in {id(kind): kind for kind in map(type, objects)}.values() if issubclass(kind, kinds)}
-    return [value for value in objects if id(type(value)) in wanted]
+    return list(itertools.compress(objects, map(issubclass, map(type, objects), itertools.repeat(kinds))))
 
 
 def _own_parameters(module: nn.Module) -> list[torch.Tensor]:

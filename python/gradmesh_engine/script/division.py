@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import itertools
+import pickle
 import random
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -167,7 +168,7 @@ class DivisionCheck:
             stack.enter_context(self._noise)
             yield
         numpy = sys.modules.get("numpy")
-        trial.generators = (random.getstate(), numpy and repr(numpy.random.get_state()))
+        trial.generators = (random.getstate(), numpy and pickle.dumps(numpy.random.get_state(legacy=False)))
         if self.runs_backward:
             trial.gradients = sampled_gradients([slot.tensor for slot in self._attached.slots])
 
