@@ -4,14 +4,16 @@ import contextlib
 import functools
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import accelerate
 import torch
+from torch.utils.data import IterableDataset
 
 from gradmesh_engine.compat.versions import ACCELERATE
 from gradmesh_engine.errors import UsageError, logger
+from gradmesh_engine.reader import data_loader_in
 from gradmesh_engine.script.attached import FrameworkState
 from gradmesh_engine.script.job import Job, positive
 from gradmesh_engine.script.logged import numbers_in
@@ -42,6 +44,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.__job: Job | None = None
+        self.__training_loader: Any = None
         super().__init__(*args, **kwargs)
         for warning in ACCELERATE.warnings(accelerate.__version__):
             logger.warning(warning)
@@ -69,6 +72,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         objects = [*self._models, *optimizers, *self._schedulers, *self._custom_objects, *filter(None, [self.scaler]), *also]
         self.__job = attach(*{id(value): value for value in objects}.values(), _SaveCount(self.project_configuration))
         self.__writes = MainWrites(self.__job)
+        self.__mark_last_batches(self.__job)
         return self.__epochs(count, max_steps)
 
     def __epochs(self, count: int, max_steps: int | None) -> Iterator[int]:
@@ -86,6 +90,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             shrinks_short_step=True,
             phases=positive("phases", phases),
         )
+        self.__training_loader = loader
         for step in self.job.steps_with(loader, layout):
             yield self.__writes.watch(step)
 
@@ -112,8 +117,26 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         super().unscale_gradients(optimizer)
 
     def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
-        """Returns its input. Each trainer reads all of a loader that does not go through `steps` or `job.evaluate`."""
-        return input_data
+        """Works as in one process. In a validation's last batch, it cuts values such as `loss.repeat(batch_size)` to that batch's size."""
+        if _is_same_loader(self.gradient_state.active_dataloader, self.__training_loader):
+            # The job reads parts of batches, also ahead, so the loader's position says nothing about the script's batch.
+            return input_data
+        return super().gather_for_metrics(input_data, use_gather_object)
+
+    def __mark_last_batches(self, job: Job) -> None:
+        """In `job.evaluate`, a prepared loader reads only this trainer's batches, and would take the last of those for its own last."""
+        evaluate = job.evaluate_numbered
+
+        def evaluate_numbered(function: Callable[[int, Any], Any], loader: Iterable[Any]) -> list[Any]:
+            def marked(number: int, batch: Any) -> Any:
+                active = self.gradient_state.active_dataloader
+                if _is_same_loader(active, loader) and not isinstance(active.dataset, IterableDataset):
+                    active.end_of_dataloader = number == len(active) - 1
+                return function(number, batch)
+
+            return evaluate(marked, loader)
+
+        job.evaluate_numbered = evaluate_numbered  # type: ignore[method-assign]
 
     # What only the main trainer does
 
@@ -180,6 +203,14 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             write()
         else:
             self.__writes.do(write)
+
+
+def _is_same_loader(first: object, second: object) -> bool:
+    """Either may be None, or a wrapper such as tqdm's."""
+    try:
+        return data_loader_in(first) is data_loader_in(second)
+    except UsageError:
+        return False
 
 
 class _SaveCount(FrameworkState):

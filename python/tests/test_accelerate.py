@@ -95,6 +95,46 @@ def test_accumulation_clipping_and_saved_states_equal_the_stock_ones(options, tm
     assert warnings == []
 
 
+class Validating(Run):
+    """Weights each batch's loss by repeating it, as the examples of transformers do. The validation's last batch has 3 samples."""
+
+    def __init__(self, kind, is_divided=False):
+        super().__init__(kind)
+        self.is_divided = is_divided
+
+    def backward(self, batch):
+        assert len(self.accelerator.gather_for_metrics(batch[1])) == len(batch[1])
+        super().backward(batch)
+
+    def repeated_loss(self, batch):
+        loss = functional.cross_entropy(self.model(batch[0]), batch[1]).detach()
+        return self.accelerator.gather_for_metrics(loss.repeat(4))
+
+    def validate(self):
+        if self.is_divided:
+            return torch.cat(self.accelerator.job.evaluate(self.repeated_loss, self.validation))
+        return torch.cat([self.repeated_loss(batch) for batch in self.validation])
+
+    def script(self):
+        for _ in self.accelerator.epochs(3):
+            for step in self.accelerator.steps(self.loader):
+                for batch in step:
+                    self.backward(batch)
+                self.update()
+            losses = self.validate()
+        return losses
+
+
+@pytest.mark.parametrize("is_divided", [False, True])
+def test_gather_for_metrics_cuts_only_the_last_batch_of_a_validation(is_divided):
+    result, _ = train(lambda: Validating(gradmesh.accelerate.Accelerator, is_divided).script(), 2)
+    stock = Validating(accelerate.Accelerator)
+    stock.stock()
+    expected = stock.validate()
+    assert len(expected) == 11
+    assert_same(result, expected)
+
+
 def test_the_next_main_trainer_saves_a_state_that_never_left_the_previous_one_also_after_a_break():
     class Stopping(Run):
         def script(self):
