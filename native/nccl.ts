@@ -31,7 +31,7 @@ interface NativeCommunicator extends Record<'allreduce' | 'reduce' | 'broadcast'
 }
 
 const SETTINGS = {
-  // NCCL does not encrypt, so it must stay on this machine.
+  // NCCL does not encrypt, so it must stay on this machine unless the node has a trusted network.
   NCCL_SOCKET_IFNAME: 'lo',
   NCCL_IB_DISABLE: '1',
   // This diagnostic service would listen on a fixed port.

@@ -8,7 +8,7 @@
 import { InvalidParametersError, MalformedError } from '../../common/index.ts'
 import type { Mesh } from '../../mesh/index.ts'
 import type { JobKind } from './kind.ts'
-import { type AnyJobRecord, anyJobRecord, DEFAULT_KIND, requirementsOf } from './records.ts'
+import { type AnyJobRecord, anyJobRecord, DEFAULT_KIND, requirementsOf, TRUSTED_NETWORK_FEATURE } from './records.ts'
 import { version } from './version.ts'
 
 /** The feature of the nodes that know the owners of jobs, and that confine the jobs of people who are no admins. */
@@ -25,7 +25,8 @@ const OPT_IN_FLAGS: Record<string, string | undefined> = {
   'engine:pytorch': '--python PATH',
   python: '--python PATH',
   plugins: '--allow-plugins',
-  requirements: '--allow-requirements'
+  requirements: '--allow-requirements',
+  [TRUSTED_NETWORK_FEATURE]: '--trusted-network INTERFACE'
 }
 
 /** Returns the flags that a node needs for the features that it is missing, or undefined if flags are not enough. */

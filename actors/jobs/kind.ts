@@ -36,8 +36,12 @@ export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
   filesOf?(spec: R['spec']): (string | undefined)[]
   /** Set it if a job needs whole nodes. Its `trainers` must allow for every number of devices that the layout does. */
   nodeLayout?(spec: R['spec']): NodeLayout
-  /** Set it if a job's model can be split, so that it needs its devices in groups. Such a job must run in generations. */
-  replicaLayout?(spec: R['spec']): ReplicaLayout | undefined
+  /**
+   * Set it if a job's model can be split, so that it needs its devices in groups. Such a job must run in generations.
+   *
+   * @param requires - the features that the job needs
+   */
+  replicaLayout?(spec: R['spec'], requires?: readonly string[]): ReplicaLayout | undefined
   /** Checks the job's inputs on the submitting node, and returns the kind's own fields of the record. @throws InvalidParametersError */
   prepare(spec: R['spec'], submission: Submission): Promise<Omit<R, keyof typeof jobRecordFields>>
   /** Set it if some jobs can only be checked by their first worker, which then publishes the finding `CHECK_FINDING`. */
@@ -58,6 +62,8 @@ export interface EligibleDevice {
   kind: Device['kind']
   /** Its memory in bytes, if that is known. The CPU slots of a node all have the node's memory. */
   memory?: number | undefined
+  /** Whether it may hold a shard together with the devices of other nodes. */
+  isTrusted?: boolean
 }
 
 /** A job that is being submitted. If the submission fails, its folder is deleted. */
@@ -70,6 +76,8 @@ export interface Submission {
   readonly devices?: readonly EligibleDevice[]
   /** Returns the host names of the nodes of those devices that lack a feature. */
   nodesWithout?(feature: string): string[]
+  /** Leases one of those devices, if this node has a free GPU among them. */
+  borrowGpu?(): { device: Device; release(): void } | undefined
   /** One-line warnings for the user. The kind may add to them. */
   readonly warnings: string[]
   /** The features that the job needs. The kind may add those that depend on the job's inputs. */

@@ -367,3 +367,6 @@ export function parseGenerationKey(key: string): { job: string; generation: numb
   const match = /^job\/([^/]+)\/(\d+)$/.exec(key)
   return match === null ? undefined : { job: match[1]!, generation: Number(match[2]) }
 }
+
+/** The feature of a node that has a trusted network, and of a job whose replicas may span such nodes although they need NCCL. */
+export const TRUSTED_NETWORK_FEATURE = 'trusted-network'

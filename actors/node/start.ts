@@ -43,6 +43,7 @@ import {
   checkEngineModules,
   dividePorts,
   findRocmGpus,
+  findTrustedNetwork,
   portWarnings,
   SharedData,
   trainingKind,
@@ -183,9 +184,12 @@ async function run(
   const delay = new RecentDelay()
   const data = { cache: join(state.directory, 'pictures'), dataRoots: options.dataRoots, cacheSize: options.cacheSize }
   const shared = new SharedData(data)
+  const trusted = options.trustedNetwork === undefined ? undefined : findTrustedNetwork(options.trustedNetwork)
+  const fabrics = allowedFabrics(await findFabrics(), options.fabrics)
+  const hasInfiniBand = fabrics.some(({ kind }) => kind === 'infiniband')
   const kinds = [
     trainingKind(
-      { data, shared, engines: engines.urls, environments, bulkPorts, fabrics: options.fabrics },
+      { data, shared, engines: engines.urls, environments, bulkPorts, fabrics: options.fabrics, trusted, hasInfiniBand },
       engines.names,
       options.allowPlugins
     ),
@@ -203,7 +207,7 @@ async function run(
       release: version,
       features: [...featuresOf(kinds), MODEL_FEATURE, RETENTION_FEATURE, RESOURCES_FEATURE, OUTPUT_FEATURE],
       devices,
-      fabrics: allowedFabrics(await findFabrics(), options.fabrics),
+      fabrics,
       logger,
       listen,
       announce,

@@ -365,6 +365,8 @@ export interface StartNodeOptions extends CallOptions {
   maxUpload?: number
   /** The first and last TCP port for gradient traffic. Each trainer needs two ports. */
   bulkPorts?: [number, number]
+  /** The network interface on which trainers may use NCCL, which does not encrypt, with those of other nodes that have one. */
+  trustedNetwork?: string
   /** The transports that gradients may use besides encrypted streams, such as shared memory and RDMA. @default all */
   fabrics?: FabricChoice[]
   /** Paths or file URLs of modules whose default export is an `EngineDefinition`. */

@@ -1,3 +1,5 @@
+import { writeFile } from 'node:fs/promises'
+import { resolve } from 'node:path'
 import type { Command } from 'commander'
 import { InvalidParametersError } from '../../common/index.ts'
 import { plain } from '../../common/text/index.ts'
@@ -12,6 +14,17 @@ import { nodeLogger } from '../terminal/logger.ts'
 const marks = { ok: ['green', '✓'], lacks: ['yellow', '–'], broken: ['red', '✗'] } as const
 /** ONNX Runtime warns of the few numbers that batch normalization uploads. The report has its own line on operators that fell back. */
 const SHAPE_COPIES = /Memcpy nodes are added/
+const REPORT_FILE = 'gradmesh-gpu-report.json'
+
+interface DoctorFlags {
+  gpu?: boolean
+  mesh?: boolean
+  node?: string
+  python?: string
+  report?: string
+}
+
+type Show = (finding: Finding) => void
 
 export function doctorCommand(context: Context): Command {
   return nodeCommand('doctor', 'check this machine and suggest a fix for each problem; exits with 1 if it cannot train at all')
@@ -20,33 +33,69 @@ export function doctorCommand(context: Context): Command {
       'instead, train on each GPU and on all together, and compare with the CPU; exits with 1 if there is no GPU or one fails'
     )
     .option('--python <path>', "with --gpu, also train with this interpreter's PyTorch, and compare with DistributedDataParallel")
-    .option('--mesh', 'instead, test the link between every two members of the mesh; exits with 1 if one is broken (docs/deploy/links.md)')
-    .action(async ({ gpu, mesh, node, python }: { gpu?: boolean; mesh?: boolean; node?: string; python?: string }) => {
-      if (gpu && mesh) throw new InvalidParametersError('--gpu and --mesh are separate tests; run one after the other')
+    .option(
+      '--mesh',
+      "instead, test the link between every two members of the mesh (docs/deploy/links.md), or with --gpu train on all of the mesh's GPUs"
+    )
+    .option('--report <file>', `with --gpu, the file for the report (default: ${REPORT_FILE})`)
+    .action(async ({ gpu, mesh, node, python, report }: DoctorFlags) => {
+      if (report !== undefined && !gpu) throw new InvalidParametersError('--report applies only to --gpu; add --gpu, or omit --report')
+      if (python !== undefined && mesh) throw new InvalidParametersError('with --mesh, each node uses its own Python; omit --python')
       if (python !== undefined && !gpu) throw new InvalidParametersError('--python applies only to --gpu; add --gpu, or omit --python')
-      if (mesh) return await checkMesh(context, node)
-      if (gpu && node !== undefined) throw new InvalidParametersError('--gpu tests this machine and not a node; omit --node')
+      if (mesh && !gpu) return await checkMesh(context, node)
+      if (gpu && !mesh && node !== undefined) throw new InvalidParametersError('--gpu tests this machine and not a node; omit --node')
       const { checks, stateFolderNamed, thisMachine } = await import('../doctor/index.ts')
-      const stateDir = node === undefined ? undefined : stateFolderNamed(node, context.stateBase, context.cwd)
+      const stateDir = node === undefined || mesh ? undefined : stateFolderNamed(node, context.stateBase, context.cwd)
       const machine = { ...(await thisMachine(context.stateBase)), stateDir, python }
-      if (gpu) await checkGpus(context, machine)
+      if (gpu)
+        await withReport(context, report, show =>
+          mesh ? checkGpusOfMesh(context, machine, node, show) : checkGpus(context, machine, show)
+        )
       else for (const check of checks) for (const finding of await check(machine)) printFinding(context, finding)
     })
 }
 
-async function checkGpus(context: Context, machine: Machine): Promise<void> {
+/** Prints the findings of some checks, and also writes them to a file. An interrupted check may be the one that matters. */
+async function withReport(context: Context, file: string | undefined, check: (show: Show) => Promise<void>): Promise<void> {
+  const findings: Finding[] = []
+  const path = resolve(context.cwd, file ?? REPORT_FILE)
+  try {
+    await check(finding => {
+      findings.push(finding)
+      printFinding(context, finding)
+    })
+  } finally {
+    if (findings.length > 0) {
+      await writeFile(path, `${JSON.stringify({ date: context.date(), findings }, null, 2)}\n`).then(
+        () => context.output.line(`the report is in ${plain(path)}`),
+        error => context.output.warn(`the report was not written: ${error.message}; choose another file with --report`)
+      )
+    }
+  }
+}
+
+async function checkGpusOfMesh(context: Context, machine: Machine, node: string | undefined, show: Show): Promise<void> {
+  const { checkMeshGpus, describeMachine } = await import('../doctor/index.ts')
+  await abortable(context, async signal => {
+    const { client } = await requireNode({ base: context.stateBase, node, mesh: context.mesh, signal })
+    show(await describeMachine(machine))
+    for await (const finding of checkMeshGpus(client, signal)) show(finding)
+  })
+}
+
+async function checkGpus(context: Context, machine: Machine, show: Show): Promise<void> {
   const { checkGpusTogether, checkGpuTraining, describeMachine } = await import('../doctor/index.ts')
   const { python } = machine
   if (python !== undefined) await (await import('../../actors/training/engines/pytorch/index.ts')).checkPython(python)
-  printFinding(context, await describeMachine(machine))
-  for await (const finding of checkGpuTraining(machine)) printFinding(context, finding)
+  show(await describeMachine(machine))
+  for await (const finding of checkGpuTraining(machine)) show(finding)
   const { length: gpus } = (await machine.gpus()).devices
   if (python !== undefined || gpus > 1) {
     await abortable(context, async signal => {
       const logger = nodeLogger(context.output, 'warn', SHAPE_COPIES)
       const node = await context.startEmbedded({ trainers: 'all', python, signal, logger })
       try {
-        for await (const finding of checkGpusTogether(node, { hasPython: python !== undefined, signal })) printFinding(context, finding)
+        for await (const finding of checkGpusTogether(node, { hasPython: python !== undefined, signal })) show(finding)
       } finally {
         await node.close()
       }
@@ -54,7 +103,7 @@ async function checkGpus(context: Context, machine: Machine): Promise<void> {
   }
   if (python !== undefined || gpus === 0) return
   const mend = 'add --python PATH to train with PyTorch too, and to compare with DistributedDataParallel'
-  printFinding(context, { check: 'device pytorch', standing: 'lacks', message: 'PyTorch was not checked', mend })
+  show({ check: 'device pytorch', standing: 'lacks', message: 'PyTorch was not checked', mend })
 }
 
 async function checkMesh(context: Context, node: string | undefined): Promise<void> {

@@ -36,7 +36,7 @@ const MAX_POLL_MS = 3000
 
 /** The flags that are options of the node under the same name. */
 type StartFlags = Pick<StartNodeOptions, 'gpus' | 'cpus' | 'threads' | 'python' | 'allowPlugins' | 'allowRequirements' | 'stateDir'> &
-  Pick<StartNodeOptions, 'invite' | 'listen' | 'announce' | 'behindNat' | 'bulkPorts' | 'mdns' | 'trustState'>
+  Pick<StartNodeOptions, 'invite' | 'listen' | 'announce' | 'behindNat' | 'bulkPorts' | 'mdns' | 'trustState' | 'trustedNetwork'>
 
 interface JoinFlags extends StartFlags, TlsFlags {
   maxUpload?: number
@@ -106,6 +106,11 @@ export function joinCommand(context: Context): Command {
       '--fabric <names>',
       'transports for gradients, comma-separated: shm, rdma, stream (default: all); stream (encrypted TCP) is always allowed; infiniband or roce selects rdma regardless of the link layer that the system reports',
       fabrics
+    )
+    .flag(
+      '--trusted-network <interface>',
+      "let NCCL connect this node's GPUs with those of other nodes on this network, unencrypted (docs/deploy/trusted-network.md)",
+      text
     )
     .flag(
       '--http <port>',
@@ -254,6 +259,7 @@ function options(context: Context, flags: JoinFlags): StartNodeOptions {
     stateDir: flags.stateDir === undefined ? undefined : path(flags.stateDir),
     keyFile: flags.key === undefined ? undefined : path(flags.key),
     trustState: flags.trustState,
+    trustedNetwork: flags.trustedNetwork,
     peers: flags.peer,
     relay: flags.relay && { connections: flags.relayConnections, bytesPerSecond: flags.relayBandwidth && flags.relayBandwidth * 125_000 },
     labels: flags.label,

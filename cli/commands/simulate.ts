@@ -59,6 +59,7 @@ export function simulateCommand(context: Context): Command {
       'put this many trainers on each node, and let them sum their gradients on the GPUs',
       integer(1, MAX_TRAINERS)
     )
+    .option('--trusted-network', 'with --gpus-per-node, let NCCL connect the GPUs of different nodes')
     .flag('--shard <k>', 'split the model over this many GPUs of each node; --batch is then that of a replica', integer(2, MAX_TRAINERS))
     .flag(
       '--pipeline <k>',
@@ -96,8 +97,10 @@ async function simulateAction(
     )
   const replaced = ['network', 'links'].find(name => fromMesh && isGiven(name))
   if (replaced !== undefined) throw new InvalidParametersError(`--from-mesh measures the network; omit --${replaced}`)
-  if (fromMesh && (flags.gpusPerNode ?? flags.gpuLink ?? flags.hostLink) !== undefined)
-    throw new InvalidParametersError("--from-mesh uses the mesh's own nodes; omit --gpus-per-node, --gpu-link and --host-link")
+  if (fromMesh && (flags.gpusPerNode ?? flags.trustedNetwork ?? flags.gpuLink ?? flags.hostLink) !== undefined)
+    throw new InvalidParametersError(
+      "--from-mesh uses the mesh's own nodes; omit --gpus-per-node, --trusted-network, --gpu-link and --host-link"
+    )
   if (fromMesh && (flags.shard ?? flags.pipeline ?? flags.activations) !== undefined)
     throw new InvalidParametersError('--from-mesh times a model that is not split; omit --shard, --pipeline and --activations')
   const { simulate } = await import('../../experiments/simulate/simulate.ts')

@@ -1,13 +1,29 @@
-/** Runs the jobs of `mesh doctor --gpu` on a private node, and reads their measurements. */
-import { writeFile } from 'node:fs/promises'
-import { join } from 'node:path'
+/** Runs the jobs of `mesh doctor --gpu`, and reads their measurements. */
+import { copyFile, mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
+import { createRequire } from 'node:module'
+import { tmpdir } from 'node:os'
+import { dirname, join } from 'node:path'
 import type { JobEvent, NodeService } from '../../actors/training/service-types.ts'
 import { GradmeshError } from '../../common/index.ts'
+import type { Finding } from './finding.ts'
 
+/** The files of python/gradmesh_engine that the jobs train. */
+export const BENCHMARK_FILE = 'benchmark.py'
+export const SCRIPT_FILE = 'benchmark_script.py'
 /** A job that takes longer than this hangs. It includes the start of Python and of the GPUs' libraries. */
 const JOB_TIMEOUT_MS = 600_000
 
 type Metrics = Extract<JobEvent, { type: 'metrics' }>
+
+/** Where the jobs run. */
+export interface Bench {
+  node: NodeService
+  signal: AbortSignal
+  /** A temporary folder, and the one in it that has the Python files. */
+  folder: string
+  project: string
+  stepsPerReport: number
+}
 
 /** What a job that has finished has reported. */
 export interface FinishedJob {
@@ -25,6 +41,35 @@ export interface Speed {
   /** The time of the exchange in the trainer that spends the least in it, because the others also wait for that one. */
   exchangeMs: number
   dataWaitMs: number
+}
+
+/** Yields the findings of some checks, which get a temporary folder. */
+export async function* onBench(
+  given: Omit<Bench, 'folder' | 'project'>,
+  checks: (bench: Bench) => AsyncGenerator<Finding>
+): AsyncGenerator<Finding> {
+  const folder = await mkdtemp(join(tmpdir(), 'gradmesh-doctor-'))
+  try {
+    // A model's whole folder travels with its job.
+    const project = join(folder, 'project')
+    const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
+    await mkdir(project)
+    for (const name of [BENCHMARK_FILE, SCRIPT_FILE]) await copyFile(join(root, 'python/gradmesh_engine', name), join(project, name))
+    yield* checks({ ...given, folder, project })
+  } finally {
+    await rm(folder, { recursive: true, force: true })
+  }
+}
+
+/** Turns a job that fails into a finding, so that the report goes on. */
+export async function attempt(check: string, standing: Finding['standing'], run: () => Promise<Omit<Finding, 'check'>>): Promise<Finding> {
+  try {
+    return { check, ...(await run()) }
+  } catch (error) {
+    if (!(error instanceof GradmeshError) || error.name === 'AbortedError') throw error
+    const mend = 'stop other programs that use the GPUs and try again; if it still fails, send the report that this command writes'
+    return { check, standing, message: `training failed: ${error.message}`, mend }
+  }
 }
 
 /**

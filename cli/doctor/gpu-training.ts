@@ -25,7 +25,7 @@ export const TOLERANCES = {
 }
 /** Ampere is the first architecture that computes in bfloat16. */
 const MIN_BF16_COMPUTE_CAPABILITY = 8
-export const REPORT = 'train on the CPU with --cpus N for now, and report the output of mesh doctor --gpu --json'
+export const REPORT = 'train on the CPU with --cpus N for now, and send the report that this command writes'
 
 interface Gpu {
   id: string

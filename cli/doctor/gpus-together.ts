@@ -1,18 +1,25 @@
-/** The part of `mesh doctor --gpu` that trains on all of a machine's GPUs at once, with real jobs on a private node. */
-import { copyFile, mkdir, mkdtemp, rm } from 'node:fs/promises'
-import { createRequire } from 'node:module'
-import { tmpdir } from 'node:os'
-import { dirname, join } from 'node:path'
-import { SCRIPT_KIND, type ScriptSpec } from '../../actors/scripts/types.ts'
+/** The part of `mesh doctor --gpu` that trains on all GPUs of a machine or of a mesh at once, with real jobs. */
+import { join } from 'node:path'
+import { SCRIPT_KIND } from '../../actors/scripts/types.ts'
 import { OWN_DATA, PYTORCH_ENGINE } from '../../actors/training/engines/pytorch/names.ts'
 import type { JobSpec, NodeService } from '../../actors/training/service-types.ts'
 import { GradmeshError } from '../../common/index.ts'
 import { bytes, counted, percent, perSecond } from '../../common/text/index.ts'
 import type { Finding } from './finding.ts'
-import { type FinishedJob, optimizerStateOf, runJob, type Speed, speedOf } from './gpu-jobs.ts'
+import {
+  attempt,
+  BENCHMARK_FILE,
+  type Bench,
+  type FinishedJob,
+  onBench,
+  optimizerStateOf,
+  runJob,
+  type Speed,
+  speedOf
+} from './gpu-jobs.ts'
+import { checkScript, checkScripts } from './gpu-scripts.ts'
 import { REPORT, relativeDistance, TOLERANCES } from './gpu-training.ts'
 
-const BENCHMARK_FILE = 'benchmark.py'
 const COMPARED_STEPS = 3
 const COMPARED_BATCH = 4
 /** A timed job reports this many times, and the first two reports are its warm-up. */
@@ -29,13 +36,6 @@ const TIMED: TimedWork = { onnx: { model: 'resnet18', batch: 256 }, pytorch: { b
 
 type Workload = Pick<JobSpec, 'model' | 'data' | 'engine'>
 
-interface Bench {
-  node: NodeService
-  signal: AbortSignal
-  folder: string
-  stepsPerReport: number
-}
-
 /** One engine's jobs. The model that is compared has no batch normalization, whose statistics would depend on the number of trainers. */
 interface EngineJobs {
   engine: string
@@ -51,15 +51,13 @@ interface EngineJobs {
  *
  * @param node - a node with all of this machine's GPUs, a CPU slot and no other jobs
  */
-export async function* checkGpusTogether(
+export function checkGpusTogether(
   node: NodeService,
   { hasPython, signal }: { hasPython: boolean; signal: AbortSignal },
   { onnx, pytorch, stepsPerReport }: TimedWork = TIMED
 ): AsyncGenerator<Finding> {
-  const gpus = (await node.status({ signal })).devices.filter(({ kind, providers }) => kind === 'gpu' && providers.length > 0)
-  const folder = await mkdtemp(join(tmpdir(), 'gradmesh-doctor-'))
-  const bench = { node, signal, folder, stepsPerReport }
-  try {
+  return onBench({ node, signal, stepsPerReport }, async function* (bench) {
+    const gpus = (await node.status({ signal })).devices.filter(({ kind, providers }) => kind === 'gpu' && providers.length > 0)
     const withCuda = gpus.filter(({ providers }) => providers.includes('cuda')).length
     // A single GPU has already been checked with this engine.
     if (withCuda > 1) {
@@ -78,45 +76,66 @@ export async function* checkGpusTogether(
       standing: 'ok',
       message: `PyTorch jobs get ${gpus.map(({ id, name }) => `${id} (${name})`).join(', ')}`
     }
-    // A model's whole folder travels with its job.
-    const project = join(folder, 'project')
-    const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
-    await mkdir(project)
-    await copyFile(join(root, 'python/gradmesh_engine', BENCHMARK_FILE), join(project, BENCHMARK_FILE))
-    const built = (builder: string) => ({ model: `${join(project, BENCHMARK_FILE)}:${builder}`, data: OWN_DATA, engine: PYTORCH_ENGINE })
-    const jobs = { compared: built('small'), timed: { ...built(pytorch.builder), batch: pytorch.batch }, label: 'a transformer' }
-    const own = yield* checkEngine(bench, { engine: PYTORCH_ENGINE, gpus: gpus.length, ...jobs })
+    const jobs = { compared: built(bench, 'small'), timed: { ...built(bench, pytorch.builder), batch: pytorch.batch } }
+    const own = yield* checkEngine(bench, { engine: PYTORCH_ENGINE, gpus: gpus.length, ...jobs, label: 'a transformer' })
     if (own === undefined) return
-    const args = [pytorch.builder, pytorch.batch, 2 * stepsPerReport, REPORTS * stepsPerReport].map(String)
-    const script = {
-      kind: SCRIPT_KIND,
-      project,
-      script: BENCHMARK_FILE,
-      args,
-      nprocPerNode: gpus.length,
-      where: { device: 'gpu' }
-    } as const
-    yield await attempt('ddp', 'lacks', () => compareWithDdp(bench, script as ScriptSpec, own))
-  } finally {
-    await rm(folder, { recursive: true, force: true })
-  }
+    yield await attempt('ddp', 'lacks', () => compareWithDdp(bench, pytorch, gpus.length, own))
+    yield* checkScripts(bench, gpus.length)
+  })
+}
+
+/** Trains a script on all GPUs of a mesh, whole and sharded, and times a model there beside DistributedDataParallel. */
+export function checkMeshGpus(node: NodeService, signal: AbortSignal, { pytorch, stepsPerReport } = TIMED): AsyncGenerator<Finding> {
+  return onBench({ node, signal, stepsPerReport }, async function* (bench) {
+    const members = (await node.status({ signal })).members.filter(({ state }) => state === 'alive')
+    const counts = members.map(({ devices }) => devices.filter(({ kind, providers }) => kind === 'gpu' && providers.length > 0).length)
+    const [gpus, nodes] = [counts.reduce((a, b) => a + b, 0), counts.filter(count => count > 0).length]
+    if (nodes < 2) {
+      const message = `this needs two nodes with GPUs, but the mesh has ${nodes}`
+      return yield { check: 'mesh gpus', standing: 'broken', message, mend: 'add nodes with mesh join --python PATH, or omit --mesh' }
+    }
+    yield { check: 'mesh gpus', standing: 'ok', message: `${nodes} nodes have ${gpus} GPUs` }
+    const script = await checkScript(bench, { check: 'mesh script', subject: 'an attached script', kind: 'loop', gpus })
+    yield script
+    if (script.together === undefined) return
+    const sharded = { check: 'mesh shard', subject: `--shard ${gpus}`, kind: 'loop', gpus, split: { shard: gpus } } as const
+    const mend = 'start all nodes with --trusted-network INTERFACE, if that network needs no encryption'
+    yield script.details?.some(line => /through \w+ on the trusted network/.test(line))
+      ? await checkScript(bench, sharded)
+      : { check: sharded.check, standing: 'lacks', message: 'NCCL does not connect the nodes, so no shard can span them', mend }
+    let own: Speed | undefined
+    yield await attempt('mesh speed', 'broken', async () => {
+      const job = await timeJob(bench, { ...built(bench, pytorch.builder), batch: pytorch.batch }, gpus)
+      const { samplesPerSecond, computeMs, exchangeMs } = job
+      const message = `${gpus} GPUs train ${rate(job)}; a step computes for ${ms(computeMs)} and then waits ${ms(exchangeMs)} for its sum`
+      own = job
+      return { standing: 'ok', message, together: { engine: PYTORCH_ENGINE, gpus, nodes, samplesPerSecond, computeMs, exchangeMs } }
+    })
+    const speed = own
+    if (speed !== undefined) yield await attempt('mesh ddp', 'lacks', () => compareWithDdp(bench, pytorch, gpus, speed, nodes))
+  })
+}
+
+function built({ project }: Bench, builder: string): Workload {
+  return { model: `${join(project, BENCHMARK_FILE)}:${builder}`, data: OWN_DATA, engine: PYTORCH_ENGINE }
+}
+
+async function timeJob({ node, signal, stepsPerReport }: Bench, work: Workload & Partial<JobSpec>, trainers: number) {
+  const steps = REPORTS * stepsPerReport
+  const length = { steps, logEvery: stepsPerReport, checkpointEvery: steps, evaluateEvery: steps }
+  const job = await runJob(node, { ...specOf('gpu', trainers), ...length, ...work }, signal)
+  return { ...job, ...speedOf(job, 2 * stepsPerReport) }
 }
 
 /** Returns the speed on all GPUs, unless a job has failed. */
 async function* checkEngine(bench: Bench, jobs: EngineJobs): AsyncGenerator<Finding, Speed | undefined> {
   const { engine, gpus, timed, label } = jobs
-  const { node, signal, stepsPerReport } = bench
   const compared = await attempt(`together ${engine}`, 'broken', () => compareWithCpu(bench, jobs))
   yield compared
   // A job without measurements has failed, and the next ones would fail in the same way.
   if (compared.together === undefined) return undefined
   let all: (Speed & FinishedJob) | undefined
-  const time = async (trainers: number, settings: Partial<JobSpec> = {}) => {
-    const steps = REPORTS * stepsPerReport
-    const length = { steps, logEvery: stepsPerReport, checkpointEvery: steps, evaluateEvery: steps }
-    const job = await runJob(node, { ...specOf('gpu', trainers), ...timed, ...length, ...settings }, signal)
-    return { ...job, ...speedOf(job, 2 * stepsPerReport) }
-  }
+  const time = (trainers: number, settings: Partial<JobSpec> = {}) => timeJob(bench, { ...timed, ...settings }, trainers)
   yield await attempt(`scaling ${engine}`, 'broken', async () => {
     const one = await time(1)
     all = gpus === 1 ? one : await time(gpus)
@@ -167,7 +186,16 @@ async function compareWithCpu({ node, signal, folder }: Bench, { engine, gpus, c
   return { ...finding, standing: 'broken', message: `${job} does not match the CPU: ${differences}`, mend: REPORT }
 }
 
-async function compareWithDdp({ node, signal }: Bench, spec: ScriptSpec, own: Speed): Promise<Omit<Finding, 'check'>> {
+async function compareWithDdp(
+  { node, signal, project, stepsPerReport }: Bench,
+  { builder, batch }: TimedWork['pytorch'],
+  gpus: number,
+  own: Speed,
+  nodes = 1
+): Promise<Omit<Finding, 'check'>> {
+  const args = [builder, batch, 2 * stepsPerReport, REPORTS * stepsPerReport].map(String)
+  const layout = { nprocPerNode: nodes === 1 ? gpus : 'auto', nnodes: { min: nodes, max: nodes }, where: { device: 'gpu' } }
+  const spec = { kind: SCRIPT_KIND, project, script: BENCHMARK_FILE, args, ...layout }
   const { log } = await runJob(node, spec as never, signal)
   const [, speed, setting] = /([\d.]+) samples\/s (with PyTorch .*)/.exec(log.join('\n')) ?? []
   if (speed === undefined) throw new GradmeshError('the script printed no speed')
@@ -176,18 +204,7 @@ async function compareWithDdp({ node, signal }: Bench, spec: ScriptSpec, own: Sp
   return {
     standing: 'ok',
     message: `DistributedDataParallel trains the same at ${rate({ samplesPerSecond })} ${setting}; gradmesh has ${percent(ratio, 0)} of that`,
-    together: { engine: PYTORCH_ENGINE, gpus: spec.nprocPerNode, samplesPerSecond, ratio }
-  }
-}
-
-/** Turns a job that fails into a finding, so that the report goes on. */
-async function attempt(check: string, standing: Finding['standing'], run: () => Promise<Omit<Finding, 'check'>>): Promise<Finding> {
-  try {
-    return { check, ...(await run()) }
-  } catch (error) {
-    if (!(error instanceof GradmeshError) || error.name === 'AbortedError') throw error
-    const mend = 'stop other programs that use the GPUs and try again; if it still fails, report the output of mesh doctor --gpu --json'
-    return { check, standing, message: `training failed: ${error.message}`, mend }
+    together: { engine: PYTORCH_ENGINE, gpus, samplesPerSecond, ratio }
   }
 }
 

@@ -22,7 +22,7 @@ import { checkState } from './state.ts'
 
 export type { Finding, Machine } from './finding.ts'
 export { checkGpuTraining, describeMachine } from './gpu-training.ts'
-export { checkGpusTogether } from './gpus-together.ts'
+export { checkGpusTogether, checkMeshGpus } from './gpus-together.ts'
 export { stateFolderNamed } from './state.ts'
 
 /** The checks, in the order in which they are printed. */

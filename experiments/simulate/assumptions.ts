@@ -24,10 +24,10 @@ export function planAssumptions(init: Omit<PlanInit, 'signal'>, delayName: strin
     `Delay model: ${delayName}${delay.model === 'constant' ? ' (all trainers are equally fast)' : ''}. Arrays are summed at ${arithmetic} GB/s, and applying updates takes no time.`,
     gpus === undefined
       ? placement
-      : `A node has up to ${count(gpus.gpusPerNode)} GPUs, which send to each other at ${gpus.gpuLink} GB/s and copy to and from the host at ${gpus.hostLink} GB/s. These times are computed, and only the exchange between nodes is simulated.`,
+      : `A node has up to ${count(gpus.gpusPerNode)} GPUs, which send to each other at ${gpus.gpuLink} GB/s and copy to and from the host at ${gpus.hostLink} GB/s. ${gpus.trustedNetwork ? 'NCCL connects all GPUs in one ring, at the full speed of its slowest link. All times are computed.' : 'These times are computed, and only the exchange between nodes is simulated.'}`,
     gpus === undefined
       ? 'Communication does not overlap with the backward pass. Reading data and evaluating take no time.'
-      : 'The sum within a node overlaps with the backward pass, which takes two thirds of a step, as in the PyTorch engine. For the default engine, simulate allreduce:stages=1. The exchange between nodes does not overlap. Reading data and evaluating take no time.',
+      : 'The sum within a node overlaps with the backward pass, which takes two thirds of a step, as in the PyTorch engine. So does the exchange between nodes, unless they have one GPU each and no trusted network. For the default engine, simulate allreduce:stages=1. Reading data and evaluating take no time.',
     'The results show throughput, not convergence: they do not predict how many samples a strategy needs.',
     'Rows marked "formula" use the allreduce cost model (halving-doubling, or a ring if the number of trainers is not a power of two) with mean latencies, calibrated against a simulation of 8 trainers. For an all-gather, they are extrapolated linearly from simulations of 8 and 16 trainers. All other rows simulate every message.'
   ]

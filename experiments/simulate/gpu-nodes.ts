@@ -1,6 +1,7 @@
 // Predictions for nodes whose GPUs sum their gradients on the devices, so that only the node's sum crosses the network.
 import { defaultBucketCount } from '../../actors/training/engines/default-buckets.ts'
 import { InvalidParametersError } from '../../common/index.ts'
+import type { NetworkSpec } from '../simulator/index.ts'
 import type { PlannedModel } from './models.ts'
 import { type PlanInit, type PlanRow, plan } from './plan.ts'
 
@@ -14,6 +15,8 @@ export interface GpuNodes {
   gpuLink: number
   /** The speed of a copy between a GPU and pinned host memory. */
   hostLink: number
+  /** Whether NCCL connects the GPUs of different nodes. */
+  trustedNetwork?: boolean | undefined
 }
 
 /**
@@ -44,7 +47,11 @@ export async function planGpuNodes(init: PlanInit, gpus: GpuNodes): Promise<Plan
           arithmetic: size * init.arithmetic,
           onRow: undefined
         })
-        const row = { ...ofNodes!, trainers, efficiency: model.stepMs / ofNodes!.stepMs, bytesPerStep: ofNodes!.bytesPerStep / size }
+        let totalMs = ofNodes!.stepMs
+        if (nodes > 1 && gpus.trustedNetwork) totalMs = summedAtMs(model, buckets, ringMs(model, buckets, trainers, nodes, network, gpus))
+        else if (nodes > 1 && size > 1) totalMs = overlappedMs(model, buckets, size, ofNodes!.stepMs - stepMs, gpus)
+        const speed = { stepMs: totalMs, samplesPerSecond: (ofNodes!.samplesPerSecond * ofNodes!.stepMs) / totalMs }
+        const row = { ...ofNodes!, ...speed, trainers, efficiency: model.stepMs / totalMs, bytesPerStep: ofNodes!.bytesPerStep / size }
         rows.push(row)
         init.onRow?.(row)
       }
@@ -64,10 +71,31 @@ function stepInNodeMs(model: PlannedModel, buckets: number, size: number, nodes:
   return summedAtMs(model, buckets, size > 1 ? megabytes / gpuLink : 0) + (2 * megabytes) / size / hostLink + gatherMs
 }
 
+/** Returns the time of a step whose buckets cross the network while the node sums later ones. The slower of the two sets the pace. */
+function overlappedMs(model: PlannedModel, buckets: number, size: number, networkMs: number, { gpuLink, hostLink }: GpuNodes): number {
+  const megabytes = (4 * model.parameters) / 1e6
+  const copyMs = megabytes / size / hostLink
+  const [faster, slower] = [megabytes / gpuLink + copyMs, networkMs].sort((a, b) => a - b) as [number, number]
+  return summedAtMs(model, buckets, slower) + faster * lastShareOf(model, buckets) + copyMs + (megabytes * (size - 1)) / size / gpuLink
+}
+
+/** Returns the time of NCCL's ring through all GPUs, which enters and leaves each node once and is as fast as its slowest link. */
+function ringMs(model: PlannedModel, buckets: number, trainers: number, nodes: number, network: NetworkSpec, gpus: GpuNodes): number {
+  const link = Math.min(network.gbps / 8, trainers > nodes ? gpus.gpuLink : Number.POSITIVE_INFINITY)
+  const latencyMs = (network.latency[0] + network.latency[1]) / 2
+  return (2 * 4 * model.parameters * (trainers - 1)) / trainers / (link * 1e6) + buckets * 2 * (nodes - 1) * latencyMs
+}
+
+/** Returns the share of the gradients that is complete only when the backward pass ends. */
+function lastShareOf({ parameters, embedding }: PlannedModel, buckets: number): number {
+  return Math.max(1 / buckets, (embedding?.parameters ?? 0) / parameters)
+}
+
 /** Returns when a sum that takes `sumMs` in all ends, if each bucket's part starts once that bucket has been computed. */
-function summedAtMs({ stepMs, parameters, embedding }: PlannedModel, buckets: number, sumMs: number): number {
+function summedAtMs(model: PlannedModel, buckets: number, sumMs: number): number {
+  const { stepMs, parameters, embedding } = model
   const embeddingShare = (embedding?.parameters ?? 0) / parameters
-  const lastShare = Math.max(1 / buckets, embeddingShare)
+  const lastShare = lastShareOf(model, buckets)
   const early = Math.ceil(buckets * (1 - lastShare))
   // The time of the backward pass is in proportion to the parameters, except that a table is only looked up.
   const isTied = embedding?.isTied === true

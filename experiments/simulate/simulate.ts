@@ -46,6 +46,8 @@ export interface SimulationSettings {
   arithmetic?: number
   /** The number of trainers on each node, which then sum their gradients on their GPUs. `strategies` defaults to `allreduce` alone. */
   gpusPerNode?: number
+  /** With `gpusPerNode`, whether NCCL connects the GPUs of different nodes. */
+  trustedNetwork?: boolean
   /** Splits the model over this many GPUs of each node. `batch` is then that of a replica, and `stepMs` its time on one device. */
   shard?: number
   /** Cuts the model into this many stages on separate nodes. `batch` and `stepMs` are as with `shard`. */
@@ -105,6 +107,7 @@ const settingsSchema = z.strictObject({
   shard: z.int().min(2).max(MAX_TRAINERS).optional(),
   pipeline: z.int().min(2).max(MAX_TRAINERS).optional(),
   activations: z.int().positive().optional(),
+  trustedNetwork: z.boolean().optional(),
   gpuLink: z.number().positive().optional(),
   hostLink: z.number().positive().optional(),
   seed: z.int().min(0).default(1)
@@ -121,6 +124,9 @@ export async function simulate(given: SimulationSettings, options: SimulateOptio
   if (settings === undefined) {
     const { path, message } = error.issues[0]
     throw new InvalidParametersError(`invalid simulation ${path.length > 0 ? `setting ${path.join('.')}` : 'settings'}: ${message}`)
+  }
+  if (settings.trustedNetwork && settings.gpusPerNode === undefined) {
+    throw new InvalidParametersError('--trusted-network applies only to --gpus-per-node; add that flag')
   }
   const split = splitOf(settings)
   const gpus = split === undefined ? gpuNodesOf(settings) : undefined
@@ -167,8 +173,9 @@ function splitOf({ shard, pipeline, gpusPerNode, activations, gpuLink, hostLink 
   return { split: shard === undefined ? 'pipeline' : 'shard', count, gpuLink: gpuLink ?? PCIE.gpuLink, hostLink: hostLink ?? PCIE.hostLink }
 }
 
-function gpuNodesOf({ gpusPerNode, gpuLink, hostLink }: SimulationSettings): GpuNodes | undefined {
-  if (gpusPerNode !== undefined) return { gpusPerNode, gpuLink: gpuLink ?? PCIE.gpuLink, hostLink: hostLink ?? PCIE.hostLink }
+function gpuNodesOf({ gpusPerNode, trustedNetwork, gpuLink, hostLink }: SimulationSettings): GpuNodes | undefined {
+  if (gpusPerNode !== undefined)
+    return { gpusPerNode, trustedNetwork, gpuLink: gpuLink ?? PCIE.gpuLink, hostLink: hostLink ?? PCIE.hostLink }
   if ((gpuLink ?? hostLink) === undefined) return undefined
   throw new InvalidParametersError(`${gpuLink === undefined ? '--host-link' : '--gpu-link'} applies only to --gpus-per-node; add that flag`)
 }

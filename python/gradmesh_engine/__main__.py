@@ -29,6 +29,8 @@ def main() -> None:
         log_to_node(channel.notify)
         received = requests_before_restart() or [channel.receive_request()]
         is_script = "scriptArgs" in received[0]
+        if received[0].get("mode") == "check":
+            importlib.import_module("gradmesh_engine.without_gpu").keep_on_host()
         if is_script:
             importlib.import_module("gradmesh")
         else:

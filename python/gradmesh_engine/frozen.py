@@ -11,6 +11,7 @@ from torch import nn
 
 from .compat.torch import uncompiled, version_of
 from .errors import UsageError, examples
+from .quantized import dequantized
 
 # A fingerprint reads a tensor as a matrix with this many columns, and this many rows at a time.
 _COLUMNS = 2**10
@@ -87,6 +88,11 @@ def fingerprints(names: Collection[str], read: Callable[[str], torch.Tensor]) ->
     return result
 
 
+def absolute_sum(parameter: torch.Tensor) -> float:
+    """Returns the number with which trainers compare a frozen parameter."""
+    return dequantized(parameter).detach().float().abs().sum().item()
+
+
 def script_fingerprints(objects: Sequence[object]) -> dict[str, str]:
     """Returns `fingerprints` for the arguments of `attach`, before they are split. A module without trained parameters is stored whole."""
     optimizers = [value for value in objects if isinstance(value, torch.optim.Optimizer)]
@@ -105,7 +111,7 @@ def _sums_of(tensor: torch.Tensor, name: str) -> torch.Tensor:
 
     A hash would also notice the last bits, in which random values differ between kinds of CPUs. A sum would miss a few changed rows.
     """
-    values = tensor.detach().to_dense().flatten()
+    values = dequantized(tensor).detach().to_dense().flatten()
     if values.is_complex():
         values = torch.view_as_real(values).flatten()
     across = _pattern(name, _COLUMNS)
@@ -129,5 +135,5 @@ def _pattern(key: str, count: int) -> torch.Tensor:
 
 def _checksum(tensor: torch.Tensor) -> str:
     """The sum alone would miss the updates of a softmax layer, which add up to 0. It returns text, because NaN does not equal itself."""
-    values = tensor.detach() if tensor.is_complex() else tensor.detach().double()
+    values = tensor.detach() if tensor.is_complex() else dequantized(tensor).detach().double()
     return f"{values.sum().item()} {torch.linalg.vector_norm(values).item()}"

@@ -4,6 +4,7 @@ import copy
 import inspect
 import threading
 from collections import defaultdict
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,6 +16,7 @@ from .channel import Message
 from .errors import UsageError
 from .findings import Findings
 from .program import Program
+from .quantized import is_wrapper, take_apart
 from .scheduler import FileScheduler, find_scheduler
 from .tensors import Parameters, Slot
 
@@ -111,6 +113,16 @@ class _Entry:
     number: type | None
     dtype: torch.dtype
     device: torch.device
+    # For one of the tensors inside a quantized state: that state. The slot's name is then its key, a dot and the attribute.
+    wrapper: torch.Tensor | None = None
+
+    def put(self, state: dict[str, Any], value: Any) -> None:
+        if self.wrapper is None:
+            state[self.slot.name] = value
+            return
+        key, _, attribute = self.slot.name.rpartition(".")
+        setattr(self.wrapper, attribute, value)
+        state[key] = self.wrapper
 
 
 class FileOptimizer:
@@ -263,12 +275,13 @@ class FileOptimizer:
         self._reset(fresh)
         for entry, view in entries:
             if entry.parameter not in fresh:
-                self._optimizer.state[entry.parameter][entry.slot.name] = _restored(entry, view)
+                entry.put(self._optimizer.state[entry.parameter], _restored(entry, view))
         self._step(used)
-        if sum(value is not None for stand_in in used for value in self._optimizer.state[stand_in].values()) != len(entries):
+        values = {(stand_in, key): value for stand_in in used for key, value, _ in _values_in(self._optimizer.state[stand_in])}
+        if len(values) != len(entries):
             raise UsageError("the optimizer added to its state after the first step, so the state cannot be saved; use another optimizer")
         for entry, view in entries:
-            value = self._optimizer.state[entry.parameter][entry.slot.name]
+            value = values[entry.parameter, entry.slot.name]
             if value is not view:
                 view.copy_(value if entry.number is None else torch.tensor(value))
         scalars[0] = 1
@@ -304,20 +317,27 @@ class FileOptimizer:
     def _find_entries(self) -> list[_Entry]:
         entries = []
         for stand_in, _, _ in self._stand_ins:
-            for key, value in self._optimizer.state[stand_in].items():
-                if value is None:
-                    continue
+            for key, value, wrapper in _values_in(self._optimizer.state[stand_in]):
                 if not isinstance(value, torch.Tensor | int | float):
                     raise UsageError(f"the optimizer's state '{key}' is of type {type(value).__name__}; only tensors and numbers are saved")
                 tensor = torch.as_tensor(value)
                 number = None if isinstance(value, torch.Tensor) else type(value)
-                entries.append(_Entry(stand_in, Slot(key, torch.empty(0), 0, tensor.shape), number, tensor.dtype, tensor.device))
+                entries.append(_Entry(stand_in, Slot(key, torch.empty(0), 0, tensor.shape), number, tensor.dtype, tensor.device, wrapper))
         entries.sort(key=lambda entry: len(entry.slot.shape) > 0)
         offset = 1
         for entry in entries:
             entry.slot.offset = offset
             offset = entry.slot.end
         return entries
+
+
+def _values_in(state: dict[str, Any]) -> Iterator[tuple[str, Any, torch.Tensor | None]]:
+    """Yields the keys and the values of a parameter's state, each with the wrapper that it is a part of."""
+    for key, value in state.items():
+        if isinstance(value, torch.Tensor) and is_wrapper(value):
+            yield from ((f"{key}.{name}", inner, value) for name, inner in take_apart(value)["inner"].items())
+        elif value is not None:
+            yield key, value, None
 
 
 def _check_elementwise(optimizer: torch.optim.Optimizer, device: torch.device) -> None:

@@ -17,6 +17,7 @@ from torch.utils.dlpack import from_dlpack
 
 from .compat.transformers import has_added_adapter, tie_patterns
 from .errors import UsageError, describe_error, examples
+from .quantized import is_wrapper
 from .state_dict import uncompiled
 
 FOLDER = "pretrained"
@@ -196,7 +197,7 @@ def save_model(model: Any, folder: str, trained: set[int]) -> None:
 
 def _save_other_model(model: Any, folder: str) -> None:
     """These libraries take no `state_dict`, so the model's own parameters get separate storages meanwhile."""
-    views = [(p, p.data) for p in model.parameters() if p.untyped_storage().nbytes() > p.nbytes]
+    views = [(p, p.data) for p in model.parameters() if _is_view(p)]
     try:
         for parameter, view in views:
             parameter.data = from_dlpack(view)
@@ -210,6 +211,10 @@ def _save_other_model(model: Any, folder: str) -> None:
     finally:
         for parameter, view in views:
             parameter.data = view
+
+
+def _is_view(tensor: torch.Tensor) -> bool:
+    return not is_wrapper(tensor) and tensor.untyped_storage().nbytes() > tensor.nbytes
 
 
 def _separate_tensors(model: nn.Module) -> dict[str, torch.Tensor]:
@@ -226,7 +231,7 @@ def _separate_tensors(model: nn.Module) -> dict[str, torch.Tensor]:
     for first, *others in groups.values():
         tensor = tensors[first].detach()
         # DLPack gives a tensor a storage of its own without copying it.
-        separate[first] = from_dlpack(tensor) if tensor.untyped_storage().nbytes() > tensor.nbytes else tensor
+        separate[first] = from_dlpack(tensor) if _is_view(tensor) else tensor
         is_declared = any(re.search(pattern, name) for pattern in ties for name in [first, *others] if others)
         separate |= {name: separate[first] if is_declared else tensor.clone() for name in others}
     return separate

@@ -132,6 +132,11 @@ class Download(Request):
 
 
 @dataclass(kw_only=True)
+class Digest(Request):
+    """Asks for a hash of the parameters and the optimizer's state, which stay on the device."""
+
+
+@dataclass(kw_only=True)
 class Evaluate(Request):
     """Computes a test batch with other parameters. Without any, it uses those of the previous request."""
 
@@ -164,18 +169,22 @@ class Release(Request):
 
 @dataclass(kw_only=True)
 class Group(Request):
-    """A call of the node's device group. See `DeviceExchange` in actors/training/engines/device-exchange.ts."""
+    """A call of the trainer's device group. See `DeviceExchange` in actors/training/engines/device-exchange.ts."""
 
-    call: Literal["probe", "open", "close", "allreduce", "reduceScatter", "allGather"]
+    call: Literal["probe", "invite", "open", "close", "allreduce", "reduceScatter", "allGather"]
     # Whether this trainer has no gradients in the step, and whether it has to sum its own ones again.
     empty: bool = False
     restore: bool = False
     buckets: list[tuple[int, int]] | None = None
     is_last: bool = True
+    divides_buckets: bool = False
     # These describe the group to open. `known` is summed as a test.
     rank: int = 0
     size: int = 1
     folder: str = ""
+    invitation: str | None = None
+    # The trainer creates this file to abort a group that spans nodes.
+    abort_file: str = ""
     timeout_ms: float = 0
     known: list[float] = field(default_factory=list)
 

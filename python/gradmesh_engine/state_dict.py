@@ -13,6 +13,7 @@ from torch import nn
 
 from .channel import bytes_of
 from .errors import UsageError, examples
+from .quantized import dequantized
 
 _TYPES = {
     "F64": torch.float64,
@@ -91,7 +92,7 @@ def save_weights(model: nn.Module, path: str, metadata: dict[str, str]) -> None:
     with open(temporary, "wb") as file:
         file.write(header_of(tensors, metadata))
         for _, tensor in tensors:
-            file.write(bytes_of(tensor))
+            file.write(bytes_of(dequantized(tensor)))
         file.flush()
         os.fsync(file.fileno())
     os.replace(temporary, path)

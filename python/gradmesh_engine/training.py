@@ -27,11 +27,28 @@ from .channel import Channel, forget_arenas, shared_tensor
 from .compat.torch import BatchNorm
 from .compat.versions import PYTORCH
 from .device_group import DeviceGroup
+from .digest import digest_of
 from .errors import UsageError, examples, logger
-from .frozen import FrozenState, fingerprints
+from .frozen import FrozenState, absolute_sum, fingerprints
 from .inspection import MAX_BACKWARD_PARAMETERS, Inspection
 from .objective import Result
-from .protocol import Apply, Download, Evaluate, Export, Group, Message, Metrics, Place, Rate, Release, Start, Step, Update, encode_number
+from .protocol import (
+    Apply,
+    Digest,
+    Download,
+    Evaluate,
+    Export,
+    Group,
+    Message,
+    Metrics,
+    Place,
+    Rate,
+    Release,
+    Start,
+    Step,
+    Update,
+    encode_number,
+)
 from .runner import Runner
 from .scheduler import defines_scheduler
 from .state_dict import save_weights
@@ -147,12 +164,13 @@ class Training:
             "summary": runner.summary,
             "buckets": self._buckets.starts,
             "frozen": list(frozen),
-            **(runner.whole_signature or {"frozenSum": encode_number(sum(p.float().abs().sum().item() for p in frozen.values()))}),
+            **(runner.whole_signature or {"frozenSum": encode_number(sum(map(absolute_sum, frozen.values())))}),
             "optimizerSize": own and own.size,
             "optimizerTensors": own and own.describe_state(),
             "optimizerName": own and own.name,
             "optimizerRate": own and own.rate(0, 0),
             "resident": self.resident,
+            "isOnGpu": runner.device.type == "cuda",
             "initial": self._initial.fileno(),
             "notes": runner.notes,
         }
@@ -309,6 +327,10 @@ class Training:
 
     def _summed_arrays(self) -> tuple[torch.Tensor, torch.Tensor]:
         return self._own["gradients"][:-TAIL], self._host["gradients"][:-TAIL]
+
+    def digest(self, request: Digest) -> Message:
+        self._upload(request.stale)
+        return {"digest": digest_of([self._own["parameters"], self._own["optimizer"]]), "copied": self._copied}
 
     def download(self, request: Download) -> Message:
         self._upload(request.stale)

@@ -12,9 +12,11 @@ torch.utils.data.dataloader._MultiProcessingDataLoaderIter._try_get_data.__defau
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("filterwarnings", "ignore:.*use of fork.*:DeprecationWarning")
+    config.addinivalue_line("markers", "cuda_build: the test applies only to a CUDA build of PyTorch")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Runs the tests that fork trainers first. The others leave threads and open files behind, as a trainer does until it exits."""
     last = ("test_compat_torch", "test_compat_keras", "test_compat_versions", "test_file_", "test_split_streaming")
+    items[:] = [item for item in items if torch.version.cuda or item.get_closest_marker("cuda_build") is None]
     items.sort(key=lambda item: item.path.name.startswith(last))

@@ -37,7 +37,7 @@ class Run:
     def __init__(self, kind, dataset=None, reduction="mean"):
         torch.manual_seed(0)
         project = accelerate.utils.ProjectConfiguration("project", automatic_checkpoint_naming=True, total_limit=2)
-        self.accelerator = kind(cpu=True, gradient_accumulation_steps=3, project_config=project)
+        self.accelerator = kind(cpu=not torch.cuda.is_available(), gradient_accumulation_steps=3, project_config=project)
         model = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2))
         optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
         scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
@@ -60,7 +60,7 @@ class Run:
     def result(self):
         outputs = torch.cat([self.accelerator.gather_for_metrics(self.model(inputs).detach()) for inputs, _ in self.validation])
         saved = {str(path): load_file(path) for path in Path("project").rglob("*.safetensors")}
-        return {"weights": self.model.state_dict(), "outputs": outputs, "saved": saved}
+        return {"weights": self.model.cpu().state_dict(), "outputs": outputs.cpu(), "saved": saved}
 
     def stock(self):
         for _ in range(3):

@@ -117,7 +117,7 @@ def test_an_fsdp_unit_with_mixed_types_reports_its_passes_and_gathers_its_padded
 
     unit.allow_mixed_types()
     unit.gather_with(gather)
-    unit.watch_gathers(lambda is_backward: events.append(is_backward), lambda: events.append("gathered"))
+    unit.watch_gathers(lambda is_backward, _: events.append(is_backward), lambda: events.append("gathered"))
     unit.watch_backward(take_gradients, lambda: events.append("end"))
     with torch.inference_mode():
         module(torch.ones(2))
@@ -132,7 +132,7 @@ def test_forget_forward_passes_ends_the_gathering_ahead(mesh):
     units, gathers = [unit_of(layer, mesh) for layer in model], []
     fully_shard(model, mesh=mesh)
     units[0].forget_forward_passes()
-    units[0].watch_gathers(gathers.append, lambda: None)
+    units[0].watch_gathers(lambda is_backward, _: gathers.append(is_backward), lambda: None)
     for forgets, wanted in [(False, [False, True]), (True, [False])]:
         gathers.clear()
         hidden = []

@@ -213,7 +213,7 @@ def test_gloo_on_loopback_sums_and_listens_only_there_and_has_its_timeout(tmp_pa
         return set(addresses)
 
     def member(rank):
-        group = compat.gloo_on_loopback(dist.FileStore(str(tmp_path / "store"), 2), rank, 2, timedelta(seconds=77))
+        group = compat.gloo_on("127.0.0.1", dist.FileStore(str(tmp_path / "store"), 2), rank, 2, timedelta(seconds=77))
         values = torch.tensor([1.0 + rank])
         group.allreduce([values]).wait()
         return group, values.item()

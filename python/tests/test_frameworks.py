@@ -9,6 +9,7 @@ from emulated_cuda import machine_or_skip
 from local_job import train, train_through_churn
 from problems import assert_same, distance, samples
 from processes import under_torchrun
+from test_accelerate import Run
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
@@ -97,16 +98,6 @@ def test_the_trainer_warns_of_in_batch_negatives_without_ranks():
     assert len(warnings) == 1 and "--ranks" in warnings[0]
 
 
-def on_trainers_that_see_all_gpus():
-    return train(lambda: language_model(gradmesh.hf.Trainer, max_steps=4), 2)
-
-
-def test_the_trainer_keeps_its_batch_size_on_a_node_with_several_gpus(tmp_path):
-    result, warnings = machine_or_skip(tmp_path, gpus=2).call(on_trainers_that_see_all_gpus)
-    assert_same(result, language_model(transformers.Trainer, max_steps=4))
-    assert warnings == []
-
-
 class Classifier(lightning.LightningModule):
     """Its loss depends on Lightning's counters, and its learning rate on the validation."""
 
@@ -129,16 +120,16 @@ class Classifier(lightning.LightningModule):
         return {"optimizer": optimizer, "lr_scheduler": scheduler, "monitor": "validation"}
 
 
-def run_lightning(strategy, count=48, class_weights=None, shuffle=False, **options):
+def run_lightning(strategy, count=48, class_weights=None, shuffle=False, accelerator="cpu", **options):
     torch.manual_seed(0)
     module, dataset = Classifier(class_weights), TensorDataset(*samples(count))
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False, "enable_model_summary": False}
-    trainer = lightning.Trainer(strategy=strategy, accelerator="cpu", max_epochs=3, gradient_clip_val=1, **quiet, **options)
+    trainer = lightning.Trainer(strategy=strategy, accelerator=accelerator, max_epochs=3, gradient_clip_val=1, **quiet, **options)
     order = torch.Generator().manual_seed(3)
     # The sampler that Lightning would add for several processes always shuffles.
     sampler = DistributedSampler(dataset, shuffle=False) if strategy == "ddp" else None
     trainer.fit(module, DataLoader(dataset, 8, shuffle, sampler, generator=order), DataLoader(dataset, batch_size=8))
-    return {"steps": torch.tensor(trainer.global_step), **module.state_dict()}
+    return {"steps": torch.tensor(trainer.global_step), **module.cpu().state_dict()}
 
 
 @pytest.mark.parametrize("options", [{"count": 41, "shuffle": True}, {"class_weights": torch.tensor([1.0, 5.0]), "max_steps": 11}])
@@ -198,3 +189,28 @@ def test_lightning_has_each_private_attribute_that_the_adapter_uses():
 
     run_lightning("auto", callbacks=[Probe()], max_steps=3)
     assert found == {"counters": (2, True), "loaders": 1, "names": True, "batch": [1]}
+
+
+def on_trainers_that_see_all_gpus():
+    return [
+        train(lambda: language_model(gradmesh.hf.Trainer, max_steps=4), 2),
+        train(lambda: run_lightning(gradmesh.lightning.Strategy(), accelerator="cuda", devices=1), 2),
+        train(lambda: Run(gradmesh.accelerate.Accelerator).script()["weights"], 2),
+    ]
+
+
+def test_each_adapter_ends_like_the_cpu_on_a_node_with_several_gpus(tmp_path, monkeypatch):
+    machine = machine_or_skip(tmp_path, gpus=2)
+    results, warnings = zip(*machine.call(on_trainers_that_see_all_gpus), strict=True)
+    assert warnings == ([], [], [])
+    trainers = [process for process in machine.processes() if len(process.steps) > 3]
+    assert len(trainers) == 6 and not any(process.races for process in trainers)
+    assert [process.steps[2].waits <= 15 for process in trainers] == [True] * 6, [process.steps[2].waits for process in trainers]
+    (tmp_path / "stock").mkdir()
+    monkeypatch.chdir("stock")
+    assert_same(results[0], language_model(transformers.Trainer, max_steps=4))
+    assert_same(results[1], run_lightning("auto"))
+    accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
+    assert_same(results[2], Run(accelerate.Accelerator).stock()["weights"])
+    accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
+    accelerate.state.GradientState._reset_state()

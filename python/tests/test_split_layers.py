@@ -220,7 +220,7 @@ def test_the_schedule_takes_micro_batches_of_any_number_and_shape_and_alternates
             set_parcel(output, Parcel({"needsGradient": True}))
             return output.square().sum() if mates.index == 2 else output
 
-        schedule = Schedule(Link(mates), mates.index, mates.count, torch.device("cpu"))
+        schedule = Schedule(Link(mates, torch.device("cpu")), mates.index, mates.count, torch.device("cpu"))
         for batch in batches:
             for training in (False, True):
                 passes.clear()
@@ -231,3 +231,52 @@ def test_the_schedule_takes_micro_batches_of_any_number_and_shape_and_alternates
     model(torch.cat([inputs for batch in batches for inputs in batch])).square().sum().backward()
     assert_close(list(gradients), [layer.weight.grad for layer in model])
     assert orders == ("FFFBFBFBBB", "FFBFBFBFBB", "FBFBFBFBFB")
+
+
+class Block(nn.Module):
+    def __init__(self, is_routed=False):
+        super().__init__()
+        self.norm, self.linear, self.is_routed = nn.LayerNorm(5), nn.Linear(5, 5), is_routed
+        self.types = set()
+
+    def forward(self, inputs):
+        self.types.add((self.norm.weight.dtype, self.linear.weight.dtype))
+        if not self.is_routed:
+            return inputs + self.linear(self.norm(inputs))
+        with torch.autocast("cpu", enabled=False):
+            return self.linear(inputs.float())
+
+
+class InBlocks(VisionLanguage):
+    def __init__(self):
+        super().__init__()
+        self.text, self.vision = nn.Sequential(Block(), Block()), nn.Sequential(Block(), Block())
+
+
+def loss_in_bfloat16(model, samples):
+    # A call without autocast must get the exact weights, also between two steps.
+    with torch.no_grad():
+        exact = loss_of(model, samples)
+    with torch.autocast("cpu", torch.bfloat16):
+        return loss_of(model, samples) * exact
+
+
+def test_under_autocast_the_weights_of_linear_layers_are_gathered_in_its_type_and_give_the_same_result():
+    def checked(model, samples):
+        loss = loss_in_bfloat16(model, samples)
+        assert model.text[0].types == {(torch.float32, torch.float32), (torch.float32, torch.bfloat16)}
+        return loss
+
+    # With equal weights, the parts round their gradients exactly as the reference does.
+    steps = [STEPS[0], STEPS[2], STEPS[3]]
+    assert_close(train_sharded(InBlocks, checked, steps), train_whole(InBlocks, loss_in_bfloat16, steps))
+
+
+def test_a_layer_that_leaves_autocast_computes_in_float32_with_the_rounded_weight():
+    def build():
+        model = InBlocks()
+        model.text[1].is_routed = True
+        return model
+
+    steps = STEPS[:1]
+    assert_close(train_sharded(build, loss_in_bfloat16, steps), train_whole(build, loss_in_bfloat16, steps), rtol=0, atol=0.02)

@@ -93,7 +93,8 @@ t.test('two nodes of two trainers exchange on two levels through kills and a joi
   }
   await trainOn(watch, [a, b])
   // The model has 494 parameters, 8 running statistics and 8 counts of usage.
-  t.equal(downloaded(), 255 * 4, 'a trainer downloads only its half of the gradients')
+  // Each of the 6 buckets may have a remainder of one float, which goes to the second trainer.
+  t.ok(Math.abs(downloaded() / 4 - 255) <= 3, `a trainer downloads only its half of the gradients, ${downloaded()} bytes`)
   t.match((await mesh(cluster, ['status', ...node])).output, /EXCHANGE[\s\S]*gloo/)
 
   const pidsOn = async ({ client }: ClusterNode) => (await client.status()).trainers.map(trainer => trainer.pid)

@@ -1,16 +1,16 @@
 import { randomBytes } from 'node:crypto'
 import { join } from 'node:path'
-import { AbortedError, InvalidParametersError, markAlsoInvalid, NotFoundError } from '../../../common/index.ts'
+import { AbortedError, InvalidParametersError, markAlsoInvalid, NotFoundError, OverloadedError } from '../../../common/index.ts'
 import { Job } from '../actors.ts'
 import { describeOutdated, kindFeatures, kindNamed, OWNERS_FEATURE, releaseOf, supports, TURNS_FEATURE } from '../compatibility.ts'
 import { oneLossPauses, votersOf } from '../coordinator/group.ts'
 import { uploadFolderOf } from '../files/upload-folder.ts'
-import type { EligibleDevice } from '../kind.ts'
+import type { EligibleDevice, JobKind } from '../kind.ts'
 import { type After, readinessOf } from '../queue/after-core.ts'
 import { type Demand, demandOf } from '../queue/job-queue.ts'
 import { capacity, describeLayout, describeReplicas, nodesFor, serves } from '../queue/plan-core.ts'
 import type { QueueSlot } from '../queue/types.ts'
-import { type AnyJobRecord, DEFAULT_KIND, RECORD_TTL_MS, type Scheduling } from '../records.ts'
+import { type AnyJobRecord, DEFAULT_KIND, RECORD_TTL_MS, type Scheduling, TRUSTED_NETWORK_FEATURE } from '../records.ts'
 import type { Caller } from '../types.ts'
 import { version } from '../version.ts'
 import type { AgentComponents } from './agent.ts'
@@ -60,7 +60,11 @@ export async function submitJob(
     checkConfinedFiles(kind, spec, uploadFolderOf(folder))
     requires.push(OWNERS_FEATURE)
   }
-  const scheduling = demandOf(kind, spec)
+  const demandFor = (given: typeof spec): Demand => {
+    if (needsTrustedNetwork(node, kind, given, requires)) requires.push(TRUSTED_NETWORK_FEATURE)
+    return demandOf(kind, given, requires)
+  }
+  const scheduling = demandFor(spec)
   const workers = Math.max(scheduling.min, place(node, scheduling, requires, { wait: spec.wait }).length)
 
   const warnings: string[] = []
@@ -70,16 +74,18 @@ export async function submitJob(
     const addInputs = (names: string[]) => files.adopt(job, names)
     const upload = receive && { folder: uploadFolderOf(folder), bytes: await receive() }
     const access = { confined, hasUpload: upload !== undefined }
-    const devices = node.queue
-      .slots()
-      .filter(slot => serves(slot, { where: scheduling.where, requires }))
-      .map(({ node, device, memory }): EligibleDevice => ({ node, kind: device.startsWith('gpu:') ? 'gpu' : 'cpu', memory }))
+    const eligible = node.queue.slots().filter(slot => serves(slot, { where: scheduling.where, requires }))
+    const devices = eligible.map(({ node, device, memory }): EligibleDevice => {
+      const isTrusted = [node, mesh.peer].every(peer => supports(mesh, peer, [TRUSTED_NETWORK_FEATURE]))
+      return { node, kind: device.startsWith('gpu:') ? 'gpu' : 'cpu', memory, isTrusted }
+    })
     const nodesWithout = (feature: string) => devices.flatMap(({ node }) => (supports(mesh, node, [feature]) ? [] : mesh.hostName(node)))
-    const submission = { folder, workers, devices, nodesWithout, warnings, requires, details, signal, addInputs, ...access }
+    const borrowGpu = () => leaseGpu(node, eligible, `the check of job ${job}`)
+    const submission = { folder, workers, devices, borrowGpu, nodesWithout, warnings, requires, details, signal, addInputs, ...access }
     const prepared = await kind.prepare(spec, submission)
     if (signal?.aborted) throw new AbortedError('the submission of the job was cancelled')
     // The nodes that will probably host the first workers vote on the first generation. Preparing may have added features or taken long.
-    const hosts = place(node, demandOf(kind, prepared.spec), requires, { wait: spec.wait, isPrepared: true })
+    const hosts = place(node, demandFor(prepared.spec), requires, { wait: spec.wait, isPrepared: true })
     const outdated = describeOutdated(mesh, requires)
     if (outdated !== undefined) warnings.unshift(outdated)
     const closed = hosts.length === 0 ? node.queue.describeClosed({ where: scheduling.where, requires }) : undefined
@@ -117,6 +123,35 @@ export async function submitJob(
     return { ...details, job, warnings: [...warnings.map(warning => mesh.withHostNames(warning)), ...mesh.problems()] }
   node.completion.requestStop(job, caller.name)
   throw new AbortedError(`the submission of job ${job} was cancelled`)
+}
+
+/** Leases one of this node's GPUs among these slots, if one is free. */
+function leaseGpu({ mesh, runtime }: AgentComponents, slots: readonly QueueSlot[], holder: string) {
+  for (const device of mesh.capabilities(mesh.peer)?.devices ?? []) {
+    if (device.kind !== 'gpu' || !slots.some(slot => slot.node === mesh.peer && slot.device === device.id && !slot.drained)) continue
+    try {
+      return { device, release: runtime.leases.lease(device.id, holder).release }
+    } catch (error) {
+      if (!(error instanceof OverloadedError)) throw error
+    }
+  }
+  return undefined
+}
+
+/** Whether a replica that would rather be on one node fits only across the nodes that have a trusted network, as this one must. */
+function needsTrustedNetwork({ mesh, queue }: AgentComponents, kind: JobKind, spec: AnyJobRecord['spec'], requires: string[]): boolean {
+  const alone = demandOf(kind, spec, requires)
+  if (!alone.replica?.oneNode || !supports(mesh, mesh.peer, [TRUSTED_NETWORK_FEATURE])) return false
+  const across = demandOf(kind, spec, [TRUSTED_NETWORK_FEATURE])
+  const all = queue.slots().filter(slot => serves(slot, { where: alone.where, requires }))
+  // GPUs on several nodes are faster than the CPU slots of one.
+  for (const slots of [all.filter(({ device }) => device.startsWith('gpu:')), all]) {
+    const trusted = slots.filter(({ features }) => features?.includes(TRUSTED_NETWORK_FEATURE))
+    if (capacity(alone, slots) >= alone.min) return false
+    if (capacity(across, trusted) >= alone.min) return true
+  }
+  // The nodes that a job waits for may have either size.
+  return spec.wait === true
 }
 
 /**
@@ -169,7 +204,7 @@ function place(
   checkEnoughDevices(scheduling, all, mesh.alive().length)
   if (replica !== undefined && fit.length >= min && capacity(scheduling, fit) < min) {
     throw new InvalidParametersError(
-      `the job needs ${min} devices, but ${describeReplicas(replica, fit)}; use --pipeline to split a model across nodes, or pass --wait`
+      `the job needs ${min} devices, but ${describeReplicas(replica, fit)}; to split a model across nodes, use --pipeline or start them with --trusted-network, or else pass --wait`
     )
   }
   const pytorchOnly = all.filter(slot => !fit.includes(slot) && serves({ ...slot, pytorchOnly: false }, { where, requires })).length

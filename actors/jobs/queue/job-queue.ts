@@ -321,9 +321,9 @@ export class JobQueue {
 export type Demand = Scheduling & Pick<QueuedJob, 'nodes' | 'replica'>
 
 /** Returns what a job of this kind asks of the queue. The minimum of a job with a split model is a number of whole replicas. */
-export function demandOf(kind: JobKind, spec: CommonSpec): Demand {
+export function demandOf(kind: JobKind, spec: CommonSpec, requires?: readonly string[]): Demand {
   const scheduling = schedulingOf(spec)
-  const replica = kind.replicaLayout?.(spec)
+  const replica = kind.replicaLayout?.(spec, requires)
   const parts = replica?.parts ?? 1
   return { ...scheduling, min: Math.ceil(scheduling.min / parts) * parts, nodes: kind.nodeLayout?.(spec), replica }
 }
@@ -337,7 +337,7 @@ function queued(job: LocalJob, readiness: Readiness): QueuedJob {
   // The account may be outdated. A job never gives up its work because of that, but it yields only when all nodes know that it may.
   const turn = usage?.turn === undefined || usage.turn.state === 'over' ? account.turn : usage.turn
   return {
-    ...demandOf(job.kind, job.record.spec),
+    ...demandOf(job.kind, job.record.spec, requires),
     requires,
     job: id,
     submitted,

@@ -220,7 +220,12 @@ function takeReplica(claim: Claim, layout: ReplicaLayout, board: Board, isAvaila
   const held = new Set(claim.order.slice(0, claim.held))
   const heldOf = (slots: string[]) => slots.filter(slot => held.has(slot)).length
   const domains = [...Map.groupBy(claim.order.filter(isAvailable), slot => domainOf(layout, slot)).values()]
-  const choices = domains.filter(slots => slots.length >= layout.parts).map(slots => slots.slice(0, layout.parts))
+  const onFewNodes = (slots: string[]): string[] => {
+    const free = slots.filter(slot => !held.has(slot))
+    const nodes = [...Map.groupBy(free, slot => slot.split('/')[0]).values()].sort((a, b) => b.length - a.length)
+    return layout.oneKind ? [...slots.filter(slot => held.has(slot)), ...nodes.flat()] : slots
+  }
+  const choices = domains.filter(slots => slots.length >= layout.parts).map(slots => onFewNodes(slots).slice(0, layout.parts))
   const [chosen = []] = choices.sort((a, b) => heldOf(b) - heldOf(a))
   for (const slot of chosen) {
     board.free.delete(slot)
@@ -311,7 +316,8 @@ function tooFewDevices(job: QueuedJob, eligible: readonly QueueSlot[]): string {
 
 /** Says how many of these slots can form replicas that must each be on one node. */
 export function describeReplicas(replica: ReplicaLayout, slots: readonly QueueSlot[]): string {
-  return `each replica needs ${replica.parts} devices of one node, and this mesh has ${capacity({ replica }, slots)} in such groups`
+  const alike = replica.oneNode ? 'of one node' : 'of one kind'
+  return `each replica needs ${replica.parts} devices ${alike}, and this mesh has ${capacity({ replica }, slots)} in such groups`
 }
 
 /** Describes the least that a layout needs, such as `2 nodes with 4 devices each`. */

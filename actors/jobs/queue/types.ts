@@ -84,10 +84,13 @@ export interface ReplicaLayout {
   parts: number
   /** Whether the devices of a replica must be on one node and of one kind. */
   oneNode: boolean
+  /** Whether they must be of one kind, on any nodes. */
+  oneKind?: boolean
 }
 
 /** Returns a name that is equal for two slots, such as `NODE/gpu:0` and `NODE/gpu:1`, if they may belong to the same replica. */
-export function domainOf({ oneNode }: ReplicaLayout, slot: string): string {
+export function domainOf({ oneNode, oneKind }: ReplicaLayout, slot: string): string {
+  if (oneKind) return slot.slice(slot.indexOf('/') + 1).replace(/:\d+$/, '')
   return oneNode ? slot.replace(/:\d+$/, '') : ''
 }
 

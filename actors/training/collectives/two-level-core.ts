@@ -9,6 +9,8 @@ export interface Part {
   end: number
   ranks: number[]
   algorithm: Algorithm
+  /** The index of the bucket after whose sum the part can be exchanged. */
+  bucket: number
 }
 
 /**
@@ -26,16 +28,28 @@ export function deviceGroupsOf(members: readonly { node: string }[], libraries: 
  *
  * @param sizes.length - the floats that the devices sum
  * @param sizes.tail - the floats after them, which belong to the last part
+ * @param sizes.buckets - the ranges that the groups divide one by one, in the order in which they are summed
  */
-export function partsOf(groups: readonly number[][], { length, tail }: { length: number; tail: number }, algorithm: string): Part[] {
+export function partsOf(
+  groups: readonly number[][],
+  { length, tail, buckets }: { length: number; tail: number; buckets?: readonly [start: number, end: number][] | undefined },
+  algorithm: string
+): Part[] {
   if (groups.length < 2) return []
-  const startsOf = (group: number[]) => group.map((_, index) => deviceSlice(index, group.length, length)[0])
-  const starts = [...new Set(groups.flatMap(startsOf))].sort((a, b) => a - b)
-  return starts.map((start, i) => {
-    const end = starts[i + 1] ?? length + tail
-    const ranks = groups.map(group => group[startsOf(group).findLastIndex(first => first <= start)]!)
-    return { start, end, ranks, algorithm: algorithmNamed(algorithm, { nodes: ranks.map(() => undefined), length: end - start }) }
-  })
+  const part = (start: number, end: number, ranks: number[], bucket: number): Part => {
+    const shape = { nodes: ranks.map(() => undefined), length: end - start }
+    return { start, end, ranks, bucket, algorithm: algorithmNamed(algorithm, shape) }
+  }
+  const divide = (from: number, to: number, bucket: number, extra = 0): Part[] => {
+    const startsOf = (group: number[]) => group.map((_, index) => from + deviceSlice(index, group.length, to - from)[0])
+    const starts = [...new Set(groups.flatMap(startsOf))].sort((a, b) => a - b)
+    const ownersOf = (start: number) => groups.map(group => group[startsOf(group).findLastIndex(first => first <= start)]!)
+    return starts.map((start, i) => part(start, starts[i + 1] ?? to + extra, ownersOf(start), bucket))
+  }
+  if (buckets === undefined) return divide(0, length, 0, tail)
+  const lastMembers = groups.map(group => group.at(-1)!)
+  const parts = buckets.flatMap(([start, end], bucket) => (start < end ? divide(start, end, bucket) : []))
+  return [...parts, part(length, length + tail, lastMembers, buckets.length - 1)]
 }
 
 /** Returns a rank's schedules for the native TCP allreduce of the parts that it owns. */

@@ -5,10 +5,23 @@ import type { Part } from './two-level-core.ts'
 /** `allreduce` leaves the group's sum on the devices, and `reduceScatter` leaves this rank's slice of it in the arena. */
 export type NodeSum = 'allreduce' | 'reduceScatter'
 
+/** Sums some parts with their owners in the other groups. Calls must not overlap. */
+export type PartSum = (parts: readonly Part[], done: () => void) => void
+
+/** Follows a group that divides each bucket among its members. */
+export interface BucketListener {
+  /** This rank's slices of the first `count` buckets are in the arena. With the last bucket, so is the tail. */
+  summed(count: number): void
+  /** A member has taken back buckets that were already summed, so the step cannot be completed. */
+  withdrawn(): void
+}
+
 /** The first level of the exchange, within a node. Each promise resolves to false if the generation has ended instead. */
 export interface NodeLevel {
   /** Whether {@link sumFrom} may be called. */
   readonly hasBuckets: boolean
+  /** Makes `reduceScatter` divide each bucket, instead of all floats. Call it before the first step. */
+  divideBuckets(listener: BucketListener): void
   /** Starts to sum the gradients from this offset on, during the step. */
   sumFrom(collective: NodeSum, from: number): void
   /** Completes the group's sum after the step, and leaves its tail in the arena. */
@@ -25,22 +38,39 @@ export interface TwoLevelInit {
   /** Whether one group has all ranks. */
   isOneGroup: boolean
   /** Sums those parts over native connections. Without it, they are summed over the channels. */
-  sumNatively: ((done: () => void) => void) | undefined
+  sumNatively: PartSum | undefined
+  /** The number of buckets, if the parts are those of buckets. */
+  buckets?: number | undefined
+  /** Ends the generation, so that the next one repeats the step. */
+  repeatStep(reason: string): void
   /** The generation's signal. */
   signal: AbortSignal
 }
 
 /**
  * Sums the gradients within each node on the devices, then each rank's slice with the other nodes, and gathers the slices on the devices.
- * Unlike other backends, it leaves only the tail of the sum in the arena of a rank that has a device group.
+ * With buckets, both sums run during the backward pass. Unlike other backends, it leaves only the tail of the sum in the arena of a rank
+ * that has a device group.
  */
 export class TwoLevelBackend implements CollectiveBackend {
   /** Its receive buffers follow its own parts, and take {@link landingFloats}. */
   readonly usesChannels = false
   readonly #init: TwoLevelInit
+  readonly #byBucket: Part[][]
+  #sumParts: PartSum = () => {}
+  /** The number of the current step's buckets whose exchange between the groups has been queued, and the end of the last one. */
+  #started = 0
+  #exchanging = Promise.resolve()
 
   constructor(init: TwoLevelInit) {
+    const { node, parts, buckets, repeatStep } = init
     this.#init = init
+    this.#byBucket = Array.from({ length: buckets ?? 1 }, (_, bucket) => parts.filter(part => part.bucket === bucket))
+    if (buckets === undefined) return
+    node?.divideBuckets({
+      summed: count => void this.#exchangeUpTo(count),
+      withdrawn: () => repeatStep('a script has changed gradients that other nodes already had')
+    })
   }
 
   /** The size of arena `landing`. */
@@ -49,7 +79,7 @@ export class TwoLevelBackend implements CollectiveBackend {
     return sumNatively === undefined ? parts.reduce((sum, part) => sum + landingOf(part), 0) : 0
   }
 
-  /** The `onReady` of a step, if this rank's group sums during the backward pass. The exchange between nodes starts only after it. */
+  /** The `onReady` of a step, if this rank's group sums during the backward pass. */
   get onReady(): ((from: number) => void) | undefined {
     const { node, isOneGroup } = this.#init
     return node?.hasBuckets ? from => node.sumFrom(isOneGroup ? 'allreduce' : 'reduceScatter', from) : undefined
@@ -58,11 +88,12 @@ export class TwoLevelBackend implements CollectiveBackend {
   create(init: CollectiveInit, listener: CollectiveListener): Collective {
     const { node, isOneGroup, sumNatively, signal } = this.#init
     const channels = sumNatively === undefined ? this.#overChannels(init) : undefined
-    const sumAcross = sumNatively ?? channels!.sum
+    this.#sumParts = sumNatively ?? channels!.sum
     const run = async (): Promise<boolean> => {
       if (node !== undefined && isOneGroup) return await node.sum('allreduce')
       if ((await node?.sum('reduceScatter')) === false || signal.aborted) return false
-      await new Promise<void>(done => sumAcross(done))
+      await this.#exchangeUpTo(this.#byBucket.length)
+      this.#started = 0
       return (await node?.allGather()) ?? true
     }
     return {
@@ -79,7 +110,17 @@ export class TwoLevelBackend implements CollectiveBackend {
     }
   }
 
-  #overChannels(init: CollectiveInit): { collectives: Collective[]; sum(done: () => void): void } {
+  /** Sums this rank's parts of the first `count` buckets with the other groups, one bucket after the other. */
+  #exchangeUpTo(count: number): Promise<void> {
+    for (; this.#started < count; this.#started++) {
+      const parts = this.#byBucket[this.#started]!
+      const exchange = () => new Promise<void>(done => this.#init.signal.aborted || this.#sumParts(parts, done))
+      this.#exchanging = this.#exchanging.then(exchange)
+    }
+    return this.#exchanging
+  }
+
+  #overChannels(init: CollectiveInit): { collectives: Collective[]; sum: PartSum } {
     let landing = init.landing
     let released = () => {}
     const collectives = this.#init.parts.map(part => {
@@ -90,11 +131,11 @@ export class TwoLevelBackend implements CollectiveBackend {
       landing += landingOf(part)
       return channelBackend.create(own, { summed() {}, released: () => released() })
     })
-    const sum = (done: () => void) => {
-      let remaining = collectives.length
+    const sum: PartSum = (parts, done) => {
+      let remaining = parts.length
       released = () => --remaining === 0 && done()
       if (remaining === 0) done()
-      for (const collective of collectives) collective.contribute(0)
+      for (const part of parts) collectives[this.#init.parts.indexOf(part)]!.contribute(0)
     }
     return { collectives, sum }
   }

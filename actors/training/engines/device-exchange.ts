@@ -1,9 +1,11 @@
-/** What an engine offers so that the trainers of a node can sum their gradients on their devices. See docs/internals/device-exchange.md. */
+/** What an engine offers so that trainers can sum their gradients on their devices. See docs/internals/device-exchange.md. */
 
-/** The trainers of one node that form a group for one generation. */
+/** The trainers that form a group for one generation. */
 export interface DeviceGroupInit {
-  /** An existing folder that all members share, and that no other group has used. They find each other through files in it. */
+  /** An existing folder that no other group has used. The members of one node share it, and find each other through files in it. */
   folder: string
+  /** For a group that spans nodes: what {@link DeviceExchange.invite} has returned to rank 0. */
+  invitation?: string | undefined
   rank: number
   /** The number of members, which is at least 2. */
   size: number
@@ -24,6 +26,8 @@ export interface Contribution {
   buckets?: Bucket[]
   /** With `buckets`: whether they complete the sum. Only then does `reduceScatter` copy the slice. */
   isLast?: boolean
+  /** With `buckets`: whether each of them is divided among the members, and copied at once. Otherwise all floats are divided. */
+  dividesBuckets?: boolean
   /** Set if the step is still running, so that the call must not wait for its turn. */
   isComputing?: boolean
   /** Set if a member has taken its buckets back. The engine must first write its own gradients of the step again. */
@@ -36,8 +40,8 @@ export interface Contribution {
  * `resident.update` with `gradients: 'device'`.
  *
  * Calls take effect in order with the engine's other calls, and resolve when the device has finished. They may block the engine, but not
- * the trainer's thread. The trainer makes a call only when all members have agreed to make it, and it restarts if a call hangs or if a
- * collective rejects, so an engine needs no recovery of its own.
+ * the trainer's thread. The trainer makes a call only when all members have agreed to make it. Within a node, it restarts if a call hangs
+ * or if a collective rejects, so an engine needs no recovery of its own.
  */
 export interface DeviceExchange {
   /**
@@ -59,8 +63,19 @@ export interface DeviceExchange {
   allreduce(contribution: Contribution): Promise<void>
   /** Sums the gradients, and copies this member's `deviceSlice` of the sum to the same place in the `gradients` arena. */
   reduceScatter(contribution: Contribution): Promise<void>
-  /** Copies this member's slice from the `gradients` arena to the device, and gives every member all slices there. */
-  allGather(): Promise<void>
+  /**
+   * Copies this member's slice from the `gradients` arena to the device, and gives every member all slices there.
+   *
+   * @param divided - the buckets, if the step has divided each of them
+   */
+  allGather(divided?: Bucket[]): Promise<void>
+  /** Prepares a group that spans nodes, and returns the text with which its members find each other on the trusted network. */
+  invite?(): Promise<string>
+  /**
+   * Makes the pending call of a group that spans nodes reject, without waiting for its turn. The parameters and the optimizer's state must
+   * stay as they are. An engine that has `invite` must have this too.
+   */
+  abort?(): void
   /** Leaves the group without waiting for its members, which may have died. It does nothing if there is no group. */
   close(): Promise<void>
 }

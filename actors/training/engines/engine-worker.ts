@@ -61,7 +61,7 @@ const parent: Peer<EngineParent, EngineThread> = connectToParent<EngineParent, E
     invalidate: arena => perform(`a change of the ${arena} arena`, () => runner.resident!.invalidate(arena)),
     // Its errors are already written for the user.
     async exchange({ method, argument }) {
-      const result = await runner.deviceExchange![method](argument as never)
+      const result = await runner.deviceExchange![method]!(argument as never)
       return { result, copied: runner.copied }
     },
     close: () => perform('its profile', () => runner.close())

@@ -71,6 +71,8 @@ export interface ResidentState {
   update(update: ResidentUpdate): Promise<void>
   /** Copies an arena from the device to the host. */
   download(arena: ResidentArena): Promise<void>
+  /** Hashes both arenas on the device. Replicas of this engine in the same state have the same hash. */
+  digest?(): Promise<string>
   /** Reports that the host's arena has changed. The engine uploads it before it next uses it, as it does before the first use. */
   invalidate(arena: ResidentArena): void
 }

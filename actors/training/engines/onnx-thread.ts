@@ -128,6 +128,9 @@ function forwardExchange(call: (method: DeviceCall, argument: unknown) => Promis
     allreduce: async contribution => void (await call('allreduce', contribution)),
     reduceScatter: async contribution => void (await call('reduceScatter', contribution)),
     allGather: async () => void (await call('allGather', undefined)),
+    invite: () => call('invite', undefined) as Promise<string>,
+    // It fails only if the thread has ended, which the pending call reports.
+    abort: () => void call('abort', undefined).catch(() => {}),
     close: async () => void (await call('close', undefined))
   }
 }

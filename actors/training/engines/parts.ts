@@ -34,6 +34,8 @@ export interface ModelSizes {
 export interface ReplicaLink {
   /** An existing folder that no other replica or generation uses. Parts on the same node share it. */
   readonly folder: string
+  /** Whether the parts are on several nodes. */
+  readonly spansNodes?: boolean
   /** It is aborted when the generation ends. Pending and later calls then reject with `AbortedError`. */
   readonly signal: AbortSignal
   /**

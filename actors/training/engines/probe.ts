@@ -7,7 +7,7 @@ import { moduleUrl, startOf } from '../../runtime/index.ts'
 import * as ort from '../onnx-runtime.ts'
 import type { JobSpec } from '../service-types.ts'
 import type { Placement } from './profile.ts'
-import { tryPytorchGpu } from './pytorch/gpus.ts'
+import { NO_GPUS, tryPytorchGpu } from './pytorch/gpus.ts'
 
 /** The time limit for the first session on a GPU. It is long because some providers compile kernels on first use. */
 const PROBE_TIMEOUT_MS = 60_000
@@ -75,7 +75,7 @@ export async function workingProviders(device: Pick<Device, 'id' | 'kind' | 'uui
 
 /** Returns the environment variables that restrict a process to one GPU, or on a CPU to none. WebGPU ignores them. */
 export function pinnedTo({ id, kind, uuid }: Pick<Device, 'kind' | 'uuid'> & { id?: string }): Record<string, string> {
-  if (kind === 'cpu') return { CUDA_VISIBLE_DEVICES: '', HIP_VISIBLE_DEVICES: '' }
+  if (kind === 'cpu') return NO_GPUS
   return uuid === undefined ? {} : onlyVisible([{ id, uuid }])
 }
 

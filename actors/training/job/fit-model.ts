@@ -2,7 +2,7 @@
 import { AbortedError, GradmeshError, InvalidParametersError, TooLargeError } from '../../../common/index.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { trainersOf } from '../../jobs/records.ts'
-import { checkMemory, chooseShards, describeMemory, type MemoryPlan, poolsOf, safeParameters, stageMemory } from './memory.ts'
+import { checkMemory, chooseShards, describeMemory, type MemoryPlan, safeParameters, shardPoolsOf, stageMemory } from './memory.ts'
 import type { PrepareData, PreparedModel } from './prepare/prepare.ts'
 import type { ResolvedSpec } from './spec.ts'
 import { splitOf } from './split.ts'
@@ -50,7 +50,7 @@ export async function resolveShards(spec: ResolvedSpec, context: Context, submis
   }
   const plan = planOf(spec, await prepare(withPlan(context, { measures: true })), submission)
   const shard = chooseShards(plan)
-  const replicas = poolsOf(plan.devices).reduce((sum, pool) => sum + Math.floor(pool.length / shard), 0)
+  const replicas = shardPoolsOf(plan.devices, shard).reduce((sum, pool) => sum + Math.floor(pool.length / shard), 0)
   const workers = Math.max(trainersOf(spec).min, Math.min(submission.workers, replicas * shard))
   return { shard, workers, summary: shard === 1 ? '--shard auto: the model is not split' : `--shard auto: the job uses --shard ${shard}` }
 }

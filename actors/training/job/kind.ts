@@ -1,7 +1,7 @@
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { JobKind } from '../../jobs/index.ts'
-import { SNAPSHOT_FILE } from '../../jobs/records.ts'
+import { SNAPSHOT_FILE, TRUSTED_NETWORK_FEATURE } from '../../jobs/records.ts'
 import { envFlags, environmentsFor, REQUIREMENTS_FEATURE, VARIABLES_FILE } from '../../projects/index.ts'
 import { readManifest, resumePointOf } from '../checkpoint/saved-run.ts'
 import { pinnedTo } from '../engines/probe.ts'
@@ -15,6 +15,7 @@ import { isPlugin, PLUGINS_FEATURE, pluginsOf } from '../plugins/references.ts'
 import type { SharedData } from '../shared-data/shared-data.ts'
 import { strategyNamed } from '../strategies/index.ts'
 import { Trainer, type TrainerInit } from '../trainer/definition.ts'
+import type { TrustedNetwork } from '../trusted-network.ts'
 import { checkStrategy } from './checks.ts'
 import { requiredFeatures, supportedFeatures } from './features.ts'
 import { checkSpec, type JobRecord, jobRecord } from './records.ts'
@@ -22,23 +23,29 @@ import { withCheckedScript } from './script-check.ts'
 import { splitOf } from './split.ts'
 import { prepareJob } from './submission.ts'
 
-function replicaLayout(spec: JobRecord['spec']) {
+function replicaLayout(spec: JobRecord['spec'], requires: readonly string[] = []) {
   const split = splitOf(spec)
+  if (split?.split === 'shard' && requires.includes(TRUSTED_NETWORK_FEATURE)) return { parts: split.count, oneNode: false, oneKind: true }
   return split && { parts: split.count, oneNode: split.split === 'shard' }
+}
+
+/** A node's settings for its trainers. */
+interface TrainingNode extends Pick<TrainerInit, 'data' | 'engines' | 'bulkPorts' | 'fabrics'> {
+  shared?: SharedData
+  /** The folder for virtual environments, if the node allows requirements. */
+  environments?: string | undefined
+  trusted?: TrustedNetwork | undefined
+  hasInfiniBand?: boolean
 }
 
 /**
  * Returns the kind of job that trains a model.
  *
- * @param given - the node's settings for its trainers, and its folder for virtual environments if it allows requirements
  * @param engineNames - the names of the engines in the modules `given.engines`
  * @param allowPlugins - whether the node runs the plug-ins that jobs bring
  */
 export function trainingKind(
-  {
-    environments,
-    ...given
-  }: Pick<TrainerInit, 'data' | 'engines' | 'bulkPorts' | 'fabrics'> & { shared?: SharedData; environments?: string },
+  { environments, trusted, hasInfiniBand, ...given }: TrainingNode,
   engineNames: string[] = [],
   allowPlugins = false
 ): JobKind<JobRecord> {
@@ -65,6 +72,7 @@ export function trainingKind(
       ...supportedFeatures(),
       ...engineNames.map(name => `engine:${name}`),
       ...(allowPlugins ? [PLUGINS_FEATURE] : []),
+      ...(trusted === undefined ? [] : [TRUSTED_NETWORK_FEATURE]),
       ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])
     ],
     requiredFeatures,
@@ -96,7 +104,7 @@ export function trainingKind(
     prepare: (spec, submission) =>
       prepareJob(spec, submission, { ...node, data: node.shared?.forSubmission(spec, submission) ?? node.data }),
     check: { isPending: ({ script }) => script?.isUnchecked === true, complete: withCheckedScript },
-    describe: ({ spec, fingerprint, resumes, model = [], resume = [], environment = [], plugins }) => ({
+    describe: ({ spec, fingerprint, resumes, model = [], resume = [], environment = [], plugins, requires }) => ({
       epochSize: fingerprint.count,
       inputs: [...model, ...resume, ...environment, ...(plugins?.files ?? [])],
       initialManifest: resume.find(block => block.name === 'resume/manifest.json'),
@@ -104,7 +112,7 @@ export function trainingKind(
       mayDeadlock: isPlugin(spec.strategy) ? `the strategy ${spec.strategy}` : undefined,
       // With `scaleLr`, the learning rate depends on the initial world size.
       generations: (plugins ?? strategyNamed(spec.strategy)).synchronous
-        ? { algorithm: spec.strategy, waitForSlowNodes: spec.scaleLr, replica: replicaLayout(spec) }
+        ? { algorithm: spec.strategy, waitForSlowNodes: spec.scaleLr, replica: replicaLayout(spec, requires) }
         : undefined
     }),
     launch(record, device, folder) {
@@ -117,10 +125,11 @@ export function trainingKind(
         ...settings,
         data: shared?.forTrainer(record) ?? node.data,
         provider,
+        network: { trustedAddress: trusted?.address, hasInfiniBand },
         gpu: device.kind === 'gpu' ? device.uuid : undefined,
         resume
       }
-      return { argument, env: pinnedTo(device) }
+      return { argument, env: { ...trusted?.env, ...pinnedTo(device) } }
     }
   }
 }

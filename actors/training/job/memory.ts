@@ -46,7 +46,7 @@ export function chooseShards(plan: MemoryPlan): number {
   const devices = devicesFor(plan, 1)
   const choices = counts(1).flatMap(count => {
     const allowed = trainersOf({ trainers: usableTrainers({ trainers: spec.trainers, shard: count }) })
-    const hosts = poolsOf(devices).filter(pool => pool.length >= count)
+    const hosts = shardPoolsOf(devices, count)
     if (allowed.min > allowed.max || hosts.length === 0) return []
     const split: Split = { split: 'shard', count }
     // The CPU slots of a node share its memory, among all replicas that run there.
@@ -146,7 +146,7 @@ function isWithinLimit({ sizes: { whole, stages } }: MemoryPlan, { split, count 
 
 /** Whether the devices can hold one replica whose parts each need this many bytes. */
 function hasRoom(devices: readonly EligibleDevice[], { split, count }: Split, needed: (kind: EligibleDevice['kind']) => number): boolean {
-  const parts = poolsOf(devices).map(pool => {
+  const parts = (split === 'shard' ? shardPoolsOf(devices, count) : poolsOf(devices)).map(pool => {
     const { kind } = pool[0]!
     const fitting = pool.filter(device => memoryOf(device) >= needed(kind)).length
     return kind === 'cpu' && fitting > 0 ? Math.min(fitting, Math.floor(memoryOf(pool[0]!) / Math.max(1, needed(kind)))) : fitting
@@ -155,7 +155,7 @@ function hasRoom(devices: readonly EligibleDevice[], { split, count }: Split, ne
 }
 
 function describeLargest(devices: readonly EligibleDevice[], { split, count }: Split): string {
-  const usable = poolsOf(devices).filter(pool => split === 'pipeline' || pool.length >= count)
+  const usable = split === 'shard' ? shardPoolsOf(devices, count) : poolsOf(devices)
   const largest = usable.flat().reduce((a, b) => (memoryOf(b) > memoryOf(a) ? b : a))
   if (largest.kind === 'gpu') return `the largest GPU has ${bytes(memoryOf(largest))}`
   return `the largest node has ${bytes(memoryOf(largest))}${count > 1 ? ' for all its trainers' : ''}`
@@ -203,8 +203,15 @@ function devicesFor({ spec, devices }: Pick<MemoryPlan, 'spec' | 'devices'>, par
 }
 
 /** Groups the GPUs of each node, and its CPU slots. */
-export function poolsOf(devices: readonly EligibleDevice[]): EligibleDevice[][] {
+function poolsOf(devices: readonly EligibleDevice[]): EligibleDevice[][] {
   return [...Map.groupBy(devices, ({ node, kind }) => `${kind} ${node}`).values()]
+}
+
+/** Returns the groups of devices within which replicas of `count` shards can form. GPUs span nodes only if no node has enough. */
+export function shardPoolsOf(devices: readonly EligibleDevice[], count: number): EligibleDevice[][] {
+  const onNodes = poolsOf(devices).filter(pool => pool.length >= count)
+  const trusted = devices.filter(({ kind, isTrusted }) => kind === 'gpu' && isTrusted)
+  return trusted.length < count || onNodes.some(([first]) => first!.kind === 'gpu') ? onNodes : [trusted, ...onNodes]
 }
 
 /** Nothing is refused because of a device that does not report its memory. */

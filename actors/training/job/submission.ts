@@ -8,6 +8,7 @@ import { type Block, type jobRecordFields, MANIFEST_FILE, stateFiles } from '../
 import { packEnvironment, withoutSecrets } from '../../projects/index.ts'
 import { packSnapshot } from '../../snapshots/index.ts'
 import { readManifest, readSavedRun, type SavedRun } from '../checkpoint/saved-run.ts'
+import { pinnedTo } from '../engines/probe.ts'
 import { inspectKeras, scalingWarnings, withCompiledSettings } from '../engines/pytorch/keras.ts'
 import { isKerasFile, PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import { checkOwnDataOptions, ownDataset, UNCHECKED_DATA, UNKNOWN_DATA } from '../engines/pytorch/own-data.ts'
@@ -96,11 +97,16 @@ export async function prepareJob(
     const isSplit = (given.shard ?? given.pipeline) !== undefined
     const resumed =
       checkpoint === undefined ? undefined : { folder: checkpoint, optimizer, hasWeights: given.weights !== undefined, isSplit, seed }
-    const read = (context: PrepareData['context']) =>
-      prepareModel({ ...context, script }, modelFolder, {
+    const read = (context: PrepareData['context']) => {
+      // A script that is cut into stages runs here up to its first micro-batch, and may choose its settings by the GPU that it finds.
+      const gpu = script && submission.borrowGpu?.()
+      const { python } = preparing
+      return prepareModel({ ...context, script }, modelFolder, {
         ...preparing,
+        ...(gpu && python && { python: { ...python, env: { ...python.env, ...pinnedTo(gpu.device) } } }),
         ...(!context.plan?.measures && { checkpoint: resumed, ...options })
-      })
+      }).finally(() => gpu?.release())
+    }
     const buildsModule = given.engine === PYTORCH_ENGINE && given.scriptArgs === undefined
     const prepared = await (buildsModule ? prepareToFit(given, context, submission, read) : read(context))
     warnings.push(...prepared.notes)

@@ -3,6 +3,7 @@ import type { GenerationCalls, WorkerCalls, WorkerInit } from '../../jobs/index.
 import type { NodePython } from '../../projects/index.ts'
 import { moduleUrl, processActor } from '../../runtime/index.ts'
 import type { FabricChoice } from '../service-types.ts'
+import type { NodeNetwork } from '../trusted-network.ts'
 import type { BulkPorts } from './network/bulk-ports.ts'
 
 /** The arguments that a node passes to a trainer process. They must be plain data, because they are sent over IPC. */
@@ -20,6 +21,7 @@ export interface TrainerInit extends WorkerInit {
   bulkPorts?: BulkPorts
   /** The transports that may be used in addition to libp2p streams. By default all are allowed. */
   fabrics?: FabricChoice[]
+  network?: NodeNetwork
   /** The local paths of the checkpoint to resume from. */
   resume?: { state: string; manifest: string }
 }

@@ -330,16 +330,16 @@ export class Trainer implements CoordinatedTrainer {
     const initialState = new InitialState(run, this.#node, saved)
     if (this.#record.script?.isUnchecked) await checkScript(run, initialState, this.#node)
     this.#record = run.job
-    const peers = this.#peers
+    const [peers, coordinator] = [this.#peers, this.#coordinator]
     const reporter = new Reporter(run, peers, this.#node, logger)
     this.#loaded = {
       ...network,
       run,
       peers,
       reporter,
-      deviceGroups: new DeviceGroups({ ...network, run, peers, reporter, clock: systemClock, logger }),
+      deviceGroups: new DeviceGroups({ ...network, run, peers, reporter, coordinator, network: init.network, clock: systemClock, logger }),
       initialState,
-      coordinator: this.#coordinator,
+      coordinator,
       clock: systemClock,
       random: createRng(`${this.#record.spec.seed}/${peers.self}`),
       logger

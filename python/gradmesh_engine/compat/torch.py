@@ -140,11 +140,11 @@ def intercepting_backward(on_backward: Callable[[Any, Callable[[], None]], None]
         torch.autograd.backward = backward
 
 
-def gloo_on_loopback(store: Any, rank: int, size: int, timeout: timedelta) -> Any:
-    """Forms a group of Gloo. The public constructor would listen on the address of the machine's name."""
+def gloo_on(address: str, store: Any, rank: int, size: int, timeout: timedelta) -> Any:
+    """Forms a group of Gloo that listens on an address. The public constructor would take that of the machine's name."""
     gloo: Any = torch.distributed.ProcessGroupGloo
     options = gloo._Options()
-    options._devices = [gloo.create_device(hostname="127.0.0.1")]
+    options._devices = [gloo.create_device(hostname=address)]
     options._timeout = timeout
     return gloo(store, rank, size, options)
 

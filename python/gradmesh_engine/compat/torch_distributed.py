@@ -131,6 +131,13 @@ class FsdpParameter:
         """Whether this rank has fewer rows than the first one, so that FSDP2 needs a longer copy of them."""
         return bool(self._state.sharded_size != self._state.padded_sharded_param_size)
 
+    def gather_as(self, dtype: torch.dtype | None) -> None:
+        """Makes later all-gathers round the rows to a type, or with None keep theirs. The parameter must not be gathered at present."""
+        state = self._state
+        if state.param_dtype != dtype:
+            state.param_dtype, state.all_gather_outputs = dtype, []
+            vars(state).pop("_unsharded_param", None)
+
     def hold(self, rows: torch.Tensor) -> None:
         """Makes the module compute with these rows. It uses their memory unless they need padding."""
         rows = rows.detach()
@@ -155,18 +162,20 @@ class FsdpUnit:
         """`gather` gets the flat output of an all-gather and this rank's input."""
         self._module.set_custom_all_gather(_AllGather(gather))
 
-    def watch_gathers(self, before: Callable[[bool], None], after: Callable[[], None]) -> None:
-        """Calls `before` ahead of each all-gather with whether that is for a backward pass, and `after` once the module has the result.
+    def watch_gathers(self, before: Callable[[bool, bool], None], after: Callable[[], None]) -> None:
+        """Calls `before` ahead of each all-gather, and `after` once the module has the result. Both run on the stream that computes.
 
-        Both run on the stream that computes.
+        Args:
+            before: Gets whether the all-gather is for a backward pass, and whether autograd is recording.
         """
         group = self._group
         unshard, wait_for_unshard = group.unshard, group.wait_for_unshard
 
         def announce_and_unshard(*args: Any, **kwargs: Any) -> None:
+            is_recording = torch.is_grad_enabled()
             with _outside_inference_mode():
                 if group._all_gather_result is None and not group.is_unsharded:
-                    before(group._training_state.name == "PRE_BACKWARD")
+                    before(group._training_state.name == "PRE_BACKWARD", is_recording)
                 unshard(*args, **kwargs)
 
         def wait_and_announce() -> None:

@@ -27,6 +27,7 @@ from ..compat.torch import own_parameters
 from ..compat.torch_distributed import FsdpParameter, FsdpUnit, keep_class_name, local_tensor
 from ..compat.torch_tensors import has_hooks, share_hooks
 from ..errors import UsageError
+from .autocast_types import GATHER_TYPES, allow_calls_without_autocast, autocast_type, is_rounded_by_autocast
 from .deferred import attributes_of
 from .reduction import AddGradient, Reduction
 from .shard_group import Purpose, ShardGroup
@@ -57,6 +58,9 @@ class ShardDriver:
         self._roots: list[FSDPModule] = []
         # The pieces for which this part has computed a gradient in the current micro-batch.
         self._used: set[Piece] = set()
+        # The pieces that are gathered in autocast's type, and the numbers of the units that have a backward pass ahead.
+        self._rounded: set[Piece] = set()
+        self._recorded: set[int] = set()
 
     def shard(self, model: nn.Module, pieces: Sequence[Piece], read: Callable[[Piece], torch.Tensor], keeps_root: bool) -> None:
         """Replaces a module's parameters with sharded ones, which get their attributes and hooks. It needs no other part.
@@ -77,6 +81,9 @@ class ShardDriver:
         assert isinstance(model, FSDPModule)
         self._roots.append(model)
         root_pieces = units.pop(model)
+        for piece in (piece for own in units.values() for piece in own if is_rounded_by_autocast(piece.parameter, owners[piece.parameter])):
+            self._rounded.add(piece)
+            allow_calls_without_autocast(piece.name, owners[piece.parameter][0][0])
         for module, own in [(model, root_pieces), *units.items()]:
             if own:
                 self._connect_unit(FsdpUnit(module), own)
@@ -126,6 +133,7 @@ class ShardDriver:
     def _reset(self) -> None:
         self._reduction.finish()
         self._used.clear()
+        self._recorded.clear()
         for root in self._roots:
             root.reshard()
         for unit in self._units:
@@ -158,10 +166,22 @@ class ShardDriver:
 
     def _connect_unit(self, unit: FsdpUnit, pieces: list[Piece]) -> None:
         self._units.append(unit)
-        number = self.group.add_unit(help_gather=partial(self._help_gather, unit), help_reduce=partial(self._help_reduce, pieces))
+        gathers = [partial(self._help_gather, unit, pieces, dtype) for dtype in GATHER_TYPES]
+        number = self.group.add_unit(gathers, help_reduce=partial(self._help_reduce, pieces))
+        rounded = [self._parameters[piece] for piece in pieces if piece in self._rounded]
+        dtype: torch.dtype | None = None
 
-        def before_gather(is_backward: bool) -> None:
-            self.group.agree(Purpose.GATHER_FOR_BACKWARD if is_backward else Purpose.GATHER_FOR_FORWARD, number)
+        def before_gather(is_backward: bool, is_recording: bool) -> None:
+            nonlocal dtype
+            # A backward pass needs the very tensors that its forward pass has had.
+            if rounded and not is_backward and number not in self._recorded:
+                dtype = autocast_type(self.group.device)
+                for parameter in rounded:
+                    parameter.gather_as(dtype)
+            if is_recording and not is_backward:
+                self._recorded.add(number)
+            purpose = Purpose.GATHER_FOR_BACKWARD if is_backward else Purpose.GATHER_FOR_FORWARD
+            self.group.agree(purpose, number + GATHER_TYPES.index(dtype))
 
         def after_gather() -> None:
             for parameter in unit.parameters:
@@ -193,8 +213,10 @@ class ShardDriver:
         with torch.inference_mode(False), torch.no_grad():
             self._reduction.start(trained, [None] * len(trained), weight=1)
 
-    def _help_gather(self, unit: FsdpUnit) -> None:
-        own = torch.cat([parameter.padded_rows.view(torch.uint8) for parameter in unit.parameters])
+    def _help_gather(self, unit: FsdpUnit, pieces: list[Piece], dtype: torch.dtype | None) -> None:
+        rounded = {self._parameters[piece].sharded for piece in pieces if piece in self._rounded}
+        rows = [parameter.padded_rows.to(dtype=dtype if parameter.sharded in rounded else None) for parameter in unit.parameters]
+        own = torch.cat([values.view(torch.uint8) for values in rows])
         self.group.gather_into(own.new_empty(self.group.size() * len(own)), own)
 
     def _trained(self, pieces: list[Piece]) -> list[Piece]:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 import torch
 
 from ..channel import Message
+from ..transfers import has_streams
 from .split import Mates
 
 _LENGTH = struct.Struct("<I")
@@ -45,13 +46,15 @@ def describe_tensor(tensor: torch.Tensor) -> Message:
 class Link:
     """The messages between two stages arrive in order. Once the generation has ended, each call raises `AbortedError`."""
 
-    def __init__(self, mates: Mates) -> None:
+    def __init__(self, mates: Mates, device: torch.device) -> None:
         self._mates = mates
+        # A GPU copies to and from pinned memory without holding up the host.
+        self._pins = has_streams(device)
         self._waited_seconds = 0.0
 
     def send(self, stage: int, parcel: Parcel, wait: bool = False) -> None:
         """Queues a message in the trainer. With `wait`, it keeps pace with the receiver instead, which saves the memory for that."""
-        tensors = [tensor.detach().cpu().contiguous() for tensor in parcel.tensors]
+        tensors = _on_host([tensor.detach() for tensor in parcel.tensors])
         head = json.dumps({"note": parcel.note, "tensors": [describe_tensor(tensor) for tensor in tensors]}).encode()
         piece = bytearray(_LENGTH.pack(len(head)) + head)
         with self.waiting():
@@ -71,7 +74,9 @@ class Link:
             piece = memoryview(self._mates.receive(stage))
             end = _LENGTH.size + _LENGTH.unpack_from(piece)[0]
             head, piece = json.loads(bytes(piece[_LENGTH.size : end])), piece[end:]
-            tensors = [torch.empty(entry["shape"], dtype=getattr(torch, entry["dtype"])) for entry in head["tensors"]]
+            tensors = [
+                torch.empty(entry["shape"], dtype=getattr(torch, entry["dtype"]), pin_memory=self._pins) for entry in head["tensors"]
+            ]
             for rest in map(_memory_of, tensors):
                 while rest:
                     piece = piece or memoryview(self._mates.receive(stage))
@@ -104,6 +109,20 @@ class Link:
             yield
         finally:
             self._waited_seconds += time.perf_counter() - started
+
+
+def _on_host(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Returns contiguous tensors. It waits once for a GPU, however many tensors that holds."""
+    devices = {tensor.device for tensor in tensors if has_streams(tensor.device)}
+    copies = [
+        torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=True).copy_(tensor, non_blocking=True)
+        if tensor.device in devices
+        else tensor.cpu().contiguous()
+        for tensor in tensors
+    ]
+    for device in devices:
+        torch.cuda.current_stream(device).synchronize()
+    return copies
 
 
 def _memory_of(tensor: torch.Tensor) -> memoryview:

@@ -42,7 +42,7 @@ class Schedule:
         if self._index == 0:
             return None
         parcel = self._link.receive(self._index - 1)
-        received = parcel.tensors[0].to(self._device)
+        received = parcel.tensors[0].to(self._device, non_blocking=True)
         received.requires_grad_(training and parcel.note.get("needsGradient", False))
         set_parcel(received, Parcel(parcel.note, parcel.tensors[1:]))
         return received
@@ -57,7 +57,7 @@ class Schedule:
         gradient, has_gradient = None, output.requires_grad
         if self._index < self._last:
             parcel = self._link.receive(self._index + 1)
-            gradient = parcel.tensors[0].to(self._device)
+            gradient = parcel.tensors[0].to(self._device, non_blocking=True)
             has_gradient = has_gradient and parcel.note.get("hasGradient", True)
         if has_gradient:
             output.backward(gradient)

@@ -190,7 +190,9 @@ class Section:
         note, tensors = parcel_of(received).note, parcel_of(received).tensors
         if current.skipped < len(current.calls):
             raise UsageError(f"stage {self._index + 1} did not reach '{current.calls[current.skipped][0]}'; {_SAME_ORDER}")
-        values = {(key, index): tensor.to(self._device) for (key, index), tensor in zip(note["others"], tensors, strict=False)}
+        values = {
+            (key, index): tensor.to(self._device, non_blocking=True) for (key, index), tensor in zip(note["others"], tensors, strict=False)
+        }
         shapes = [torch.Size(entry["shape"]) for _, entry in note["floats"]]
         flat = received if note["needsGradient"] else received.detach()
         pieces = flat.split([shape.numel() for shape in shapes]) if len(shapes) > 1 else [flat] * len(shapes)

@@ -17,8 +17,7 @@ import os
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict
 from datetime import timedelta
 from typing import Any, cast
@@ -26,7 +25,7 @@ from typing import Any, cast
 import torch
 import torch.distributed as dist
 
-from ..backends import open_backend
+from ..backends import POLL, Rendezvous, discard, in_thread, open_backend, release, wait_for
 from ..channel import Message
 from ..compat.torch_distributed import finished_work, mesh_of, set_timeout, start_all_gather, start_reduce_scatter
 from ..errors import AbortedError, IneligibleNodeError, MateLostError, UsageError
@@ -38,8 +37,9 @@ _HANGING_FIRST_SUM = (
     "the GPUs have not finished their first sum after a minute; the usual cause is that ACS or the IOMMU blocks direct copies between "
     "them, so turn those off in the BIOS, or start the node with NCCL_P2P_DISABLE=1"
 )
-_POLL = timedelta(milliseconds=50)
 _CONNECTING = timedelta(minutes=2)
+# If a part cannot be reached because it has died, the generation ends within this time.
+_NOTICING_DEATH = timedelta(seconds=60)
 # The trainer's watchdog decides when a step has taken too long.
 _FOREVER = timedelta(days=7)
 # A proposal consists of a `Purpose` and a number below this one.
@@ -71,14 +71,15 @@ class ShardGroup(dist.ProcessGroup):
         self._name = f"gradmesh-{uuid.uuid4().hex}"
         self._backend: Any = None
         self._lock = threading.Lock()
-        # The file that exists until the generation ends, and the processes of the replica.
+        # The file that exists until the generation ends.
         self._generation_file = ""
-        self._pids: list[int] = []
+        self.spans_nodes = False
+        self._rendezvous: Rendezvous | None = None
         # Whether the end of the generation breaks the group.
         self.is_interruptible = False
         # It is called for each collective on a broken group, which gives zeros unless this raises an error.
         self.when_broken: Callable[[], None] = self.raise_lost
-        self._proposals = Proposals()
+        self._proposals = Proposals(mates.index)
         # For each proposal of another part: the function with which this one takes part in that collective.
         self._helpers: dict[int, Callable[[], None]] = {}
         self._unit_count = 0
@@ -100,42 +101,33 @@ class ShardGroup(dist.ProcessGroup):
     def connect(self, request: Message) -> None:
         """Forms the library's group for the request `join`. All parts must call it."""
         self._break()
-        own = {"address": asdict(self._proposals.address()), "store": uuid.uuid4().hex}
+        self._generation_file, self.spans_nodes = request["generationFile"], bool(request.get("spansNodes"))
+        self._rendezvous = Rendezvous() if self.spans_nodes and self.rank() == 0 else None
+        meeting = os.path.join(request["folder"], uuid.uuid4().hex) if self._rendezvous is None else self._rendezvous.invitation
+        own = {"address": asdict(self._proposals.listen(self.spans_nodes)), "meeting": meeting}
         members = [json.loads(data) for data in self._mates.gather(json.dumps(own).encode())]
-        addresses = [Address(**member["address"]) for member in members]
-        self._generation_file = request["generationFile"]
-        self._pids = [address.pid for address in addresses]
-        try:
-            self._proposals.connect(addresses)
-        except (FileNotFoundError, ProcessLookupError):
-            raise AbortedError from None
-        path = os.path.join(request["folder"], members[0]["store"])
-        opening: Future[Any] = Future()
-
-        def open_group() -> None:
-            try:
-                backend = open_backend(path, self.rank(), self.size(), self.device, _CONNECTING)
-                # NCCL connects only in its first collective, which cannot be aborted.
-                backend.allreduce([torch.zeros(1, device=self.device)]).wait()
-                opening.set_result(backend)
-            except BaseException as error:
-                opening.set_exception(error)
-
-        # The library waits for the other parts, and cannot be interrupted.
-        thread = threading.Thread(target=open_group, daemon=True)
-        thread.start()
+        self._connect_proposals([Address(**member["address"]) for member in members])
         warn_at = time.monotonic() + _SLOW_FIRST_SUM.total_seconds() if self.device.type == "cuda" else math.inf
-        while not opening.done():
-            thread.join(_POLL.total_seconds())
+
+        def open_group() -> Any:
+            backend = open_backend(members[0]["meeting"], self.rank(), self.size(), self.device, _CONNECTING, self.spans_nodes)
+            # NCCL connects only in its first collective, which cannot be aborted.
+            backend.allreduce([torch.zeros(1, device=self.device)]).wait()
+            return backend
+
+        def check() -> None:
+            nonlocal warn_at
             if time.monotonic() > warn_at:
                 warn_at = math.inf
                 _logger.warning(_HANGING_FIRST_SUM)
-            if self._has_ended() or self._has_lost_mate():
-                raise AbortedError
-        error = opening.exception()
-        if error is not None and _report_lost_connection(error):
-            raise AbortedError
-        self._backend = opening.result()
+            self._check_connecting()
+
+        try:
+            self._backend = in_thread(open_group, check)
+        except RuntimeError as error:
+            if _report_lost_connection(error):
+                raise AbortedError from None
+            raise
         set_timeout(self._backend, _FOREVER)
 
     @contextlib.contextmanager
@@ -163,12 +155,17 @@ class ShardGroup(dist.ProcessGroup):
         if self._backend is None or self._has_ended():
             raise AbortedError
 
-    def add_unit(self, help_gather: Callable[[], None], help_reduce: Callable[[], None]) -> int:
-        """Registers parameters that are gathered together, and returns their number. Call it in the order of the forward pass."""
+    def add_unit(self, help_gathers: Sequence[Callable[[], None]], help_reduce: Callable[[], None]) -> int:
+        """Registers parameters that are gathered together, and returns their number. Call it in the order of the forward pass.
+
+        Args:
+            help_gathers: One function for each way to gather them. The ways are numbered from the unit's number on.
+        """
         unit = self._unit_count
-        self._unit_count += 1
-        self._helpers[_proposal(Purpose.GATHER_FOR_FORWARD, unit)] = help_gather
-        self._helpers[_proposal(Purpose.GATHER_FOR_BACKWARD, unit)] = help_gather
+        self._unit_count += len(help_gathers)
+        for number, help_gather in enumerate(help_gathers, unit):
+            self._helpers[_proposal(Purpose.GATHER_FOR_FORWARD, number)] = help_gather
+            self._helpers[_proposal(Purpose.GATHER_FOR_BACKWARD, number)] = help_gather
         self._helpers[_proposal(Purpose.REDUCE, unit)] = help_reduce
         return unit
 
@@ -251,45 +248,51 @@ class ShardGroup(dist.ProcessGroup):
         try:
             if backend is not None:
                 for work in start(backend):
-                    self._wait(work)
+                    wait_for(work, self.device, lambda: self._backend is None)
         except RuntimeError as error:
             if self._backend is not None and not _report_lost_connection(error):
                 raise
             self._break()
         if backend is not None and self._backend is not None:
             return
-        _release(backend)
+        if backend is not None:
+            release(backend)
         self.when_broken()
         result.zero_()
 
-    def _wait(self, work: Any) -> None:
-        while self.device.type != "cuda" and not work.is_completed():
-            if self._backend is None:
-                return
-            # It raises an error when the time is up. The call below raises a real one again.
-            with contextlib.suppress(RuntimeError):
-                work.wait(_POLL)
-        work.wait()
+    def _connect_proposals(self, addresses: list[Address]) -> None:
+        try:
+            self._proposals.connect(addresses, self._check_connecting)
+        except OSError as error:
+            until = time.monotonic() + _NOTICING_DEATH.total_seconds()
+            while self.spans_nodes and not self._has_ended():
+                if time.monotonic() > until:
+                    hosts = ", ".join(dict.fromkeys(address.host for address in addresses))
+                    raise UsageError(
+                        f"the trainers of a replica cannot reach each other at {hosts} ({error}); check --trusted-network and the firewall"
+                    ) from None
+                time.sleep(POLL.total_seconds())
+            raise AbortedError from None
+
+    def _check_connecting(self) -> None:
+        if self._has_ended() or self._proposals.has_lost_part():
+            raise AbortedError
 
     def _watch(self) -> None:
         while True:
-            time.sleep(_POLL.total_seconds())
+            time.sleep(POLL.total_seconds())
             with self._lock:
-                if self._backend is not None and ((self.is_interruptible and self._has_ended()) or self._has_lost_mate()):
+                if self._backend is not None and ((self.is_interruptible and self._has_ended()) or self._proposals.has_lost_part()):
                     self._break()
 
     def _has_ended(self) -> bool:
         return not os.path.exists(self._generation_file)
 
-    def _has_lost_mate(self) -> bool:
-        return not all(os.path.exists(f"/proc/{pid}") for pid in self._pids)
-
     def _break(self) -> None:
         backend, self._backend = self._backend, None
         self._proposals.leave()
-        if backend is not None and self.device.type == "cuda":
-            backend.abort()
-        _release(backend)
+        if backend is not None:
+            discard(backend, self.device)
 
 
 def _proposal(purpose: Purpose, number: int) -> int:
@@ -305,11 +308,3 @@ def _report_lost_connection(error: BaseException) -> bool:
     if is_lost:
         _logger.warning("the connection to the replica's other trainers has failed: %s", str(error).strip().splitlines()[0])
     return is_lost
-
-
-def _release(backend: Any) -> None:
-    """Gloo cannot be aborted, and its destructor waits for pending work. So another thread holds the last reference."""
-    if backend is not None:
-        timer = threading.Timer(1, [backend].clear)
-        timer.daemon = True
-        timer.start()

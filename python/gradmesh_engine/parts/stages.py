@@ -85,7 +85,7 @@ class Stages(Split):
         names = list(named_state(runner.model))
         self._foreign_buffers = [names[index] for index in plan.written if users[names[index]][0] != mates.index]
         self._micro_batches = _micro_batches(runner, mates.count) if plan.divides else 1
-        self._link = Link(mates)
+        self._link = Link(mates, runner.device)
         self._schedule = Schedule(self._link, mates.index, mates.count, runner.device)
         self._section: Section | None = None
         # Whether the stages have computed some of the current step's pieces, and what the tied parameters were last lent for.

@@ -16,7 +16,9 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from ..batches import tensors_in
 from ..compat.torch import inner_schedulers, own_parameters, uncompiled
 from ..errors import UsageError, examples
+from ..frozen import absolute_sum
 from ..pretrained import Pretrained, is_processor
+from ..quantized import is_wrapper
 from ..tensors import lay_out
 
 _PARAMETER_TYPES = (torch.float32, torch.bfloat16, torch.float16)
@@ -97,7 +99,7 @@ class Attached:
     def _optimized(self) -> set[int]:
         """Returns the ids of the parameters that get a slot."""
         parameters = self._optimizer_parameters()
-        return {id(p) for p in parameters if p.requires_grad or (self._places_frozen and p.dtype in _PARAMETER_TYPES)}
+        return {id(p) for p in parameters if p.requires_grad or (self._places_frozen and p.dtype in _PARAMETER_TYPES and not is_wrapper(p))}
 
     def frozen_slots(self) -> list[str]:
         """Returns the names of the parameters that have a slot and are frozen at present."""
@@ -213,11 +215,12 @@ class Attached:
         )
 
     def frozen_sums(self) -> dict[str, float]:
-        return {name: p.detach().float().abs().sum().item() for name, p in self.frozen.items()}
+        return {name: absolute_sum(p) for name, p in self.frozen.items()}
 
     def check_frozen(self, before: dict[str, float]) -> None:
-        """The bound allows for another order of additions."""
-        if changed := [name for name, now in self.frozen_sums().items() if abs(now - before[name]) > 1e-6 * before[name]]:
+        """The bound allows for another order of additions. bitsandbytes may rearrange the integers of a quantized weight."""
+        floats = {name: parameter for name, parameter in self.frozen.items() if parameter.is_floating_point()}
+        if changed := [name for name, parameter in floats.items() if abs(absolute_sum(parameter) - before[name]) > 1e-6 * before[name]]:
             raise UsageError(f"the script changes {examples(changed)} without an attached optimizer; pass their module to attach() too")
 
     def _stepped(self, *_: Any) -> None:

@@ -38,6 +38,7 @@ def describe_model(split: Split, settings: Settings, frozen_sums: dict[str, floa
         "scheduler": None,
         "buckets": [0],
         "resident": not settings.volatile,
+        "isOnGpu": attached.is_on_gpu,
         "tracksUsage": True,
         "sumsLoss": False,
         "hasMetrics": False,

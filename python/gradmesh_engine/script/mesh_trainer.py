@@ -11,13 +11,29 @@ from typing import Any, NoReturn
 from ..architecture import architecture_metadata
 from ..channel import shared_tensor
 from ..errors import AbortedError, IneligibleNodeError, MateLostError, UsageError, logger
-from ..protocol import Arena, Describe, Download, Export, Group, Locate, Message, Request, Squares, Start, Step, Update, encode_number
+from ..protocol import (
+    Arena,
+    Describe,
+    Digest,
+    Download,
+    Export,
+    Group,
+    Locate,
+    Message,
+    Request,
+    Squares,
+    Start,
+    Step,
+    Update,
+    encode_number,
+)
 from ..step_sum import Totals
 from .collectives import Allreduce
 from .course import Course, Score
 from .description import describe_loop, describe_model
 from .files import ScriptFiles
 from .output import silence
+from .packing import PackedState
 from .requests import Requests
 from .samples import EpochSize, Samples
 from .settings import Settings
@@ -325,6 +341,10 @@ class MeshTrainer(Trainer):
             return self._replica.answer_group(request)
         if isinstance(request, Locate):
             return self._course()
+        if isinstance(request, Digest):
+            self._check_unshared()
+            parameters = [*(slot.tensor for slot in self._attached.slots), self._replica.read_buffers()]
+            return {"digest": PackedState(self._state.collect()).digest(parameters)}
         if isinstance(request, Squares):
             return {"squares": encode_number(self._split.gradient_squares(request))}
         # A script that has yet to run anything on a loaded state would forget that it is ahead of it.
@@ -352,11 +372,15 @@ class MeshTrainer(Trainer):
         self._unsaved.discard(arena)
         if arena == "parameters":
             return self._replica.store(self._replica.parameters)
+        self._check_unshared()
+        self._store_state()
+
+    def _check_unshared(self) -> None:
+        """Looks for changes to the tensors that the trainers do not share."""
         self._attached.check_frozen(self._frozen_sums)
         warning = self._attached.stray_warning()
         if warning is not None:
             logger.warning(warning)
-        self._store_state()
 
     def _store_state(self) -> None:
         # In an asynchronous job, the trainer reads the arena while the script continues.

@@ -15,7 +15,9 @@ import torch
 from torch.utils.dlpack import from_dlpack
 
 from ..channel import bytes_of
+from ..digest import digest_of
 from ..errors import UsageError
+from ..quantized import is_wrapper, put_together, take_apart
 
 _HEAD = 2
 # The text part has this many floats, times a power of two. actors/training/checkpoint/script-state.ts has the same rule.
@@ -49,6 +51,10 @@ class PackedState:
         self._text_floats, self.floats = fixed_sizes["text"], fixed_sizes["total"]
         if len(self._text) > self._text_floats or _HEAD + self._text_floats + self._encoder.size > self.floats:
             raise UsageError("the state of the attached objects has outgrown this job, which release 0.3.0 has submitted; resume it")
+
+    def digest(self, others: list[torch.Tensor]) -> str:
+        """Returns a hash of the state and of further tensors, without copying them from their devices."""
+        return digest_of([*others, *(tensor for tensor, _, _ in self._encoder.tensors)], self._text)
 
     def without_room(self) -> "PackedState":
         """Makes the text part no larger than the text, for a value that is sent only once."""
@@ -84,7 +90,7 @@ class PackedState:
 
 def can_move(tensor: torch.Tensor) -> bool:
     """Whether a tensor can use the memory of an arena."""
-    return tensor.is_cpu and tensor.dtype == torch.float32 and tensor.is_contiguous()
+    return tensor.is_cpu and tensor.dtype == torch.float32 and tensor.is_contiguous() and not is_wrapper(tensor)
 
 
 def move_into(places: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
@@ -138,6 +144,10 @@ class _Encoder:
             return value
         if kind == "DTensor":
             return self._distributed(value, name)
+        if isinstance(value, torch.Tensor) and is_wrapper(value):
+            return ["wrapper", self._encode(take_apart(value), name)]
+        if isinstance(value, torch.dtype):
+            return ["dtype", str(value).removeprefix("torch.")]
         if isinstance(value, torch.Tensor) and value.layout == torch.strided:
             return self._tensor(value)
         if isinstance(value, dict) and kind in _MAPPINGS:
@@ -183,7 +193,11 @@ def _decode(value: Any, tensors: torch.Tensor, distribute: Distribute) -> Any:
         return distribute(_decode(parts[-1], tensors, distribute), parts[0] if kind == "rows" else None)
     if kind == "array":
         return _decode(parts[0], tensors, distribute).numpy()
+    if kind == "wrapper":
+        return put_together(**_decode(parts[0], tensors, distribute))
     dtype = getattr(torch, parts[0])
+    if kind == "dtype":
+        return dtype
     device = "cuda" if parts[1] == "cuda" and torch.cuda.is_available() else "cpu"
     if kind == "scalar":
         return torch.tensor(parts[2], dtype=dtype, device=device)

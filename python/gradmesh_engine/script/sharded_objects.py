@@ -138,13 +138,15 @@ class ShardedObjects:
     def whole(self, tensor: torch.Tensor) -> torch.Tensor:
         """Returns a copy of a sharded tensor on the host, and any other tensor as it is. All parts must call it.
 
-        The parts write their rows into one file, which each of them maps. The kernel can therefore drop its pages when memory is short.
+        The copy is a mapped file, whose pages the kernel can drop when memory is short. The parts of one node write and map the same one.
         """
         if not isinstance(tensor, DTensor):
             return tensor
         if not _has_rows(tensor) or tensor.numel() == 0:
             with torch.no_grad():
                 return tensor.full_tensor().detach().cpu()
+        if self.group.spans_nodes:
+            return self._gather_into_file(tensor)
         rows = rows_of(len(tensor), self._mates.index, self._mates.count)
         with tempfile.TemporaryFile(dir=self._scratch) as own:
             is_first = self._mates.index == 0
@@ -161,6 +163,13 @@ class ShardedObjects:
             # The file must stay open until all parts have mapped it.
             self.group.sum(torch.zeros(1))
         return values.view(tensor.shape)
+
+    def _gather_into_file(self, tensor: DTensor) -> torch.Tensor:
+        with torch.no_grad(), tempfile.TemporaryFile(dir=self._scratch) as file:
+            file.write(bytes_of(tensor.full_tensor()))
+            file.flush()
+            path = f"/proc/self/fd/{file.fileno()}"
+            return torch.from_file(path, shared=False, size=tensor.numel(), dtype=tensor.dtype).view(tensor.shape)
 
     @torch.no_grad()
     def total_norm(

@@ -117,7 +117,7 @@ class StagedCalls:
                     "the stages call the model with different inputs; with --pipeline, only the last stage gets its output within a "
                     "micro-batch, unless the call is under torch.no_grad()"
                 )
-            received = parcel.tensors[0].to(self._device).requires_grad_(parcel.note["needsGradient"])
+            received = parcel.tensors[0].to(self._device, non_blocking=True).requires_grad_(parcel.note["needsGradient"])
             set_parcel(received, Parcel(parcel.note, parcel.tensors[1:]))
         with torch.set_grad_enabled(is_training):
             output = self._section.run(lambda: proceed(arguments), received)
@@ -140,7 +140,7 @@ class StagedCalls:
             for tensor in self._unseen:
                 tensor.grad = None
             with torch.autocast(self._device.type, enabled=False):
-                torch.autograd.backward(outputs, [gradient.to(self._device) for gradient in parcel.tensors])
+                torch.autograd.backward(outputs, [gradient.to(self._device, non_blocking=True) for gradient in parcel.tensors])
             self._finish(passes, parcel.note["loss"], parcel.note["weight"])
 
     def _finish(self, passes: list[_Pass], loss: float, weight: float) -> None:
@@ -170,7 +170,7 @@ class StagedCalls:
             # The gradients of earlier micro-batches may be ahead of the output.
             self._backward(remaining=0)
             structure, parcel = self._sketch(proceed, arguments)[1], self._link.receive(self._last)
-            note, tensors = parcel.note, [tensor.to(self._device) for tensor in parcel.tensors[1:]]
+            note, tensors = parcel.note, [tensor.to(self._device, non_blocking=True) for tensor in parcel.tensors[1:]]
             torch.set_rng_state(parcel.tensors[0])
         remaining = iter(tensors)
         return tree_unflatten([next(remaining) if leaf == {} else leaf for leaf in note["leaves"]], structure)

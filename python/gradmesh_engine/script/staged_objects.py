@@ -75,7 +75,7 @@ class StagedObjects:
         initial = initial_values_of(model)
         self.signature = initial.signature()
         self.warnings = initial.warnings("the function of gradmesh.build()")
-        self.link = Link(mates)
+        self.link = Link(mates, self.device)
         self._names = {parameter: name for name, parameter in model.named_parameters()}
         optimized = {parameter for optimizer in optimizers for group in optimizer.param_groups for parameter in group["params"]}
         # The trained parameters of all stages.

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from ..errors import UsageError
+from ..quantized import deep_copy
 from .attached import Attached
 from .course import Course
 from .randomness import Randomness
@@ -107,7 +108,7 @@ class ScriptState:
         # An optimizer takes over the tensors that it is given, so on a CPU its state stays in the arena.
         may_share = not (self._settings.volatile or self.is_ahead_of_script)
         for value, own in zip(self.attached.others, state["objects"], strict=True):
-            value.load_state_dict(own if may_share and isinstance(value, torch.optim.Optimizer) else copy.deepcopy(own))
+            value.load_state_dict(own if may_share and isinstance(value, torch.optim.Optimizer) else deep_copy(own))
         if "framework" in state and self.attached.framework is not None:
             self.attached.framework.load_state_dict(copy.deepcopy(state["framework"]))
         if "frozen" in state:

@@ -4,7 +4,7 @@ import type { Finding } from '../../../cli/doctor/index.ts'
 import { findPython } from '../../interop/programs.ts'
 import { StandInGpus, skip } from '../stand-in.ts'
 
-const python = findPython('torch')
+const python = findPython('torch', 'transformers', 'accelerate')
 t.setTimeout(1_200_000)
 
 t.test(
@@ -21,7 +21,8 @@ t.test(
       { check: 'together pytorch', standing: 'ok', message: /^a job on 2 GPUs matches the CPU/ },
       { check: 'scaling pytorch', standing: 'ok' },
       { check: 'exchange pytorch', standing: 'ok', message: /^2 GPUs sum 311 kB of gradients in [\d.]+ ms/ },
-      { check: 'ddp', standing: 'ok', message: /^DistributedDataParallel trains the same at .* through gloo; gradmesh has \d+ % of that/ }
+      { check: 'ddp', standing: 'ok', message: /^DistributedDataParallel trains the same at .* through gloo; gradmesh has \d+ % of that/ },
+      ...['script', 'script trainer', 'script shard', 'script pipeline'].map(check => ({ check, standing: 'ok' }))
     ])
     t.ok(Number(findings[4].together?.['gradientError']) < 1e-5)
     // JSON turns a number that is not finite into null.

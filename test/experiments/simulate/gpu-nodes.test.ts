@@ -29,9 +29,17 @@ t.test('the sum of all buckets but the last is hidden, unless it is slower than 
   const stepMs = async (settings: object) => (await simulate({ ...model, trainers: [4], ...settings })).rows[0].stepMs
   near(t, await stepMs({}), 100 + 18 / 4)
   near(t, await stepMs({ gpuLink: 1 }), 100 / 3 + 200 / 3 / 4 + 180)
-  near(t, await stepMs({ trainers: [8], networks: ['ideal'], arithmetic: 1e9 }), 100 + 12 / 4 + 12 + 9)
+  // The last bucket is reduced and downloaded after the pass. Then the slice is uploaded, and the node gathers.
+  near(t, await stepMs({ trainers: [8], networks: ['ideal'], arithmetic: 1e9 }), 100 + (12 + 6) / 4 + 6 + 9, 1e-4)
   // GPT-2's table of tokens is one tensor of 154 MB. It is completed together with the last of the 12 other buckets.
   near(t, await stepMs({ model: 'gpt2', parameters: undefined, gpuLink: 100 }), 100 + (1.5 * (154.39 + 343.37 / 12)) / 100, 1e-5)
+})
+
+t.test('a trusted network makes one ring, whose slowest link sets its speed', async t => {
+  const { rows } = await simulate({ ...model, trustedNetwork: true, strategies: whole(), trainers: [8], networks: ['ib', '10gbe'] })
+  // Each of 8 GPUs sends 2 × 7/8 of the gradient, at 10 GB/s between GPUs and at 1.25 GB/s over Ethernet.
+  near(t, rows[0].stepMs, 100 + 210 / 10, 1e-2)
+  near(t, rows[1].stepMs, 100 + 210 / 1.25, 1e-2)
 })
 
 t.test('settings that the model does not cover are refused', async t => {
@@ -41,6 +49,7 @@ t.test('settings that the model does not cover are refused', async t => {
     [{ strategies: [{ strategy: 'allreduce', options: { codec: 'fp16' } }] }, /only a plain allreduce/],
     [{ strategies: [{ strategy: 'allreduce', options: { stages: 0 } }] }, /stages/],
     [{ delay: 'straggler:2' }, /assumes equal nodes/],
+    [{ gpusPerNode: undefined, trustedNetwork: true }, /--trusted-network applies only to --gpus-per-node/],
     [{ gpusPerNode: undefined }, /--gpu-link applies only to --gpus-per-node/]
   ] as const) {
     await t.rejects(simulate({ ...model, ...structuredClone(settings as object) }), { name: 'InvalidParametersError', message })

@@ -24,7 +24,8 @@ sampler = WeightedRandomSampler(torch.rand(97), 97)
 loader = DataLoader(TensorDataset(inputs, labels), batch_size=8, sampler=sampler, num_workers=args.workers)
 
 model = nn.ModuleDict({"body": nn.Sequential(nn.Linear(4, 16), nn.Tanh(), nn.Linear(16, 2)), "unused": nn.Linear(2, 2)})
-average = AveragedModel(model)
+device = "cuda" if torch.cuda.is_available() else "cpu"
+average = AveragedModel(model.to(device))
 optimizer = torch.optim.AdamW(model.parameters(), 0.01, weight_decay=0.1)
 scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [2, 5], 0.5)
 
@@ -34,7 +35,7 @@ for epoch in job.epochs(args.epochs):
     optimizer.param_groups[0]["weight_decay"] *= 0.9
     for step in job.steps(loader):
         for x, y in step:
-            nn.functional.cross_entropy(model["body"](x).flatten(0, 1), y.flatten()).backward()
+            nn.functional.cross_entropy(model["body"](x.to(device)).flatten(0, 1), y.to(device).flatten()).backward()
             pace(args.slow_while)
         nn.utils.clip_grad_norm_(model.parameters(), 0.5)
         optimizer.step()

@@ -14,9 +14,10 @@ parser.add_argument("--steps", type=int, required=True)
 parser.add_argument("--hurry", required=True, help="steps are slow until this file exists")
 args = parser.parse_args()
 
-dist.init_process_group("gloo")
+device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu")
+dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
 rank, world = dist.get_rank(), dist.get_world_size()
-model = build()
+model = build().to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 path = os.path.join(os.environ["GRADMESH_CHECKPOINT_DIR"], "last.pt")
 first = 0
@@ -29,7 +30,7 @@ print(f"world {world} begins at step {first}")
 
 wrapped = DistributedDataParallel(model)
 for step in range(first, args.steps):
-    inputs, labels = batch(step)
+    inputs, labels = (tensor.to(device) for tensor in batch(step))
     optimizer.zero_grad()
     torch.nn.functional.cross_entropy(wrapped(inputs[rank::world]), labels[rank::world]).backward()
     optimizer.step()

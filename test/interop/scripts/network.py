@@ -17,7 +17,7 @@ def batch(step):
 
 
 if __name__ == "__main__":
-    saved = torch.load(sys.argv[1])
+    saved = torch.load(sys.argv[1], map_location="cpu")
     model = build()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     for step in range(int(sys.argv[2])):

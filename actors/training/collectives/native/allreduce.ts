@@ -7,6 +7,7 @@ import { bucketCollective, type Collective, type CollectiveBackend, type Collect
 import { nativeBuckets, partnersOf, rankOfPeer, stripeSlices } from '../native-tcp-core.ts'
 import { type Algorithm, algorithmNamed, hierarchical, reductionShapeOf } from '../schedules.ts'
 import { type SharedMemorySum, sharedMemorySums } from '../shared-memory-core.ts'
+import type { PartSum } from '../two-level.ts'
 import { type Part, tcpSlicesOf } from '../two-level-core.ts'
 import { describeSharedMemory, joinShmAllreduce, type ShmAllreduceInit, type ShmGroup } from './shared-memory.ts'
 import { joinTcpAllreduce, type TcpAllreduceInit, type TcpGroup } from './tcp.ts'
@@ -86,9 +87,9 @@ export class NativeBackend implements CollectiveBackend {
   /**
    * Negotiates connections for the parts that this rank sums in a two-level exchange. Call it instead of {@link negotiate}.
    *
-   * @returns a function that sums them, or undefined if all ranks must use their channels
+   * @returns a function that sums some of them, or undefined if all ranks must use their channels
    */
-  async negotiateParts(parts: readonly Part[]): Promise<((done: () => void) => void) | undefined> {
+  async negotiateParts(parts: readonly Part[]): Promise<PartSum | undefined> {
     const slices = tcpSlicesOf(parts, this.#init.rank)
     const partners = new Set(slices.flatMap(({ actions }) => actions.map(action => action.peer)))
     this.#tcp = await joinTcpAllreduce(this.#init, [...partners])
@@ -96,8 +97,14 @@ export class NativeBackend implements CollectiveBackend {
     this.#init.signal.throwIfAborted()
     this.#watchTcp()
     if (this.#tcp === undefined) return undefined
-    const striped = stripeSlices(slices, this.#tcp.stripes)
-    return done => (striped.length === 0 ? done() : this.#reduceOverTcp(striped, done))
+    const { stripes } = this.#tcp
+    const schedules = new Map<readonly Part[], TcpSlice[]>()
+    return (some, done) => {
+      const striped = schedules.get(some) ?? stripeSlices(tcpSlicesOf(some, this.#init.rank), stripes)
+      schedules.set(some, striped)
+      if (striped.length === 0) done()
+      else this.#reduceOverTcp(striped, done)
+    }
   }
 
   #watchTcp(): void {

@@ -37,7 +37,7 @@ interface Group {
 type SlicePiece = DevicePiece & { root: number; index: number }
 
 /**
- * Sums the gradients of a node's trainers through NCCL. Each tensor is summed where it lies, so the exchange needs no copy of the
+ * Sums the gradients of a group's trainers through NCCL. Each tensor is summed where it lies, so the exchange needs no copy of the
  * gradients. NCCL combines the collectives of all tensors.
  */
 export class NcclExchange implements DeviceExchange {
@@ -57,7 +57,11 @@ export class NcclExchange implements DeviceExchange {
     })
   }
 
-  open({ folder, rank, size, known, timeoutMs }: DeviceGroupInit): Promise<number[]> {
+  invite(): Promise<string> {
+    return this.#runner.inTurn(() => Buffer.from(NcclCommunicator.createId()).toString('hex'))
+  }
+
+  open({ folder, invitation, rank, size, known, timeoutMs }: DeviceGroupInit): Promise<number[]> {
     const closing = new AbortController()
     const { signal } = closing
     this.#closing = closing
@@ -65,7 +69,8 @@ export class NcclExchange implements DeviceExchange {
       const late = () => closing.abort(new DeadlineError(`NCCL did not connect ${size} GPUs within ${timeoutMs / 1000} s`))
       const timer = setTimeout(late, timeoutMs)
       try {
-        const communicator = await NcclCommunicator.join(await shareId(folder, rank, signal), rank, size, { signal })
+        const id = invitation === undefined ? await shareId(folder, rank, signal) : Uint8Array.from(Buffer.from(invitation, 'hex'))
+        const communicator = await NcclCommunicator.join(id, rank, size, { signal })
         this.#group = { communicator, rank, size }
         return await this.#sum(communicator, known)
       } finally {
@@ -95,8 +100,12 @@ export class NcclExchange implements DeviceExchange {
     })
   }
 
-  close(): Promise<void> {
+  abort(): void {
     this.#closing.abort(new AbortedError('the NCCL group was closed'))
+  }
+
+  close(): Promise<void> {
+    this.abort()
     return this.#runner.inTurn(() => {
       this.#group?.communicator.close()
       this.#group = undefined

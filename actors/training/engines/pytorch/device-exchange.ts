@@ -1,5 +1,6 @@
 import { closeSync, openSync, writeFileSync } from 'node:fs'
 import { Socket } from 'node:net'
+import { join } from 'node:path'
 import { createInterface } from 'node:readline'
 import { CrashedError } from '../../../../common/index.ts'
 import type { Bucket, Contribution, DeviceCall, DeviceExchange } from '../device-exchange.ts'
@@ -18,6 +19,8 @@ type Opened = { sum: number[]; pipes: [requests: string, replies: string] }
 export function pytorchExchange(send: (request: Request) => Promise<GroupReply>): DeviceExchange {
   let buckets: Bucket[] | undefined
   let thread: SummingThread | undefined
+  /** A thread of the Python process watches for this file, because the others may be inside a collective. */
+  let abortFile = ''
   async function call<T = void>(call: DeviceCall, fields: object = {}, through = send): Promise<T> {
     const { value, problem } = await through({ type: 'group', call, ...fields })
     if (problem !== undefined) throw new CrashedError(problem)
@@ -35,13 +38,16 @@ export function pytorchExchange(send: (request: Request) => Promise<GroupReply>)
       return found.library
     },
     async open(group) {
-      const { sum, pipes } = await call<Opened>('open', group)
+      abortFile = join(group.folder, `abort-${group.rank}`)
+      const { sum, pipes } = await call<Opened>('open', { ...group, abortFile })
       if (buckets !== undefined) thread = new SummingThread(...pipes)
       return sum
     },
     allreduce: contribution => sum('allreduce', contribution),
     reduceScatter: contribution => sum('reduceScatter', contribution),
-    allGather: () => call('allGather'),
+    allGather: divided => call('allGather', { buckets: divided }),
+    invite: () => call<string>('invite'),
+    abort: () => writeFileSync(abortFile, ''),
     close() {
       thread?.close()
       thread = undefined

@@ -72,6 +72,7 @@ export interface ModuleDescription {
   hasMetrics: boolean
   summary: string[]
   resident: boolean
+  isOnGpu?: boolean
   notes: string[]
   data?: OwnDataInfo
   pid: number
@@ -195,6 +196,7 @@ export class PytorchEngine implements Engine {
             { allreduce: withoutInterruptions(ranks?.allreduce), link: linkForUpdate(this.#link) }
           ),
         download: arena => this.#onDevice({ type: 'download', arena }),
+        ...(description.isOnGpu && { digest: () => this.#digest() }),
         invalidate: arena => void this.#stale.add(arena)
       }
       if (context.part === undefined) this.deviceExchange = pytorchExchange(request => this.#inGroup(request))
@@ -313,7 +315,8 @@ export class PytorchEngine implements Engine {
     return {
       join: async link => {
         this.#link = link
-        const request = { type: 'join', folder: link.folder, generationFile: generationFile(link, this.#partIndex) }
+        const { folder, spansNodes } = link
+        const request = { type: 'join', folder, spansNodes, generationFile: generationFile(link, this.#partIndex) }
         await this.#inTurn(() => this.#python.call(request, { link }))
       },
       gradientSquares: async gradients => {
@@ -359,6 +362,11 @@ export class PytorchEngine implements Engine {
   async #onDevice(request: Request, callbacks?: StepCallbacks): Promise<void> {
     const stale = this.#takeStale()
     this.#count((await this.#inTurn(() => this.#python.call<Counters>({ ...request, ...stale }, callbacks))).result)
+  }
+
+  async #digest(): Promise<string> {
+    const stale = this.#takeStale()
+    return (await this.#inTurn(() => this.#python.call<{ digest: string }>({ type: 'digest', ...stale }))).result.digest
   }
 
   /** A script gets its new state first, because it may have to restart for that, which would end its group. */

@@ -2,6 +2,7 @@
 import { basename, dirname } from 'node:path'
 import { AbortedError } from '../../../../common/index.ts'
 import { warnOfStaleFiles } from '../../../projects/index.ts'
+import { NO_GPUS } from './gpus.ts'
 import { type PythonInit, PythonProcess } from './process.ts'
 import { type UnpackedSource, unpackSource } from './source.ts'
 
@@ -36,7 +37,9 @@ export async function launch<Description>(init: LaunchInit, settings: { mode: st
   const { cwd: usual, project, origin: _, ...source } = isKeras || !isPacked ? inPlace : await unpackSource(code, scratch)
   const cwd = init.folders?.cwd ?? usual
   if (project !== undefined && init.log !== undefined) await warnOfStaleFiles({ source: source.source, cwd }, init.log)
-  const python = new PythonProcess({ ...init, cwd })
+  // A check has no lease, unless its submission has put a GPU into the environment.
+  const env = settings.mode === 'check' ? { ...NO_GPUS, ...init.env } : init.env
+  const python = new PythonProcess({ ...init, env, cwd })
   const abort = () => void python.close()
   signal?.addEventListener('abort', abort)
   try {

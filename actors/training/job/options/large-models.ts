@@ -20,7 +20,7 @@ export const largeModelOptions = group('Large PyTorch models', {
     implied: 1,
     to: 'spec',
     appliesTo: ['module', 'script', 'engine'],
-    help: 'split the parameters, gradients and optimizer state over k devices of one node, or with auto over the fewest that fit'
+    help: 'split the parameters, gradients and optimizer state over k devices of one node or one trusted network, or with auto over the fewest that fit'
   },
   pipeline: {
     type: parts,

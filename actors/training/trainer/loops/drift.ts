@@ -1,10 +1,12 @@
 import { cpus } from 'node:os'
+import { aborted } from 'node:util'
 import { transferName } from '../../collectives/collective.ts'
 import { bytesOf } from '../../engines/arenas.ts'
 import type { Announcements } from '../network/ask-peers.ts'
 import { type DriftMessage, encodeMessage } from '../network/messages.ts'
 import type { TrainingRun } from '../run/run.ts'
 import type { SessionInit } from '../session/session.ts'
+import { Offers } from './devices/offers.ts'
 import type { Generation } from './generations-core.ts'
 import { encodeOptimizerSize, receiveOptimizerSize } from './script-start.ts'
 import { withChannel } from './with-channel.ts'
@@ -25,9 +27,12 @@ const HASH_BYTES = 8
 const HOST = 'host'
 /** The update on a GPU, of which nothing is assumed. */
 const DEVICE = 'device'
+/** The same, by an engine that can hash its state there. */
+const HASHING_DEVICE = 'hashing device'
 
 function updateKindOf({ engine }: TrainingRun): string {
   if (engine.resident === undefined && engine.optimizer === undefined) return HOST
+  if (engine.resident?.digest !== undefined) return HASHING_DEVICE
   // A script may do anything between two steps.
   if (engine.ownsLoop) return DEVICE
   // An engine's own optimizer may choose its instructions by the processor.
@@ -58,6 +63,7 @@ export class DriftCheck {
   readonly #kind: string
   /** The trainer to compare with. It is set on followers only. */
   #reference: string | undefined
+  #hashesOnDevices = false
   /** The followers whose request waits until this rank has applied that step too. */
   readonly #requests = new Map<string, DriftMessage>()
   #hash: { step: number; value: Promise<string> } | undefined
@@ -81,8 +87,24 @@ export class DriftCheck {
     const trainers = record.members.map(member => member.trainer)
     const kinds = (await updateKinds.ask(trainers.toSpliced(rank, 1), signal)).toSpliced(rank, 0, this.#kind)
     const reference = Math.max(0, kinds.indexOf(HOST))
-    if (trainers[reference] !== peers.self && (this.#kind === DEVICE || this.#kind !== kinds[reference]))
+    if (trainers[reference] !== peers.self && ([DEVICE, HASHING_DEVICE].includes(this.#kind) || this.#kind !== kinds[reference]))
       this.#reference = trainers[reference]
+    this.#hashesOnDevices = kinds.every(kind => kind === HASHING_DEVICE)
+  }
+
+  /** Returns true if all ranks have compared hashes from their devices, and need no {@link check}. All get the same answer. */
+  async areEqualOnDevices(): Promise<boolean> {
+    const { run, coordinator } = this.#init
+    if (!this.#hashesOnDevices) return false
+    await run.device.idle()
+    const own = await run.watchdog.watch('hashing its state', run.engine.resident!.digest!())
+    const all = await new Offers(this.#init, this.#generation).words(`digest/${run.progress.step}`, own).catch(async error => {
+      const { signal } = this.#generation
+      if (!signal.aborted) coordinator.reportFault(error)
+      await aborted(signal, this)
+      throw error
+    })
+    return all.every(digest => digest === own)
   }
 
   /** Whether {@link check} has to run before the next step is computed, given whether that step is the job's last. */

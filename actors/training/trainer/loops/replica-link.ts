@@ -12,7 +12,7 @@ const READ_AHEAD_BYTES = 64 * 2 ** 20
 /** Further sends to a part wait for their turn, which keeps them within the limits of a channel. */
 const MAX_OPEN_SENDS = 256
 
-export interface ChannelLinkInit extends Pick<SessionInit, 'peers' | 'coordinator'>, Pick<ReplicaLink, 'folder' | 'signal'> {
+export interface ChannelLinkInit extends Pick<SessionInit, 'peers' | 'coordinator'>, Pick<ReplicaLink, 'folder' | 'spansNodes' | 'signal'> {
   generation: number
   /** The trainers of the replica, by part. */
   mates: readonly string[]
@@ -40,6 +40,7 @@ class Route {
 /** Implements {@link ReplicaLink} on bulk channels. A message announces the length of each transfer, because its receiver must know it. */
 export class ChannelLink implements ReplicaLink {
   readonly folder: string
+  readonly spansNodes: boolean
   readonly signal: AbortSignal
   readonly #init: ChannelLinkInit
   readonly #routes: Route[]
@@ -47,6 +48,7 @@ export class ChannelLink implements ReplicaLink {
   constructor(init: ChannelLinkInit) {
     this.#init = init
     this.folder = init.folder
+    this.spansNodes = init.spansNodes === true
     this.signal = init.signal
     this.#routes = init.mates.map(trainer => new Route(trainer))
     this.signal.addEventListener('abort', () => {

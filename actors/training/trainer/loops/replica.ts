@@ -37,7 +37,8 @@ export class Replica {
     this.#mates = matesOf(whole, peers.self).map(member => member.trainer)
     this.#others = replicaMembers(whole).flatMap(({ trainer }) => (trainer === peers.self ? [] : trainer))
     const folder = join(run.folder, '.replicas', `${whole.generation}-${rank}`)
-    this.#link = new ChannelLink({ peers, coordinator, signal, folder, generation: whole.generation, mates: this.#mates })
+    const spansNodes = new Set(matesOf(whole, peers.self).map(member => member.node)).size > 1
+    this.#link = new ChannelLink({ peers, coordinator, signal, folder, spansNodes, generation: whole.generation, mates: this.#mates })
     this.#rule = new CommitRule(generation, run)
     this.#terms = new Map(this.#mates.map(mate => [mate, []]))
     signal.addEventListener('abort', () => this.#wake())

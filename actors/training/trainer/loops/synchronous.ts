@@ -247,7 +247,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       this.#awaitsEnd = run.finished && (!this.#evaluates || this.#lastBoundary !== run.progress.step)
       if (signal.aborted || run.finished) return
       const last = run.isLast(this.#slices.after(run.progress).epoch !== run.progress.epoch)
-      if (this.#drift?.isDue(last)) {
+      if (this.#drift?.isDue(last) && !(await this.#drift.areEqualOnDevices())) {
         // The reference could not copy its state from the device later, when its step waits for a sum with the rank that asks for it.
         if (this.#statistics !== undefined) await run.device.toHost()
         await this.#drift.check()
@@ -546,12 +546,14 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     if (grouping === undefined) return await this.#chooseBackend(group)
     const { algorithm, segment } = this.#allreduceOf(group)!
     const isOneGroup = grouping.groups.length === 1
-    const parts = partsOf(grouping.groups, { length: group.size, tail: group.tail }, algorithm).filter(({ ranks }) => ranks.includes(rank))
+    const { groups, own: node, buckets } = grouping
+    const parts = partsOf(groups, { length: group.size, tail: group.tail, buckets }, algorithm).filter(({ ranks }) => ranks.includes(rank))
     const sumNatively = isOneGroup || segment !== undefined ? undefined : await this.#createNative().negotiateParts(parts)
     signal.throwIfAborted()
-    this.#twoLevel = new TwoLevelBackend({ node: grouping.own, parts, isOneGroup, sumNatively, signal })
+    const repeatStep = (reason: string) => this.#init.coordinator.reportFault(new Error(reason))
+    this.#twoLevel = new TwoLevelBackend({ node, parts, buckets: buckets?.length, isOneGroup, sumNatively, signal, repeatStep })
     resizeArenas(run.arenas, { ...this.#strategy.arenas(this.strategyState, group), landing: this.#twoLevel.landingFloats })
-    run.device.localGradients = grouping.own !== undefined
+    run.device.localGradients = node !== undefined
   }
 
   #allreduceOf(group: Group) {

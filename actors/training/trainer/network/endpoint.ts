@@ -3,6 +3,7 @@ import { type Logger, systemClock } from '../../../../common/index.ts'
 import { availableTransports, createBulkEndpoint } from '../../../../mesh/bulk/index.ts'
 import { createHost, type createIdentity, savedAuthority } from '../../../../mesh/index.ts'
 import type { TrainerInit } from '../definition.ts'
+import { answerOf } from '../loops/devices/offers.ts'
 import { offerAnswer, offerBuckets, offerUpdateKinds } from './ask-peers.ts'
 import { onFreePort, withIpv4Fallback } from './bulk-ports.ts'
 import { keepCertified } from './certificate-renewal.ts'
@@ -44,6 +45,6 @@ export async function openEndpoint(init: TrainerInit, identity: ReturnType<typeo
     sharesMemory: transports.some(({ kind }) => kind === 'shm'),
     chosenBuckets: await offerBuckets(host),
     updateKinds: await offerUpdateKinds(host),
-    askOfDeviceGroups: await offerAnswer(host, '/gradmesh/device-groups/1.0.0', Promise.resolve('yes'))
+    askOfDeviceGroups: await offerAnswer(host, '/gradmesh/device-groups/1.0.0', Promise.resolve(answerOf(init.network ?? {})))
   }
 }

@@ -9,8 +9,14 @@ import { outOfMemoryMessage } from '../../../../actors/training/failure-message.
 import { checkStrategy } from '../../../../actors/training/job/checks.ts'
 import type { JobRecord } from '../../../../actors/training/job/records.ts'
 import { resolveSpec } from '../../../../actors/training/job/spec.ts'
-import { LOST_MEMBER_GRACE_MS, OPEN_TIMEOUT_MS } from '../../../../actors/training/trainer/loops/devices/device-group.ts'
+import {
+  ABORT_GRACE_MS,
+  ABORT_TIMEOUT_MS,
+  LOST_MEMBER_GRACE_MS,
+  OPEN_TIMEOUT_MS
+} from '../../../../actors/training/trainer/loops/devices/device-group.ts'
 import { DeviceGroups } from '../../../../actors/training/trainer/loops/devices/device-groups.ts'
+import { answerOf } from '../../../../actors/training/trainer/loops/devices/offers.ts'
 import { Votes } from '../../../../actors/training/trainer/loops/devices/votes.ts'
 import { Generation } from '../../../../actors/training/trainer/loops/generations-core.ts'
 import { type SynchronousInit, SynchronousSession } from '../../../../actors/training/trainer/loops/synchronous.ts'
@@ -39,7 +45,10 @@ async function until(condition: () => boolean): Promise<void> {
   while (!condition()) await setTimeout(5, undefined, { signal: deadline })
 }
 
-/** @param slot - such as `a/gpu`, or `a/old` for a GPU whose release has no device groups */
+/** The network of each kind of GPU slot. No machine has the address of `lost`. */
+const NETWORKS = { trusted: { trustedAddress: '127.0.0.1' }, lost: { trustedAddress: '192.0.2.1' }, ib: { hasInfiniBand: true } }
+
+/** @param slot - such as `a/gpu`, `a/cpu` or `a/trusted`; `a/0.3.0` is a GPU of that release, and `a/old` one without device groups */
 async function openTrainer(t: Test, given: Spec, slot: string, mesh: number, lanes: boolean) {
   const [node, kind] = slot.split('/')
   const spec = resolveSpec({ ...defaults, ...base, ...given })
@@ -63,17 +72,33 @@ async function openTrainer(t: Test, given: Spec, slot: string, mesh: number, lan
   const peers = new Peers(endpoint, peer, silentLogger)
   const clock = new ManualClock()
   const logger = { ...silentLogger, info: (message: string) => void log.push(message) }
-  const common = { run, peers, reporter, logger }
-  const offer = () => offerAnswer({ libp2p: host }, '/device-groups', Promise.resolve('yes'))
-  const groups = kind === 'old' ? undefined : new DeviceGroups({ ...common, clock, askOfDeviceGroups: await offer() })
+  const reported: string[] = []
+  const coordinator = { reportFault: ({ message }: Error) => void reported.push(message), reportUnreachable() {} }
+  const common = { run, peers, reporter, coordinator, logger }
+  const network = NETWORKS[kind] ?? {}
+  const offer = () => offerAnswer({ libp2p: host }, '/device-groups', Promise.resolve(kind === '0.3.0' ? 'yes' : answerOf(network)))
+  const groups = kind === 'old' ? undefined : new DeviceGroups({ ...common, clock, network, askOfDeviceGroups: await offer() })
   const init: SynchronousInit = {
     ...{ ...common, clock: systemClock, random: createRng(peer), sharesMemory: false, deviceGroups: groups },
-    initialState: { load: async () => run.fromSeed(), refreshBest: async () => {}, wrote() {} },
-    coordinator: { reportFault() {}, reportUnreachable() {} }
+    initialState: { load: async () => run.fromSeed(), refreshBest: async () => {}, wrote() {} }
   }
   const member = { trainer: peer, node, slot: `${node}/${kind === 'cpu' ? 'cpu' : 'gpu'}:0`, endpoints: endpoint.endpoints() }
   const session = undefined as SynchronousSession | undefined
-  const trainer = { run, init, log, restarts, faults, epochs, member, clock, groups, stop, session, devices: run.engine.deviceExchange! }
+  const trainer = {
+    run,
+    init,
+    log,
+    restarts,
+    faults,
+    reported,
+    epochs,
+    member,
+    clock,
+    groups,
+    stop,
+    session,
+    devices: run.engine.deviceExchange!
+  }
   peers.on('message', (from, message) => trainer.session?.message(from, message))
   t.teardown(async () => {
     trainer.session?.generation.end()
@@ -154,7 +179,7 @@ for (const lanes of [false, true]) {
 const inBuckets: Spec = { strategyOptions: { stages: 4 } }
 const passesOf = ({ run }: Trainer) => passes.get(run.engine.copied!)!
 
-for (const slots of ['a/gpu a/gpu a/gpu', 'a/gpu b/gpu a/gpu b/gpu a/gpu c/gpu']) {
+for (const slots of ['a/gpu a/gpu a/gpu', 'a/trusted b/trusted a/trusted', 'a/0.3.0 b/0.3.0 a/0.3.0 b/0.3.0 a/0.3.0 c/0.3.0']) {
   t.test(`${slots} sum buckets during the pass, also with empty slices, micro-batches and buckets that are taken back`, async t => {
     const spec = { ...inBuckets, accumulate: 2 }
     const trainers = await openTrainers(t, slots, spec)
@@ -169,6 +194,129 @@ for (const slots of ['a/gpu a/gpu a/gpu', 'a/gpu b/gpu a/gpu b/gpu a/gpu c/gpu']
     t.equal(waiting.size, 0)
   })
 }
+
+for (const lanes of [false, true]) {
+  t.test(`nodes exchange each bucket over ${lanes ? 'native connections' : 'channels'} before the pass has ended`, async t => {
+    const spec = { ...inBuckets, accumulate: 2 }
+    const trainers = await openTrainers(t, 'a/gpu b/gpu a/gpu b/gpu a/gpu', spec, lanes)
+    const [slow, other] = trainers
+    // The first bucket's last float belongs to the last member of each group.
+    const valueOn = (rank: number) => trainers[rank].run.arenas.gradients[slow.run.sizes.size - 1]
+    let before: number | undefined
+    let hasWaited = false
+    passesOf(slow).afterBucket = async step => {
+      if (step === 1) before = valueOn(4)
+      if (step !== 2 || hasWaited) return false
+      await until(() => passesOf(other).early + passesOf(slow).early > 0 && valueOn(4) !== before && valueOn(4) === valueOn(3))
+      hasWaited = true
+      return false
+    }
+    await train(t, trainers, spec)
+    t.ok(hasWaited)
+    t.equal(waiting.size, 0)
+  })
+}
+
+t.test('a step is repeated if a trainer takes back buckets that other nodes already have', async t => {
+  const trainers = await openTrainers(t, 'a/gpu a/gpu b/gpu b/gpu', inBuckets)
+  const passes = passesOf(trainers[0])
+  passes.afterBucket = async step => {
+    if (step === 2) await until(() => passes.early > 0)
+    return step === 2
+  }
+  await begin(trainers)
+  await until(() => trainers[0].reported.length > 0)
+  t.same(trainers[0].reported, ['a script has changed gradients that other nodes already had'])
+  t.equal(trainers[0].run.progress.step, 1)
+  for (const { session } of trainers) session!.generation.end()
+  await train(t, trainers, inBuckets)
+})
+
+t.test('nodes with a trusted network form one group, and copy no gradient to the host', async t => {
+  const trainers = await openTrainers(t, 'a/trusted b/trusted c/trusted b/trusted')
+  await train(t, trainers)
+  t.same(new Set(trainers.map(({ run }) => run.engine.copied!.fromDevice)), new Set([0]))
+  t.same(trainers[0].log, ['info: 4 trainers on 3 nodes sum their gradients through nccl on the trusted network'])
+  t.same(
+    trainers.flatMap(({ epochs }) => epochs),
+    [26, 26]
+  )
+})
+
+for (const [name, slots, line] of [
+  [
+    'one node has no trusted network',
+    'a/trusted a/trusted b/gpu b/gpu',
+    /^info: .* over the mesh, because b was started without --trusted/
+  ],
+  ['one node has lost its address', 'a/trusted a/trusted b/lost b/lost', /^warn: .* over the mesh, because .*cannot listen on its trusted/],
+  ['all have InfiniBand', 'a/ib a/ib b/ib b/ib', /^info: all nodes of this job have InfiniBand; if they are started with --trusted/]
+] as const) {
+  t.test(`the nodes exchange over the mesh and say why if ${name}`, async t => {
+    const trainers = await openTrainers(t, slots)
+    await train(t, trainers)
+    t.match(trainers[0].log[0], line)
+    t.match(trainers[0].log, [/./, /2 trainers sum their gradients through nccl, and each exchanges its slice/])
+  })
+}
+
+t.test('a group that spans nodes and gives a wrong sum is replaced by a group on each node', async t => {
+  const trainers = await openTrainers(t, 'a/trusted a/trusted b/trusted b/trusted')
+  const { open } = trainers[3].devices
+  trainers[3].devices.open = async group => (await open(group)).map(value => (group.invitation === undefined ? value : 0))
+  await train(t, trainers)
+  t.match(trainers[0].log, [
+    /^warn: .* nccl failed its test on the trusted network: the devices gave a wrong sum/,
+    /each exchanges its slice/
+  ])
+})
+
+t.test('the survivors of a group that spans nodes abort its collective, and continue with their own state', async t => {
+  const trainers = await openTrainers(t, 'a/trusted a/trusted b/trusted')
+  const [dying, survivors] = [trainers[2], trainers.slice(0, 2)]
+  const { allreduce } = dying.devices
+  dying.devices.allreduce = contribution => (dying.run.progress.step < 2 ? allreduce(contribution) : never())
+  await begin(trainers)
+  await until(() => trainers.every(({ run, groups }) => run.progress.step === 2 && groups!.busy) && waiting.size > 0)
+  await dying.stop()
+  await until(() => survivors.every(({ init }) => init.peers.channel(dying.member.trainer) === undefined))
+  for (const { clock } of survivors) await clock.advance(ABORT_GRACE_MS)
+  await until(() => survivors.every(({ groups }) => !groups!.busy))
+  for (const { run, session } of survivors) {
+    t.equal(run.progress.step, 2)
+    session!.generation.end()
+  }
+  await train(t, survivors)
+})
+
+t.test('no member applies a sum unless all have finished it, because an aborted member may have sent wrong values', async t => {
+  const trainers = await openTrainers(t, 'a/trusted b/trusted')
+  const [first, second] = trainers
+  const { allreduce } = second.devices
+  second.devices.allreduce = async contribution => {
+    await allreduce(contribution)
+    if (second.run.progress.step === 1 && second.reported.length === 0) throw new Error('the group was aborted')
+  }
+  await begin(trainers)
+  await until(() => second.reported.length > 0 && !first.groups!.busy)
+  for (const { session } of trainers) session!.generation.end()
+  await Promise.all(trainers.map(({ run }) => run.hash()))
+  t.same([first.run.progress.step, second.run.progress.step], [1, 1])
+  await train(t, trainers)
+  t.match(first.log.at(-1), /^warn: .* over the mesh, because a sum over the trusted network has failed: the group was aborted/)
+})
+
+t.test('a member of a group that spans nodes restarts if its collective cannot be aborted', async t => {
+  const trainers = await openTrainers(t, 'a/trusted b/trusted')
+  const [stuck] = trainers
+  Object.assign(stuck.devices, { allreduce: never, abort() {} })
+  await begin(trainers)
+  await until(() => waiting.size > 0 && stuck.groups!.busy && stuck.groups!.path === 'nccl')
+  stuck.session!.generation.end()
+  await stuck.clock.advance(ABORT_GRACE_MS + ABORT_TIMEOUT_MS)
+  t.match(stuck.restarts, [{ message: /still summing gradients after its group was aborted/ }])
+  waiting.clear()
+})
 
 t.test('a pass that runs out of memory is repeated at first, and later restarts its trainer but leaves nobody in a collective', async t => {
   const trainers = await openTrainers(t, 'a/gpu a/gpu a/gpu', inBuckets)
@@ -194,25 +342,27 @@ t.test('a member that has left before another one began the generation is not wa
   t.equal(await votes.cast(['a', 'b'], Float32Array.of(1)), undefined)
 })
 
-t.test(`wherever a generation ends, no trainer is left in a collective (seed ${SEED})`, async t => {
-  const spec = { ...inBuckets, epochs: 40, lr: 0.001 }
-  const trainers = await openTrainers(t, 'a/gpu a/gpu a/gpu b/gpu b/gpu', spec)
-  const random = createRng(SEED)
-  const turns = async (most: number) => {
-    for (let turn = random.int(most); turn > 0; turn--) await setImmediate()
-  }
-  for (let round = 0; round < 15; round++) {
-    const members = round % 2 === 0 ? trainers : trainers.slice(0, 3)
-    const step = Math.max(...trainers.map(({ run }) => run.progress.step))
-    await begin(members)
-    // The other generations end while their groups form.
-    if (round % 3 === 0) await until(() => members.some(({ run }) => run.progress.step > step || run.finished))
-    await Promise.all(members.map(({ session }) => turns(60).then(() => session!.generation.end())))
-    await Promise.all(members.map(({ run }) => run.hash()))
-  }
-  await train(t, trainers, spec)
-  t.equal(waiting.size, 0)
-})
+for (const kind of ['gpu', 'trusted']) {
+  t.test(`wherever a generation of ${kind} slots ends, no trainer is left in a collective (seed ${SEED})`, async t => {
+    const spec = { ...inBuckets, epochs: 40, lr: 0.001 }
+    const trainers = await openTrainers(t, 'a/* a/* a/* b/* b/*'.replaceAll('*', kind), spec)
+    const random = createRng(SEED)
+    const turns = async (most: number) => {
+      for (let turn = random.int(most); turn > 0; turn--) await setImmediate()
+    }
+    for (let round = 0; round < 15; round++) {
+      const members = round % 2 === 0 ? trainers : trainers.slice(0, 3)
+      const step = Math.max(...trainers.map(({ run }) => run.progress.step))
+      await begin(members)
+      // The other generations end while their groups form.
+      if (round % 3 === 0) await until(() => members.some(({ run }) => run.progress.step > step || run.finished))
+      await Promise.all(members.map(({ session }) => turns(60).then(() => session!.generation.end())))
+      await Promise.all(members.map(({ run }) => run.hash()))
+    }
+    await train(t, trainers, spec)
+    t.equal(waiting.size, 0)
+  })
+}
 
 t.test('a node whose devices fail their test exchanges on the host and says why, and the other nodes keep their groups', async t => {
   const trainers = await openTrainers(t, 'a/gpu a/gpu b/gpu b/gpu c/gpu c/gpu')

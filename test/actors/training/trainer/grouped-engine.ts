@@ -1,4 +1,5 @@
 // The softmax example on a pretended GPU, whose collectives meet in this process and block the engine's later calls, as NCCL's do.
+import { randomUUID } from 'node:crypto'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import { deviceSlice } from '../../../../actors/training/collectives/two-level-core.ts'
@@ -8,22 +9,24 @@ import type { Engine, EngineArenas, EngineDefinition } from '../../../../actors/
 import { createOptimizer } from '../../../../actors/training/optimizers/index.ts'
 import softmax from '../../../../examples/softmax-engine.ts'
 
-/** The collectives that some members have entered, by their group's folder. */
+/** The collectives that some members have entered, by their group's invitation or folder. */
 export const waiting = new Map<string, { parts: Float32Array[]; count: number } & PromiseWithResolvers<void>>()
 
 /** What a test does to the passes of an engine that has buckets. `afterBucket` may throw, or return true to take the buckets back. */
 export const passes = new WeakMap<object, { early: number; afterBucket?(step: number): Promise<boolean> | boolean }>()
 
+type Group = DeviceGroupInit & { aborted: PromiseWithResolvers<never> }
+
 /** Replaces `values` with the members' sum. */
-async function sum({ folder, rank, size }: DeviceGroupInit, values: Float32Array): Promise<void> {
-  const meeting = waiting.get(folder) ?? { parts: [], count: 0, ...Promise.withResolvers<void>() }
-  waiting.set(folder, meeting)
+async function sum({ folder, invitation = folder, rank, size, aborted }: Group, values: Float32Array): Promise<void> {
+  const meeting = waiting.get(invitation) ?? { parts: [], count: 0, ...Promise.withResolvers<void>() }
+  waiting.set(invitation, meeting)
   meeting.parts[rank] = values.slice()
   if (++meeting.count === size) {
-    waiting.delete(folder)
+    waiting.delete(invitation)
     setImmediate(meeting.resolve)
   }
-  await meeting.promise
+  await Promise.race([meeting.promise, aborted.promise])
   values.set(values.map((_, i) => meeting.parts.reduce((total, part) => total + part[i], 0)))
 }
 
@@ -37,9 +40,10 @@ const grouped: EngineDefinition = {
     const inTurn = pLimit(1)
     let host: EngineArenas
     let device: EngineArenas
-    let group: DeviceGroupInit
+    let group: Group
     const own = () => device.gradients.subarray(0, -TAIL)
-    const slice = () => deviceSlice(group.rank, group.size, own().length)
+    const slice = ([start, end]: Bucket = [0, own().length]) =>
+      deviceSlice(group.rank, group.size, end - start).map(at => start + at) as Bucket
     const { total } = engine.layout
     const starts = [3, 2, 1, 0].map(quarter => Math.floor((total * quarter) / 4))
     const hasBuckets = (context.buckets ?? 1) > 1
@@ -112,7 +116,7 @@ const grouped: EngineDefinition = {
         probe: () => inTurn(() => 'nccl'),
         open: init =>
           inTurn(async () => {
-            group = init
+            group = { ...init, aborted: Promise.withResolvers() }
             const known = Float32Array.from(init.known)
             await sum(group, known)
             return [...known]
@@ -121,14 +125,20 @@ const grouped: EngineDefinition = {
         reduceScatter: contribution =>
           summing(contribution, async () => {
             await reduce(contribution)
-            if (contribution.isLast !== false) download(...slice())
+            if (contribution.dividesBuckets) for (const bucket of contribution.buckets!) download(...slice(bucket))
+            else if (contribution.isLast !== false) download(...slice())
           }),
-        allGather: () =>
+        allGather: divided =>
           inTurn(async () => {
-            const [start, end] = slice()
-            own().fill(0).set(host.gradients.subarray(start, end), start)
+            own().fill(0)
+            for (const [start, end] of divided?.map(slice) ?? [slice()]) own().set(host.gradients.subarray(start, end), start)
             await sum(group, own())
           }),
+        invite: async () => randomUUID(),
+        abort() {
+          waiting.delete(group.invitation!)
+          group.aborted.reject(new Error('the group was aborted'))
+        },
         close: () => inTurn(() => {})
       }
     }

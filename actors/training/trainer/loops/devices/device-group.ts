@@ -1,5 +1,5 @@
 import { type Clock, CrashedError, repeat } from '../../../../../common/index.ts'
-import type { NodeLevel, NodeSum } from '../../../collectives/two-level.ts'
+import type { BucketListener, NodeLevel, NodeSum } from '../../../collectives/two-level.ts'
 import type { DeviceExchange } from '../../../engines/device-exchange.ts'
 import type { Votes } from './votes.ts'
 
@@ -7,6 +7,10 @@ import type { Votes } from './votes.ts'
 export const OPEN_TIMEOUT_MS = 120_000
 /** A collective may still succeed after a member has left, if that member had finished its own part. */
 export const LOST_MEMBER_GRACE_MS = 5000
+/** A group that spans nodes is aborted this long after its generation has ended, or after a member was lost. */
+export const ABORT_GRACE_MS = 2000
+/** An engine that has not left its collective this long after that is restarted. */
+export const ABORT_TIMEOUT_MS = 30_000
 const TICK_MS = 250
 /** Its length is a prime, so that the last slice has a remainder. */
 const KNOWN = Array.from({ length: 61 }, (_, i) => i + 1)
@@ -34,6 +38,14 @@ export interface MemberInit {
   clock: Clock
   /** The generation's signal. */
   signal: AbortSignal
+  /** It is set if the members are on several nodes. */
+  span?: {
+    invitation: string
+    /** Ends this member's wait for votes. */
+    abandonVotes(): void
+    /** Reports that the group has failed, although this trainer's state is intact. */
+    fault(error: Error): void
+  }
   /** Has this trainer restarted. */
   restart(error: Error): void
   /** Called if forming the group has cost a timeout or a restart, although no member was lost, so that it should not be tried again. */
@@ -41,7 +53,7 @@ export interface MemberInit {
 }
 
 /**
- * One trainer's membership of a node's device group for one generation.
+ * One trainer's membership of a device group for one generation.
  *
  * A collective blocks the engine until every member has entered it, and cannot be cancelled safely. The members therefore vote before each
  * one, so that all enter it or none does, wherever the generation ends. Only a death or a hang can then leave a member inside, and that
@@ -49,6 +61,9 @@ export interface MemberInit {
  *
  * A member votes whenever it has buckets that have not been summed, and the collective covers those that all members have. No member
  * promises gradients that it has yet to compute, so a step may fail at any point.
+ *
+ * A group that spans nodes holds all copies of the state, so its members must not restart together. They abort the collective instead. An
+ * aborted kernel may still send wrong values to the others, so each step ends with a vote in which all members confirm their sums.
  */
 export class DeviceGroup implements NodeLevel {
   /** Whether the engine is in a call that involves the other members. */
@@ -57,6 +72,10 @@ export class DeviceGroup implements NodeLevel {
   /** The latest vote with its collective. It never rejects. */
   #current: Promise<unknown> = Promise.resolve()
   #hasWorked = false
+  /** Whether a member has taken back buckets that other nodes already have. */
+  #isWithdrawn = false
+  /** It is set if each bucket is divided among the members, which then exchange it with the other nodes at once. */
+  #listener: BucketListener | undefined
   /** The number of buckets. Without any, all gradients count as one. */
   readonly #buckets: number
   /** How many buckets of the current step this member has computed, and how many the group has summed. */
@@ -67,6 +86,8 @@ export class DeviceGroup implements NodeLevel {
   constructor(init: MemberInit) {
     this.#init = init
     this.#buckets = init.engine.buckets?.length ?? 1
+    const { span, signal, clock } = init
+    if (span !== undefined) signal.addEventListener('abort', () => clock.setTimer(ABORT_GRACE_MS, span.abandonVotes))
   }
 
   get hasBuckets(): boolean {
@@ -75,13 +96,13 @@ export class DeviceGroup implements NodeLevel {
 
   /** Forms the group and sums a known vector. @returns the reason if the group cannot be used */
   async open(folder: string): Promise<string | undefined> {
-    const { engine, rank, trainers } = this.#init
+    const { engine, rank, trainers, span } = this.#init
     const size = trainers.length
     const known = KNOWN.map(value => value * (rank + 1))
     let problem: string | undefined = 'a member has left'
     await this.#together(async () => {
       try {
-        const opening = engine.open({ folder, rank, size, known, timeoutMs: OPEN_TIMEOUT_MS / 2 })
+        const opening = engine.open({ folder, invitation: span?.invitation, rank, size, known, timeoutMs: OPEN_TIMEOUT_MS / 2 })
         const sum = await this.#watch('forming its group', OPEN_TIMEOUT_MS, opening, this.#init.giveUp)
         const isRight = KNOWN.every((value, i) => sum[i] === (value * size * (size + 1)) / 2)
         problem = isRight ? undefined : 'the devices gave a wrong sum for a known vector'
@@ -94,6 +115,10 @@ export class DeviceGroup implements NodeLevel {
     return problem
   }
 
+  divideBuckets(listener: BucketListener): void {
+    this.#listener = listener
+  }
+
   sumFrom(collective: NodeSum, from: number): void {
     const ready = this.#init.engine.buckets!.findIndex(([start]) => start < from)
     this.#step.isRevised ||= ready === 0
@@ -103,14 +128,14 @@ export class DeviceGroup implements NodeLevel {
   async sum(collective: NodeSum): Promise<boolean> {
     const isSummed = await this.#sumUpTo(collective, this.#buckets)
     this.#step = { ready: 0, summed: 0, isRevised: false }
-    return isSummed
+    return isSummed && (this.#init.span === undefined || (await this.#together(async () => {})))
   }
 
   allGather(): Promise<boolean> {
     const { engine, tail, timeoutMs } = this.#init
     return this.#together(votes => {
       tail.set(votes.at(-1)!.tail)
-      return this.#watch('gathering gradients', timeoutMs, engine.allGather())
+      return this.#watch('gathering gradients', timeoutMs, engine.allGather(this.#listener && engine.buckets))
     })
   }
 
@@ -125,7 +150,7 @@ export class DeviceGroup implements NodeLevel {
     const giveUp = () => this.#hasWorked || this.#hasLostMember() || this.#init.giveUp()
     await this.#watch('leaving its group', timeoutMs, engine.close(), giveUp, false).catch(error => {
       giveUp()
-      this.#failed(error)
+      this.#restart(error)
       throw error
     })
   }
@@ -141,12 +166,17 @@ export class DeviceGroup implements NodeLevel {
   }
 
   /** Sums the buckets that all members have. It depends only on the votes, so all members make the same calls. */
-  #sumReady(collective: NodeSum, votes: Vote[]): Promise<void> {
+  async #sumReady(collective: NodeSum, votes: Vote[]): Promise<void> {
     const { engine, tail, timeoutMs } = this.#init
     const step = this.#step
     const end = Math.min(...votes.map(vote => vote.ready))
     const isLast = end === this.#buckets
     const restore = isLast && votes.some(vote => vote.isRevised)
+    const listener = this.#listener
+    if (restore && listener !== undefined) {
+      this.#isWithdrawn = true
+      return listener.withdrawn()
+    }
     const buckets = engine.buckets?.slice(restore ? 0 : step.summed, end)
     const isComputing = step.ready < this.#buckets
     const empty = !isComputing && tail.at(-1) === 0
@@ -155,23 +185,26 @@ export class DeviceGroup implements NodeLevel {
       tail.fill(0)
       for (const vote of votes) for (const [i, value] of vote.tail.entries()) tail[i]! += value
     }
-    const contribution = buckets === undefined ? { empty } : { empty, buckets, isLast, isComputing, restore }
-    return this.#watch('summing gradients', timeoutMs, engine[collective](contribution))
+    const dividesBuckets = listener !== undefined
+    const contribution = buckets === undefined ? { empty } : { empty, buckets, isLast, isComputing, restore, dividesBuckets }
+    await this.#watch('summing gradients', timeoutMs, engine[collective](contribution))
+    listener?.summed(end)
   }
 
   /** Runs `collective` if all members vote for it. A member that has voted must enter it, even if the generation has ended meanwhile. */
   #together(collective: (votes: Vote[]) => Promise<void>): Promise<boolean> {
-    const { votes, trainers, tail, signal } = this.#init
+    const { votes, trainers, tail, signal, span } = this.#init
     if (signal.aborted) return Promise.resolve(false)
     const run = async () => {
       const { ready, isRevised } = this.#step
       const cast = await votes.cast(trainers, Float32Array.of(ready, Number(isRevised), ...tail))
       if (cast === undefined) return false
       await collective(cast.map(values => ({ ready: values[0]!, isRevised: values[1] === 1, tail: values.subarray(2) })))
-      return true
+      return !this.#isWithdrawn
     }
     const outcome = run().catch(error => {
-      this.#failed(error)
+      if (span === undefined) this.#restart(error)
+      else span.fault(error)
       return false
     })
     this.#current = outcome
@@ -183,22 +216,32 @@ export class DeviceGroup implements NodeLevel {
   }
 
   /** The error is wrapped, because an engine's `InvalidParametersError` would fail the whole job. */
-  #failed(cause: Error): void {
+  #restart(cause: Error): void {
     this.#init.restart(new CrashedError(`the exchange on the devices failed: ${cause.message}`, { cause }))
   }
 
-  /** Restarts the trainer if `work` hangs. Time is counted in ticks, so that a suspension of the machine does not count. */
+  /**
+   * Restarts the trainer if `work` hangs, after it has tried to abort a group that spans nodes. Time is counted in ticks, so that a
+   * suspension of the machine does not count.
+   */
   async #watch<T>(activity: string, timeoutMs: number, work: Promise<T>, onHung?: () => void, needsMembers = true): Promise<T> {
-    const { clock } = this.#init
+    const { clock, engine, span, signal } = this.#init
+    const canAbort = span !== undefined && needsMembers
     let [elapsedMs, lostMs] = [0, 0]
+    let abortedAtMs: number | undefined
     const cancel = repeat(clock, TICK_MS, () => {
       elapsedMs += TICK_MS
-      if (needsMembers && this.#hasLostMember()) lostMs += TICK_MS
-      if (elapsedMs < timeoutMs && lostMs < LOST_MEMBER_GRACE_MS) return
+      if (needsMembers && (this.#hasLostMember() || (canAbort && signal.aborted))) lostMs += TICK_MS
+      if (elapsedMs < timeoutMs && lostMs < (canAbort ? ABORT_GRACE_MS : LOST_MEMBER_GRACE_MS)) return
+      if (canAbort && abortedAtMs === undefined) {
+        abortedAtMs = elapsedMs
+        engine.abort!()
+      }
+      if (abortedAtMs !== undefined && elapsedMs < abortedAtMs + ABORT_TIMEOUT_MS) return
       cancel()
       if (lostMs === 0) onHung?.()
-      const when = lostMs > 0 ? 'when another trainer of its node was lost' : `after ${Math.round(timeoutMs / 1000)} s`
-      this.#failed(new Error(`the trainer was still ${activity} ${when}`))
+      const lost = span === undefined ? 'when another trainer of its node was lost' : 'after its group was aborted'
+      this.#restart(new Error(`the trainer was still ${activity} ${lostMs > 0 ? lost : `after ${Math.round(timeoutMs / 1000)} s`}`))
     })
     this.busy = true
     try {

@@ -4,29 +4,35 @@ import { join } from 'node:path'
 import pLimit from 'p-limit'
 import { scaledByLoad } from '../../../../../mesh/index.ts'
 import type { GroupMember } from '../../../../jobs/records.ts'
-import { allToAll } from '../../../collectives/native/all-to-all.ts'
 import { deviceGroupsOf } from '../../../collectives/two-level-core.ts'
 import { TAIL } from '../../../engines/arenas.ts'
+import type { Bucket } from '../../../engines/device-exchange.ts'
 import { deviceExchangeConflictOf } from '../../../job/checks.ts'
+import type { NodeNetwork } from '../../../trusted-network.ts'
 import { type AskPeers, isUnknownQuestion } from '../../network/ask-peers.ts'
 import type { SessionInit } from '../../session/session.ts'
 import type { Generation } from '../generations-core.ts'
-import { DeviceGroup } from './device-group.ts'
+import { openBeacon, problemReaching } from './beacon.ts'
+import { DeviceGroup, type MemberInit } from './device-group.ts'
+import { commonBuckets, networksIn, Offers } from './offers.ts'
 import { Votes } from './votes.ts'
 
 /** How long a collective may take in a job without a step timeout. */
 const COLLECTIVE_TIMEOUT_MS = 60_000
-const LIBRARY_BYTES = 16
 /** The folder in the job's folder where a node's trainers meet, and the file in it that says not to try another group. */
 const FOLDER = '.device-groups'
 const HUNG_FILE = 'hung'
 const HUNG_REASON =
   "a group of this node's devices hung or crashed while it formed; on GPUs, the usual cause is that ACS or the IOMMU blocks direct copies " +
   'between them, so turn those off in the BIOS, or start the node with NCCL_P2P_DISABLE=1'
+const INFINIBAND_HINT =
+  'all nodes of this job have InfiniBand; if they are started with --trusted-network INTERFACE, NCCL moves the gradients directly ' +
+  'between their GPUs, unencrypted, instead of through host memory'
 
-export interface DeviceGroupsInit extends Pick<SessionInit, 'run' | 'peers' | 'reporter' | 'clock' | 'logger'> {
+export interface DeviceGroupsInit extends Pick<SessionInit, 'run' | 'peers' | 'reporter' | 'coordinator' | 'clock' | 'logger'> {
   /** Asks a question that only releases with device groups have. */
   askOfDeviceGroups: AskPeers
+  network?: NodeNetwork
 }
 
 /** The device groups of one generation. */
@@ -35,11 +41,13 @@ export interface Grouping {
   groups: number[][]
   /** It is absent if this rank is a group of its own. */
   own: DeviceGroup | undefined
+  /** It is set if the groups exchange each of these buckets as soon as they have summed it. */
+  buckets?: Bucket[] | undefined
 }
 
 /** Forms a trainer's device group anew for each generation, or decides that it exchanges on the host, and reports which it does. */
 export class DeviceGroups {
-  /** Where this trainer sums gradients with the others of its node: `nccl`, `gloo` or `host`. */
+  /** Where this trainer sums gradients with the others of its group: `nccl`, `gloo` or `host`. */
   path = 'host'
   readonly #init: DeviceGroupsInit
   readonly #votes: Votes
@@ -48,6 +56,11 @@ export class DeviceGroups {
   #group: DeviceGroup | undefined
   #isProbing = false
   #reported = ''
+  /** The networks of the latest generation's ranks. It is undefined if one of them runs release 0.3.0. */
+  #networks: NodeNetwork[] | undefined
+  /** Why no group that spans nodes is tried again, either with these trainers or, without `trainers`, with any. */
+  #spanFailure: { reason: string; trainers?: string } | undefined
+  #hasHinted = false
 
   constructor(init: DeviceGroupsInit) {
     const { peers } = init
@@ -68,19 +81,23 @@ export class DeviceGroups {
    * @throws UnreachableError if a connection closes meanwhile
    */
   async applies(generation: Generation): Promise<boolean> {
-    const { peers, askOfDeviceGroups } = this.#init
-    const { members } = generation.record
-    if (!members.some(member => this.#matesOf(member, members).length > 1)) return false
+    const { peers, askOfDeviceGroups, network = {} } = this.#init
+    const { record, rank, signal } = generation
+    const { members } = record
+    const hasMates = members.some(member => this.#matesOf(member, members).length > 1)
+    if (!hasMates && !this.#couldSpan(members)) return false
     const others = members.flatMap(({ trainer }) => (trainer === peers.self ? [] : trainer))
     try {
-      await askOfDeviceGroups(others, generation.signal)
-      return true
+      this.#networks = networksIn(await askOfDeviceGroups(others, signal))?.toSpliced(rank, 0, network)
     } catch (error) {
       if (!isUnknownQuestion(error)) throw error
-      const [first] = this.#matesOf(members[generation.rank]!, members)
-      if (first?.trainer === peers.self) this.#reportHost(generation, 'warn', 'a trainer of the job runs an older release')
+      const [first] = this.#matesOf(members[rank]!, members)
+      if (hasMates && first?.trainer === peers.self) this.#reportHost(generation, 'warn', 'a trainer of the job runs an older release')
       return false
     }
+    if (this.#triesToSpan(members)) return true
+    if (rank === 0 && this.#couldSpan(members)) this.#explainNoSpan(generation)
+    return hasMates
   }
 
   /** Leaves the previous generation's group. Its last collective may still write to the `gradients` arena until this resolves. */
@@ -101,15 +118,92 @@ export class DeviceGroups {
   async #form(generation: Generation): Promise<Grouping | undefined> {
     const { record, rank, signal } = generation
     const { members } = record
-    const mates = this.#matesOf(members[rank]!, members)
+    const offers = new Offers(this.#init, generation)
+    const triesToSpan = this.#triesToSpan(members)
+    const mates = triesToSpan ? members : this.#matesOf(members[rank]!, members)
     const { library = '', ...unable } = mates.length > 1 ? await this.#probe() : {}
     if (unable.reason !== undefined) this.#reportHost(generation, unable.level ?? 'warn', unable.reason)
     const trainers = mates.map(mate => mate.trainer)
     this.#votes.begin(record.generation, trainers, signal)
-    const libraries = await this.#shareLibrary(generation, 'offered', library)
+    const libraries = await offers.words('offered', library)
+    if (triesToSpan && libraries.every(other => other === library && other !== '')) {
+      const problem = await this.#span(generation, offers, library)
+      signal.throwIfAborted()
+      if (problem === undefined) return { groups: [[...members.keys()]], own: this.#group }
+      await this.#close()
+      if (rank === 0) this.#report(generation, 'warn', `the nodes exchange their gradients over the mesh, because ${problem}`)
+    }
+    return await this.#formOnNodes(generation, offers, libraries)
+  }
+
+  /** Forms one group of all ranks. @returns the reason if that has failed on any of them */
+  async #span(generation: Generation, offers: Offers, library: string): Promise<string | undefined> {
+    const { run, network, coordinator } = this.#init
+    const { record, rank, signal } = generation
+    const { members } = record
+    const trainers = members.map(member => member.trainer).join()
+    const unreached = await this.#reachOthers(generation, offers, network!.trustedAddress!)
+    if (unreached !== undefined) return unreached
+    const inviting = rank === 0 ? run.engine.deviceExchange!.invite!() : Promise.resolve(undefined)
+    const own = await inviting.then(
+      invitation => ({ invitation, problem: undefined }),
+      ({ message }: Error) => ({ invitation: undefined, problem: message.slice(0, 200) })
+    )
+    const { invitation, problem: uninvited } = (await offers.values('invited', own))[0]!
+    const span: MemberInit['span'] = {
+      invitation: invitation ?? '',
+      abandonVotes: () => this.#votes.abandon(record.generation),
+      fault: error => {
+        if (signal.aborted) return
+        // If a member has died, the next generation has other trainers.
+        this.#spanFailure = { reason: `a sum over the trusted network has failed: ${error.message}`, trainers }
+        coordinator.reportFault(error)
+      }
+    }
+    const failed = uninvited ?? (await offers.firstProblem('spanned', await this.#open(generation, [...members.keys()], span)))
+    signal.throwIfAborted()
+    if (failed !== undefined) {
+      // All ranks have answered, so no death has caused this, and another attempt might take a minute too.
+      this.#spanFailure = { reason: `${library} failed its test on the trusted network: ${failed}` }
+      return this.#spanFailure.reason
+    }
+    this.path = library
+    const ranks = `${members.length} trainers on ${new Set(members.map(member => member.node)).size} nodes`
+    if (rank === 0) this.#report(generation, 'info', `${ranks} sum their gradients through ${library} on the trusted network`)
+    return undefined
+  }
+
+  /** Returns why the ranks cannot form one group, without asking their library. All get the same answer. */
+  async #reachOthers({ record, rank }: Generation, offers: Offers, address: string): Promise<string | undefined> {
+    const { members } = record
+    const { reason, trainers } = this.#spanFailure ?? {}
+    const hasFailed = reason !== undefined && (trainers === undefined || trainers === members.map(member => member.trainer).join())
+    let problem = hasFailed ? reason : undefined
+    if (this.#init.run.engine.deviceExchange!.invite === undefined) problem = "this engine's groups cannot span nodes"
+    const listening = await openBeacon(address).catch(({ message }: Error) => {
+      problem ??= `a trainer cannot listen on its trusted network: ${message}`
+    })
+    try {
+      const all = await offers.values('beacons', { beacon: listening?.beacon })
+      const firsts = members.flatMap(({ node }, other) => {
+        const isFirst = node !== members[rank]!.node && members.findIndex(member => member.node === node) === other
+        return (isFirst && all[other]!.beacon) || []
+      })
+      problem ??= (await Promise.all(firsts.map(beacon => problemReaching(beacon, address)))).find(found => found !== undefined)
+      return await offers.firstProblem('reached', problem)
+    } finally {
+      listening?.close()
+    }
+  }
+
+  /** Forms a group on each node that has several ranks with the same library. */
+  async #formOnNodes(generation: Generation, offers: Offers, libraries: string[]): Promise<Grouping | undefined> {
+    const { record, rank, signal } = generation
+    const { members } = record
+    const library = libraries[rank]!
     const offered = deviceGroupsOf(members, libraries).find(group => group.includes(rank))!
     const problem = offered.length > 1 ? await this.#open(generation, offered) : undefined
-    const opened = await this.#shareLibrary(generation, 'opened', problem === undefined ? library : '')
+    const opened = await offers.words('opened', problem === undefined ? library : '')
     // A group is used only if it works on all its members.
     const broken = deviceGroupsOf(members, libraries).filter(group => group.some(member => opened[member] === ''))
     const working = libraries.map((name, member) => (broken.some(group => group.includes(member)) ? '' : name))
@@ -124,7 +218,32 @@ export class DeviceGroups {
       if (problem !== undefined) this.#reportHost(generation, 'warn', `${library} failed its test: ${problem}`)
     }
     signal.throwIfAborted()
-    return groups.length < members.length ? { groups, own: this.#group } : undefined
+    if (groups.length === members.length) return undefined
+    if (groups.length === 1 || this.#networks === undefined) return { groups, own: this.#group }
+    const all = await offers.values('buckets', { buckets: this.#group && this.#init.run.engine.deviceExchange!.buckets })
+    const grouped = groups.filter(group => group.length > 1).flat()
+    return { groups, own: this.#group, buckets: commonBuckets(grouped.map(member => all[member]!.buckets)) }
+  }
+
+  /** Whether the job and its devices allow one group of these trainers, which are on several nodes. */
+  #couldSpan(members: readonly GroupMember[]): boolean {
+    return members.some(({ node }) => node !== members[0]!.node) && members.every(member => this.#matesOf(member, members).length > 0)
+  }
+
+  #triesToSpan(members: readonly GroupMember[]): boolean {
+    return this.#couldSpan(members) && this.#networks?.every(({ trustedAddress }) => trustedAddress !== undefined) === true
+  }
+
+  /** Tells the user, once, what a trusted network on all nodes would change. */
+  #explainNoSpan(generation: Generation): void {
+    const { members } = generation.record
+    const networks = this.#networks ?? []
+    const untrusted = members.find((_, rank) => networks[rank]?.trustedAddress === undefined)!
+    const isPartly = networks.some(({ trustedAddress }) => trustedAddress !== undefined)
+    if (this.#hasHinted || !(isPartly || (networks.length > 0 && networks.every(({ hasInfiniBand }) => hasInfiniBand)))) return
+    this.#hasHinted = true
+    const partly = `the nodes exchange their gradients over the mesh, because ${untrusted.node} was started without --trusted-network`
+    this.#init.reporter.event({ type: 'log', level: 'info', message: isPartly ? partly : INFINIBAND_HINT, node: members[0]!.node })
   }
 
   /** Returns the trainers that could form a group with `member`, including itself. */
@@ -154,24 +273,15 @@ export class DeviceGroups {
     }
   }
 
-  /** Returns the library of every rank. */
-  async #shareLibrary({ record, rank, signal }: Generation, what: string, library: string): Promise<string[]> {
-    const { peers, run, logger } = this.#init
-    const { generation, members } = record
-    const init = { generation, members, rank, endpoint: peers.endpoint, array: run.arenas.gradients, logger, signal }
-    const others = [...members.keys()].filter(other => other !== rank)
-    const theirs = await allToAll(init, `devices/${what}`, others, () => Buffer.from(library.padEnd(LIBRARY_BYTES)))
-    return members.map((_, other) => theirs.get(other)?.toString().trim() ?? library)
-  }
-
   /** @returns the reason if the group cannot be used */
-  async #open({ record, rank, signal }: Generation, ranks: number[]): Promise<string | undefined> {
+  async #open({ record, rank, signal }: Generation, ranks: number[], span?: MemberInit['span']): Promise<string | undefined> {
     const { run, clock, reporter, logger } = this.#init
     const parent = join(run.folder, FOLDER)
-    const folder = join(parent, `${record.generation}-${ranks[0]}`)
+    const folder = join(parent, `${record.generation}-${span === undefined ? ranks[0] : 'all'}`)
     await mkdir(folder, { recursive: true })
     // All members have left their earlier groups, because they have sent their libraries.
-    for (const name of ranks[0] === rank ? await readdir(parent) : []) {
+    const isFirstOfNode = ranks.find(other => record.members[other]!.node === record.members[rank]!.node) === rank
+    for (const name of isFirstOfNode ? await readdir(parent) : []) {
       if (Number.parseInt(name, 10) < record.generation) await rm(join(parent, name), { recursive: true, force: true })
     }
     this.#group = new DeviceGroup({
@@ -183,8 +293,10 @@ export class DeviceGroups {
       timeoutMs: run.job.spec.stepTimeout || scaledByLoad(COLLECTIVE_TIMEOUT_MS),
       clock,
       signal,
+      span,
       restart: error => reporter.failed(error),
       giveUp() {
+        if (span !== undefined) return
         try {
           writeFileSync(join(parent, HUNG_FILE), '')
         } catch (error) {

@@ -19,6 +19,7 @@ export class Votes {
   /** The latest generation that each connected trainer has left. Its word may arrive before this trainer has begun that generation. */
   readonly #left = new Map<string, number>()
   #generation = 0
+  #abandoned: number | undefined
   #wake = () => {}
 
   /** @param send - it may drop a message if the channel has closed, which {@link disconnected} then reports */
@@ -28,7 +29,7 @@ export class Votes {
   }
 
   /**
-   * Promises the other trainers of this node either a vote or word that none will come. Call it before any of them can ask for a vote, and
+   * Promises the trainers that may be in this one's group either a vote or word that none will come. Call it before any of them can ask for a vote, and
    * after the last vote of the previous generation has been decided.
    */
   begin(generation: number, trainers: readonly string[], signal: AbortSignal): void {
@@ -59,6 +60,12 @@ export class Votes {
     return this.#voters.get(trainer)?.isGone === true
   }
 
+  /** Ends the wait for the pending vote, and for all later ones of a generation. The others may be left in a collective. */
+  abandon(generation: number): void {
+    this.#abandoned = generation
+    this.#wake()
+  }
+
   /** Votes for the next collective. @returns the values of all `trainers`, or undefined if one of them will not enter it */
   async cast(trainers: readonly string[], values: Float32Array): Promise<Float32Array[] | undefined> {
     const others = trainers.filter(trainer => trainer !== this.#self)
@@ -66,6 +73,7 @@ export class Votes {
     const voters = others.map(trainer => this.#voters.get(trainer)!)
     const hasLeft = (trainer: string) => (this.#left.get(trainer) ?? 0) >= this.#generation
     for (;;) {
+      if (this.#abandoned === this.#generation) return undefined
       if (voters.some(({ inbox, isGone }, i) => isGone || (hasLeft(others[i]!) && inbox.length === 0))) return undefined
       if (voters.every(({ inbox }) => inbox.length > 0)) break
       await new Promise<void>(resolve => {

@@ -1,0 +1,66 @@
+/** What the ranks of a generation tell each other about their devices. */
+import { allToAll } from '../../../collectives/native/all-to-all.ts'
+import type { Bucket } from '../../../engines/device-exchange.ts'
+import type { NodeNetwork } from '../../../trusted-network.ts'
+import type { SessionInit } from '../../session/session.ts'
+import type { Generation } from '../generations-core.ts'
+
+/** All ranks must send the same number of bytes. */
+const VALUE_BYTES = 2048
+const WORD_BYTES = 16
+/** The answer of release 0.3.0, whose trainers share only words. */
+const OLD_ANSWER = 'yes'
+
+/** Returns a trainer's answer to the question whether it has device groups. */
+export function answerOf({ trustedAddress, hasInfiniBand }: NodeNetwork): string {
+  return JSON.stringify({ trustedAddress, hasInfiniBand })
+}
+
+/** Returns the networks of these trainers, or undefined if one of them runs release 0.3.0. */
+export function networksIn(answers: readonly string[]): NodeNetwork[] | undefined {
+  return answers.includes(OLD_ANSWER) ? undefined : answers.map(answer => JSON.parse(answer))
+}
+
+/** Returns the buckets of these engines if all have the same. */
+export function commonBuckets(all: readonly (Bucket[] | null | undefined)[]): Bucket[] | undefined {
+  return all.every(buckets => String(buckets) === String(all[0])) ? (all[0] ?? undefined) : undefined
+}
+
+/** Lets all ranks of a generation exchange short values. They must make the same calls. */
+export class Offers {
+  readonly #init: Pick<SessionInit, 'run' | 'peers' | 'logger'>
+  readonly #generation: Generation
+
+  constructor(init: Pick<SessionInit, 'run' | 'peers' | 'logger'>, generation: Generation) {
+    this.#init = init
+    this.#generation = generation
+  }
+
+  /** Returns the word of every rank. */
+  words(topic: string, own: string): Promise<string[]> {
+    return this.#share(topic, own, WORD_BYTES)
+  }
+
+  /** Returns the value of every rank. */
+  async values<Value extends object>(topic: string, own: Value): Promise<Value[]> {
+    return (await this.#share(topic, JSON.stringify(own), VALUE_BYTES)).map(text => JSON.parse(text))
+  }
+
+  /** Returns the first of the ranks' problems, if any has one. */
+  async firstProblem(topic: string, own: string | undefined): Promise<string | undefined> {
+    const all = await this.values(topic, { problem: own?.slice(0, VALUE_BYTES / 8) })
+    return all.find(({ problem }) => problem !== undefined)?.problem
+  }
+
+  async #share(topic: string, own: string, length: number): Promise<string[]> {
+    const { peers, run, logger } = this.#init
+    const { record, rank, signal } = this.#generation
+    const { generation, members } = record
+    const init = { generation, members, rank, endpoint: peers.endpoint, array: run.arenas.gradients, logger, signal }
+    const others = [...members.keys()].filter(other => other !== rank)
+    const bytes = Buffer.alloc(length, ' ')
+    bytes.write(own)
+    const theirs = await allToAll(init, `devices/${topic}`, others, () => bytes)
+    return members.map((_, other) => theirs.get(other)?.toString().trim() ?? own)
+  }
+}

@@ -1,0 +1,52 @@
+/** The network on which a node's operator allows NCCL and Gloo, which neither encrypt nor authenticate. */
+import { readdirSync } from 'node:fs'
+import { networkInterfaces } from 'node:os'
+import { InvalidParametersError } from '../../common/index.ts'
+
+/** The variable from which python/gradmesh_engine/backends.py reads the address. */
+const ADDRESS_VARIABLE = 'GRADMESH_TRUSTED_ADDRESS'
+
+/** What a trainer's node has for an exchange between nodes. */
+export interface NodeNetwork {
+  /** The node's address on its trusted network. */
+  trustedAddress?: string | undefined
+  hasInfiniBand?: boolean | undefined
+}
+
+export interface TrustedNetwork {
+  /** This machine's address there. */
+  address: string
+  /** The variables that keep a trainer's libraries on that network. */
+  env: Record<string, string>
+}
+
+/**
+ * Looks up the interface of `mesh join --trusted-network`.
+ *
+ * @throws InvalidParametersError if this machine has no such interface with an address
+ */
+export function findTrustedNetwork(name: string, env = process.env, interfaces = networkInterfaces()): TrustedNetwork {
+  const addressesOf = (other: string) => (interfaces[other] ?? []).filter(({ scopeid }) => !scopeid)
+  const [first] = Object.hasOwn(interfaces, name) ? addressesOf(name).sort((a, b) => a.family.localeCompare(b.family)) : []
+  if (first === undefined) {
+    const names = Object.keys(interfaces).filter(other => addressesOf(other).length > 0)
+    throw new InvalidParametersError(
+      `--trusted-network ${name}: this machine has no such interface with an address; choose one of ${names.join(', ')}`
+    )
+  }
+  // NCCL would use every RDMA adapter, whatever network it is on. An equals sign makes it compare whole names.
+  const adapters = env['NCCL_IB_HCA'] || adaptersOf(name).join(',').replace(/^./, '=$&')
+  const rdma: TrustedNetwork['env'] =
+    adapters === '' ? { NCCL_IB_DISABLE: '1' } : { NCCL_IB_HCA: adapters, NCCL_IB_DISABLE: env['NCCL_IB_DISABLE'] ?? '0' }
+  return { address: first.address, env: { [ADDRESS_VARIABLE]: first.address, NCCL_SOCKET_IFNAME: `=${name}`, ...rdma } }
+}
+
+/** Returns the RDMA adapters to which an interface belongs. */
+function adaptersOf(name: string): string[] {
+  try {
+    return readdirSync(`/sys/class/net/${name}/device/infiniband`)
+  } catch {
+    // An ordinary interface has no such folder.
+    return []
+  }
+}

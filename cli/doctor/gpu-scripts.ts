@@ -1,0 +1,50 @@
+/** The part of `mesh doctor --gpu` that runs an attached script. The script compares its own result with a plain loop on the CPU. */
+import { join } from 'node:path'
+import type { JobSpec } from '../../actors/training/service-types.ts'
+import { GradmeshError } from '../../common/index.ts'
+import { counted, percent } from '../../common/text/index.ts'
+import type { Finding } from './finding.ts'
+import { attempt, type Bench, runJob, SCRIPT_FILE } from './gpu-jobs.ts'
+import { REPORT, TOLERANCES } from './gpu-training.ts'
+
+const SAMPLES_PER_GPU = 4
+
+export interface ScriptCheck {
+  check: string
+  /** The subject of the finding's message. */
+  subject: string
+  kind: 'loop' | 'trainer'
+  gpus: number
+  split?: Pick<JobSpec, 'shard' | 'pipeline'>
+}
+
+/** Runs a script, the Trainer and both splits on a machine's GPUs. */
+export async function* checkScripts(bench: Bench, gpus: number): AsyncGenerator<Finding> {
+  const first = await checkScript(bench, { check: 'script', subject: 'an attached script', kind: 'loop', gpus })
+  yield first
+  // The others would fail in the same way.
+  if (first.together === undefined) return
+  yield await checkScript(bench, { check: 'script trainer', subject: "Hugging Face's Trainer", kind: 'trainer', gpus })
+  if (gpus === 1) return
+  yield await checkScript(bench, { check: 'script shard', subject: `--shard ${gpus}`, kind: 'loop', gpus, split: { shard: gpus } })
+  yield await checkScript(bench, { check: 'script pipeline', subject: '--pipeline 2', kind: 'loop', gpus: 2, split: { pipeline: 2 } })
+}
+
+export function checkScript({ node, signal, project }: Bench, { check, subject, kind, gpus, split }: ScriptCheck): Promise<Finding> {
+  const script = { model: join(project, SCRIPT_FILE), project, scriptArgs: [kind, String(SAMPLES_PER_GPU * gpus)] }
+  return attempt(check, 'broken', async () => {
+    const job = await runJob(node, { ...script, ...split, trainers: gpus, where: { device: 'gpu' } } as never, signal).catch(error => {
+      if (!(error instanceof GradmeshError && error.message.includes('are not installed'))) throw error
+    })
+    if (job === undefined) return { standing: 'lacks', message: `${subject} was not checked`, mend: 'install transformers and accelerate' }
+    const [, printed] = /the update differs from the CPU's by (\S+)/.exec(job.log.join('\n')) ?? []
+    if (printed === undefined) throw new GradmeshError('the script printed no result')
+    const [updateError, limit] = [Number(printed), TOLERANCES.fp32.update]
+    const difference = `the update differs by ${percent(updateError)} (limit ${percent(limit, 0)})`
+    const finding = { details: job.log.filter(line => /gradients|NCCL/.test(line)), together: { engine: 'pytorch', gpus, updateError } }
+    const trained = `${subject} on ${counted(gpus, 'GPU')}`
+    // A NaN fails this comparison too.
+    if (updateError <= limit) return { ...finding, standing: 'ok', message: `${trained} matches the CPU: ${difference}` }
+    return { ...finding, standing: 'broken', message: `${trained} does not match the CPU: ${difference}`, mend: REPORT }
+  })
+}
