@@ -14,7 +14,7 @@ import { TENSORBOARD } from '../library/commands.ts'
 import { makeFolder } from '../mesh/state/index.ts'
 import type { Context } from './context.ts'
 import { abortable } from './interrupt.ts'
-import { RUN_FILES } from './upload/run-files.ts'
+import { isReadFromRun } from './upload/run-files.ts'
 
 const CONFIG = 'config.json'
 const METRICS = 'metrics.jsonl'
@@ -267,7 +267,7 @@ export class RemoteRun {
     if ((await has('model.onnx')) || !(await has(CONFIG)))
       return await this.#downloadInput(transfer, joinLocation(url, 'model.onnx'), folder, false)
     for (const file of (await storage.list(url, { signal })).files)
-      if (RUN_FILES.test(file.name)) await download(transfer, file, join(folder, file.name))
+      if (isReadFromRun(file.name)) await download(transfer, file, join(folder, file.name))
     this.#urls.set(folder, url)
     return folder
   }

@@ -9,7 +9,7 @@ import { PYTORCH_ENGINE, RESULT_FILE } from '../training/engines/pytorch/names.t
 import { makeJobModelFolder } from './job-model-folder.ts'
 import { writeOutput } from './output-file.ts'
 import { checkLayersFit, type InferenceService, type ResultOptions, readResults, readTestReport } from './results.ts'
-import type { InferenceSpec, ResultBatch, TestReport } from './types.ts'
+import { type InferenceSpec, PRETRAINED_SETTINGS, type ResultBatch, type TestReport } from './types.ts'
 
 export { writeFileAt } from './output-file.ts'
 export { type InferenceProgress, type InferenceService, type ResultOptions, readResults, readTestReport, writeResults } from './results.ts'
@@ -19,8 +19,6 @@ const MODEL_FILES = {
   onnx: ['model.onnx', /^model\.onnx(\.data)?$/],
   pytorch: [RESULT_FILE, /^model(\.safetensors|\.description\.json|\/(?!weights\.safetensors$)\w[\w.-]*)$/]
 } as const
-/** The files that say what the model of a script takes. See pretrained-run.ts. */
-const PRETRAINED_SETTINGS = /^pretrained\/(config|tokenizer|tokenizer_config|preprocessor_config)\.json$/
 
 export interface InferenceOptions extends Omit<InferenceSpec, 'kind' | 'task' | 'trainers'>, ResultOptions {
   /** The number of devices. @default all */

@@ -14,6 +14,7 @@ const size = z.int().positive()
 const configSchema = z.looseObject({
   architectures: z.array(z.string()).nullish(),
   id2label: z.record(z.string(), z.coerce.string()).nullish(),
+  label2id: z.record(z.string(), z.coerce.number()).nullish().catch(undefined),
   problem_type: z.string().nullish(),
   pad_token_id: z.int().nullish(),
   type_vocab_size: z.int().nullish(),
@@ -79,9 +80,11 @@ export async function readPretrainedRun(
 }
 
 function labelsOf({ name, config }: Architecture): ModelLabels {
+  // Some scripts set only `label2id`.
+  const nameOf = (id: string) => Object.entries(config.label2id ?? {}).find(([, other]) => other === Number(id))?.[0]
   const names = Object.entries(config.id2label ?? { 0: 'LABEL_0', 1: 'LABEL_1' })
     .sort(([a], [b]) => Number(a) - Number(b))
-    .map(([, name]) => name)
+    .map(([id, name]) => (name === `LABEL_${id}` ? (nameOf(id) ?? name) : name))
   if (!name.endsWith('Classification')) return { classes: names.length, loss: 'softmax-ce' }
   const isRegression = config.problem_type === 'regression' || (!config.problem_type && names.length === 1)
   const loss = isRegression ? 'mse' : config.problem_type === 'multi_label_classification' ? 'bce' : 'softmax-ce'

@@ -133,3 +133,6 @@ export interface TestReport {
   /** For a forecast with a season: the errors of repeating the values of `season` rows earlier. */
   seasonalBaseline?: { season: number; mae: number; rmse: number }
 }
+
+/** The files that say what the model of a script takes. See pretrained-run.ts. */
+export const PRETRAINED_SETTINGS = /^pretrained\/(config|tokenizer|tokenizer_config|preprocessor_config)\.json$/

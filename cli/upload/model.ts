@@ -8,7 +8,7 @@ import { parseModuleName, RESULT_FILE } from '../../actors/training/engines/pyto
 import { filesOfCaffeModel } from '../../actors/training/index.ts'
 import { bundleOnnx } from '../../models/index.ts'
 import type { UploadArchive } from './archive.ts'
-import { RUN_FILES } from './run-files.ts'
+import { isReadFromRun } from './run-files.ts'
 
 /** Adds a model's file and the files that it refers to. @param model - an absolute path, which may end in `.py:FUNCTION` */
 export async function addModel(archive: UploadArchive, model: string, signal: AbortSignal | undefined): Promise<void> {
@@ -36,7 +36,7 @@ export async function addModel(archive: UploadArchive, model: string, signal: Ab
 export async function addTrainedModel(archive: UploadArchive, model: string, signal: AbortSignal | undefined): Promise<void> {
   const folder = runFolderOf(model)
   if (folder === undefined) return await addModel(archive, model, signal)
-  await addFiles(archive, folder, name => RUN_FILES.test(name))
+  await addFiles(archive, folder, isReadFromRun)
   if (existsSync(join(folder, 'model.onnx'))) await addModel(archive, join(folder, 'model.onnx'), signal)
 }
 

@@ -1,2 +1,8 @@
-/** The files of a finished run that testing and serving read. */
-export const RUN_FILES = /^(config\.json|model\.(safetensors|description\.json)|model(\/(?!weights\.safetensors$)[^/]+)?)$/
+import { PRETRAINED_SETTINGS } from '../../actors/inference/types.ts'
+
+const MODEL_FILES = /^(config\.json|pretrained|model\.(safetensors|description\.json)|model(\/(?!weights\.safetensors$)[^/]+)?)$/
+
+/** Whether testing and serving read this file or folder of a finished run. */
+export function isReadFromRun(name: string): boolean {
+  return MODEL_FILES.test(name) || PRETRAINED_SETTINGS.test(name)
+}

@@ -80,7 +80,10 @@ def describe_error(error: BaseException, source: str | None) -> dict[str, Any]:
     is_resource = isinstance(error, MemoryError | torch.cuda.OutOfMemoryError) or (
         isinstance(error, RuntimeError) and _RESOURCE_FAILURE.search(summary) is not None
     )
-    reply = {"message": f"{summary} ({calls})" if calls else summary, "traceback": text, "isDeviceFull": is_device_full(error)}
+    message = f"{summary} ({calls})" if calls else summary
+    if isinstance(error, FileNotFoundError) and isinstance(error.filename, str) and not os.path.isabs(error.filename.removeprefix(prefix)):
+        message += "; a file that .gitignore lists travels with a job only if .meshignore has a line !PATH for it"
+    reply = {"message": message, "traceback": text, "isDeviceFull": is_device_full(error)}
     return {"kind": "resource" if is_resource or is_lost_worker(error) or reply["isDeviceFull"] else "exception", **reply}
 
 

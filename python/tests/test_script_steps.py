@@ -2,6 +2,7 @@
 
 import copy
 import os
+import sys
 
 import pytest
 import torch
@@ -273,6 +274,11 @@ def mistaken(mistake):
         return
     if mistake == "exit":
         raise SystemExit("no data")
+    if mistake == "handled":
+        try:
+            open("data/train.bin").close()
+        except OSError:
+            sys.exit(1)
     if mistake == "process group":
         torch.distributed.init_process_group()
     if mistake == "scheduler":
@@ -297,6 +303,7 @@ def mistaken(mistake):
     [
         ("no attach", r"ended without calling gradmesh\.attach"),
         ("exit", r"^train\.py: no data$"),
+        ("handled", r"^FileNotFoundError: .*data/train\.bin.*\.meshignore"),
         ("process group", "calls init_process_group"),
         ("scheduler", "StepLR is not attached"),
         ("LBFGS", "LBFGS cannot take a step"),

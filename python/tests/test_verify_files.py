@@ -9,6 +9,7 @@ import torch
 from gradmesh_engine.state_dict import save_weights
 from gradmesh_engine.verify.files import file_differences
 from gradmesh_engine.verify.values import agree, leaves
+from gradmesh_engine.verify.variables import unattached_values
 
 
 def differences(tmp_path, name, first, second):
@@ -75,3 +76,8 @@ def test_every_element_of_a_large_tensor_counts(index):
     weights[index] += 0.1
     ((_, after),) = leaves("", weights)
     assert not agree(before, after, 1e-5)
+
+
+def test_a_mapping_that_computes_its_items_is_not_read():
+    transformers = pytest.importorskip("transformers")
+    assert unattached_values({"classes": transformers.MODEL_MAPPING, "counts": {"seen": 3}}, []) == {"counts['seen']": 3}

@@ -201,7 +201,8 @@ def _run(process: _Process) -> None:
         if reason:
             raise UsageError(f"{settings.file}: {reason}") from None
         if ending.code not in (None, 0):
-            raise
+            # Hydra exits while it handles the script's error, which says more than the exit code.
+            raise (ending.__context__ or ending) from None
 
 
 def _stated_reason(ending: SystemExit) -> str | None:

@@ -44,7 +44,8 @@ def unattached_values(variables: dict[str, Any], attached: list[Any]) -> Values:
         if type(value) in (list, deque, set):
             yield f"len({name})", len(value)
             children = [] if type(value) is set or len(value) > _MAX_ITEMS else [(f"{name}[{i}]", item) for i, item in enumerate(value)]
-        elif isinstance(value, dict):
+        # A library's own mapping may compute its items, as that of transformers' model classes does.
+        elif isinstance(value, dict) and type(value).__module__ in ("builtins", "collections"):
             children = [(f"{name}[{key!r}]", item) for key, item in itertools.islice(value.items(), _MAX_ITEMS)]
         elif issubclass(type(value), nn.Module):
             for key, tensor in itertools.islice(itertools.chain(value.named_parameters(), value.named_buffers()), _MAX_ITEMS):

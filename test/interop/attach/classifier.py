@@ -16,7 +16,7 @@ import gradmesh
 kind, folder = sys.argv[1:]
 TEXTS = ["good film", "a bad bad film", "bad", "a good one"]
 LABELS = torch.tensor([1, 0, 0, 1])
-sizes = dict(hidden_size=8, num_hidden_layers=1, num_attention_heads=2, intermediate_size=8, id2label={0: "negative", 1: "positive"})
+sizes = dict(hidden_size=8, num_hidden_layers=1, num_attention_heads=2, intermediate_size=8)
 
 torch.manual_seed(0)
 if kind == "text":
@@ -26,6 +26,8 @@ if kind == "text":
     processor = transformers.PreTrainedTokenizerFast(tokenizer_object=backend, pad_token="[PAD]")
     inputs = dict(processor(TEXTS, padding=True, return_tensors="pt"))
     base = transformers.BertForSequenceClassification(transformers.BertConfig(vocab_size=len(words), pad_token_id=1, **sizes))
+    # The examples of transformers leave `id2label` as it is.
+    base.config.label2id = {"negative": 0, "positive": 1}
     model = peft.get_peft_model(base, peft.LoraConfig(task_type="SEQ_CLS", r=2))
 else:
     images = [Image.fromarray(pixels) for pixels in numpy.random.default_rng(0).integers(0, 256, (4, 8, 8, 3), dtype=numpy.uint8)]
