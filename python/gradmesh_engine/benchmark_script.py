@@ -34,9 +34,9 @@ class LanguageModel(nn.Module):
 def _train_in_loop(model: nn.Module, samples: Mapping[str, torch.Tensor], count: int) -> None:
     device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
     optimizer = torch.optim.SGD(model.to(device).parameters(), _RATE)
-    loader: DataLoader[Any] = DataLoader(StackDataset(**samples), count)  # type: ignore[arg-type]
+    loader: DataLoader[Any] = DataLoader(StackDataset(**samples), count, sampler=[*range(count)] * _STEPS)  # type: ignore[arg-type]
     job = gradmesh.attach(model, optimizer)
-    for _ in job.epochs(_STEPS):
+    for _ in job.epochs(1):
         for step in job.steps(loader, micro_batch_size=2):
             for batch in step:
                 model(**{name: tensor.to(device) for name, tensor in batch.items()})["loss"].backward()

@@ -1,6 +1,6 @@
 // A node with two emulated GPUs runs each kind of job. The tests compare the results with the CPU's, and count what a step costs.
 import { execFile } from 'node:child_process'
-import { mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { copyFileSync, mkdirSync, readdirSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { promisify } from 'node:util'
@@ -43,7 +43,7 @@ t.test('a node with emulated GPUs', options, async t => {
     const { child, output } = cluster.command([command, ...own], {}, ['env', '-C', join(file, '..')])
     await ended(child)
     if (child.exitCode !== 0) throw new Error(output())
-    const costs = (await machine.costs()).filter(({ steps }) => steps > 2)
+    const costs = await machine.costs()
     t.same(
       costs.flatMap(({ races }) => races),
       []
@@ -56,7 +56,15 @@ t.test('a node with emulated GPUs', options, async t => {
     t.same((await run('train', file, `${name}-cpu`, `${flags} --where device=cpu`)).costs, [], 'a CPU slot uses no GPU')
     return { costs, difference: await distance(at(`${name}-gpu`), at(`${name}-cpu`)) }
   }
-  const model = pathOf('pytorch-engine/full.py')
+  const model = join(at('project'), 'marked.py')
+  mkdirSync(at('project'))
+  copyFileSync(pathOf('pytorch-engine/full.py'), at('project/full.py'))
+  const marked = [
+    'from full import *',
+    'if torch.cuda.is_available():',
+    '    nn.modules.module.register_module_forward_pre_hook(lambda module, _: torch.cuda.nvtx.mark("") if type(module) is Net else None)'
+  ]
+  writeFileSync(model, marked.join('\n'))
   const settings = '--batch 4 --epochs 6 --seed 1 --lr 0.05'
 
   await t.test('DiLoCo ends as on the CPU', options, async t => {
@@ -101,10 +109,15 @@ t.test('a node with emulated GPUs', options, async t => {
     await t.test(`a script with --${split} ends like a plain loop on the CPU`, options, async t => {
       const script = join(at(split), 'train.py')
       mkdirSync(at(split))
-      writeFileSync(script, readFileSync(pathOf('../../python/gradmesh_engine/benchmark_script.py')))
+      copyFileSync(pathOf('../../python/gradmesh_engine/benchmark_script.py'), script)
       const { output, costs } = await run('train', script, `${split}-run`, `--${split} 2 --trainers 2 --where device=gpu`, 'loop', '4')
       t.ok(Number(/the update differs from the CPU's by (\S+)/.exec(output)?.[1]) < 1e-4, 'the update is right', { output })
-      t.equal(costs.length, 2)
+      // The submitting node has traced the pipeline without a step. Each part has about 47 kB of gradients, and sends 8 kB of activations.
+      const parts = costs.filter(({ steps }) => steps > 0)
+      t.same(
+        parts.map(({ waits, downloadedBytes }) => waits <= 15 && downloadedBytes < (split === 'shard' ? 512 : 8704)),
+        [true, true]
+      )
     })
   }
 

@@ -3,7 +3,7 @@ import { execFile } from 'node:child_process'
 import { fileURLToPath } from 'node:url'
 import { promisify } from 'node:util'
 
-/** What a typical step has cost a process. */
+/** What a typical step has cost a process. The whole process counts as one step if no optimizer of PyTorch and no mark has ended any. */
 export interface StepCosts {
   steps: number
   waits: number
@@ -16,9 +16,10 @@ const COSTS = `
 from statistics import median_low
 print(json.dumps([
     {"steps": len(p.steps), "races": p.races}
-    | {key: median_low(getattr(step, name) for step in p.steps)
+    | {key: median_low(getattr(step, name) for step in steps)
        for key, name in [("waits", "waits"), ("downloadedBytes", "downloaded_bytes"), ("ncclBytes", "nccl_bytes")]}
-    for p in machine.processes() if p.steps
+    for p in machine.processes() if p.uploaded_bytes
+    for steps in [[step for step in p.steps[1:] if step.uploaded_bytes] or [p]]
 ]))`
 
 /** Returns the variables that give a node some GPUs, and a function that reads the logs which its processes write to `folder`. */
