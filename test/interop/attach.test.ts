@@ -45,7 +45,7 @@ t.test('a script with its own loop', { skip }, async t => {
       t.match(await train(at('wrong.py'), '--out', at(`wrong-${i}`)), { code, output }, wrong)
     }
     t.match(await train(plain, '--epochs', '2'), { code: 2, output: /--epochs does not apply to a script/ })
-    t.match(await train(plain, '--strategy', 'downpour'), { code: 2, output: /cannot use --strategy downpour/ })
+    t.match(await train(plain, '--strategy', 'demo'), { code: 2, output: /cannot use --strategy demo/ })
   })
 
   await t.test('a join rolls DiLoCo back to its last round, which restarts the scripts', async t => {

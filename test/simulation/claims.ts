@@ -1,11 +1,11 @@
 import type { Test } from 'tap'
-import { type Result, replayCommand, runScenario, type Scenario } from './scenario.ts'
+import { type OwnWorld, type Result, replayCommand, runScenario, type Scenario } from './scenario.ts'
 
 /** This many seeds run twice, to show that a seed determines its run. */
 const REPLAYED_SEEDS = 5
 
 /** Runs seeds 0 to count − 1 and returns their results. A seed that violates an invariant fails the test with the command that replays it. */
-export function passes(t: Test, scenario: Scenario, count: number): Result[] {
+export function passes(t: Test, scenario: Scenario | OwnWorld, count: number): Result[] {
   t.comment(`seeds 0 to ${count - 1} of ${scenario.name}`)
   const results: Result[] = []
   for (let seed = 0; seed < count; seed++) {
@@ -21,7 +21,7 @@ export function passes(t: Test, scenario: Scenario, count: number): Result[] {
 }
 
 /** Claims that `checker` catches a broken scenario within the first `seeds` seeds. */
-export function caught(t: Test, scenario: Scenario, seeds: number, checker: string): void {
+export function caught(t: Test, scenario: Scenario | OwnWorld, seeds: number, checker: string): void {
   t.comment(`seeds 0 to ${seeds - 1} of ${scenario.name}`)
   for (let seed = 0; seed < seeds; seed++) {
     if (runScenario(scenario, seed).violation?.checker === checker) return void t.pass(checker)

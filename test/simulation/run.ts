@@ -1,7 +1,7 @@
 // `npm run simulate -- --seeds N` distributes N seeds over the scenarios. With --twice, each seed runs twice. For a failing seed, it prints
 // the command that replays it with a trace.
 import { parseArgs } from 'node:util'
-import { type Result, replayCommand, runScenario, type Scenario } from './scenario.ts'
+import { type OwnWorld, type Result, replayCommand, runScenario, type Scenario } from './scenario.ts'
 import { scenarios } from './scenarios/index.ts'
 
 const usage = `usage: npm run simulate -- [--seeds N] [--from SEED] [--scenario NAME] [--twice] | --scenario NAME --seed SEED
@@ -55,7 +55,7 @@ function main(): number {
 }
 
 /** Runs one seed. If the simulated code throws, the error names that seed. */
-function run(scenario: Scenario, seed: number, keepTrace = 0): Result {
+function run(scenario: Scenario | OwnWorld, seed: number, keepTrace = 0): Result {
   try {
     return runScenario(scenario, seed, keepTrace)
   } catch (cause) {

@@ -38,6 +38,12 @@ export interface Scenario {
   checkers(): Checker[]
 }
 
+/** A scenario that has another world than that of nodes. */
+export interface OwnWorld {
+  name: string
+  run(seed: number): Result
+}
+
 export interface Result {
   scenario: string
   seed: number
@@ -50,7 +56,8 @@ export interface Result {
   checkers: Checker[]
 }
 
-export function runScenario(scenario: Scenario, seed: number, keepTrace = 0): Result {
+export function runScenario(scenario: Scenario | OwnWorld, seed: number, keepTrace = 0): Result {
+  if ('run' in scenario) return scenario.run(seed)
   const id = `${scenario.name}/${seed}`
   const random = createRng(id).fork('scenario')
   const network = scaled(scenario.network, random.float())

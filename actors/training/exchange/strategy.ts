@@ -252,6 +252,8 @@ export interface ExchangeStrategy<S = unknown> {
    * multipliers are then folded into the gradients before the strategy receives them.
    */
   readonly ownRules?: boolean
+  /** With `ownRules`: a phrase that names the rule to the user, such as `plain SGD`. */
+  readonly updateRule?: string | undefined
   /**
    * For asynchronous strategies: whether each trainer applies its own gradients and only parameters are exchanged, as in gossip. No effect
    * may refer to arena `gradients` or `optimizer`, and no `apply` may have a `scale` of 0. A GPU then keeps both to itself, and copies its

@@ -3,6 +3,7 @@ import { InvalidParametersError } from '../../../common/index.ts'
 import { trainersOf } from '../../jobs/records.ts'
 import { parseReductionOptions, sendsToAll } from '../collectives/reduction.ts'
 import { checkBackupWorkers, strategyNamed, traitsOf } from '../strategies/index.ts'
+import { checkScriptStrategy } from './script.ts'
 import type { JobSpec } from './spec.ts'
 
 function hasBackups(spec: JobSpec): boolean {
@@ -18,6 +19,7 @@ export function checkStrategy(spec: JobSpec): void {
   const { strategy, strategyOptions = {}, scaleLr, globalBatch } = spec
   const backups = checkBackupWorkers(strategy, strategyOptions, trainersOf(spec).max)
   checkBalance(spec)
+  checkScriptStrategy(spec)
   if (backups > 0 && globalBatch !== undefined) {
     throw new InvalidParametersError(
       '--backup-workers cannot be combined with --global-batch, because a step uses only the batches of the fastest trainers; give --batch instead'

@@ -90,7 +90,7 @@ export async function inspectData(
       const flags = unscaling.map(option => `--data-option ${option.join('=')}`).join(' ')
       submission.warnings.push(`the model takes integers, so it gets the values of the data as they are, as with ${flags}`)
     }
-    const spec = { ...(own === undefined ? given : withScriptLoop(given, own)) }
+    const spec = { ...(own === undefined ? given : withScriptLoop(given, own, strategy.synchronous)) }
     if (unscaling.length > 0 || (!builtIn && parseUri(dataset.uri).options.length > options.length)) spec.data = dataset.uri
     if (dataset.targets && spec.engine === undefined && !spec.model.endsWith('.prototxt'))
       spec.loss ??= dataset.classNames === undefined ? 'mse' : 'bce'

@@ -85,6 +85,9 @@ export const SPLIT_CHECKPOINT_FEATURE = 'checkpoint:split'
 /** The feature of a split job that keeps its best model, which release 0.3.0 cannot do. */
 const SPLIT_BEST_FEATURE = 'best:split'
 
+/** The feature of a job whose owners drop stale gradients, which release 0.3.0 refuses. */
+const MAX_STALENESS_FEATURE = 'strategy-option:max-staleness'
+
 /** The feature of a job with initial weights in a safetensors file, which release 0.1.0 would ignore. */
 const SAFETENSORS_FEATURE = 'weights:safetensors'
 
@@ -113,6 +116,7 @@ export function supportedFeatures(): string[] {
     HDFS_FEATURE,
     SPLIT_CHECKPOINT_FEATURE,
     SPLIT_BEST_FEATURE,
+    MAX_STALENESS_FEATURE,
     ...Object.keys(jobSpecSchema.shape).map(field => `field:${field}`),
     ...[...strategies.keys()].map(name => `strategy:${name}`),
     ...optimizerNames.flatMap(name => withSettings(`optimizer:${name}`, settingsOf(name))),
@@ -126,6 +130,7 @@ export function requiredFeatures(spec: JobSpec): string[] {
   return beyondBaseline([
     ...givenKeys(storedSpec(spec)).map(field => `field:${field}`),
     ...(isPlugin(spec.strategy) ? [] : [`strategy:${spec.strategy}`]),
+    ...(spec.strategyOptions?.['max-staleness'] === undefined ? [] : [MAX_STALENESS_FEATURE]),
     ...(pluginsOf(spec).length > 0 ? [PLUGINS_FEATURE] : []),
     ...(spec.engine === undefined ? [] : [`engine:${spec.engine}`]),
     ...(spec.engine === PYTORCH_ENGINE && isKerasFile(spec.model) ? [KERAS_FEATURE] : []),

@@ -55,7 +55,7 @@ export function withCheckedScript(unchecked: JobRecord, finding: string) {
   const { signature, parameters, summary, warnings }: CheckedScript = JSON.parse(finding)
   const record: JobRecord = {
     ...unchecked,
-    spec: withScriptLoop(unchecked.spec, signature.data),
+    spec: withScriptLoop(unchecked.spec, signature.data, unchecked.plugins?.synchronous),
     fingerprint: ownDataset(signature.data).fingerprint,
     script: { format: unchecked.script!.format, signature: JSON.stringify(signature) }
   }

@@ -2,12 +2,9 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import { isOwnData, PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import type { OwnDataInfo } from '../engines/pytorch/own-data.ts'
-import { strategyNamed } from '../strategies/index.ts'
+import { strategyNamed, traitsOf } from '../strategies/index.ts'
 import { MAX_EPOCHS } from './options/index.ts'
-import type { ResolvedSpec } from './spec.ts'
-
-/** These only sum gradients or combine parameters, and leave each step to the script's optimizer. */
-const STRATEGIES = ['allreduce', 'local-sgd', 'bmuf', 'diloco', 'gossip', 'gosgd', 'ad-psgd', 'd-psgd']
+import type { JobSpec, ResolvedSpec } from './spec.ts'
 
 /** @throws InvalidParametersError if the job is a script and has a setting that would have no effect or a wrong one */
 export function checkScript(spec: ResolvedSpec): void {
@@ -15,24 +12,30 @@ export function checkScript(spec: ResolvedSpec): void {
   if (spec.engine !== PYTORCH_ENGINE || !isOwnData(spec.data)) {
     throw new InvalidParametersError('a script must be a Python file, and reads its own data; omit --engine and --data')
   }
-  if (!STRATEGIES.includes(spec.strategy)) {
-    throw new InvalidParametersError(
-      `a script cannot use --strategy ${spec.strategy}, because the script takes the optimizer's steps itself and shares only ` +
-        `gradients or parameters; choose one of ${STRATEGIES.join(', ')}`
-    )
-  }
   checkRanks(spec.ranks, spec.strategy)
-  if (spec.keepBest !== undefined && !strategyNamed(spec.strategy).synchronous) {
-    throw new InvalidParametersError(
-      `under ${spec.strategy}, the weights change while a script scores them, so --keep-best and --early-stop do not apply; ` +
-        'let the script save its best model and call job.stop()'
-    )
-  }
   if ('average-optimizer' in spec.strategyOptions) {
     throw new InvalidParametersError('the option average-optimizer does not apply to a script, whose optimizer is its own; remove it')
   }
   if ('stages' in spec.strategyOptions && spec.exchange !== 'device') {
     throw new InvalidParametersError('a script sums buckets only on the devices; add --exchange device, or remove --stages')
+  }
+}
+
+/** @throws InvalidParametersError if the job is a script, and a trait of its strategy rules that out */
+export function checkScriptStrategy(spec: JobSpec): void {
+  if (spec.scriptArgs === undefined) return
+  const { synchronous, ownRules } = strategyNamed(spec.strategy)
+  if (synchronous && (ownRules || traitsOf(spec).backups > 0)) {
+    throw new InvalidParametersError(
+      `a script cannot use --strategy ${spec.strategy}, because under a synchronous strategy the script's own optimizer takes every step; ` +
+        'choose sparseloco, or --codec with allreduce, to send less'
+    )
+  }
+  if (spec.keepBest !== undefined && !synchronous) {
+    throw new InvalidParametersError(
+      `under ${spec.strategy}, the weights change while a script scores them, so --keep-best and --early-stop do not apply; ` +
+        'let the script save its best model and call job.stop()'
+    )
   }
 }
 
@@ -44,14 +47,14 @@ function checkRanks(ranks: number | undefined, strategy: string): void {
 }
 
 /** Returns the specification with the epochs and the batch size that its script has chosen, if it has a script. */
-export function withScriptLoop(spec: ResolvedSpec, { script, count }: OwnDataInfo): ResolvedSpec {
+export function withScriptLoop(spec: ResolvedSpec, { script, count }: OwnDataInfo, synchronous = traitsOf(spec).synchronous): ResolvedSpec {
   if (script === undefined) return spec
   if (script.epochs > MAX_EPOCHS) throw new InvalidParametersError(`job.epochs() takes at most ${MAX_EPOCHS}, not ${script.epochs}`)
   checkRanks(script.ranks, spec.strategy)
   const { batch: _, steps: given, ...rest } = spec
   const steps = Math.min(script.maxSteps ?? Number.POSITIVE_INFINITY, given ?? Number.POSITIVE_INFINITY)
   const whole = { ...rest, epochs: script.epochs, globalBatch: script.batchSize }
-  if (strategyNamed(spec.strategy).synchronous) return Number.isFinite(steps) ? { ...whole, steps } : whole
+  if (synchronous) return Number.isFinite(steps) ? { ...whole, steps } : whole
   if (script.isStream) {
     throw new InvalidParametersError(
       `${spec.strategy} reads batches in any order, which an IterableDataset cannot; use allreduce or diloco`

@@ -116,6 +116,9 @@ export async function prepareJob(
     return prepared.names
   }
 
+  const addPlugins = async () =>
+    bundles && { files: await submission.addInputs(bundles.names.map(name => `model/${name}`)), synchronous: strategy.synchronous }
+
   if (script !== undefined && given.pipeline === undefined) {
     checkOwnDataOptions(given.data)
     const names = await packUncheckedScript(given, modelFolder, environment!.python, signal)
@@ -130,7 +133,8 @@ export async function prepareJob(
       model: await submission.addInputs(names.map(name => `model/${name}`)),
       environment: await submission.addInputs(environment!.names),
       resume: saved && (await addCheckpoint(checkpoint!, saved, submission)),
-      ...resumesOf(manifest)
+      ...resumesOf(manifest),
+      plugins: await addPlugins()
     }
   }
 
@@ -172,7 +176,6 @@ export async function prepareJob(
     await rm(converted, { recursive: true, force: true })
   }
 
-  const pluginFiles = bundles && (await submission.addInputs(bundles.names.map(name => `model/${name}`)))
   const isModelFile = model !== undefined && (spec.engine !== undefined || sourceOf(spec.model) !== undefined)
   return {
     specVersion: SPEC_VERSION,
@@ -186,7 +189,7 @@ export async function prepareJob(
     resume: start,
     ...resumesOf(manifest),
     ...(script && { script }),
-    plugins: pluginFiles && { files: pluginFiles, synchronous: strategy.synchronous }
+    plugins: await addPlugins()
   }
 }
 

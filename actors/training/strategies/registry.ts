@@ -13,7 +13,9 @@ import { moshpit } from './gossip/moshpit.ts'
 import { noloco } from './gossip/noloco.ts'
 import { osgp } from './gossip/osgp.ts'
 import { sgp } from './gossip/sgp.ts'
+import { asyncDiloco } from './sharded/async-diloco.ts'
 import { dcAsgd } from './sharded/dc-asgd.ts'
+import { decoupledDiloco } from './sharded/decoupled-diloco.ts'
 import { downpour } from './sharded/downpour.ts'
 import { eamsgd, easgd } from './sharded/easgd.ts'
 import { fasgd } from './sharded/fasgd.ts'
@@ -50,7 +52,9 @@ const registry = new Map<string, ExchangeStrategy<any>>(
     dcAsgd,
     ssp,
     easgd,
-    eamsgd
+    eamsgd,
+    asyncDiloco,
+    decoupledDiloco
   ].map(s => [s.name, s])
 )
 

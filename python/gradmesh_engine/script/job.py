@@ -178,6 +178,8 @@ class Job:
             state.attached.check_gradients_were_used()
             loop.step = None
         self._end_step_loop()
+        if not self._is_over:
+            trainer.leave_steps()
 
     def stop(self) -> None:
         """Ends the job after the current step. The loop over steps ends, the rest of the epoch's code runs, and the job gets its model.

@@ -432,15 +432,25 @@ class AsynchronousTrainer(MeshTrainer):
     _has_change = False
     # Whether the next step has its copy of the parameters already, which the code at the start of an epoch may have changed.
     _has_copy = False
+    # Whether the latest step had samples of the job's last epoch. The script counts its own epochs, which may lag.
+    _is_job_ending = False
 
     def wait_for_epoch(self) -> bool:
         self.report_logged()
         self._finish_update()
         request = self._wait()
-        if isinstance(request, Step):
+        if isinstance(request, Step) and not self._has_copy:
             self._replica.copy_for_step()
             self._has_copy = not self._state.is_ahead_of_script
         return not isinstance(request, Export)
+
+    def leave_steps(self) -> None:
+        """If this epoch is the script's last, the code at its end must validate and save the job's final model instead of this replica."""
+        if self._state.position.epoch >= self._limits.epochs:
+            self._finish_update()
+            self._wait_for_export()
+        elif self._is_job_ending:
+            self.wait_for_epoch()
 
     def next_in_step(self, samples: Samples) -> Share | Update:
         update, self._update = self._update, None
@@ -453,6 +463,7 @@ class AsynchronousTrainer(MeshTrainer):
         if not self._has_copy:
             self._replica.copy_for_step()
         self._has_copy = False
+        self._is_job_ending = request.batch["epoch"] >= self._limits.epochs - 1
         return self._share_of(request)
 
     def report(self, totals: Totals, fields: Message) -> None:
@@ -464,7 +475,9 @@ class AsynchronousTrainer(MeshTrainer):
             self._has_change = False
             self._replica.store_change()
             self._files.after_step(self.is_main)
-            self._requests.reply(self._outcome(self._replica.sum.totals) | self._course())
+            sent = self._replica.sent_gradients
+            rate = {} if sent is None else {"rate": sent.rate}
+            self._requests.reply(self._outcome(self._replica.sum.totals) | self._course() | rate)
 
     def _wait_for_export(self) -> None:
         """A script that has taken all its steps can only be given samples that another trainer has trained on too. It skips them."""
@@ -472,4 +485,4 @@ class AsynchronousTrainer(MeshTrainer):
             self._replica.copy_for_step()
             self._replica.sum.begin()
             self._replica.store_change()
-            self._requests.reply({"lossSum": 0, "denominator": 0, "correct": None, "computeMs": 0})
+            self._requests.reply({"lossSum": 0, "denominator": 0, "correct": None, "computeMs": 0} | self._course())

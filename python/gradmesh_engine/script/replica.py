@@ -19,6 +19,7 @@ from ..transfers import Transfers
 from .attached import Attached
 from .buckets import EarlyBuckets
 from .packing import move_into
+from .sent_gradients import SentGradients
 from .settings import Settings
 
 
@@ -46,6 +47,7 @@ class Replica:
         bounds = [self.sum.buffer_range.start, *self.buckets.starts]
         self._group = DeviceGroup(self._device, self._transfers, bounds, self._summed_arrays)
         self._gradients: torch.Tensor | None = None
+        self.sent_gradients = SentGradients(attached) if settings.sends_gradients else None
         self._is_sharing = False
         # The buffers before the step and after it.
         self.committed_buffers = self._moved_buffers = self.read_buffers()
@@ -232,11 +234,18 @@ class Replica:
         self.store(self._arena)
 
     def store_change(self) -> None:
-        """Ends an asynchronous step by writing its change to the `gradients` arena."""
+        """Ends an asynchronous step by writing its change to the `gradients` arena, or its gradients if the strategy wants them."""
         arena, step_sum = self._arena, self.sum
         for slot in self._slots:
             view = slot.view(arena)
-            torch.sub(self._transfers.to_host(slot.tensor.detach()), view, out=view)
+            if self.sent_gradients is None:
+                torch.sub(self._transfers.to_host(slot.tensor.detach()), view, out=view)
+                continue
+            gradient = self.sent_gradients.pop(slot.tensor)
+            if gradient is None:
+                view.zero_()
+            else:
+                torch.mul(self._transfers.to_host(gradient), step_sum.totals.weight, out=view)
         arena[step_sum.buffer_range] = (self.read_buffers().cpu() - arena[step_sum.buffer_range]) * step_sum.totals.weight
         arena[step_sum.usage_range] = step_sum.totals.weight
         step_sum.totals.write(arena)

@@ -38,6 +38,8 @@ class Settings:
     # Whether the job is asynchronous, and whether it averages its replicas only every few steps.
     volatile: bool = False
     has_local_steps: bool = False
+    # Whether the strategy applies the gradients with a rule of its own, instead of the script's optimizers.
+    sends_gradients: bool = False
     buckets: int = 1
     min_bucket_floats: int = 1
     # It is 1 for a run that release 0.3.0 has started, whose checkpoints have no place for frozen parameters.

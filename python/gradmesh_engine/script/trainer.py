@@ -81,6 +81,9 @@ class Trainer(ABC):
     def use(self, samples: Samples) -> None:  # noqa: B027
         """Gets the first loader of the script."""
 
+    def leave_steps(self) -> None:  # noqa: B027
+        """Runs after the last step of an epoch, before the script's code at the end of that epoch."""
+
     def wait_for_step(self) -> bool:
         """Returns false if the job ends before the next step."""
         return True

@@ -1,4 +1,5 @@
-import type { Scenario } from '../scenario.ts'
+import { outerSteps } from '../outer-steps.ts'
+import type { OwnWorld, Scenario } from '../scenario.ts'
 import { duellingProposers } from './agreement.ts'
 import { callsUnderFaults } from './calls.ts'
 import { actorsThatSleep, forcedRecovery, ownersUnderFaults, partitionsThatMove, votersThatChange } from './fenced.ts'
@@ -8,7 +9,7 @@ import { processesThatEnd } from './supervision.ts'
 import { partsComeAndGo, startIsLost, trainersComeAndGo, votersHandOver } from './training.ts'
 
 /** Every scenario, with its share of the seeds of a run. */
-export const scenarios: { scenario: Scenario; share: number }[] = [
+export const scenarios: { scenario: Scenario | OwnWorld; share: number }[] = [
   { scenario: duellingProposers(), share: 0.3 },
   { scenario: callsUnderFaults(), share: 0.15 },
   { scenario: ownersUnderFaults(), share: 0.12 },
@@ -22,6 +23,8 @@ export const scenarios: { scenario: Scenario; share: number }[] = [
   { scenario: votersHandOver(), share: 0.04 },
   { scenario: partsComeAndGo(), share: 0.03 },
   { scenario: startIsLost(), share: 0.002 },
+  { scenario: outerSteps('async-diloco'), share: 0.05 },
+  { scenario: outerSteps('decoupled-diloco'), share: 0.05 },
   { scenario: healing(), share: 0.15 },
   { scenario: oneGoes(), share: 0.19 },
   { scenario: busyForLong(), share: 0.01 }

@@ -126,7 +126,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
       signature: { ...signature, data, findings },
       parameters: part === undefined ? parameters.reduce((sum, { size }) => sum + size, 0) : undefined,
       summary: [...(await describeSource(code)), ...(part === undefined ? summary : []), ...lines],
-      warnings: notes
+      warnings: [...notes, ...scriptUpdateWarnings(spec.strategy)]
     })
     const engine = new PytorchEngine(python, { ...description, choseBuckets, frozenValues }, { ...context, spec }, summary, checked)
     const { sizes } = description
@@ -140,9 +140,9 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
 /** Returns the further fields that python/gradmesh_engine/script/settings.py reads. */
 function scriptSettings(spec: JobSpec, script: EngineContext['script']): object {
   const { scriptArgs, logEvery, steps, ranks, ownSeed, strategy, keepBest, earlyStop } = spec
-  const hasLocalSteps = strategyNamed(strategy).rounds === true
+  const { rounds: hasLocalSteps = false, ownRules: sendsGradients = false } = strategyNamed(strategy)
   const given = { scriptArgs, logEvery, steps, ranks, keepBest, earlyStop }
-  return { ...given, ownSeed: ownSeed === true, hasLocalSteps, scriptFormat: script?.format ?? 1 }
+  return { ...given, ownSeed: ownSeed === true, hasLocalSteps, sendsGradients, scriptFormat: script?.format ?? 1 }
 }
 
 /** Returns the `plan` that python/gradmesh_engine/inspection.py reads. */
@@ -184,6 +184,15 @@ function updateWarnings(
     warnings.push(`--schedule ${schedule.policy} multiplies the rate of the scheduler in ${file}; remove one of them to use only the other`)
   }
   return warnings
+}
+
+function scriptUpdateWarnings(strategy: string): string[] {
+  const { ownRules, updateRule = 'a rule of its own' } = strategyNamed(strategy)
+  if (!ownRules) return []
+  return [
+    `${strategy} updates the model with ${updateRule}; it takes the script's gradients, learning rates and weight decay, ` +
+      "but not the optimizer's own rule, so a rate that was chosen for Adam is probably too low"
+  ]
 }
 
 function summaryOf(description: ModuleDescription, { strategy }: JobSpec, file: string): string[] {

@@ -1,6 +1,6 @@
 /** The rules for a job whose PyTorch file is a script with its own loop. See docs/train/attach.md. */
 import { InvalidParametersError } from '../../../../common/index.ts'
-import { add } from '../../../../native/index.ts'
+import { combine } from '../../../../native/index.ts'
 import type { Optimizer } from '../../optimizers/index.ts'
 import type { StepOptions } from '../engine.ts'
 import type { OwnDataInfo } from './own-data.ts'
@@ -29,7 +29,7 @@ export interface CheckedScript {
 
 /**
  * Returns the optimizer that stands for a script's attached objects. It is applied only in an asynchronous job, whose script delivers the
- * change of its own copy in the place of gradients.
+ * change of its own copy in the place of gradients. A strategy may scale that change, as it would scale the learning rate.
  *
  * @param floats - returns the present size of their state
  */
@@ -42,7 +42,7 @@ export function scriptOptimizer(floats: () => number, total: number): Optimizer 
     get stateParts() {
       return [{ name: 'torch.optim', offset: 0, size: floats() }]
     },
-    apply: ({ parameters, gradients }) => add(parameters.subarray(0, total), gradients.subarray(0, total))
+    apply: ({ parameters, gradients, scale }) => combine(parameters.subarray(0, total), gradients.subarray(0, total), 1, scale)
   }
 }
 

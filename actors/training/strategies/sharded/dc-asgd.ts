@@ -15,6 +15,7 @@ import { shards } from './shards.ts'
  */
 export const dcAsgd = shards<{ lambda: number }>({
   name: 'dc-asgd',
+  updateRule: 'SGD whose gradients are corrected for their delay',
   known: ['lambda'],
   options: options => ({ lambda: numberOption('dc-asgd', options, 'lambda', 0.04, { from: 0, to: 1000 }) }),
   aux: 0,

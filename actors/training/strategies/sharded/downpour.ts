@@ -16,6 +16,7 @@ import { shards } from './shards.ts'
  */
 export const downpour = shards<{ push: number; fetch: number; delta: number }>({
   name: 'downpour',
+  updateRule: 'AdaGrad',
   known: ['n-push', 'n-fetch', 'delta'],
   options: options => ({
     push: integerOption('downpour', options, 'n-push', 1, 1, 1_000_000),

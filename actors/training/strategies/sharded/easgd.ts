@@ -58,6 +58,7 @@ export const easgd = shards<EasgdOptions>(elastic('easgd', 4, { optimizer: true 
 export const eamsgd = shards<EasgdOptions>(
   elastic('eamsgd', 10, {
     known: ['momentum'],
+    updateRule: 'SGD with Nesterov momentum',
     local: 2,
     localStep: ({ momentum }, { gradients, denominator, parameters, local: [mean, v], rate }) => [
       { type: 'divide', into: mean, from: gradients, by: denominator },

@@ -15,6 +15,7 @@ import { shards } from './shards.ts'
  */
 export const fasgd = shards<{ gamma: number; beta: number; epsilon: number }>({
   name: 'fasgd',
+  updateRule: 'SGD divided by the deviation and the staleness of the gradients',
   known: ['gamma', 'beta', 'epsilon'],
   options: options => ({
     gamma: numberOption('fasgd', options, 'gamma', 0.9, { from: 0, below: 1 }),

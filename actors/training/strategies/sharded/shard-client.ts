@@ -1,39 +1,64 @@
 import type { StrategyEffect } from '../../exchange/strategy.ts'
+import type { Push } from './pacer.ts'
 import { sendRangesOf } from './shard-coding.ts'
 import { type ShardMessage, sendShardMessage } from './shard-messages.ts'
 import { request } from './shard-owner.ts'
-import { copyOf, ownerOf, part, piecesOf, Request, type ShardsState, transferId } from './shard-state.ts'
+import {
+  auxOf,
+  copyOf,
+  isNextOwner,
+  landingOf,
+  localOf,
+  mirrorAfter,
+  ownerOf,
+  part,
+  piecesOf,
+  Request,
+  type ShardsState,
+  transferId,
+  withMirror
+} from './shard-state.ts'
 
 /** How often unanswered requests are repeated. */
 const RETRY_INTERVAL_MS = 500
 /** A delivered gradient is sent again after this many unanswered retries. An owner that still has it ignores the duplicate. */
 const RESEND_AFTER_RETRIES = 8
 
-/** Sends a request to the owner of every shard. */
-export function requestAllShards(state: ShardsState, kind: Request['kind'], effects: StrategyEffect[]): void {
+/** Describes a push of every shard at the present learning rate. */
+export function allShards({ clocks, rate }: ShardsState): Push[] {
+  return clocks.map((clock, shard) => ({ shard, clock, value: rate }))
+}
+
+export function fetchAllShards(state: ShardsState, effects: StrategyEffect[]): void {
+  requestShards(state, 'fetch', allShards(state), effects)
+}
+
+/** Sends a request to the owner of each of these shards. */
+export function requestShards(state: ShardsState, kind: Request['kind'], pushes: Push[], effects: StrategyEffect[]): void {
   state.seq++
   state.requests = []
-  for (let shard = 0; shard < state.shards; shard++) {
-    const owner = ownerOf(state, shard)
+  for (const push of pushes) {
+    const owner = ownerOf(state, push.shard)
     // A joining trainer that knows no participant yet tries again when it learns of one.
     if (owner === undefined) {
       state.requests = []
       return
     }
-    state.requests.push(new Request(kind, shard, owner))
+    state.requests.push(new Request(kind, push, owner))
   }
   for (const r of state.requests) begin(state, r, effects)
   effects.push({ type: 'setTimer', id: 'again', delay: RETRY_INTERVAL_MS })
 }
 
-function messageOf({ seq, clocks, rate, ending }: ShardsState, { kind, shard, attempt }: Request): ShardMessage {
+function messageOf({ seq, ending }: ShardsState, { kind, push, attempt, wantsMirror }: Request): ShardMessage {
   // For a fetch, the value says whether it is the final one.
-  const value = kind === 'fetch' ? Number(ending === 'fetching') : rate
-  return { type: kind, shard, seq, attempt, clock: clocks[shard] ?? 0, value }
+  const value = kind === 'fetch' ? Number(ending === 'fetching') : push.value
+  return { type: kind, shard: push.shard, seq, attempt, clock: push.clock, value, wantsMirror }
 }
 
 function begin(state: ShardsState, r: Request, effects: StrategyEffect[]): void {
   const { self, seq } = state
+  r.wantsMirror = state.variant.mirrored === true && r.kind === 'exchange' && isNextOwner(state, r.shard, r.owner)
   const message = messageOf(state, r)
   if (r.owner === self) {
     request(state, self, message, effects)
@@ -42,7 +67,8 @@ function begin(state: ShardsState, r: Request, effects: StrategyEffect[]): void 
   r.pieces = Array.from({ length: piecesOf(state) }, (_, piece) => transferId('g', piece, r.shard, seq, r.attempt, self))
   r.reply = transferId('r', 0, r.shard, seq, r.attempt, self)
   const { pieces, reply } = r
-  if (r.kind !== 'push') effects.push({ type: 'receive', id: reply, from: r.owner, into: part(state, r.shard, 'landing') })
+  if (r.kind !== 'push')
+    effects.push({ type: 'receive', id: reply, from: r.owner, into: withMirror(landingOf(state, r.shard), r.wantsMirror) })
   sendShardMessage(r.owner, message, effects)
   if (r.kind === 'fetch' || r.done) return
   r.sending = new Set(pieces)
@@ -97,9 +123,18 @@ export function onMoved(state: ShardsState, from: string, { shard, seq, attempt 
   if (owner !== undefined && owner !== from) restartRequest(state, r, owner, effects)
 }
 
-export function onReply(state: ShardsState, from: string, { shard, seq, attempt, clock, value }: ShardMessage): void {
+export function onReply(
+  state: ShardsState,
+  from: string,
+  { shard, seq, attempt, clock, value }: ShardMessage,
+  effects: StrategyEffect[]
+): void {
   const r = state.requests.find(x => x.shard === shard)
-  if (r === undefined || r.owner !== from || seq !== state.seq || attempt !== r.attempt) return
+  if (r === undefined || r.owner !== from || seq !== state.seq || attempt !== r.attempt || (r.received && r.clock !== undefined)) {
+    // No receive is posted for it, so the reply would keep its slot until this trainer's next request to that owner.
+    sendShardMessage(from, { type: 'declined', shard, seq, attempt }, effects)
+    return
+  }
   Object.assign(r, { clock, done: true })
   state.others = Math.max(state.others, value)
 }
@@ -141,14 +176,24 @@ export function applyFetched(state: ShardsState, effects: StrategyEffect[]): voi
   for (const r of state.requests) {
     cancelRequest(state, r, effects)
     if (r.kind === 'push') continue
-    const from = part(state, r.shard, 'landing')
+    const from = landingOf(state, r.shard)
     const into = part(state, r.shard, 'parameters')
     effects.push({ type: 'copy', into: copyOf(state, r.shard), from })
-    effects.push(...(variant.fetched?.(options, into, from) ?? [{ type: 'copy', into, from }]))
+    effects.push(...(variant.fetched?.(options, into, from, localOf(state, r.shard)) ?? [{ type: 'copy', into, from }]))
+    if (r.clock! >= (state.retired.get(r.shard)?.clock ?? 0) && r.owner !== state.self) state.retired.delete(r.shard)
+    if (variant.mirrored) keepMirror(state, r, effects)
     state.clocks[r.shard] = r.clock!
   }
   state.requests = []
   // All owners must see the same sequence number. Otherwise one would wait for this trainer while another holds it back.
   state.seq = Math.max(state.seq, state.others)
   effects.push({ type: 'cancelTimer', id: 'again' })
+}
+
+/** The mirror lies where this trainer would keep the array as the owner, so it must not replace one that is in use. */
+function keepMirror(state: ShardsState, { shard, wantsMirror }: Request, effects: StrategyEffect[]): void {
+  if (state.owned.has(shard) || state.retired.has(shard) || [...state.giving.values()].some(giving => giving.shard === shard)) return
+  if (!wantsMirror) return void state.mirrors.delete(shard)
+  effects.push({ type: 'copy', into: auxOf(state, shard)[0]!, from: mirrorAfter(landingOf(state, shard)) })
+  state.mirrors.add(shard)
 }

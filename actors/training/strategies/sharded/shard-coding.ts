@@ -1,7 +1,7 @@
 import { hash32 } from '../../../../common/index.ts'
 import { decode, encode, encoderStateRange, encoderStateSize, maxPayloadSize, payloadSize } from '../../compression/coding.ts'
 import type { Range, StrategyEffect } from '../../exchange/strategy.ts'
-import { maxShardSize, part, piecesOf, type ShardsState, slotOf, transferId } from './shard-state.ts'
+import { maxShardSize, part, piecesOf, replyArraysOf, type ShardsState, slotOf, transferId } from './shard-state.ts'
 
 /** The number of floats for one decoded shard, for one shard's payload, and for one shard's encoder state. */
 const strides = (s: Pick<ShardsState, 'coding' | 'size' | 'shards'>) => {
@@ -20,7 +20,7 @@ export function codingFloats(s: Pick<ShardsState, 'coding' | 'size' | 'shards'>)
 }
 
 /** The offset of the codec's space in arena `outgoing`. */
-const baseOf = (s: ShardsState) => piecesOf(s) * s.size + (s.slots + 1) * maxShardSize(s)
+const baseOf = (s: ShardsState) => piecesOf(s) * s.size + (s.slots * replyArraysOf(s) + 1) * maxShardSize(s)
 
 const payloadOf = (s: ShardsState, shard: number, seq: number): Range => {
   const { decoded, words } = strides(s)
@@ -29,12 +29,12 @@ const payloadOf = (s: ShardsState, shard: number, seq: number): Range => {
 }
 
 /** Encodes the next push, shard by shard, including the shards that this trainer owns. Retries reuse the payload. */
-export function encodePush(s: ShardsState, effects: StrategyEffect[]): void {
+export function encodePush(s: ShardsState, shards: readonly { shard: number }[], effects: StrategyEffect[]): void {
   const { coding } = s
   if (coding === undefined) return
   const step = s.seq + 1
   const { decoded, words, kept } = strides(s)
-  for (let shard = 0; shard < s.shards; shard++) {
+  for (const { shard } of shards) {
     const from = part(s, shard, 'outgoing')
     const at = encoderStateRange(coding, from.length, baseOf(s) + decoded + s.shards * words + shard * kept)
     // Each trainer needs its own seed, or their rounding errors would be correlated.

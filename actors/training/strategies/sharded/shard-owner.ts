@@ -1,7 +1,22 @@
 import type { Range, StrategyEffect } from '../../exchange/strategy.ts'
 import { piecesOfPush, receiveBuffersOf } from './shard-coding.ts'
 import { type ShardCounters, type ShardMessage, sendShardMessage } from './shard-messages.ts'
-import { auxOf, copyOf, type Incoming, masterOf, type Owned, ownerOf, replyOf, type ShardsState, transferId } from './shard-state.ts'
+import { advanceRound, awaitsMerge, markUpdated, mergeSum } from './shard-rounds.ts'
+import {
+  auxOf,
+  copyOf,
+  finishedSeq,
+  type Incoming,
+  landingOf,
+  masterOf,
+  mirrorAfter,
+  type Owned,
+  ownerOf,
+  replyOf,
+  type ShardsState,
+  transferId,
+  withMirror
+} from './shard-state.ts'
 
 /** The most pending requests at an owner. It allows one per trainer and shard, with as many again to spare for a faulty peer. */
 const MAX_INCOMING = 65_536
@@ -15,7 +30,7 @@ const emptyCounters = (): ShardCounters => ({ updates: 0, count: 0, last: new Ma
 /** @param initialMembers - the trainers that start together and therefore wait for one another from the first step on */
 export function freshOwned(clock: number, initialMembers: Iterable<string> = []): Owned {
   const progress = new Map(Array.from(initialMembers, name => [name, 0]))
-  return { clock, ...emptyCounters(), progress, answered: new Map(), held: [] }
+  return { clock, ...emptyCounters(), weight: 0, progress, answered: new Map(), held: [] }
 }
 
 /** Queues a push or a fetch from a peer or from this trainer itself. */
@@ -37,7 +52,7 @@ export function request(state: ShardsState, from: string, message: ShardMessage,
   for (const old of state.incoming.filter(i => i.from === from && i.shard === shard)) {
     if (old.seq === seq && old.received && old.slot !== undefined) {
       // The gradient has already arrived, so only the reply uses the new attempt number.
-      Object.assign(old, { attempt })
+      Object.assign(old, { attempt, wantsMirror: message.wantsMirror })
       return
     }
     drop(state, old, effects)
@@ -87,6 +102,13 @@ export function stopReplies(
   }
 }
 
+export function onDeclined(state: ShardsState, from: string, { shard, seq, attempt }: ShardMessage, effects: StrategyEffect[]): void {
+  const id = transferId('r', 0, shard, seq, attempt, from)
+  if (!state.replies.some(({ sending }) => sending.has(id))) return
+  effects.push({ type: 'cancel', id })
+  freeReplySlot(state, id)
+}
+
 export function onReplySent(state: ShardsState, id: string): void {
   for (const { sending } of state.replies) {
     const { to, shard } = sending.get(id) ?? {}
@@ -103,10 +125,10 @@ function freeReplySlot(state: ShardsState, id: string): void {
 
 /** Does all pending work as an owner: releases held replies, posts receives, applies the gradients that have arrived, and replies. */
 export function serveRequests(state: ShardsState, effects: StrategyEffect[]): void {
-  for (const owned of state.owned.values()) {
+  for (const [shard, owned] of state.owned) {
     const free = freeReply(state)
     if (free < 0) break
-    if (owned.held.length > 0) release(state, owned, free, effects)
+    if (owned.held.length > 0) release(state, shard, owned, free, effects)
   }
   for (const i of state.incoming) {
     const owned = state.owned.get(i.shard)
@@ -143,33 +165,13 @@ function handle(state: ShardsState, owned: Owned, incoming: Incoming, free: numb
   if (variant.before && waits) answer(state, owned, [incoming], free, effects)
   if (fresh) {
     owned.last.set(from, seq)
-    owned.rate = incoming.value
     const staleness = Math.max(0, owned.clock - incoming.clock)
-    const pieces = piecesOfPush(state, incoming, effects)
-    owned.count++
-    const { effects: rule, updated: whole } = variant.arrived(state.options, {
-      master: masterOf(state, shard),
-      aux: auxOf(state, shard),
-      pieces,
-      scratch: replyOf(state, shard, state.replies.length),
-      staleness,
-      rate: incoming.value,
-      trainers: state.participants.size,
-      count: owned.count,
-      updates: owned.updates,
-      clock: owned.clock
-    })
-    effects.push(...rule, { type: 'report', name: 'staleness', value: staleness })
-    if (whole) updated(owned)
+    if (staleness <= state.maxStaleness) applyPush(state, owned, incoming, staleness, effects)
+    effects.push({ type: 'report', name: 'staleness', value: staleness })
   } else if (type === 'push' && from !== state.self) {
     sendShardMessage(from, { type: 'reply', shard, seq, attempt: incoming.attempt, clock: owned.clock }, effects)
   }
-  if (type === 'fetch' && incoming.value > 0 && owned.count > 0 && variant.finish !== undefined) {
-    // The first trainer to fetch may never have taken a step, so use the learning rate of the last gradient.
-    const { count, rate = state.rate } = owned
-    effects.push(...variant.finish(state.options, { master: masterOf(state, shard), aux: auxOf(state, shard), rate, count }))
-    updated(owned)
-  }
+  if (type === 'fetch' && incoming.value > 0) mergeSum(state, shard, owned, effects)
   // Do not wait for a trainer that is far behind after being idle. The reply tells it where the others are.
   const { progress } = owned
   const near = progress.size === 0 || seq >= Math.min(...progress.values()) - boundOf(state)
@@ -178,13 +180,28 @@ function handle(state: ShardsState, owned: Owned, incoming: Incoming, free: numb
   state.incoming.splice(state.incoming.indexOf(incoming), 1)
   if (variant.before || !waits) return
   owned.held.push(incoming)
-  release(state, owned, free, effects)
+  release(state, shard, owned, free, effects)
 }
 
-function updated(owned: Owned): void {
-  owned.clock++
-  owned.updates++
-  owned.count = 0
+function applyPush(state: ShardsState, owned: Owned, incoming: Incoming, staleness: number, effects: StrategyEffect[]): void {
+  const { shard, value: rate } = incoming
+  const pieces = piecesOfPush(state, incoming, effects)
+  owned.rate = rate
+  owned.count++
+  const { count, updates, clock } = owned
+  const arrays = { master: masterOf(state, shard), aux: auxOf(state, shard), pieces, scratch: replyOf(state, shard, state.replies.length) }
+  const rule = state.variant.arrived(state.options, {
+    ...arrays,
+    staleness,
+    rate,
+    trainers: state.participants.size,
+    count,
+    updates,
+    clock
+  })
+  effects.push(...rule.effects)
+  owned.weight += rule.weight ?? 0
+  if (rule.updated) markUpdated(owned)
 }
 
 /** The index of a free reply slot, or −1 if all are in use. */
@@ -193,10 +210,12 @@ const freeReply = ({ replies }: ShardsState) => replies.findIndex(r => r.sending
 const boundOf = ({ variant, options }: ShardsState) => variant.bound?.(options) ?? Number.POSITIVE_INFINITY
 
 /** Replies, from a single snapshot, to all held requests that are within the staleness bound of the slowest trainer. */
-function release(state: ShardsState, owned: Owned, free: number, effects: StrategyEffect[]): void {
+function release(state: ShardsState, shard: number, owned: Owned, free: number, effects: StrategyEffect[]): void {
   const { progress } = owned
+  const hasRounds = state.variant.quorum !== undefined
+  advanceRound(state, shard, owned, effects)
   const most = Math.min(...progress.values()) + boundOf(state)
-  const ready = owned.held.filter(i => i.type === 'fetch' || (progress.get(i.from) ?? 0) <= most)
+  const ready = owned.held.filter(i => (hasRounds ? !awaitsMerge(owned, i) : i.type === 'fetch' || (progress.get(i.from) ?? 0) <= most))
   owned.held = owned.held.filter(i => !ready.includes(i))
   if (ready.length > 0) answer(state, owned, ready, free, effects)
 }
@@ -206,9 +225,10 @@ function answer(state: ShardsState, owned: Owned, to: Incoming[], free: number, 
   const master = masterOf(state, shard)
   const range = replyOf(state, shard, free)
   if (to.some(i => i.from !== state.self)) effects.push({ type: 'copy', into: range, from: master })
-  for (const { from, seq, attempt } of to) {
+  if (to.some(i => i.wantsMirror)) effects.push({ type: 'copy', into: mirrorAfter(range), from: auxOf(state, shard)[0]! })
+  for (const { from, seq, attempt, wantsMirror } of to) {
     if (from === state.self) {
-      effects.push({ type: 'copy', into: { ...master, arena: 'landing' }, from: master })
+      effects.push({ type: 'copy', into: landingOf(state, shard), from: master })
       const request = state.requests.find(r => r.shard === shard && r.attempt === attempt)
       if (request !== undefined) Object.assign(request, { received: true, clock: owned.clock })
       continue
@@ -217,7 +237,7 @@ function answer(state: ShardsState, owned: Owned, to: Incoming[], free: number, 
     state.replies[free]!.sending.set(id, { to: from, shard, seq })
     const behind = owned.progress.has(from) ? 0 : Math.max(0, ...[...owned.progress.values()].map(turn => turn - 1))
     sendShardMessage(from, { type: 'reply', shard, seq, attempt, clock: owned.clock, value: behind }, effects)
-    effects.push({ type: 'send', id, to: from, range })
+    effects.push({ type: 'send', id, to: from, range: withMirror(range, wantsMirror) })
   }
 }
 
@@ -231,7 +251,7 @@ export function takeOver(state: ShardsState, effects: StrategyEffect[]): void {
     if (ownerOf(state, shard) !== state.self || (state.owned.has(shard) && !isStale(state, shard))) continue
     const owned = freshOwned(0)
     const asked = new Set([...state.participants, ...state.leavers].filter(name => name !== state.self))
-    owned.rebuilding = { asked, best: { from: state.self, clock: state.clocks[shard] ?? 0 }, again: 0 }
+    owned.rebuilding = { asked, best: { from: state.self, ...newestCopy(state, shard) }, again: 0 }
     if (answered(state) > 0) owned.progress.set(state.self, answered(state))
     cancelHandovers(state, i => i.shard === shard, effects)
     state.owned.set(shard, owned)
@@ -248,25 +268,36 @@ function isStale({ owned, clocks }: ShardsState, shard: number): boolean {
 }
 
 /** The sequence number of this trainer's last answered request, or 0 if owners should not wait for it. */
-const answered = ({ seq, requests, resting }: ShardsState) => (resting ? 0 : seq - (requests.length > 0 ? 1 : 0))
+const answered = (state: ShardsState) => (state.resting ? 0 : finishedSeq(state))
 
 /** Tells a new owner which copy this trainer has. A previous owner gives up the shard at once, so that two owners never apply updates. */
 export function onQuery(state: ShardsState, from: string, shard: number, effects: StrategyEffect[]): void {
   const owned = state.owned.get(shard)
-  const seq = answered(state)
-  if (owned === undefined || owned.rebuilding !== undefined || isStale(state, shard)) {
-    sendShardMessage(from, { type: 'have', shard, seq, clock: state.clocks[shard] ?? 0 }, effects)
-  } else {
-    const { clock, updates, count } = owned
-    const last = new Map([...owned.last].filter(([name]) => state.participants.has(name)))
-    sendShardMessage(from, { type: 'have', shard, seq, clock, value: 1, account: { updates, count, last } }, effects)
-  }
+  if (owned !== undefined && owned.rebuilding === undefined && !isStale(state, shard)) retire(state, shard, owned, effects)
+  const copy = newestCopy(state, shard)
+  sendShardMessage(from, { type: 'have', shard, seq: answered(state), ...copy, value: Number(copy.account !== undefined) }, effects)
+  // The sender also queries the trainer whose takeover it replaces, which then no longer receives.
+  cancelHandovers(state, i => i.shard === shard && i.to !== from, effects)
   if (owned === undefined) return
   for (const id of owned.rebuilding?.giving ?? []) effects.push({ type: 'cancel', id })
   for (const { from: client, seq, attempt } of owned.held) {
     if (client !== state.self) sendShardMessage(client, { type: 'moved', shard, seq, attempt }, effects)
   }
   state.owned.delete(shard)
+}
+
+function retire(state: ShardsState, shard: number, owned: Owned, effects: StrategyEffect[]): void {
+  // The weights of an open round do not move to the new owner.
+  if (state.variant.quorum !== undefined) mergeSum(state, shard, owned, effects)
+  if (state.variant.mirrored) state.mirrors.add(shard)
+  const { clock, updates, count } = owned
+  const last = new Map([...owned.last].filter(([name]) => state.participants.has(name)))
+  state.retired.set(shard, { clock, account: { updates, count, last } })
+}
+
+/** Describes this trainer's master copy of a shard that it does not own, or else its fetched copy. */
+function newestCopy({ retired, clocks }: ShardsState, shard: number): { clock: number; account?: ShardCounters } {
+  return retired.get(shard) ?? { clock: clocks[shard] ?? 0 }
 }
 
 export function onHave(state: ShardsState, from: string, { shard, seq, clock, account }: ShardMessage, effects: StrategyEffect[]): void {
@@ -288,18 +319,17 @@ export function adoptNewestCopy(state: ShardsState, shard: number, effects: Stra
   if (waitForAll && rebuilding.asked.size > 0) return
   effects.push({ type: 'cancelTimer', id: `rebuild ${shard}` })
   const { best } = rebuilding
-  owned.clock = best.clock
+  const whole = best.account !== undefined
+  Object.assign(owned, { clock: best.clock }, best.account ?? emptyCounters())
+  state.retired.delete(shard)
+  if (!whole) resetArrays(state, shard, effects)
   if (best.from === state.self) {
-    effects.push({ type: 'copy', into: masterOf(state, shard), from: copyOf(state, shard) })
-    for (const into of auxOf(state, shard)) effects.push({ type: 'fill', into, value: 0 })
-    Object.assign(owned, emptyCounters())
+    if (!whole) effects.push({ type: 'copy', into: masterOf(state, shard), from: copyOf(state, shard) })
     owned.rebuilding = undefined
     return
   }
-  const whole = best.account !== undefined
-  Object.assign(owned, best.account ?? emptyCounters())
   const into = whole ? [masterOf(state, shard), ...auxOf(state, shard)] : [masterOf(state, shard)]
-  if (!whole) for (const range of auxOf(state, shard)) effects.push({ type: 'fill', into: range, value: 0 })
+  if (whole) state.mirrors.delete(shard)
   rebuilding.giving = new Set()
   into.forEach((range, piece) => {
     const id = handoverId(piece, shard, best.from, state.self)
@@ -308,6 +338,11 @@ export function adoptNewestCopy(state: ShardsState, shard: number, effects: Stra
   })
   sendShardMessage(best.from, { type: 'give', shard, value: whole ? 1 : 0 }, effects)
   effects.push({ type: 'setTimer', id: `rebuild ${shard}`, delay: TAKEOVER_RETRY_MS })
+}
+
+/** Starts the rule's arrays from zero, except for a mirror of the previous owner's. */
+function resetArrays(state: ShardsState, shard: number, effects: StrategyEffect[]): void {
+  for (const into of auxOf(state, shard).slice(state.mirrors.has(shard) ? 1 : 0)) effects.push({ type: 'fill', into, value: 0 })
 }
 
 export function onGive(state: ShardsState, to: string, { shard, value }: ShardMessage, effects: StrategyEffect[]): void {

@@ -3,6 +3,7 @@ import { sliceBounds } from '../../collectives/schedules.ts'
 import { type Coding, codingBy, codingOptions, maxPayloadSize } from '../../compression/coding.ts'
 import { checkOptionNames, integerOption } from '../../exchange/options.ts'
 import type { Range, StrategyEffect, StrategyOptions } from '../../exchange/strategy.ts'
+import type { Pacer, Push } from './pacer.ts'
 import type { ShardCounters, ShardMessage } from './shard-messages.ts'
 
 /** The inputs of an owner's update rule for one received gradient. */
@@ -26,14 +27,26 @@ export interface Arrival {
   clock: number
 }
 
+/** When an owner merges a round that not all trainers have delivered. */
+export interface Quorum {
+  /** It waits `graceMs` after this many have delivered, and at most `patienceMs` for that. */
+  size: number
+  graceMs: number
+  patienceMs: number
+}
+
 /** Defines a sharded strategy: its options, its local step and the owner's update rule. */
 export interface ShardVariant<O> {
   name: string
-  /** The option names other than `shards`, `slots` and the codec options. */
+  /** The option names other than `shards`, `slots`, `max-staleness` and the codec options. */
   known: readonly string[]
+  /** Another name for the option `shards`. */
+  shardsOption?: string
   options(options: StrategyOptions): O
   /** The number of model-sized arrays that owners keep in addition to the parameters. */
   aux: number
+  /** Whether the first of those arrays survives an owner's failure, because the shard's next owner gets it with each reply. */
+  mirrored?: boolean
   /** The number of model-sized arrays that each trainer keeps for itself. */
   local?: number
   /** The number of arrays in a push: the gradient and whatever `payload` adds. @default 1 */
@@ -42,6 +55,10 @@ export interface ShardVariant<O> {
   whole?: boolean
   /** The number of steps between two pushes and between two fetches. Both default to 1. */
   every?(options: O): { push: number; fetch: number }
+  /** Returns what decides on the exchanges instead of `every`. Only `pushed` then writes a push. */
+  pacer?(options: O, shards: number): Pacer
+  /** Makes the owners gather pushes in rounds, which `finish` merges. */
+  quorum?(options: O): Quorum
   /** Writes the push before the local step. The default writes the mean gradient. */
   payload?(options: O, parts: LocalParts): StrategyEffect[]
   /** Writes the push after the local step. */
@@ -50,12 +67,14 @@ export interface ShardVariant<O> {
   localStep?(options: O, parts: LocalParts): StrategyEffect[]
   /** Whether the job's optimizer takes the local step. */
   optimizer?: boolean
+  /** Otherwise, a phrase that names the rule to the user. */
+  updateRule?: string
   /** Merges a fetched shard into the local copy. The default overwrites it. */
-  fetched?(options: O, into: Range, from: Range): StrategyEffect[]
+  fetched?(options: O, into: Range, from: Range, local: Range[]): StrategyEffect[]
   /** The owner's update rule. `updated` says whether it updated the shard, which advances the shard's clock. */
-  arrived(options: O, arrival: Arrival): { effects: StrategyEffect[]; updated: boolean }
-  /** Applies an incomplete sum of gradients at the end of the run. */
-  finish?(options: O, arrival: Pick<Arrival, 'master' | 'aux' | 'rate' | 'count'>): StrategyEffect[]
+  arrived(options: O, arrival: Arrival): { effects: StrategyEffect[]; updated: boolean; weight?: number }
+  /** Applies an incomplete sum of gradients at the end of the run. `weight` is the sum of what `arrived` has returned for them. */
+  finish?(options: O, arrival: Pick<Arrival, 'master' | 'aux' | 'rate' | 'count'> & { weight: number }): StrategyEffect[]
   /** The number of gradients in one update when `trainers` trainers participate. @default 1 */
   gathers?(options: O, trainers: number): number
   /** Whether the owner replies with the shard as it was before the push. */
@@ -70,6 +89,8 @@ export interface LocalParts {
   gradients: Range
   denominator: Range
   parameters: Range
+  /** The last fetched copy of the parameters. */
+  fetched: Range
   /** The pieces of the push. */
   outgoing: Range[]
   local: Range[]
@@ -83,6 +104,9 @@ export class Request {
   kind: 'push' | 'exchange' | 'fetch'
   shard: number
   owner: string
+  /** What its message says about the push, and whether it asks for the rule's first array. */
+  push: Push
+  wantsMirror = false
   attempt = 0
   /** The pieces of the gradient that are in flight. */
   sending = new Set<string>()
@@ -99,9 +123,10 @@ export class Request {
   pieces: string[] = []
   reply = ''
 
-  constructor(kind: Request['kind'], shard: number, owner: string) {
+  constructor(kind: Request['kind'], push: Push, owner: string) {
     this.kind = kind
-    this.shard = shard
+    this.push = push
+    this.shard = push.shard
     this.owner = owner
   }
 }
@@ -127,6 +152,10 @@ export interface Owned extends ShardCounters {
   answered: Map<string, string>
   /** Requests whose reply waits for the slowest trainer. */
   held: Incoming[]
+  /** The sum of the weights of the `count` gradients. */
+  weight: number
+  /** With a quorum: whether the open round waits for it, for the rest of the trainers, or no longer. */
+  round?: 'open' | 'grace' | 'due' | undefined
   /** The learning rate of the last gradient. It is absent before the first one. */
   rate?: number
   /** Present during a takeover. `asked` lists the trainers that have not answered the query yet. */
@@ -146,6 +175,13 @@ export class ShardsState<O = unknown> {
   shards: number
   slots: number
   coding: Coding | undefined
+  /** An owner drops a gradient that is staler than this. */
+  maxStaleness: number
+  pacer: Pacer | undefined
+  /** The step that has been requested, and since when, unless it has had to wait for its samples. */
+  computing: { since: number | undefined } | undefined
+  /** The shards whose first array of the rule this trainer has from their owner's latest reply. */
+  mirrors = new Set<number>()
   self = ''
   job = ''
   /** The number of floats in the model without and with its running statistics. */
@@ -177,6 +213,8 @@ export class ShardsState<O = unknown> {
   /** The trainers whose last gradient is delivered. */
   ended = new Set<string>()
   owned = new Map<number, Owned>()
+  /** The master copies that this trainer has given up. It keeps them until a later owner replies, because a takeover may be interrupted. */
+  retired = new Map<number, { clock: number; account: ShardCounters }>()
   incoming: Incoming[] = []
   freeReceiveSlots: number[] = []
   /** The reply slots. Each holds a snapshot of a shard and lists the transfers that read it. */
@@ -185,12 +223,19 @@ export class ShardsState<O = unknown> {
   giving = new Map<string, { to: string; shard: number; slot: number | undefined }>()
 
   constructor(variant: ShardVariant<O>, options: StrategyOptions) {
-    const { name } = variant
-    checkOptionNames(name, options, ['shards', 'slots', ...(variant.whole ? [] : codingOptions), ...variant.known])
+    const { name, shardsOption = 'shards' } = variant
+    checkOptionNames(name, options, [
+      shardsOption,
+      'slots',
+      ...(variant.whole ? [] : [...codingOptions, 'max-staleness']),
+      ...variant.known
+    ])
     this.slots = integerOption(name, options, 'slots', 8, 1, 1024)
     this.options = variant.options(options)
     this.variant = variant
-    this.shards = integerOption(name, options, 'shards', 8, 1, 4096)
+    this.shards = integerOption(name, options, shardsOption, 8, 1, 4096)
+    this.maxStaleness = integerOption(name, options, 'max-staleness', 2 ** 31, 0, 2 ** 31)
+    this.pacer = variant.pacer?.(this.options, this.shards)
     this.coding = codingBy(name, options)
   }
 }
@@ -215,24 +260,42 @@ export const masterOf = (s: ShardsState, shard: number) => part(s, shard, 'state
 /** The last fetched copy of a shard. Local steps do not change it. */
 export const copyOf = (s: ShardsState, shard: number) => part(s, shard, 'state', 0, 1)
 export const auxOf = (s: ShardsState, shard: number) => ranges(s.variant.aux, i => part(s, shard, 'state', 0, 2 + i))
-export const localOf = ({ variant, size }: ShardsState): Range[] =>
-  ranges(variant.local ?? 0, i => ({ arena: 'state', offset: (2 + variant.aux + i) * size, length: size }))
+export const localOf = (s: ShardsState, shard?: number) =>
+  ranges(s.variant.local ?? 0, i => arrayOf(s, 'state', 2 + s.variant.aux + i, shard))
+/** The number of arrays in the longest reply. */
+export const replyArraysOf = ({ variant }: Pick<ShardsState, 'variant'>) => (variant.mirrored ? 2 : 1)
 export const intervalsOf = (s: ShardsState) => s.variant.every?.(s.options) ?? { push: 1, fetch: 1 }
 export const piecesOf = (s: ShardsState) => s.variant.pieces ?? 1
 
-/** The ranges that the local step and the push work on. */
-export function partsOf(state: ShardsState): LocalParts {
-  const { size, whole, rate, step } = state
+/** One of an arena's model-sized arrays, or a shard of it. */
+function arrayOf(s: ShardsState, arena: Range['arena'], array: number, shard?: number): Range {
+  return shard === undefined ? { arena, offset: array * s.size, length: s.size } : part(s, shard, arena, 0, array)
+}
+
+/** The ranges that the local step and the push work on, in the whole model or in one shard. */
+export function partsOf(state: ShardsState, shard?: number): LocalParts {
+  const { whole, rate, step } = state
   return {
-    gradients: { arena: 'gradients', offset: 0, length: size },
+    gradients: arrayOf(state, 'gradients', 0, shard),
     denominator: { arena: 'gradients', offset: whole + 1, length: 1 },
-    parameters: { arena: 'parameters', offset: 0, length: size },
-    outgoing: ranges(piecesOf(state), i => ({ arena: 'outgoing', offset: i * size, length: size })),
-    local: localOf(state),
+    parameters: arrayOf(state, 'parameters', 0, shard),
+    fetched: arrayOf(state, 'state', 1, shard),
+    outgoing: ranges(piecesOf(state), i => arrayOf(state, 'outgoing', i, shard)),
+    local: localOf(state, shard),
     rate,
     first: step % intervalsOf(state).push === 0
   }
 }
+
+/** Where a reply lands. The rule's first array may follow the shard there. */
+export function landingOf(s: ShardsState, shard: number): Range {
+  const { offset, length } = masterOf(s, shard)
+  return { arena: 'landing', offset: replyArraysOf(s) * offset, length }
+}
+
+/** Extends the range of a shard in a reply by that of the rule's first array. */
+export const withMirror = (range: Range, wantsMirror = false): Range => (wantsMirror ? { ...range, length: 2 * range.length } : range)
+export const mirrorAfter = (range: Range): Range => ({ ...range, offset: range.offset + range.length })
 
 /** The number of floats for one piece in a receive slot, which must fit either a shard or its payload. */
 export const slotFloats = (s: Pick<ShardsState, 'coding' | 'size' | 'shards'>) =>
@@ -242,17 +305,26 @@ export const slotFloats = (s: Pick<ShardsState, 'coding' | 'size' | 'shards'>) =
 export function slotOf(s: ShardsState, shard: number, slot: number): Range[] {
   const { length } = masterOf(s, shard)
   const each = slotFloats(s)
-  return ranges(piecesOf(s), i => ({ arena: 'landing', offset: s.size + (slot * piecesOf(s) + i) * each, length }))
+  return ranges(piecesOf(s), i => ({ arena: 'landing', offset: replyArraysOf(s) * s.size + (slot * piecesOf(s) + i) * each, length }))
 }
 
 /** The range of reply slot `slot`. The slots follow the outgoing push, and the one after the last is the update rule's scratch space. */
 export function replyOf(s: ShardsState, shard: number, slot: number): Range {
-  return { arena: 'outgoing', offset: piecesOf(s) * s.size + slot * maxShardSize(s), length: masterOf(s, shard).length }
+  return { arena: 'outgoing', offset: piecesOf(s) * s.size + slot * replyArraysOf(s) * maxShardSize(s), length: masterOf(s, shard).length }
 }
 
 /** The owner of a shard is the first participant in rendezvous order, so a membership change moves as few shards as possible. */
 export function ownerOf({ job, participants }: ShardsState, shard: number): string | undefined {
   return rendezvousOwner(`${job}/shard/${shard}`, participants)
+}
+
+/** The sequence number of the last request that this trainer has finished. */
+export const finishedSeq = ({ seq, requests }: ShardsState) => seq - (requests.length > 0 ? 1 : 0)
+
+/** Whether this trainer would own a shard if its owner failed. */
+export function isNextOwner({ job, participants, self }: ShardsState, shard: number, owner: string): boolean {
+  const others = [...participants].filter(name => name !== owner)
+  return rendezvousOwner(`${job}/shard/${shard}`, others) === self
 }
 
 export const transferId = (kind: 'g' | 'r', piece: number, shard: number, seq: number, attempt: number, client: string) =>

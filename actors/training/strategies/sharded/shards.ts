@@ -1,10 +1,22 @@
 import { otherTrainers } from '../../exchange/members.ts'
 import type { ExchangeStrategy, Group, StrategyEffect, StrategyEvent } from '../../exchange/strategy.ts'
+import type { Pacer, Push } from './pacer.ts'
 import * as client from './shard-client.ts'
 import { codingFloats, encodePush } from './shard-coding.ts'
 import { decodeShard, sendShardMessage } from './shard-messages.ts'
 import * as owner from './shard-owner.ts'
-import { intervalsOf, maxShardSize, ownerOf, partsOf, ShardsState, type ShardVariant, slotFloats } from './shard-state.ts'
+import { onRoundTimer } from './shard-rounds.ts'
+import {
+  finishedSeq,
+  intervalsOf,
+  maxShardSize,
+  ownerOf,
+  partsOf,
+  replyArraysOf,
+  ShardsState,
+  type ShardVariant,
+  slotFloats
+} from './shard-state.ts'
 
 /** How often an unanswered `hello`, `ended` or `leave`, and an idle trainer's `rest`, are repeated. */
 const ANNOUNCE_INTERVAL_MS = 500
@@ -21,7 +33,7 @@ const ANNOUNCE_INTERVAL_MS = 500
  * - Leave: the trainer finishes its requests and sends `leave`. It exits when the next owners have taken over its shards in the same way.
  * - Failure of an owner: the next owner queries all trainers and continues from the newest fetched copy. This loses the updates since that
  *   fetch (at most one fetch interval of the trainer that fetched last), any incomplete sum of gradients, and the rule's arrays for the
- *   shard. Pending requests go to the new owner. A gradient whose clock is ahead of the restored shard counts as staleness 0.
+ *   shard, unless they are `mirrored`. Pending requests go to the new owner. A gradient whose clock is ahead of the restored shard counts as staleness 0.
  * - Partition: each side owns all shards. After healing, the newest copy of each shard wins and the other side's updates to it are lost.
  * - With a codec, the client encodes its gradient shard by shard and the owners decode it. Replies are not compressed.
  * - A checkpoint holds the parameters, and the rule's arrays restart from zero.
@@ -33,31 +45,32 @@ export function shards<O>(variant: ShardVariant<O>): ExchangeStrategy<ShardsStat
     name: variant.name,
     synchronous: false,
     ownRules: variant.optimizer !== true,
+    updateRule: variant.updateRule,
 
     create: options => new ShardsState(variant, options),
 
     arenas(state, { size }) {
       const sized = { ...state, size }
-      const pieces = variant.pieces ?? 1
+      const [pieces, replyArrays] = [variant.pieces ?? 1, replyArraysOf(state as ShardsState)]
       return {
-        outgoing: pieces * size + (state.slots + 1) * maxShardSize(sized) + codingFloats(sized),
-        landing: size + state.slots * pieces * slotFloats(sized),
+        outgoing: pieces * size + (state.slots * replyArrays + 1) * maxShardSize(sized) + codingFloats(sized),
+        landing: replyArrays * size + state.slots * pieces * slotFloats(sized),
         state: (2 + variant.aux + (variant.local ?? 0)) * size
       }
     },
 
     gathers: ({ options }, trainers) => variant.gathers?.(options, trainers) ?? 1,
 
-    step(state, event) {
+    step(state, event, { now }) {
       const s = state as ShardsState
       const effects: StrategyEffect[] = []
       if (event.type === 'group') begin(s, event.group, event.step, effects)
       else if (event.type === 'peers') peers(s, event.alive, effects)
-      else if (s.phase !== 'new' && s.phase !== 'frozen' && s.phase !== 'left') handleEvent(s, event, effects)
+      else if (s.phase !== 'new' && s.phase !== 'frozen' && s.phase !== 'left') handleEvent(s, event, now, effects)
       if (s.phase !== 'new' && s.phase !== 'frozen' && s.phase !== 'left') {
         // Requests to this trainer's own shards are answered within the same call.
         do owner.serveRequests(s, effects)
-        while (advance(s, effects))
+        while (advance(s, now, effects))
       }
       return effects
     },
@@ -90,7 +103,7 @@ function begin(state: ShardsState, group: Group, step: number, effects: Strategy
   effects.push({ type: 'fill', into: { arena: 'state', offset: 0, length: arrays * size }, value: 0 })
   if (rank < 0) {
     state.phase = 'joining'
-    client.requestAllShards(state, 'fetch', effects)
+    client.fetchAllShards(state, effects)
     return
   }
   state.phase = 'training'
@@ -100,17 +113,24 @@ function begin(state: ShardsState, group: Group, step: number, effects: Strategy
   // The initial members start with equal parameters, so no takeover is needed.
   for (let shard = 0; shard < state.shards; shard++)
     if (ownerOf(state, shard) === self) state.owned.set(shard, owner.freshOwned(clock, state.participants))
-  effects.push({ type: 'compute', generation, step: step + 1 })
+  compute(state, undefined, effects)
 }
 
-function handleEvent(state: ShardsState, event: StrategyEvent, effects: StrategyEffect[]): void {
+function compute(state: ShardsState, now: number | undefined, effects: StrategyEffect[]): void {
+  state.computing = { since: now }
+  effects.push({ type: 'compute', generation: state.generation, step: state.step + 1 })
+}
+
+function handleEvent(state: ShardsState, event: StrategyEvent, now: number, effects: StrategyEffect[]): void {
   switch (event.type) {
     case 'gradients':
       if (state.phase !== 'training' || event.generation !== state.generation || event.step !== state.step + 1) return
-      if (state.requests.length > 0 || state.ending !== 'no') return
-      gradients(state, event.rate, effects)
+      if (state.computing === undefined || state.ending !== 'no') return
+      if (state.pacer === undefined) gradients(state, event.rate, effects)
+      else pacedStep(state, state.pacer, event.samples, now, effects)
       break
     case 'idle':
+      if (state.computing !== undefined) state.computing.since = undefined
       // The staleness bound must not wait for a trainer that has nothing to train.
       if (state.resting || state.variant.bound === undefined || state.phase !== 'training') break
       rest(state)
@@ -138,6 +158,7 @@ function handleEvent(state: ShardsState, event: StrategyEvent, effects: Strategy
       else if (event.id === 'ended') announceEnded(state, effects)
       else if (event.id === 'leave') announceLeave(state, effects)
       else if (event.id.startsWith('give ')) owner.cancelHandovers(state, i => `give ${i.slot}` === event.id, effects)
+      else if (event.id.startsWith('merge ')) onRoundTimer(state, Number(event.id.slice(6)))
       else if (event.id.startsWith('rebuild ')) owner.retryTakeover(state, Number(event.id.slice(8)), effects)
       break
     case 'freeze':
@@ -165,22 +186,44 @@ function gradients(state: ShardsState, rate: number, effects: StrategyEffect[]):
   state.step++
   state.resting = false
   effects.push({ type: 'apply', step: state.step, scale: variant.optimizer === true ? 1 : 0 })
-  const pushes = state.step % push === 0
-  const fetches = state.step % fetch === 0
-  if (pushes) {
-    effects.push(...(variant.pushed?.(options, parts) ?? []))
-    encodePush(state, effects)
-  }
-  if (pushes || fetches) client.requestAllShards(state, pushes ? (fetches ? 'exchange' : 'push') : 'fetch', effects)
-  else effects.push({ type: 'compute', generation: state.generation, step: state.step + 1 })
+  state.computing = undefined
+  if (state.step % push === 0) pushShards(state, state.step % fetch === 0 ? 'exchange' : 'push', client.allShards(state), effects)
+  else if (state.step % fetch === 0) client.fetchAllShards(state, effects)
+  else compute(state, undefined, effects)
+}
+
+function pushShards(state: ShardsState, kind: 'push' | 'exchange', pushes: Push[], effects: StrategyEffect[]): void {
+  const { variant, options } = state
+  const parts = pushes.length === state.shards ? [partsOf(state)] : pushes.map(({ shard }) => partsOf(state, shard))
+  for (const own of parts) effects.push(...(variant.pushed?.(options, own) ?? []))
+  encodePush(state, pushes, effects)
+  client.requestShards(state, kind, pushes, effects)
+}
+
+/** Takes a local step with the job's optimizer. {@link advancePaced} does the rest. */
+function pacedStep(state: ShardsState, pacer: Pacer, samples: number, now: number, effects: StrategyEffect[]): void {
+  const since = state.computing?.since
+  state.computing = undefined
+  effects.push({ type: 'apply', step: ++state.step, scale: 1 })
+  pacer.stepped(state, { samples, ms: since === undefined ? undefined : now - since }, effects)
+}
+
+/** Begins the exchange that is due, and the next step unless that has to wait. @returns whether it sent a new request */
+function advancePaced(state: ShardsState, pacer: Pacer, now: number, effects: StrategyEffect[]): boolean {
+  const mayExchange = state.requests.length === 0 && (pacer.overlaps || state.computing === undefined)
+  const pushes = mayExchange ? pacer.due(state, effects) : []
+  if (pushes.length > 0) pushShards(state, 'exchange', pushes, effects)
+  if (state.computing === undefined && (pacer.overlaps || state.requests.length === 0)) compute(state, now, effects)
+  return pushes.length > 0
 }
 
 /** Starts the next step once all requests are complete. @returns whether it sent a new request */
-function advance(state: ShardsState, effects: StrategyEffect[]): boolean {
-  if (state.requests.length > 0) {
-    if (!client.complete(state)) return false
-    client.applyFetched(state, effects)
-  } else if (state.ending === 'no') return false
+function advance(state: ShardsState, now: number, effects: StrategyEffect[]): boolean {
+  const isAnswered = client.complete(state)
+  if (isAnswered) client.applyFetched(state, effects)
+  if (state.pacer !== undefined && state.phase === 'training' && state.ending === 'no')
+    return advancePaced(state, state.pacer, now, effects)
+  if (state.requests.length > 0 || !(isAnswered || state.ending !== 'no')) return false
   if (state.ending === 'fetching') {
     state.ending = 'over'
     effects.push(copyFetchedModel(state))
@@ -194,7 +237,7 @@ function advance(state: ShardsState, effects: StrategyEffect[]): boolean {
     announceHello(state, effects)
     owner.takeOver(state, effects)
   }
-  effects.push({ type: 'compute', generation: state.generation, step: state.step + 1 })
+  compute(state, undefined, effects)
   return false
 }
 
@@ -215,7 +258,10 @@ function handleMessage(state: ShardsState, from: string, body: Uint8Array, effec
       owner.request(state, from, message, effects)
       break
     case 'reply':
-      client.onReply(state, from, message)
+      client.onReply(state, from, message, effects)
+      break
+    case 'declined':
+      owner.onDeclined(state, from, message, effects)
       break
     case 'moved':
       client.onMoved(state, from, message, effects)
@@ -225,7 +271,7 @@ function handleMessage(state: ShardsState, from: string, body: Uint8Array, effec
       if (state.phase === 'joining') {
         // All initial members may be gone, so the owners can only be derived from the trainers that announce themselves.
         addParticipant(state, from, effects)
-        if (state.requests.length === 0) client.requestAllShards(state, 'fetch', effects)
+        if (state.requests.length === 0) client.fetchAllShards(state, effects)
       }
       if (state.phase !== 'training') break
       if (message.value === 0) sendShardMessage(from, { type: 'hello', value: 1 }, effects)
@@ -237,6 +283,7 @@ function handleMessage(state: ShardsState, from: string, body: Uint8Array, effec
       break
     case 'ended':
       addParticipant(state, from, effects)
+      owner.stopReplies(state, (to, { seq }) => to === from && seq <= message.seq, effects)
       peerEnded(state, from, message.value, effects)
       break
     case 'leave':
@@ -249,6 +296,10 @@ function handleMessage(state: ShardsState, from: string, body: Uint8Array, effec
       break
     case 'have':
       owner.onHave(state, from, message, effects)
+      break
+    case 'pace':
+    case 'call':
+      state.pacer?.heard(state, from, message)
       break
     case 'give':
       owner.onGive(state, from, message, effects)
@@ -324,7 +375,7 @@ function peers(state: ShardsState, alive: string[], effects: StrategyEffect[]): 
     if (state.phase === 'training') owner.takeOver(state, effects)
   }
   client.retryRequests(state, effects)
-  if (state.phase === 'joining' && state.requests.length === 0) client.requestAllShards(state, 'fetch', effects)
+  if (state.phase === 'joining' && state.requests.length === 0) client.fetchAllShards(state, effects)
 }
 
 // --- Finishing and leaving ---
@@ -336,13 +387,12 @@ function end(state: ShardsState): void {
 
 /** Advances the final phase as far as possible. Call it only while no request is pending. @returns whether it sent a request */
 function advanceEnding(state: ShardsState, effects: StrategyEffect[]): boolean {
-  const { variant, options, step, participants, ended, self } = state
+  const { step, participants, ended, self } = state
   if (state.ending === 'pushing') {
     state.ending = 'waiting'
-    if (step % intervalsOf(state).push !== 0) {
-      effects.push(...(variant.pushed?.(options, partsOf(state)) ?? []))
-      encodePush(state, effects)
-      client.requestAllShards(state, 'push', effects)
+    const pushes = state.pacer?.remaining(state) ?? (step % intervalsOf(state).push === 0 ? [] : client.allShards(state))
+    if (pushes.length > 0) {
+      pushShards(state, 'push', pushes, effects)
       return true
     }
   }
@@ -359,13 +409,14 @@ function advanceEnding(state: ShardsState, effects: StrategyEffect[]): boolean {
   for (const name of participants) if (!ended.has(name)) return false
   state.ending = 'fetching'
   effects.push({ type: 'cancelTimer', id: 'ended' })
-  client.requestAllShards(state, 'fetch', effects)
+  client.fetchAllShards(state, effects)
   return true
 }
 
 /** Announces that this trainer's last gradient is delivered, to the peers that have not announced the same. */
 function announceEnded(state: ShardsState, effects: StrategyEffect[]): void {
-  for (const name of state.participants) if (!state.ended.has(name)) sendShardMessage(name, { type: 'ended' }, effects)
+  for (const name of state.participants)
+    if (!state.ended.has(name)) sendShardMessage(name, { type: 'ended', seq: finishedSeq(state) }, effects)
   if (state.ending === 'waiting') effects.push({ type: 'setTimer', id: 'ended', delay: ANNOUNCE_INTERVAL_MS })
 }
 
@@ -375,7 +426,7 @@ function peerEnded(state: ShardsState, from: string, value: number, effects: Str
   // The peer has stopped training, so no owner may wait for its next gradient.
   stopWaitingFor(state, from)
   end(state)
-  if (value === 0 && state.ended.has(state.self)) sendShardMessage(from, { type: 'ended', value: 1 }, effects)
+  if (value === 0 && state.ended.has(state.self)) sendShardMessage(from, { type: 'ended', seq: finishedSeq(state), value: 1 }, effects)
 }
 
 /** Asks the other trainers to take over this trainer's shards. All of its gradients are delivered by now. */

@@ -31,6 +31,7 @@ function update(momentum: number, { master, aux, rate, count }: Pick<Arrival, 'm
  */
 export const softsync = shards<{ n: number; stale: boolean; momentum: number }>({
   name: 'softsync',
+  updateRule: 'SGD with the momentum and the staleness rule of its options',
   known: ['n', 'rule', 'momentum'],
   options: options => ({
     n: integerOption('softsync', options, 'n', 1, 0, 4096),

@@ -14,6 +14,7 @@ import { shards } from './shards.ts'
  */
 export const ssp = shards<{ s: number }>({
   name: 'ssp',
+  updateRule: 'plain SGD',
   known: ['s'],
   options: options => ({ s: integerOption('ssp', options, 's', 3, 0, 1_000_000) }),
   aux: 0,

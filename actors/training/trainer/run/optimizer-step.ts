@@ -49,7 +49,9 @@ export class OptimizerStep {
     const usageStart = parameters.length - usageSize(this.#engine)
     if (scale !== 0) {
       const usage = this.#usage(parameters, gradients)
-      const factors = { rate: this.rate(step, epoch) * scale, scale: this.#engine.sumsLoss ? 1 : 1 / denominator }
+      const { ownsLoop, sumsLoss } = this.#engine
+      const toMean = sumsLoss ? 1 : 1 / denominator
+      const factors = { rate: this.rate(step, epoch) * scale, scale: ownsLoop ? scale : toMean }
       this.optimizer.apply({
         parameters,
         gradients,

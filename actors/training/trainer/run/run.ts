@@ -361,6 +361,11 @@ export class TrainingRun {
     if (this.scaler?.skips(step + 1, gradients)) return
     if (denominator === 0 ? !this.engine.ownsLoop : !this.divergence.checkLoss(step + 1, lossSum, denominator)) return
     if (scale !== 0) this.lastRate = this.step.rate(step, epoch) * scale
+    if (this.device.resident && this.engine.ownsLoop && scale !== 1) {
+      const error = new InvalidParametersError(`${this.job.spec.strategy} scales the learning rate, but a script sets that itself`)
+      this.#fail(error)
+      return
+    }
     if (this.device.resident) {
       // State on a device is not copied for the check below. It is checked in full before each checkpoint and evaluation.
       this.device.update(this.step.rate(step, epoch) * scale, denominator, { step, epoch }, gradientNorm)
@@ -370,12 +375,17 @@ export class TrainingRun {
       this.step.apply({ ...this.#host, gradients }, step, scale, epoch, gradientNorm)
     } catch (error) {
       if (!(error instanceof InvalidParametersError)) throw error
-      // An engine's optimizer has failed halfway. As after a divergence, the job fails and this state is never saved.
-      this.divergence.error ??= error
-      this.divergence.onDiverged?.(error)
+      // An engine's optimizer has failed halfway.
+      this.#fail(error)
       return
     }
     this.divergence.checkSlice(step + 1, this.arenas)
+  }
+
+  /** As after a divergence, the job fails and this state is never saved. */
+  #fail(error: InvalidParametersError): void {
+    this.divergence.error ??= error
+    this.divergence.onDiverged?.(error)
   }
 
   async close(): Promise<void> {

@@ -7,7 +7,7 @@ const seed = Number(process.env['SEED'] ?? Date.now() % 2 ** 31)
 t.comment(`SEED=${seed}`)
 
 const message = fc.record({
-  type: fc.constantFrom('push', 'exchange', 'fetch', 'reply', 'moved', 'hello', 'rest', 'query', 'give'),
+  type: fc.constantFrom('push', 'exchange', 'fetch', 'reply', 'moved', 'hello', 'rest', 'query', 'give', 'pace', 'call'),
   shard: fc.nat(65535),
   seq: fc.nat(2 ** 32 - 1),
   attempt: fc.nat(65535),
@@ -25,6 +25,7 @@ const account = fc.record({
 
 const anything = fc.oneof(
   message,
+  message.map((m): ShardMessage => ({ ...m, wantsMirror: true })),
   message.map((m): ShardMessage => ({ ...m, type: 'have', value: 0 })),
   fc.tuple(message, account).map(([m, account]): ShardMessage => ({ ...m, type: 'have', value: 1, account }))
 )
