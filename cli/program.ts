@@ -57,60 +57,42 @@ import { requireNode } from './control/discover.ts'
 import { INTERRUPTED } from './interrupt.ts'
 import { Output } from './terminal/output.ts'
 
-const commands = [
-  joinCommand,
-  trainCommand,
-  runCommand,
-  verifyCommand,
-  testCommand,
-  predictCommand,
-  featuresCommand,
-  serveCommand,
-  uiCommand,
-  statusCommand,
-  jobsCommand,
-  usageCommand,
-  logsCommand,
-  stopCommand,
-  fetchCommand,
-  pinCommand,
-  unpinCommand,
-  rmCommand,
-  retentionCommand,
-  exportCommand,
-  deployCommand,
-  devCommand,
-  callCommand,
-  tokenCommand,
-  loginCommand,
-  logoutCommand,
-  auditCommand,
-  actorsCommand,
-  psCommand,
-  topCommand,
-  undeployCommand,
-  stateCommand,
-  killCommand,
-  eraseCommand,
-  policyCommand,
-  envCommand,
-  inviteCommand,
-  keyCommand,
-  drainCommand,
-  leaveCommand,
-  revokeCommand,
-  recoverCommand,
-  backupCommand,
-  restoreCommand,
-  sweepCommand,
-  compareCommand,
-  dataCommand,
-  modelCommand,
-  simulateCommand,
-  packCommand,
-  doctorCommand,
-  completionCommand
-]
+/** The commands, under the headings of `mesh --help`. */
+const groups = {
+  'Common commands:': [joinCommand, trainCommand, statusCommand, logsCommand, stopCommand],
+  'Scripts and jobs:': [runCommand, verifyCommand, jobsCommand, fetchCommand, uiCommand, pinCommand, unpinCommand, rmCommand],
+  'Trained models and data:': [testCommand, predictCommand, featuresCommand, serveCommand, exportCommand, dataCommand, modelCommand],
+  'Experiments:': [compareCommand, sweepCommand, simulateCommand],
+  'Actors:': [
+    deployCommand,
+    devCommand,
+    callCommand,
+    actorsCommand,
+    psCommand,
+    topCommand,
+    undeployCommand,
+    stateCommand,
+    killCommand,
+    eraseCommand,
+    policyCommand,
+    envCommand
+  ],
+  'People:': [tokenCommand, loginCommand, logoutCommand, usageCommand, auditCommand],
+  'Operating a mesh:': [
+    doctorCommand,
+    inviteCommand,
+    keyCommand,
+    drainCommand,
+    leaveCommand,
+    revokeCommand,
+    recoverCommand,
+    retentionCommand,
+    backupCommand,
+    restoreCommand,
+    packCommand,
+    completionCommand
+  ]
+}
 
 /**
  * Runs `mesh ...args`.
@@ -162,7 +144,10 @@ export function program(context: Context): Command {
       'after',
       '\nExit codes: 0 success, 1 failure, 2 invalid input, 130 interrupted.\nSet NO_COLOR to turn off colours, or CI to turn off the live progress line.'
     )
-  for (const command of commands) root.addCommand(command(context))
+  for (const [heading, commands] of Object.entries(groups)) {
+    for (const command of commands) root.addCommand(command(context).helpGroup(heading))
+  }
+  root.commandsGroup('Help:').helpCommand(true)
   for (const command of allCommands(root)) {
     command
       .exitOverride()
