@@ -1,0 +1,11 @@
+name: Set up
+description: Installs what .ci/run expects to find.
+runs:
+  using: composite
+  steps:
+    - uses: actions/setup-node@v4
+      with:
+        node-version: 20
+    - uses: mamba-org/setup-micromamba@v2
+      with:
+        init-shell: none
