@@ -16,6 +16,7 @@ const ORDER = [
   'plugins/references.ts',
   'load-onnx-runtime.ts',
   'onnx-runtime.ts',
+  'trusted-network.ts',
 
   // Algorithms: the interface of a strategy, the parts that algorithms are made of, and then the algorithms.
   'exchange',

@@ -7,7 +7,8 @@ import { moduleUrl, startOf } from '../../runtime/index.ts'
 import * as ort from '../onnx-runtime.ts'
 import type { JobSpec } from '../service-types.ts'
 import type { Placement } from './profile.ts'
-import { NO_GPUS, tryPytorchGpu } from './pytorch/gpus.ts'
+import { tryPytorchGpu } from './pytorch/gpus.ts'
+import { NO_GPUS } from './pytorch/names.ts'
 
 /** The time limit for the first session on a GPU. It is long because some providers compile kernels on first use. */
 const PROBE_TIMEOUT_MS = 60_000

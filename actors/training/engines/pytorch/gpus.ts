@@ -8,9 +8,6 @@ import { type Device, type GpuQuery, ROCM_PREFIX } from '../../../../mesh/index.
 const TIMEOUT_MS = 180_000
 const MAX_PROBLEM_LENGTH = 300
 
-/** The variables that hide all GPUs from a process. */
-export const NO_GPUS = { CUDA_VISIBLE_DEVICES: '', HIP_VISIBLE_DEVICES: '' }
-
 /** What PyTorch has answered, or one line that says why it has not. */
 export type Answer<Result> = { result: Result; problem?: undefined } | { result?: undefined; problem: string }
 

@@ -2,7 +2,7 @@
 import { basename, dirname } from 'node:path'
 import { AbortedError } from '../../../../common/index.ts'
 import { warnOfStaleFiles } from '../../../projects/index.ts'
-import { NO_GPUS } from './gpus.ts'
+import { NO_GPUS } from './names.ts'
 import { type PythonInit, PythonProcess } from './process.ts'
 import { type UnpackedSource, unpackSource } from './source.ts'
 

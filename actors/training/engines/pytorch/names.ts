@@ -6,6 +6,9 @@ export const PYTORCH_ENGINE = 'pytorch'
 /** The data URI of a job that trains on the `Dataset` of its model's file. */
 export const OWN_DATA = 'python:train_dataset'
 
+/** The variables that hide all GPUs from a process. */
+export const NO_GPUS = { CUDA_VISIBLE_DEVICES: '', HIP_VISIBLE_DEVICES: '' }
+
 /** Splits `net.py:build` into the file and the function, which defaults to `build`. It returns undefined for any other kind of model. */
 export function parseModuleName(model: string): { file: string; builder: string } | undefined {
   const [, file, builder = 'build'] = /^(.+\.py)(?::([^:/]*))?$/s.exec(model) ?? []

@@ -1,8 +1,7 @@
 import { booleanOption, integerOption, numberOption } from '../../exchange/options.ts'
 import type { StrategyEffect } from '../../exchange/strategy.ts'
-import type { Pacer, Push } from './pacer.ts'
+import type { PacedTrainer, Pacer, Push } from './pacer.ts'
 import { type ShardMessage, sendShardMessage } from './shard-messages.ts'
-import type { ShardsState } from './shard-state.ts'
 import { shards } from './shards.ts'
 
 const NAME = 'async-diloco'
@@ -81,7 +80,7 @@ class LocalSteps implements Pacer {
     this.#isDynamic = isDynamic
   }
 
-  stepped(state: ShardsState, { ms }: { ms: number | undefined }, effects: StrategyEffect[]): void {
+  stepped(state: PacedTrainer, { ms }: { ms: number | undefined }, effects: StrategyEffect[]): void {
     this.#unpushed++
     if (!this.#isDynamic || ms === undefined) return
     // The first step also allocates and compiles, so the second one replaces its time.
@@ -90,11 +89,11 @@ class LocalSteps implements Pacer {
     if (this.#timedSteps === 2) this.#announce(state, effects)
   }
 
-  heard(_state: ShardsState, from: string, { type, value }: ShardMessage): void {
+  heard(_state: PacedTrainer, from: string, { type, value }: ShardMessage): void {
     if (type === 'pace' && value > 0) this.#paces.set(from, value)
   }
 
-  due(state: ShardsState, effects: StrategyEffect[]): Push[] {
+  due(state: PacedTrainer, effects: StrategyEffect[]): Push[] {
     const own = this.#paces.get(state.self) ?? 0
     const fastest = Math.min(own, ...[...state.participants].flatMap(name => this.#paces.get(name) ?? []))
     const steps = own === 0 || this.#timedSteps < 2 ? this.#h : Math.max(1, Math.round((this.#h * fastest) / own))
@@ -103,13 +102,13 @@ class LocalSteps implements Pacer {
     return this.remaining(state)
   }
 
-  remaining({ clocks }: ShardsState): Push[] {
+  remaining({ clocks }: PacedTrainer): Push[] {
     const hasSteps = this.#unpushed > 0
     this.#unpushed = 0
     return hasSteps ? clocks.map((clock, shard) => ({ shard, clock, value: 0 })) : []
   }
 
-  #announce({ self, participants }: ShardsState, effects: StrategyEffect[]): void {
+  #announce({ self, participants }: PacedTrainer, effects: StrategyEffect[]): void {
     const value = this.#paces.get(self)
     if (value === undefined) return
     for (const name of participants) if (name !== self) sendShardMessage(name, { type: 'pace', value }, effects)

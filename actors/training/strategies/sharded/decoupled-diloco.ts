@@ -1,8 +1,8 @@
 import { integerOption, numberOption } from '../../exchange/options.ts'
 import type { StrategyEffect } from '../../exchange/strategy.ts'
-import type { Pacer, Push } from './pacer.ts'
+import type { PacedTrainer, Pacer, Push } from './pacer.ts'
 import { type ShardMessage, sendShardMessage } from './shard-messages.ts'
-import type { Quorum, ShardsState } from './shard-state.ts'
+import type { Quorum } from './shard-state.ts'
 import { shards } from './shards.ts'
 
 const NAME = 'decoupled-diloco'
@@ -89,16 +89,16 @@ class Rounds implements Pacer {
     this.#delivered = new Array(fragments).fill(this.#done)
   }
 
-  stepped(_state: ShardsState, { samples }: { samples: number }): void {
+  stepped(_state: PacedTrainer, { samples }: { samples: number }): void {
     this.#done = { steps: this.#done.steps + 1, tokens: this.#done.tokens + samples }
     this.#stepsSinceRound++
   }
 
-  heard(_state: ShardsState, _from: string, { type, shard, clock }: ShardMessage): void {
+  heard(_state: PacedTrainer, _from: string, { type, shard, clock }: ShardMessage): void {
     if (type === 'call') this.#called.set(shard, Math.max(clock, this.#called.get(shard) ?? 0))
   }
 
-  due({ clocks, participants, self }: ShardsState, effects: StrategyEffect[]): Push[] {
+  due({ clocks, participants, self }: PacedTrainer, effects: StrategyEffect[]): Push[] {
     for (const [shard, clock] of this.#called) {
       this.#called.delete(shard)
       // This trainer has the result of the round already if its own clock is ahead.
@@ -110,7 +110,7 @@ class Rounds implements Pacer {
     return [push]
   }
 
-  remaining({ clocks }: ShardsState): Push[] {
+  remaining({ clocks }: PacedTrainer): Push[] {
     return clocks.map((clock, shard) => this.#deliver(shard, clock)).filter(({ value }) => value > 0)
   }
 

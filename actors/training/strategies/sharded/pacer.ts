@@ -1,20 +1,27 @@
 import type { StrategyEffect } from '../../exchange/strategy.ts'
 import type { ShardMessage } from './shard-messages.ts'
-import type { ShardsState } from './shard-state.ts'
 
 /** What the push of one shard says about itself. See {@link ShardMessage}. */
 export type Push = Pick<ShardMessage, 'shard' | 'clock' | 'value'>
+
+/** What a pacer knows of its trainer. */
+export interface PacedTrainer {
+  readonly self: string
+  readonly participants: ReadonlySet<string>
+  /** The clock of the last fetched copy of each shard. */
+  readonly clocks: readonly number[]
+}
 
 /** Decides when a trainer exchanges which shards, for a strategy in which that does not follow from the trainer's step alone. */
 export interface Pacer {
   /** Whether the trainer continues to compute during an exchange. */
   readonly overlaps: boolean
   /** Reports a local step. `ms` is undefined if the trainer had to wait for its samples. */
-  stepped(state: ShardsState, step: { samples: number; ms: number | undefined }, effects: StrategyEffect[]): void
+  stepped(state: PacedTrainer, step: { samples: number; ms: number | undefined }, effects: StrategyEffect[]): void
   /** Handles a peer's message `pace` or `call`. */
-  heard(state: ShardsState, from: string, message: ShardMessage): void
+  heard(state: PacedTrainer, from: string, message: ShardMessage): void
   /** Returns the pushes of the exchange that begins now, if any. It is called only while no exchange is pending. */
-  due(state: ShardsState, effects: StrategyEffect[]): Push[]
+  due(state: PacedTrainer, effects: StrategyEffect[]): Push[]
   /** Returns the pushes that deliver all remaining steps, when the trainer stops. */
-  remaining(state: ShardsState): Push[]
+  remaining(state: PacedTrainer): Push[]
 }

@@ -16,7 +16,6 @@ import {
   OPEN_TIMEOUT_MS
 } from '../../../../actors/training/trainer/loops/devices/device-group.ts'
 import { DeviceGroups } from '../../../../actors/training/trainer/loops/devices/device-groups.ts'
-import { answerOf } from '../../../../actors/training/trainer/loops/devices/offers.ts'
 import { Votes } from '../../../../actors/training/trainer/loops/devices/votes.ts'
 import { Generation } from '../../../../actors/training/trainer/loops/generations-core.ts'
 import { type SynchronousInit, SynchronousSession } from '../../../../actors/training/trainer/loops/synchronous.ts'
@@ -24,6 +23,7 @@ import { offerAnswer } from '../../../../actors/training/trainer/network/ask-pee
 import { Peers } from '../../../../actors/training/trainer/network/peers.ts'
 import { TrainingRun } from '../../../../actors/training/trainer/run/run.ts'
 import type { Reporter } from '../../../../actors/training/trainer/session/reporter.ts'
+import { answerOf } from '../../../../actors/training/trusted-network.ts'
 import { CrashedError, createRng, DeadlineError, InvalidParametersError, silentLogger, systemClock } from '../../../../common/index.ts'
 import { openDataset } from '../../../../datasets/index.ts'
 import { tcpAllreduceAvailable } from '../../../../native/index.ts'

@@ -1,25 +1,12 @@
 /** What the ranks of a generation tell each other about their devices. */
 import { allToAll } from '../../../collectives/native/all-to-all.ts'
 import type { Bucket } from '../../../engines/device-exchange.ts'
-import type { NodeNetwork } from '../../../trusted-network.ts'
 import type { SessionInit } from '../../session/session.ts'
 import type { Generation } from '../generations-core.ts'
 
 /** All ranks must send the same number of bytes. */
 const VALUE_BYTES = 2048
 const WORD_BYTES = 16
-/** The answer of release 0.3.0, whose trainers share only words. */
-const OLD_ANSWER = 'yes'
-
-/** Returns a trainer's answer to the question whether it has device groups. */
-export function answerOf({ trustedAddress, hasInfiniBand }: NodeNetwork): string {
-  return JSON.stringify({ trustedAddress, hasInfiniBand })
-}
-
-/** Returns the networks of these trainers, or undefined if one of them runs release 0.3.0. */
-export function networksIn(answers: readonly string[]): NodeNetwork[] | undefined {
-  return answers.includes(OLD_ANSWER) ? undefined : answers.map(answer => JSON.parse(answer))
-}
 
 /** Returns the buckets of these engines if all have the same. */
 export function commonBuckets(all: readonly (Bucket[] | null | undefined)[]): Bucket[] | undefined {
