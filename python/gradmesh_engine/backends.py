@@ -57,7 +57,7 @@ def open_backend(meeting: str, rank: int, size: int, device: torch.device, timeo
         meeting: The path of a file that all members use, or with `spans_nodes` the invitation of a `Rendezvous`.
     """
     if spans_nodes:
-        store = dist.TCPStore(*json.loads(meeting), is_master=False, timeout=timeout)  # type: ignore[attr-defined,misc]
+        store: Any = dist.TCPStore(*json.loads(meeting), is_master=False, timeout=timeout)  # type: ignore[attr-defined,misc]
     else:
         store = dist.FileStore(meeting, size)  # type: ignore[attr-defined]
         store.set_timeout(timeout)

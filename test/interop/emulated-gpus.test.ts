@@ -6,6 +6,7 @@ import { fileURLToPath } from 'node:url'
 import { promisify } from 'node:util'
 import t from 'tap'
 import { readAnySafetensors } from '../../actors/training/checkpoint/safetensors.ts'
+import { checkMeshGpus } from '../../cli/doctor/index.ts'
 import { Cluster, ended } from '../processes/cluster.ts'
 import { emulateGpus } from './emulated-gpus.ts'
 import { findPython, runPython } from './programs.ts'
@@ -138,4 +139,21 @@ t.test('a node with emulated GPUs', options, async t => {
     )
     t.ok(Number(await runPython(python, new URL('scripts/network.py', import.meta.url), [at('ddp/last.pt'), '10'])) < 1e-5)
   })
+})
+
+t.test('mesh doctor checks the GPUs of two nodes together', options, async t => {
+  const cluster = await Cluster.create(t, { fullSpeed: true })
+  for (const name of ['a', 'b']) {
+    const { env } = await emulateGpus(python, join(cluster.folder, `${name}-log`), 1)
+    await cluster.join(name, ['--python', python, '--gpus', '1', '--trusted-network', 'lo'], { address: '127.0.0.1', enter: [], env })
+  }
+  await cluster.members(2)
+  const timed = { pytorch: { builder: 'small', batch: 2 }, stepsPerReport: 1 }
+  const findings = await Array.fromAsync(checkMeshGpus(cluster.nodes[0].client, AbortSignal.timeout(options.timeout), timed as never))
+  t.match(
+    findings,
+    ['gpus', 'script', 'shard', 'speed', 'ddp'].map(name => ({ check: `mesh ${name}`, standing: 'ok' }))
+  )
+  t.match(findings[1].details?.join('\n'), '2 trainers on 2 nodes sum their gradients through nccl on the trusted network')
+  t.ok([1, 2].every(i => Number(findings[i].together?.['updateError']) < 1e-4))
 })
