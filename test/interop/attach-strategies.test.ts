@@ -18,7 +18,7 @@ import { rounds } from 'gradmesh'
 export default rounds({ name: 'halved', h: 2, known: [], options: () => ({}), momentum: false, update: (_, { anchor, mean, parameters }) => [
   { type: 'copy', into: parameters, from: anchor }, { type: 'combine', into: parameters, from: mean, alpha: 1, beta: 0.5 }] })`
 
-t.test('a script on three nodes', options, async t => {
+t.test('a script on three nodes', { ...options }, async t => {
   const cluster = await Cluster.create(t, { fullSpeed: true })
   const at = (name: string) => join(cluster.folder, name)
   const start = (name: string) => cluster.join(name, ['--python', python, '--allow-plugins'])
@@ -31,7 +31,7 @@ t.test('a script on three nodes', options, async t => {
     return output
   }
 
-  await t.test("ssp applies plain SGD to the clipped gradients, with the script's rates and weight decay", options, async t => {
+  await t.test("ssp applies plain SGD to the clipped gradients, with the script's rates and weight decay", { ...options }, async t => {
     const alone = runAlone(python, at('alone'), [script('line.py'), '--batch', '48'])
     const output = await train('line.py', `--strategy ssp --trainers 1 --out ${at('ssp')}`, '--batch', '48', '--optimizer', 'AdamW')
     t.match(output, /ssp updates the model with plain SGD; it takes the script's gradients/)
@@ -39,7 +39,7 @@ t.test('a script on three nodes', options, async t => {
     t.ok(difference < 1e-5, `the difference is ${difference}`)
   })
 
-  await t.test('the last validation of an asynchronous job sees the final model', options, async t => {
+  await t.test('the last validation of an asynchronous job sees the final model', { ...options }, async t => {
     await train('line.py', `--strategy easgd --trainers 2 --out ${at('easgd')}`)
     t.equal(distance(at('easgd'), at('easgd/output/validated/values.json')), 0)
   })
@@ -55,14 +55,14 @@ t.test('a script on three nodes', options, async t => {
     at('halved.ts')
   ]
   for (const [i, strategy] of strategies.entries()) {
-    await t.test(`${strategy} fits a line`, options, async t => {
+    await t.test(`${strategy} fits a line`, { ...options }, async t => {
       await train('one_cycle.py', `--strategy ${strategy} --trainers 2 --out ${at(`run-${i}`)}`)
       t.ok(errorOfLine(at(`run-${i}`)) < 0.01, `the error is ${errorOfLine(at(`run-${i}`))}`)
     })
   }
 
   for (const strategy of ['async-diloco --strategy-option shards=1', 'decoupled-diloco --strategy-option fragments=1']) {
-    await t.test(`${strategy} fits it although the owner of the outer state is killed`, options, async t => {
+    await t.test(`${strategy} fits it although the owner of the outer state is killed`, { ...options }, async t => {
       writeFileSync(at('slow'), '')
       const flags = `--strategy ${strategy} --strategy-option h=2 --strategy-option outer-momentum=0.3 --json --detach --log-every 1`
       const job = /"job":"(\w+)"/.exec(await train('one_cycle.py', flags, '--epochs', '20', '--slow-while', at('slow')))![1]

@@ -21,7 +21,7 @@ async function distance(first: string, second: string): Promise<number> {
   return Math.max(...[...b].flatMap(([name, { data }]) => Array.from(data!, (value, i) => Math.abs(value - a.get(name)!.data![i]))))
 }
 
-t.test('a node with emulated GPUs', options, async t => {
+t.test('a node with emulated GPUs', { ...options }, async t => {
   const cluster = await Cluster.create(t, { fullSpeed: true })
   const at = (name: string) => join(cluster.folder, name)
   const machine = await emulateGpus(python, at('log'), 2)
@@ -68,7 +68,7 @@ t.test('a node with emulated GPUs', options, async t => {
   writeFileSync(model, marked.join('\n'))
   const settings = '--batch 4 --epochs 6 --seed 1 --lr 0.05'
 
-  await t.test('DiLoCo ends as on the CPU', options, async t => {
+  await t.test('DiLoCo ends as on the CPU', { ...options }, async t => {
     const { costs, difference } = await onBoth(model, 'diloco', `${settings} --trainers 2 --strategy diloco --strategy-option h=4`)
     t.ok(difference < 1e-5, `the difference is ${difference}`)
     t.same(
@@ -77,7 +77,7 @@ t.test('a node with emulated GPUs', options, async t => {
     )
   })
 
-  await t.test('gossip learns, and one of its trainers ends as on the CPU', options, async t => {
+  await t.test('gossip learns, and one of its trainers ends as on the CPU', { ...options }, async t => {
     const { difference } = await onBoth(model, 'gossip', `${settings} --trainers 1 --strategy gossip`)
     t.ok(difference < 1e-5, `the difference is ${difference}`)
     const { output, costs } = await run(
@@ -93,7 +93,7 @@ t.test('a node with emulated GPUs', options, async t => {
     )
   })
 
-  await t.test('a Keras model ends as on the CPU', options, async t => {
+  await t.test('a Keras model ends as on the CPU', { ...options }, async t => {
     mkdirSync(at('keras'))
     const env = { ...process.env, KERAS_BACKEND: 'torch', KERAS_HOME: at('keras') }
     await promisify(execFile)(python, [pathOf('keras/models.py'), 'save', at('keras')], { env })
@@ -107,7 +107,7 @@ t.test('a node with emulated GPUs', options, async t => {
   })
 
   for (const split of ['shard', 'pipeline']) {
-    await t.test(`a script with --${split} ends like a plain loop on the CPU`, options, async t => {
+    await t.test(`a script with --${split} ends like a plain loop on the CPU`, { ...options }, async t => {
       const script = join(at(split), 'train.py')
       mkdirSync(at(split))
       copyFileSync(pathOf('../../python/gradmesh_engine/benchmark_script.py'), script)
@@ -122,7 +122,7 @@ t.test('a node with emulated GPUs', options, async t => {
     })
   }
 
-  await t.test('mesh run trains with DistributedDataParallel over NCCL, and ends like one process', options, async t => {
+  await t.test('mesh run trains with DistributedDataParallel over NCCL, and ends like one process', { ...options }, async t => {
     const { costs } = await run(
       'run',
       pathOf('scripts/ddp.py'),
@@ -141,7 +141,7 @@ t.test('a node with emulated GPUs', options, async t => {
   })
 })
 
-t.test('mesh doctor checks the GPUs of two nodes together', options, async t => {
+t.test('mesh doctor checks the GPUs of two nodes together', { ...options }, async t => {
   const cluster = await Cluster.create(t, { fullSpeed: true })
   for (const name of ['a', 'b']) {
     const { env } = await emulateGpus(python, join(cluster.folder, `${name}-log`), 1)
