@@ -143,9 +143,10 @@ t.test('a node with emulated GPUs', { ...options }, async t => {
 
 t.test('mesh doctor checks the GPUs of two nodes together', { ...options }, async t => {
   const cluster = await Cluster.create(t, { fullSpeed: true })
-  for (const name of ['a', 'b']) {
-    const { env } = await emulateGpus(python, join(cluster.folder, `${name}-log`), 1)
-    await cluster.join(name, ['--python', python, '--gpus', '1', '--trusted-network', 'lo'], { address: '127.0.0.1', enter: [], env })
+  const machine = await emulateGpus(python, join(cluster.folder, 'log'), 4)
+  for (const name of ['2', '3']) {
+    const env = { ...machine.env, CUDA_VISIBLE_DEVICES: name }
+    await cluster.join(`node${name}`, ['--python', python, '--gpus', '1', '--trusted-network', 'lo'], { address: '127.0.0.1', enter: [], env })
   }
   await cluster.members(2)
   const timed = { pytorch: { builder: 'small', batch: 2 }, stepsPerReport: 1 }
