@@ -305,6 +305,7 @@ async function announce(context: Context, node: LocalNode, flags: JoinFlags): Pr
   for (const { kind, name, threads } of status.devices.filter(d => d.providers.length > 0)) {
     output.line(`trains on ${kind} ${plain(name)}${threads === undefined ? '' : ` with ${threads} threads`}`)
   }
+  if (flags.trustedNetwork !== undefined) output.line(`lets NCCL use ${plain(flags.trustedNetwork)}, without encryption`)
   if (invite !== undefined) output.line(`join from elsewhere, within 24 hours: ${context.mesh} join --invite ${invite}`)
   else output.line(`${context.mesh} invite prints an invite for others`)
   for (const warning of node.warnings) output.warn(warning)

@@ -52,6 +52,8 @@ export async function planGpuNodes(init: PlanInit, gpus: GpuNodes): Promise<Plan
         else if (nodes > 1 && size > 1) totalMs = overlappedMs(model, buckets, size, ofNodes!.stepMs - stepMs, gpus)
         const speed = { stepMs: totalMs, samplesPerSecond: (ofNodes!.samplesPerSecond * ofNodes!.stepMs) / totalMs }
         const row = { ...ofNodes!, ...speed, trainers, efficiency: model.stepMs / totalMs, bytesPerStep: ofNodes!.bytesPerStep / size }
+        // A ring leaves each node once, with twice the gradient except for one trainer's share.
+        if (nodes > 1 && gpus.trustedNetwork) row.bytesPerStep = (8 * model.parameters * (trainers - 1)) / trainers / size
         rows.push(row)
         init.onRow?.(row)
       }

@@ -115,6 +115,7 @@ t.test('a script that is sharded over two nodes resumes on one, and ends like on
   const model = join(project, 'shard_script.py')
   const first = await run('train', model, '--project', project, '--shard', '2', '--trainers', '2', '--steps', '4', '--out', out)
   t.equal(first.code, 0, 'each node has one device, so the shards are on both', first)
+  t.match(first.output, 'the 2 shards of a replica are on several nodes, and exchange on the trusted network')
   await b.kill()
   const second = await run('train', '--resume', out, '--shard', '1', '--trainers', '1', '--steps', '6')
   t.equal(second.code, 0, 'the run continues on the other node', second)

@@ -40,6 +40,7 @@ t.test('a trusted network makes one ring, whose slowest link sets its speed', as
   // Each of 8 GPUs sends 2 × 7/8 of the gradient, at 10 GB/s between GPUs and at 1.25 GB/s over Ethernet.
   near(t, rows[0].stepMs, 100 + 210 / 10, 1e-2)
   near(t, rows[1].stepMs, 100 + 210 / 1.25, 1e-2)
+  near(t, rows[1].bytesPerStep, 210e6 / 4)
 })
 
 t.test('settings that the model does not cover are refused', async t => {

@@ -58,6 +58,9 @@ export class Replica {
     await mkdir(this.#link.folder, { recursive: true })
     signal.throwIfAborted()
     await run.watchdog.watch('connecting to the other parts of its replica', this.#engine.join(this.#link))
+    if (!this.#link.spansNodes || run.part!.split !== 'shard' || run.part!.index > 0) return
+    const message = `the ${this.#mates.length} shards of a replica are on several nodes, and exchange on the trusted network`
+    this.#init.reporter.event({ type: 'log', level: 'info', message, node: record.members[this.#generation.rank]!.node })
   }
 
   receive(from: string, { generation, topic, value }: ReplicaMessage): void {
