@@ -107,7 +107,7 @@ export function outerSteps(strategy: 'async-diloco' | 'decoupled-diloco', option
         const isCounted = (count: number) =>
           strategy === 'async-diloco'
             ? count >= least && count <= trainer.applied + slack
-            : count >= -1e-9 && count <= trainer.applied + 1e-9 && (count > 0 || killed.size > 0 || trainer.applied === 0)
+            : count >= -1e-9 && count <= trainer.applied + slack + 1e-9 && (count > 0 || killed.size > 0 || trainer.applied === 0)
         if (!counts.every(isCounted)) throw new Violation({ name: "a trainer's steps count once" }, `${trainer.name} has ${counts}`)
       }
       return { scenario: strategy, seed, hash: String(model), events: stepsOf(world), trace, checkers: [] }

@@ -55,7 +55,8 @@ export function request(state: ShardsState, from: string, message: ShardMessage,
       Object.assign(old, { attempt, wantsMirror: message.wantsMirror })
       return
     }
-    drop(state, old, effects)
+    // A client continues as soon as its push is delivered, which may be before it is applied.
+    if (!(old.type === 'push' && old.received)) drop(state, old, effects)
   }
   owned.held = owned.held.filter(i => i.from !== from)
   if (state.incoming.length >= MAX_INCOMING) return
@@ -406,6 +407,12 @@ export function retryTakeover(state: ShardsState, shard: number, effects: Strate
   if (giving !== undefined) sendShardMessage(best.from, { type: 'give', shard, value: best.account === undefined ? 0 : 1 }, effects)
   else for (const name of asked) sendShardMessage(name, { type: 'query', shard }, effects)
   effects.push({ type: 'setTimer', id: `rebuild ${shard}`, delay: TAKEOVER_RETRY_MS })
+}
+
+/** Gives up a takeover whose chosen copy is lost, so that {@link takeOver} asks for the newest of the remaining ones. */
+export function abandonTakeover(state: ShardsState, shard: number, effects: StrategyEffect[]): void {
+  for (const id of state.owned.get(shard)?.rebuilding?.giving ?? []) effects.push({ type: 'cancel', id })
+  state.owned.delete(shard)
 }
 
 /** Stops waiting during a takeover. If the chosen copy did not arrive, this trainer uses its own. */

@@ -369,8 +369,9 @@ function peers(state: ShardsState, alive: string[], effects: StrategyEffect[]): 
       owned.held = owned.held.filter(i => !gone(i.from))
       if (owned.rebuilding === undefined) continue
       for (const name of owned.rebuilding.asked) if (gone(name)) owned.rebuilding.asked.delete(name)
-      if (gone(owned.rebuilding.best.from)) owner.stopWaitingForCopy(state, shard, effects)
-      else owner.adoptNewestCopy(state, shard, effects)
+      if (!gone(owned.rebuilding.best.from)) owner.adoptNewestCopy(state, shard, effects)
+      else if (state.phase === 'training') owner.abandonTakeover(state, shard, effects)
+      else owner.stopWaitingForCopy(state, shard, effects)
     }
     if (state.phase === 'training') owner.takeOver(state, effects)
   }
