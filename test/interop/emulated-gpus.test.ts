@@ -146,7 +146,11 @@ t.test('mesh doctor checks the GPUs of two nodes together', { ...options }, asyn
   const machine = await emulateGpus(python, join(cluster.folder, 'log'), 4)
   for (const name of ['2', '3']) {
     const env = { ...machine.env, CUDA_VISIBLE_DEVICES: name }
-    await cluster.join(`node${name}`, ['--python', python, '--gpus', '1', '--trusted-network', 'lo'], { address: '127.0.0.1', enter: [], env })
+    await cluster.join(`node${name}`, ['--python', python, '--gpus', '1', '--trusted-network', 'lo'], {
+      address: '127.0.0.1',
+      enter: [],
+      env
+    })
   }
   await cluster.members(2)
   const timed = { pytorch: { builder: 'small', batch: 2 }, stepsPerReport: 1 }
