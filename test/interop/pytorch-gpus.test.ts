@@ -93,6 +93,7 @@ t.test("a ROCm build's GPUs are offered beside the CPU, and each rank of a scrip
     'run',
     '--node',
     at('node'),
+    '--all-trainers',
     '--nproc-per-node',
     '2',
     '--out',
