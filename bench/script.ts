@@ -24,7 +24,10 @@ const COLUMNS = { 'first step, s': 1, 'steps/s': 2, 'peak memory, GB': 2 }
 const { path: python, skip } = findPython('torch', 'transformers')
 if (skip) throw new Error(skip)
 
-/** Returns the figures in the order of COLUMNS. Sampling the memory takes CPU time, so it begins when the first step has ended. */
+/**
+ * Returns the figures in the order of COLUMNS. Sampling the memory takes CPU time, and more of it for more processes, so it covers only
+ * the warm-up after the first step and everything after the last one.
+ */
 async function measure(system: 'gradmesh' | 'torchrun', model: string, steps: number): Promise<number[]> {
   const folder = mkdtempSync(join(tmpdir(), 'gradmesh-script-'))
   try {
@@ -35,7 +38,10 @@ async function measure(system: 'gradmesh' | 'torchrun', model: string, steps: nu
     const args = [model, String(steps), times]
     // An installed PyTorch has its bytecode, and a clone of gradmesh gets it at its first start.
     const env = { XDG_STATE_HOME: folder, GLOO_SOCKET_IFNAME: 'lo', PYTHONDONTWRITEBYTECODE: '' }
-    const options = { env, timeline: values.timeline, isSampled: () => values.timeline || existsSync(times) }
+    const warmUp = Math.ceil(steps / 5)
+    const readEnds = () => (existsSync(times) ? readFileSync(times, 'utf8').split('\n').slice(0, -1).map(Number) : [])
+    const isUntimed = (ended: number) => ended > 0 && (ended <= warmUp || ended === steps)
+    const options = { env, timeline: values.timeline, isSampled: () => values.timeline || isUntimed(readEnds().length) }
     const flags = [
       '--project',
       join(folder, 'project'),
@@ -54,8 +60,8 @@ async function measure(system: 'gradmesh' | 'torchrun', model: string, steps: nu
     const peak = await (system === 'gradmesh'
       ? peakOf(process.execPath, [join(import.meta.dirname, '../cli/launcher.mjs'), 'train', script, ...flags, '--', ...args], options)
       : peakOf(python, ['-m', 'torch.distributed.run', '--nproc-per-node', '2', '--master-addr', '127.0.0.1', script, ...args], options))
-    const ends = readFileSync(times, 'utf8').trim().split('\n').map(Number)
-    const warm = ends.slice(Math.ceil(steps / 5))
+    const ends = readEnds()
+    const warm = ends.slice(warmUp)
     return [ends[0]! - started, (warm.length - 1) / (warm.at(-1)! - warm[0]!), peak / 1e9]
   } finally {
     rmSync(folder, { recursive: true })
