@@ -1,3 +1,4 @@
+import type { Dirent } from 'node:fs'
 import { readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
@@ -135,7 +136,7 @@ export class Files {
   }
 
   async #scan(job: LocalJob): Promise<void> {
-    const names = await readdir(job.folder, { recursive: true, withFileTypes: true }).catch(() => [])
+    const names = await entriesBelow(job.folder)
     // Partial files are left by processes that were killed while writing. Nothing writes to this folder yet, so they are safe to delete.
     const partial = names.filter(entry => entry.isFile() && entry.name.endsWith('.part'))
     await Promise.all(partial.map(entry => rm(join(entry.parentPath, entry.name), { force: true })))
@@ -432,4 +433,11 @@ export class Files {
       release()
     }
   }
+}
+
+/** A recursive `readdir` would follow the links of a script's project into the user's own folders. */
+async function entriesBelow(folder: string): Promise<Dirent[]> {
+  const entries = await readdir(folder, { withFileTypes: true }).catch(() => [])
+  const inner = await Promise.all(entries.filter(entry => entry.isDirectory()).map(({ name }) => entriesBelow(join(folder, name))))
+  return [...entries, ...inner.flat()]
 }

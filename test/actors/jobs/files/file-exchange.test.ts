@@ -1,5 +1,5 @@
-import { existsSync, mkdirSync, writeFileSync } from 'node:fs'
-import { join } from 'node:path'
+import { existsSync, mkdirSync, symlinkSync, writeFileSync } from 'node:fs'
+import { dirname, join } from 'node:path'
 import t, { type Test } from 'tap'
 import type { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
 import { checkpointFiles } from '../../../../actors/jobs/checkpoint-names.ts'
@@ -116,8 +116,13 @@ t.test('partial files of a killed process are removed when their job becomes kno
   const folder = join(reader.job.folder, 'checkpoints/00000001')
   mkdirSync(folder, { recursive: true })
   for (const file of ['manifest.json', 'state.safetensors.77.part']) writeFileSync(join(folder, file), '{}')
+  const download = join(t.testdirName, 'data/archive.part')
+  mkdirSync(dirname(download))
+  writeFileSync(download, '')
+  symlinkSync(dirname(download), join(reader.job.folder, 'data'))
   await reader.files.discover(reader.job)
   t.notOk(existsSync(join(folder, 'state.safetensors.77.part')))
+  t.ok(existsSync(download), "a link in a project does not lead to the deletion of the user's files")
   t.same([...reader.job.files.keys()], [name])
 })
 
