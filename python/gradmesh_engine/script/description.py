@@ -76,7 +76,7 @@ def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, su
     division = "which the trainers divide" if ranks is None else f"as {samples.layout.batches} whole batches of {ranks} ranks"
     lines = [
         f"attached: {', '.join(type(value).__name__ for value in [attached.model, *attached.others])}",
-        f"loop: {limits.epochs} epochs in steps of {size.batch_size} samples, {division}",
+        f"loop: {_counted(limits.epochs, 'epoch')} in steps of {_counted(size.batch_size, 'sample')}, {division}",
         *samples.summary,
         *summary,
     ]
@@ -90,3 +90,7 @@ def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, su
     lines += pretrained.summary("to add a tokenizer, pass it to attach(), or to the Trainer as processing_class")
     notes = [*PYTORCH.warnings(torch.__version__), *split.warnings(), *pretrained.warnings()]
     return {"data": data, "findings": json.dumps({"data": data, **found}), "summary": lines, "notes": notes}
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
