@@ -145,7 +145,9 @@ t.test('every strategy that sends updates accepts a codec, and reaches the minim
     ['downpour', {}],
     ['fasgd', {}],
     ['dc-asgd', {}],
-    ['ssp', {}]
+    ['ssp', {}],
+    ['async-diloco', { h: 4, 'outer-lr': 1, 'outer-momentum': 0.3 }],
+    ['decoupled-diloco', { h: 4, fragments: 2, 'outer-lr': 1, 'outer-momentum': 0.3 }]
   ] as const) {
     const all = { codec: 'top-k:0.3', ...options }
     const { error } = descend(strategy, all, strategy === 'downpour' ? 0.5 : 0.05, 48)
