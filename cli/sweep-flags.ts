@@ -1,14 +1,17 @@
 /** Turns the values of `mesh sweep --vary` into flags of `mesh train`, using that command's own parsers. */
 import type { Option } from 'commander'
 import { InvalidParametersError, nearest } from '../common/index.ts'
+import { appliesTo, type Declarations, dashed } from '../common/options/index.ts'
 import { quote } from '../common/text/index.ts'
-import type { Point } from '../library/commands.ts'
+import { hasPlaceholder, withArgument } from '../experiments/script-arguments.ts'
+import { type Point, trainOptions } from '../library/commands.ts'
 
 /** The flags of `mesh train` that concern a single run. `mesh sweep` lacks them or defines its own. */
-const SINGLE_RUN = ['json', 'node', 'name', 'out', 'resume', 'snapshot', 'project', 'detach', 'after', 'mlflow', 'min-accuracy']
+const SINGLE_RUN = ['json', 'node', 'name', 'out', 'resume', 'snapshot', 'detach', 'after', 'mlflow', 'min-accuracy']
 /** The flags that say where and when jobs run, and not what they compute. */
 const FIXED = [
   'config',
+  'project',
   'embedded',
   'data-root',
   'engine-module',
@@ -28,15 +31,27 @@ export function sharedOptions(train: readonly Option[]): Option[] {
 }
 
 /**
- * Returns the flags of one trial. Its values act as if they had been typed at the end of the command line.
+ * Returns the flags of one trial. Its values act as if they had been typed at the end of the command line. A script gets those that
+ * have a placeholder in its arguments, and those that are no flag of `mesh train` for a script.
  *
  * @returns the parsed flags, and the varied ones as a user would type them
  * @throws InvalidParametersError if a flag cannot be varied or rejects its value
  */
-export function withPoint<Flags extends object>(options: readonly Option[], given: Flags, point: Point): { flags: Flags; text: string } {
+export function withPoint<Flags extends { scriptArgs?: string[] }>(
+  options: readonly Option[],
+  given: Flags,
+  point: Point
+): { flags: Flags; text: string } {
   const flags = { ...given } as Record<string, unknown>
   const words: string[] = []
+  const scriptWords: string[] = []
   for (const [name, value] of Object.entries(point)) {
+    const args = flags['scriptArgs'] as string[] | undefined
+    if (args !== undefined && (hasPlaceholder(given.scriptArgs!, name) || !isScriptFlag(name))) {
+      flags['scriptArgs'] = withArgument(args, name, value)
+      scriptWords.push(...(hasPlaceholder(args, name) ? [`${name}=${value}`] : withArgument([], name, value)).map(quote))
+      continue
+    }
     const { option, key } = optionOf(options, name)
     const attribute = option.attributeName()
     if (value === '') continue
@@ -50,7 +65,13 @@ export function withPoint<Flags extends object>(options: readonly Option[], give
     } else if (value === 'false') delete flags[attribute]
     else throw new InvalidParametersError(`--vary ${name} takes true and false, not '${value.slice(0, 100)}'`)
   }
-  return { flags: flags as Flags, text: words.join(' ') }
+  return { flags: flags as Flags, text: [...words, ...(scriptWords.length > 0 ? ['--', ...scriptWords] : [])].join(' ') }
+}
+
+/** Whether a name such as `seed` or `strategy-option.h` is a flag of `mesh train` that applies to a script. */
+function isScriptFlag(name: string): boolean {
+  const declarations: Declarations = trainOptions
+  return Object.entries(declarations).some(([key, option]) => dashed(key) === name.split('.')[0] && appliesTo(option, 'script'))
 }
 
 /** Finds the flag of a name such as `lr`, or `strategy-option.h` for a flag that takes `key=value`. */

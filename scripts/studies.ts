@@ -17,10 +17,11 @@ const program = new Command('npm run studies --')
   .description('run or resume the studies in docs/research/experiments, and update their reports')
   .addArgument(new Argument('[names...]', 'the studies (default: those that have a report)').choices(studiesWith('experiment.yaml')))
   .option('--redraw', 'write the reports from the stored results, and run nothing')
+  .option('--python <path>', 'an interpreter with PyTorch, for the study of a script')
   .option('--jobs <n>', 'the number of simulations to run in parallel (default: the number of cores)', Number)
   .exitOverride(error => process.exit(error.exitCode === 0 ? 0 : 2))
   .parse()
-const { redraw, jobs } = program.opts<{ redraw?: boolean; jobs?: number }>()
+const { redraw, jobs, python } = program.opts<{ redraw?: boolean; jobs?: number; python?: string }>()
 
 const stored = studiesWith(STUDY_FILE)
 
@@ -39,10 +40,12 @@ for (const name of program.args.length > 0 ? program.args : stored) {
 
 async function run(name: string, experiment: Experiment, out: string): Promise<Study> {
   const real = name === 'churn'
+  const flags = experiment.script === undefined ? '' : ' --python python3'
   const { study } = await compare(experiment, {
     out: real ? join(out, 'simulated') : out,
     jobs,
-    commands: [real ? `npm run studies -- ${name}` : `mesh compare docs/research/experiments/${name}/experiment.yaml`],
+    python: experiment.script === undefined ? undefined : python,
+    commands: [real ? `npm run studies -- ${name}` : `mesh compare docs/research/experiments/${name}/experiment.yaml${flags}`],
     onRun: ({ spec, result }) => console.log(`${name}: ${spec.id} ${result === undefined ? 'failed' : `took ${result.wall.toFixed(1)} s`}`)
   })
   return real ? await rewrite(await churnStudy(study, out), out) : study

@@ -100,6 +100,7 @@ export const modules: Record<string, Module> = {
   },
   experiments: {
     imports: [
+      'actors/projects',
       'actors/node',
       'common',
       'common/text',
@@ -113,7 +114,7 @@ export const modules: Record<string, Module> = {
       'datasets'
     ],
     entries: ['compare/compare.ts', 'simulate/simulate.ts', 'simulate/measured.ts'],
-    light: ['job-runner.ts', 'mesh-devices.ts']
+    light: ['job-runner.ts', 'mesh-devices.ts', 'script-arguments.ts']
   },
   library: {
     imports: [

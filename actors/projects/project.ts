@@ -110,3 +110,10 @@ function isOwnFolder(folder: string): boolean {
   if (!has('metrics.jsonl')) return false
   return has(join('model', PROJECT_FILE)) || (readdirSync(folder).length === 1 && statSync(join(folder, 'metrics.jsonl')).size === 0)
 }
+
+/** Returns the paths of the Python files that travel with a project, in a fixed order. */
+export async function listPythonFiles(project: string): Promise<string[]> {
+  return (await listProject(project))
+    .flatMap(({ type, path }) => (type === 'file' && path.endsWith('.py') ? join(project, path) : []))
+    .sort()
+}

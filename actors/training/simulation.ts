@@ -1,7 +1,10 @@
 /** The parts of a trainer that a simulated run uses as they are. */
 
-export { initializeParameters, TAIL } from './engines/arenas.ts'
+export { createArenas, initializeParameters, resizeArenas, resizeOptimizer, TAIL } from './engines/arenas.ts'
 export { onnxEngine } from './engines/onnx.ts'
+export { checkSpec } from './job/records.ts'
+export { checkScriptStrategy } from './job/script.ts'
 export { type BatchSlice, BatchSlices } from './trainer/loops/batch-slices.ts'
 export { evaluateModel } from './trainer/run/evaluator.ts'
 export { OptimizerStep } from './trainer/run/optimizer-step.ts'
+export { OpenedScript } from './trainer/simulated-script.ts'

@@ -4,14 +4,19 @@ import { jobOptions, MAX_PRIORITY } from '../../actors/training/service-types.ts
 import { InvalidParametersError } from '../../common/index.ts'
 import { dashed, integer, number } from '../../common/options/index.ts'
 import { plain, quote, table, time } from '../../common/text/index.ts'
-import type { CompareProgress, Experiment, ExperimentSettings, MeshOptions, RunSpec } from '../../experiments/index.ts'
-import { dataUri } from '../../library/commands.ts'
+import type { CompareProgress, Experiment, ExperimentSettings, MeshOptions, RunResult, RunSpec } from '../../experiments/index.ts'
+import { dataUri, parseDimension } from '../../library/commands.ts'
 import type { Context } from '../context.ts'
 import { subcommand, text } from '../options.ts'
 import { printingJobs, resumable } from '../resumable.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 
-interface CompareFlags extends Partial<ExperimentSettings> {
+interface CompareFlags extends Partial<Omit<ExperimentSettings, 'score' | 'target' | 'vary'>> {
+  python?: string
+  score?: string
+  higherIsBetter?: boolean
+  target?: number
+  vary?: string[]
   preset?: string
   strategy?: string[]
   delay?: string[]
@@ -30,12 +35,19 @@ interface CompareFlags extends Partial<ExperimentSettings> {
 
 export function compareCommand(context: Context): Command {
   return subcommand('compare', 'compare strategies across seeds and delay models, and write a report')
-    .argument('[experiment]', 'a YAML file that describes the comparison (docs/research/compare.md)')
+    .usage('[options] [experiment] [-- args...]')
+    .argument('[experiment]', 'a Python script that calls gradmesh.attach(), or a YAML file with the settings (docs/research/compare.md)')
+    .argument('[args...]', "the script's own arguments, after --")
     .flag('--preset <name>', 'run a built-in comparison (see --list)', text)
     .option('--list', 'list the presets')
     .list('--strategy <name|file>', 'a strategy to compare, or a plug-in (docs/research/plugins.md); may be repeated', text)
     .list('--delay <model>', 'a delay model, such as constant or straggler:5; may be repeated', text)
-    .flag('--seeds <n>', 'number of seeds per strategy and delay model (default: 5)', integer(1, 1000))
+    .flag('--seeds <n>', 'number of seeds per strategy and delay model (default: 5, or 3 for a script)', integer(1, 1000))
+    .flag('--python <path>', 'the Python interpreter that runs a script', text)
+    .flag('--project <dir>', 'the folder of a script, as in mesh train', text)
+    .flag('--score <name>', 'the logged value by which a script is compared (default: its job.score, or else its training loss)', text)
+    .option('--higher-is-better', 'rank a higher value of --score first')
+    .flag('--target <value>', "measure the time until a script's score reaches this value (default: the worst final value)", number({}))
     .flag('--model <name>', 'a built-in model, as in mesh train', text)
     .flag('--data <uri>', 'the dataset, as in mesh train', text)
     .flag('--trainers <n>', 'number of trainers per run', integer(1, 4096))
@@ -43,10 +55,19 @@ export function compareCommand(context: Context): Command {
     .flag('--samples <n>', 'number of samples that each run trains on, over all epochs', integer(1, 1_000_000_000))
     .flag('--lr <rate>', 'learning rate', number({ above: 0, to: 1e6 }))
     .flag('--network <name>', 'the simulated network: ideal, ib, 10gbe, lan, wan, or a latency and bandwidth such as 0.15ms/10gbps', text)
-    .flag('--compute-ms <ms>', 'simulated compute time per step', number({ above: 0, to: 1e9 }))
+    .flag(
+      '--compute-ms <ms>',
+      'simulated compute time per step (default: 10, or for a script its measured time)',
+      number({ above: 0, to: 1e9 })
+    )
     .flag('--target-loss <loss>', 'measure the time to reach this loss', number({ above: 0 }))
     .flag('--target-accuracy <a>', 'measure the time to reach this accuracy, from 0 to 1', number({ above: 0, to: 1 }))
     .option('--tune', "first search the experiment's learning rate grid for each strategy, and extend it if the best rate is at an edge")
+    .list(
+      '--vary <name=values>',
+      "tune a script's argument or a strategy's option, as in lr=0.001,0.01 or strategy-option.h=8,32; may be repeated",
+      text
+    )
     .option('--real', 'train with real processes instead of simulating')
     .option('--beside-real', 'also run a small subset with real processes to check the simulation (the default for preset straggler)')
     .option('--no-beside-real', 'only simulate')
@@ -61,7 +82,7 @@ export function compareCommand(context: Context): Command {
     )
     .list('--note <text>', 'add a line to the report; may be repeated', text)
     .option('--out <dir>', 'folder for the report; an interrupted comparison resumes from it (default: runs/compare-NAME)')
-    .action((file, flags) => compareAction(context, file, flags))
+    .action((file, args, flags) => compareAction(context, file, { ...flags, args: args.length > 0 ? args : undefined }))
 }
 
 async function compareAction(context: Context, file: string | undefined, flags: CompareFlags & { list?: boolean }): Promise<void> {
@@ -78,13 +99,15 @@ async function compareAction(context: Context, file: string | undefined, flags: 
   const out = resolve(context.cwd, flags.out ?? join('runs', `compare-${experiment.name}`))
   const mesh = await meshOf(context, flags)
   // Nodes have other working directories.
-  if (mesh !== undefined) experiment.data = dataUri(experiment.data, {}, context.cwd)
+  if (mesh !== undefined && experiment.script === undefined) experiment.data = dataUri(experiment.data, {}, context.cwd)
   await resumable(context, out, async signal => {
     const { compare } = await import('../../experiments/compare/compare.ts')
     const result = await compare(experiment, {
       out,
       jobs: flags.jobs,
       mesh,
+      python: flags.python,
+      warn: output.warn,
       embed: options => context.startEmbedded({ ...options, logger: nodeLogger(output, 'warn') }),
       besideReal,
       commands: commandsOf(context, file, flags, out),
@@ -96,7 +119,7 @@ async function compareAction(context: Context, file: string | undefined, flags: 
         output.record(error === undefined ? { ...record, time: done?.time, accuracy: done?.accuracy } : { ...record, error })
         if (error !== undefined) output.warn(`${nameOf(spec)} failed: ${error}`)
         else if (!output.live) {
-          const end = done?.diverged ? 'diverged' : `${done?.incomplete ? 'did not finish, ' : ''}loss ${done?.loss?.toPrecision(4)}`
+          const end = done?.diverged ? 'diverged' : `${done?.incomplete ? 'did not finish, ' : ''}${lastValueOf(done!, experiment)}`
           output.line(`${plain(nameOf(spec))}: ${end}`)
         }
       },
@@ -126,10 +149,16 @@ async function experimentFrom(context: Context, file: string | undefined, flags:
   const { experimentOf, loadExperiment } = await import('../../experiments/compare/experiment.ts')
   if (file !== undefined && flags.preset !== undefined) throw new InvalidParametersError('give an experiment file or --preset, not both')
   const { strategy: strategies, delay: delays, targetLoss: loss, targetAccuracy: accuracy } = flags
-  const { seeds, model, data, trainers, batch, samples, lr, network, computeMs, tune } = flags
-  const settings = { strategies, delays, seeds, model, data, trainers, batch, samples, lr, network, computeMs, tune }
+  const { seeds, model, data, trainers, batch, samples, lr, network, computeMs, tune, args, project } = flags
+  const settings = { strategies, delays, seeds, model, data, trainers, batch, samples, lr, network, computeMs, tune, args, project }
   const target = loss !== undefined ? { loss } : accuracy === undefined ? undefined : { accuracy }
-  const given: Partial<ExperimentSettings> = { ...settings, mode: flags.real ? 'real' : undefined, target }
+  const given: Partial<ExperimentSettings> = { ...settings, mode: flags.real ? 'real' : undefined, target, vary: varyOf(flags) }
+  const score = Object.entries({ name: flags.score, higherIsBetter: flags.higherIsBetter, target: flags.target })
+  if (score.some(([, value]) => value !== undefined)) given.score = Object.fromEntries(score.filter(([, value]) => value !== undefined))
+  if (file?.endsWith('.py')) {
+    if (strategies === undefined) throw new InvalidParametersError(`nothing to compare: give ${file} two or more --strategy flags`)
+    return experimentOf({ ...given, script: file }, 'the command line')
+  }
   if (file !== undefined) return loadExperiment({ file, cwd: context.cwd }, given)
   if (flags.preset !== undefined) return loadExperiment({ preset: flags.preset }, given)
   if (flags.strategy !== undefined) return experimentOf(given, 'the command line')
@@ -138,8 +167,23 @@ async function experimentFrom(context: Context, file: string | undefined, flags:
   )
 }
 
-function nameOf({ label, delay, seed, lr, purpose }: RunSpec): string {
-  return `${purpose === 'tune' ? 'tuning ' : ''}${label}, ${delay}, seed ${seed}, rate ${lr}`
+function varyOf({ vary }: CompareFlags): ExperimentSettings['vary'] {
+  const entries = vary?.map(parseDimension).map(dimension => {
+    if ('values' in dimension) return [dimension.name, dimension.values]
+    throw new InvalidParametersError(`--vary ${dimension.name}: a comparison takes a list of values; mesh sweep searches a range`)
+  })
+  return entries && Object.fromEntries(entries)
+}
+
+function nameOf({ label, delay, condition = delay, seed, lr, args, choice = {}, purpose }: RunSpec): string {
+  const settings = [...(args === undefined ? [`rate ${lr}`] : []), ...Object.entries(choice).map(pair => pair.join(' '))]
+  return [`${purpose === 'tune' ? 'tuning ' : ''}${label}`, condition, `seed ${seed}`, ...settings].join(', ')
+}
+
+function lastValueOf({ loss, logged, reportedScore }: RunResult, { score }: Experiment): string {
+  if (logged === undefined) return `loss ${loss?.toPrecision(4)}`
+  const name = [score?.name, reportedScore?.name].find(name => name !== undefined && Object.hasOwn(logged, name)) ?? 'training loss'
+  return plain(`${name} ${logged[name]?.at(-1)?.value.toPrecision(4)}`)
 }
 
 function progressText({ phase, done, failed, running, total, left }: CompareProgress): string {
@@ -156,10 +200,11 @@ function commandsOf(context: Context, file: string | undefined, flags: CompareFl
   const words = ['mesh', 'compare']
   if (file !== undefined) words.push(quote(file.startsWith('-') ? `./${file}` : file))
   for (const [key, value] of Object.entries(flags)) {
-    if (key === 'out' || key === 'note' || key === 'json' || value === undefined) continue
+    if (key === 'out' || key === 'note' || key === 'json' || key === 'args' || value === undefined) continue
     const name = `--${value === false ? 'no-' : ''}${dashed(key)}`
     const values = key === 'where' ? Object.entries(value).map(label => label.join('=')) : [value].flat()
     for (const one of values) words.push(...(typeof one === 'boolean' ? [name] : [name, quote(String(one))]))
   }
-  return [`${words.join(' ')} --out ${quote(relative(context.cwd, out) || '.')}`]
+  words.push('--out', quote(relative(context.cwd, out) || '.'), ...(flags.args === undefined ? [] : ['--', ...flags.args.map(quote)]))
+  return [words.join(' ')]
 }

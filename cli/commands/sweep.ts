@@ -5,7 +5,7 @@ import { InvalidParametersError, MAX_SLOTS } from '../../common/index.ts'
 import { integer, oneOf } from '../../common/options/index.ts'
 import { counted, percent, plain, significant, table } from '../../common/text/index.ts'
 import { isRemote } from '../../datasets/locations.ts'
-import type { Metric, Point, Round, TrialRow } from '../../library/commands.ts'
+import type { Point, Round, TrialRow } from '../../library/commands.ts'
 import { gridPoints, MAX_TRIALS, parseDimension, planRounds, prepareRun, randomPoints } from '../../library/commands.ts'
 import type { SweepOptions, SweepResult, Trial } from '../../library/sweep/sweep.ts'
 import { applyConfigurationFile } from '../configuration.ts'
@@ -13,7 +13,7 @@ import { type Context, runContext } from '../context.ts'
 import { nodeCommand, text } from '../options.ts'
 import { printingJobs, resumable } from '../resumable.ts'
 import { sharedOptions, withPoint } from '../sweep-flags.ts'
-import { chooseTarget, type TrainFlags, trainCommand } from './train.ts'
+import { chooseTarget, type TrainFlags, trainCommand, withScript } from './train.ts'
 
 interface SweepFlags extends TrainFlags {
   vary?: string[]
@@ -21,7 +21,8 @@ interface SweepFlags extends TrainFlags {
   searchSeed?: number
   halving?: number
   minBudget?: number
-  metric?: Metric
+  metric?: string
+  higherIsBetter?: boolean
   jobs?: number
 }
 
@@ -30,9 +31,12 @@ export function sweepCommand(context: Context): Command {
     'sweep',
     'search for the best training flags, with one job per trial; it also takes the flags of mesh train, with --trainers 1 as the default (docs/train/sweep.md)'
   )
+    .usage('[options] [script] [-- args...]')
+    .argument('[script]', 'a Python script that calls gradmesh.attach(), instead of --model and --data')
+    .argument('[args...]', "the script's own arguments, after --")
     .list(
       '--vary <flag=values>',
-      'a flag of mesh train and its values: a list such as lr=0.01,0.1, or a range such as lr=log:0.001..0.1 (also uniform: and int:); may be repeated',
+      'a flag of mesh train or of the script, and its values: a list such as lr=0.01,0.1, or a range such as lr=log:0.001..0.1 (also uniform: and int:); may be repeated',
       text
     )
     .flag('--trials <n>', 'try this many random combinations (default: every combination)', integer(1, MAX_TRIALS))
@@ -42,22 +46,35 @@ export function sweepCommand(context: Context): Command {
       'stop bad trials early: each round has this many times fewer trials, which train this many times as long',
       integer(2, 100)
     )
-    .flag('--min-budget <n>', 'with --halving, the fewest epochs of the first round, or steps with --steps (default: 1)', integer(1))
-    .flag('--metric <name>', 'rank trials by test loss or accuracy (default: accuracy, if the model has one)', oneOf('loss', 'accuracy'))
+    .flag(
+      '--min-budget <n>',
+      'with --halving, the fewest epochs of the first round, or steps with --steps or a script (default: 1)',
+      integer(1)
+    )
+    .flag(
+      '--metric <name>',
+      "rank trials by test loss or accuracy, or by a value that the script logs (default: accuracy if the model has one, or the script's job.score)",
+      text
+    )
+    .option('--higher-is-better', "rank a higher value of a script's --metric first")
     .flag('--jobs <n>', 'the most jobs at a time (default: as many as there are devices for)', integer(1, MAX_TRIALS))
     .flag('--name <text>', 'a name for the folder and the jobs (default: the model and the varied flags)', text)
     .option('--out <dir>', 'folder for the results; an interrupted sweep resumes from it (default: runs/sweep-NAME)')
   const options = sharedOptions(trainCommand(context).options)
   for (const option of options) command.addOption(option.hideHelp())
-  return command.action(async () => {
+  return command.action(async (script: string | undefined, args: string[]) => {
     await applyConfigurationFile(command, context.cwd)
-    await sweepAction(context, options, command.opts<SweepFlags>())
+    await sweepAction(context, options, withScript(command.opts<SweepFlags>(), script, args))
   })
 }
 
 async function sweepAction(context: Context, options: Option[], flags: SweepFlags): Promise<void> {
   if (flags.embedded && flags.node !== undefined) throw new InvalidParametersError('--embedded cannot be combined with --node')
   if (flags.minBudget !== undefined && flags.halving === undefined) throw new InvalidParametersError('--min-budget requires --halving')
+  if (flags.scriptArgs === undefined) {
+    if (flags.metric !== undefined) oneOf('loss', 'accuracy')('--metric', flags.metric)
+    if (flags.higherIsBetter) throw new InvalidParametersError('--higher-is-better applies only to a script')
+  }
   const { distinctTrials, sweep } = await import('../../library/sweep/sweep.ts')
   const points = pointsOf(flags)
   const trials = distinctTrials(await trialsOf(context, options, flags, points))
@@ -73,13 +90,14 @@ async function sweepAction(context: Context, options: Option[], flags: SweepFlag
       context.output.line(`${counted(trials.length, 'trial')}, results in ${out}`)
       const result = await sweep(trials, {
         ...printingJobs(context, flags.node),
-        ...printingProgress(context, rounds),
+        ...printingProgress(context, rounds, flags.metric),
         service: target.service,
         temporary: target.embedded !== undefined,
         parallel: flags.jobs,
         out,
         rounds,
         metric: flags.metric,
+        higherIsBetter: flags.higherIsBetter,
         name,
         date: () => context.date(),
         signal
@@ -114,7 +132,7 @@ async function trialsOf(context: Context, options: Option[], given: SweepFlags, 
     try {
       // The number of trainers is fixed, because trials that share the devices would otherwise differ in their total batch size.
       const { spec } = await prepareRun(run, { trainers: 1, ...flags, name: undefined, detach: true })
-      trials.push({ values, flags: text, spec })
+      trials.push({ values, flags: text, spec: spec.scriptArgs === undefined ? spec : { ...spec, privateFolder: true } })
     } catch (error) {
       if (error instanceof InvalidParametersError && text !== '') error.message = `trial with ${text}: ${error.message}`
       throw error
@@ -132,7 +150,7 @@ function localDevices(specs: JobSpec[]): JobSpec {
   return { ...job, trainers: { min, max: Math.max(min, MAX_SLOTS) }, threads: Math.max(...specs.map(({ threads = 1 }) => threads)) }
 }
 
-function printingProgress({ output }: Context, rounds: Round[]): Pick<SweepOptions, 'onRound' | 'onStart' | 'onEnd'> {
+function printingProgress({ output }: Context, rounds: Round[], metric?: string): Pick<SweepOptions, 'onRound' | 'onStart' | 'onEnd'> {
   const progress = { total: 0, ended: 0, running: 0 }
   const show = () => output.setLive(`${progress.ended} of ${counted(progress.total, 'trial')} ended, ${progress.running} running`)
   return {
@@ -154,7 +172,7 @@ function printingProgress({ output }: Context, rounds: Round[]): Pick<SweepOptio
       output.record({ type: 'trial', ...row })
       const trial = plain(`trial ${row.trial}${row.flags === '' ? '' : ` (${row.flags})`}`)
       if (row.state === 'failed') output.warn(`${trial} failed: ${row.message}`)
-      else output.line(`${trial}: ${row.state === 'done' ? metricsOf(row) : row.state}`)
+      else output.line(`${trial}: ${row.state === 'done' ? metricsOf(row, metric) : row.state}`)
       show()
     }
   }
@@ -166,11 +184,20 @@ function showResult(context: Context, { metric, trials, best, csv }: SweepResult
   output.endLive()
   output.record({ type: 'sweep', metric, best: best ?? null, trials, csv, failed })
   const names = Object.keys(trials[0].values)
-  const head = ['TRIAL', ...names.map(name => `--${name}`), 'ACCURACY', 'LOSS', 'TRAINED', 'STATE', 'JOB']
+  const isScript = trials.some(({ logged }) => logged !== undefined)
+  const head = [
+    'TRIAL',
+    ...names.map(name => `--${name}`),
+    isScript ? plain(metric).toUpperCase() : 'ACCURACY',
+    'LOSS',
+    'TRAINED',
+    'STATE',
+    'JOB'
+  ]
   const rows = trials.map(row => [
     String(row.trial),
     ...names.map(name => plain(row.values[name]) || '-'),
-    row.accuracy === undefined ? '-' : percent(row.accuracy),
+    row.score === undefined ? (row.accuracy === undefined ? '-' : percent(row.accuracy)) : significant(row.score),
     row.loss === undefined ? '-' : significant(row.loss),
     row.loss === undefined ? '-' : lengthOf(row),
     row.state,
@@ -180,7 +207,7 @@ function showResult(context: Context, { metric, trials, best, csv }: SweepResult
   output.lines(table(head, rows, { columns: output.columns, fold: ['JOB', 'TRAINED'] }))
   output.line()
   if (best !== undefined) {
-    output.line(`best by ${metric}: trial ${best.trial}, ${metricsOf(best)}`)
+    output.line(`best by ${plain(metric)}: trial ${best.trial}, ${metricsOf(best, metric)}`)
     output.line(`flags ${plain(best.flags) || '(none of the varied ones)'}`)
     output.line(`job ${plain(best.job ?? '')}`)
     output.line(`model ${best.model}`)
@@ -191,10 +218,15 @@ function showResult(context: Context, { metric, trials, best, csv }: SweepResult
   if (failed > 0 || best === undefined) context.exitCode = 1
 }
 
-function metricsOf({ accuracy, loss = Number.NaN }: TrialRow): string {
+function metricsOf({ accuracy, loss = Number.NaN, logged, reported }: TrialRow, metric = reported?.name): string {
+  if (logged !== undefined) {
+    const score = metric !== undefined && Object.hasOwn(logged, metric) ? `${plain(metric)} ${significant(logged[metric])}, ` : ''
+    return `${score}training loss ${significant(loss)}`
+  }
   return `${accuracy === undefined ? '' : `accuracy ${percent(accuracy)}, `}loss ${significant(loss)}`
 }
 
-function lengthOf({ epochs = 0, steps }: Round['budget']): string {
-  return steps === undefined ? counted(epochs, 'epoch') : counted(steps, 'step')
+function lengthOf({ epochs, steps }: Round['budget']): string {
+  if ((epochs ?? steps) === undefined) return "the script's end"
+  return steps === undefined ? counted(epochs!, 'epoch') : counted(steps, 'step')
 }

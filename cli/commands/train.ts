@@ -58,7 +58,7 @@ export function trainCommand(context: Context): Command {
   })
 }
 
-function withScript(flags: TrainFlags, script: string | undefined, scriptArgs: string[]): TrainFlags {
+export function withScript<Flags extends TrainFlags>(flags: Flags, script: string | undefined, scriptArgs: string[]): Flags {
   if (script === undefined) return flags
   if (!script.endsWith('.py') || flags.model !== undefined) {
     throw new InvalidParametersError(`unexpected argument '${script}'; give either a script as FILE.py, or a model with --model`)

@@ -42,10 +42,7 @@ export function verifyCommand(context: Context): Command {
 async function verifyInMirror(context: Context, given: string, args: string[], flags: Flags, signal: AbortSignal): Promise<Verdict> {
   const { python = DEFAULTS.python, steps = DEFAULTS.steps, trainers = DEFAULTS.trainers, ranks, env = [] } = flags
   const { output, stateBase, cwd } = context
-  const [{ checkScriptTravels, listProject }, { mirrorProject, withMirroredPath }] = await Promise.all([
-    import('../../actors/projects/index.ts'),
-    import('../verify/mirror.ts')
-  ])
+  const { checkScriptTravels, listProject, mirrorProject, withMirroredPath } = await import('../../actors/projects/index.ts')
   const [project, script] = [projectFolder(cwd, given, flags.project), resolve(cwd, given)]
   const entries = await listProject(project)
   await checkScriptTravels(project, relative(project, script), entries)

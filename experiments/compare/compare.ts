@@ -1,4 +1,5 @@
 import { join, resolve } from 'node:path'
+import { checkPython } from '../../actors/training/engines/pytorch/index.ts'
 import type { NodeService, StartEmbeddedOptions } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { availableCores } from '../../native/index.ts'
@@ -8,7 +9,8 @@ import { checkInputs } from './inputs.ts'
 import { MESH_ASSUMPTIONS, MESH_NOTE, type MeshOptions, place, runOnMesh } from './mesh/mesh-runs.ts'
 import { deviceFor, realRun } from './real-run.ts'
 import { type CompareInit, type Comparison, runComparison } from './runner.ts'
-import type { ExperimentSettings } from './types.ts'
+import { parallelScripts, profileScript } from './script.ts'
+import type { Experiment, ExperimentSettings } from './types.ts'
 import { machineHere, versionsHere } from './versions.ts'
 
 export interface CompareOptions
@@ -19,6 +21,10 @@ export interface CompareOptions
   jobs?: number
   /** Executes the runs as jobs on the mesh of a node on this machine. The experiment's data must then have an absolute path. */
   mesh?: MeshOptions
+  /** The interpreter for a script, unless that runs on a mesh. */
+  python?: string
+  /** Receives what the check of a script has found. */
+  warn?(message: string): void
   /** Starts the mesh of a real run. @default embed */
   embed?(options: StartEmbeddedOptions): Promise<NodeService>
 }
@@ -31,8 +37,9 @@ export interface CompareOptions
  * @throws AbortedError if `options.signal` is aborted; completed runs stay stored
  */
 export async function compare(settings: ExperimentSettings, options: CompareOptions = {}): Promise<Comparison> {
-  const experiment = experimentOf({ ...settings }, 'the experiment')
-  const { out = join('runs', `compare-${experiment.name}`), jobs = availableCores(), commands = [], notes = [], besideReal } = options
+  let experiment = experimentOf({ ...settings }, 'the experiment')
+  let { jobs = availableCores() } = options
+  const { out = join('runs', `compare-${experiment.name}`), commands = [], notes = [], besideReal } = options
   const { signal = new AbortController().signal, embed = defaultEmbed, mesh } = options
   if (!Number.isInteger(jobs) || jobs < 1) throw new InvalidParametersError(`jobs must be a whole number from 1, not ${jobs}`)
   if (besideReal && experiment.mode === 'real') {
@@ -43,7 +50,14 @@ export async function compare(settings: ExperimentSettings, options: CompareOpti
   const placement = mesh && place(experiment, await mesh.service.status({ signal }), mesh.where)
   const realMesh = experiment.mode === 'real' ? placement : undefined
   const versions = { ...versionsHere(), data: await checkInputs(experiment, signal) }
+  const python = await pythonFor(experiment, options)
   const largest = Math.max(...experiment.strategies.map(({ trainers = experiment.trainers }) => trainers))
+  if (python !== undefined) {
+    const profile = await profileScript(experiment, { python, digest: versions.data, out: resolve(out), signal })
+    for (const warning of profile.warnings) options.warn?.(warning)
+    experiment = { ...experiment, batch: profile.batch, samples: profile.samples, computeMs: experiment.computeMs || profile.computeMs }
+    jobs = options.jobs ?? parallelScripts(profile, largest, jobs)
+  }
   const device = experiment.mode === 'real' && mesh === undefined ? await deviceFor(largest, embed, signal) : besideReal ? 'cpu' : undefined
   const machine = realMesh?.description ?? machineHere(device)
   const init: CompareInit = {
@@ -51,9 +65,10 @@ export async function compare(settings: ExperimentSettings, options: CompareOpti
     experiment,
     out: resolve(out),
     threads: jobs,
+    python,
     versions,
     machine,
-    real: (spec, signal) => realRun({ spec, versions, machine, start: local => embed({ ...local, device }), signal }),
+    real: (spec, signal) => realRun({ spec, versions, machine, start: local => embed({ ...local, device, python }), signal }),
     commands,
     notes,
     now: () => performance.now(),
@@ -67,6 +82,14 @@ export async function compare(settings: ExperimentSettings, options: CompareOpti
       onMesh: batch => runOnMesh(batch, { ...mesh, where: placement?.where, runner, name: experiment.name, machine })
     })
   )
+}
+
+/** Returns the interpreter if a script runs on this machine. */
+async function pythonFor({ script }: Experiment, { python, mesh }: CompareOptions): Promise<string | undefined> {
+  if (script === undefined && python !== undefined) throw new InvalidParametersError('--python applies only to a script; remove it')
+  if (script === undefined || mesh !== undefined) return undefined
+  if (python === undefined) throw new InvalidParametersError('a script runs its own code, which needs --python PATH')
+  return (await checkPython(python)).python
 }
 
 /** The node is loaded on demand, because simulated runs do not need libp2p. */

@@ -1,16 +1,29 @@
 import { readFileSync } from 'node:fs'
-import { resolve } from 'node:path'
+import { basename, resolve } from 'node:path'
+import { isDeepStrictEqual } from 'node:util'
 import { parse } from 'yaml'
-import { loadPlugins } from '../../actors/training/plugins/index.ts'
+import { loadPlugins, needsPytorch } from '../../actors/training/plugins/index.ts'
 import { isPlugin, pluginName } from '../../actors/training/plugins/references.ts'
 import { type OptimizerSpec, parseOptimizer } from '../../actors/training/service-types.ts'
-import { decodeText, InvalidParametersError, MAX_TRAINERS, nearest } from '../../common/index.ts'
+import { decodeText, InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import { withPreset } from '../../datasets/index.ts'
 import { checkBackupWorkers, parseDelay, parseNetwork, strategyNamed } from '../simulator/index.ts'
 import { presets } from './presets.ts'
-import type { Churn, Experiment, ExperimentSettings, Target, Variant } from './types.ts'
+import { environmentOf } from './runs.ts'
+import {
+  checkKeys,
+  isRecord,
+  isValue,
+  parseArguments,
+  parseChurnSetting,
+  parseConditions,
+  parseScore,
+  parseVary,
+  withVaried
+} from './settings.ts'
+import type { Experiment, ExperimentSettings, Target, Variant } from './types.ts'
 
-const variantKeys = ['strategy', 'label', 'options', 'trainers', 'batch', 'samples', 'lr', 'optimizer']
+const variantKeys = ['strategy', 'label', 'options', 'trainers', 'batch', 'samples', 'lr', 'optimizer', 'args', 'vary']
 const MAX_BATCH = 1_000_000
 const MAX_SAMPLES = 1_000_000_000
 
@@ -40,8 +53,35 @@ const experimentDefaults = {
   evaluations: 30
 } as const
 
+/** A script decides these itself. Its experiment has these values, which a profile of the script completes. */
+const decidedByScript = {
+  model: '',
+  data: '',
+  batch: 1,
+  samples: 1,
+  lr: 0,
+  optimizer: experimentDefaults.optimizer,
+  grid: [],
+  target: experimentDefaults.target,
+  testSamples: undefined
+}
+
+/** A script's runs take long, and need a process for each trainer. */
+const scriptDefaults = { ...decidedByScript, trainers: 4, seeds: 3, metric: 'score', tuneSeeds: [1001], computeMs: 0 }
+const scriptKeys = ['script', 'args', 'project', 'score']
+
 /** The keys of an experiment file. {@link Experiment} and docs/reference/comparisons.md describe them. */
-const experimentKeys = [...Object.keys(experimentDefaults), 'strategies', 'links', 'arithmetic', 'churn', 'testSamples']
+const experimentKeys = [
+  ...Object.keys(experimentDefaults),
+  ...['strategies', 'conditions', 'links', 'arithmetic', 'churn', 'testSamples', 'vary'],
+  ...scriptKeys
+]
+
+/** Returns the contents of an experiment file from which {@link experimentOf} makes the same experiment. */
+export function settingsOf(experiment: Experiment): object {
+  if (experiment.script === undefined) return experiment
+  return Object.fromEntries(Object.entries(experiment).filter(([key]) => !(key in decidedByScript)))
+}
 
 /**
  * Reads an experiment from a YAML file or a preset, applies the overrides, and fills in the defaults.
@@ -54,7 +94,9 @@ export function loadExperiment(
   overrides: Partial<ExperimentSettings> = {}
 ): Experiment {
   const settings = 'file' in source ? readExperimentFile(source.file, source.cwd) : presetSettings(source.preset)
-  return experimentOf({ ...settings, ...defined(overrides) }, 'file' in source ? source.file : `preset ${source.preset}`)
+  const scores = [settings['score'], overrides.score].map(score => (typeof score === 'string' ? { name: score } : score))
+  const score = scores.every(isRecord) ? { score: { ...scores[0], ...scores[1] } } : {}
+  return experimentOf({ ...settings, ...defined(overrides), ...score }, 'file' in source ? source.file : `preset ${source.preset}`)
 }
 
 function presetSettings(name: string): Record<string, unknown> {
@@ -96,7 +138,21 @@ export function parseExperimentFile(text: string, name: string): Record<string, 
  */
 export function experimentOf(settings: Record<string, unknown>, name: string): Experiment {
   checkKeys(settings, experimentKeys, name)
-  const s: Record<string, unknown> = { ...experimentDefaults, ...defined(settings) }
+  const given = defined(settings)
+  const isScript = given['script'] !== undefined
+  checkKeysApply(given, isScript, name)
+  const conditions = given['conditions'] === undefined ? undefined : parseConditions(given['conditions'], name)
+  const s: Record<string, unknown> = {
+    ...experimentDefaults,
+    ...(isScript && {
+      ...scriptDefaults,
+      name: basename(String(given['script']), '.py')
+        .replace(/[^\w.-]/g, '_')
+        .slice(0, 60)
+    }),
+    ...(conditions && { delays: Object.keys(conditions) }),
+    ...given
+  }
   const invalid = (key: string, must: string) =>
     new InvalidParametersError(`${name}: '${key}' must be ${must}, not ${JSON.stringify(s[key])?.slice(0, 100)}`)
   const text = (key: string, max = 500): string => {
@@ -121,8 +177,9 @@ export function experimentOf(settings: Record<string, unknown>, name: string): E
   }
   const mode = s['mode']
   if (mode !== 'simulated' && mode !== 'real') throw invalid('mode', 'simulated or real')
-  const metric = s['metric']
-  if (metric !== 'time' && metric !== 'accuracy' && metric !== 'loss') throw invalid('metric', 'time, accuracy or loss')
+  const metric = s['metric'] as Experiment['metric']
+  if (!(isScript ? ['score', 'time'] : ['time', 'accuracy', 'loss']).includes(metric))
+    throw invalid('metric', isScript ? 'score or time' : 'time, accuracy or loss')
   const seeds =
     typeof s['seeds'] === 'number'
       ? Array.from({ length: integer('seeds', 1, 1000) }, (_, i) => i + 1)
@@ -130,13 +187,6 @@ export function experimentOf(settings: Record<string, unknown>, name: string): E
   if (seeds.length === 0) throw invalid('seeds', 'a list of at least one seed')
   const delays = s['delays']
   if (!Array.isArray(delays) || delays.length === 0 || delays.length > 20) throw invalid('delays', 'a list of 1 to 20 delay models')
-  for (const delay of delays) parseDelay(String(delay))
-  const simulatedOnly = delays.find(delay => !/^(constant$|straggler\b)/.test(String(delay)))
-  if (mode === 'real' && simulatedOnly !== undefined) {
-    throw new InvalidParametersError(
-      `${name}: real runs support only the delay models constant and straggler:FACTOR, not '${simulatedOnly}'; use a simulated run instead`
-    )
-  }
   parseNetwork(text('network'))
   const experiment: Experiment = {
     name: text('name', 60),
@@ -145,26 +195,37 @@ export function experimentOf(settings: Record<string, unknown>, name: string): E
     mode,
     model: text('model'),
     // Simulated runs read the data as the jobs of real runs do.
-    data: withPreset(text('data')),
+    data: isScript ? '' : withPreset(text('data')),
     trainers: integer('trainers', 1, MAX_TRAINERS),
     batch: integer('batch', 1, MAX_BATCH),
     samples: integer('samples', 1, MAX_SAMPLES),
-    strategies: variants(s['strategies'], name),
+    strategies: withVaried(variants(s['strategies'], isScript, name), parseVary(s['vary'] ?? {}, name), isScript, name),
     delays: [...new Set(delays.map(String))],
     seeds,
-    lr: positive('lr'),
+    lr: isScript ? 0 : positive('lr'),
     optimizer: optimizer(s['optimizer'], name),
     metric,
     tune: s['tune'] === true,
     grid: numbers('grid', 'learning rates above 0', x => x > 0 && Number.isFinite(x)).sort((a, b) => a - b),
     tuneSeeds: numbers('tuneSeeds', 'non-negative integers', x => Number.isSafeInteger(x) && x >= 0),
     network: text('network'),
-    computeMs: positive('computeMs'),
+    computeMs: isScript && s['computeMs'] === 0 ? 0 : positive('computeMs'),
     target: target(s['target'], name),
     evaluations: integer('evaluations', 2, 1000)
   }
   if (typeof s['tune'] !== 'boolean') throw invalid('tune', 'true or false')
-  if (experiment.tune && experiment.grid.length === 0) throw invalid('grid', 'a list of at least one learning rate when tuning')
+  const varies = experiment.strategies.some(variant => variant.vary !== undefined)
+  experiment.tune ||= varies
+  if (isScript) {
+    Object.assign(experiment, { script: text('script', 4096), args: parseArguments(s['args'] ?? [], name) })
+    if (s['project'] !== undefined) experiment.project = text('project', 4096)
+    if (s['score'] !== undefined) experiment.score = parseScore(s['score'], name)
+    if (!experiment.script!.endsWith('.py')) throw invalid('script', 'a Python file')
+    if (experiment.tune && !varies)
+      throw new InvalidParametersError(`${name}: tuning a script needs the values to try, such as --vary lr=0.001,0.003,0.01`)
+    if (metric === 'time' && experiment.score?.target === undefined)
+      throw new InvalidParametersError(`${name}: the metric time needs a target, such as score: { name: val_loss, target: 1.5 }`)
+  } else if (experiment.tune && experiment.grid.length === 0) throw invalid('grid', 'a list of at least one learning rate when tuning')
   if (experiment.tune && experiment.tuneSeeds.length === 0) throw invalid('tuneSeeds', 'a list of at least one seed when tuning')
   if (experiment.tune && /[?&]validation=/.test(experiment.data)) {
     throw new InvalidParametersError(
@@ -183,35 +244,50 @@ export function experimentOf(settings: Record<string, unknown>, name: string): E
   if (s['arithmetic'] !== undefined) experiment.arithmetic = positive('arithmetic')
   if (s['testSamples'] !== undefined) experiment.testSamples = integer('testSamples', 1, 100_000_000)
   if (s['links'] !== undefined) experiment.links = text('links')
-  if (s['churn'] !== undefined) experiment.churn = churn(s['churn'], name)
+  if (s['churn'] !== undefined) experiment.churn = parseChurnSetting(s['churn'], name)
+  if (conditions !== undefined) experiment.conditions = conditions
+  checkDelays(experiment, name)
   return experiment
 }
 
-/** Throws on an unknown key, suggesting a similar known key or else listing them all. */
-function checkKeys(content: Record<string, unknown>, known: readonly string[], where: string): void {
-  for (const key of Object.keys(content)) {
-    if (known.includes(key)) continue
-    throw new InvalidParametersError(
-      `${where}: unknown key '${key.slice(0, 60)}'${nearest(key, known) || `; valid keys are ${known.join(', ')}`}`
-    )
-  }
+function checkKeysApply(given: Record<string, unknown>, isScript: boolean, name: string): void {
+  const misplaced = scriptKeys.find(key => key in given)
+  if (!isScript && misplaced !== undefined) throw new InvalidParametersError(`${name}: '${misplaced}' applies only to a script`)
+  const [decided] = Object.entries(decidedByScript).find(([key, value]) => key in given && !isDeepStrictEqual(given[key], value)) ?? []
+  if (!isScript || decided === undefined) return
+  const advice = decided === 'target' ? 'give its score a target, as with --target' : 'remove it, and give the script an argument after --'
+  throw new InvalidParametersError(`${name}: '${decided}' does not apply to a script; ${advice}`)
 }
 
-function variants(value: unknown, name: string): Variant[] {
+function checkDelays(experiment: Experiment, name: string): void {
+  for (const { delay } of experiment.delays.map(entry => environmentOf(experiment, entry))) {
+    const { model } = parseDelay(delay)
+    if (experiment.mode === 'simulated' || model === 'constant' || model === 'straggler') continue
+    throw new InvalidParametersError(
+      `${name}: real runs support only the delay models constant and straggler:FACTOR, not '${delay}'; use a simulated run instead`
+    )
+  }
+  if (experiment.mode === 'real' && Object.values(experiment.conditions ?? {}).some(({ network }) => network !== undefined))
+    throw new InvalidParametersError(`${name}: real runs use the network that they find, so a condition cannot have 'network'`)
+}
+
+function variants(value: unknown, isScript: boolean, name: string): Variant[] {
   if (!Array.isArray(value) || value.length === 0 || value.length > 40) {
     throw new InvalidParametersError(`${name}: 'strategies' must be a list of 1 to 40 strategies, such as [allreduce, gossip]`)
   }
   const list = value.map((entry): Variant => {
     const record: Record<string, unknown> = typeof entry === 'string' ? { strategy: entry } : isRecord(entry) ? entry : {}
     checkKeys(record, variantKeys, `${name}, strategies`)
-    const { strategy, label, options = {}, trainers, batch, samples, lr } = record
+    checkKeysApply(defined(record), isScript, `${name}, strategies`)
+    const { strategy, label, options = {}, trainers, batch, samples, lr, args, vary } = record
     if (typeof strategy !== 'string')
       throw new InvalidParametersError(`${name}: each entry of 'strategies' must be a name or { strategy: NAME, … }`)
-    if (!isRecord(options) || !Object.values(options).every(v => ['string', 'number', 'boolean'].includes(typeof v))) {
+    if (!isRecord(options) || !Object.values(options).every(isValue)) {
       throw new InvalidParametersError(`${name}: 'options' of strategy '${strategy}' must map names to strings, numbers or booleans`)
     }
     loadPlugins({ strategy, options })
     strategyNamed(strategy).create(options)
+    if (strategyNamed(strategy).pythonRule !== undefined && !isScript) throw new InvalidParametersError(needsPytorch(strategy))
     for (const [key, max] of Object.entries({ trainers: MAX_TRAINERS, batch: MAX_BATCH, samples: MAX_SAMPLES })) {
       const size = record[key]
       if (size !== undefined && !(Number.isInteger(size) && (size as number) >= 1 && (size as number) <= max))
@@ -225,6 +301,8 @@ function variants(value: unknown, name: string): Variant[] {
       strategy,
       options: options as Variant['options'],
       ...defined({ trainers, batch, samples, lr }),
+      ...(args === undefined ? {} : { args: parseArguments(args, name) }),
+      ...(vary === undefined ? {} : { vary: parseVary(vary, name) }),
       ...(record['optimizer'] === undefined ? {} : { optimizer: optimizer(record['optimizer'], name) })
     }
   })
@@ -259,16 +337,4 @@ function target(value: unknown, name: string): Target {
   throw new InvalidParametersError(
     `${name}: 'target' must be { loss: 0.5 } or { accuracy: 0.9 }, not ${JSON.stringify(value)?.slice(0, 100)}`
   )
-}
-
-function churn(value: unknown, name: string): Churn {
-  if (isRecord(value)) checkKeys(value, ['mtbf', 'repair', 'trace'], `${name}, churn`)
-  const { mtbf, repair, trace } = (isRecord(value) ? value : {}) as { mtbf?: unknown; repair?: unknown; trace?: unknown }
-  if (typeof trace === 'string' && trace !== '' && mtbf === undefined && repair === undefined) return { trace }
-  if (typeof mtbf === 'number' && mtbf > 0 && typeof repair === 'number' && repair >= 0 && trace === undefined) return { mtbf, repair }
-  throw new InvalidParametersError(`${name}: 'churn' must be { mtbf: MS, repair: MS } or { trace: FILE }`)
-}
-
-function isRecord(value: unknown): value is Record<string, unknown> {
-  return typeof value === 'object' && value !== null && !Array.isArray(value)
 }

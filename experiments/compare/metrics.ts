@@ -1,5 +1,5 @@
 import { bytes, count, percent } from '../../common/text/index.ts'
-import type { RunResult } from './types.ts'
+import type { Experiment, RunResult } from './types.ts'
 
 /** A quantity by which two variants can be compared. */
 export interface Metric {
@@ -43,6 +43,16 @@ export const metrics: Readonly<Record<'time' | 'accuracy' | 'loss' | 'throughput
   },
   // Trainers that exchange through shared memory report no traffic.
   bytes: { ...relative, of: run => (run.bytes > 0 ? run.bytes : undefined), higherIsBetter: false, format: bytes }
+}
+
+/** Returns one of {@link metrics}, or the score of a script's experiment. */
+export function metricOf({ target }: Experiment, name: keyof typeof metrics | 'score'): Metric {
+  if (name !== 'score') return metrics[name]
+  if (!('score' in target)) return { ...metrics.loss, of: run => run.score }
+  // A score can have any scale, so it gets four significant digits of its target.
+  const digits = Math.min(12, Math.max(0, 3 - Math.floor(Math.log10(Math.abs(target.score) || 1))))
+  const formats = { format: (score: number) => score.toFixed(digits), formatChange: (difference: number) => signed(difference, digits) }
+  return { ...metrics.loss, ...formats, of: run => run.score, higherIsBetter: target.higherIsBetter }
 }
 
 /** Compares two values of a metric. The result is negative if `a` is better, so it sorts the best value first. */

@@ -29,8 +29,8 @@ export interface RunBatch {
  *
  * @throws AbortedError when `signal` is aborted; runs in progress are discarded
  */
-export async function runOnThreads(init: Omit<RunBatch, 'keyOf'> & { threads: number }): Promise<void> {
-  const { specs, threads, versions, signal } = init
+export async function runOnThreads(init: Omit<RunBatch, 'keyOf'> & { threads: number; python?: string }): Promise<void> {
+  const { specs, threads, versions, python, signal } = init
   let next = 0
   const runQueue = async () => {
     let thread: ChildThread<RunThread> | undefined
@@ -44,7 +44,7 @@ export async function runOnThreads(init: Omit<RunBatch, 'keyOf'> & { threads: nu
         init.onStart(spec)
         // `onStart` may have aborted the signal.
         if (signal.aborted) return
-        const outcome = await outcomeOf(thread, { spec, plugins: bundlesOf(spec), versions, metrics: init.metricsOf(spec) })
+        const outcome = await outcomeOf(thread, { spec, plugins: bundlesOf(spec), versions, python, metrics: init.metricsOf(spec) })
         if (!signal.aborted) init.onEnd(spec, outcome)
       }
     } finally {

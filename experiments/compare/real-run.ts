@@ -1,10 +1,12 @@
 import { resolve } from 'node:path'
 import { pluginsOf, withPluginPaths } from '../../actors/training/plugins/references.ts'
 import { isDivergence, isFinal, type JobEvent, type JobSpec, type NodeService } from '../../actors/training/service-types.ts'
+import { checkSpec } from '../../actors/training/simulation.ts'
 import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { openDataset } from '../../datasets/index.ts'
 import { parseDelay } from '../simulator/index.ts'
 import type { Outcome } from './pool.ts'
+import { scriptJobOf } from './script.ts'
 import { Tally } from './tally.ts'
 import { throttle } from './throttle.ts'
 import type { RunResult, RunSpec } from './types.ts'
@@ -55,6 +57,10 @@ export async function deviceFor(trainers: number, start: RealRunInit['start'], s
 export async function jobOf(spec: RunSpec, signal: AbortSignal): Promise<JobSpec> {
   if (spec.churn !== undefined) throw new InvalidParametersError("'churn' applies only to simulated runs; remove it for real runs")
   if (spec.links !== undefined) throw new InvalidParametersError("'links' applies only to simulated runs; remove it for real runs")
+  if (spec.args !== undefined) {
+    const job = checkSpec({ ...scriptJobOf(spec), trainers: spec.trainers, privateFolder: true, onSplit: 'continue', logEvery: 1 })
+    return withPluginPaths(job, path => resolve(path))
+  }
   const { count } = (await openDataset(spec.data, { signal })).train
   // Tuning runs are exempt, because their held-out samples make each epoch shorter.
   if (spec.samples % count !== 0 && spec.purpose === 'run') {
@@ -111,9 +117,11 @@ export async function collectRun(
     throw new GradmeshError(
       `the job ended in state ${ended?.state ?? 'unknown'}${ended?.message === undefined ? '' : `: ${ended.message}`}`
     )
+  const { score } = spec.args === undefined ? {} : await node.job(id, { signal })
+  const reported = score && { reportedScore: { name: score.name, higherIsBetter: score.higherIsBetter } }
   return {
     metrics: tally.metrics(),
-    result: { spec, ...tally.result(), wall: (performance.now() - wall) / 1000, versions, machine }
+    result: { spec, ...tally.result(), ...reported, wall: (performance.now() - wall) / 1000, versions, machine }
   }
 }
 

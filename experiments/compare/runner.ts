@@ -1,10 +1,12 @@
 import { join } from 'node:path'
 import { stringify } from 'yaml'
 import { chanceAccuracy } from './chance.ts'
+import { settingsOf } from './experiment.ts'
 import { type Outcome, type RunBatch, runOnThreads } from './pool.ts'
 import { assumptionsOf } from './report/assumptions.ts'
 import { writeReport } from './report/write.ts'
 import { reportedRuns } from './runs.ts'
+import { withScores } from './scores.ts'
 import { Store } from './store.ts'
 import { failuresOf, type Study } from './study.ts'
 import type { Cell } from './summary.ts'
@@ -30,6 +32,8 @@ export interface CompareInit {
   out: string
   /** The number of simulated runs to execute in parallel. */
   threads: number
+  /** The interpreter, if the experiment has a script. */
+  python?: string
   versions: RunResult['versions']
   /** A description of this machine for the report. Real runs that were timed on another machine are repeated. */
   machine: string
@@ -69,14 +73,14 @@ export interface Comparison {
 
 /** Runs or resumes a comparison and writes its report. @throws AbortedError if interrupted; completed runs stay stored */
 export async function runComparison(init: CompareInit): Promise<Comparison> {
-  const { experiment } = init
   const store = new Store(init.out, init.versions, init.machine)
-  store.file('experiment.yaml', stringify(experiment))
-  const tuning = await tune(experiment, specs => execute(init, store, specs, 'tuning'))
-  const reported = await execute(init, store, reportedRuns(experiment, tunedRates(experiment, tuning)), 'running')
+  store.file('experiment.yaml', stringify(settingsOf(init.experiment)))
+  const tuning = await tune(init.experiment, specs => execute(init, store, specs, 'tuning'))
+  const specs = reportedRuns(init.experiment, tunedRates(withScores(init.experiment, tuning).experiment, tuning))
+  const { experiment, runs: reported } = withScores(init.experiment, await execute(init, store, specs, 'running'))
   const validation = init.besideReal ? await runValidation(init, store) : undefined
   const { commands, notes, assumptions = assumptionsOf(experiment), versions, machine, signal } = init
-  const chance = await chanceAccuracy(experiment, signal)
+  const chance = experiment.script === undefined ? await chanceAccuracy(experiment, signal) : undefined
   const study: Study = { experiment, tuning, reported, validation, chance, commands, notes, assumptions, versions, machine }
   const runs = [...tuning.results, ...reported.results]
   const failures = failuresOf(study)
@@ -135,7 +139,7 @@ async function execute(init: CompareInit, store: Store, specs: readonly RunSpec[
   const isRemote = (spec: RunSpec) => init.onMesh !== undefined && spec.mode === init.experiment.mode
   const local = missing.filter(spec => !isRemote(spec))
   await init.onMesh?.({ ...batch, specs: missing.filter(isRemote), keyOf: spec => store.keyOf(spec) })
-  await runOnThreads({ ...batch, specs: local.filter(spec => spec.mode === 'simulated'), threads: init.threads })
+  await runOnThreads({ ...batch, specs: local.filter(spec => spec.mode === 'simulated'), threads: init.threads, python: init.python })
   // Real runs execute one at a time, so that they do not distort each other's timing.
   for (const spec of local) {
     if (spec.mode !== 'real') continue

@@ -4,6 +4,7 @@ import { type Dataset, openDataset } from '../../datasets/index.ts'
 import { addHistograms, deadlockError, realWorkload, rememberSamples, simulate, strategyNamed } from '../simulator/index.ts'
 import { loadEnvironment } from './environment.ts'
 import type { MetricLine } from './metrics-file.ts'
+import { scriptTraining, type Training } from './script-run.ts'
 import { timeToTarget } from './target.ts'
 import type { Point, RunResult, RunSpec } from './types.ts'
 
@@ -21,33 +22,35 @@ function dataset(uri: string, dataRoots?: string[]): Promise<Dataset> {
   return found
 }
 
+export interface SimulatedRunOptions {
+  versions: RunResult['versions']
+  dataRoots?: string[]
+  /** For a script: its interpreter, and the file for what it prints. */
+  script?: { python: string; log: string }
+  onMetric(line: MetricLine): void
+  signal?: AbortSignal
+}
+
+async function modelTraining(spec: RunSpec, { dataRoots, signal }: SimulatedRunOptions): Promise<Training> {
+  const { model, data, seed, optimizer, lr, testSamples } = spec
+  const workload = await realWorkload({ model, data, dataset: await dataset(data, dataRoots), seed, optimizer, lr, testSamples, signal })
+  return { init: { workload, batch: spec.batch, budget: spec.samples } }
+}
+
 /** Executes one simulated run. */
-export async function simulatedRun(
-  spec: RunSpec,
-  options: { versions: RunResult['versions']; dataRoots?: string[]; onMetric(line: MetricLine): void; signal?: AbortSignal }
-): Promise<RunResult> {
+export async function simulatedRun(spec: RunSpec, options: SimulatedRunOptions): Promise<RunResult> {
   const start = performance.now()
-  const environment = await loadEnvironment(spec, options.signal)
+  const { script, signal } = options
+  const environment = await loadEnvironment(spec, signal)
   const { delayTrace } = environment
-  const workload = await realWorkload({
-    model: spec.model,
-    data: spec.data,
-    dataset: await dataset(spec.data, options.dataRoots),
-    seed: spec.seed,
-    optimizer: spec.optimizer,
-    lr: spec.lr,
-    testSamples: spec.testSamples,
-    signal: options.signal
-  })
+  const training = script === undefined ? await modelTraining(spec, options) : await scriptTraining(spec, { ...script, signal })
   const points: Point[] = []
   try {
     const result = await simulate({
       strategy: strategyNamed(spec.strategy),
       options: spec.options,
       trainers: spec.trainers,
-      workload,
-      batch: spec.batch,
-      budget: spec.samples,
+      ...training.init,
       computeMs: delayTrace === undefined ? spec.computeMs : (delayTrace.mean * spec.batch) / spec.tracedBatch!,
       seed: spec.seed,
       ...environment,
@@ -59,7 +62,7 @@ export async function simulatedRun(
         points.push(point)
         options.onMetric({ type: 'evaluation', ...point, ...(worstAccuracy === undefined ? {} : { worstAccuracy }) })
       },
-      signal: options.signal
+      signal
     })
     if (result.deadlocked && isPlugin(spec.strategy)) throw deadlockError(basename(spec.strategy), result)
     const accounts = result.trainers.map(trainer => trainer.accounts)
@@ -83,12 +86,13 @@ export async function simulatedRun(
       points,
       staleness: addHistograms(accounts.map(own => own.staleness)),
       ...(total > 0 ? { utilisation: { compute: spent.compute / total, exchange: spent.exchange / total, idle: spent.idle / total } } : {}),
+      ...training.result?.(),
       churned: result.churned,
       hash: result.hash,
       wall: (performance.now() - start) / 1000,
       versions: options.versions
     }
   } finally {
-    await workload.close()
+    await training.init.workload.close()
   }
 }

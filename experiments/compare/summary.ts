@@ -1,7 +1,7 @@
 import { learningThreshold } from './chance.ts'
 import { metrics } from './metrics.ts'
 import { type Interval, interval } from './statistics.ts'
-import type { Experiment, RunFailure, RunResult } from './types.ts'
+import type { Choice, Experiment, RunFailure, RunResult } from './types.ts'
 
 /** The results of one variant with one delay model and learning rate, aggregated over seeds. */
 export interface Cell {
@@ -9,6 +9,8 @@ export interface Cell {
   delay: string
   rate: 'given' | 'tuned'
   lr: number
+  /** The other values that tuning has selected. */
+  choice?: Choice
   /** The runs by seed. */
   runs: Map<number, RunResult>
   diverged: number
@@ -24,6 +26,8 @@ export interface Cell {
   accuracy: Interval
   worstAccuracy: Interval
   loss: Interval
+  /** For a script. */
+  score: Interval
   /** The training time in ms. */
   time: Interval
   bytes: Interval
@@ -46,10 +50,11 @@ export function summarise(experiment: Experiment, results: readonly RunResult[],
   for (const delay of experiment.delays) {
     for (const { label } of experiment.strategies) {
       for (const rate of ['tuned', 'given'] as const) {
-        const of = (spec: RunResult['spec']) => spec.purpose === 'run' && spec.label === label && spec.delay === delay && spec.rate === rate
+        const of = (spec: RunResult['spec']) =>
+          spec.purpose === 'run' && spec.label === label && (spec.condition ?? spec.delay) === delay && spec.rate === rate
         const runs = results.filter(r => of(r.spec))
         const failed = failures.filter(f => of(f.spec)).length
-        const lr = runs[0]?.spec.lr ?? failures.find(f => of(f.spec))?.spec.lr
+        const { lr, choice } = runs[0]?.spec ?? failures.find(f => of(f.spec))?.spec ?? {}
         if (lr === undefined) continue
         const completed = runs.filter(isComparable)
         const aggregate = (value: (r: RunResult) => number | undefined) => interval(completed.map(value).filter(x => x !== undefined))
@@ -58,6 +63,7 @@ export function summarise(experiment: Experiment, results: readonly RunResult[],
           delay,
           rate,
           lr,
+          ...(choice && { choice }),
           runs: new Map(runs.map(r => [r.spec.seed, r])),
           diverged: runs.filter(r => r.diverged).length,
           nearChance: completed.filter(r => r.accuracy !== undefined && r.accuracy < threshold).length,
@@ -68,6 +74,7 @@ export function summarise(experiment: Experiment, results: readonly RunResult[],
           accuracy: aggregate(r => r.accuracy),
           worstAccuracy: aggregate(r => r.worstAccuracy),
           loss: aggregate(r => r.loss),
+          score: aggregate(r => r.score),
           time: aggregate(r => r.time),
           bytes: aggregate(r => r.bytes),
           updates: aggregate(r => r.updates),

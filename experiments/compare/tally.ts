@@ -1,11 +1,13 @@
 import { isDivergence, type JobEvent } from '../../actors/training/service-types.ts'
 import { GradmeshError } from '../../common/index.ts'
-import { addHistograms, countStaleness, evaluatorOf, hasDiverged, strategyNamed } from '../simulator/index.ts'
+import { addHistograms, countStaleness, evaluatorOf, hasDiverged, strategyNamed, TRAINING_LOSS } from '../simulator/index.ts'
 import type { MetricLine } from './metrics-file.ts'
+import { LoggedSeries } from './scores.ts'
 import { timeToTarget } from './target.ts'
 import type { Point, RunResult, RunSpec } from './types.ts'
 
 type Step = Extract<JobEvent, { type: 'metrics' }>
+type Progress = Pick<Point, 'time' | 'samples' | 'updates' | 'bytes'>
 
 /** Computes the result and metrics of a real run from its job's events. */
 export class Tally {
@@ -25,6 +27,8 @@ export class Tally {
   #ends = new Map<number, number>()
   /** `ends` is the value of `#ends` that `step` refers to. */
   readonly #evaluations: { step: number; ends: Map<number, number>; receivedAt: number; loss: number; accuracy: number }[] = []
+  /** What a script has logged, and the losses of its steps. */
+  readonly #values: { time: number; values: Record<string, number> }[] = []
   /** The step before each trainer's first one. A trainer that joins a running job does not begin at 0. */
   readonly #joinedAt = new Map<string, number>()
   #computeMs = 0
@@ -68,6 +72,9 @@ export class Tally {
       case 'metrics':
         this.#step(event)
         break
+      case 'values':
+        this.#values.push(event)
+        break
       case 'epoch':
         this.#committed.set(event.epoch, event.committed)
         break
@@ -90,6 +97,7 @@ export class Tally {
   #step(event: Step): void {
     const { trainer, step, loss, time, computeMs, exchangeMs, staleness } = event
     this.#steps.push(event)
+    if (this.#spec.args !== undefined) this.#values.push({ time, values: { [TRAINING_LOSS]: loss } })
     if (!this.#joinedAt.has(trainer)) this.#joinedAt.set(trainer, step - 1)
     // `time` is the end of the step, so the run started one step earlier.
     this.#startedAt ??= time - computeMs - exchangeMs
@@ -111,7 +119,8 @@ export class Tally {
     const reached = timeToTarget(points, this.#spec.target)
     return {
       time: end.time,
-      samples: this.#cutShort ? end.samples : sum([...this.#committed.values()]),
+      // A script may end its job within an epoch.
+      samples: this.#cutShort || this.#spec.args !== undefined ? end.samples : sum([...this.#committed.values()]),
       updates: end.updates,
       bytes: end.bytes,
       ...(last === undefined || this.#diverged
@@ -121,6 +130,7 @@ export class Tally {
       incomplete: false,
       ...(reached === undefined ? {} : { timeToTarget: reached }),
       points,
+      ...(this.#spec.args !== undefined && { logged: this.#logged() }),
       staleness: addHistograms([this.#staleness]),
       ...(busy > 0 ? { utilisation: { compute: this.#computeMs / busy, exchange: this.#exchangeMs / busy, idle: 0 } } : {}),
       churned: 0
@@ -144,10 +154,27 @@ export class Tally {
     })
   }
 
+  /** What a script logs after its last step gets the time of that step. */
+  #logged(): RunResult['logged'] {
+    const series = new LoggedSeries()
+    const steps = this.#steps.toSorted((a, b) => b.time - a.time)
+    const latest = new Map<string, Step>()
+    for (const { time, values } of this.#values.toSorted((a, b) => a.time - b.time)) {
+      while (steps.length > 0 && steps.at(-1)!.time <= time) latest.set(steps.at(-1)!.trainer, steps.pop()!)
+      series.add(values, this.#progressOf(latest, Math.min(time, this.#last)))
+    }
+    return series.result(this.#spec.evaluations)
+  }
+
   /** Returns the run's progress at a time on the trainers' clock. */
-  #at(time: number): Pick<Point, 'time' | 'samples' | 'updates' | 'bytes'> {
+  #at(time: number): Progress {
     const latest = new Map<string, Step>()
     for (const step of this.#steps) if (step.time <= time) latest.set(step.trainer, step)
+    return this.#progressOf(latest, time)
+  }
+
+  /** @param latest - the last step of each trainer until `time` */
+  #progressOf(latest: Map<string, Step>, time: number): Progress {
     const of = (metric: (step: Step) => number) => [...latest.values()].map(metric)
     const steps = of(({ step }) => step)
     const gradients = sum(of(({ trainer, step }) => step - this.#joinedAt.get(trainer)!))

@@ -1,8 +1,16 @@
 import type { Point, Target } from './types.ts'
 
+/** Returns the field of an evaluation that a target concerns. */
+export const measureOf = (target: Target): 'loss' | 'accuracy' | 'score' =>
+  'score' in target ? 'score' : 'loss' in target ? 'loss' : 'accuracy'
+
+const goalOf = (target: Target): number => ('score' in target ? target.score : 'loss' in target ? target.loss : target.accuracy)
+
 /** Returns whether an evaluation meets the target. */
-export function reaches(point: Pick<Point, 'loss' | 'accuracy'>, target: Target): boolean {
-  return 'loss' in target ? point.loss <= target.loss : point.accuracy >= target.accuracy
+export function reaches(point: Pick<Point, 'loss' | 'accuracy' | 'score'>, target: Target): boolean {
+  const value = point[measureOf(target)] ?? Number.NaN
+  const higherIsBetter = 'score' in target ? target.higherIsBetter : 'accuracy' in target
+  return higherIsBetter ? value >= goalOf(target) : value <= goalOf(target)
 }
 
 /**
@@ -15,12 +23,13 @@ export function timeToTarget(points: readonly Point[], target: Target): number |
   const point = points[at]!
   const before = points[at - 1]
   if (before === undefined) return point.time
-  const [from, to, goal] = 'loss' in target ? [before.loss, point.loss, target.loss] : [before.accuracy, point.accuracy, target.accuracy]
-  const fraction = from === to ? 1 : (goal - from) / (to - from)
+  const [from, to] = [before[measureOf(target)]!, point[measureOf(target)]!]
+  const fraction = from === to ? 1 : (goalOf(target) - from) / (to - from)
   return before.time + fraction * (point.time - before.time)
 }
 
-/** Formats a target as `test loss 0.5` or `test accuracy 90 %`. */
+/** Formats a target as `test loss 0.5`, `test accuracy 90 %` or `val_loss 1.25`. */
 export function targetText(target: Target): string {
+  if ('score' in target) return `${target.name} ${Number(target.score.toPrecision(4))}`
   return 'loss' in target ? `test loss ${target.loss}` : `test accuracy ${Number((target.accuracy * 100).toFixed(2))} %`
 }

@@ -1,17 +1,41 @@
 import type { OptimizerSpec } from '../../actors/training/service-types.ts'
 import type { Versions } from './versions.ts'
 
-/** The test loss or test accuracy that a run should reach. */
-export type Target = { loss: number } | { accuracy: number }
+/** The test loss or test accuracy that a run should reach. A script's target follows from the experiment's `score` and from its runs. */
+export type Target = { loss: number } | { accuracy: number } | ScoreTarget
+
+/** The value that a script should log under a name. */
+export interface ScoreTarget {
+  name: string
+  score: number
+  higherIsBetter: boolean
+}
+
+export type Value = string | number | boolean
+
+/** One value for each setting that tuning varies. A name is that of a script's argument, or `strategy-option.NAME`. */
+export type Choice = Record<string, Value>
 
 /** A trainer's mean time between failures and mean time until it is replaced, in ms, or a file of events (see `readChurnTrace`). */
 export type Churn = { mtbf: number; repair: number } | { trace: string }
+
+/** Replaces settings of the simulated environment. The delay model is `constant` unless it names one. */
+export interface Condition {
+  delay?: string
+  network?: string
+  links?: string
+  churn?: Churn
+}
 
 /** One configuration under comparison: a strategy with its options and a display label. */
 export interface Variant {
   label: string
   strategy: string
-  options: Record<string, string | number | boolean>
+  options: Record<string, Value>
+  /** Further arguments for the script. */
+  args?: string[]
+  /** The values that tuning tries, by the names of a {@link Choice}. */
+  vary?: Record<string, Value[]>
   /** Overrides the experiment's number of trainers. */
   trainers?: number
   /** Overrides the experiment's batch size. The time per step scales in proportion. */
@@ -22,9 +46,10 @@ export interface Variant {
   optimizer?: OptimizerSpec
 }
 
-/** The learning rate that tuning selected for a variant. */
+/** The learning rate and the other values that tuning selected for a variant. */
 export interface TunedRate {
   lr: number
+  choice?: Choice
   /** The rate to try next. It is present if `lr` is the lowest or the highest rate tried. */
   beyond?: number
 }
@@ -36,6 +61,13 @@ export interface Experiment {
   /** The question that the experiment answers, which the report shows. */
   question: string
   mode: 'simulated' | 'real'
+  /** A file that calls `gradmesh.attach`. It decides the model, the data, the batch, the samples, the learning rate and the optimizer. */
+  script?: string
+  args?: string[]
+  /** The folder that travels with the script, as in `mesh train`. */
+  project?: string
+  /** The logged value by which a script's runs are compared, and the value to reach. @default its `job.score`, or else its training loss */
+  score?: { name?: string; higherIsBetter?: boolean; target?: number }
   model: string
   data: string
   trainers: number
@@ -44,13 +76,14 @@ export interface Experiment {
   /** Samples per run, over all epochs. */
   samples: number
   strategies: Variant[]
-  /** Delay models, in the syntax of `parseDelay`. */
+  /** Delay models, in the syntax of `parseDelay`, or names of `conditions`. */
   delays: string[]
+  conditions?: Record<string, Condition>
   seeds: number[]
   lr: number
   optimizer: OptimizerSpec
-  /** What tuning optimizes and the report leads with: the time to `target`, or the final test accuracy or loss. */
-  metric: 'time' | 'accuracy' | 'loss'
+  /** What tuning optimizes and the report leads with: the time to `target`, the final test accuracy or loss, or a script's score. */
+  metric: 'time' | 'accuracy' | 'loss' | 'score'
   /** Whether to tune each variant's learning rate first. */
   tune: boolean
   /** The learning rates that tuning starts with. */
@@ -60,7 +93,7 @@ export interface Experiment {
   network: string
   /** A file of links that differ from the rest of the network (see `readLinks`). */
   links?: string
-  /** The virtual time per step at nominal speed. */
+  /** The virtual time per step at nominal speed. For a script, 0 asks for a measurement. */
   computeMs: number
   /** The speed at which a trainer's main thread sums arrays, in GB/s. */
   arithmetic?: number
@@ -73,7 +106,10 @@ export interface Experiment {
 }
 
 /** The settings of an experiment, as in an experiment file. Only `strategies` is required. */
-export interface ExperimentSettings extends Partial<Omit<Experiment, 'strategies' | 'seeds'>> {
+export interface ExperimentSettings extends Partial<Omit<Experiment, 'strategies' | 'seeds' | 'score'>> {
+  score?: string | Experiment['score']
+  /** The values that tuning tries for every variant to which they apply. */
+  vary?: Variant['vary']
   strategies: (string | (Partial<Variant> & { strategy: string }))[]
   /** A number of seeds, or a list of them. */
   seeds?: number | number[]
@@ -90,12 +126,19 @@ export interface RunSpec {
   label: string
   strategy: string
   options: Variant['options']
+  /** The tuned values other than a model's learning rate. `options` and `args` include them. */
+  choice?: Choice
+  /** If this is set, `model` is a script, and `lr` is 0. */
+  args?: string[]
+  project?: string
   model: string
   data: string
   trainers: number
   batch: number
   samples: number
   delay: string
+  /** The name of the experiment's condition from which `delay`, `network`, `links` and `churn` come. */
+  condition?: string
   seed: number
   lr: number
   optimizer: OptimizerSpec
@@ -121,9 +164,14 @@ export interface Point {
   bytes: number
   loss: number
   accuracy: number
+  /** For a script: its score. `loss` is then its training loss, and `accuracy` is 0. */
+  score?: number
   /** The consensus distance. It is absent in real runs, where no process sees all replicas. */
   consensus?: number
 }
+
+/** A value that a script has logged. */
+export type LoggedPoint = Pick<Point, 'time' | 'samples' | 'updates' | 'bytes'> & { value: number }
 
 /** The result of a run, as stored in `result.json`. */
 export interface RunResult {
@@ -137,6 +185,11 @@ export interface RunResult {
   loss?: number
   accuracy?: number
   worstAccuracy?: number
+  /** For a script: what it has logged, and which of those values it has passed to `job.score`. */
+  logged?: Record<string, LoggedPoint[]>
+  reportedScore?: Omit<ScoreTarget, 'score'>
+  /** The last value of the experiment's score. It is not stored, and for a script neither are `loss`, `points` and `timeToTarget`. */
+  score?: number
   diverged: boolean
   /** Whether the run ended before it had trained on all its samples. */
   incomplete: boolean

@@ -1,5 +1,5 @@
 import { openDataset } from '../../datasets/index.ts'
-import { reportedRuns } from './runs.ts'
+import { environmentOf, reportedRuns } from './runs.ts'
 import type { Experiment, RunResult, RunSpec } from './types.ts'
 
 /** The size of the real runs against which a simulated comparison is validated. */
@@ -21,16 +21,19 @@ export interface ValidationRow {
  * the `constant` delay model, which calibrates the simulation, and the experiment's `straggler` models.
  */
 export async function realPart(experiment: Experiment, signal: AbortSignal): Promise<Experiment> {
-  const { count } = (await openDataset(experiment.data, { signal })).train
-  const { churn: _, arithmetic: __, links: ___, ...rest } = experiment
+  // A script decides its own length.
+  const samples =
+    experiment.script === undefined ? EPOCHS * (await openDataset(experiment.data, { signal })).train.count : experiment.samples
+  const { churn: _, arithmetic: __, links: ___, conditions: ____, ...rest } = experiment
+  const delays = experiment.delays.map(name => environmentOf(experiment, name).delay)
   const ends = [experiment.strategies[0]!, experiment.strategies.at(-1)!]
   return {
     ...rest,
     mode: 'real',
-    delays: ['constant', ...experiment.delays.filter(delay => /^straggler\b/.test(delay))],
-    strategies: [...new Set(ends)].map(variant => ({ ...variant, trainers: TRAINERS, samples: count * EPOCHS })),
+    delays: ['constant', ...new Set(delays.filter(delay => /^straggler\b/.test(delay)))],
+    strategies: [...new Set(ends)].map(variant => ({ ...variant, trainers: TRAINERS, samples })),
     seeds: experiment.seeds.slice(0, 1),
-    samples: count * EPOCHS,
+    samples,
     // Evaluate rarely, because real trainers wait for an evaluation and simulated ones do not.
     evaluations: EPOCHS,
     tune: false
@@ -73,4 +76,4 @@ export function validationRows(real: readonly RunResult[], simulated: readonly R
 }
 
 /** The introduction to the report's validation table. */
-export const validationText = `The first and the last strategy also ran in real processes on one machine, with ${TRAINERS} trainers, ${EPOCHS} epochs and one seed. The straggler is a process that is paused periodically. Each real run is shown next to its simulation, which is calibrated with a single measurement: the time per step, including the exchange, of the real run without a straggler. From that it predicts the time of the run with a straggler. The simulation does not model contention between trainers that share a machine's cores.`
+export const validationText = `The first and the last strategy also ran in real processes on one machine, with ${TRAINERS} trainers, one seed, and ${EPOCHS} epochs unless a script decides that. The straggler is a process that is paused periodically. Each real run is shown next to its simulation, which is calibrated with a single measurement: the time per step, including the exchange, of the real run without a straggler. From that it predicts the time of the run with a straggler. The simulation does not model contention between trainers that share a machine's cores.`

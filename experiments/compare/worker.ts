@@ -1,3 +1,4 @@
+import { dirname, join } from 'node:path'
 import type { PluginBundle } from '../../actors/training/plugins/index.ts'
 import { loadBundle } from '../../actors/training/plugins/index.ts'
 import { connectToParent, type IncomingCall, type Side } from '../../ipc/index.ts'
@@ -16,6 +17,8 @@ export interface WorkerRequest {
   metrics: string
   /** The folders and URL prefixes that the run's data may refer to. @default any location */
   dataRoots?: string[]
+  /** The interpreter, if the run is a script's. */
+  python?: string
 }
 
 export interface RunThread {
@@ -26,10 +29,12 @@ export interface RunThread {
   }
 }
 
-async function run({ spec, plugins, versions, dataRoots, metrics: path }: WorkerRequest, { signal }: IncomingCall): Promise<RunResult> {
+async function run(request: WorkerRequest, { signal }: IncomingCall): Promise<RunResult> {
+  const { spec, plugins, versions, dataRoots, python, metrics: path } = request
+  const script = python === undefined ? undefined : { python, log: join(dirname(path), 'script.log') }
   const metrics = new MetricsFile(path)
   for (const plugin of plugins) loadBundle(plugin)
-  const result = await simulatedRun(spec, { versions, dataRoots, onMetric: line => metrics.add(line), signal })
+  const result = await simulatedRun(spec, { versions, dataRoots, script, onMetric: line => metrics.add(line), signal })
   metrics.end()
   return result
 }

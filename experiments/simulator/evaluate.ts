@@ -18,19 +18,29 @@ export interface Evaluation {
   worstAccuracy?: number
 }
 
-/** Evaluates the weighted average of the replicas and their consensus distance. With `worst`, it also evaluates each replica. */
-export async function evaluateAll(
-  replicas: { weight: number; parameters: Float32Array }[],
-  workload: Workload,
-  worst: boolean
-): Promise<Pick<Evaluation, 'loss' | 'accuracy' | 'consensus' | 'worstAccuracy'>> {
-  const { size, statistics = 0 } = workload
+export interface WeightedReplica {
+  weight: number
+  parameters: Float32Array
+}
+
+export function averageOf(replicas: WeightedReplica[], size: number): Float64Array {
   const total = replicas.reduce((sum, r) => sum + r.weight, 0)
   const mean = new Float64Array(size)
   for (const { weight, parameters } of replicas) {
     const share = total > 0 ? weight / total : 1 / replicas.length
     for (let i = 0; i < size; i++) mean[i] = mean[i]! + share * parameters[i]!
   }
+  return mean
+}
+
+/** Evaluates the weighted average of the replicas and their consensus distance. With `worst`, it also evaluates each replica. */
+export async function evaluateAll(
+  replicas: WeightedReplica[],
+  workload: Workload,
+  worst: boolean
+): Promise<Pick<Evaluation, 'loss' | 'accuracy' | 'consensus' | 'worstAccuracy'>> {
+  const { size, statistics = 0 } = workload
+  const mean = averageOf(replicas, size)
   let squares = 0
   for (const { parameters } of replicas) {
     for (let i = 0; i < size - statistics; i++) {

@@ -2,7 +2,8 @@
  * @packageDocumentation
  *
  * Simulates training in virtual time. The real strategy state machines run on simulated trainers and a simulated network, either with real
- * gradients from one shared ONNX Runtime session or with sizes only. A run is deterministic for a given seed.
+ * gradients, from one shared ONNX Runtime session or from a script's processes, or with sizes only.
+ * A run is deterministic for a given seed.
  *
  * @example
  * import { modelledWorkload, parseDelay, parseNetwork, simulate } from './experiments/simulator/index.ts'
@@ -40,6 +41,7 @@ export { parseLinks, readLinks } from './links.ts'
 export { byteTime, framingOf, type NetworkSpec, networkForms, networkPresets, parseNetwork } from './network.ts'
 export { type RealWorkloadInit, realWorkload, simulatedModel } from './real-workload.ts'
 export { rememberSamples } from './remember.ts'
+export { scriptWorkload, TRAINING_LOSS } from './script-workload.ts'
 export { deadlockError, hasDiverged, simulate } from './simulation.ts'
 export type { SimulationInit, SimulationResult, StepMetrics } from './types.ts'
 export { modelledWorkload, type SampleSlice, type Score, type TrainerWork, type Workload } from './workload.ts'

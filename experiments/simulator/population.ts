@@ -186,6 +186,7 @@ export class Population {
     this.#ports.removed(trainer)
     trainer.cancelPending(timeline.now)
     trainer.alive = false
+    trainer.work.close?.()
     this.trainers.delete(trainer.name)
     this.#alive = this.#alive.filter(t => t !== trainer)
     this.gone.push(trainer)

@@ -4,7 +4,7 @@ import { type BatchSlice, BatchSlices } from '../../actors/training/simulation.t
 import { overChannels } from '../../actors/training/strategies/index.ts'
 import { createRng, InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import { type Accounts, countStaleness } from './accounts.ts'
-import { type Evaluation, evaluateAll } from './evaluate.ts'
+import { averageOf, type Evaluation, evaluateAll, type WeightedReplica } from './evaluate.ts'
 import { SimulatedExchange, traced } from './exchange.ts'
 import { framingOf, networkPresets, SimulatedNetwork } from './network.ts'
 import { type Checkpoint, Population } from './population.ts'
@@ -12,6 +12,7 @@ import { SamplePool, type SavedSamples } from './samples.ts'
 import { Timeline } from './timeline.ts'
 import type { SimulatedTrainer, Snapshot } from './trainer.ts'
 import type { SimulationInit, SimulationResult } from './types.ts'
+import type { SampleSlice } from './workload.ts'
 
 /** The virtual time after the last sample in which strategies may complete the exchanges in flight. */
 const SETTLE_TIMEOUT_MS = 5000
@@ -139,6 +140,12 @@ class Simulation {
     const sum = (of: (accounts: Accounts) => number) => population.all.reduce((total, t) => total + of(t.accounts), 0)
     const final = population.alive.length > 0 ? await this.#evaluate(time, true) : undefined
     const samples = this.#applied()
+    const { script, size } = this.#init.workload
+    const incomplete = samples < budget && !script?.hasStopped
+    if (script !== undefined && !incomplete && !this.#diverged) {
+      await script.finish(Float32Array.from(averageOf(this.#replicas(), size)))
+      this.#reportLogged(time)
+    }
     return {
       time,
       samples,
@@ -149,7 +156,7 @@ class Simulation {
       events: this.#timeline.events,
       hash: this.#timeline.hash,
       diverged: this.#diverged,
-      incomplete: samples < budget,
+      incomplete,
       deadlocked,
       trainers: population.all.map(t => ({ name: t.name, slot: t.slot, steps: t.accounts.steps, accounts: t.accounts })),
       ...(final === undefined ? {} : { final }),
@@ -175,7 +182,7 @@ class Simulation {
     if (this.#ended || trainer.leaving) return
     trainer.hasModel = true
     const share = this.#synchronous ? this.#shareOf(trainer) : undefined
-    const slice = this.#synchronous ? share : this.#pool.take(batch)
+    const slice = this.#synchronous ? share : this.#sliceFromPool(trainer)
     if (slice === undefined) {
       trainer.waiting = { generation, step }
       return
@@ -209,6 +216,26 @@ class Simulation {
     return trainer.work.gradients(slice, this.#init.strategy.ownRules)
   }
 
+  /** Returns an asynchronous trainer's next samples. A script takes them from the pool one whole batch at a time, as from a real ledger. */
+  #sliceFromPool(trainer: SimulatedTrainer): SampleSlice | undefined {
+    const { batch, workload } = this.#init
+    const { script } = workload
+    if (trainer.taken === undefined) {
+      const samples = this.#pool.take(script?.stepSamples ?? batch)
+      if (samples === undefined) return undefined
+      trainer.taken = { samples, next: samples.start }
+    }
+    const { samples, next: start } = trainer.taken
+    if (script === undefined) return samples
+    const share = Math.ceil(script.stepSamples / this.#population.alive.length)
+    const epochs = Math.floor(this.#committed / workload.samples)
+    const finished =
+      epochs * Math.ceil(workload.samples / script.stepSamples) + Math.floor((this.#committed % workload.samples) / script.stepSamples)
+    // A script must not take more steps than it has planned for, so one that is ahead of the run takes the rest in one step.
+    const end = trainer.work.scriptSteps!() >= finished ? samples.end : Math.min(samples.end, start + share)
+    return { epoch: samples.epoch, start, end, pieces: Math.ceil((end - start) / share) }
+  }
+
   /** Returns a rank's batch slice for its next step, or undefined if the run has no samples left. */
   #shareOf(trainer: SimulatedTrainer): BatchSlice | undefined {
     if (trainer.position >= this.#init.budget && trainer.returned === undefined) return undefined
@@ -235,7 +262,7 @@ class Simulation {
     if (trainer.shares?.generation !== generation || trainer.shares.epoch !== epoch) {
       const { ranks } = this.#population
       const count = Math.min(workload.samples, budget - epoch * workload.samples)
-      const spec = { batch, accumulate: 1 }
+      const spec = { ...(workload.script ? { globalBatch: workload.script.stepSamples } : { batch }), accumulate: 1 }
       const init = { spec, count, world: ranks.length, rank: ranks.indexOf(trainer.name), backups: this.#backups }
       trainer.shares = { generation, epoch, of: new BatchSlices(init) }
     }
@@ -243,14 +270,20 @@ class Simulation {
   }
 
   #apply(trainer: SimulatedTrainer, step: number, scale: number, time: number, ranks?: readonly number[]): void | Promise<void> {
-    const { budget } = this.#init
     const { lossSum, denominator } = trainer.work.stepStatistics()
-    trainer.work.apply(trainer.step, scale)
+    const count = () => this.#countStep(trainer, step, denominator > 0 ? lossSum / denominator : 0, time, ranks)
+    const applying = trainer.work.apply(trainer.step, scale)
+    return applying === undefined ? count() : applying.then(count)
+  }
+
+  #countStep(trainer: SimulatedTrainer, step: number, loss: number, time: number, ranks?: readonly number[]): void | Promise<void> {
+    const { budget, workload } = this.#init
     this.#commit(trainer, ranks)
     trainer.step = step
     trainer.accounts.steps++
     this.#timeline.trace(traced.apply, trainer.slot, step)
-    const loss = denominator > 0 ? lossSum / denominator : 0
+    this.#reportLogged(time)
+    if (workload.script?.hasStopped) this.#ended = true
     this.#checkDivergence(loss)
     this.#init.onStep?.({ time, trainer: trainer.name, step, samples: this.#committed, loss })
     if (this.#committed > this.#furthest) {
@@ -274,8 +307,13 @@ class Simulation {
       this.#committed = committed
       this.#updates++
     } else if (trainer.slice !== undefined) {
-      this.#pool.commit(trainer.slice)
+      const taken = trainer.taken!
+      taken.next = trainer.slice.end
       trainer.slice = undefined
+      if (taken.next === taken.samples.end) {
+        this.#pool.commit(taken.samples)
+        trainer.taken = undefined
+      }
       this.#committed = this.#pool.committed
       this.#updates += 1 / (this.#init.strategy.gathers?.(trainer.state, this.#population.alive.length) ?? 1)
     }
@@ -326,7 +364,7 @@ class Simulation {
   #removed(trainer: SimulatedTrainer): void {
     if (++this.#diedSince > MAX_DEATHS_WITHOUT_PROGRESS) this.#ended = true
     if (this.#synchronous) return
-    if (trainer.slice !== undefined) this.#pool.giveBack(trainer.slice)
+    if (trainer.taken !== undefined) this.#pool.giveBack(trainer.taken.samples)
     // Wake another trainer even if this one had no samples, because it may just have been woken to take some.
     const waiting = this.#population.alive.find(t => t !== trainer && !t.leaving && t.waiting !== undefined)
     if (waiting === undefined) return
@@ -339,6 +377,24 @@ class Simulation {
   }
 
   // --- evaluations ---
+
+  #reportLogged(time: number): void {
+    for (const values of this.#init.workload.script?.takeLogged() ?? [])
+      this.#init.onLogged?.(values, { time, samples: this.#committed, updates: Math.round(this.#updates), bytes: this.#wire() })
+  }
+
+  #wire(): number {
+    return this.#population.all.reduce((sum, t) => sum + t.accounts.wire, 0)
+  }
+
+  #replicas(): WeightedReplica[] {
+    return this.#population.alive
+      .filter(t => t.grouped)
+      .map(t => {
+        const { weight } = (this.#init.strategy.checkpoint(t.state) ?? {}) as { weight?: number }
+        return { weight: typeof weight === 'number' ? weight : 1, parameters: t.work.arenas!.parameters }
+      })
+  }
 
   #maybeEvaluate(step: number, time: number): void | Promise<void> {
     const { evaluateEvery, budget } = this.#init
@@ -356,17 +412,10 @@ class Simulation {
   }
 
   async #evaluate(time: number, final: boolean, samples = this.#committed): Promise<Evaluation | undefined> {
-    const { strategy, workload } = this.#init
+    const { workload } = this.#init
     if (workload.evaluate === undefined || this.#diverged) return undefined
-    const replicas = this.#population.alive
-      .filter(t => t.grouped)
-      .map(t => {
-        const { weight } = (strategy.checkpoint(t.state) ?? {}) as { weight?: number }
-        return { weight: typeof weight === 'number' ? weight : 1, parameters: t.work.arenas!.parameters }
-      })
-    const metrics = await evaluateAll(replicas, workload, final)
-    const wire = this.#population.all.reduce((sum, t) => sum + t.accounts.wire, 0)
-    const evaluation: Evaluation = { time, samples, updates: Math.round(this.#updates), wire, ...metrics }
+    const metrics = await evaluateAll(this.#replicas(), workload, final)
+    const evaluation: Evaluation = { time, samples, updates: Math.round(this.#updates), wire: this.#wire(), ...metrics }
     if (!Number.isFinite(evaluation.loss)) {
       this.#diverged = true
       this.#ended = true

@@ -73,6 +73,8 @@ export class SimulatedTrainer {
   readonly timers = new Map<string, object>()
   /** The samples whose gradients are being computed or exchanged. */
   slice: SampleSlice | undefined
+  /** In an asynchronous run: the samples that it has taken from the pool, and the first of them that it has yet to train on. */
+  taken: { samples: SampleSlice; next: number } | undefined
   /** The computation that the strategy requested while no samples were available. */
   waiting: { generation: number; step: number } | undefined
 
@@ -100,7 +102,9 @@ export class SimulatedTrainer {
     if (arenas === undefined || saved === undefined) return
     const { outgoing, landing } = arenas
     this.work.resize({ outgoing: outgoing.length, landing: landing.length, state: saved.state.length })
-    for (const name of ['parameters', 'optimizer', 'state'] as const) arenas[name].set(saved[name])
+    arenas.state.set(saved.state)
+    if (this.work.restore !== undefined) this.work.restore(saved, step)
+    else for (const name of ['parameters', 'optimizer'] as const) arenas[name].set(saved[name])
   }
 
   /** Records the current state as the one that all ranks have agreed on. */
@@ -123,6 +127,7 @@ export class SimulatedTrainer {
     this.inbox.length = 0
     this.waiting = undefined
     this.slice = undefined
+    this.taken = undefined
     this.accounts.clear(now)
   }
 }

@@ -13,7 +13,7 @@ export interface SimulationInit {
   options?: StrategyOptions
   trainers: number
   workload: Workload
-  /** Samples per step on each trainer. */
+  /** Samples per step on each trainer. For a script, which divides its own batch, it only says what `computeMs` refers to. */
   batch: number
   /** The number of samples in the whole run. */
   budget: number
@@ -43,6 +43,8 @@ export interface SimulationInit {
   maxTime?: number
   onStep?(step: StepMetrics): void
   onEvaluation?(evaluation: Evaluation): void
+  /** Receives what a script logs, with the run's progress at that moment. */
+  onLogged?(values: Record<string, number>, position: { time: number; samples: number; updates: number; bytes: number }): void
   signal?: AbortSignal
 }
 

@@ -5,6 +5,8 @@ export interface SampleSlice {
   epoch: number
   start: number
   end: number
+  /** The number of micro-batches that a script computes them in. @default 1 */
+  pieces?: number
 }
 
 /** The result of evaluating a model on the test split. */
@@ -13,6 +15,18 @@ export interface Score {
   loss: number
   /** In [0, 1]. */
   accuracy: number
+}
+
+/** The calls for a workload that is a script with its own loop. */
+export interface ScriptLoop {
+  /** The samples of one of its steps, which the trainers divide. */
+  readonly stepSamples: number
+  /** Whether it has ended the run before its last sample. */
+  readonly hasStopped: boolean
+  /** Returns the values that it has logged since the last call. */
+  takeLogged(): Record<string, number>[]
+  /** Runs the rest of the script with the run's final model. */
+  finish(parameters: Float32Array): Promise<void>
 }
 
 /** The model and data that simulated trainers train on, either with real memory and gradients or with sizes only. */
@@ -35,6 +49,7 @@ export interface Workload {
   readonly engineMs: number
   /** Whether gradients and arithmetic take next to no real time. */
   readonly light?: boolean
+  readonly script?: ScriptLoop
   /** Creates the state of one more trainer. In a real workload, every trainer starts with the same initial weights. */
   open(): TrainerWork
   /** Evaluates parameters, followed by their running statistics, on the test split. It is absent if only sizes are simulated. */
@@ -57,7 +72,13 @@ export interface TrainerWork {
   /** Returns the learning rate after `applied` steps. */
   rate(applied: number): number
   /** Takes one optimizer step after `applied` earlier ones, at `scale` times the learning rate. A scale of 0 skips the weight update. */
-  apply(applied: number, scale: number): void
+  apply(applied: number, scale: number): void | Promise<void>
+  /** For a script: the number of its steps, which it takes over from another trainer when it joins. */
+  scriptSteps?(): number
+  /** Loads the state after `step` steps, if copying it into the arenas is not enough. */
+  restore?(saved: Pick<Arenas, 'parameters' | 'optimizer'>, step: number): void
+  /** Called when the trainer has died or left. */
+  close?(): void
   /** Returns the step statistics that follow the gradients. */
   stepStatistics(): { lossSum: number; denominator: number }
 }

@@ -1,6 +1,7 @@
 import { createHash } from 'node:crypto'
 import { createReadStream, readdirSync, statSync } from 'node:fs'
 import { isAbsolute, join } from 'node:path'
+import { listPythonFiles } from '../../actors/projects/index.ts'
 import { bundlePlugin } from '../../actors/training/plugins/bundle.ts'
 import { type PluginReference, pluginsOf } from '../../actors/training/plugins/references.ts'
 import { type JobSpec, parseModelReference } from '../../actors/training/service-types.ts'
@@ -8,13 +9,15 @@ import { type JobSpec, parseModelReference } from '../../actors/training/service
 /** Tracks the local files that travel with the jobs of a sweep, so that results from different versions of a file are never mixed. */
 export class InputFiles {
   readonly #seen = new Map<string, { version: string; digest: string }>()
+  /** The Python files of each script's project. Its other files may be results. */
+  readonly #code = new Map<string | undefined, string[]>()
   /** The digest of each plug-in with its imports, by reference. */
   readonly #plugins = new Map<string, string>()
 
   /** Returns the digests of a job's files. Each file is read once. */
   async digestsOf(spec: JobSpec, signal: AbortSignal): Promise<string[]> {
     const digests: string[] = []
-    for (const file of filesOf(spec)) {
+    for (const file of await this.#filesOf(spec)) {
       if (!this.#seen.has(file)) {
         const version = versionOf(file)
         const hash = createHash('sha256')
@@ -35,8 +38,14 @@ export class InputFiles {
 
   /** Returns one of a job's files that has been modified since it was read. */
   changed(spec: JobSpec): string | undefined {
-    const file = filesOf(spec).find(file => versionOf(file) !== this.#seen.get(file)?.version)
+    const file = [...filesOf(spec), ...(this.#code.get(spec.project) ?? [])].find(file => versionOf(file) !== this.#seen.get(file)?.version)
     return file ?? pluginsOf(spec).find(plugin => digestOf(plugin) !== this.#plugins.get(plugin.reference))?.reference
+  }
+
+  async #filesOf(spec: JobSpec): Promise<string[]> {
+    const { project } = spec
+    if (project !== undefined && !this.#code.has(project)) this.#code.set(project, await listPythonFiles(project))
+    return [...filesOf(spec), ...(this.#code.get(project) ?? [])]
   }
 }
 

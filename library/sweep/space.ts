@@ -22,7 +22,7 @@ export type Point = Record<string, string>
 /** Parses `NAME=A,B,C`, `NAME=["A","B"]` or `NAME=SCALE:FROM..TO`. @throws InvalidParametersError */
 export function parseDimension(text: string): Dimension {
   const invalid = (problem: string) => new InvalidParametersError(`--vary ${text.slice(0, 100)}: ${problem}`)
-  const [, name, rest] = /^(?:--)?([a-z][\w.-]{0,127})=(.+)$/s.exec(text) ?? []
+  const [, name, rest] = /^(?:--)?([A-Za-z][\w.-]{0,127})=(.+)$/s.exec(text) ?? []
   if (name === undefined) throw invalid('give a flag and its values, such as lr=0.01,0.1 or lr=log:0.001..0.1')
   const [, scale, bounds] = /^(uniform|log|int):(.*)$/s.exec(rest) ?? []
   if (scale !== undefined) {

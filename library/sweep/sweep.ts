@@ -26,6 +26,8 @@ export interface SweepOptions extends JobRunnerOptions {
   out: string
   rounds: readonly Round[]
   metric?: Metric
+  /** The direction of a script's metric. @default that of its `job.score`, and otherwise false */
+  higherIsBetter?: boolean
   /** The start of each job's name. */
   name?: string
   date(): Date
@@ -82,7 +84,7 @@ class Sweep {
   }
 
   async run(): Promise<SweepResult> {
-    const { out, rounds, metric, signal } = this.#options
+    const { out, rounds, metric, higherIsBetter, signal } = this.#options
     for (const { spec } of this.#trials) {
       // These settings do not affect the result.
       const {
@@ -107,11 +109,11 @@ class Sweep {
       // A high learning rate can lead at first and diverge later. If all the chosen trials do, the next best ones take their place.
       while (candidates.length > 0 && ended.every(row => row.state === 'diverged'))
         ended = await this.#train(candidates.splice(0, size), round)
-      candidates = rank(ended, metric).ranked.flatMap(row => (row.state === 'done' ? [row.trial - 1] : []))
+      candidates = rank(ended, metric, higherIsBetter).ranked.flatMap(row => (row.state === 'done' ? [row.trial - 1] : []))
     }
 
     const rows = this.#rows.map((row): TrialRow => (row.state === 'done' && row.round < rounds.length ? { ...row, state: 'pruned' } : row))
-    const { metric: used, ranked } = rank(rows, metric)
+    const { metric: used, ranked } = rank(rows, metric, higherIsBetter)
     const csv = join(out, 'results.csv')
     writeRunFile(csv, [trialsCsv(ranked)])
     return { metric: used, trials: ranked, best: ranked.find(row => row.state === 'done'), csv }
@@ -153,7 +155,7 @@ class Sweep {
         const changed = this.#inputs.changed(spec)
         if (changed !== undefined)
           problem = `${changed} has changed during the sweep; repeat the command to run its trials with the new file`
-        if (data?.samples.test === 0)
+        if (data?.samples.test === 0 && spec.scriptArgs === undefined)
           problem = 'a sweep compares trials on the test split, but the data has none; pass --test-data or --test-fraction'
         if (problem !== undefined) throw new InvalidParametersError(problem)
       },
@@ -166,13 +168,13 @@ class Sweep {
     }
   }
 
-  #record(index: number, round: number, { state, job, loss, accuracy, model, message }: TrialResult): TrialRow {
+  #record(index: number, round: number, { state, job, model, message, checkpoint: _, ...measured }: TrialResult): TrialRow {
     const { flags, values, spec } = this.#trials[index]
     const { epochs, steps } = { ...spec, ...this.#options.rounds[round].budget }
-    const length = steps === undefined ? { epochs } : { steps }
+    const length = steps === undefined ? spec.scriptArgs === undefined && { epochs } : { steps }
     const folder = this.#store.folderOf(this.#keys[index][round])
     const files = { out: job && folder, model: model && join(folder, model) }
-    this.#rows[index] = { trial: index + 1, state, flags, values, round: round + 1, ...length, loss, accuracy, job, ...files, message }
+    this.#rows[index] = { trial: index + 1, state, flags, values, round: round + 1, ...length, ...measured, job, ...files, message }
     return this.#rows[index]
   }
 }

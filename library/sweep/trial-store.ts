@@ -13,9 +13,12 @@ export interface TrialResult {
   state: 'done' | 'diverged' | 'failed'
   /** It is absent if the job was refused. */
   job?: string
-  /** The metrics of the exported model on the test split. */
+  /** The metrics of the exported model on the test split. For a script, `loss` is its last training loss. */
   loss?: number
   accuracy?: number
+  /** For a script: the last of each value that it has logged, and which of them it has passed to `job.score`. */
+  logged?: Record<string, number>
+  reported?: { name: string; higherIsBetter: boolean }
   /** The paths of the model and of the last checkpoint, relative to the run folder. */
   model?: string
   checkpoint?: string
@@ -59,7 +62,9 @@ export class TrialStore {
     }
     const { formatVersion, ...result } = stored
     checkFormatVersion(path, formatVersion, FORMAT_VERSION)
-    return result.state === 'diverged' || (result.state === 'done' && typeof result.loss === 'number') ? result : undefined
+    return result.state === 'diverged' || (result.state === 'done' && (typeof result.loss === 'number' || result.logged !== undefined))
+      ? result
+      : undefined
   }
 
   /** Returns the path of the checkpoint with which a job ended, unless it has been deleted. */
@@ -80,14 +85,16 @@ export class TrialStore {
     // The node replays all events, so whatever an interrupted attempt left is of no use.
     rmSync(path, { recursive: true, force: true })
     const folder = RunFolder.create(path)
+    const logged = new Map<string, number>()
     try {
       folder.begin({ job, spec, settings: foundSettings((await service.job(job, { signal })).spec) }, date, spec.resume)
       for await (const event of service.follow(job, { signal })) {
         folder.append(event)
+        if (event.type === 'values') for (const [name, value] of Object.entries(event.values)) logged.set(name, value)
         if (event.type === 'paused' || (event.type === 'log' && event.level === 'error')) warn(`job ${job}: ${event.message}`)
       }
       signal.throwIfAborted()
-      const { state, message = `the job was ${state}`, loss, accuracy } = await service.job(job, { signal })
+      const { state, message = `the job was ${state}`, loss, accuracy, score } = await service.job(job, { signal })
       if (!isFinal(state)) throw new UnreachableError(`the node stopped reporting job ${job} before it ended`)
       if (state !== 'done' && !isDivergence(message)) return { state: 'failed', job, message: causeOf(message) }
       let result: TrialResult = { state: 'diverged', job, message: causeOf(message) }
@@ -95,6 +102,8 @@ export class TrialStore {
         await folder.finish(service, job, true, options)
         const [model, checkpoint] = [folder.model, folder.checkpoint].map(file => file && relative(path, file))
         result = { state: 'done', job, loss, accuracy, model, checkpoint }
+        if (spec.scriptArgs !== undefined) result.logged = Object.fromEntries(logged)
+        if (score !== undefined) result.reported = { name: score.name, higherIsBetter: score.higherIsBetter }
       }
       writeRunFile(join(path, RESULT), [`${JSON.stringify({ formatVersion: FORMAT_VERSION, ...result })}\n`])
       return result

@@ -28,11 +28,13 @@ def main() -> None:
         channel = Channel(3, 3)
         log_to_node(channel.notify)
         received = requests_before_restart() or [channel.receive_request()]
-        is_script = "scriptArgs" in received[0]
+        is_script, is_rule = "scriptArgs" in received[0], "outerRule" in received[0]
         if received[0].get("mode") == "check":
             importlib.import_module("gradmesh_engine.without_gpu").keep_on_host()
         if is_script:
             importlib.import_module("gradmesh")
+        elif is_rule:
+            from gradmesh_engine.outer_rule import OuterRuleService
         else:
             from gradmesh_engine.session import Session
     finally:
@@ -42,7 +44,7 @@ def main() -> None:
     if is_script:
         script.run_script(channel, received)
     script.is_loading_model_file = True
-    channel.serve(Session(channel), received[0])
+    channel.serve(OuterRuleService() if is_rule else Session(channel), received[0])
 
 
 main()

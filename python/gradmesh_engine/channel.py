@@ -81,6 +81,13 @@ class Channel:
                 torch.cuda.empty_cache()
             request = self.receive_request()
 
+    @classmethod
+    def serve_in_thread(cls, service: Service) -> list[int]:
+        """Serves another channel, for calls that the trainer waits for synchronously. Returns the descriptors of the trainer's ends."""
+        requests, replies = os.pipe(), os.pipe()
+        threading.Thread(target=cls(requests[0], replies[1]).serve, args=(service,), daemon=True).start()
+        return [requests[1], replies[0]]
+
     def receive_request(self) -> Message:
         call, _ = self._receive()
         return {**call["argument"], "type": call["method"], "callId": call["id"]}

@@ -3,7 +3,6 @@
 import contextlib
 import gc
 import os
-import threading
 
 from .channel import Channel, Message
 from .parts.checking import SplitCheck
@@ -49,10 +48,4 @@ class Session:
         description = self._training.describe(trial=settings["mode"] == "check")
         # The garbage collector would otherwise keep visiting the million objects of the imported libraries.
         gc.freeze()
-        return {**description, "pid": os.getpid(), "pipes": self._serve_blocking_calls()}
-
-    def _serve_blocking_calls(self) -> list[int]:
-        """Serves a second channel, for calls that the trainer waits for synchronously. Returns the descriptors of the trainer's ends."""
-        requests, replies = os.pipe(), os.pipe()
-        threading.Thread(target=Channel(requests[0], replies[1]).serve, args=(self,), daemon=True).start()
-        return [requests[1], replies[0]]
+        return {**description, "pid": os.getpid(), "pipes": Channel.serve_in_thread(self)}

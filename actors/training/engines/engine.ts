@@ -125,6 +125,8 @@ export interface ScriptControl {
 /** Where a script works on a trainer, and what becomes of the files that it writes. */
 export interface ScriptFolders {
   readonly cwd: string
+  /** It is set if `cwd` is a stand-in for the project; see `openPrivateFolder`. */
+  readonly mirror?: string | undefined
   readonly outputDir: string
   /** The script's arguments, with this node's paths. */
   readonly args: string[]

@@ -229,6 +229,18 @@ export const STRATEGY_STATE_VERSION = 1
 /** A strategy's options, as they appear in the job specification. */
 export type StrategyOptions = Record<string, unknown>
 
+/** An outer update rule that is written in Python. */
+export interface PythonRule {
+  file: string
+  source: string
+  /** The default number of local steps, the names of the rule's arrays in arena `state`, and those of its options. */
+  h: number
+  buffers: string[]
+  known: string[]
+  /** Changes the parameters and the buffers, given the trainers' mean change in a round. The engine sets it once Python has the class. */
+  update?(parameters: Float32Array, change: Float32Array, buffers: Float32Array, round: number): void
+}
+
 /**
  * The interface that every exchange algorithm implements. A strategy is a pure state machine: it does no I/O, reads no clock and moves no
  * data itself. An executor delivers its events and runs its effects.
@@ -267,6 +279,7 @@ export interface ExchangeStrategy<S = unknown> {
   readonly privateState?: boolean
   /** Whether the strategy's traffic depends on {@link Group.matrices}, so that a parameter count is not enough to simulate it. */
   readonly needsShapes?: boolean
+  readonly pythonRule?: PythonRule
   /** Creates the initial state. @throws InvalidParametersError that names an invalid option and its valid values */
   create(options: StrategyOptions): S
   /** The arena sizes that the executor allocates before it delivers the `group` event. */

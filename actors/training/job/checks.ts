@@ -2,6 +2,8 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import { trainersOf } from '../../jobs/records.ts'
 import { parseReductionOptions, sendsToAll } from '../collectives/reduction.ts'
+import { PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
+import { needsPytorch } from '../plugins/python-rule.ts'
 import { checkBackupWorkers, strategyNamed, traitsOf } from '../strategies/index.ts'
 import { checkScriptStrategy } from './script.ts'
 import type { JobSpec } from './spec.ts'
@@ -20,6 +22,8 @@ export function checkStrategy(spec: JobSpec): void {
   const backups = checkBackupWorkers(strategy, strategyOptions, trainersOf(spec).max)
   checkBalance(spec)
   checkScriptStrategy(spec)
+  const { pythonRule } = strategyNamed(strategy)
+  if (pythonRule !== undefined && spec.engine !== PYTORCH_ENGINE) throw new InvalidParametersError(needsPytorch(pythonRule.file))
   if (backups > 0 && globalBatch !== undefined) {
     throw new InvalidParametersError(
       '--backup-workers cannot be combined with --global-batch, because a step uses only the batches of the fastest trainers; give --batch instead'

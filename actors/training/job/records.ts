@@ -47,6 +47,7 @@ export const jobSpecSchema = z.strictObject({
   scriptArgs: z.array(z.string().max(4096)).max(1024).optional(),
   ownSeed: z.literal(true).optional(),
   project: z.string().min(1).max(4096).optional(),
+  privateFolder: z.literal(true).optional(),
   compiled: z.array(z.enum(COMPILED_SETTINGS)).max(COMPILED_SETTINGS.length).optional(),
   ...environmentShape(z)
 })

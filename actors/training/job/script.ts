@@ -22,7 +22,7 @@ export function checkScript(spec: ResolvedSpec): void {
 }
 
 /** @throws InvalidParametersError if the job is a script, and a trait of its strategy rules that out */
-export function checkScriptStrategy(spec: JobSpec): void {
+export function checkScriptStrategy(spec: Pick<JobSpec, 'scriptArgs' | 'strategy' | 'strategyOptions' | 'keepBest'>): void {
   if (spec.scriptArgs === undefined) return
   const { synchronous, ownRules } = strategyNamed(spec.strategy)
   if (synchronous && (ownRules || traitsOf(spec).backups > 0)) {

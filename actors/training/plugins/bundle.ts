@@ -1,8 +1,8 @@
 import { readFileSync } from 'node:fs'
 import { createRequire } from 'node:module'
-import { dirname, resolve } from 'node:path'
+import { basename, dirname, resolve } from 'node:path'
 import type { BuildFailure, BuildOptions } from 'esbuild'
-import { checkFormatVersion, InvalidParametersError, TooLargeError } from '../../../common/index.ts'
+import { checkFormatVersion, decodeText, InvalidParametersError, TooLargeError } from '../../../common/index.ts'
 import { type PluginReference, parseReference } from './references.ts'
 
 /** A plug-in's module with everything that it imports, except for `gradmesh` and the built-in modules of Node.js. */
@@ -29,7 +29,9 @@ export function bundlePlugin({ kind, reference }: PluginReference, cwd = '.'): P
   const entry = resolve(cwd, path)
   const subject = `the ${kind} ${path}`
   const source = read(entry, subject)
-  const code = source.startsWith(HEADER) ? source : compile(entry, subject)
+  const isPython = entry.endsWith('.py')
+  if (isPython && kind !== 'strategy') throw new InvalidParametersError(`${subject} is a Python file, which only a strategy can be`)
+  const code = source.startsWith(HEADER) ? source : isPython ? wrap(basename(entry), source) : compile(entry, subject)
   checkFormatVersion(subject, Number.parseInt(code.slice(HEADER.length, HEADER.length + 10), 10), FORMAT_VERSION)
   const bytes = Buffer.byteLength(code)
   if (bytes > MAX_BUNDLE_BYTES) throw new TooLargeError(`${subject} has ${bytes} bytes with its imports; the limit is ${MAX_BUNDLE_BYTES}`)
@@ -38,11 +40,16 @@ export function bundlePlugin({ kind, reference }: PluginReference, cwd = '.'): P
 
 function read(path: string, subject: string): string {
   try {
-    return readFileSync(path, 'utf8')
+    return decodeText(readFileSync(path))
   } catch (cause) {
     const { code, message } = cause as NodeJS.ErrnoException
     throw new InvalidParametersError(`${subject} cannot be read: ${code === 'ENOENT' ? 'there is no such file' : message}`, { cause })
   }
+}
+
+/** The bundle of a Python file only holds its text. */
+function wrap(file: string, source: string): string {
+  return `${HEADER}${FORMAT_VERSION}\nmodule.exports.default = ${JSON.stringify({ python: { file, source } })}\n`
 }
 
 function compile(entry: string, subject: string): string {

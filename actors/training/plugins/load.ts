@@ -8,6 +8,7 @@ import * as api from '../toolkit/api.ts'
 import { bundlePlugin, type PluginBundle } from './bundle.ts'
 import { Guard } from './guard.ts'
 import { guardedCodec, guardedOptimizer, guardedStrategy } from './guarded.ts'
+import { type PythonRuleSource, pythonRuleStrategy } from './python-rule.ts'
 import { type Algorithms, parseReference, pluginsOf, registerPlugin } from './references.ts'
 
 /** The module `gradmesh` as a plug-in sees it. Its errors are then of the same classes as those of the process that runs it. */
@@ -47,7 +48,11 @@ export function loadBundle(bundle: PluginBundle): void {
   if (parameter !== undefined && !(kind === 'codec' && typeof value === 'function')) guard.fail(`takes no number; remove ':${parameter}'`)
   if (parameter !== undefined && !Number.isFinite(Number(parameter))) guard.fail(`takes a number after the colon, not '${parameter}'`)
   const guarded = { strategy: guardedStrategy, codec: guardedCodec, optimizer: guardedOptimizer }[kind]
-  registerPlugin(bundle, guarded(guard, value, parameter === undefined ? undefined : Number(parameter)))
+  const { python } = (kind === 'strategy' ? Object(value) : {}) as { python?: PythonRuleSource }
+  registerPlugin(
+    bundle,
+    python ? pythonRuleStrategy(python) : guarded(guard, value, parameter === undefined ? undefined : Number(parameter))
+  )
   bundles.set(`${kind} ${reference}`, bundle)
 }
 

@@ -7,13 +7,13 @@ import { InvalidParametersError } from '../../../common/index.ts'
 export type PluginKind = 'strategy' | 'codec' | 'optimizer'
 
 /** The path of a plug-in's module. */
-export type PluginPath = `${string}.${'ts' | 'mts' | 'cts' | 'js' | 'mjs' | 'cjs'}`
+export type PluginPath = `${string}.${'ts' | 'mts' | 'cts' | 'js' | 'mjs' | 'cjs' | 'py'}`
 
 /** The feature that a node publishes if it runs the plug-ins of jobs. */
 export const PLUGINS_FEATURE = 'plugins'
 
 /** A codec's path may be followed by a number, like `top-k:0.01`. */
-const REFERENCE = /^(.+\.[cm]?[jt]s)(?::([0-9.e-]+))?$/
+const REFERENCE = /^(.+\.(?:[cm]?[jt]s|py))(?::([0-9.e-]+))?$/
 
 /** The settings that can refer to plug-ins. A job calls the strategy's options `strategyOptions`, and an experiment `options`. */
 export interface Algorithms {
@@ -63,7 +63,7 @@ export function withPluginPaths<T extends Omit<Algorithms, 'options'>>(spec: T, 
 
 /** Returns `mine` for `./mine.ts`, and also for the name under which a job stores that module. */
 export function pluginName(reference: string): string {
-  return parseReference(reference).path.replace(/^.*\/|(\.(strategy|codec|optimizer))?\.[cm]?[jt]s$/g, '')
+  return parseReference(reference).path.replace(/^.*\/|(\.(strategy|codec|optimizer))?\.([cm]?[jt]s|py)$/g, '')
 }
 
 /** Returns the name under which a job stores a plug-in, such as `mine.strategy.cjs`. */

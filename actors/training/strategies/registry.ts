@@ -71,7 +71,7 @@ export function strategyNamed(name: string): ExchangeStrategy<any> {
   const strategy = registry.get(name)
   if (strategy === undefined) {
     throw new InvalidParametersError(
-      `no exchange strategy is called '${name.slice(0, 100)}'; choose one of ${[...strategies.keys()].join(', ')}, or give the path of a .ts or .js file`
+      `no exchange strategy is called '${name.slice(0, 100)}'; choose one of ${[...strategies.keys()].join(', ')}, or give the path of a .ts, .js or .py file`
     )
   }
   return strategy

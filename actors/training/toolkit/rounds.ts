@@ -11,13 +11,15 @@ export interface Round {
   anchor: Range
   /** G: the mean over ranks of (parameters after the local steps − anchor), weighted by the samples that each rank trained. */
   mean: Range
-  /** The outer momentum, which starts as zeros. Its length is 0 if the strategy keeps none. */
+  /** The outer momentum, which starts as zeros. Its length is 0 if the strategy keeps none, and several arrays follow each other. */
   momentum: Range
   /** The update writes the starting point of the next round here. */
   parameters: Range
   /** The learning rate of the round's last local step. */
   rate: number
   ranks: number
+  /** The number of this round, from 1. */
+  number: number
   /** Whether this is the job's last round. */
   last: boolean
 }
@@ -30,8 +32,8 @@ export interface Outer<O> {
   /** The option names other than `h` and the reduction options. */
   known: readonly string[]
   options(options: StrategyOptions): O
-  /** Whether {@link Round.momentum} is kept. */
-  momentum: boolean
+  /** Whether {@link Round.momentum} is kept, or the number of such arrays. */
+  momentum: boolean | number
   /** Whether the local optimizers' state is averaged too. */
   averagesOptimizer?(options: O): boolean
   update(options: O, round: Round): StrategyEffect[]
@@ -83,6 +85,7 @@ export class RoundsState<O> {
  *   rank that holds the commit.
  */
 export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
+  const stateArrays = 1 + Number(outer.momentum)
   const averages = (state: RoundsState<O>) => outer.averagesOptimizer?.(state.options) ?? false
   /** The summed array is the parameter delta, then an uncompressed tail: running statistics, optimizer state, samples and counts. */
   function layoutOf(state: RoundsState<O>, { size, optimizer, statistics = 0, counts, matrices = [] }: GroupLayout): ReducerLayout {
@@ -101,7 +104,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     const layout = layoutOf(state, group)
     const init = { ...layout, key: `r${group.generation}`, trainers, rank: group.rank, interruptedRound: state.interruptedRound }
     const counts = group.counts ? state.h : 0
-    const own = { samples: layout.tail - counts - 1, counts, state: group.size * (outer.momentum ? 2 : 1) }
+    const own = { samples: layout.tail - counts - 1, counts, state: group.size * stateArrays }
     state.reducer = createReducer(state.reduction, { ...init, ...own }, roundAfter(state, step), effects)
     effects.push({ type: 'compute', generation: group.generation, step: step + 1 })
   }
@@ -143,9 +146,10 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
       const samples = samplesOf(state)
       effects.push({ type: 'divide', into: mean, from: { arena: 'outgoing', offset: 0, length: state.size }, by: samples })
       if (averages(state)) effects.push({ type: 'divide', into: optimizerOf(state), from: optimizerPart(state), by: samples })
-      const momentum: Range = { arena: 'state', offset: state.size, length: outer.momentum ? state.size : 0 }
+      const momentum: Range = { arena: 'state', offset: state.size, length: state.size * (stateArrays - 1) }
       const { rate, ranks, last } = state
-      const round: Round = { anchor: anchorOf(state), mean, momentum, parameters: parametersOf(state), rate, ranks, last }
+      const number = roundAfter(state, state.committed)
+      const round: Round = { anchor: anchorOf(state), mean, momentum, parameters: parametersOf(state), rate, ranks, number, last }
       // Running statistics take the plain mean. Adding it to the anchor and zeroing the delta keeps the outer momentum away from them.
       const statistics = (of: Range): Range => ({ ...of, offset: of.offset + state.size - state.statistics, length: state.statistics })
       if (state.statistics > 0) {
@@ -168,7 +172,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     name: outer.name,
     synchronous: true,
     rounds: true,
-    stateArrays: outer.momentum ? 2 : 1,
+    stateArrays,
     counts: countsOf,
 
     create(options) {
@@ -185,7 +189,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     arenas(state, group) {
       const layout = layoutOf(state, group)
       const sums = reducerSizes(state.reduction, layout, group.members.length)
-      return { landing: sums.landing, outgoing: layout.outgoing + sums.outgoing, state: group.size * (outer.momentum ? 2 : 1) + sums.state }
+      return { landing: sums.landing, outgoing: layout.outgoing + sums.outgoing, state: group.size * stateArrays + sums.state }
     },
 
     allreduces: (state, group, generation, step) =>

@@ -3,7 +3,7 @@ import { mkdir, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { linkOrCopy } from '../../../disk/index.ts'
-import { type Log, listFolder, PROJECT_FILE, withLocalPaths } from '../../projects/index.ts'
+import { type Log, listFolder, openPrivateFolder, PROJECT_FILE, withLocalPaths } from '../../projects/index.ts'
 import { named, WorkingFolder } from '../../snapshots/index.ts'
 import type { ScriptFolders } from '../engines/engine.ts'
 import { codeFileName } from '../engines/pytorch/names.ts'
@@ -31,6 +31,7 @@ export interface ScriptFilesInit {
 
 export class ScriptFiles implements ScriptFolders {
   readonly cwd: string
+  readonly mirror: string | undefined
   readonly outputDir: string
   readonly args: string[]
   readonly #init: ScriptFilesInit
@@ -41,10 +42,11 @@ export class ScriptFiles implements ScriptFolders {
   #wake = () => {}
   #problem = ''
 
-  private constructor(init: ScriptFilesInit, cwd: string, origin: string) {
+  private constructor(init: ScriptFilesInit, cwd: string, origin: string, mirror?: string) {
     const { record, folder, node, peers } = init
     this.#init = init
     this.cwd = cwd
+    this.mirror = mirror
     this.outputDir = join(folder, `.output-${node.slot.slice(node.peer.length + 1).replace(/\W/g, '-')}`)
     this.args = withLocalPaths(record.spec.scriptArgs!, { origin, cwd }, record.upload?.folder)
     peers.on('change', () => this.#wake())
@@ -54,8 +56,9 @@ export class ScriptFiles implements ScriptFolders {
   static async open(init: ScriptFilesInit): Promise<ScriptFiles> {
     const { record, folder, node, log } = init
     const code = join(folder, 'model', codeFileName(record.spec.model))
-    const { source, cwd, origin } = await unpackSource(code, undefined, record.upload?.folder)
-    const files = new ScriptFiles(init, cwd, origin)
+    const { source, cwd: usual, origin } = await unpackSource(code, undefined, record.upload?.folder)
+    const { cwd, mirror } = record.spec.privateFolder && usual !== source ? await openPrivateFolder(usual, folder) : { cwd: usual }
+    const files = new ScriptFiles(init, cwd, origin, mirror)
     if (record.script === undefined) return files
     const project = join(folder, 'model', PROJECT_FILE)
     const folders = { source, cwd, output: files.outputDir, folder, project }

@@ -52,6 +52,10 @@ export const MESH_ASSUMPTIONS = [
  */
 export function place(experiment: Experiment, { mesh, members }: NodeStatus, labels: Record<string, string> = {}): Placement {
   const real = experiment.mode === 'real'
+  if (!real && experiment.script !== undefined)
+    throw new InvalidParametersError(
+      "a script is simulated only on this machine; omit --on-mesh, or add --real to train on the mesh's devices"
+    )
   const delay = experiment.delays.find(delay => delay !== 'constant')
   const local = delay === undefined ? (['churn', 'links'] as const).find(key => experiment[key] !== undefined) : delay
   if (real && local !== undefined)

@@ -1,13 +1,19 @@
-import type { Churn, Experiment } from '../types.ts'
+import type { Churn, Condition, Experiment } from '../types.ts'
+
+const LOGGED_VALUES =
+  "Where the replicas differ, a logged value describes the main trainer's. Code after the loop over epochs sees the final model, and with an asynchronous strategy so does the last epoch's validation."
 
 /** Returns what the results of an experiment take for granted, one sentence or two per item. */
-export function assumptionsOf({ mode, computeMs, delays, network, links, churn, arithmetic, batch }: Experiment): string[] {
+export function assumptionsOf(experiment: Experiment): string[] {
+  const { mode, script, computeMs, delays, conditions = {}, network, links, churn, arithmetic, batch } = experiment
+  const logged = script === undefined ? [] : [LOGGED_VALUES]
   if (mode === 'real') {
     return [
       'All trainers share one machine and compete for its cores, caches and memory.',
       'A straggler is a trainer process that is paused for part of every 100 ms.',
       'Synchronous trainers pause during evaluation, and that time is included. Asynchronous trainers continue, and every evaluation but the last uses the model of one trainer instead of the average.',
-      'Trainers on one machine run allreduce in shared memory, and that traffic is not counted as bytes sent.'
+      'Trainers on one machine run allreduce in shared memory, and that traffic is not counted as bytes sent.',
+      ...logged
     ]
   }
   return [
@@ -17,13 +23,20 @@ export function assumptionsOf({ mode, computeMs, delays, network, links, churn, 
       : []),
     `The network is ${network}${links === undefined ? '' : `, except for the links in ${links}`}. Each trainer's network card sends one transfer and receives one transfer at a time, in arrival order. A message takes the latency plus its size divided by the bandwidth.`,
     ...(churn === undefined ? [] : [churnText(churn)]),
+    ...Object.entries(conditions).flatMap(([name, condition]) => (delays.includes(name) ? conditionText(name, condition) : [])),
     arithmetic === undefined
       ? 'Summing arrays and applying updates take no virtual time.'
       : `Arrays are summed at ${arithmetic} GB/s. Applying updates takes no virtual time.`,
     'Asynchronous trainers take their samples from one shared queue, as if the sample ledger were synchronized instantly.',
     'Every trainer runs on its own node, so a hierarchical allreduce is a ring allreduce.',
-    'Evaluations take no virtual time.'
+    'Evaluations take no virtual time.',
+    ...logged
   ]
+}
+
+function conditionText(name: string, { delay = 'constant', network, links, churn }: Condition): string {
+  const more = [network && `, the network is ${network}`, links && `, the links in ${links} differ`].filter(Boolean).join('')
+  return `Under '${name}', the delay model is ${delay}${more}.${churn === undefined ? '' : ` ${churnText(churn)}`}`
 }
 
 function churnText(churn: Churn): string {

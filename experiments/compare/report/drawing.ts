@@ -54,7 +54,7 @@ export function lines(
   values: { low: number; high: number }[],
   x: string,
   y: string,
-  { logX = false, logY = false }: { logX?: boolean; logY?: boolean }
+  { logX = false, logY = false, fromZero = true }: { logX?: boolean; logY?: boolean; fromZero?: boolean }
 ): Record<string, unknown> {
   const xField = {
     field: 'x',
@@ -63,7 +63,7 @@ export function lines(
     scale: { type: logX ? 'log' : 'linear', nice: !logX },
     axis: { format: '~s', labelExpr: "datum.value === 0 ? '0' : datum.label", labelOverlap: true }
   }
-  const yScale = logY ? { type: 'log', nice: false } : { type: 'linear', domainMin: 0 }
+  const yScale = logY ? { type: 'log', nice: false } : { type: 'linear', ...(fromZero ? { domainMin: 0 } : { zero: false }) }
   const ticks = logY ? roundTicks(Math.min(...values.map(v => v.low)), Math.max(...values.map(v => v.high))) : undefined
   const yAxis = ticks === undefined ? {} : { axis: { values: ticks, format: '~g' } }
   return faceted(experiment, values, [
@@ -156,11 +156,13 @@ export function byDelay({ delays }: Experiment): object {
 }
 
 function faceted(experiment: Experiment, values: object[], layer: object[], size: object = { height: HEIGHT }): Record<string, unknown> {
+  // The times of different conditions may differ by orders of magnitude.
+  const hasConditions = experiment.conditions !== undefined
   return base({
     data: { values },
-    facet: { column: byDelay(experiment) },
+    ...(hasConditions ? { facet: byDelay(experiment), columns: 2 } : { facet: { column: byDelay(experiment) } }),
     spec: { width: widthOf(experiment), ...size, layer },
-    resolve: { scale: { x: 'shared', y: 'shared' } }
+    resolve: { scale: { x: hasConditions ? 'independent' : 'shared', y: 'shared' } }
   })
 }
 

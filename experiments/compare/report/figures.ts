@@ -12,8 +12,8 @@ import { speedup } from './speedup.ts'
 
 /** Returns the figure that answers the experiment's question most directly. */
 export function mainFigure(experiment: Experiment, figures: readonly Figure[]): Figure | undefined {
-  const ofMetric = { time: 'time-to-target', accuracy: 'accuracy', loss: 'loss-by-samples' }[experiment.metric]
-  const preferred = ['speedup', ...(comparesCodecs(experiment) ? ['traffic'] : []), ofMetric, 'loss-by-time']
+  const ofMetric = { time: 'time-to-target', accuracy: 'accuracy', loss: 'loss-by-samples', score: 'score-by-time' }[experiment.metric]
+  const preferred = ['speedup', ...(comparesCodecs(experiment) ? ['traffic'] : []), ofMetric, 'loss-by-time', 'time-to-target']
   return preferred.flatMap(name => figures.filter(figure => figure.name === name))[0]
 }
 
@@ -21,6 +21,7 @@ export function mainFigure(experiment: Experiment, figures: readonly Figure[]): 
 export function figuresOf(experiment: Experiment, all: readonly Cell[], tuning: Runs = { results: [], failures: [] }): Figure[] {
   const cells = primaryCells(all)
   const clock = experiment.mode === 'simulated' ? 'virtual time' : 'time'
+  const curveFigures = experiment.script === undefined ? [errorFigure, lossFigure] : [scoreFigure]
   const axes: XAxis[] = [
     { axis: 'samples', title: 'samples', log: false },
     { axis: 'updates', title: 'model updates', log: true },
@@ -28,7 +29,7 @@ export function figuresOf(experiment: Experiment, all: readonly Cell[], tuning: 
     { axis: 'bytes', title: 'data sent by all trainers (MB)', log: true }
   ]
   return [
-    ...axes.flatMap(x => [errorFigure(experiment, cells, x), lossFigure(experiment, cells, x)]),
+    ...axes.flatMap(x => curveFigures.map(figure => figure(experiment, cells, x))),
     timeToTarget(experiment, all, clock),
     accuracy(experiment, all),
     traffic(experiment, cells),
@@ -42,8 +43,12 @@ export function figuresOf(experiment: Experiment, all: readonly Cell[], tuning: 
 }
 
 /** Describes the model that is evaluated. */
-const evaluatedModel = ({ mode }: Experiment) =>
-  mode === 'real' ? "the model (in asynchronous runs, one trainer's model, and the average at the end)" : "the trainers' averaged model"
+function evaluatedModel({ mode, script }: Experiment): string {
+  if (script !== undefined) return 'the script'
+  return mode === 'real'
+    ? "the model (in asynchronous runs, one trainer's model, and the average at the end)"
+    : "the trainers' averaged model"
+}
 
 const scaleOf: Record<Axis, number> = { samples: 1, updates: 1, time: 1e-3, bytes: 1e-6 }
 
@@ -76,6 +81,18 @@ function lossFigure(experiment: Experiment, cells: readonly Cell[], { axis, titl
     title: `Test loss against ${title}`,
     caption: `Test loss of ${evaluatedModel(experiment)} against ${title}${log ? ' on a log scale' : ''}. Lines show the mean over seeds, and bands show the 95 % confidence interval, clipped at half the lowest mean.`,
     spec: lines(experiment, values, title, 'test loss', { logX: log, logY: true })
+  }
+}
+
+function scoreFigure(experiment: Experiment, cells: readonly Cell[], { axis, title, log }: XAxis): Figure | undefined {
+  const values = curves(cells, axis, log, p => p.score)
+  if (values.length === 0 || !('score' in experiment.target)) return undefined
+  const { name } = experiment.target
+  return {
+    name: `score-by-${axis}`,
+    title: `${name} against ${title}`,
+    caption: `The ${name} that the script logs, against ${title}${log ? ' on a log scale' : ''}. Lines show the mean over seeds, and bands show the 95 % confidence interval.`,
+    spec: lines(experiment, values, title, name, { logX: log, fromZero: false })
   }
 }
 
@@ -157,8 +174,12 @@ function traffic(experiment: Experiment, cells: readonly Cell[]): Figure | undef
   }))
   return {
     name: 'traffic',
-    title: 'Traffic and accuracy',
-    caption: 'Data that all trainers send in one run, on a log scale, and the final test accuracy. Both are means over seeds.',
+    ...(experiment.script === undefined
+      ? {
+          title: 'Traffic and accuracy',
+          caption: 'Data that all trainers send in one run, on a log scale, and the final test accuracy. Both are means over seeds.'
+        }
+      : { title: 'Traffic', caption: 'The mean over seeds of the data that all trainers send in one run, on a log scale.' }),
     spec: bars(experiment, values, 'data sent per run (MB)', 'log')
   }
 }

@@ -1,9 +1,10 @@
-import { count, percent } from '../../../common/text/index.ts'
+import { count, percent, quote } from '../../../common/text/index.ts'
 import { learningThreshold } from '../chance.ts'
 import { baselinesOf } from '../contrasts.ts'
-import { metrics } from '../metrics.ts'
+import { metricOf } from '../metrics.ts'
+import { loggedNames } from '../scores.ts'
 import { failuresOf, type Study } from '../study.ts'
-import { type Cell, classifies, primaryCells } from '../summary.ts'
+import { type Cell, classifies, isComparable, primaryCells } from '../summary.ts'
 import { reaches } from '../target.ts'
 import type { Experiment } from '../types.ts'
 import { comparesCodecs, ranking, scaling, slowdown, traffic } from './rankings.ts'
@@ -34,7 +35,7 @@ export function findingsOf(study: Study, all: readonly Cell[]): Finding[] {
     topic: capitalised(metricName(experiment, by)) + under(delay),
     text: paragraph([ranking(experiment, cells, by, delay), by === 'time' ? '' : unequalSamples(experiment), more])
   })
-  const quality = classifies(study.reported.results) ? 'accuracy' : 'loss'
+  const quality = experiment.script !== undefined ? 'score' : classifies(study.reported.results) ? 'accuracy' : 'loss'
   const second = metric === 'time' ? quality : 'time'
   const speedups = scaling(experiment, cells, first)
   const bytes = { topic: `Traffic${under(first)}`, text: traffic(experiment, cells, first, quality) }
@@ -45,7 +46,7 @@ export function findingsOf(study: Study, all: readonly Cell[]): Finding[] {
     ranked(metric, first),
     ...(codecs ? [bytes] : []),
     ...(last === first ? [] : [ranked(metric, last, metric === 'time' ? slowdown(experiment, cells, first, last) : '')]),
-    ranked(second, last, untunedMetric(experiment, all, metrics[second], last)),
+    ranked(second, last, untunedMetric(experiment, all, metricOf(experiment, second), last)),
     ...(sizesDiffer && speedups === ''
       ? [{ topic: `Throughput${under(last)}`, text: ranking(experiment, cells, 'throughput', last) }]
       : []),
@@ -75,11 +76,13 @@ function notLearned({ experiment, chance }: Study, all: readonly Cell[]): string
       return kinds.length === 0 ? [] : [`${label} (${diverged + nearChance} of ${counted(runs, 'run')}: ${kinds.join(', ')})`]
     })
   const compared = describe(primaryCells(all))
-  const configured = experiment.tune ? describe(all.filter(cell => cell.rate === 'given')) : []
+  // A script runs only with its tuned settings.
+  const hasBoth = experiment.tune && experiment.script === undefined
+  const configured = hasBoth ? describe(all.filter(cell => cell.rate === 'given')) : []
   if (compared.length + configured.length === 0) return ''
   const outcome = (items: string[]) => (items.length === 0 ? 'every run learned' : `${shortList(items)} did not learn`)
   return paragraph([
-    experiment.tune
+    hasBoth
       ? `At the configured learning rates, ${outcome(configured)}. At the tuned rates, which the other findings use, ${outcome(compared)}.`
       : `${outcome(compared)}.`,
     chance !== undefined && all.some(cell => cell.nearChance > 0)
@@ -103,7 +106,7 @@ export function scopeOf(study: Study, all: readonly Cell[]): string {
   const diverged = tuning.results.filter(run => run.diverged).length
   const learned = runs.length > 0 && all.every(cell => cell.diverged + cell.nearChance === 0)
   return paragraph([
-    `Each run trains ${model} on ${range} samples of ${data}${tested}.`,
+    experiment.script === undefined ? `Each run trains ${model} on ${range} samples of ${data}${tested}.` : scriptScope(study),
     `Times are ${mode === 'simulated' ? 'virtual (simulated, not measured)' : 'measured'}.`,
     mode === 'simulated' && experiment.arithmetic === undefined && comparesCodecs(experiment) ? 'Encoding and decoding take no time.' : '',
     seeds.length < 2
@@ -112,11 +115,23 @@ export function scopeOf(study: Study, all: readonly Cell[]): string {
     seeds.length > 1 && strategies.length * delays.length > 4 ? 'The intervals are not corrected for multiple comparisons.' : '',
     tuning.results.length === 0
       ? ''
-      : `Tuning took ${counted(tuning.results.length, 'run')} with ${counted(tuneSeeds.length, 'other seed')} and held-out samples${delays.length > 1 ? ` (${delays[0]})` : ''}${diverged > 0 ? `, of which ${diverged} diverged` : ''}.`,
+      : `Tuning took ${counted(tuning.results.length, 'run')} with ${counted(tuneSeeds.length, 'other seed')} and ${experiment.script === undefined ? 'held-out samples' : "the script's own score"}${delays.length > 1 ? ` (${delays[0]})` : ''}${diverged > 0 ? `, of which ${diverged} diverged` : ''}.`,
     learned ? `No reported run diverged${study.chance !== undefined && classifies(runs) ? ' or ended near chance' : ''}.` : '',
     early > 0 ? `${counted(early, 'run')} met the target at the first evaluation, so the true time to the target may be shorter.` : '',
     unfinished.length > 0 ? `Unfinished runs are excluded for ${list(unfinished)}.` : '',
     failed > 0 ? `${counted(failed, 'run')} failed and ${failed === 1 ? 'is' : 'are'} excluded.` : ''
+  ])
+}
+
+function scriptScope({ experiment, reported }: Study): string {
+  const { script, args = [], score, target } = experiment
+  const samples = reported.results.filter(isComparable).map(run => run.samples)
+  const range = [...new Set([Math.min(...samples), Math.max(...samples)])].map(count).join(' to ')
+  const others = loggedNames(reported.results).filter(name => 'score' in target && name !== target.name)
+  return paragraph([
+    `Each run executes ${[script!, ...args].map(quote).join(' ')}${samples.length === 0 ? '' : `, which trains on ${range} samples`}.`,
+    score?.name === undefined && others.length > 0 ? `To compare ${shortList(others)} instead, pass --score.` : '',
+    score?.target === undefined ? 'The target is the worst final value of any run.' : ''
   ])
 }
 

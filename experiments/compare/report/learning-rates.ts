@@ -1,18 +1,21 @@
-import { trialsOf } from '../tuning.ts'
+import { choiceOf, dimensionsOf, isRate, trialsOf } from '../tuning.ts'
 import type { Experiment, Runs } from '../types.ts'
 import { base, colour, dash, type Figure } from './drawing.ts'
 import { metricName } from './wording.ts'
 
 /** The unit in which each metric is plotted, and the factor that converts to it. */
-const units = { time: { unit: ' (s)', factor: 1e-3 }, accuracy: { unit: ' (%)', factor: 100 }, loss: { unit: '', factor: 1 } }
+const PLAIN = { unit: '', factor: 1 }
+const units = { time: { unit: ' (s)', factor: 1e-3 }, accuracy: { unit: ' (%)', factor: 100 }, loss: PLAIN, score: PLAIN }
 
-/** Plots the experiment's metric in the tuning runs against the learning rate. */
+/** Plots the experiment's metric in the tuning runs against the first learning rate that is varied, with the best other values. */
 export function learningRates(experiment: Experiment, tuning: Runs): Figure | undefined {
   const { metric } = experiment
   const { unit, factor } = units[metric]
+  const [rate] = experiment.strategies.flatMap(variant => dimensionsOf(experiment, variant)).filter(({ name }) => isRate(name))
   const values = experiment.strategies.flatMap(({ label }) =>
-    trialsOf(experiment, tuning, label).flatMap(({ lr, score }, rank) =>
-      score === undefined ? [] : [{ strategy: label, lr, score: score * factor, chosen: rank === 0 }]
+    [...Map.groupBy(trialsOf(experiment, tuning, label), trial => choiceOf(experiment, trial)[rate?.name ?? ''])].flatMap(
+      ([lr, [{ score }]], rank) =>
+        score === undefined || typeof lr !== 'number' ? [] : [{ strategy: label, lr, score: score * factor, chosen: rank === 0 }]
     )
   )
   if (values.length === 0) return undefined

@@ -1,7 +1,7 @@
 // The sentences that compare variants with their baselines. Each function returns an empty string if it has nothing to say.
 import { percent } from '../../../common/text/index.ts'
 import { baselinesOf, type Contrast, contrastOf, isComplete } from '../contrasts.ts'
-import { bestFirst, formatRatio, type Metric, metrics } from '../metrics.ts'
+import { bestFirst, formatRatio, type Metric, metricOf, metrics } from '../metrics.ts'
 import { seriesOf } from '../series.ts'
 import { interval } from '../statistics.ts'
 import { bySeed, type Cell, cellOf } from '../summary.ts'
@@ -17,6 +17,7 @@ const words = {
   time: { verb: 'takes', better: 'faster', worse: 'slower' },
   accuracy: { verb: 'ends at', better: 'more accurate', worse: 'less accurate' },
   loss: { verb: 'ends at', better: 'better', worse: 'worse' },
+  score: { verb: 'ends at', better: 'better', worse: 'worse' },
   throughput: { verb: 'trains on', better: 'faster', worse: 'slower' }
 }
 
@@ -37,7 +38,7 @@ export const comparesCodecs = ({ strategies }: Experiment): boolean => new Set(s
 
 /** Says which variants do better or worse than their baseline with one delay model, and which cannot be compared. */
 export function ranking(experiment: Experiment, cells: readonly Cell[], by: keyof typeof words, delay: string): string {
-  const metric = metrics[by]
+  const metric = metricOf(experiment, by)
   const { verb, better, worse } = words[by]
   const baselines = baselinesOf(experiment)
   const here = cells.filter(cell => cell.delay === delay)
@@ -123,7 +124,7 @@ export function scaling(experiment: Experiment, cells: readonly Cell[], delay: s
 }
 
 /** States the bytes that the first variant sends, which variant sends the least, and which codec does so while it keeps the accuracy. */
-export function traffic(experiment: Experiment, cells: readonly Cell[], delay: string, quality: 'accuracy' | 'loss'): string {
+export function traffic(experiment: Experiment, cells: readonly Cell[], delay: string, quality: 'accuracy' | 'loss' | 'score'): string {
   const sent = (cell: Cell) => cell.bytes.mean
   const senders = cells
     .filter(cell => cell.delay === delay && isComplete(experiment, metrics.bytes, cell))
@@ -136,7 +137,8 @@ export function traffic(experiment: Experiment, cells: readonly Cell[], delay: s
   const saving = (cell: Cell) => `${format(sent(cell))}, or ${formatRatio(sent(base) / sent(cell))} times less`
   const accurate = (cell: Cell) => cell.accuracy.mean >= base.accuracy.mean - ACCURACY_TOLERANCE
   const good = quality === 'accuracy' && comparesCodecs(experiment) ? senders.find(accurate) : undefined
-  const outcome = `ends at a test ${quality} of ${metrics[quality].format(least[quality].mean)}`
+  const final = metricOf(experiment, quality).format(least[quality].mean)
+  const outcome = quality === 'score' ? `ends at ${final}` : `ends at a test ${quality} of ${final}`
   return paragraph([
     `With ${base.label}, the trainers send ${format(sent(base))} per run.`,
     least === base ? 'No variant sends less.' : `${least.label} sends the least (${saving(least)}), and ${outcome}.`,

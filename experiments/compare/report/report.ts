@@ -1,4 +1,5 @@
 import { stringify } from 'yaml'
+import { settingsOf } from '../experiment.ts'
 import { failuresOf, type Study } from '../study.ts'
 import { type Cell, primaryCells } from '../summary.ts'
 import { targetText } from '../target.ts'
@@ -40,7 +41,7 @@ export function html({ study, cells, figures, main }: ReportInit): string {
     `<p>Values are the mean over seeds ± the half-width of its 95 % confidence interval (Student's t). Ratios and differences are paired by seed, with their interval in parentheses. Runs that diverged or did not finish are excluded from the means. The target is ${escaped(targetText(experiment.target))}.</p>`,
     ...tables(experiment, compared, 'Learning', learning),
     ...tables(experiment, compared, 'Cost of a run', own => costTable(experiment, own)),
-    ...tables(experiment, compared, 'Loss and replicas', replicaTable),
+    ...tables(experiment, compared, 'Loss and replicas', own => replicaTable(own, experiment)),
     ...(experiment.tune
       ? [
           '<h2>Sensitivity to the learning rate</h2>',
@@ -60,7 +61,7 @@ export function html({ study, cells, figures, main }: ReportInit): string {
     assumptions.length === 0 ? '' : `<h2>Assumptions</h2><ul>${assumptions.map(a => `<li>${escaped(a)}</li>`).join('')}</ul>`,
     '<h2>Reproducing this report</h2>',
     `<pre>${escaped(study.commands.join('\n'))}</pre>`,
-    `<details><summary>Experiment file</summary><pre>${escaped(stringify(experiment))}</pre></details>`,
+    `<details><summary>Experiment file</summary><pre>${escaped(stringify(settingsOf(experiment)))}</pre></details>`,
     `<p>${escaped(provenance(study))}</p>`
   ]
   return `<!doctype html>
@@ -98,10 +99,11 @@ function measureSwitch({ target }: Experiment, figures: ReportInit['figures']): 
   return `Curves show the ${measures.map(choice).join(' or the ')}`
 }
 
-function setting({ strategies, trainers, batch, network, computeMs, mode }: Experiment): string {
+function setting({ strategies, trainers, batch, network, computeMs, mode, script }: Experiment): string {
   const unless = strategies.some(variant => variant.trainers !== undefined || variant.batch !== undefined)
   const size = `${unless ? 'Unless a variant sets its own, the' : 'The'} number of trainers is ${trainers} and the batch size per trainer is ${batch}.`
-  if (mode === 'real') return `The trainers are real processes. ${size}`
+  if (mode === 'real')
+    return `The trainers are real processes. ${script === undefined ? size : `Unless a variant sets its own, their number is ${trainers}.`}`
   const step = `A step of ${batch} samples takes ${computeMs} ms, and the network is ${network}.`
   const scaled = strategies.some(variant => (variant.batch ?? batch) !== batch)
   return `The gradients are real. ${size} ${step}${scaled ? " A step's time is proportional to its batch size." : ''}`
@@ -112,7 +114,7 @@ function provenance({ experiment, versions, machine, tuning, reported }: Study):
   const runs = new Map([...tuning.results, ...reported.results].map(run => [run.spec.id, run.wall]))
   return [
     `gradmesh ${versions.gradmesh} (code ${versions.code})`,
-    `ONNX Runtime ${versions.onnxruntime}`,
+    ...(experiment.script === undefined ? [`ONNX Runtime ${versions.onnxruntime}`] : []),
     `Node ${versions.node}`,
     `on ${machine}`,
     `seeds ${experiment.seeds.join(', ')}`,

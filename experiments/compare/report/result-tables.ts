@@ -1,13 +1,15 @@
 import { bytes, count } from '../../../common/text/index.ts'
 import { summariseHistogram } from '../../simulator/index.ts'
 import { baselinesOf, contrastOf } from '../contrasts.ts'
-import { formatRatio, type Metric, metrics } from '../metrics.ts'
+import { formatRatio, type Metric, metricOf, metrics } from '../metrics.ts'
+import { choiceText } from '../runs.ts'
 import { seriesOf } from '../series.ts'
 import type { Interval } from '../statistics.ts'
 import { type Cell, cellOf, classifies } from '../summary.ts'
 import type { Experiment } from '../types.ts'
 import type { ValidationRow } from '../validation.ts'
 import { stalenessHistogram } from './figures.ts'
+import { metricName } from './wording.ts'
 
 /** A table of the page as plain text. It has at most seven columns, so that it fits the page. */
 export interface Table {
@@ -19,6 +21,7 @@ export interface Table {
 export function learningTable(experiment: Experiment, cells: readonly Cell[]): Table {
   const baselines = baselinesOf(experiment)
   const byLoss = experiment.metric === 'loss' || !classifies(cells.flatMap(cell => [...cell.runs.values()]))
+  const isScript = experiment.script !== undefined
   const against = (metric: Metric, cell: Cell) => {
     const base = cellOf(cells, baselines.get(cell.label)!, cell.delay)
     if (base === cell) return 'baseline'
@@ -28,16 +31,18 @@ export function learningTable(experiment: Experiment, cells: readonly Cell[]): T
     return `${change} (${low} to ${high})`
   }
   return tableOf(cells, {
-    'learning rate': cell => String(cell.lr),
+    [isScript ? 'tuned values' : 'learning rate']: cell => `${isScript ? '' : cell.lr} ${choiceText(cell.choice)}`.trim(),
     'time to target (s)': ({ time, reached, runs, timeToTarget }) => {
       if (reached === 0) return time.n === 0 ? '' : 'never'
       return `${formatInterval(timeToTarget, 1e-3)}${reached < runs.size ? ` (${reached} of ${runs.size})` : ''}`
     },
     'ratio to baseline': cell => against(metrics.time, cell),
-    ...(byLoss
-      ? { 'final loss': (cell: Cell) => formatInterval(cell.loss, 1, 3) }
-      : { 'final accuracy (%)': (cell: Cell) => formatInterval(cell.accuracy, 100, 1) }),
-    'difference from baseline': cell => against(byLoss ? metrics.loss : metrics.accuracy, cell),
+    ...(isScript
+      ? { [metricName(experiment, 'score')]: (cell: Cell) => formatInterval(cell.score, 1) }
+      : byLoss
+        ? { 'final loss': (cell: Cell) => formatInterval(cell.loss, 1, 3) }
+        : { 'final accuracy (%)': (cell: Cell) => formatInterval(cell.accuracy, 100, 1) }),
+    'difference from baseline': cell => against(metricOf(experiment, isScript ? 'score' : byLoss ? 'loss' : 'accuracy'), cell),
     problems: ({ diverged, nearChance, unfinished, failed }) =>
       Object.entries({ diverged, 'near chance': nearChance, unfinished, failed })
         .flatMap(([kind, n]) => (n === 0 ? [] : [`${n} ${kind}`]))
@@ -69,9 +74,9 @@ export function costTable(experiment: Experiment, cells: readonly Cell[]): Table
 }
 
 /** Lists the final loss, and how far the replicas are apart. */
-export function replicaTable(cells: readonly Cell[]): Table {
+export function replicaTable(cells: readonly Cell[], { script }: Pick<Experiment, 'script'> = {}): Table {
   return tableOf(cells, {
-    'final loss': cell => formatInterval(cell.loss, 1, 3),
+    [script === undefined ? 'final loss' : 'final training loss']: cell => formatInterval(cell.loss, 1, 3),
     'accuracy of the worst replica (%)': cell => formatInterval(cell.worstAccuracy, 100, 1),
     'staleness: mean / p95 / max': cell => {
       const staleness = summariseHistogram(stalenessHistogram(cell))

@@ -1,8 +1,8 @@
 import { baselinesOf, contrastOf, isComplete } from '../contrasts.ts'
-import { bestFirst, type Metric, metrics } from '../metrics.ts'
+import { bestFirst, type Metric, metricOf, metrics } from '../metrics.ts'
 import type { Study } from '../study.ts'
 import { type Cell, cellOf, primaryCells } from '../summary.ts'
-import { trialsOf, tunedRates } from '../tuning.ts'
+import { dimensionsOf, trialsOf, tunedRates } from '../tuning.ts'
 import type { Experiment } from '../types.ts'
 import { changeText } from './rankings.ts'
 import { list, metricName, paragraph, shortList } from './wording.ts'
@@ -15,13 +15,16 @@ import { list, metricName, paragraph, shortList } from './wording.ts'
  */
 export function sensitivity(study: Study, all: readonly Cell[]): string {
   const { experiment, tuning } = study
+  const flag = experiment.script === undefined ? '--tune' : '--vary'
   if (!experiment.tune)
-    return 'The rates were not tuned. Another rate may suit a strategy better and change these findings; --tune checks that.'
+    return `The rates were not tuned. Another rate may suit a strategy better and change these findings; ${flag} checks that.`
   const rates = tunedRates(experiment, tuning)
   const labels = experiment.strategies.map(({ label }) => label)
   const open = labels.filter(label => rates.get(label)?.beyond !== undefined)
-  const none = labels.filter(label => !rates.has(label))
-  const { clauses: configured, checked } = atConfiguredRates(experiment, all, metrics[experiment.metric], experiment.delays)
+  const none = experiment.strategies.flatMap(variant =>
+    dimensionsOf(experiment, variant).length === 0 || rates.has(variant.label) ? [] : variant.label
+  )
+  const { clauses: configured, checked } = atConfiguredRates(experiment, all, metricOf(experiment, experiment.metric), experiment.delays)
   const close = closeCalls(study, primaryCells(all))
   const depends = configured.length + close.length > 0
   return paragraph([
@@ -86,7 +89,7 @@ function atConfiguredRates(
 
 /** Describes the significant differences that are smaller than the gap between the winner's two best learning rates. */
 function closeCalls({ experiment, tuning }: Study, cells: readonly Cell[]): string[] {
-  const metric = metrics[experiment.metric]
+  const metric = metricOf(experiment, experiment.metric)
   const delay = experiment.delays[0]!
   const calls = [...baselinesOf(experiment)].flatMap(([label, baseline]) => {
     const verdict = contrastOf(experiment, metric, cellOf(cells, baseline, delay), cellOf(cells, label, delay))?.verdict

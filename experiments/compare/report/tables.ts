@@ -5,6 +5,7 @@ import type { RunResult } from '../types.ts'
 
 /** Returns one row per run. The column names are part of the released file format. */
 function rows(results: readonly RunResult[]): Record<string, CsvValue>[] {
+  const hasConditions = results.some(({ spec }) => spec.condition !== undefined)
   return results.map(r => {
     const staleness = summariseHistogram(r.staleness)
     const stale = staleness.count > 0
@@ -23,7 +24,7 @@ function rows(results: readonly RunResult[]): Record<string, CsvValue>[] {
       delay: r.spec.delay,
       network: r.spec.network,
       seed: r.spec.seed,
-      lr: r.spec.lr,
+      lr: r.spec.args === undefined ? r.spec.lr : null,
       samples: r.samples,
       updates: r.updates,
       time_ms: r.time,
@@ -49,7 +50,9 @@ function rows(results: readonly RunResult[]): Record<string, CsvValue>[] {
       code: r.versions.code,
       onnxruntime: r.versions.onnxruntime,
       node: r.versions.node,
-      machine: r.machine ?? null
+      machine: r.machine ?? null,
+      ...(hasConditions && { condition: r.spec.condition ?? null }),
+      ...(r.spec.args && { args: JSON.stringify(r.spec.args), score: r.score ?? null })
     }
   })
 }

@@ -31,5 +31,6 @@ export const counted = (n: number, noun: string): string => `${n} ${noun}${n ===
 
 /** Names one of the metrics that an experiment can lead with. */
 export function metricName({ target }: Experiment, metric: Experiment['metric']): string {
-  return metric === 'time' ? `time to ${targetText(target)}` : `final test ${metric}`
+  if (metric === 'time') return `time to ${targetText(target)}`
+  return 'score' in target ? `final ${target.name}` : `final test ${metric}`
 }

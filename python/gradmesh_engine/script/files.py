@@ -22,7 +22,8 @@ class ScriptFiles:
         self._is_first_part = part == 0
         if settings.journal is not None:
             watched = settings.journal, [os.getcwd(), settings.source, self.output_dir], settings.script_args
-            writes = MirroredWrites(os.environ[FOLDER_VARIABLE], *watched) if FOLDER_VARIABLE in os.environ else Writes(*watched)
+            mirror = settings.mirror or os.environ.get(FOLDER_VARIABLE)
+            writes = Writes(*watched) if mirror is None else MirroredWrites(mirror, *watched)
             writes.install()
             self._pace = Pace(writes)
 

@@ -20,6 +20,8 @@ class Settings:
     # The trainer's `job.output_dir`, and the file in which the script notes what it writes if the job takes snapshots.
     output_dir: str | None = None
     journal: str | None = None
+    # If the script works in a stand-in for its project: the folder that has it.
+    mirror: str | None = None
     # With `check`, the submitting node only looks where a pipeline can be cut.
     mode: Literal["train", "check"] = "train"
     threads: int = 1

@@ -1,4 +1,4 @@
-"""Keeps a script from writing through the links of its stand-in project. cli/verify/mirror.ts has made them."""
+"""Keeps a script from writing through the links of its stand-in project. actors/projects/mirror.ts has made them."""
 
 import fcntl
 import os
@@ -17,7 +17,7 @@ class MirroredWrites(Writes):
     """Before each write, it replaces the links on the way that lead out of the stand-in.
 
     Args:
-        folder: The folder of the verification.
+        folder: The folder that has the stand-in's root.
     """
 
     def __init__(self, folder: str, journal: str, folders: Sequence[str], arguments: Sequence[str]) -> None:

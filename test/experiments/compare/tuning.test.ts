@@ -1,6 +1,8 @@
 import t from 'tap'
+import { experimentOf } from '../../../experiments/compare/experiment.ts'
 import { summaryOf } from '../../../experiments/compare/report/write.ts'
 import { reportedRuns } from '../../../experiments/compare/runs.ts'
+import { withScores } from '../../../experiments/compare/scores.ts'
 import { tune, tunedRates, tuningRuns } from '../../../experiments/compare/tuning.ts'
 import type { RunResult, RunSpec } from '../../../experiments/compare/types.ts'
 import { experiment, result, study } from './fixtures.ts'
@@ -117,4 +119,39 @@ t.test('a variant that no rate suits keeps the given one, which is said', async 
   const done = { results, failures: [] }
   t.ok(tuningRuns(e, done).every(spec => spec.label === 'allreduce'))
   t.match(summaryOf(study(e, [], { tuning: done })), /No rate worked for gossip on every tuning seed, so the configured one was used/)
+})
+
+t.test("a script's arguments and a strategy's options are tuned one after the other", async t => {
+  const vary = { lr: ['0.1', '0.01', '1'], 'strategy-option.h': [2, 8, 32] }
+  const e = experimentOf({ script: 'train.py', args: ['--fast'], strategies: ['allreduce', 'diloco'], vary }, 'test')
+  const tried: string[] = []
+  const runs = await tune(e, async specs => {
+    const results = specs.map(spec => {
+      const [lr, h] = [Number(spec.args!.at(-1)), Number(spec.options['h'] ?? 2)]
+      tried.push(`${spec.label} ${spec.args!.join(' ')} ${spec.options['h'] ?? ''}`.trim())
+      // A higher score is better, and the best is at a rate of 1 and h = 2.
+      const point = { time: 1, samples: 1, updates: 1, bytes: 0, value: -Math.abs(Math.log(lr)) - h }
+      const logged = { 'training loss': [{ ...point, value: lr }], reward: [point] }
+      return { ...result({ losses: [1], spec }), logged, reportedScore: { name: 'reward', higherIsBetter: true } }
+    })
+    return { results, failures: [] }
+  })
+  t.same(
+    tried.filter(text => text.startsWith('diloco')).map(text => text.replace('diloco --fast --lr ', '')),
+    ['0.01 8', '0.1 8', '1 8', '10 8', '1 2', '1 32']
+  )
+  t.equal(tried.filter(text => text.startsWith('allreduce')).length, 4, 'allreduce has no option h')
+  const { experiment: scored } = withScores(e, runs)
+  t.match(reportedRuns(e, tunedRates(scored, runs)).at(-1), { args: ['--fast', '--lr', '1'], options: { h: 2 }, rate: 'tuned' })
+})
+
+t.test('settings that do not suit a script, or that need one, are refused', async t => {
+  const refused = (settings: object, message: RegExp) =>
+    t.throws(() => experimentOf({ strategies: ['allreduce'], ...settings }, 'test'), { name: 'InvalidParametersError', message })
+  refused({ script: 'train.py', lr: 0.1 }, /'lr' does not apply to a script/)
+  refused({ script: 'train.py', tune: true }, /--vary lr=/)
+  refused({ script: 'train.py', vary: { 'strategy-option.h': [2, 4] } }, /no strategy takes the values of 'strategy-option\.h'/)
+  refused({ script: 'train.py', strategies: ['diloco'], vary: { 'strategy-option.h': [0, 4] } }, /'h'/)
+  refused({ score: 'reward' }, /'score' applies only to a script/)
+  refused({ vary: { dropout: [0, 0.1] } }, /without a script/)
 })

@@ -14,6 +14,7 @@ import type { EngineContext, EngineDefinition } from '../engine.ts'
 import { type ModuleDescription, PytorchEngine } from './engine.ts'
 import { deviceOf, launch } from './launch.ts'
 import { codeFileName, isKerasFile, isOwnData, PYTORCH_ENGINE, WEIGHTS_FILE } from './names.ts'
+import { openOuterRule } from './outer-rule.ts'
 import type { CheckedScript, LoopDescription } from './script.ts'
 import { Staging } from './shared-memory.ts'
 import { checkSignature, readSignature, writeSignature } from './signature.ts'
@@ -88,7 +89,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
       ...(part && { buckets: 1 }),
       ...(isKeras && { compiled: spec.compiled ?? [], ownRules: strategyNamed(spec.strategy).ownRules }),
       ...(spec.scriptArgs && scriptSettings(spec, script)),
-      ...(folders && { scriptArgs: folders.args, outputDir: folders.outputDir, journal: folders.journal }),
+      ...(folders && { scriptArgs: folders.args, outputDir: folders.outputDir, journal: folders.journal, mirror: folders.mirror }),
       // Some operators have no 16-bit kernel for the CPU of the node that checks the job.
       precision: mode === 'check' ? undefined : spec.precision,
       weights: weights === undefined ? undefined : { path: join(folder, WEIGHTS_FILE), label: basename(weights), strict: false },
@@ -129,6 +130,11 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
       warnings: [...notes, ...scriptUpdateWarnings(spec.strategy)]
     })
     const engine = new PytorchEngine(python, { ...description, choseBuckets, frozenValues }, { ...context, spec }, summary, checked)
+    const { pythonRule } = strategyNamed(spec.strategy)
+    if (pythonRule !== undefined && mode === 'train') {
+      const init = { python: context.python?.python ?? interpreter, env: context.python?.env, cwd: folder, threads, log }
+      engine.onClose = await openOuterRule(pythonRule, spec.strategyOptions ?? {}, engine.layout, init)
+    }
     const { sizes } = description
     return Object.assign(engine, sizes && { measured: { sizes, isResident: optimizerSize !== null || hasDeviceRule(optimizer) } })
   } catch (error) {

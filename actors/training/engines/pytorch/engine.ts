@@ -116,6 +116,8 @@ export class PytorchEngine implements Engine {
   stageWaitMs?: number
   /** This is known only once a batch has been computed. */
   classifies = false
+  /** Ends what has been started along with this engine. */
+  onClose: (() => Promise<void>) | undefined
   readonly #python: PythonProcess
   readonly #ownData: OwnDataInfo | undefined
   readonly #data: { upcoming?(): SampleRequest[]; upcomingShares?(): ScriptShare[] }
@@ -282,7 +284,7 @@ export class PytorchEngine implements Engine {
     if (this.#closed) return
     this.#closed = true
     closeSync(this.#initial)
-    await this.#python.close()
+    await Promise.all([this.#python.close(), this.onClose?.()])
     await this.#inTurn(() => {
       for (const staging of Object.values(this.#staging)) staging.close()
     })

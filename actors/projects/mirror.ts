@@ -2,14 +2,28 @@
  * Gives a script a stand-in for its project, so that the project itself stays as it is. The stand-in is at the project's own path below a
  * root folder, and what is not copied is a link to the original. python/gradmesh_engine/verify/mirror.py replaces a link before a write.
  */
-import { constants } from 'node:fs'
+import { constants, existsSync } from 'node:fs'
 import { appendFile, cp, lstat, mkdir, readdir, rm, symlink } from 'node:fs/promises'
 import { basename, dirname, join, relative } from 'node:path'
-import { archiveOfFolder, type Entry, extractArchive, isPrivateName } from '../../actors/projects/index.ts'
+import { createFolderAtomically } from '../../disk/index.ts'
+import { archiveOfFolder, type Entry, extractArchive } from './archive.ts'
+import { isPrivateName, listProject } from './project.ts'
 
 /** Of what does not travel with a job, this much is copied too, because not every library's writes can be seen in time. */
 const MAX_COPIED_ENTRIES = 2000
 const MAX_COPIED_BYTES = 64e6
+
+/**
+ * Makes a stand-in below `folder`, unless another process has. Runs that use one each cannot overwrite each other's files.
+ *
+ * @returns the script's working directory, and the folder that the script's process has to know
+ */
+export async function openPrivateFolder(project: string, folder: string): Promise<{ cwd: string; mirror: string }> {
+  const mirror = join(folder, '.private')
+  if (!existsSync(mirror))
+    await createFolderAtomically(mirror, async scratch => mirrorProject(project, await listProject(project), join(scratch, 'root')))
+  return { cwd: join(mirror, 'root', project), mirror }
+}
 
 /** Makes the stand-in anew. @param entries - what travels with a job */
 export async function mirrorProject(project: string, entries: readonly Entry[], root: string): Promise<void> {

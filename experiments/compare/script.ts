@@ -1,0 +1,132 @@
+/** The parts of a comparison that concern a user's script: its arguments, its job, and what is found out before the first run. */
+import { createHash } from 'node:crypto'
+import { existsSync, readFileSync, statSync } from 'node:fs'
+import { join, relative, resolve } from 'node:path'
+import { listPythonFiles, projectFolder } from '../../actors/projects/index.ts'
+import type { JobSpec } from '../../actors/training/service-types.ts'
+import { OpenedScript } from '../../actors/training/simulation.ts'
+import { writeAtomicallySync } from '../../disk/index.ts'
+import { makeFolder } from '../../mesh/state/index.ts'
+import { scriptWorkload } from '../simulator/index.ts'
+import { runOf } from './runs.ts'
+import { startingChoice } from './tuning.ts'
+import type { Experiment, RunSpec } from './types.ts'
+
+/** The file in the output folder that keeps a {@link ScriptProfile}, so that a resumed comparison has the same step time. */
+const PROFILE_FILE = 'script.json'
+const PROFILE_VERSION = 1
+/** The first steps also allocate memory and check the loss. */
+const WARM_UP_STEPS = 3
+const MAX_TIMED_STEPS = 30
+const MAX_TIMED_MS = 3000
+/** A process with PyTorch needs about this much, and the second figure for each parameter with its gradient, its state and their copies. */
+const PROCESS_BYTES = 500e6
+const BYTES_PER_PARAMETER = 48
+
+/** What a short run of the script has shown. */
+export interface ScriptProfile {
+  /** The samples of a whole run, and of one trainer in a step. */
+  samples: number
+  batch: number
+  /** The median time of such a step on this machine. */
+  computeMs: number
+  parameters: number
+  isOnGpu: boolean
+  warnings: string[]
+}
+
+/** Returns the fields of a run's job that its script needs. */
+export function scriptJobOf(spec: RunSpec): Pick<JobSpec, 'model' | 'project' | 'scriptArgs' | 'seed' | 'strategy' | 'strategyOptions'> {
+  const { model, project, args, seed, strategy, options } = spec
+  return {
+    model: resolve(model),
+    project: projectFolder(resolve(), model, project),
+    scriptArgs: args!,
+    seed,
+    strategy,
+    strategyOptions: options
+  }
+}
+
+/** Returns a digest of the project's Python files, and of the files that the script's arguments name. Other files may be results or notes. */
+export async function scriptDigest({ script, project, args = [], strategies }: Experiment): Promise<string> {
+  const folder = projectFolder(resolve(), script!, project)
+  const named = [...args, ...strategies.flatMap(variant => variant.args ?? [])].map(argument => argument.slice(argument.indexOf('=') + 1))
+  const hash = createHash('sha256')
+  for (const path of await listPythonFiles(folder)) hash.update(`${relative(folder, path)}\0`).update(readFileSync(path))
+  for (const path of named.map(name => resolve(folder, name)).filter(existsSync)) {
+    const found = statSync(path)
+    if (found.isFile()) hash.update(`${found.size} ${found.mtimeMs}`)
+  }
+  return hash.digest('hex')
+}
+
+/**
+ * Runs the script for a few steps, unless the output folder has the result of that already. Mistakes are then reported once.
+ *
+ * @throws InvalidParametersError if the script fails
+ */
+export async function profileScript(
+  experiment: Experiment,
+  { python, digest, out, signal }: { python: string; digest: string; out: string; signal: AbortSignal }
+): Promise<ScriptProfile> {
+  const variant = experiment.strategies[0]!
+  const run = { purpose: 'tune', rate: 'given', delay: 'constant', seed: 0, lr: 0, choice: startingChoice(experiment, variant) } as const
+  const spec = { ...runOf(experiment, variant, run), strategy: 'allreduce', options: {} }
+  const key = JSON.stringify([PROFILE_VERSION, digest, spec.model, spec.args, experiment.trainers])
+  const path = join(out, PROFILE_FILE)
+  const stored = readProfile(path)
+  if (stored?.key === key) return stored.profile
+  const script = await OpenedScript.open({ spec: scriptJobOf(spec), python, signal })
+  const profile = await timeSteps(script, experiment.trainers, signal).finally(() => script.close())
+  makeFolder(out)
+  writeAtomicallySync(path, [`${JSON.stringify({ key, profile })}\n`], { flush: 'nothing' })
+  return profile
+}
+
+function readProfile(path: string): { key?: string; profile: ScriptProfile } | undefined {
+  try {
+    return JSON.parse(readFileSync(path, 'utf8'))
+  } catch {
+    // The script is timed again.
+    return undefined
+  }
+}
+
+async function timeSteps(script: OpenedScript, trainers: number, signal: AbortSignal): Promise<ScriptProfile> {
+  const { samples, stepSamples, epochSamples, epochSteps, warnings, first } = script
+  const batch = Math.ceil(stepSamples / trainers)
+  const workload = scriptWorkload({ script, strategy: { synchronous: true, rounds: true }, hasChurn: false })
+  const work = workload.open()
+  const times: number[] = []
+  // The last step of an epoch includes its validation, so it is taken only if it is the only one.
+  const steps = Math.max(1, Math.min(epochSteps - 1, Math.ceil(samples / stepSamples) - 1, WARM_UP_STEPS + MAX_TIMED_STEPS))
+  const timed = () => times.slice(Math.min(WARM_UP_STEPS, times.length - 1))
+  for (let step = 0; step < steps && !workload.script.hasStopped; step++) {
+    signal.throwIfAborted()
+    const [began, start] = [performance.now(), step * stepSamples]
+    await work.gradients({ epoch: 0, start, end: Math.min(start + batch, epochSamples) })
+    await work.apply(step, 1)
+    times.push(performance.now() - began)
+    if (step > WARM_UP_STEPS && timed().reduce((sum, ms) => sum + ms) > MAX_TIMED_MS) break
+  }
+  const computeMs = Number(
+    timed()
+      .sort((a, b) => a - b)
+      [timed().length >> 1]!.toPrecision(2)
+  )
+  return {
+    samples,
+    batch,
+    computeMs,
+    parameters: first.engine.layout.total,
+    isOnGpu: first.engine.resident?.digest !== undefined,
+    warnings
+  }
+}
+
+/** Returns how many simulations of a script fit on this machine at once. Those on a GPU would all use the same one. */
+export function parallelScripts({ parameters, isOnGpu }: ScriptProfile, trainers: number, cores: number): number {
+  const fitting = Math.floor(process.availableMemory() / (trainers * (PROCESS_BYTES + BYTES_PER_PARAMETER * parameters)))
+  return isOnGpu ? 1 : Math.max(1, Math.min(cores, fitting))
+}

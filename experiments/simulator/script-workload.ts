@@ -1,0 +1,212 @@
+/** Lets simulated trainers run a script that calls `gradmesh.attach`. docs/reference/simulator.md says how that differs from a real job. */
+import { createArenas, type OpenedScript, resizeArenas, resizeOptimizer, TAIL } from '../../actors/training/simulation.ts'
+import { type Arenas, type ExchangeStrategy, matricesOf } from '../../actors/training/strategies/index.ts'
+import { InvalidParametersError } from '../../common/index.ts'
+import type { SampleSlice, ScriptLoop, TrainerWork, Workload } from './workload.ts'
+
+/** The name under which the loss of a script's steps is among its logged values. */
+export const TRAINING_LOSS = 'training loss'
+
+export interface ScriptWorkloadInit {
+  script: OpenedScript
+  strategy: Pick<ExchangeStrategy, 'synchronous' | 'rounds'>
+  /** Whether trainers fail and join, so that their states must always be in their arenas. */
+  hasChurn: boolean
+}
+
+/** Closing the workload closes the script too. */
+export function scriptWorkload(init: ScriptWorkloadInit): Workload & { script: ScriptLoop } {
+  const { engine, arenas } = init.script.first
+  const loop = new SimulatedScript(init)
+  return {
+    size: arenas.parameters.length,
+    statistics: engine.statistics.total,
+    tail: TAIL,
+    optimizer: arenas.optimizer.length,
+    matrices: matricesOf(engine.layout.parameters),
+    tensors: engine.layout.parameters,
+    samples: init.script.epochSamples,
+    engineMs: 0,
+    script: loop,
+    open: () => loop.open(),
+    close: () => init.script.close()
+  }
+}
+
+class SimulatedScript implements ScriptLoop {
+  readonly stepSamples: number
+  hasStopped = false
+  readonly #init: ScriptWorkloadInit
+  /** The live replicas. The first is the main one, which logs. Trainers that all apply the same sum of gradients share one. */
+  #replicas: Replica[] = []
+  /** The replica whose state a new one starts from. */
+  #newest: Replica
+  #losses: Record<string, number>[] = []
+  #hasBegun = false
+
+  constructor(init: ScriptWorkloadInit) {
+    this.#init = init
+    this.stepSamples = init.script.stepSamples
+    this.#newest = new Replica(init, init.script.first.arenas, Promise.resolve(init.script.first), true)
+  }
+
+  get #isShared(): boolean {
+    const { synchronous, rounds } = this.#init.strategy
+    return synchronous && !rounds
+  }
+
+  takeLogged(): Record<string, number>[] {
+    return [...this.#losses.splice(0), ...this.#init.script.takeLogged()]
+  }
+
+  async finish(parameters: Float32Array): Promise<void> {
+    await this.#replicas[0]!.finish(parameters)
+  }
+
+  open(): TrainerWork {
+    const replica = this.#replicaForTrainer()
+    const { parameters } = replica.arenas
+    const arenas = this.#isShared
+      ? { ...createArenas({ parameters: parameters.length, statistics: 0, optimizer: 0 }), parameters }
+      : replica.arenas
+    // The snapshots of a shared replica need its optimizer's state, whose arena is replaced when it grows.
+    if (this.#isShared) Object.defineProperty(arenas, 'optimizer', { get: () => replica.arenas.optimizer })
+    const stepStatistics = () => ({ lossSum: arenas.gradients[parameters.length]!, denominator: arenas.gradients[parameters.length + 1]! })
+    return {
+      arenas,
+      resize: sizes => resizeArenas(arenas, sizes),
+      gradients: async slice => {
+        this.#hasBegun = true
+        await replica.compute(slice, replica === this.#replicas[0])
+        if (this.#isShared) arenas.gradients.set(replica.arenas.gradients)
+      },
+      rate: () => replica.rate,
+      scriptSteps: () => replica.steps,
+      apply: async (applied, scale) => {
+        if (this.#isShared && applied < replica.steps) return
+        const { lossSum, denominator } = stepStatistics()
+        if (denominator > 0) this.#losses.push({ [TRAINING_LOSS]: lossSum / denominator })
+        await replica.apply(arenas.gradients, scale, replica === this.#replicas[0])
+        this.hasStopped ||= replica.hasStopped
+      },
+      restore: (saved, step) => {
+        if (!this.#isShared || step !== replica.steps) replica.load(saved, step)
+      },
+      stepStatistics,
+      close: () => {
+        if (this.#isShared) return
+        this.#replicas = this.#replicas.filter(other => other !== replica)
+        this.#newest = this.#replicas[0] ?? this.#newest
+        replica.close()
+      }
+    }
+  }
+
+  #replicaForTrainer(): Replica {
+    if (this.#replicas.length === 0 && !this.#hasBegun) this.#replicas.push(this.#newest)
+    else if (!this.#isShared) {
+      const { parameters } = this.#newest.arenas
+      const arenas = createArenas({ parameters: parameters.length, statistics: 0, optimizer: 0 })
+      const replica = new Replica(this.#init, arenas, this.#init.script.openAnother(), false)
+      replica.load(this.#newest.arenas, this.#newest.steps)
+      // Stragglers take the first slots, and would log least often. A trainer that joins later does not replace the main one.
+      if (this.#hasBegun) this.#replicas.push(replica)
+      else this.#replicas.unshift(replica)
+      this.#newest = this.#replicas[0]!
+      return replica
+    }
+    return this.#newest
+  }
+}
+
+type ScriptProcess = Awaited<ReturnType<OpenedScript['openAnother']>>
+
+/** One Python process and its memory. */
+class Replica {
+  readonly arenas: Arenas
+  /** The steps that the script has taken, including those of the trainers whose state it has loaded. */
+  steps = 0
+  /** The learning rate of the latest step. */
+  rate = 0
+  hasStopped = false
+  readonly #init: ScriptWorkloadInit
+  readonly #opening: Promise<ScriptProcess>
+  #process: ScriptProcess | undefined
+  #isStarted: boolean
+  #hasLoaded = false
+
+  constructor(init: ScriptWorkloadInit, arenas: Arenas, opening: Promise<ScriptProcess>, isStarted: boolean) {
+    this.#init = init
+    this.arenas = arenas
+    this.#opening = opening
+    this.#isStarted = isStarted
+    // The first step reports this error, unless the trainer dies before it.
+    opening.catch(() => {})
+  }
+
+  load({ parameters, optimizer }: Pick<Arenas, 'parameters' | 'optimizer'>, steps: number): void {
+    resizeOptimizer(this.arenas, optimizer.length)
+    this.arenas.parameters.set(parameters)
+    this.arenas.optimizer.set(optimizer)
+    this.steps = steps
+    this.#hasLoaded = true
+  }
+
+  async compute({ epoch, start, end, pieces = 1 }: SampleSlice, isMain: boolean): Promise<void> {
+    this.#init.script.signal?.throwIfAborted()
+    const { engine, step } = await this.#ready()
+    const { synchronous, rounds = false } = this.#init.strategy
+    // An averaging round may have changed the parameters.
+    if (rounds) engine.resident!.invalidate('parameters')
+    if (start === end) return void this.arenas.gradients.fill(0)
+    const batch = { ...(await this.#init.script.batch({ epoch, start, end })), epoch }
+    const allreduce = synchronous && !rounds ? refuseSum : undefined
+    await engine.forwardBackward(batch, { isMain, keepGradients: rounds, microBatch: { index: 0, count: pieces }, allreduce })
+    this.rate = step.rate(this.steps)
+    if (this.#init.hasChurn) await engine.storeOptimizer?.()
+  }
+
+  async apply(gradients: Float32Array, scale: number, isMain: boolean): Promise<void> {
+    const { strategy, script, hasChurn } = this.#init
+    // An asynchronous script has taken its step already, and has delivered the change. That is added before anything else happens.
+    if (!strategy.synchronous) this.#process!.step.apply({ ...this.arenas, gradients }, this.steps, scale)
+    else {
+      if (scale !== 1) throw new InvalidParametersError('the strategy scales the learning rate, but a script sets that itself')
+      this.arenas.gradients.set(gradients)
+      const resident = this.#process!.engine.resident!
+      const [denominator, progress] = [gradients[this.arenas.parameters.length + 1]!, { step: this.steps, epoch: 0 }]
+      await resident.update({ rate: this.rate, denominator, gradients: strategy.rounds ? 'device' : 'host', half: false, progress, isMain })
+      await resident.download('parameters')
+      if (hasChurn) await resident.download('optimizer')
+    }
+    this.steps++
+    const { course } = this.#process!.engine.script!
+    this.hasStopped = course?.hasStopped === true
+    if (this.hasStopped || course === undefined || course.epoch <= Math.floor(course.step / script.epochSteps)) return
+    throw new InvalidParametersError('the script leaves an epoch early, which a simulated run cannot follow; pass --real')
+  }
+
+  async finish(parameters: Float32Array): Promise<void> {
+    await this.#init.script.finish((await this.#ready()).engine, parameters)
+  }
+
+  /** Closing the script waits for the process to end, and reports a failure to open it. */
+  close(): void {
+    this.#opening.then(({ engine }) => engine.close()).catch(() => {})
+  }
+
+  async #ready(): Promise<ScriptProcess> {
+    this.#process ??= await this.#opening
+    if (!this.#isStarted) await this.#process.engine.start(this.arenas)
+    if (this.#hasLoaded) this.#process.engine.script!.invalidate()
+    this.#isStarted = true
+    this.#hasLoaded = false
+    return this.#process
+  }
+}
+
+async function refuseSum(): Promise<void> {
+  throw new InvalidParametersError(
+    'the script calls job.all_gather() or job.mean() within a step, but simulated trainers compute one after another; pass --real'
+  )
+}
