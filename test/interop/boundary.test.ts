@@ -64,7 +64,9 @@ t.test('on a mesh of two nodes', { skip }, async t => {
   await t.test('every node reports the memory and the disk space of all ranks, and retention counts what a job has left', async t => {
     const code = `import os, tempfile, time
 held = b"x" * 200_000_000
-for folder in (tempfile.gettempdir(), os.path.dirname(__file__)):
+# Any other file in the project would be a result, of which the nodes keep further copies.
+for folder in (tempfile.gettempdir(), os.path.join(os.path.dirname(__file__), ".cache")):
+    os.makedirs(folder, exist_ok=True)
     with open(os.path.join(folder, "junk"), "wb") as file:
         file.write(os.urandom(20_000_000))
 print("temporary", tempfile.gettempdir())

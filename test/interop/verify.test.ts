@@ -5,6 +5,8 @@ import { Cluster, ended, jsonLines } from '../processes/cluster.ts'
 import { findPython } from './programs.ts'
 
 const { path: python, skip } = findPython('torch')
+// Each of the 24 verifications starts six processes with PyTorch.
+t.setTimeout(3_600_000)
 const cluster = await Cluster.create(t, { fullSpeed: true })
 const project = join(cluster.folder, 'project')
 cpSync(new URL('verify', import.meta.url), project, { recursive: true })
