@@ -2,6 +2,9 @@ import type { Connection, MultiaddrConnection } from '@libp2p/interface'
 import { PING_PROTOCOL } from '@libp2p/ping'
 import { orAborted, UnreachableError } from '../common/index.ts'
 
+/** The size of a probe, which is larger than a jumbo frame. */
+export const PROBE_BYTES = 10 * 1024
+
 /**
  * Sends `bytes` bytes over a connection in one write and waits until the peer has sent them back. It uses libp2p's ping protocol, which
  * nodes and trainers of every release answer.

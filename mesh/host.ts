@@ -1,6 +1,6 @@
 import { noise } from '@chainsafe/libp2p-noise'
 import { type Identify, identify } from '@libp2p/identify'
-import type { Connection, Libp2p, PeerInfo, Stream, StreamMiddleware, StreamMuxerFactory } from '@libp2p/interface'
+import type { Connection, IdentifyResult, Libp2p, PeerInfo, Stream, StreamMiddleware, StreamMuxerFactory } from '@libp2p/interface'
 import { type Ping, ping } from '@libp2p/ping'
 import { tcp } from '@libp2p/tcp'
 import { yamux } from '@libp2p/yamux'
@@ -34,6 +34,7 @@ import { scaledByLoad } from './overload.ts'
 import { isLoopback, isTranslated, OwnAddresses } from './own-addresses.ts'
 import { Circuits, HOP_PROTOCOL, type RelayLimits, relayOf, STOP_PROTOCOL } from './relay/circuits.ts'
 import { RelayFallback, type RelayFallbackInit } from './relay/fallback.ts'
+import { SharedPorts } from './relay/shared-ports.ts'
 
 const MAX_CONNECTIONS = 4096
 /** The number of peers discovered on the local network that are replayed to later subscribers. */
@@ -119,8 +120,12 @@ export interface Host {
   relayOf(peer: string): string | undefined
   /** Returns what `peer` has reported on a direct connection that is still open. */
   observation(peer: string): Observation | undefined
+  /** Resolves to the address from which the peer sees an admitted connection come, or to undefined if it does not say. */
+  observedAddress(connection: Connection): Promise<Multiaddr | undefined>
   /** Lets callers that open connections of their own fall back to relays as `connect` does. */
   fallback: RelayFallback
+  /** Opens the connections of a hole punch. */
+  sharedPorts: SharedPorts
   /** Returns the certificate that a connected peer presented. */
   certificate(peer: string): CertificateChain | undefined
   /** Whether discovery on the local network is enabled. */
@@ -165,8 +170,10 @@ export async function createHost(init: HostInit): Promise<Host> {
   const peers = new Map<string, Tracked>()
   const dials = new Map<string, Promise<Connection>>()
   const observations = new WeakMap<Connection, Observation>()
+  const identifications = new WeakMap<Connection, Promise<IdentifyResult | undefined>>()
   const directConnections = (peer: string) => peers.get(peer)?.connections.filter(c => c.direct && c.status === 'open') ?? []
   const circuits = new Circuits(peer => directConnections(peer).reverse())
+  const sharedPorts = new SharedPorts()
   const peerCallbacks = new Set<Parameters<Host['onPeer']>[0]>()
   const refusedCallbacks = new Set<Parameters<Host['onRefused']>[0]>()
   const discoveredCallbacks = new Set<Parameters<Host['onDiscovered']>[0]>()
@@ -216,10 +223,19 @@ export async function createHost(init: HostInit): Promise<Host> {
     if (connection.direct && (isFirst || betweenNodes)) void identifyPeer(connection)
   }
 
+  /** Runs the identify protocol once for each connection, because a peer refuses a second request while it answers the first. */
+  function identification(connection: Connection): Promise<IdentifyResult | undefined> {
+    const answer =
+      identifications.get(connection) ??
+      libp2p.services.identify.identify(connection, { signal: AbortSignal.timeout(STREAM_TIMEOUT_MS) }).catch(() => undefined)
+    identifications.set(connection, answer)
+    return answer
+  }
+
   /** Learns which protocols a peer supports, and at which address it has reached this node or sees it. */
   async function identifyPeer(connection: Connection): Promise<void> {
     // After a failure, this node's addresses keep their order and the peer is not chosen as a relay. Neither needs a report.
-    const answer = await libp2p.services.identify.identify(connection, { signal: AbortSignal.timeout(STREAM_TIMEOUT_MS) }).catch(() => {})
+    const answer = await identification(connection)
     if (answer === undefined) return
     const { protocols, observedAddr } = answer
     const inbound = connection.direction === 'inbound'
@@ -242,7 +258,7 @@ export async function createHost(init: HostInit): Promise<Host> {
     if (known !== undefined && answer.multiaddrs.some(address => !known.includes(address.toString()))) discovered(answer)
   }
   const discovery = discovers(init) ? new LocalDiscovery(systemClock, init.isWaiting ?? (() => false), reportMove) : undefined
-  const libp2p = await startLibp2p(init, gate, own, circuits, discovery, event => discovered(event.detail))
+  const libp2p = await startLibp2p(init, gate, own, { circuits, sharedPorts }, discovery, event => discovered(event.detail))
   await gate.attach(libp2p)
   discovery?.start()
   // Otherwise the id of every unauthenticated peer would stay in libp2p's peer store. A failed deletion only leaves one entry behind.
@@ -312,7 +328,9 @@ export async function createHost(init: HostInit): Promise<Host> {
       const all = directConnections(peer).flatMap(c => observations.get(c) ?? [])
       return all.find(({ translated }) => translated) ?? all[0]
     },
+    observedAddress: async opened => (await identification(opened))?.observedAddr,
     fallback,
+    sharedPorts,
     admission: opened => gate.admission(opened),
     certificate: peer => peers.get(peer)?.certificate,
     discovers: discovery !== undefined,
@@ -359,7 +377,7 @@ async function startLibp2p(
   init: HostInit,
   gate: AdmissionGate,
   own: OwnAddresses,
-  circuits: Circuits,
+  { circuits, sharedPorts }: { circuits: Circuits; sharedPorts: SharedPorts },
   discovery: LocalDiscovery | undefined,
   onDiscovery: (event: CustomEvent<PeerInfo>) => void
 ): Promise<Libp2p<{ identify: Identify; ping: Ping }>> {
@@ -394,7 +412,8 @@ async function startLibp2p(
         ping: ping(),
         gate: (components: { registrar: Registrar }) => installMiddleware(components.registrar, gate.middleware),
         addresses: own.service,
-        circuits: circuits.service
+        circuits: circuits.service,
+        sharedPorts: sharedPorts.service
       }
     })
     // Subscribe before starting: peers answer immediately, and libp2p reports each peer only once.

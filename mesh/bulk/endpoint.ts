@@ -12,8 +12,9 @@ import {
   VersionError
 } from '../../common/index.ts'
 import { dialable } from '../dialing.ts'
-import { echo } from '../echo.ts'
+import { echo, PROBE_BYTES } from '../echo.ts'
 import type { RelayFallback } from '../relay/fallback.ts'
+import type { HolePuncher } from '../relay/hole-puncher.ts'
 import { ipOf, onlyIp } from './addresses.ts'
 import type { BulkChannel, BulkEndpoint, DataConnection, DataConnectionFactory } from './channel/channel.ts'
 import { encodeFrame, FrameType, RefuseReason } from './channel/frames.ts'
@@ -30,8 +31,7 @@ import {
   MAX_CANDIDATES,
   MAX_PENDING,
   MAX_PENDING_PER_PEER,
-  PENDING_TIMEOUT_MS,
-  PROBE_BYTES
+  PENDING_TIMEOUT_MS
 } from './limits.ts'
 import { connectIncomingPipe, DataConnectionListener, openDataConnection, outgoingPipe } from './transports/tcp/data-connection.ts'
 import { StreamPipe } from './transports/tcp/stream-pipe.ts'
@@ -46,13 +46,15 @@ export interface BulkEndpointOptions extends KeepaliveOptions {
   admitted?(connection: Connection): Promise<unknown>
   /** Reaches peers behind NAT through relays. Pass a mesh host's `fallback`. @default direct connections only */
   fallback?: RelayFallback
+  /** Tries to replace a relayed connection with a direct one before a channel opens on it. @default it stays relayed */
+  puncher?: HolePuncher
   /** Whether channels move from their libp2p stream to data connections (see `transports/tcp/data-connection.ts`). @default true */
   lanes?: boolean
   /** The transports to prefer to the stream (see {@link availableTransports}). @default none */
   transports?: readonly FastTransport[]
   /** Called when a channel changes its transport. `reason` says why a faster transport was abandoned. */
   onTransportChange?(peer: string, kind: BulkChannel['kind'], reason?: Error): void
-  /** Receives a warning when a data connection cannot be established. */
+  /** Is told how a channel crosses a NAT, and warned when a data connection cannot be established. */
   logger?: Logger
   /** The first and last port on which to accept data connections. @default any free port */
   ports?: readonly [number, number]
@@ -187,10 +189,16 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
 
   decided(peer: string, wire: Wire): void {
     this.#forget(wire)
-    const relayed = this.#connections.get(wire)?.direct === false
-    if (relayed) this.#relayed.set(peer, wire)
-    const lanes = this.#options.lanes !== false && !relayed
-    const ip = ipOf(this.#connections.get(wire)?.remoteAddr)
+    const { logger = silentLogger, fallback, puncher } = this.#options
+    const connection = this.#connections.get(wire)!
+    const relayed = connection.direct === false
+    const punched = puncher?.isPunched(connection) ?? false
+    if (relayed) {
+      this.#relayed.set(peer, wire)
+      logger.info(`the channel to ${peer} runs through a relay`)
+    } else if (punched) logger.info(`the channel to ${peer} is direct, by hole punching`)
+    const lanes = this.#options.lanes !== false && !relayed && !punched
+    const ip = ipOf(connection.remoteAddr)
     const giveUp = () => {
       if (this.#factories.get(peer)?.upgrade === upgrade) this.#factories.delete(peer)
     }
@@ -198,7 +206,6 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
       if (!lanes || !ip) return
       connectIncomingPipe(ip, offer).then(wire.receiveOver.bind(wire), async error => {
         giveUp()
-        const { logger = silentLogger, fallback } = this.#options
         if (wire.ended) return
         if (await fallback?.hasRelays(peer))
           logger.info(`gradients from ${peer} arrive without a data connection, because it is behind NAT`)
@@ -251,7 +258,9 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
 
   async dial(peer: string, candidates: string[], attempt: number, signal: AbortSignal, dialer: Dialer): Promise<void> {
     await this.#registered
-    const connection = await this.#open(peer, parseCandidates(peer, candidates), signal)
+    const { puncher } = this.#options
+    const opened = await this.#open(peer, parseCandidates(peer, candidates), signal)
+    const connection = opened.direct || puncher === undefined ? opened : await puncher.replace(opened, signal)
     this.#dialed.add(connection)
     let accepted = false
     try {

@@ -64,9 +64,6 @@ export const HEARTBEAT_INTERVAL_MS = 3_000
  */
 export const STALL_TIMEOUT_MS = 10_000
 
-/** The size of a probe, which is larger than a jumbo frame. */
-export const PROBE_BYTES = 10 * 1024
-
 /** How long the peer has to establish an offered data connection. */
 export const DATA_CONNECTION_TIMEOUT_MS = 15_000
 

@@ -1,36 +1,11 @@
 // starts processes
-import { execFileSync } from 'node:child_process'
 import { join } from 'node:path'
-import t, { type Test } from 'tap'
+import t from 'tap'
 import type { JobStatus } from '../../actors/training/index.ts'
 import { BACKGROUND_BATCH_TIME_MS, Cluster, type ClusterNode, ended, spec, until, Watch } from '../processes/cluster.ts'
 import { type Host, Network, networkUnavailable } from './network.ts'
 
 t.setTimeout(800_000)
-
-/** Adds a home router to the network, and returns a host behind it. The router masquerades and silently drops what it has not asked for. */
-function addHostBehindNat(t: Test, network: Network, name: string, subnet: string): Host {
-  const router = network.addHost(`${name}-router`)
-  const namespace = `${router.namespace}-home`
-  const address = `${subnet}.2`
-  const ip = (command: string) => execFileSync('ip', command.split(' '))
-  ip(`netns add ${namespace}`)
-  t.teardown(() => ip(`netns delete ${namespace}`))
-  ip(`link add eth0 netns ${namespace} type veth peer name home netns ${router.namespace}`)
-  ip(`-n ${router.namespace} address add ${subnet}.1/24 dev home`)
-  ip(`-n ${router.namespace} link set home up`)
-  ip(`-n ${namespace} address add ${address}/24 dev eth0`)
-  for (const device of ['lo', 'eth0']) ip(`-n ${namespace} link set ${device} up`)
-  ip(`-n ${namespace} route add default via ${subnet}.1`)
-  const rules = `table ip router {
-    chain translate { type nat hook postrouting priority 100; oifname eth0 masquerade; }
-    chain forward { type filter hook forward priority 0; iifname eth0 ct state new drop; }
-    chain input { type filter hook input priority 0; iifname eth0 ct state new drop; }
-  }\n`
-  const configure = 'echo 1 > /proc/sys/net/ipv4/ip_forward && nft "$0"'
-  execFileSync('ip', ['netns', 'exec', router.namespace, 'sh', '-c', configure, rules])
-  return { name, namespace, address, enter: router.enter.with(3, namespace).with(-1, name) }
-}
 
 const deaths = { allreduce: 'is killed', gossip: 'loses power' }
 
@@ -40,7 +15,11 @@ for (const [strategy, death] of Object.entries(deaths)) {
     const network = new Network(t)
     const cluster = await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS })
     const publicHosts = [network.addHost('east'), network.addHost('west')]
-    const homeHosts = [addHostBehindNat(t, network, 'ann', '192.168.1'), addHostBehindNat(t, network, 'bob', '192.168.2')]
+    // Random ports defeat hole punching, so the two homes depend on a relay.
+    const homeHosts = [
+      network.addHome('ann', '192.168.1', { randomPorts: true }),
+      network.addHome('bob', '192.168.2', { randomPorts: true })
+    ]
     const start = (host: Host) => cluster.join(host.name, ['--fabric', 'stream', '--no-mdns'], host)
     const first = await start(publicHosts[0]!)
     const [second, ann, bob] = (await Promise.all([publicHosts[1]!, ...homeHosts].map(start))) as [ClusterNode, ClusterNode, ClusterNode]

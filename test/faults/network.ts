@@ -10,6 +10,14 @@ export interface Host extends Machine {
   namespace: string
 }
 
+/** How a home router differs from the usual one, which keeps source ports and silently drops what it has not asked for. */
+export interface Router {
+  /** It maps each connection to a random port. */
+  randomPorts?: boolean
+  /** It answers an unexpected connection with a reset. */
+  refuses?: boolean
+}
+
 function run(program: string, args: string[], input?: string): void {
   execFileSync(program, args, { input, stdio: ['pipe', 'ignore', 'pipe'] })
 }
@@ -30,12 +38,14 @@ export class Network {
   readonly #prefix = `gm-${randomBytes(4).toString('hex')}`
   readonly #switch = `${this.#prefix}-switch`
   readonly #hosts: Host[] = []
+  readonly #homes: string[] = []
 
   /** Creates an empty network, which is deleted when the test ends. */
   constructor(t: { teardown(cleanUp: () => void): void }) {
     run('ip', ['netns', 'add', this.#switch])
     t.teardown(() => {
-      for (const namespace of [...this.#hosts.map(host => host.namespace), this.#switch]) run('ip', ['netns', 'delete', namespace])
+      const namespaces = [...this.#homes, ...this.#hosts.map(host => host.namespace), this.#switch]
+      for (const namespace of namespaces) run('ip', ['netns', 'delete', namespace])
     })
     run('ip', ['-n', this.#switch, 'link', 'add', 'lan', 'up', 'type', 'bridge', 'mcast_snooping', '0'])
   }
@@ -55,6 +65,36 @@ export class Network {
     for (const device of ['lo', 'eth0']) run('ip', ['-n', namespace, 'link', 'set', device, 'up'])
     run('ip', ['-n', namespace, 'route', 'add', 'default', 'dev', 'eth0'])
     return host
+  }
+
+  /** Adds a router that masquerades, and returns a host behind it. @param subnet - the first three numbers of the host's address */
+  addHome(name: string, subnet: string, { randomPorts = false, refuses = false }: Router = {}): Host {
+    const router = this.addHost(`${name}-router`)
+    const namespace = `${router.namespace}-home`
+    const address = `${subnet}.2`
+    const ip = (command: string) => run('ip', command.split(' '))
+    ip(`netns add ${namespace}`)
+    this.#homes.push(namespace)
+    ip(`link add eth0 netns ${namespace} type veth peer name home netns ${router.namespace}`)
+    ip(`-n ${router.namespace} address add ${subnet}.1/24 dev home`)
+    ip(`-n ${router.namespace} link set home up`)
+    ip(`-n ${namespace} address add ${address}/24 dev eth0`)
+    for (const device of ['lo', 'eth0']) ip(`-n ${namespace} link set ${device} up`)
+    ip(`-n ${namespace} route add default via ${subnet}.1`)
+    const rules = `table ip router {
+      chain translate { type nat hook postrouting priority 100; oifname eth0 masquerade ${randomPorts ? 'fully-random' : ''}; }
+      chain forward { type filter hook forward priority 0; iifname eth0 ct state new drop; }
+      chain input { type filter hook input priority 0; iifname eth0 ct state new ${refuses ? 'accept' : 'drop'}; }
+    }\n`
+    run('ip', ['netns', 'exec', router.namespace, 'sh', '-c', 'echo 1 > /proc/sys/net/ipv4/ip_forward && nft "$0"', rules])
+    return { name, namespace, address, enter: router.enter.with(3, namespace).with(-1, name) }
+  }
+
+  /** Returns the kernel's counts of the bytes that a host's interface has received and sent, including all headers. */
+  traffic(host: Host): { received: number; sent: number } {
+    const output = execFileSync('ip', ['-n', host.namespace, '-json', '-statistics', 'link', 'show', 'eth0'], { encoding: 'utf8' })
+    const [{ stats64 }] = JSON.parse(output)
+    return { received: stats64.rx.bytes, sent: stats64.tx.bytes }
   }
 
   /**

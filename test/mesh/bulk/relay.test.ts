@@ -2,14 +2,17 @@ import { randomBytes } from 'node:crypto'
 import { once } from 'node:events'
 import { type AddressInfo, createServer } from 'node:net'
 import { join } from 'node:path'
+import { encode } from '@ipld/dag-cbor'
 import { multiaddr } from '@multiformats/multiaddr'
 import t, { type Test } from 'tap'
+import { MalformedError, silentLogger } from '../../../common/index.ts'
 import { writeKeyFile } from '../../../mesh/admission/index.ts'
 import { createBulkEndpoint } from '../../../mesh/bulk/index.ts'
 import type { Host } from '../../../mesh/host.ts'
-import type { RelayLimits } from '../../../mesh/index.ts'
+import { createIdentity, HolePuncher, type RelayLimits } from '../../../mesh/index.ts'
 import { isTranslated } from '../../../mesh/own-addresses.ts'
-import { admittedBy, failure, folder, host, newAuthority, node, together, until } from '../fixtures.ts'
+import { decodeAddress, encodeAddress } from '../../../mesh/relay/punch-messages.ts'
+import { admittedBy, failure, folder, host, newAuthority, node, recorder, together, until } from '../fixtures.ts'
 
 /** Returns the addresses of a server that closes every connection, as the router of a host behind NAT might. */
 async function closedDoor(t: Test): Promise<string[]> {
@@ -33,8 +36,8 @@ async function withRelay(t: Test, limits: RelayLimits = {}) {
   return { relay, relaysOf, member, door: await closedDoor(t) }
 }
 
-function endpointOn(t: Test, host: Host) {
-  const endpoint = createBulkEndpoint(host.libp2p, { admitted: host.admission, fallback: host.fallback })
+function endpointOn(t: Test, host: Host, puncher?: HolePuncher) {
+  const endpoint = createBulkEndpoint(host.libp2p, { admitted: host.admission, fallback: host.fallback, puncher })
   endpoint.allow(() => true)
   t.teardown(() => endpoint.close())
   return endpoint
@@ -61,12 +64,62 @@ t.test('a channel is direct if either side can dial, whichever has the lower id 
   const { member, door } = await withRelay(t)
   for (const order of [1, -1]) {
     const [hidden, open] = [await member(), await member()].sort((a, b) => (a.peer < b.peer ? order : -order)) as [Host, Host]
-    const [inside, outside] = [endpointOn(t, hidden), endpointOn(t, open)]
+    const log = recorder()
+    const inside = endpointOn(t, hidden, await HolePuncher.start(hidden, log))
+    const outside = endpointOn(t, open, await HolePuncher.start(open, log))
     const inwards = outside.connect(hidden.peer, door)
-    await until(() => hidden.libp2p.getConnections().some(c => c.streams.some(s => s.protocol.includes('bulk'))), 'a relayed stream')
+    await until(() => hidden.libp2p.getConnections().some(c => c.streams.some(s => s.protocol?.includes('punch'))), 'a relayed stream')
     await Promise.all([inwards, inside.connect(open.peer, open.addresses())])
     t.same([inside.isRelayed(open.peer), outside.isRelayed(hidden.peer)], [false, false])
+    t.same(log.lines, [], 'no punch was tried')
   }
+})
+
+t.test('a channel stays relayed if the peer cannot punch, or if the punch fails', async t => {
+  const { relay, member, door } = await withRelay(t)
+  const [a, older, b] = [await member(), await member(), await member()]
+  const log = recorder()
+  const ours = endpointOn(t, a, await HolePuncher.start(a, log))
+  // On the loopback interface, each attempt is refused before the other side can make its own.
+  const others = [
+    { peer: older.peer, endpoint: endpointOn(t, older), reason: 'its release cannot do that' },
+    { peer: b.peer, endpoint: endpointOn(t, b, await HolePuncher.start(b, silentLogger)), reason: 'no connection got through the NATs' }
+  ]
+  // A peer answers only once a dial of its own has failed.
+  for (const other of [older, b]) await other.connect(a.peer, door).then(connection => connection.close())
+  for (const { peer, endpoint, reason } of others) {
+    await ours.connect(peer, door)
+    t.same([ours.isRelayed(peer), endpoint.isRelayed(a.peer)], [true, true])
+    t.match(log.lines.splice(0), [`info hole punching to ${peer} failed: ${reason}`])
+  }
+  await until(() => relay.libp2p.getConnections().length === 3, 'the connections to the introducer are closed')
+})
+
+t.test('an introducer reports an address to members only', async t => {
+  const { relay, member } = await withRelay(t)
+  const observedBy = async (asker: Host) => {
+    const { connection, port } = await asker.sharedPorts.reserve(multiaddr(relay.addresses()[0]), AbortSignal.timeout(60_000))
+    await asker.admission(connection).catch(() => {})
+    return { observed: (await asker.observedAddress(connection))?.toString(), port }
+  }
+  const { observed, port } = await observedBy(await member())
+  t.match(observed, `/ip4/127.0.0.1/tcp/${port}`)
+  t.equal((await observedBy(await host(t, newAuthority()))).observed, undefined)
+})
+
+t.test('a peer can ask for a punch only to an IP address, and under its own id', async t => {
+  const [peer, other] = [createIdentity().peer, createIdentity().peer]
+  for (const address of ['/ip4/203.0.113.9/tcp/40000', '/ip6/2001:db8::9/tcp/1']) {
+    t.equal(decodeAddress(encodeAddress(multiaddr(`${address}/p2p/${other}`)), peer).toString(), `${address}/p2p/${peer}`)
+  }
+  const invalid = [
+    { ip: 'example.com', port: 1 },
+    { ip: '203.0.113.9/tcp/1', port: 1 },
+    { ip: '203.0.113.9', port: 0 },
+    { ip: '203.0.113.9', port: 65_536 },
+    {}
+  ]
+  for (const message of invalid) t.throws(() => decodeAddress(encode(message), peer), MalformedError)
 })
 
 t.test('a relay keeps to its number of connections, and serves members only', async t => {

@@ -1,7 +1,7 @@
 import { multiaddr } from '@multiformats/multiaddr'
 import { type Logger, systemClock } from '../../../../common/index.ts'
 import { availableTransports, createBulkEndpoint } from '../../../../mesh/bulk/index.ts'
-import { createHost, type createIdentity, savedAuthority } from '../../../../mesh/index.ts'
+import { createHost, type createIdentity, HolePuncher, savedAuthority } from '../../../../mesh/index.ts'
 import { answerOf } from '../../trusted-network.ts'
 import type { TrainerInit } from '../definition.ts'
 import { offerAnswer, offerBuckets, offerUpdateKinds } from './ask-peers.ts'
@@ -23,12 +23,14 @@ export async function openEndpoint(init: TrainerInit, identity: ReturnType<typeo
       createHost({ authority, listen: all, announce, logger, relaysOf, checkChain: chain => node.verify(chain) })
     )
   const host = await onFreePort(addresses, bulkPorts?.endpoints ?? [0, 0], listening)
+  const puncher = await HolePuncher.start(host, logger)
   relays.start(host)
   const bound = host.listening().map(address => multiaddr(address))
   const transports = await availableTransports(fabrics, logger, bound)
   const endpoint = createBulkEndpoint(host.libp2p, {
     admitted: connection => host.admission(connection),
     fallback: host.fallback,
+    puncher,
     listening: bound,
     transports,
     logger,
