@@ -278,8 +278,8 @@ class Job:
         return [other for other in gather(value, Evaluators(group[0], index, group[1])) if other is not None]
 
     def from_main(self, value: Any) -> Any:
-        """For the adapters: returns the main trainer's value between two steps, or this trainer's own after a failure."""
-        return next(iter(self.gather(value if self.is_main else None)), value)
+        """For the adapters: returns the main trainer's value between two steps, or its own if it has no connection to that one."""
+        return next((other for other in self.gather(value if self.is_main else None) if other is not None), value)
 
     def replace_result(self) -> None:
         """For the adapters: makes the module's present weights the run's model, in the code after the last epoch."""
