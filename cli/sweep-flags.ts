@@ -44,12 +44,14 @@ export function withPoint<Flags extends { scriptArgs?: string[] }>(
 ): { flags: Flags; text: string } {
   const flags = { ...given } as Record<string, unknown>
   const words: string[] = []
-  const scriptWords: string[] = []
+  // Arguments with placeholders make sense only as a whole.
+  const isTemplate = Object.keys(point).some(name => hasPlaceholder(given.scriptArgs ?? [], name))
+  let scriptWords = isTemplate ? given.scriptArgs! : []
   for (const [name, value] of Object.entries(point)) {
     const args = flags['scriptArgs'] as string[] | undefined
     if (args !== undefined && (hasPlaceholder(given.scriptArgs!, name) || !isScriptFlag(name))) {
       flags['scriptArgs'] = withArgument(args, name, value)
-      scriptWords.push(...(hasPlaceholder(args, name) ? [`${name}=${value}`] : withArgument([], name, value)).map(quote))
+      scriptWords = withArgument(scriptWords, name, value)
       continue
     }
     const { option, key } = optionOf(options, name)
@@ -65,7 +67,7 @@ export function withPoint<Flags extends { scriptArgs?: string[] }>(
     } else if (value === 'false') delete flags[attribute]
     else throw new InvalidParametersError(`--vary ${name} takes true and false, not '${value.slice(0, 100)}'`)
   }
-  return { flags: flags as Flags, text: [...words, ...(scriptWords.length > 0 ? ['--', ...scriptWords] : [])].join(' ') }
+  return { flags: flags as Flags, text: [...words, ...(scriptWords.length > 0 ? ['--', ...scriptWords.map(quote)] : [])].join(' ') }
 }
 
 /** Whether a name such as `seed` or `strategy-option.h` is a flag of `mesh train` that applies to a script. */

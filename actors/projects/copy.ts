@@ -46,7 +46,7 @@ export function withLocalPaths(args: readonly string[], { origin, cwd }: { origi
 export async function warnOfStaleFiles({ source, cwd }: ProjectCopy, log: Log): Promise<void> {
   if (cwd === source) return
   const stale: string[] = []
-  for (const { path, type, bytes } of await listFolder(source, ({ path }) => !/(\.py|__pycache__)$/.test(path))) {
+  for (const { path, type, bytes } of await listFolder(source, ({ path }) => !/(\.py|__pycache__|\.gitignore)$/.test(path))) {
     if (type !== 'file') continue
     const found = await stat(join(cwd, path)).catch(() => undefined)
     const isSame = found?.size === bytes && (await readFile(join(cwd, path))).equals(await readFile(join(source, path)))

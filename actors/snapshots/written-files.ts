@@ -120,8 +120,9 @@ export class WrittenFiles {
       const [kind, file] = [record[0], record.slice(1)]
       if (kind === 'o') this.#leaveOut(file, OUTSIDE_PROJECT)
       if (kind === 'o' || cwd === source || !file.startsWith(join(cwd, '/'))) continue
-      // The job's own folder may be inside the project.
-      if (file.startsWith(`${dirname(this.#journal)}/`)) continue
+      // The job's own folder may be inside the project. A stand-in for the project is inside the job's folder instead.
+      const jobFolder = join(dirname(this.#journal), '/')
+      if (file.startsWith(jobFolder) && !cwd.startsWith(jobFolder)) continue
       const parts = relative(cwd, file).split('/')
       if (parts.some(part => UNMENTIONED.test(part))) continue
       const levels = kind === 't' ? Number.POSITIVE_INFINITY : Number(kind === 'd')

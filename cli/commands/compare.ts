@@ -17,6 +17,7 @@ interface CompareFlags extends Partial<Omit<ExperimentSettings, 'score' | 'targe
   higherIsBetter?: boolean
   target?: number
   vary?: string[]
+  strategyOption?: string[]
   preset?: string
   strategy?: string[]
   delay?: string[]
@@ -41,6 +42,7 @@ export function compareCommand(context: Context): Command {
     .flag('--preset <name>', 'run a built-in comparison (see --list)', text)
     .option('--list', 'list the presets')
     .list('--strategy <name|file>', 'a strategy to compare, or a plug-in (docs/research/plugins.md); may be repeated', text)
+    .list('--strategy-option <key=value>', 'set an option of every strategy that has it, such as h=20; may be repeated', text)
     .list('--delay <model>', 'a delay model, such as constant or straggler:5; may be repeated', text)
     .flag('--seeds <n>', 'number of seeds per strategy and delay model (default: 5, or 3 for a script)', integer(1, 1000))
     .flag('--python <path>', 'the Python interpreter that runs a script', text)
@@ -167,12 +169,12 @@ async function experimentFrom(context: Context, file: string | undefined, flags:
   )
 }
 
-function varyOf({ vary }: CompareFlags): ExperimentSettings['vary'] {
-  const entries = vary?.map(parseDimension).map(dimension => {
+function varyOf({ vary = [], strategyOption = [] }: CompareFlags): ExperimentSettings['vary'] {
+  const entries = [...vary, ...strategyOption.map(option => `strategy-option.${option}`)].map(parseDimension).map(dimension => {
     if ('values' in dimension) return [dimension.name, dimension.values]
     throw new InvalidParametersError(`--vary ${dimension.name}: a comparison takes a list of values; mesh sweep searches a range`)
   })
-  return entries && Object.fromEntries(entries)
+  return entries.length === 0 ? undefined : Object.fromEntries(entries)
 }
 
 function nameOf({ label, delay, condition = delay, seed, lr, args, choice = {}, purpose }: RunSpec): string {

@@ -9,7 +9,7 @@ import { checkInputs } from './inputs.ts'
 import { MESH_ASSUMPTIONS, MESH_NOTE, type MeshOptions, place, runOnMesh } from './mesh/mesh-runs.ts'
 import { deviceFor, realRun } from './real-run.ts'
 import { type CompareInit, type Comparison, runComparison } from './runner.ts'
-import { parallelScripts, profileScript } from './script.ts'
+import { longRoundWarnings, parallelScripts, profileScript } from './script.ts'
 import type { Experiment, ExperimentSettings } from './types.ts'
 import { machineHere, versionsHere } from './versions.ts'
 
@@ -54,8 +54,8 @@ export async function compare(settings: ExperimentSettings, options: CompareOpti
   const largest = Math.max(...experiment.strategies.map(({ trainers = experiment.trainers }) => trainers))
   if (python !== undefined) {
     const profile = await profileScript(experiment, { python, digest: versions.data, out: resolve(out), signal })
-    for (const warning of profile.warnings) options.warn?.(warning)
     experiment = { ...experiment, batch: profile.batch, samples: profile.samples, computeMs: experiment.computeMs || profile.computeMs }
+    for (const warning of [...profile.warnings, ...longRoundWarnings(experiment)]) options.warn?.(warning)
     jobs = options.jobs ?? parallelScripts(profile, largest, jobs)
   }
   const device = experiment.mode === 'real' && mesh === undefined ? await deviceFor(largest, embed, signal) : besideReal ? 'cpu' : undefined

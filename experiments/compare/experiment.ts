@@ -96,7 +96,8 @@ export function loadExperiment(
   const settings = 'file' in source ? readExperimentFile(source.file, source.cwd) : presetSettings(source.preset)
   const scores = [settings['score'], overrides.score].map(score => (typeof score === 'string' ? { name: score } : score))
   const score = scores.every(isRecord) ? { score: { ...scores[0], ...scores[1] } } : {}
-  return experimentOf({ ...settings, ...defined(overrides), ...score }, 'file' in source ? source.file : `preset ${source.preset}`)
+  const vary = isRecord(settings['vary']) ? { vary: { ...settings['vary'], ...overrides.vary } } : {}
+  return experimentOf({ ...settings, ...defined(overrides), ...score, ...vary }, 'file' in source ? source.file : `preset ${source.preset}`)
 }
 
 function presetSettings(name: string): Record<string, unknown> {

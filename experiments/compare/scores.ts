@@ -2,7 +2,7 @@
 import { InvalidParametersError, nearest } from '../../common/index.ts'
 import { TRAINING_LOSS } from '../simulator/index.ts'
 import { isComparable } from './summary.ts'
-import { timeToTarget } from './target.ts'
+import { reaches, timeToTarget } from './target.ts'
 import type { Experiment, LoggedPoint, Point, RunResult, Runs, ScoreTarget } from './types.ts'
 
 /** A series with more points is taken for a value of each step, which is too noisy to be compared without averaging. */
@@ -45,8 +45,18 @@ export function withScores(experiment: Experiment, runs: Runs): { experiment: Ex
   const finals = results.flatMap(run => (isComparable(run) ? (run.score ?? []) : []))
   const worst = finals.length === 0 ? 0 : (measure.higherIsBetter ? Math.min : Math.max)(...finals)
   const target: ScoreTarget = { ...measure, score: experiment.score?.target ?? worst }
-  const timed = results.map(run => ({ ...run, timeToTarget: timeToTarget(run.points, target) }))
+  const timed = results.map(run => ({ ...run, timeToTarget: timeToTarget(sinceLastMiss(run.points, target), target) }))
   return { experiment: { ...experiment, target }, runs: { ...runs, results: timed } }
+}
+
+/** One replica's value may touch the target early and lose it again, so only the last crossing counts. */
+function sinceLastMiss(points: Point[], target: ScoreTarget): Point[] {
+  return points.slice(
+    Math.max(
+      0,
+      points.findLastIndex(point => !reaches(point, target))
+    )
+  )
 }
 
 function measureOf({ score = {} }: Experiment, results: readonly RunResult[]): Omit<ScoreTarget, 'score'> {
@@ -60,8 +70,11 @@ function measureOf({ score = {} }: Experiment, results: readonly RunResult[]): O
   return { name, higherIsBetter: score.higherIsBetter ?? (name === reported?.name && reported.higherIsBetter) }
 }
 
+/** Those of a validation come first. */
 export function loggedNames(results: readonly RunResult[]): string[] {
-  return [...new Set(results.flatMap(run => Object.keys(run.logged ?? {})))]
+  const names = [...new Set(results.flatMap(run => Object.keys(run.logged ?? {})))]
+  const isValidation = (name: string) => Number(/^(e?val|test)/i.test(name))
+  return names.sort((a, b) => isValidation(b) - isValidation(a))
 }
 
 function withScore(run: RunResult, name: string): RunResult {

@@ -7,8 +7,8 @@ import type { JobSpec } from '../../actors/training/service-types.ts'
 import { OpenedScript } from '../../actors/training/simulation.ts'
 import { writeAtomicallySync } from '../../disk/index.ts'
 import { makeFolder } from '../../mesh/state/index.ts'
-import { scriptWorkload } from '../simulator/index.ts'
-import { runOf } from './runs.ts'
+import { scriptWorkload, strategyNamed } from '../simulator/index.ts'
+import { runOf, STRATEGY_OPTION } from './runs.ts'
 import { startingChoice } from './tuning.ts'
 import type { Experiment, RunSpec } from './types.ts'
 
@@ -77,8 +77,11 @@ export async function profileScript(
   const path = join(out, PROFILE_FILE)
   const stored = readProfile(path)
   if (stored?.key === key) return stored.profile
-  const script = await OpenedScript.open({ spec: scriptJobOf(spec), python, signal })
-  const profile = await timeSteps(script, experiment.trainers, signal).finally(() => script.close())
+  const warnings = new Set<string>()
+  const log = (level: string, lines: string[]) => void (level === 'warn' && warnings.add(lines.join(' ')))
+  const script = await OpenedScript.open({ spec: scriptJobOf(spec), python, log, signal })
+  const timed = await timeSteps(script, experiment.trainers, signal).finally(() => script.close())
+  const profile = { ...timed, warnings: [...script.warnings, ...warnings] }
   makeFolder(out)
   writeAtomicallySync(path, [`${JSON.stringify({ key, profile })}\n`], { flush: 'nothing' })
   return profile
@@ -93,8 +96,8 @@ function readProfile(path: string): { key?: string; profile: ScriptProfile } | u
   }
 }
 
-async function timeSteps(script: OpenedScript, trainers: number, signal: AbortSignal): Promise<ScriptProfile> {
-  const { samples, stepSamples, epochSamples, epochSteps, warnings, first } = script
+async function timeSteps(script: OpenedScript, trainers: number, signal: AbortSignal): Promise<Omit<ScriptProfile, 'warnings'>> {
+  const { samples, stepSamples, epochSamples, epochSteps, first } = script
   const batch = Math.ceil(stepSamples / trainers)
   const workload = scriptWorkload({ script, strategy: { synchronous: true, rounds: true }, hasChurn: false })
   const work = workload.open()
@@ -120,9 +123,19 @@ async function timeSteps(script: OpenedScript, trainers: number, signal: AbortSi
     batch,
     computeMs,
     parameters: first.engine.layout.total,
-    isOnGpu: first.engine.resident?.digest !== undefined,
-    warnings
+    isOnGpu: first.engine.resident?.digest !== undefined
   }
+}
+
+/** Warns of each variant whose trainers would exchange their models at most twice. */
+export function longRoundWarnings({ strategies, samples, batch, trainers }: Experiment): string[] {
+  const steps = Math.ceil(samples / (batch * trainers))
+  return strategies.flatMap(({ label, strategy: name, options, vary = {} }) => {
+    const strategy = strategyNamed(name)
+    const h = strategy.localSteps?.(strategy.create(options)) ?? 1
+    if (2 * h < steps || h === 1 || `${STRATEGY_OPTION}h` in vary) return []
+    return `${label} merges its replicas every ${h} steps, but the script takes only ${steps}; pass a lower --strategy-option h=N`
+  })
 }
 
 /** Returns how many simulations of a script fit on this machine at once. Those on a GPU would all use the same one. */

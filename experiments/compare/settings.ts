@@ -82,7 +82,7 @@ export function parseVary(value: unknown, name: string): Record<string, Value[]>
 
 /**
  * Gives each variant the values of the experiment's `vary` that apply to it. A strategy's option applies to those that have it, unless
- * they set it themselves.
+ * they set it themselves. With a single value it is simply set.
  *
  * @throws InvalidParametersError if a setting applies to no variant, or a strategy refuses one of its values
  */
@@ -99,8 +99,13 @@ export function withVaried(variants: Variant[], shared: Record<string, Value[]>,
     !(key.startsWith(STRATEGY_OPTION) && Object.hasOwn(variant.options, key.slice(STRATEGY_OPTION.length))) &&
     values.some(value => refusalOf(variant, key, value) === undefined)
   const unused = Object.entries(shared).find(entry => !variants.some(variant => applies(variant, entry)))
-  if (unused !== undefined)
-    throw new InvalidParametersError(`${name}: no strategy takes the values of '${unused[0]}' that are to be varied`)
+  if (unused !== undefined) {
+    const [key, [value]] = unused
+    const refusal = variants.map(variant => refusalOf(variant, key, value!)).findLast(error => error instanceof Error)
+    throw new InvalidParametersError(
+      `${name}: no strategy takes the values of '${key}'${refusal === undefined ? '' : `; ${refusal.message}`}`
+    )
+  }
   return variants.map(variant => {
     const vary = { ...Object.fromEntries(Object.entries(shared).filter(entry => applies(variant, entry))), ...variant.vary }
     for (const [key, values] of Object.entries(vary)) {
@@ -112,6 +117,13 @@ export function withVaried(variants: Variant[], shared: Record<string, Value[]>,
       const [refusal] = values.flatMap(value => refusalOf(variant, key, value) ?? [])
       if (refusal !== undefined) throw refusal
     }
-    return Object.keys(vary).length === 0 ? variant : { ...variant, vary }
+    const options = { ...variant.options }
+    for (const [key, [value, ...others]] of Object.entries(vary)) {
+      if (others.length > 0 || !key.startsWith(STRATEGY_OPTION)) continue
+      options[key.slice(STRATEGY_OPTION.length)] = value!
+      delete vary[key]
+    }
+    const { vary: _, ...rest } = variant
+    return { ...rest, options, ...(Object.keys(vary).length > 0 && { vary }) }
   })
 }

@@ -59,7 +59,13 @@ t.test('a script', { ...options }, async t => {
     const [best, other] = rowsOf(read('runs/sweep/results.csv'))
     isClose(t, best!.score, -(await reference('allreduce', '--lr', '0.05')), 'the best trial')
     t.match(other, { state: 'pruned', steps: '6' })
+    t.equal(readFileSync(join(best!.out!, 'project-files/notes.txt'), 'utf8'), 'minetrained')
     t.equal(read('notes.txt'), 'mine')
+  })
+
+  await t.test("Hugging Face's Trainer logs and learns under gossip", { ...options, skip: findPython('transformers').skip }, async t => {
+    const [row] = await compare('hf', { script: 'hf.py', score: 'eval_accuracy', strategies: ['gossip'] })
+    t.ok(Number(row!.score) > 0.9, `the accuracy is ${row!.score}`)
   })
 
   await t.test('a mistake in an outer rule is reported with its line', { ...options }, async t => {

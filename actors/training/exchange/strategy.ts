@@ -302,6 +302,8 @@ export interface ExchangeStrategy<S = unknown> {
   counts?(state: S): Range | undefined
   /** For asynchronous strategies: how many gradients make up one model update when `trainers` trainers take part. @default 1 */
   gathers?(state: S, trainers: number): number
+  /** The number of steps between two exchanges of a parameter, if the strategy fixes that. @default 1 */
+  localSteps?(state: S): number
   /** Handles one event. It updates `state` in place and returns the effects to run. */
   step(state: S, event: StrategyEvent, env: Env): StrategyEffect[]
   /** Whether this trainer has nothing in flight and owes nothing, so that its parameters and push-sum weight may be read as final. */

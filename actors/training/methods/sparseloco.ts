@@ -48,6 +48,7 @@ export const sparseloco: ExchangeStrategy<{ options: Options; session?: Session 
   name: NAME,
   synchronous: true,
   rounds: true,
+  localSteps: ({ options }) => options.h,
   privateState: true,
   needsShapes: true,
 

@@ -67,6 +67,7 @@ export const streamingDiloco: ExchangeStrategy<{ options: Options; session?: Ses
   privateState: true,
 
   create: options => ({ options: parseOptions(options) }),
+  localSteps: ({ options }) => options.period * options.fragments,
 
   arenas({ options }, group) {
     const layout = layoutOf(options, group)

@@ -174,6 +174,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     rounds: true,
     stateArrays,
     counts: countsOf,
+    localSteps: ({ h }) => h,
 
     create(options) {
       const state = new RoundsState(outer, options)

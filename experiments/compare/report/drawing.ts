@@ -61,7 +61,7 @@ export function lines(
     type: 'quantitative',
     title: x,
     scale: { type: logX ? 'log' : 'linear', nice: !logX },
-    axis: { format: '~s', labelExpr: "datum.value === 0 ? '0' : datum.label", labelOverlap: true }
+    axis: { format: '~s', labelExpr: "datum.value < 1 ? format(datum.value, '~g') : datum.label", labelOverlap: true }
   }
   const yScale = logY ? { type: 'log', nice: false } : { type: 'linear', ...(fromZero ? { domainMin: 0 } : { zero: false }) }
   const ticks = logY ? roundTicks(Math.min(...values.map(v => v.low)), Math.max(...values.map(v => v.high))) : undefined

@@ -99,7 +99,7 @@ function scoreFigure(experiment: Experiment, cells: readonly Cell[], { axis, tit
 /** @param log - whether the x axis is logarithmic, in which case points at 0 are dropped */
 function curves(cells: readonly Cell[], axis: Axis, log: boolean, value: (point: Point) => number | undefined) {
   return cells.flatMap(cell =>
-    curve(cell, axis, value)
+    curve(cell, axis, point => (log && point[axis] === 0 ? undefined : value(point)))
       .filter(p => !log || p.x > 0)
       .map(({ x, ...rest }) => ({ strategy: cell.label, delay: cell.delay, x: x * scaleOf[axis], ...rest }))
   )

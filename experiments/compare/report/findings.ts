@@ -100,7 +100,9 @@ export function scopeOf(study: Study, all: readonly Cell[]): string {
   const range = [...new Set([Math.min(...samples), Math.max(...samples)])].map(count).join(' to ')
   const tested = testSamples === undefined ? '' : ` and is evaluated on ${count(testSamples)} test samples`
   const runs = cells.flatMap(cell => [...cell.runs.values()])
-  const early = runs.filter(({ points: [point] }) => point !== undefined && reaches(point, target)).length
+  const early = runs.filter(
+    ({ points: [point], timeToTarget }) => point !== undefined && reaches(point, target) && (timeToTarget ?? point.time) <= point.time
+  ).length
   const unfinished = cells.filter(cell => cell.unfinished > 0).map(c => `${c.label} with ${c.delay} (${c.unfinished} of ${c.runs.size})`)
   const failed = failuresOf(study).length
   const diverged = tuning.results.filter(run => run.diverged).length

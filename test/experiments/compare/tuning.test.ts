@@ -155,3 +155,15 @@ t.test('settings that do not suit a script, or that need one, are refused', asyn
   refused({ score: 'reward' }, /'score' applies only to a script/)
   refused({ vary: { dropout: [0, 0.1] } }, /without a script/)
 })
+
+t.test('an option with one value is set for the strategies that have it, without tuning', async t => {
+  const e = experimentOf({ script: 'train.py', strategies: ['allreduce', 'diloco'], vary: { 'strategy-option.h': ['5'] } }, 'test')
+  t.same([e.tune, ...e.strategies.map(({ options }) => options)], [false, {}, { h: 5 }])
+})
+
+t.test("a script's time to the target is that of its last crossing", async t => {
+  const e = experimentOf({ script: 'train.py', strategies: ['gossip'], score: { name: 'error', target: 1 } }, 'test')
+  const error = [3, 0.5, 2, 0].map((value, i) => ({ time: 100 * i, samples: i, updates: i, bytes: 0, value }))
+  const { runs } = withScores(e, { results: [{ ...result({ losses: [1] }), logged: { error } }], failures: [] })
+  t.equal(runs.results[0]!.timeToTarget, 250)
+})

@@ -59,6 +59,7 @@ export function shards<O>(variant: ShardVariant<O>): ExchangeStrategy<ShardsStat
       }
     },
 
+    localSteps: ({ options }) => variant.every?.(options).push ?? 1,
     gathers: ({ options }, trainers) => variant.gathers?.(options, trainers) ?? 1,
 
     step(state, event, { now }) {
