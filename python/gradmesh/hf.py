@@ -2,10 +2,11 @@
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 import math
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
@@ -50,6 +51,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
 
     # It exists while the job trains.
     __epochs: Iterator[int] | None = None
+    # The Trainer's own method, with the arguments of its latest call.
+    __log_save_evaluate: Callable[[], None] | None = None
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         if not hasattr(transformers.Trainer, "_run_epoch"):
@@ -183,9 +186,11 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
 
     def _finalize_training(self, *args: Any) -> Any:
         self.job.end_loops()
-        self.__epochs = None
         self.__follow_main()
         self.__writes.catch_up()
+        if self.job.is_asynchronous:
+            self.__evaluate_final_model()
+        self.__epochs = None
         best = self.state.best_model_checkpoint if self.args.load_best_model_at_end else None
         if best is not None and not os.path.isdir(best):
             raise UsageError(f"the best checkpoint {best} has not reached this trainer; put output_dir inside the project's folder")
@@ -212,10 +217,22 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         # The job has ended within an epoch. A further checkpoint could replace the best one that a resumed run will expect.
         if self.__is_cut_short:
             return
+        self.__log_save_evaluate = functools.partial(super()._maybe_log_save_evaluate, *args, **kwargs)
+        if self.job.is_asynchronous and self.state.global_step >= self.state.max_steps:
+            # These follow once the replicas have been merged.
+            self.control.should_evaluate = self.control.should_save = False
         adds_to_history = self.control.should_log or self.control.should_evaluate
-        super()._maybe_log_save_evaluate(*args, **kwargs)
+        self.__log_save_evaluate()
         if adds_to_history:
             self.__progress.take_from_main(self.job)
+
+    def __evaluate_final_model(self) -> None:
+        if self.__log_save_evaluate is None:
+            return
+        self.control.should_log = False
+        self.control.should_evaluate = self.args.eval_strategy != "no"
+        self.control.should_save = self.args.save_strategy in ("steps", "epoch")
+        self.__log_save_evaluate()
 
     def log(self, logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         values, known = dict(logs), len(self.state.log_history)

@@ -148,10 +148,25 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         self.__is_training = False
         self.__loggers.follow(True)
         self.__writes.catch_up()
+        if self.job.is_asynchronous:
+            self.__validate_final_model()
         if trainer.current_epoch < self.__epoch_count or trainer.max_epochs < 0:
             trainer.should_stop = True
             self.__changes.enter_context(mock.patch.object(trainer.fit_loop, "min_epochs", 0))
             self.__changes.enter_context(mock.patch.object(trainer.fit_loop.epoch_loop, "min_steps", None))
+
+    def __validate_final_model(self) -> None:
+        """The last validation and checkpoint were those of one replica, and an epoch that the job has cut short has had neither."""
+        trainer = self.__trainer
+        for callback in trainer.checkpoint_callbacks:
+            # It would save nothing for a step that has a checkpoint already.
+            callback._last_global_step_saved = -1
+        if trainer.enable_validation:
+            trainer.validating = True
+            trainer.fit_loop.epoch_loop.val_loop.run()
+            trainer.training = True
+        for callback in trainer.checkpoint_callbacks:
+            callback.on_train_epoch_end(trainer, self.lightning_module)
 
     def on_train_end(self) -> None:
         assert self.job is not None
@@ -305,7 +320,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         trainer = self.__trainer
         metrics = self.__metrics()
         self.job.log(metrics)
-        if not self.__is_training:
+        if not (self.__is_training or (self.job.is_asynchronous and trainer.state.fn == "fit")):
             return
         self.__progress.metrics = metrics = self.job.from_main(metrics)
         monitors = [*trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks]

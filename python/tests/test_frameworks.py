@@ -186,9 +186,10 @@ def test_lightning_has_each_private_attribute_that_the_adapter_uses():
             found["loaders"] = len(loop._combined_loader.flattened)
             found["names"] = "_current_fx_name" in vars(module) and loop._can_stop_early and not loop._should_accumulate()
             found["batch"] = module._apply_batch_transfer_handler(module._on_before_batch_transfer([1]))
+            found["saved"] = lightning.callbacks.ModelCheckpoint()._last_global_step_saved
 
     run_lightning("auto", callbacks=[Probe()], max_steps=3)
-    assert found == {"counters": (2, True), "loaders": 1, "names": True, "batch": [1]}
+    assert found == {"counters": (2, True), "loaders": 1, "names": True, "batch": [1], "saved": 0}
 
 
 def on_trainers_that_see_all_gpus():

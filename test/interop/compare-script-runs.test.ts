@@ -63,10 +63,20 @@ t.test('a script', { ...options }, async t => {
     t.equal(read('notes.txt'), 'mine')
   })
 
-  await t.test("Hugging Face's Trainer logs and learns under gossip", { ...options, skip: findPython('transformers').skip }, async t => {
-    const [row] = await compare('hf', { script: 'hf.py', score: 'eval_accuracy', strategies: ['gossip'] })
-    t.ok(Number(row!.score) > 0.9, `the accuracy is ${row!.score}`)
-  })
+  // With gossip, the job ends before this replica's last step. A single trainer takes all its steps, and the outer update follows them.
+  const asynchronous = ['gossip', { strategy: 'async-diloco', trainers: 1 }]
+  for (const [script, name] of Object.entries({ 'hf.py': 'transformers', 'lit.py': 'pytorch_lightning' })) {
+    await t.test(
+      `${name} validates and saves the final model of an asynchronous job`,
+      { ...options, skip: findPython(name).skip },
+      async t => {
+        for (const { run, score } of await compare(name, { script, score: 'eval_loss', strategies: asynchronous })) {
+          const { logged } = JSON.parse(read(`runs/${name}/runs/${run}/result.json`))
+          for (const key of ['final_loss', 'saved_loss']) isClose(t, score, logged[key][0].value, `${run}: ${key}`)
+        }
+      }
+    )
+  }
 
   await t.test('a mistake in an outer rule is reported with its line', { ...options }, async t => {
     writeFileSync(join(folder, 'rule.py'), readFileSync(OUTER_RULE, 'utf8').replace('momentum.mul_', 'momentum.times_'))

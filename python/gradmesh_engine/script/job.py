@@ -43,11 +43,13 @@ class Job:
 
     Attributes:
         is_split: Whether each trainer holds only a part of the model, as with `--shard`.
+        is_asynchronous: Whether the job's strategy is asynchronous, so that its final model is not that of any trainer's last step.
         ranks: The number of ranks that `--ranks` or `attach` has asked for, or None if the trainers divide each batch.
     """
 
     def __init__(self, state: ScriptState, split: Split, trainer: Trainer, settings: Settings, checks_loss: bool) -> None:
         self.is_split = split.mates is not None
+        self.is_asynchronous = settings.volatile
         self.ranks = settings.ranks
         self._state, self._split, self._trainer, self._settings = state, split, trainer, settings
         self.runner = StepRunner(state, split, trainer, checks_loss)

@@ -14,7 +14,7 @@ export async function createProject(t: Test, python: string) {
   const cluster = await Cluster.create(t, { fullSpeed: true })
   const folder = join(cluster.folder, 'project')
   mkdirSync(folder)
-  for (const name of ['train.py', 'hf.py']) copyFileSync(join(import.meta.dirname, name), join(folder, name))
+  for (const name of ['train.py', 'hf.py', 'lit.py']) copyFileSync(join(import.meta.dirname, name), join(folder, name))
   writeFileSync(join(folder, 'notes.txt'), 'mine')
   return {
     cluster,

@@ -1,4 +1,4 @@
-"""Trains a one-layer BERT with Hugging Face's Trainer, which logs and evaluates."""
+"""Trains a one-layer BERT with Hugging Face's Trainer, and logs the validation loss of the job's model and of its last checkpoint."""
 
 import torch
 from transformers import BertConfig, BertForSequenceClassification, TrainingArguments
@@ -18,3 +18,6 @@ trainer = gradmesh.hf.Trainer(
     compute_metrics=lambda result: {"accuracy": float((result.predictions.argmax(-1) == result.label_ids).mean())},
 )
 trainer.train()
+trainer.evaluate(metric_key_prefix="final")
+model.load_state_dict(BertForSequenceClassification.from_pretrained(f"out/checkpoint-{trainer.state.global_step}").state_dict())
+trainer.evaluate(metric_key_prefix="saved")
