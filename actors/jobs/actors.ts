@@ -38,8 +38,8 @@ export interface HeartbeatReply {
   founders?: string[]
   /** For an asynchronous job: the checkpoint that the initial trainers restart from, if any. */
   checkpoint?: string
-  /** For an asynchronous job: every live trainer. */
-  peers?: { trainer: string; node: string; endpoints: string[] }[]
+  /** For an asynchronous job: every live trainer. One that `follows` only computes for the leader of its node. */
+  peers?: { trainer: string; node: string; endpoints: string[]; follows?: true }[]
   /** The trainer's host was evicted. It may join again once it can exchange large packets with these trainers. */
   probe?: { trainer: string; endpoints: string[] }[]
   /** For an asynchronous job: the version of `founders`, `checkpoint` and `peers`. They are omitted if the trainer has this version. */
@@ -138,6 +138,8 @@ export type NodeCalls = {
   snapshot(request: { job: string; id?: string }): string[]
   /** Like the coordinator's `agree`. Without a text, it returns the finding that this node knows. Only its own trainers may call this. */
   agree(request: { job: string; slot: string; name: string; text: string | null }): Finding | null
+  /** Returns the trainer that leads a job's trainers on this node: the first to ask, until it exits. Only its own trainers may call this. */
+  leader(request: { job: string; trainer: string }): string
   /** Returns false if this node is shutting down. Nodes that shut down use it to find out which nodes remain. */
   stays(argument: null): boolean
   /** Returns what the jobs that have workers on this node use. Any node may call this, and checks the answer. */

@@ -313,6 +313,8 @@ export const heartbeatSchema = z.object({
   /** For a part of a split model: the generation that applied or loaded its step, if it has a state. */
   origin: positive.optional(),
   ready: z.boolean(),
+  /** Set while a trainer of an asynchronous job only computes for the leader of its node. */
+  follows: z.boolean().optional(),
   /** Whether the trainer is computing, evaluating, writing a checkpoint or transferring data. */
   busy: z.boolean().optional(),
   /** Set while the trainer seems to hang. It is the rest of a sentence that begins with the trainer's name. */

@@ -314,6 +314,8 @@ export interface EventLoopDelay {
 export interface TrainerStatus {
   job: string
   slot: string
+  /** The name that the job's events give it, once its process has one. */
+  trainer?: string
   pid: number
   state: string
   step: number

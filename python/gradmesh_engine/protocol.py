@@ -73,6 +73,10 @@ class Step(Request):
     keep_gradients: bool = False
     # Whether other trainers take the same step, so that `Channel.allreduce` may be called.
     allreduce: bool = False
+    # The first of the job's positions that those trainers have, and the end of them, unless they have the whole step.
+    summed_positions: tuple[int, int] | None = None
+    # Whether an asynchronous script sums its gradients with those of its node's other trainers before its optimizer's step.
+    sums_gradients: bool = False
     loss_scale: float | None = None
     is_main: bool = False
 

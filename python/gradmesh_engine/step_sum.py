@@ -30,6 +30,11 @@ class Totals:
     def write(self, arena: torch.Tensor) -> None:
         arena[-TAIL:] = torch.tensor(astuple(self))
 
+    @classmethod
+    def read(cls, arena: torch.Tensor) -> "Totals":
+        loss_sum, weight, correct, samples = arena[-TAIL:].tolist()
+        return cls(loss_sum, weight, correct, round(samples))
+
 
 class StepSum:
     """A flat float32 array with the layout of the `gradients` arena, on any device.

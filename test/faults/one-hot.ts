@@ -40,6 +40,11 @@ export interface Applied {
 
 /** Fetches the files of a job that has ended into `path`, and reads its last checkpoint. */
 export async function readApplied(service: NodeService, job: string, path: string): Promise<Applied> {
+  return await readCheckpoint(await fetchCheckpoint(service, job, path))
+}
+
+/** Fetches the files of a job that has ended into `path`, and returns the folder of its last checkpoint. */
+export async function fetchCheckpoint(service: NodeService, job: string, path: string): Promise<string> {
   const folder = RunFolder.create(path)
   const { state, checkpoint: last } = await service.job(job)
   // The event for a job's end may arrive before the events for its last files.
@@ -47,7 +52,7 @@ export async function readApplied(service: NodeService, job: string, path: strin
   await until(awaited, async () => (await service.files(job)).some(file => file.name === awaited))
   const files = await folder.sync(service, job).finally(() => folder.close())
   const manifests = files.map(file => file.name).filter(name => /^checkpoints.*manifest.json$/.test(name))
-  return await readCheckpoint(join(path, manifests.sort().at(-1)!, '..'))
+  return join(path, manifests.sort().at(-1)!, '..')
 }
 
 /** Reads the checkpoint in a folder. `position` is the number of samples that it counts in its unfinished epoch. */

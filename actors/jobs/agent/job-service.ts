@@ -145,8 +145,8 @@ export class JobService<Status extends AnyJobStatus> {
   protected async workers(): Promise<TrainerStatus[]> {
     const locals = [...this.#node.jobs.values()].flatMap(job => [...job.workers.values()].map(t => ({ job: job.record.job, ...t })))
     return await Promise.all(
-      locals.map(async ({ job, slot, host }) => {
-        const status: TrainerStatus = { job, slot, pid: host.pid ?? 0, state: host.phase, step: 0 }
+      locals.map(async ({ job, slot, trainer, host }) => {
+        const status: TrainerStatus = { job, slot, ...(trainer && { trainer }), pid: host.pid ?? 0, state: host.phase, step: 0 }
         if (!host.ready) return status
         try {
           const { phase, progress, channels, exchange, part, eventLoopDelay } = (await host.call('status', null, this.#node.mesh.peer, {

@@ -85,6 +85,7 @@ export class LocalJob {
   ending = false
   /** Once the job has ended, it resolves when this node has stopped the job's workers and closed its journal. */
   cleanup: Promise<void> | undefined
+  #leader: string | undefined
 
   constructor(record: AnyJobRecord, kind: JobKind, jobsFolder: string, logger?: Logger) {
     this.record = record
@@ -98,6 +99,13 @@ export class LocalJob {
 
   add(event: JobEvent): void {
     this.journal.add(event)
+  }
+
+  /** Returns the worker that leads the job's workers on this node. If it has exited or there is none, `candidate` becomes the leader. */
+  leaderOr(candidate: string): string {
+    const isRunning = [...this.workers.values()].some(({ trainer }) => trainer === this.#leader)
+    if (this.#leader === undefined || !isRunning) this.#leader = candidate
+    return this.#leader
   }
 }
 

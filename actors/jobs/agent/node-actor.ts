@@ -78,6 +78,10 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
         checkLocal(from)
         return agreeOn(init, jobNamed(jobs, job), name, text === null ? undefined : { slot, text })
       },
+      leader: ({ from }, { job, trainer }) => {
+        checkLocal(from)
+        return jobNamed(jobs, job).leaderOr(trainer)
+      },
       stays: () => !stopping.aborted,
       resources: () => init.resources.local,
       notice: ({ from }, { job, slot, notice }) => {

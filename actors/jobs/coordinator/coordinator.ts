@@ -27,7 +27,7 @@ import { coordinatorStep, createCoordinator } from './core.ts'
 import { probeTargets } from './eviction.ts'
 import { composeGroup, quorumOf, votersOf } from './group.ts'
 import { awaitsState } from './heartbeats.ts'
-import { holders, training } from './members.ts'
+import { holders, training, working } from './members.ts'
 import { JobMetrics } from './metrics.ts'
 import { type Claim, type ClaimReply, PartClaims } from './parts.ts'
 import { lostStepsMessage } from './replica-state.ts'
@@ -146,7 +146,7 @@ export class JobCoordinator implements LocalCoordinator {
     if (this.#initialStart.start === undefined) return {}
     const live = [...s.trainers.values()]
     // A trainer that is still opening its data cannot receive messages, and the samples assigned to it would wait.
-    const members = live.filter(e => e.ready).map(e => e.member)
+    const members = live.filter(e => e.ready).map(e => (e.follows ? { ...e.member, follows: true } : e.member))
     return {
       ...this.#roster.tell(s.initial, this.#initialStart.start, members, request.version),
       step: Math.max(0, ...live.map(e => e.progress.step))
@@ -195,7 +195,7 @@ export class JobCoordinator implements LocalCoordinator {
     let progress: Progress = s.group?.resume ?? this.#stopped
     if (this.#stopped.step > progress.step) progress = this.#stopped
     for (const e of s.trainers.values()) if (e.progress.step > progress.step) progress = e.progress
-    const members = s.phase === 'waiting' ? [] : s.synchronous ? holders(s) : training(s)
+    const members = s.phase === 'waiting' ? [] : s.synchronous ? holders(s) : working(s)
     const overdue = this.#metrics.overdue(s.trainers)
     const [hang] = s.phase === 'running' ? overdue.values() : []
     return {

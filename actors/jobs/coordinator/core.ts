@@ -73,6 +73,7 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
         progress: event.progress,
         origin: event.origin,
         ready,
+        follows: event.follows,
         first: known?.first ?? env.now,
         seen: env.now,
         since: known?.ready === true ? known.since : env.now,
@@ -241,7 +242,7 @@ function reconcile(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   for (const [slot, { node }] of s.evictions) if (!s.alive.includes(node)) s.evictions.delete(slot)
   // A new coordinator first waits for the heartbeats of running trainers. Only after that can it tell which are missing.
   if (isListening(s, env.now) || s.requeueing) return []
-  if (leavesAllSlots(s, env.now)) {
+  if (leavesAllSlots(s, env.now) || losesAllLeaders(s, env.now)) {
     const waits = 'it moves to other devices'
     s.requeueing = true
     return [...enter(s, 'waiting', waits, []), { type: 'requeue', waits }]
@@ -257,6 +258,15 @@ function leavesAllSlots(s: CoordinatorState, now: number): boolean {
   if (!s.runsScript || s.share.slots.length === 0) return false
   const ranks = s.group?.members.flatMap(member => s.trainers.get(member.trainer) ?? []) ?? []
   return ranks.length > 0 && ranks.every(e => !isAllocated(s, e.member.slot) && now - e.first >= SETTLE_MS)
+}
+
+/** Whether the trainers that hold an asynchronous job's state must all release their devices, and only followers are left to take it. */
+function losesAllLeaders(s: CoordinatorState, now: number): boolean {
+  const all = [...s.trainers.values()]
+  if (s.share.slots.length === 0 || !all.some(e => e.follows)) return false
+  const leaders = all.filter(e => e.generation > 0)
+  const areReleased = leaders.every(e => !isAllocated(s, e.member.slot) && now - e.first >= SETTLE_MS)
+  return areReleased && s.share.slots.every(slot => leaders.some(e => e.member.node === slot.node))
 }
 
 /** Starts trainers in the slots that are allocated to the job, and stops those in other slots. */
@@ -373,9 +383,9 @@ function begin(s: CoordinatorState, env: Env): CoordinatorEffect[] {
     return [...enter(s, 'running', '', []), ...reportMembers(s)]
   }
   if (!allReady(s, env)) return []
-  s.initial = [...s.trainers.values()]
-    .filter(e => e.ready && isAllocated(s, e.member.slot))
-    .map(e => e.member.trainer)
-    .sort()
+  const initial = [...s.trainers.values()].filter(e => e.ready && !e.follows && isAllocated(s, e.member.slot))
+  // The followers of a leader that has just exited have yet to replace it.
+  if (initial.length === 0) return []
+  s.initial = initial.map(e => e.member.trainer).sort()
   return [...enter(s, 'running', '', []), ...reportMembers(s)]
 }

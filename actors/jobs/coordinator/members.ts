@@ -79,13 +79,20 @@ export interface EvictionCandidates {
 export function evictionCandidates(s: CoordinatorState, reporter: string): EvictionCandidates {
   const members = s.synchronous
     ? (s.group?.members.filter(m => s.trainers.has(m.trainer)) ?? [])
-    : [...s.trainers.values()].filter(e => e.generation > 0 || e.member.trainer === reporter).map(e => e.member)
+    : [...s.trainers.values()].filter(e => e.generation > 0 || e.follows || e.member.trainer === reporter).map(e => e.member)
   return { members, resume: { from: (s.synchronous ? holders(s) : training(s)).map(m => m.trainer) } }
 }
 
 /** Returns the trainers of an asynchronous job that hold the model state. */
 export function training(s: CoordinatorState): GroupMember[] {
   return [...s.trainers.values()].filter(e => e.generation > 0 || s.initial?.includes(e.member.trainer)).map(e => e.member)
+}
+
+/** Returns those trainers, and the others that compute for them on their nodes. */
+export function working(s: CoordinatorState): GroupMember[] {
+  const leaders = training(s)
+  const followers = [...s.trainers.values()].filter(e => e.follows && e.ready && leaders.some(m => m.node === e.member.node))
+  return [...leaders, ...followers.map(e => e.member)]
 }
 
 /** Returns why the job could not write a checkpoint now, if it could not. Any trainer can write one, but a split model needs all. */
@@ -96,7 +103,7 @@ export function whyUnsaved(s: CoordinatorState): string | undefined {
 
 /** Reports the trainers of an asynchronous job if they have changed. */
 export function reportMembers(s: CoordinatorState): CoordinatorEffect[] {
-  const members = training(s)
+  const members = working(s)
     .map(m => m.trainer)
     .sort()
   const before = s.told

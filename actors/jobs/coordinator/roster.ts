@@ -2,17 +2,19 @@ import { createHash } from 'node:crypto'
 import type { HeartbeatReply } from '../actors.ts'
 import type { GroupMember, Start } from '../records.ts'
 
+type Listed = GroupMember & { follows?: boolean | undefined }
+
 /** The list of an asynchronous job's trainers. It is versioned, because it can be too large for every heartbeat reply. */
 export class Roster {
   #initialMembers: readonly string[] = []
-  #members: readonly GroupMember[] = []
+  #members: readonly Listed[] = []
   #told: HeartbeatReply & { version: string } = { version: '' }
 
   /** @param version - the version that the trainer has; if it is current, only the version is returned */
-  tell(initialMembers: string[], { checkpoint }: Start, members: GroupMember[], version: string | undefined): HeartbeatReply {
+  tell(initialMembers: string[], { checkpoint }: Start, members: Listed[], version: string | undefined): HeartbeatReply {
     if (this.#initialMembers !== initialMembers || !sameMembers(this.#members, members)) {
       const peers = members
-        .map(({ trainer, node, endpoints }) => ({ trainer, node, endpoints }))
+        .map(({ trainer, node, endpoints, follows }) => ({ trainer, node, endpoints, ...(follows && { follows }) }))
         .sort((a, b) => (a.trainer < b.trainer ? -1 : a.trainer > b.trainer ? 1 : 0))
       const said = { founders: initialMembers, ...(checkpoint === undefined ? {} : { checkpoint }), peers }
       // The version is a hash of the content, so it stays the same when another coordinator takes over.
@@ -25,10 +27,11 @@ export class Roster {
 }
 
 /** Compares by value, because each heartbeat brings a new object. */
-function sameMembers(some: readonly GroupMember[], others: readonly GroupMember[]): boolean {
-  return some.length === others.length && some.every((member, i) => member === others[i] || sameAddresses(member, others[i]!))
+function sameMembers(some: readonly Listed[], others: readonly Listed[]): boolean {
+  return some.length === others.length && some.every((member, i) => member === others[i] || sameEntries(member, others[i]!))
 }
 
-function sameAddresses(a: GroupMember, b: GroupMember): boolean {
+function sameEntries(a: Listed, b: Listed): boolean {
+  if (a.follows !== b.follows) return false
   return a.trainer === b.trainer && a.endpoints.length === b.endpoints.length && a.endpoints.every((e, i) => e === b.endpoints[i])
 }

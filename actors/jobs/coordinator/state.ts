@@ -35,6 +35,8 @@ export interface TrainerRecord {
   /** With a split model: the generation that applied or loaded the trainer's step, if it has a state. */
   origin?: number | undefined
   ready: boolean
+  /** Whether it only computes for the leader of its node, and holds no state of an asynchronous job. */
+  follows?: boolean | undefined
   /** The time of its first heartbeat. */
   first: number
   /** The time of its last heartbeat. */
@@ -149,7 +151,7 @@ export type CoordinatorEvent =
   /** A trainer has sent a heartbeat. */
   | ({ type: 'heartbeat' } & Pick<
       Heartbeat,
-      'member' | 'generation' | 'fence' | 'broken' | 'progress' | 'origin' | 'ready' | 'busy' | 'probed' | 'cannotSave'
+      'member' | 'generation' | 'fence' | 'broken' | 'progress' | 'origin' | 'ready' | 'follows' | 'busy' | 'probed' | 'cannotSave'
     >)
   /** A trainer has exited. `reason` is set if it exited by itself and is being restarted. */
   | { type: 'gone'; trainer: string; reason?: string | undefined }

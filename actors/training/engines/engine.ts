@@ -39,6 +39,8 @@ export interface StepOptions {
   lossScale?: number
   /** Sums values over all ranks in place, for synchronized batch normalization. If it rejects, the step must reject too. */
   allreduce?(values: Float32Array | Float64Array): Promise<void>
+  /** If only some ranks take part in `allreduce`: the positions in the epoch that their batches cover. */
+  summedPositions?: [start: number, end: number] | undefined
   /**
    * For an engine that {@link Engine.accumulates}: the batch is part `index` of the `count` parts of a step. Part 0 starts a new sum, and
    * the last part delivers it, including the four numbers after the gradients. The outcome is that of this part alone. An engine that
@@ -49,6 +51,11 @@ export interface StepOptions {
   keepGradients?: boolean
   /** Whether the gradients will be sent with a 16-bit codec, so that they may also be copied from the device in 16 bits. */
   half?: boolean
+  /**
+   * For a `volatile` engine that {@link Engine.ownsLoop}: to be called when the `gradients` arena holds the batch's gradients, which may be
+   * those of no sample. It leaves the node's sum there for the optimizer's step. If it rejects, the step must reject without any effect.
+   */
+  sumGradients?(): Promise<void>
   /** For an engine that {@link Engine.ownsLoop}: whether this trainer is the one that should print and log. */
   isMain?: boolean
 }

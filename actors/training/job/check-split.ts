@@ -39,6 +39,7 @@ function conflictOf(spec: ResolvedSpec): string | undefined {
   if (options['aggregate'] !== undefined) return '--aggregate, because each part could outvote another replica; remove it'
   if (Number(options['stages'] ?? 1) > 1) return '--stages, because a part sends its gradients after its backward pass; remove it'
   if (spec.exchange === 'device') return '--exchange device, because replicas exchange their gradients on the host; remove it'
+  if (spec.worker === 'node') return '--worker node, because a replica is already one worker; remove it'
   if (spec.balance) return '--balance, because all replicas get equal shares of a step; remove it'
   if (spec.syncBatchNorm) return '--sync-batch-norm; remove it'
   if (spec.resume?.endsWith('.solverstate')) return '--snapshot, which only a Caffe net can resume from; remove it'

@@ -20,6 +20,7 @@ function hasBackups(spec: JobSpec): boolean {
 export function checkStrategy(spec: JobSpec): void {
   const { strategy, strategyOptions = {}, scaleLr, globalBatch } = spec
   const backups = checkBackupWorkers(strategy, strategyOptions, trainersOf(spec).max)
+  checkWorker(spec)
   checkBalance(spec)
   checkScriptStrategy(spec)
   const { pythonRule } = strategyNamed(strategy)
@@ -38,9 +39,19 @@ export function checkStrategy(spec: JobSpec): void {
   )
 }
 
+function checkWorker(spec: JobSpec): void {
+  if (spec.worker !== 'node') return
+  const refuse = (conflict: string): never => {
+    throw new InvalidParametersError(`--worker node cannot be combined with ${conflict}; remove one of them`)
+  }
+  if (hasBackups(spec)) refuse('--backup-workers, because the trainers of a node wait for each other in every step')
+  if (spec.balance) refuse('--balance, because the trainers of a node get equal shares of its batch')
+}
+
 /** Returns what keeps a job's gradients on the host, because the devices can only add them, in an order of their own. */
-export function deviceExchangeConflictOf({ deterministic, strategy, strategyOptions = {} }: JobSpec): string | undefined {
+export function deviceExchangeConflictOf({ deterministic, strategy, strategyOptions = {}, worker }: JobSpec): string | undefined {
   if (deterministic) return '--deterministic, because the devices choose their own order of additions'
+  if (worker === 'node' && strategyNamed(strategy).rounds) return undefined
   if (strategy !== 'allreduce') return `--strategy ${strategy}, because only allreduce sums gradients on the devices`
   if (Number(strategyOptions['backup-workers'] ?? 0) > 0) return '--backup-workers, because the devices wait for every trainer'
   const reduction = parseReductionOptions(strategy, strategyOptions)

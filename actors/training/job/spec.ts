@@ -84,10 +84,17 @@ export function samplesPerTrainer(spec: BatchSize, trainers: number): number {
   return spec.globalBatch === undefined ? samplesPerStep(spec, 1) : Math.ceil(spec.globalBatch / trainers)
 }
 
+/** Returns the number of samples in a step of a worker that consists of `own` of an asynchronous job's `all` trainers. */
+export function samplesPerWorker(spec: BatchSize, own: number, all: number): number {
+  return spec.globalBatch === undefined ? samplesPerStep(spec, own) : Math.ceil((spec.globalBatch * own) / all)
+}
+
 /** The batches per range of an asynchronous job's sample ledger. A crash loses or repeats at most one range per trainer. */
 const RANGE_BATCHES = 4
+/** A step stays within one range, so with `--worker node` a range has a batch for each GPU of the largest usual node. */
+const NODE_RANGE_BATCHES = 8
 
 /** Returns the number of samples in one range of an asynchronous job's sample ledger. */
-export function rangeSizeOf(spec: BatchSize): number {
-  return spec.globalBatch ?? samplesPerStep(spec, 1) * RANGE_BATCHES
+export function rangeSizeOf(spec: BatchSize & Pick<JobSpec, 'worker'>): number {
+  return spec.globalBatch ?? samplesPerStep(spec, spec.worker === 'node' ? NODE_RANGE_BATCHES : RANGE_BATCHES)
 }

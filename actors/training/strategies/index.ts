@@ -24,3 +24,4 @@ export { checkOptionNames, integerOption, numberOption } from '../exchange/optio
 export * from '../exchange/strategy.ts'
 export * from './arithmetic.ts'
 export * from './registry.ts'
+export { withNodeWorkers } from './sync/node-workers.ts'

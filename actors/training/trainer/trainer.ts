@@ -23,6 +23,7 @@ import { DeviceGroups } from './loops/devices/device-groups.ts'
 import { Generations } from './loops/generations-core.ts'
 import { PartStop } from './loops/part-stop.ts'
 import { type SynchronousInit, SynchronousSession } from './loops/synchronous.ts'
+import { Follower } from './loops/workers/follower.ts'
 import { openEndpoint } from './network/endpoint.ts'
 import type { TrainerMessage } from './network/messages.ts'
 import { NodeClient } from './network/node-client.ts'
@@ -66,6 +67,10 @@ export class Trainer implements CoordinatedTrainer {
   #scriptFiles: ScriptFiles | undefined
   #synchronous: SynchronousSession | undefined
   #asynchronous: AsynchronousSession | undefined
+  /** It is set while this trainer computes for the leader of its node in an asynchronous job. */
+  #follower: Follower | undefined
+  /** Whether its script has kept the state of that leader. */
+  #hasLeadersState = false
   /** For a split model: the stop of the current generation's replica, and its checkpoint once it has begun. */
   #partStop: PartStop | undefined
   #lastPartCheckpoint: Promise<LastCheckpoint> | undefined
@@ -224,6 +229,7 @@ export class Trainer implements CoordinatedTrainer {
       progress,
       ...(origin !== undefined && { origin }),
       ready: this.#loaded !== undefined && this.#phase !== 'failed',
+      ...(this.#follower && { follows: true }),
       ...(overdue !== undefined && { overdue }),
       ...(cannotSave !== undefined && { cannotSave }),
       ...latest,
@@ -235,6 +241,11 @@ export class Trainer implements CoordinatedTrainer {
     if (reply.group !== undefined) this.group(reply.group)
     const initialMembers = reply.founders
     if (this.#strategy.synchronous || initialMembers === undefined || this.#loaded === undefined || this.#phase === 'stopped') return
+    if (this.#follower !== undefined) {
+      if (this.#phase === 'ready') this.#phase = 'training'
+      this.#follower.listed(reply.peers ?? [])
+      return
+    }
     const session = this.#asynchronous
     // If all trainers with a state died before this one received it, the coordinator makes it an initial member, and it starts over.
     const startsOver = session !== undefined && !session.holdsState && !session.isInitialMember && initialMembers.includes(this.#peers.self)
@@ -249,8 +260,10 @@ export class Trainer implements CoordinatedTrainer {
 
   #message(from: string, message: TrainerMessage, logger: Logger): void {
     const session = this.#synchronous ?? this.#asynchronous
-    if (message.type === 'snapshot') void this.#scriptFiles?.received(from, message)
-    else if (message.type !== 'halt') session?.message(from, message)
+    if (message.type === 'snapshot') {
+      this.#asynchronous?.forward(message)
+      void this.#scriptFiles?.received(from, message)
+    } else if (message.type !== 'halt') session?.message(from, message)
     else if (this.#partStop?.received(from, message) && this.#lastPartCheckpoint === undefined) {
       // The part that was asked reports a failure.
       this.#stopWithReplica(this.#loaded!.run).catch(error => logger.debug(`the last checkpoint was not written: ${error.message}`))
@@ -332,6 +345,7 @@ export class Trainer implements CoordinatedTrainer {
     this.#record = run.job
     const [peers, coordinator] = [this.#peers, this.#coordinator]
     const reporter = new Reporter(run, peers, this.#node, logger)
+    const follows = spec.worker === 'node' && !this.#strategy.synchronous && (await this.#node.leader()) !== peers.self
     this.#loaded = {
       ...network,
       run,
@@ -345,9 +359,23 @@ export class Trainer implements CoordinatedTrainer {
       logger
     }
     this.#phase = 'ready'
+    if (follows) this.#follow(this.#loaded).catch(error => this.#node.failed.aborted || reporter.failed(error))
     this.#delay.reset()
     this.#coordinator.heartbeats.sendSoon()
     this.#enterGeneration()
+  }
+
+  /** Computes for the node's leader until this trainer replaces it. It then joins the job like a trainer that has just started. */
+  async #follow(loaded: Loaded): Promise<void> {
+    const follower = new Follower(loaded, this.#node)
+    this.#follower = follower
+    await follower.run()
+    this.#follower = undefined
+    this.#hasLeadersState = follower.hasScriptState
+    // The arenas no longer hold the state that the job starts from.
+    if (follower.hasScriptState) loaded.initialState.isPreloaded = false
+    if (this.#phase === 'training') this.#phase = 'ready'
+    this.#coordinator.heartbeats.sendSoon()
   }
 
   #enterGeneration(): void {
@@ -363,8 +391,14 @@ export class Trainer implements CoordinatedTrainer {
     const { run, reporter, initialState } = loaded
     // Only initial members load the checkpoint. A trainer that joins later receives its parameters from a neighbour.
     if (reply.checkpoint !== undefined && initialMembers.includes(this.#peers.self)) await initialState.use(reply.checkpoint)
+    const leading = { node: this.#node.peer, trainers: reply.peers?.length ?? 1, hasScriptState: this.#hasLeadersState }
     try {
-      this.#asynchronous = new AsynchronousSession(loaded, initialMembers, initialState.saved)
+      this.#asynchronous = new AsynchronousSession(
+        loaded,
+        initialMembers,
+        initialState.saved,
+        run.job.spec.worker === 'node' ? leading : undefined
+      )
     } catch (error) {
       return initialState.failJobIfInvalid(error)
     }

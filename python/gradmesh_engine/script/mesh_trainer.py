@@ -212,14 +212,14 @@ class MeshTrainer(Trainer):
         self._started = time.perf_counter()
         batch = request.batch
         positions = Positions(batch["epoch"], batch["start"], batch["end"], request.pieces)
-        is_local = request.keep_gradients or self._settings.volatile
+        is_local = request.keep_gradients or (self._settings.volatile and not request.sums_gradients)
 
         def upcoming() -> Iterator[Positions]:
             # A trainer may have no samples in a small step.
             later = (Positions(*fields) for fields in batch["upcoming"])
             return (share for share in later if share.epoch == positions.epoch and share.pieces > 0)
 
-        return Share(positions, upcoming, is_local)
+        return Share(positions, upcoming, is_local, request.summed_positions)
 
     def report(self, totals: Totals, fields: Message) -> None:
         self._requests.reply(self._outcome(totals) | fields)
@@ -467,7 +467,17 @@ class AsynchronousTrainer(MeshTrainer):
         return self._share_of(request)
 
     def report(self, totals: Totals, fields: Message) -> None:
-        self._update = own_update(totals)
+        request = self._requests.pending
+        if not (isinstance(request, Step) and request.sums_gradients):
+            self._update = own_update(totals)
+            return
+        try:
+            self._channel.call("sumGradients", {})
+        except AbortedError as error:
+            # The next request has this step's samples again, divided among the trainers that are left.
+            self.report_abort(error)
+            return
+        self._update = Update(message={}, rate=0, denominator=self._replica.read_totals().weight, gradients="host")
 
     def _finish_update(self) -> None:
         """The change includes the code between the steps."""

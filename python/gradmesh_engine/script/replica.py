@@ -13,7 +13,7 @@ from ..channel import Channel, shared_tensor
 from ..device_group import DeviceGroup
 from ..errors import logger
 from ..protocol import Group, Message, Start, Update
-from ..step_sum import TAIL, Buckets, StepSum
+from ..step_sum import TAIL, Buckets, StepSum, Totals
 from ..tensors import Slot
 from ..transfers import Transfers
 from .attached import Attached
@@ -33,7 +33,10 @@ class Replica:
     """
 
     def __init__(self, attached: Attached, settings: Settings, channel: Channel | None) -> None:
-        self._slots, self._channel, self._is_asynchronous = attached.slots, channel, settings.volatile
+        self._slots, self._channel = attached.slots, channel
+        # An asynchronous step remembers the parameters that it starts from. They are in the `gradients` arena, unless a sum needs that.
+        self._keeps_start_in_arena = settings.volatile and settings.worker != "node"
+        self._start = torch.empty(0)
         self._device = self._slots[0].tensor.device
         self._buffers = Buffers(torch.nn.Module() if channel is None else attached.model, self._device)
         self.buffer_slots = self._buffers.slots
@@ -134,8 +137,7 @@ class Replica:
         """On a GPU, the sum takes memory only from the end of the first backward pass to the end of the step."""
         if len(self.sum.array) > 0:
             return
-        # An asynchronous step keeps its copy of the parameters in the arena.
-        uses_arena = self._gradients is not None and self._device.type == "cpu" and not self._is_asynchronous
+        uses_arena = self._gradients is not None and self._device.type == "cpu" and not self._keeps_start_in_arena
         self.sum.bind(self._arena if uses_arena else torch.empty(self.sum.floats, device=self._device))
 
     def finish_step(self) -> None:
@@ -143,7 +145,7 @@ class Replica:
         step_sum = self.sum
         self._moved_buffers = self.read_buffers()
         self._buffers.load(self.committed_buffers)
-        if self._gradients is not None and not self._is_asynchronous:
+        if self._gradients is not None and not self._keeps_start_in_arena:
             step_sum.totals.write(self._gradients)
         if self._is_in_place:
             return
@@ -227,11 +229,18 @@ class Replica:
     # Asynchronous steps
 
     def copy_for_step(self) -> None:
-        """Starts an asynchronous step. The `gradients` arena remembers the values, as the script's types have rounded them."""
+        """Starts an asynchronous step. It remembers the values, as the script's types have rounded them."""
         self._transfers.pin(self.parameters)
         self._transfers.pin(self._arena)
         self.load(self.parameters)
-        self.store(self._arena)
+        if len(self._start) == 0:
+            self._start = self._arena if self._keeps_start_in_arena else torch.empty_like(self._arena)
+        self.store(self._start)
+
+    def read_totals(self) -> Totals:
+        """Takes over the totals of the sum that the trainer has left in the arena."""
+        self.sum.totals = Totals.read(self._arena)
+        return self.sum.totals
 
     def store_change(self) -> None:
         """Ends an asynchronous step by writing its change to the `gradients` arena, or its gradients if the strategy wants them."""
@@ -239,14 +248,14 @@ class Replica:
         for slot in self._slots:
             view = slot.view(arena)
             if self.sent_gradients is None:
-                torch.sub(self._transfers.to_host(slot.tensor.detach()), view, out=view)
+                torch.sub(self._transfers.to_host(slot.tensor.detach()), slot.view(self._start), out=view)
                 continue
             gradient = self.sent_gradients.pop(slot.tensor)
             if gradient is None:
                 view.zero_()
             else:
                 torch.mul(self._transfers.to_host(gradient), step_sum.totals.weight, out=view)
-        arena[step_sum.buffer_range] = (self.read_buffers().cpu() - arena[step_sum.buffer_range]) * step_sum.totals.weight
+        arena[step_sum.buffer_range] = (self.read_buffers().cpu() - self._start[step_sum.buffer_range]) * step_sum.totals.weight
         arena[step_sum.usage_range] = step_sum.totals.weight
         step_sum.totals.write(arena)
 

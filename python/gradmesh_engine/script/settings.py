@@ -40,6 +40,8 @@ class Settings:
     # Whether the job is asynchronous, and whether it averages its replicas only every few steps.
     volatile: bool = False
     has_local_steps: bool = False
+    # The value of `--worker`.
+    worker: Literal["trainer", "node"] = "trainer"
     # Whether the strategy applies the gradients with a rule of its own, instead of the script's optimizers.
     sends_gradients: bool = False
     buckets: int = 1

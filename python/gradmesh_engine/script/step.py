@@ -182,10 +182,11 @@ class StepRunner:
             sum_weight = min(len(batch.positions), layout.micro_batch_size or 0) if layout.has_micro_batch_loss else len(batch.positions)
         totals, self.own_samples = replica.sum.totals, 0
         count = len(samples.locate(*positions[:3]))
+        gathered = batch.positions if share.gathered is None else samples.locate(positions.epoch, *share.gathered)
 
         for index, micro_batch in enumerate(micro_batches):
-            offset, is_last = micro_batch.positions.start - batch.positions.start, index == len(micro_batches) - 1
-            computation = Computation(step, micro_batch, offset, len(batch.positions), len(micro_batches) == 1, is_last, sum_weight)
+            offset, is_last = micro_batch.positions.start - gathered.start, index == len(micro_batches) - 1
+            computation = Computation(step, micro_batch, offset, len(gathered), len(micro_batches) == 1, is_last, sum_weight)
             step.batch_index = next(index for index, own in enumerate(batches) if micro_batch.positions.start in own)
             computation.batch_weight = len(batches[0]) / len(batches[step.batch_index])
             values = samples.get(micro_batch, following(index + 1))

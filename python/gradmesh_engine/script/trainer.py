@@ -36,6 +36,8 @@ class Share:
     upcoming: Callable[[], Iterable[Positions]]
     # Whether no other trainer needs the gradients.
     is_local: bool
+    # The positions that `job.all_gather` puts together, unless they are the whole step.
+    gathered: tuple[int, int] | None = None
 
 
 @dataclass(frozen=True)

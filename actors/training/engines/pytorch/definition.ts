@@ -147,7 +147,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
 function scriptSettings(spec: JobSpec, script: EngineContext['script']): object {
   const { scriptArgs, logEvery, steps, ranks, ownSeed, strategy, keepBest, earlyStop } = spec
   const { rounds: hasLocalSteps = false, ownRules: sendsGradients = false } = strategyNamed(strategy)
-  const given = { scriptArgs, logEvery, steps, ranks, keepBest, earlyStop }
+  const given = { scriptArgs, logEvery, steps, ranks, keepBest, earlyStop, worker: spec.worker }
   return { ...given, ownSeed: ownSeed === true, hasLocalSteps, sendsGradients, scriptFormat: script?.format ?? 1 }
 }
 

@@ -228,11 +228,18 @@ export class PytorchEngine implements Engine {
   forwardBackward(batch: Batch, options: StepOptions = {}): Promise<Outcome> {
     const { onReady, lossScale, isMain, keepGradients = false, microBatch: { index, count: pieces } = { index: 0, count: 1 } } = options
     const allreduce = this.ownsLoop ? withoutInterruptions(options.allreduce) : options.allreduce
-    const [stale, link] = [this.#takeStale(), this.#link]
+    const [stale, link, { summedPositions, sumGradients }] = [this.#takeStale(), this.#link, options]
     return this.#inTurn(async () => {
       await this.#releaseEvaluated()
       const settings = { index, pieces, lossScale, isMain, keepGradients, ...stale, allreduce: allreduce !== undefined }
-      return await this.#compute({ type: 'step', batch: this.#describe(batch), ...settings }, { onReady, allreduce, link })
+      const request = {
+        type: 'step',
+        batch: this.#describe(batch),
+        ...settings,
+        summedPositions,
+        sumsGradients: sumGradients !== undefined
+      }
+      return await this.#compute(request, { onReady, allreduce, sumGradients, link })
     })
   }
 
@@ -395,8 +402,8 @@ export class PytorchEngine implements Engine {
 
   #describe(batch: Batch): object {
     // A script's ids are consecutive positions.
-    if (this.ownsLoop)
-      return { epoch: batch.epoch, start: batch.ids[0], end: batch.ids[0]! + batch.count, upcoming: this.#data.upcomingShares?.() ?? [] }
+    const start = batch.ids[0] ?? 0
+    if (this.ownsLoop) return { epoch: batch.epoch, start, end: start + batch.count, upcoming: this.#data.upcomingShares?.() ?? [] }
     if (this.#ownData === undefined) return { ...this.#staging.batch.batch(batch), epoch: batch.epoch, ids: Array.from(batch.ids) }
     const samples = samplesOf(batch)
     if (samples.split === 'train') return { ...samples, upcoming: this.#data.upcoming?.() }

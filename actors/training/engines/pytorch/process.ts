@@ -72,10 +72,11 @@ interface StepSide {
     allreduce(call: { data: Buffer }): Uint8Array
     send(call: { part: number; wait: boolean; data: Buffer }): Uint8Array
     receive(call: { part: number }): Uint8Array
-    /** These three answer with JSON. */
+    /** These four answer with JSON. */
     resize(call: { floats: number; moving: number }): Uint8Array
     agree(call: { name: string; value: unknown }): Uint8Array
     saveFiles(call: object): Uint8Array
+    sumGradients(call: object): Uint8Array
   }
   notices: {
     ready(from: number): void
@@ -87,7 +88,10 @@ interface StepSide {
   }
 }
 
-export type StepCallbacks = Pick<StepOptions, 'onReady' | 'allreduce'> & { link?: ReplicaLink | undefined; onSaved?(names: string[]): void }
+export type StepCallbacks = Pick<StepOptions, 'onReady' | 'allreduce' | 'sumGradients'> & {
+  link?: ReplicaLink | undefined
+  onSaved?(names: string[]): void
+}
 type PendingStep = StepCallbacks & { failure?: { error: unknown }; sends?: Promise<unknown>[] }
 
 /** The process answers one request at a time, so the caller must wait for each reply. It ends when this process does. */
@@ -144,7 +148,8 @@ export class PythonProcess {
             if (name === MAIN_FINDING) this.#setMain(finding?.isFirst === true)
             return finding
           }),
-        saveFiles: () => this.#answer(() => folders?.save())
+        saveFiles: () => this.#answer(() => folders?.save()),
+        sumGradients: () => this.#answer(() => this.#step.sumGradients?.())
       },
       notices: {
         ready: from => this.#ready(from),

@@ -129,6 +129,13 @@ export const strategyOptions = group('Exchange between trainers', {
     storedAs: 'strategyOptions',
     help: 'set an option of the strategy (docs/reference/strategies.md); may be repeated'
   },
+  worker: {
+    type: oneOf('trainer', 'node'),
+    value: '<unit>',
+    implied: 'trainer',
+    to: 'spec',
+    help: 'what the strategy treats as one worker: each trainer, or each node, whose trainers then sum their gradients in every step'
+  },
   codec: {
     type: string(),
     value: '<name|file>',

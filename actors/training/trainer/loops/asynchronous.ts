@@ -4,10 +4,10 @@ import { committedSamples, encodeLedger, type Ledger, sampleCounts } from '../..
 import { type Progress, samplesOf } from '../../../jobs/records.ts'
 import type { CheckpointExtra, SavedRun } from '../../checkpoint/saved-run.ts'
 import { resizeArenas, sharedCopy } from '../../engines/arenas.ts'
-import { samplesPerTrainer } from '../../job/spec.ts'
+import { samplesPerWorker } from '../../job/spec.ts'
 import { type Group, STRATEGY_STATE_VERSION, strategyNamed } from '../../strategies/index.ts'
 import type { Evaluation } from '../definition.ts'
-import type { TrainerMessage } from '../network/messages.ts'
+import type { SnapshotMessage, TrainerMessage } from '../network/messages.ts'
 import type { PeerAddress } from '../network/peers.ts'
 import type { BestModel } from '../run/best-model.ts'
 import { evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
@@ -21,6 +21,7 @@ import { type LedgerDecision, LedgerExecutor, ledgerOf } from './ledger-executor
 import { startFromFirstTrainer } from './script-start.ts'
 import { ScriptState } from './script-state.ts'
 import { FINISH_RANGE_TIMEOUT_MS, StopBarrier } from './stop-barrier.ts'
+import { type Computed, Leader, type ListedTrainer } from './workers/leader.ts'
 
 /** An asynchronous job has only one generation, because its trainers need no consensus on membership. */
 export const GENERATION = 1
@@ -39,6 +40,15 @@ interface Range {
   /** The next position to train on. */
   next: number
   end: number
+}
+
+/** What a trainer needs to lead its node in a job with `--worker node`. */
+export interface Leading {
+  node: string
+  /** The number of the job's trainers, including all followers. */
+  trainers: number
+  /** Whether its script has the state of the node's previous leader. */
+  hasScriptState: boolean
 }
 
 /**
@@ -75,6 +85,10 @@ export class AsynchronousSession implements TrainingLoop {
   readonly #barrier: StopBarrier
   /** It is present if the job is a script. */
   readonly #scriptState: ScriptState | undefined
+  readonly #hasScriptState: boolean
+  /** It is present if the node is one worker. The other trainers that this session knows are then the leaders of the other nodes. */
+  readonly #leader: Leader | undefined
+  readonly #hasLocalUpdates: boolean
   /** The trainers that have stopped this one, each with a function to call when it is gone. */
   readonly #collectors = new Map<string, () => void>()
   #finishing: Promise<void> | undefined
@@ -85,7 +99,7 @@ export class AsynchronousSession implements TrainingLoop {
   /** For each round in which this trainer collects replicas, the callbacks that receive their weights. */
   readonly #collections = new Map<number, Map<string, (weight: number) => void>>()
 
-  constructor(init: SessionInit, initialMembers: string[], saved?: SavedRun) {
+  constructor(init: SessionInit, initialMembers: string[], saved?: SavedRun, leading?: Leading) {
     this.#init = init
     const { run } = init
     const { job, spec } = run.job
@@ -94,9 +108,12 @@ export class AsynchronousSession implements TrainingLoop {
     this.#group = { job, generation: GENERATION, self, members, rank: initialMembers.indexOf(self), ...run.sizes }
     this.#barrier = new StopBarrier(init)
     if (run.engine.ownsLoop) this.#scriptState = new ScriptState(init, this.#ended.signal)
+    this.#hasScriptState = leading?.hasScriptState ?? false
+    this.#leader = leading && new Leader(init, leading.node, this.#ended.signal)
     this.#ledger = ledgerOf(run, saved)
     this.#epochReports = new EpochReports(this.#ledger, (...counts) => init.reporter.epoch(...counts))
-    this.#stepsTaken = stepsTaken(spec, initialMembers.length, () => samplesOf(this.progress(), run.dataset.train.count), saved)
+    const trainers = leading?.trainers ?? initialMembers.length
+    this.#stepsTaken = stepsTaken(spec, trainers, () => samplesOf(this.progress(), run.dataset.train.count), saved)
     this.#ledgerExecutor = new LedgerExecutor(init, this.#ledger, effect => this.#onLedgerDecision(effect))
     const strategy = strategyNamed(spec.strategy)
     const options = spec.strategyOptions
@@ -104,7 +121,7 @@ export class AsynchronousSession implements TrainingLoop {
     const restored = this.isInitialMember && saved?.strategy.name === spec.strategy
     const state = restored ? strategy.restore(options, saved.strategy) : strategy.create(options)
     resizeArenas(run.arenas, strategy.arenas(state, this.#group))
-    run.device.localGradients = strategy.localUpdates === true
+    this.#hasLocalUpdates = strategy.localUpdates === true
     const device = run.device.only(['parameters'])
     this.#executor = new StrategyExecutor(strategy, state, { ...init, arenas: run.arenas, device, loop: this })
   }
@@ -143,11 +160,11 @@ export class AsynchronousSession implements TrainingLoop {
     if (rank >= 0) await initialState.load()
     run.device.changed(run.device.isBlank ? ['parameters'] : undefined)
     await this.#connect()
-    if (rank < 0) await this.#scriptState?.fetch(() => this.#connected())
-    else if (run.engine.script !== undefined && initialState.saved === undefined) await this.#startFromFirstTrainer()
+    if (rank < 0 && !this.#hasScriptState) await this.#scriptState?.fetch(() => this.#connected())
+    if (rank >= 0 && run.engine.script !== undefined && initialState.saved === undefined) await this.#startFromFirstTrainer()
     run.engine.script?.invalidate()
     // A joining trainer continues the learning rate schedule of the others.
-    if (rank < 0) run.progress = { ...run.progress, step: this.#steps.furthest }
+    if (rank < 0) run.progress = { ...run.progress, step: Math.max(run.progress.step, this.#steps.furthest) }
     if (this.#ended.signal.aborted) return
     this.#started = true
     this.#lastStepAt = this.#init.clock.now()
@@ -179,6 +196,8 @@ export class AsynchronousSession implements TrainingLoop {
     for (let step = await executor.nextStep(); step !== undefined; step = await executor.nextStep()) {
       // A strategy requests gradients only once it has parameters.
       run.initialised = true
+      if (this.#leader !== undefined) await this.#leader.gather()
+      if (signal.aborted) return
 
       // Take the range of samples that the ledger has assigned. Without one, the request is repeated when the ledger assigns one.
       const range = this.#range
@@ -188,24 +207,10 @@ export class AsynchronousSession implements TrainingLoop {
         continue
       }
 
-      // Read the next batch of the range.
-      let [slice, ...following] = this.#batchesOf(range)
-      let pieces = run.job.spec.accumulate
-      if (this.#isScriptAhead()) {
-        pieces *= Math.ceil((range.end - slice.start) / (slice.end - slice.start))
-        slice = { ...slice, end: range.end }
-        following = []
-      }
-      range.next = slice.end
-      const batch = await run.batches.read(slice)
-      const trained = batch.count
-      if (signal.aborted) return
-
       // Run the forward and backward pass on a snapshot of the parameters, which updates from other trainers may change meanwhile.
-      if (run.engine.ownsLoop) run.device.isMain = this.#isEvaluator()
-      const computing = run.compute(batch, { signal, pieces })
-      run.batches.prefetch(following)
-      const { denominator, computeMs } = await computing
+      const computed = await this.#computeNext(range)
+      if (computed === undefined) continue
+      const { denominator, trained, computeMs } = computed
       this.#computed = { trained, computeMs }
 
       // Exchange and update, in the order that the strategy chooses. Transfers that it does not wait for continue during the next step.
@@ -217,6 +222,34 @@ export class AsynchronousSession implements TrainingLoop {
       if (run.device.isMain) reporter.scored(course?.score)
       if (course?.hasStopped) this.#stopWithScript()
     }
+  }
+
+  /** Computes the next batch of a range. It returns undefined if the session has ended, or if the step has to be repeated. */
+  async #computeNext(range: Range): Promise<Computed | undefined> {
+    const { run } = this.#init
+    const { signal } = this.#ended
+    let [slice, ...following] = this.#batchesOf(range)
+    let pieces = run.job.spec.accumulate
+    if (this.#isScriptAhead()) {
+      pieces *= Math.ceil((range.end - slice.start) / (slice.end - slice.start))
+      slice = { ...slice, end: range.end }
+      following = []
+    }
+    range.next = slice.end
+    if (run.engine.ownsLoop) run.device.isMain = this.#isEvaluator()
+    const isAlone = (this.#leader?.size ?? 1) === 1
+    run.device.localGradients = this.#hasLocalUpdates && isAlone
+    if (!isAlone) {
+      const computed = await this.#leader!.compute({ batch: slice, rangeEnd: range.end, pieces })
+      if (computed === undefined) range.next = slice.start
+      return computed
+    }
+    const batch = await run.batches.read(slice)
+    const trained = batch.count
+    if (signal.aborted) return undefined
+    const computing = run.compute(batch, { signal, pieces })
+    run.batches.prefetch(following)
+    return { ...(await computing), trained }
   }
 
   /** Takes the optimizer step, commits a finished range to the ledger, and starts a checkpoint or an evaluation that is due. */
@@ -262,11 +295,12 @@ export class AsynchronousSession implements TrainingLoop {
   async #connect(): Promise<void> {
     const { peers, logger } = this.#init
     const signal = AbortSignal.any([this.#ended.signal, AbortSignal.timeout(CONNECT_TIMEOUT_MS)])
-    await peers.connect([...this.#known.values()], signal).catch(() => logger.debug('starting without channels to some trainers'))
+    await peers.connect(this.#reachable(), signal).catch(() => logger.debug('starting without channels to some trainers'))
   }
 
   /** Updates the live trainers and the step of the furthest one. Call it with every heartbeat reply. */
-  peers(peers: readonly PeerAddress[], step: number): void {
+  peers(trainers: readonly ListedTrainer[], step: number): void {
+    const peers = this.#leader?.listed(trainers) ?? trainers
     this.#steps.setFurthest(step)
     // This is counted even while another trainer writes the checkpoints, because the furthest one may be dead when this one takes over.
     if (this.#started) this.#steps.count(this.#init.run.progress.step)
@@ -278,12 +312,21 @@ export class AsynchronousSession implements TrainingLoop {
     for (const [peer, address] of listed) this.#known.set(peer, address)
     this.#hadPeers ||= joined
     for (const [collector, gone] of this.#collectors) if (!listed.has(collector)) gone()
-    if (dead.length > 0 || joined) {
-      this.#warnOfLoss(dead)
-      this.#init.peers.allow(this.#known.keys())
-      this.#notifyPeersChanged(dead)
-    }
-    for (const address of listed.values()) this.#init.peers.dial(address, this.#ended.signal)
+    const hasChanged = dead.length > 0 || joined
+    if (hasChanged) this.#warnOfLoss(dead)
+    if (hasChanged || this.#leader !== undefined) this.#init.peers.allow(this.#reachable().map(({ trainer }) => trainer))
+    if (hasChanged) this.#notifyPeersChanged(dead)
+    for (const address of this.#reachable()) this.#init.peers.dial(address, this.#ended.signal)
+  }
+
+  /** Returns the trainers to which this one keeps channels. */
+  #reachable(): PeerAddress[] {
+    return [...this.#known.values(), ...(this.#leader?.followers ?? [])]
+  }
+
+  /** Passes on the announcement of a script's files. */
+  forward(message: SnapshotMessage): void {
+    this.#leader?.forward(message)
   }
 
   /** Warns the user, because the ledger cannot know how far a lost trainer got or which of its updates had reached the others. */
@@ -502,7 +545,8 @@ export class AsynchronousSession implements TrainingLoop {
   /** Returns the next batch of a range and those to prefetch. */
   #batchesOf({ epoch, next, end }: Range) {
     const { job, batches } = this.#init.run
-    const size = samplesPerTrainer(job.spec, this.#alive().length)
+    const { size: own = 1, elsewhere = this.#known.size } = this.#leader ?? {}
+    const size = samplesPerWorker(job.spec, own, own + elsewhere)
     const starts = Array.from({ length: 1 + batches.depth }, (_, i) => next + i * size)
     return starts.filter(start => start === next || start < end).map(start => ({ epoch, start, end: Math.min(start + size, end) }))
   }

@@ -15,6 +15,8 @@ export interface BatchSlice {
   sharers: number
   /** The number of micro-batches that the slice is computed in. It is present if the job balances its steps. */
   pieces?: number
+  /** The slices of all ranks of this rank's node, if a node is one worker. */
+  ofNode?: Positions
 }
 
 export interface BatchSlicesInit {
@@ -25,6 +27,8 @@ export interface BatchSlicesInit {
   rank: number
   /** How many ranks a step may leave out. Their samples are returned and assigned first in the next step. */
   backups: number
+  /** The ranks of each node, if a node is one worker. */
+  workers?: readonly number[][] | undefined
   /** Gives the ranks' shares of each full step, if the job balances its steps. */
   balancer?: { sharesAt(step: number): readonly number[] }
 }
@@ -107,8 +111,9 @@ export class BatchSlices {
   }
 
   #slice(position: number) {
-    const { spec, count, world, rank } = this.#init
-    return stepSlice({ count, position, world, rank, batch: samplesPerTrainer(spec, world), globalBatch: spec.globalBatch })
+    const { spec, count, world, rank, workers } = this.#init
+    const slice = stepSlice({ count, position, world, rank, batch: samplesPerTrainer(spec, world), globalBatch: spec.globalBatch })
+    return workers === undefined ? slice : { ...slice, ...sliceInWorker(workers, rank, position, slice.total) }
   }
 
   /** Assigns one batch per rank, returned batches first. `assigned[i]` belongs to rank `order[i]`. */
@@ -124,4 +129,16 @@ export class BatchSlices {
     }
     return { assigned, rest: returned.slice(world), next }
   }
+}
+
+/** Gives a node's ranks consecutive slices. Samples that are left over go to the nodes in turn, so equal nodes divide a step as ranks do. */
+function sliceInWorker(workers: readonly number[][], rank: number, position: number, total: number) {
+  const ranks = workers.flatMap(worker => worker.map((own, turn) => ({ own, turn })))
+  const larger = new Set(ranks.toSorted((a, b) => a.turn - b.turn).slice(0, total % ranks.length))
+  const sizes = ranks.map(entry => Math.floor(total / ranks.length) + Number(larger.has(entry)))
+  const startOf = (index: number) => sizes.slice(0, index).reduce((sum, size) => sum + size, position)
+  const index = ranks.findIndex(({ own }) => own === rank)
+  const first = index - ranks[index].turn
+  const ofNode: Positions = [startOf(first), startOf(first + workers.find(worker => worker.includes(rank))!.length)]
+  return { start: startOf(index), end: startOf(index + 1), ofNode }
 }

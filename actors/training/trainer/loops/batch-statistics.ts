@@ -66,17 +66,19 @@ export class BatchStatistics {
   /**
    * Replaces `values` with their sum over all ranks. Calls must not overlap.
    *
+   * @param among - the ranks that take part, if they are not all
    * @throws AbortedError if the generation ends first, InvalidParametersError if the ranks' vectors differ in length
    */
-  async allreduce(step: number, values: Float32Array | Float64Array): Promise<void> {
+  async allreduce(step: number, values: Float32Array | Float64Array, among = this.#generation.record.members): Promise<void> {
     this.#used = true
     for (let start = 0; start < values.length; start += VALUES_PER_MESSAGE) {
       const own = Float64Array.from(values.subarray(start, start + VALUES_PER_MESSAGE))
       this.#generation.signal.throwIfAborted()
-      const unfinished = [...this.#inboxes].flatMap(([trainer, inbox]) => (inbox[0]?.values.length === 0 ? [] : trainer))
+      const others = among.flatMap(({ trainer }) => (this.#inboxes.has(trainer) ? trainer : []))
+      const unfinished = others.filter(trainer => this.#inboxes.get(trainer)![0]?.values.length !== 0)
       this.#send(unfinished, step, own)
       const sum = new Float64Array(own.length)
-      for (const { trainer } of this.#generation.record.members) {
+      for (const { trainer } of among) {
         const inbox = this.#inboxes.get(trainer)
         const part = inbox === undefined ? own : await this.#next(inbox)
         if (part.length > 0 && part.length !== own.length) {
@@ -105,11 +107,11 @@ export class BatchStatistics {
   }
 
   /** Returns the sums for a script's code between `step` and the next step, which count as a step of their own. */
-  after(step: number) {
+  after(step: number, among = this.#generation.record.members) {
     const between = step + 0.5
-    const allreduce = (values: Float32Array | Float64Array) => this.allreduce(between, values)
-    const { record, rank } = this.#generation
-    return { count: record.members.length, index: rank, allreduce, finish: () => this.#leave(between) }
+    const allreduce = (values: Float32Array | Float64Array) => this.allreduce(between, values, among)
+    const index = among.findIndex(({ trainer }) => trainer === this.#init.peers.self)
+    return { count: among.length, index, allreduce, finish: () => this.#leave(between) }
   }
 
   #leave(step: number): void {

@@ -190,8 +190,10 @@ export class Generation {
    * and verifies the hash. The replica is not initialised during the copy, so a partial state is never reported in a vote.
    *
    * The caller performs each task and then resumes the generator. @throws AbortedError if the generation has ended by then
+   *
+   * @param preferred - the member to copy from. By default the ranks spread their requests over all that have the state.
    */
-  *acquireState(replica: ReplicaState): Generator<StateTask, void, string | undefined> {
+  *acquireState(replica: ReplicaState, preferred?: string): Generator<StateTask, void, string | undefined> {
     const { resume } = this.record
     const progress = parseProgress(resume)
     invariant(progress !== undefined, 'a group record holds a valid progress')
@@ -209,7 +211,7 @@ export class Generation {
     // This trainer may have the right state even though its node did not vote. It keeps it, because a copy might never arrive.
     this.hasState = resume.from.includes(this.self) || (sameStep && (yield* this.#perform({ type: 'hash' })) === resume.hash)
     if (this.hasState) return
-    const donor = resume.from[this.rank % resume.from.length]!
+    const donor = preferred ?? resume.from[this.rank % resume.from.length]!
     replica.initialised = false
     yield* this.#perform({ type: 'fetch', donor })
     replica.progress = progress

@@ -10,13 +10,13 @@ import { encodeOptimizerSize, receiveOptimizerSize } from './script-start.ts'
 
 const REQUEST_INTERVAL_MS = 500
 
-/** Brings the run to the generation's starting state. */
-export async function acquireState(init: SessionInit, generation: Generation): Promise<void> {
+/** Brings the run to the generation's starting state. @param donor - see {@link Generation.acquireState} */
+export async function acquireState(init: SessionInit, generation: Generation, donor?: string): Promise<void> {
   const { run, initialState } = init
   // The previous generation may still be writing a checkpoint or the model straight from the arenas.
   await claimArenas(run, generation.record.generation)
   generation.signal.throwIfAborted()
-  const tasks = generation.acquireState(run)
+  const tasks = generation.acquireState(run, donor)
   for (let next = tasks.next(); !next.done; ) {
     const task = next.value
     try {

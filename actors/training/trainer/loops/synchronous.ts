@@ -8,7 +8,8 @@ import { arenaSizes } from '../../collectives/runner.ts'
 import { TwoLevelBackend } from '../../collectives/two-level.ts'
 import { partsOf } from '../../collectives/two-level-core.ts'
 import { resizeArenas } from '../../engines/arenas.ts'
-import { type ExchangeStrategy, type Group, strategyNamed, view } from '../../strategies/index.ts'
+import type { StepOptions } from '../../engines/engine.ts'
+import { type ExchangeStrategy, type Group, strategyNamed, view, withNodeWorkers } from '../../strategies/index.ts'
 import type { Announcements } from '../network/ask-peers.ts'
 import type { TrainerMessage } from '../network/messages.ts'
 import type { BestModel } from '../run/best-model.ts'
@@ -30,6 +31,7 @@ import { compareDecisions, decisionOf } from './script-course.ts'
 import { isScriptStart, startFromFirstTrainer } from './script-start.ts'
 import { acquireState, sendState } from './state-transfer.ts'
 import { StepTimes } from './step-times.ts'
+import { NodeWorker, strategyOptionsOf } from './workers/node-worker.ts'
 
 /**
  * How long to wait for connections to the other ranks before reporting them unreachable. The timeout grows with the group, because every
@@ -72,6 +74,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   #evaluates: boolean
   /** It is present if the model is split. */
   readonly #replica: Replica | undefined
+  /** It is present if the trainers of each node are one rank of the strategy. */
+  readonly #worker: NodeWorker | undefined
   /** With a split model: the update that would commit the current step or round. It has to wait for the other parts. */
   #held: Update | undefined
   /** With a split model: the norm of all its gradients in the current step, if they are clipped. */
@@ -114,8 +118,9 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const { job, members, algorithm } = generation.record
     this.#init = init
     this.generation = generation
-    this.#strategy = strategyNamed(algorithm)
-    this.strategyState = before?.strategyState ?? this.#strategy.create(spec.strategyOptions)
+    this.#worker = NodeWorker.of(init, generation, this)
+    this.#strategy = this.#worker === undefined ? strategyNamed(algorithm) : withNodeWorkers(strategyNamed(algorithm))
+    this.strategyState = before?.strategyState ?? this.#strategy.create(strategyOptionsOf(spec))
     this.#rounds = this.#strategy.rounds ?? false
     this.#backups = this.#strategy.backups?.(this.strategyState) ?? 0
     this.#replica = run.part && new Replica(init, generation)
@@ -129,7 +134,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       loop: this
     })
     if (spec.balance && spec.globalBatch !== undefined) this.#balancer = new Balancer(init, generation, spec.globalBatch)
-    const ranks = { world: members.length, rank: generation.rank, backups: this.#backups }
+    const ranks = { world: members.length, rank: generation.rank, backups: this.#backups, workers: this.#worker?.workers }
     this.#slices = new BatchSlices({ spec, count, ...ranks, balancer: this.#balancer })
     this.#times = new StepTimes(init.clock, this.#rounds)
     this.#counter = new SampleCounter(count)
@@ -140,6 +145,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     if (spec.syncBatchNorm || (run.engine.ownsLoop && !this.#rounds) || run.engine.script !== undefined)
       this.#statistics = new BatchStatistics(init, generation, before === undefined ? undefined : before.#statistics)
     if (before !== undefined) before.#native?.close()
+    if (before !== undefined) before.#worker?.close()
     generation.signal.addEventListener('abort', () => this.#stop())
   }
 
@@ -174,12 +180,12 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       run.device.sumsAfter = this.#statistics && (step => this.#sumsAfter(step))
     }
     const others = this.#trainers().toSpliced(rank, 1)
-    const buckets = run.part ? [0] : await agreeOnBuckets(run.engine, this.#init.chosenBuckets, others, signal)
+    const buckets = run.part || this.#worker ? [0] : await agreeOnBuckets(run.engine, this.#init.chosenBuckets, others, signal)
     this.#hasBuckets = buckets.length > 1
     const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, buckets, counts: this.#rounds }
     const triesDevices = deviceGroups !== undefined && run.part === undefined && (await deviceGroups.applies(this.generation))
-    if (!triesDevices) await this.#chooseBackend(group)
-    await acquireState(this.#init, this.generation)
+    if (!triesDevices || this.#worker !== undefined) await this.#chooseBackend(group)
+    await acquireState(this.#init, this.generation, this.#worker?.donorAmong(record.resume))
     if (isScriptStart(run, whole.resume)) await startFromFirstTrainer(this.#init, this.#trainers(), generation, signal)
     // The logs of a trainer that was the main one may be newer than their snapshot, and its successor will add to them.
     if (run.folders !== undefined) await (hasWritten ? run.folders.save() : run.folders.update())
@@ -197,7 +203,10 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     if (this.#rounds) this.#committed.commit()
     this.generation.shareState(to => sendState(this.#init, this.generation, to, this.#committed.arenas ?? run.arenas))
     // A script may restart to reach the starting state, so the devices form their groups only now.
-    if (triesDevices) await this.#chooseDevices(deviceGroups, group)
+    if (this.#worker !== undefined) {
+      await this.#worker.begin(group, triesDevices ? deviceGroups : undefined)
+      run.device.localGradients = this.#rounds && !this.#worker.sumsOnHost
+    } else if (triesDevices) await this.#chooseDevices(deviceGroups, group)
     signal.throwIfAborted()
     this.#executor.start(group, run.progress.step, this.#twoLevel ?? this.#native)
     this.#train().catch(error => this.#failed(error))
@@ -257,7 +266,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       // Read this rank's slice of the global batch.
       const { progress } = run
       const step = { generation: record.generation, step: progress.step + 1 }
-      const { sharers, pieces, ...slice } = this.#slices.next(progress)
+      const { sharers, pieces, ofNode, ...slice } = this.#slices.next(progress)
       if (this.#backups > 0 && slice.start === slice.end) {
         executor.event({ type: 'idle', ...step })
         continue
@@ -269,10 +278,11 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
       // Run the forward and backward pass. The exchange of each gradient bucket starts as soon as the bucket is ready.
       this.#times.computeStarted()
-      const allreduce = this.#rounds && run.engine.ownsLoop ? undefined : this.#statistics?.allreduce.bind(this.#statistics, step.step)
+      const allreduce = this.#sumsDuring(step.step)
       const onHost = this.#hasBuckets ? (from: number) => executor.event({ type: 'ready', ...step, from }) : undefined
       const onReady = this.#twoLevel === undefined ? onHost : this.#twoLevel.onReady
-      const computing = run.compute(batch, { onReady, signal, allreduce, pieces })
+      const onNode = this.#worker && { isShare: true, ...(this.#rounds && { summedPositions: ofNode }) }
+      const computing = run.compute(batch, { onReady, signal, allreduce, pieces, ...onNode })
       run.batches.prefetch(this.#slices.following(progress, run.batches.depth).filter(({ epoch }) => epoch < run.job.spec.epochs))
       const outcome = await computing
       const { computeMs } = outcome
@@ -286,12 +296,17 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
         await replica.shareOverflow()
         if (this.#rounds) this.#gradientNorm = await replica.gradientNorm()
       }
-      const { denominator } = replica === undefined ? outcome : run.tail()
+      if (this.#worker !== undefined) {
+        if (!(await this.#worker.sum(step.step))) return
+        run.adjustGradients()
+      }
+      const { denominator } = replica === undefined && this.#worker === undefined ? outcome : run.tail()
+      const sizes = { samples: denominator, count: this.#worker === undefined ? count : run.tail().samples }
 
       // Exchange and update. Allreduce sums the gradients over the ranks, and then applies the sum. Periodic averaging applies the local
       // gradients, and every few steps it averages the replicas and commits.
       const rate = run.rate() * this.#lrScale()
-      for await (const updates of executor.exchange({ type: 'gradients', ...step, samples: denominator, count, rate, last, sharers })) {
+      for await (const updates of executor.exchange({ type: 'gradients', ...step, ...sizes, rate, last, sharers })) {
         for (const update of updates) {
           if (update.type === 'apply') this.apply(update)
           else this.commit()
@@ -299,6 +314,19 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       }
       if (replica !== undefined) await this.#commitWithParts(replica)
     }
+  }
+
+  /** With local steps, a script's sums are among the trainers that have its weights. This returns them if there are several. */
+  get #nodeMembers(): GroupMember[] | undefined {
+    const members = this.#worker?.members
+    return this.#rounds && members !== undefined && members.length > 1 ? members : undefined
+  }
+
+  /** Returns the sum that the engine may ask for within a step. */
+  #sumsDuring(step: number): StepOptions['allreduce'] {
+    const [statistics, among] = [this.#statistics, this.#nodeMembers]
+    if (this.#rounds && this.#init.run.engine.ownsLoop && among === undefined) return undefined
+    return statistics && (values => statistics.allreduce(step, values, among))
   }
 
   /** Returns the sums for a script's code after a step. At its end, the ranks compare what their scripts have decided. */
@@ -310,7 +338,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       [trainer, ...matesOf(whole, trainer).map(m => m.trainer)].includes(this.#evaluator)
     )
     return {
-      ranks: this.#rounds ? undefined : ranks,
+      ranks: this.#rounds ? this.#nodeMembers && this.#statistics!.after(step, this.#nodeMembers) : ranks,
       finish: async () => {
         const exporter = await compareDecisions(decisionOf(run.course, run.progress.epoch), { ...ranks, step, rank, evaluator })
         this.#evaluates ||= exporter === rank
@@ -510,6 +538,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   #stop(): void {
     this.#executor.freeze()
     this.#native?.stop()
+    this.#worker?.stop()
     if (this.#init.run.prepared === undefined) this.#committed.rollBack()
     this.#init.peers.endGeneration(this.generation.record.generation)
   }

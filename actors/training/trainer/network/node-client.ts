@@ -58,6 +58,11 @@ export class NodeClient extends Notices {
     return this.node.call('checkpoints', { job: this.caller.job })
   }
 
+  /** Returns the trainer that leads the job's trainers on this node. If there is none, this one does from now on. */
+  leader(): Promise<string> {
+    return this.node.call('leader', this.caller, { deadline: Number.POSITIVE_INFINITY })
+  }
+
   /** Returns the first value that any trainer of the job has given under a name. A value of null only asks for that. */
   async agree(name: string, value: unknown): Promise<{ value: unknown; isFirst: boolean }> {
     const { job, slot } = this.caller

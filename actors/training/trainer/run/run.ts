@@ -64,11 +64,13 @@ export interface RunInit extends DataFolders {
   signal?: AbortSignal
 }
 
-export interface ComputeOptions extends Pick<StepOptions, 'onReady' | 'allreduce'> {
+export interface ComputeOptions extends Pick<StepOptions, 'onReady' | 'allreduce' | 'summedPositions' | 'sumGradients'> {
   /** It is aborted when the gradients are no longer needed. */
   signal?: AbortSignal
   /** The number of micro-batches to compute the batch in. */
   pieces?: number
+  /** Whether other trainers add to the gradients. The caller must then call {@link TrainingRun.adjustGradients} on their sum. */
+  isShare?: boolean
 }
 
 /**
@@ -299,8 +301,10 @@ export class TrainingRun {
   /**
    * Runs the forward and backward pass and writes the gradients of the summed loss to the `gradients` arena. An empty batch gives zeros.
    */
-  compute(batch: Batch, { signal, onReady, allreduce, pieces = this.job.spec.accumulate }: ComputeOptions = {}): Promise<Outcome> {
+  compute(batch: Batch, given: ComputeOptions = {}): Promise<Outcome> {
+    const { signal, onReady, allreduce, summedPositions, sumGradients, isShare, pieces = this.job.spec.accumulate } = given
     const sum: typeof allreduce = allreduce && (values => this.watchdog.exempt(allreduce(values)))
+    const onNode = sumGradients && { sumGradients: () => this.watchdog.exempt(sumGradients()) }
     // A model's own `Dataset` is read by the engine.
     const activity = isOwnData(this.job.spec.data) ? 'reading or computing a batch' : 'computing a step'
     return this.#inTurn(async () => {
@@ -308,7 +312,7 @@ export class TrainingRun {
       // The other parts of a split model would not take part in a step of an ended generation.
       if (this.part !== undefined) signal?.throwIfAborted()
       this.divergence.throwIfDiverged()
-      const options = { ...this.device.stepOptions, onReady, allreduce: sum }
+      const options = { ...this.device.stepOptions, onReady, allreduce: sum, summedPositions, ...onNode }
       // An exception ends a script's loop.
       const readAgain = this.engine.ownsLoop ? undefined : this.batches.rereader(batch)
       const compute = (batch: Batch, pieces: number, options: StepOptions) => this.#forwardBackward(batch, pieces, options, signal)
@@ -319,15 +323,21 @@ export class TrainingRun {
         this.probe ??= batch.ids.slice(0, PROBE_SAMPLES)
         this.initialLoss ??= loss
       }
-      const { ownRules } = strategyNamed(this.job.spec.strategy)
-      if (ownRules) this.step.adjustGradients(this.arenas.parameters, this.arenas.gradients, outcome.denominator)
+      if (!isShare) this.adjustGradients(outcome.denominator)
       return outcome
     })
   }
 
+  /** Folds weight decay and clipping into the gradients if the strategy applies them with a rule of its own. */
+  adjustGradients(denominator = this.tail().denominator): void {
+    const { ownRules } = strategyNamed(this.job.spec.strategy)
+    if (ownRules) this.step.adjustGradients(this.arenas.parameters, this.arenas.gradients, denominator)
+  }
+
   async #forwardBackward(batch: Batch, pieces: number, options: StepOptions, signal?: AbortSignal): Promise<Outcome> {
     const { gradients } = this.arenas
-    if (pieces === 1) return await this.engine.forwardBackward(batch, options)
+    // A script that sums with others takes the step even if it has no samples in it.
+    if (pieces === 1 || (pieces === 0 && options.sumGradients !== undefined)) return await this.engine.forwardBackward(batch, options)
     if (pieces > 1 && this.engine.ownsLoop)
       return await this.engine.forwardBackward(batch, { ...options, microBatch: { index: 0, count: pieces } })
     if (pieces > 1) {

@@ -114,3 +114,23 @@ t.test('a script that moves to another node is stopped before it starts there, s
   t.same(types([...world.step({ type: 'view', alive: ['a', 'b'], share }), ...world.pass(1000)]), ['requeue'])
   t.same(types(world.step({ type: 'requeued', slots: ['a/cpu:0'] })), ['start'])
 })
+
+t.test('a job whose nodes are workers starts with their leaders, and is saved when only followers may stay', async t => {
+  const world = new World(['a'], { trainers: 2 }, false)
+  const give = (...devices: string[]) => {
+    const slots = devices.map(device => ({ node: 'a', device, free: false }))
+    return world.step({ type: 'view', alive: ['a'], share: { slots, fit: ['a/cpu:0', 'a/cpu:1'] } })
+  }
+  const beat = (device: string, follows: boolean, generation = 0) => {
+    const member = { trainer: device, node: 'a', slot: `a/${device}`, endpoints: [] }
+    return world.step({ type: 'heartbeat', member, follows, generation, ready: true, progress: { step: 0, epoch: 0, position: 0 } })
+  }
+  give('cpu:0', 'cpu:1')
+  world.pass(2000, [])
+  beat('cpu:0', true)
+  t.match(beat('cpu:1', false), [{ type: 'phase' }, { type: 'members', members: ['cpu:0', 'cpu:1'] }])
+  t.same(world.state.initial, ['cpu:1'])
+  beat('cpu:1', false, 1)
+  t.equal(requeues(world.pass(1000, [])), 0)
+  t.equal(requeues(give('cpu:0')), 1)
+})

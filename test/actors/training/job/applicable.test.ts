@@ -1,5 +1,6 @@
 import t from 'tap'
 import { checkFieldsApply } from '../../../../actors/training/job/applicable.ts'
+import { checkStrategy } from '../../../../actors/training/job/checks.ts'
 import { requiredFeatures, supportedFeatures } from '../../../../actors/training/job/features.ts'
 import { checkSpec } from '../../../../actors/training/job/records.ts'
 import type { JobSpec } from '../../../../actors/training/job/spec.ts'
@@ -24,7 +25,8 @@ const specOf = (kind: Kind, flags: RunFlags = {}) => jobSpec(withModelDefaults({
 const refusal = (name: string) => ({ exitCode: 2, message: new RegExp(`^--${dashed(name)} does not apply to a `) })
 
 t.test('a script takes only the options that have an effect on it', async t => {
-  const accepted = `model engine steps ranks accumulate strategy strategyOption codec stages exchange seed deterministic threads stepTimeout
+  const accepted =
+    `model engine steps ranks accumulate strategy strategyOption worker codec stages exchange seed deterministic threads stepTimeout
     shard pipeline cut recompute checkpointEvery logEvery trainers priority slice timeLimit where after wait onSplit name project env requirements memory out
     keepBest earlyStop minAccuracy checkpointInterval resume allowPlugins mlflow detach embedded python dataRoot engineModule`.split(/\s+/)
   const others = Object.keys(trainOptions).filter(name => !accepted.includes(name) && name !== 'solver')
@@ -96,4 +98,14 @@ t.test('the help says which kinds of jobs an option applies to', async t => {
   t.equal(help('--lr'), 'learning rate; not for scripts (default: 0.01)')
   t.match(help('--ranks'), /; only for scripts$/)
   t.match(help('--project'), /a script; only for scripts \(default: .*; docs\/train\/projects.md\)$/)
+})
+
+t.test('--worker node needs a node of this release, and refuses what cannot work', async t => {
+  const check = (kind: Kind, flags: RunFlags) => () => checkStrategy(checkSpec(specOf(kind, { worker: 'node', trainers: 4, ...flags })))
+  t.ok(requiredFeatures(checkSpec(specOf('onnx', { worker: 'node' }))).includes('field:worker'))
+  t.notOk(requiredFeatures(checkSpec(specOf('onnx', { worker: 'trainer' }))).includes('field:worker'))
+  t.ok(supportedFeatures().includes('field:worker'))
+  t.doesNotThrow(check('script', { strategy: 'diloco', exchange: 'device' }))
+  const conflicts: RunFlags[] = [{ shard: 2 }, { pipeline: 2 }, { backupWorkers: 1 }, { balance: true, globalBatch: 64 }]
+  for (const flags of conflicts) t.throws(check('module', flags), { exitCode: 2, message: /--worker node/ })
 })

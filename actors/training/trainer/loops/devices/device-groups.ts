@@ -210,7 +210,7 @@ export class DeviceGroups {
     const groups = deviceGroupsOf(members, working)
     if (offered.length > 1 && working[rank] !== '') {
       this.path = library
-      const across = groups.length > 1 ? ', and each exchanges its slice with the other nodes' : ''
+      const across = groups.length > 1 && this.#sumsAllRanks ? ', and each exchanges its slice with the other nodes' : ''
       if (offered[0] === rank)
         this.#report(generation, 'info', `${offered.length} trainers sum their gradients through ${library}${across}`)
     } else {
@@ -225,8 +225,14 @@ export class DeviceGroups {
     return { groups, own: this.#group, buckets: commonBuckets(grouped.map(member => all[member]!.buckets)) }
   }
 
+  /** With local steps and `--worker node`, only the trainers of a node sum their gradients. */
+  get #sumsAllRanks(): boolean {
+    return this.#init.run.job.spec.strategy === 'allreduce'
+  }
+
   /** Whether the job and its devices allow one group of these trainers, which are on several nodes. */
   #couldSpan(members: readonly GroupMember[]): boolean {
+    if (!this.#sumsAllRanks) return false
     return members.some(({ node }) => node !== members[0]!.node) && members.every(member => this.#matesOf(member, members).length > 0)
   }
 
