@@ -78,7 +78,8 @@ export class NodeClient extends Notices {
 
   override fail(error: unknown, remedy: Remedy): void {
     const message = error instanceof Error ? error.message : String(error)
-    if (!this.failed.aborted) this.#logger.error(message)
+    // The command reports a failure of the job itself, and it also shows the errors of a node that it has started.
+    if (!this.failed.aborted) this.#logger[remedy === 'nothing' ? 'info' : 'error'](message)
     super.fail(message, remedy)
   }
 }
