@@ -58,7 +58,7 @@ const equivalences: [Partial<JobSpec>, Partial<JobSpec>][] = [
   [{ strategy: 'softsync', optimizer: decayed }, onNodeA]
 ]
 for (const [settings, placement] of equivalences) {
-  t.test(`${settings.strategy}: nodes of two trainers give the bits of trainers with a doubled batch`, options, async t => {
+  t.test(`${settings.strategy}: nodes of two trainers give the bits of trainers with a doubled batch`, { ...options }, async t => {
     const common = spec({ ...settings, data: 'digits?train=200&test=20', epochs: 2 })
     const weights = async (job: JobSpec) => {
       const checkpoint = await finish(await start(job))
@@ -72,7 +72,7 @@ for (const [settings, placement] of equivalences) {
   })
 }
 
-t.test('local-sgd: every sample is applied once per epoch although a follower and a leader are killed', options, async t => {
+t.test('local-sgd: every sample is applied once per epoch although a follower and a leader are killed', { ...options }, async t => {
   const epochs = 5
   const job = { ...oneHot, strategy: 'local-sgd', strategyOptions: { h: 4 }, globalBatch: 12, lr: 12, epochs }
   const run = await start(job, SLOW_BATCH_MS)
@@ -83,7 +83,7 @@ t.test('local-sgd: every sample is applied once per epoch although a follower an
   t.same([...run.watch.epochs().values()], new Array(epochs).fill({ committed: SAMPLES, duplicated: 0 }))
 })
 
-t.test('shards: a killed follower costs no sample, and a killed leader is replaced by its follower', options, async t => {
+t.test('shards: a killed follower costs no sample, and a killed leader is replaced by its follower', { ...options }, async t => {
   const [epochs, batch] = [6, 4]
   const range = 8 * batch
   // The model's gradients are means, so a weight grows by 1 in a step of two trainers and by 2 in a step of one.
@@ -104,7 +104,7 @@ t.test('shards: a killed follower costs no sample, and a killed leader is replac
   t.ok(lacking <= range, `${lacking} samples lack an update`)
 })
 
-t.test('gossip: a job on one node goes on from its checkpoint when its leader is killed', options, async t => {
+t.test('gossip: a job on one node goes on from its checkpoint when its leader is killed', { ...options }, async t => {
   const epochs = 2
   const run = await start({ ...oneHot, ...onNodeA, strategy: 'gossip', globalBatch: 8, lr: 8, epochs, checkpointEvery: 20 }, 100)
   await run.watch.event('a checkpoint', e => e.type === 'checkpoint' && e.step > 0)
