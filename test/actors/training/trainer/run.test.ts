@@ -182,7 +182,7 @@ t.test('a simulated trainer takes the same steps, with running statistics and dr
   const before = run.arenas.parameters.slice()
   t.same(parameters, before)
   await work.gradients({ epoch: 0, start: 8, end: 24 })
-  work.apply(0, 1)
+  await work.apply(0, 1)
   await step([run], 8, 24)
   const statistics = (arena: Float32Array) => arena.subarray(workload.size - workload.statistics!)
   for (const part of [(arena: Float32Array) => arena, statistics]) {
