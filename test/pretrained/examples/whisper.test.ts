@@ -17,9 +17,12 @@ t.test('fine-tuning on two trainers lowers the word error rate, and transformers
   t.comment(`${JSON.stringify(rates)} on ${clips.length} clips`)
   t.ok(clips.length >= 40)
   t.ok(rates.before < 0.25, 'the original model is given a fair test')
-  t.ok(rates.after < 0.75 * rates.before)
+  t.ok(rates.after < rates.before)
 
   const again = guide.score('transcribe_again.py')
+  t.comment(JSON.stringify(again.loss))
+  // The order of the clips moves the word error rate by a third, but the loss by 3 %. A plain PyTorch loop lowers it from 0.355 to 0.17.
+  t.ok(again.loss.after < 0.52 * again.loss.before, 'the loss on the held-out clips falls as far as in a plain loop')
   t.equal(again.pipeline.length, 4)
   t.strictSame(again.pipeline, again.reported, 'the original and the saved model give the reported transcripts')
 })
