@@ -5,7 +5,6 @@ import dataclasses
 import os
 import runpy
 import sys
-import traceback
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NoReturn
@@ -192,25 +191,22 @@ def _run(process: _Process) -> None:
     path = os.path.join(settings.source, settings.file)
     sys.path[:0] = dict.fromkeys([os.path.dirname(path), settings.source])
     sys.argv = [path, *settings.script_args]
+    argparse.ArgumentParser.error = _exit_with_message  # type: ignore[method-assign, assignment]
     # A script that sets no seed must still build the same model on all trainers. A GPU gets its seed when it is first used.
     seed_generators(settings.seed, cuda=True)
     try:
         runpy.run_path(path, run_name="__main__")
     except SystemExit as ending:
-        reason = _stated_reason(ending)
-        if reason:
-            raise UsageError(f"{settings.file}: {reason}") from None
+        if isinstance(ending.code, str) and ending.code:
+            raise UsageError(f"{settings.file}: {ending.code}") from None
         if ending.code not in (None, 0):
             # Hydra exits while it handles the script's error, which says more than the exit code.
             raise (ending.__context__ or ending) from None
 
 
-def _stated_reason(ending: SystemExit) -> str | None:
-    """Returns the message of `sys.exit(message)` or of argparse's `error`, for which Python itself shows no traceback."""
-    for frame, _ in traceback.walk_tb(ending.__traceback__):
-        if frame.f_code is argparse.ArgumentParser.error.__code__:
-            return str(frame.f_locals["message"])
-    return ending.code if isinstance(ending.code, str) else None
+def _exit_with_message(_parser: argparse.ArgumentParser, message: str) -> NoReturn:
+    """Replaces argparse's `error`, with which each trainer would print the usage and the message that the command prints anyway."""
+    sys.exit(message)
 
 
 def _silence_other_parts(part: Message | None) -> None:

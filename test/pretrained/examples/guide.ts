@@ -42,7 +42,9 @@ export class Guide {
   /** Asserts that a script refuses these arguments with one line and exit code 2. */
   refuses(t: Test, script: string, args: string, message: RegExp): void {
     const { status, stderr } = this.#shell(`mesh train ${script} --python .venv/bin/python -- ${args}`)
-    t.match({ status, lines: stderr.trimEnd().split('\n') }, { status: 2, lines: { length: 1, 0: message } }, `${args} is refused`)
+    // The error quotes what the script has printed, and transformers prints this line if torchao is installed.
+    const lines = stderr.split('\n').filter(line => line !== '' && !line.includes('| Skipping import of cpp extensions'))
+    t.match({ status, lines }, { status: 2, lines: { length: 1, 0: message } }, `${args} is refused`, { stderr })
   }
 
   #shell(code: string) {
