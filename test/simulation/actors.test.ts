@@ -40,6 +40,10 @@ t.test('under faults, an actor that resumes from one replica loses no write', as
 
 t.test('under faults, forced recovery continues after a majority is permanently lost', async t => void passes(t, forcedRecovery(), 15))
 
+t.test('a claim that loses several messages in a row completes', async t => {
+  t.equal(runScenario(forcedRecovery(), 265475451).violation, undefined)
+})
+
 t.test(
   'under faults, actors move as the membership changes and all callers find them on the same node',
   async t => void passes(t, actorsOnTheMove(), 6)

@@ -126,7 +126,8 @@ export function forcedRecovery(options: FencedProgramOptions = {}): Scenario {
     disk: { minDelay: 1, meanDelay: 30 },
     from: 0,
     until: 5000,
-    end: 12_000,
+    // The last claim starts at 9,500 ms, and each of its messages that is lost can delay it by a second.
+    end: 16_000,
     troubles: { stall: 1000, skew: 3000, skewBy: 0.1 },
     faults: (_, names) =>
       names.filter(n => !survivors(names).includes(n)).map(node => ({ at: 5001, fault: { type: 'crash', node, notice: false } })),
