@@ -19,8 +19,9 @@ const PROFILE_VERSION = 1
 const WARM_UP_STEPS = 3
 const MAX_TIMED_STEPS = 30
 const MAX_TIMED_MS = 3000
-/** A process with PyTorch needs about this much, and the second figure for each parameter with its gradient, its state and their copies. */
+/** The approximate memory of a process that has imported PyTorch. */
 const PROCESS_BYTES = 500e6
+/** The memory for one parameter with its gradient, its optimizer state and their copies. */
 const BYTES_PER_PARAMETER = 48
 
 /** What a short run of the script has shown. */
