@@ -70,7 +70,7 @@ export const modules: Record<string, Module> = {
     entries: ['hosting.ts', 'export/index.ts'],
     light: ['client.ts', 'types.ts', 'serving/index.ts']
   },
-  'actors/scripts': {
+  'actors/torchrun': {
     imports: [
       'actors/snapshots',
       'actors/projects',
@@ -87,7 +87,7 @@ export const modules: Record<string, Module> = {
   'actors/node': {
     imports: [
       'actors/projects',
-      'actors/scripts',
+      'actors/torchrun',
       'common',
       'common/text',
       'native',
@@ -145,7 +145,7 @@ export const modules: Record<string, Module> = {
     imports: [
       'actors/snapshots',
       'actors/projects',
-      'actors/scripts',
+      'actors/torchrun',
       'common/options',
       'actors/node',
       'library',

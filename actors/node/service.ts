@@ -3,7 +3,7 @@ import { type LinkReport, LinkTester, type LinkTesterInit, type MeasureLinksOpti
 import { drainStatus, JobService, type NodeAgent, releaseOf, version } from '../jobs/index.ts'
 import type { RecentDelay } from '../jobs/worker-process/index.ts'
 import { type ActorService, type Deployments, parseAddress, type RecoverOptions, type Recovery } from '../runtime/index.ts'
-import { PYTHON_FEATURE } from '../scripts/index.ts'
+import { PYTHON_FEATURE } from '../torchrun/index.ts'
 import type {
   BackupItem,
   BackupOptions,

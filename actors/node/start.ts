@@ -38,7 +38,7 @@ import {
   Runtime,
   type SpawnOptions
 } from '../runtime/index.ts'
-import { scriptKind } from '../scripts/index.ts'
+import { scriptKind } from '../torchrun/index.ts'
 import {
   checkEngineModules,
   dividePorts,

@@ -1,6 +1,6 @@
 import type { Command } from 'commander'
 import { isInferenceJob } from '../../actors/inference/types.ts'
-import { isScriptJob } from '../../actors/scripts/types.ts'
+import { isScriptJob } from '../../actors/torchrun/types.ts'
 import { DEFAULT_PRIORITY, type JobSpec, type JobStatus } from '../../actors/training/service-types.ts'
 import { count, percent, perSecond, plain, significant, table } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'

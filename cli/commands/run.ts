@@ -1,7 +1,8 @@
 import { basename, relative, resolve } from 'node:path'
 import { type Command, Option } from 'commander'
 import { environmentSpec, projectFolder, projectOptions } from '../../actors/projects/options.ts'
-import { checkOutputFolder, fetchSaved } from '../../actors/scripts/results.ts'
+import { type Destination, describeProjectFiles, destinationOf, fetchSnapshot } from '../../actors/snapshots/index.ts'
+import { checkOutputFolder, fetchSaved } from '../../actors/torchrun/results.ts'
 import {
   CHECKPOINT_VARIABLE,
   FILES_NOT_SAVED,
@@ -9,8 +10,7 @@ import {
   SCRIPT_KIND,
   type ScriptSpec,
   scriptOptions
-} from '../../actors/scripts/types.ts'
-import { type Destination, describeProjectFiles, destinationOf, fetchSnapshot } from '../../actors/snapshots/index.ts'
+} from '../../actors/torchrun/types.ts'
 import { jobOptions, type NodeService } from '../../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { dashed, type OptionValues, pick, string, valuesFor } from '../../common/options/index.ts'

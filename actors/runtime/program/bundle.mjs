@@ -24,7 +24,7 @@ const entries = [
   'actors/inference/serving/replica',
   'actors/inference/serving/replica-thread',
   'actors/inference/model-process',
-  'actors/scripts/worker/process',
+  'actors/torchrun/worker/process',
   'actors/training/job/prepare/prepare-worker',
   'actors/training/job/prepare/inspect-process',
   'actors/training/engines/engine-worker',

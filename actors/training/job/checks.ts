@@ -4,8 +4,8 @@ import { trainersOf } from '../../jobs/records.ts'
 import { parseReductionOptions, sendsToAll } from '../collectives/reduction.ts'
 import { PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import { needsPytorch } from '../plugins/python-rule.ts'
+import { checkScriptStrategy } from '../script/spec.ts'
 import { checkBackupWorkers, strategyNamed, traitsOf } from '../strategies/index.ts'
-import { checkScriptStrategy } from './script.ts'
 import type { JobSpec } from './spec.ts'
 
 function hasBackups(spec: JobSpec): boolean {

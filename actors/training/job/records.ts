@@ -9,11 +9,11 @@ import { environmentShape } from '../../projects/options.ts'
 import { OWN_DATA } from '../engines/pytorch/names.ts'
 import { parseModelReference } from '../model/reference.ts'
 import { defaultOptimizer, parseOptimizer, parseSchedule } from '../optimizers/index.ts'
+import { checkScript } from '../script/spec.ts'
 import { checkFieldsApply } from './applicable.ts'
 import { checkSplit } from './check-split.ts'
 import { DEFAULT_BATCH, jobOptions } from './options/index.ts'
 import { MAX_MODEL_PARTS } from './options/large-models.ts'
-import { checkScript } from './script.ts'
 import { COMPILED_SETTINGS, EXPLICIT_FIELDS, type JobSpec, type ResolvedSpec, resolveSpec } from './spec.ts'
 
 const declared = specShape(z, jobOptions)

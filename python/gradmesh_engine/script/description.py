@@ -54,7 +54,7 @@ def describe_model(split: Split, settings: Settings, frozen_sums: dict[str, floa
 
 
 def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, summary: list[str], found: Message) -> Message:
-    """Checks what the script has done before its first step, and returns a `LoopDescription` of engines/pytorch/script.ts.
+    """Checks what the script has done before its first step, and returns a `LoopDescription` of script/description.ts.
 
     Args:
         summary: Further sentences for the job's log.

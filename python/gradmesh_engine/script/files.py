@@ -1,4 +1,4 @@
-"""Has the trainer save the files that a script writes. actors/training/trainer/script-files.ts is the other side."""
+"""Has the trainer save the files that a script writes. actors/training/script/files.ts is the other side."""
 
 import os
 

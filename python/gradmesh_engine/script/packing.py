@@ -20,7 +20,7 @@ from ..errors import UsageError
 from ..quantized import is_wrapper, put_together, take_apart
 
 _HEAD = 2
-# The text part has this many floats, times a power of two. actors/training/checkpoint/script-state.ts has the same rule.
+# The text part has this many floats, times a power of two. actors/training/script/packed-state.ts has the same rule.
 _TEXT_UNIT = 2**12
 # Freed memory is returned to the system whenever this many floats have moved into an arena.
 _TRIM_FLOATS = 2**23

@@ -7,7 +7,7 @@ import json
 import os
 import sys
 
-# It holds the JSON of actors/scripts/worker/launch.ts.
+# It holds the JSON of actors/torchrun/worker/launch.ts.
 VARIABLE = "GRADMESH_WRITES"
 # The script may import a copy of the package that pip has installed, which may be of another release.
 PACKAGE = "_gradmesh_engine"

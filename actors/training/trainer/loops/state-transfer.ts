@@ -2,11 +2,11 @@
 import { AbortedError, repeat } from '../../../../common/index.ts'
 import { transferName } from '../../collectives/collective.ts'
 import { bytesOf, type StateArenas } from '../../engines/arenas.ts'
+import { encodeOptimizerSize, receiveOptimizerSize } from '../../script/start.ts'
 import { strategyNamed } from '../../strategies/index.ts'
 import { claimArenas } from '../run/state-readers.ts'
 import type { SessionInit } from '../session/session.ts'
 import type { Generation } from './generations-core.ts'
-import { encodeOptimizerSize, receiveOptimizerSize } from './script-start.ts'
 
 const REQUEST_INTERVAL_MS = 500
 

@@ -7,13 +7,13 @@ import { type Log, listFolder, openPrivateFolder, PROJECT_FILE, withLocalPaths }
 import { named, WorkingFolder } from '../../snapshots/index.ts'
 import type { ScriptFolders } from '../engines/engine.ts'
 import { codeFileName } from '../engines/pytorch/names.ts'
-import { OUTPUT_FILE } from '../engines/pytorch/script.ts'
 import { unpackSource } from '../engines/pytorch/source.ts'
 import type { JobRecord } from '../job/records.ts'
-import type { Generation } from './loops/generations-core.ts'
-import type { SnapshotMessage } from './network/messages.ts'
-import type { NodeClient } from './network/node-client.ts'
-import type { Peers } from './network/peers.ts'
+import type { Generation } from '../trainer/loops/generations-core.ts'
+import type { SnapshotMessage } from '../trainer/network/messages.ts'
+import type { NodeClient } from '../trainer/network/node-client.ts'
+import type { Peers } from '../trainer/network/peers.ts'
+import { OUTPUT_FILE } from './description.ts'
 
 /** Clients of release 0.3.0 download the files of `job.output_dir` one by one, and a node can offer only so many. */
 const MAX_LISTED_FILES = 48

@@ -10,14 +10,14 @@ import type { Engine, EngineContext, ScriptFolders } from '../engines/engine.ts'
 import { pytorchEngine } from '../engines/pytorch/definition.ts'
 import { codeFileName } from '../engines/pytorch/names.ts'
 import { OwnDataLoader, UNCHECKED_DATA } from '../engines/pytorch/own-data.ts'
-import type { CheckedScript } from '../engines/pytorch/script.ts'
 import { unpackSource } from '../engines/pytorch/source.ts'
 import { checkSpec } from '../job/records.ts'
-import { checkScriptStrategy, withScriptLoop } from '../job/script.ts'
-import { packUncheckedScript, SCRIPT_FORMAT } from '../job/script-check.ts'
 import type { JobSpec, ResolvedSpec } from '../job/spec.ts'
 import { strategyNamed } from '../strategies/index.ts'
-import { OptimizerStep } from './run/optimizer-step.ts'
+import { OptimizerStep } from '../trainer/run/optimizer-step.ts'
+import type { CheckedScript } from './description.ts'
+import { checkScriptStrategy, withScriptLoop } from './spec.ts'
+import { packUncheckedScript, SCRIPT_FORMAT } from './submission.ts'
 
 export interface ScriptInit {
   spec: Pick<JobSpec, 'model' | 'project' | 'scriptArgs' | 'seed' | 'strategy' | 'strategyOptions'>

@@ -2,9 +2,9 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import { isOwnData, PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import type { OwnDataInfo } from '../engines/pytorch/own-data.ts'
+import { MAX_EPOCHS } from '../job/options/index.ts'
+import type { JobSpec, ResolvedSpec } from '../job/spec.ts'
 import { strategyNamed, traitsOf } from '../strategies/index.ts'
-import { MAX_EPOCHS } from './options/index.ts'
-import type { JobSpec, ResolvedSpec } from './spec.ts'
 
 /** @throws InvalidParametersError if the job is a script and has a setting that would have no effect or a wrong one */
 export function checkScript(spec: ResolvedSpec): void {

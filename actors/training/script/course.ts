@@ -1,6 +1,6 @@
 // A script may end an epoch or the job early. That decision is part of its state, and these functions make its trainer follow it.
-import { AbortedError, InvalidParametersError } from '../../../../common/index.ts'
-import type { ScriptCourse } from '../../engines/engine.ts'
+import { AbortedError, InvalidParametersError } from '../../../common/index.ts'
+import type { ScriptCourse } from '../engines/engine.ts'
 
 /** What a script has decided after a step. */
 export const GOES_ON = 0

@@ -5,9 +5,9 @@
  * The text is edited without being parsed, because JavaScript would lose Python's infinities and the types of its numbers.
  */
 import { InvalidParametersError } from '../../../common/index.ts'
-import { isTiedToLayout, type NamedRange, type PlacedRows } from './named-state.ts'
-import type { SavedTensors } from './part-files.ts'
-import { optimizedNames, type Passage, passagesOf } from './script-passages.ts'
+import { isTiedToLayout, type NamedRange, type PlacedRows } from '../checkpoint/named-state.ts'
+import type { SavedTensors } from '../checkpoint/part-files.ts'
+import { optimizedNames, type Passage, passagesOf } from './state-passages.ts'
 
 const HEAD_FLOATS = 2
 const TEXT_UNIT = 2 ** 12

@@ -6,12 +6,12 @@ import { promisify } from 'node:util'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { parseModuleName } from '../engines/pytorch/names.ts'
 import { ownDataset } from '../engines/pytorch/own-data.ts'
-import type { CheckedScript } from '../engines/pytorch/script.ts'
 import { packScript } from '../engines/pytorch/source.ts'
-import { foundSettings } from './effective-settings.ts'
-import type { JobRecord } from './records.ts'
-import { withScriptLoop } from './script.ts'
-import type { ResolvedSpec } from './spec.ts'
+import { foundSettings } from '../job/effective-settings.ts'
+import type { JobRecord } from '../job/records.ts'
+import type { ResolvedSpec } from '../job/spec.ts'
+import type { CheckedScript } from './description.ts'
+import { withScriptLoop } from './spec.ts'
 
 /** The `format` of the runs that this release starts. */
 export const SCRIPT_FORMAT = 2

@@ -1,10 +1,10 @@
 // A script makes its initial state itself, and the size of that state varies. These are the transfers that follow from that.
-import { UnreachableError } from '../../../../common/index.ts'
-import type { GroupRecord } from '../../../jobs/records.ts'
-import { transferName } from '../../collectives/collective.ts'
-import { bytesOf, resizeOptimizer } from '../../engines/arenas.ts'
-import type { TrainingRun } from '../run/run.ts'
-import type { SessionInit } from '../session/session.ts'
+import { UnreachableError } from '../../../common/index.ts'
+import type { GroupRecord } from '../../jobs/records.ts'
+import { transferName } from '../collectives/collective.ts'
+import { bytesOf, resizeOptimizer } from '../engines/arenas.ts'
+import type { TrainingRun } from '../trainer/run/run.ts'
+import type { SessionInit } from '../trainer/session/session.ts'
 
 type Channel = NonNullable<ReturnType<SessionInit['peers']['channel']>>
 

@@ -1,5 +1,5 @@
 /**
- * Finds the optimizers' state for each parameter in the text of a script's packed state, which script-state.ts describes. A stage of a
+ * Finds the optimizers' state for each parameter in the text of a script's packed state, which packed-state.ts describes. A stage of a
  * pipeline has that state only for its own parameters, and the rest of its text is that of the other stages.
  */
 

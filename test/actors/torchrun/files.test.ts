@@ -4,7 +4,7 @@ import t from 'tap'
 import { archiveOf, archiveOfFolder, type Entry, extractArchive } from '../../../actors/projects/archive.ts'
 import { listFolder } from '../../../actors/projects/listing.ts'
 import { listProject, MAX_PROJECT_BYTES } from '../../../actors/projects/project.ts'
-import { changedPaths, mergeChanges } from '../../../actors/scripts/worker/merge-core.ts'
+import { changedPaths, mergeChanges } from '../../../actors/torchrun/worker/merge-core.ts'
 
 const file = (path: string, modified = 0): Entry => ({ path, type: 'file', bytes: 1, modified })
 const folder = (path: string): Entry => ({ path, type: 'folder', bytes: 0, modified: 0 })

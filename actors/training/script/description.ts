@@ -1,10 +1,10 @@
 /** The rules for a job whose PyTorch file is a script with its own loop. See docs/train/attach.md. */
-import { InvalidParametersError } from '../../../../common/index.ts'
-import { combine } from '../../../../native/index.ts'
-import type { Optimizer } from '../../optimizers/index.ts'
-import type { StepOptions } from '../engine.ts'
-import type { OwnDataInfo } from './own-data.ts'
-import type { Signature } from './signature.ts'
+import { InvalidParametersError } from '../../../common/index.ts'
+import { combine } from '../../../native/index.ts'
+import type { StepOptions } from '../engines/engine.ts'
+import type { OwnDataInfo } from '../engines/pytorch/own-data.ts'
+import type { Signature } from '../engines/pytorch/signature.ts'
+import type { Optimizer } from '../optimizers/index.ts'
 
 /** Matches the files of python/gradmesh_engine/pretrained.py and those of `job.output_dir` that a job offers one by one. */
 export const OUTPUT_FILE = /^(output|pretrained)(\/\w[\w.-]{0,99}){1,4}$/

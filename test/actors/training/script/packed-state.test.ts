@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import t from 'tap'
 import { namedRanges } from '../../../../actors/training/checkpoint/named-state.ts'
 import { SavedTensors, writePartFile } from '../../../../actors/training/checkpoint/part-files.ts'
-import { reshardScriptState } from '../../../../actors/training/checkpoint/script-state.ts'
+import { reshardScriptState } from '../../../../actors/training/script/packed-state.ts'
 
 /** The room that a script leaves for a short text. Release 0.3.0 always left the second. */
 const [TEXT_FLOATS, RELEASED_TEXT_FLOATS] = [2 ** 12, 2 ** 17]

@@ -1,8 +1,8 @@
-import { pause } from '../../../../common/index.ts'
-import { transferName } from '../../collectives/collective.ts'
-import { bytesOf } from '../../engines/arenas.ts'
-import type { SessionInit } from '../session/session.ts'
-import { encodeOptimizerSize, receiveOptimizerSize } from './script-start.ts'
+import { pause } from '../../../common/index.ts'
+import { transferName } from '../collectives/collective.ts'
+import { bytesOf } from '../engines/arenas.ts'
+import type { SessionInit } from '../trainer/session/session.ts'
+import { encodeOptimizerSize, receiveOptimizerSize } from './start.ts'
 
 const REQUEST_INTERVAL_MS = 500
 

@@ -1,7 +1,7 @@
 // runs long
 import t from 'tap'
 import type { WorkerNotice } from '../../../actors/jobs/index.ts'
-import { Leader, type LeaderInit } from '../../../actors/scripts/worker/leader.ts'
+import { Leader, type LeaderInit } from '../../../actors/torchrun/worker/leader.ts'
 import { UnreachableError } from '../../../common/index.ts'
 
 /** Leads one rank whose script writes one file and succeeds at once. `fault` is called before each call, and may throw. */
