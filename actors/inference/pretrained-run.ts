@@ -7,7 +7,7 @@ import { describeImageModel, describeTextModel, type ModelDescription, type Mode
 import { readSafetensorsMetadata } from '../training/engines/pytorch/index.ts'
 import { RESULT_FILE } from '../training/engines/pytorch/names.ts'
 
-/** python/gradmesh_engine/architecture.py writes this key into the metadata of the weights. */
+/** python/gradmesh_engine/model/architecture.py writes this key into the metadata of the weights. */
 const METADATA_KEY = 'gradmesh.architecture'
 
 const size = z.int().positive()

@@ -1,4 +1,4 @@
-/** Runs python/gradmesh_engine/environment.py, which lists an interpreter's packages and builds virtual environments on top of it. */
+/** Runs python/gradmesh_engine/tools/environment.py, which lists an interpreter's packages and builds virtual environments on top of it. */
 import { spawn } from 'node:child_process'
 import { createHash } from 'node:crypto'
 import { once } from 'node:events'
@@ -78,7 +78,7 @@ async function runHelper(
   signal?.throwIfAborted()
   const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
   // The helper gets a process group of its own. It kills that group when its standard input closes, however this process ends.
-  const child = spawn(python, [join(root, 'python/gradmesh_engine/environment.py'), ...args], {
+  const child = spawn(python, [join(root, 'python/gradmesh_engine/tools/environment.py'), ...args], {
     cwd: '/',
     env: jobEnvironment(env),
     detached: true

@@ -1,4 +1,4 @@
-/** Starts a job's Python code inside its boundary. python/gradmesh_engine/supervisor.py is the other side. */
+/** Starts a job's Python code inside its boundary. python/gradmesh_engine/tools/supervisor.py is the other side. */
 import { type ChildProcess, spawn } from 'node:child_process'
 import { randomUUID } from 'node:crypto'
 import { once } from 'node:events'
@@ -67,7 +67,7 @@ export class JobProcess {
     this.mask = new SecretMask(process.env, own)
     this.#memory = memory
     this.#cgroup = JobCgroup.create(memory)
-    const command = ['-S', join(root, 'python/gradmesh_engine/supervisor.py'), temporary, this.#cgroup?.path ?? '', ...args]
+    const command = ['-S', join(root, 'python/gradmesh_engine/tools/supervisor.py'), temporary, this.#cgroup?.path ?? '', ...args]
     // The supervisor gets a process group of its own, which Ctrl-C in the node's terminal does not reach.
     this.#supervisor = spawn(python, command, { cwd, env, detached: true, stdio: Array(hasChannel ? 4 : 3).fill('pipe') })
     this.stdout = this.mask.stream(this.#supervisor.stdout!)

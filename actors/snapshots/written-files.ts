@@ -3,7 +3,7 @@
  *
  * The project's copy and `job.output_dir` belong to the job, so they are searched. The project's original folder is not: it may hold large
  * data sets, and the user and other jobs write there too. Only the paths in the script's journal count there (see
- * python/gradmesh_engine/writes.py).
+ * python/gradmesh_engine/files/writes.py).
  */
 import { lstatSync, readdirSync } from 'node:fs'
 import { open, readFile } from 'node:fs/promises'

@@ -3,7 +3,7 @@ import { readdirSync } from 'node:fs'
 import { networkInterfaces } from 'node:os'
 import { InvalidParametersError } from '../../common/index.ts'
 
-/** The variable from which python/gradmesh_engine/backends.py reads the address. */
+/** The variable from which python/gradmesh_engine/devices/backends.py reads the address. */
 const ADDRESS_VARIABLE = 'GRADMESH_TRUSTED_ADDRESS'
 
 /** What a trainer's node has for an exchange between nodes. */

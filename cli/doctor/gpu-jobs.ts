@@ -7,7 +7,7 @@ import type { JobEvent, NodeService } from '../../actors/training/service-types.
 import { GradmeshError } from '../../common/index.ts'
 import type { Finding } from './finding.ts'
 
-/** The files of python/gradmesh_engine that the jobs train. */
+/** The files of python/gradmesh_engine/tools that the jobs train. */
 export const BENCHMARK_FILE = 'benchmark.py'
 export const SCRIPT_FILE = 'benchmark_script.py'
 /** A job that takes longer than this hangs. It includes the start of Python and of the GPUs' libraries. */
@@ -54,7 +54,7 @@ export async function* onBench(
     const project = join(folder, 'project')
     const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
     await mkdir(project)
-    for (const name of [BENCHMARK_FILE, SCRIPT_FILE]) await copyFile(join(root, 'python/gradmesh_engine', name), join(project, name))
+    for (const name of [BENCHMARK_FILE, SCRIPT_FILE]) await copyFile(join(root, 'python/gradmesh_engine/tools', name), join(project, name))
     yield* checks({ ...given, folder, project })
   } finally {
     await rm(folder, { recursive: true, force: true })

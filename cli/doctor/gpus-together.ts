@@ -25,7 +25,7 @@ const COMPARED_BATCH = 4
 /** A timed job reports this many times, and the first two reports are its warm-up. */
 const REPORTS = 6
 
-/** What is timed: a model of the zoo, a function of python/gradmesh_engine/benchmark.py, and the samples of each GPU in a step. */
+/** What is timed: a model of the zoo, a function of python/gradmesh_engine/tools/benchmark.py, and the samples of each GPU in a step. */
 export interface TimedWork {
   onnx: { model: string; batch: number }
   pytorch: { builder: string; batch: number }

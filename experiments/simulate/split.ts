@@ -7,7 +7,7 @@ import { profileOf } from './communication-profile.ts'
 import type { PlannedModel } from './models.ts'
 import { type PlanInit, type PlanRow, plan } from './plan.ts'
 
-/** python/gradmesh_engine/parts/stages.py divides a batch in the same way. */
+/** python/gradmesh_engine/model_file/stages.py divides a batch in the same way. */
 const MICRO_BATCHES_PER_STAGE = 4
 const FORWARD_SHARE = 1 / 3
 

@@ -12,8 +12,8 @@ import torch
 from torch.utils.data import IterableDataset
 
 from gradmesh_engine.compat.versions import ACCELERATE
+from gradmesh_engine.data.reader import data_loader_in
 from gradmesh_engine.errors import UsageError, logger
-from gradmesh_engine.reader import data_loader_in
 from gradmesh_engine.script.attached import FrameworkState
 from gradmesh_engine.script.job import Job, positive
 from gradmesh_engine.script.logged import numbers_in

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from gradmesh_engine.compat.versions import TRANSFORMERS
 from gradmesh_engine.errors import UsageError, logger
-from gradmesh_engine.pretrained import is_processor
+from gradmesh_engine.model.pretrained import is_processor
 from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.logged import numbers_in
 from gradmesh_engine.script.main import is_on_trainer, requested_ranks

@@ -12,8 +12,8 @@ import torch
 from torch.utils.data import IterableDataset
 
 from gradmesh_engine.compat.versions import LIGHTNING
+from gradmesh_engine.data.reader import data_loader_in
 from gradmesh_engine.errors import UsageError, logger
-from gradmesh_engine.reader import data_loader_in
 from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.logged import numbers_in
 from gradmesh_engine.script.main import is_on_trainer, requested_ranks

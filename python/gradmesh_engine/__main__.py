@@ -20,8 +20,8 @@ def main() -> None:
     # The imports create half a million objects that live as long as the process, so the garbage collector need not visit them.
     gc.disable()
     try:
-        from gradmesh_engine.channel import Channel
         from gradmesh_engine.errors import log_to_node
+        from gradmesh_engine.node.channel import Channel
         from gradmesh_engine.script import main as script
         from gradmesh_engine.script.requests import requests_before_restart
 
@@ -30,13 +30,13 @@ def main() -> None:
         received = requests_before_restart() or [channel.receive_request()]
         is_script, is_rule = "scriptArgs" in received[0], "outerRule" in received[0]
         if received[0].get("mode") == "check":
-            importlib.import_module("gradmesh_engine.without_gpu").keep_on_host()
+            importlib.import_module("gradmesh_engine.devices.without_gpu").keep_on_host()
         if is_script:
             importlib.import_module("gradmesh")
         elif is_rule:
-            from gradmesh_engine.outer_rule import OuterRuleService
+            from gradmesh_engine.node.outer_rule import OuterRuleService
         else:
-            from gradmesh_engine.session import Session
+            from gradmesh_engine.model_file.session import Session
     finally:
         sys.path[:] = path
     gc.freeze()

@@ -11,8 +11,8 @@ from pathlib import Path
 import torch
 from safetensors.torch import load_file
 
-from gradmesh_engine.channel import shared_tensor
-from gradmesh_engine.session import Session
+from gradmesh_engine.model_file.session import Session
+from gradmesh_engine.node.channel import shared_tensor
 
 # A session keeps its arenas and pipes until the process ends, and the tests open hundreds of sessions.
 _MAX_FILES = resource.getrlimit(resource.RLIMIT_NOFILE)[1]

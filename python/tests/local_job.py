@@ -22,8 +22,8 @@ from pathlib import Path
 
 import torch
 
-from gradmesh_engine.channel import Channel, shared_tensor
 from gradmesh_engine.errors import log_to_node
+from gradmesh_engine.node.channel import Channel, shared_tensor
 from gradmesh_engine.script import main
 from gradmesh_engine.script.requests import RESTART_VARIABLE
 

@@ -13,9 +13,9 @@ from torch.distributed.tensor import DTensor, Shard
 from torch.overrides import TorchFunctionMode
 from torch.testing import assert_close
 
-from gradmesh_engine.backends import open_backend
 from gradmesh_engine.compat import torch_distributed as compat
 from gradmesh_engine.compat import torch_tensors as tensors
+from gradmesh_engine.devices.backends import open_backend
 
 
 class SecondOfTwo(dist.ProcessGroup):

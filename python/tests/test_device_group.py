@@ -9,11 +9,11 @@ import torch
 from emulated_cuda import machine_or_skip
 from split_replica import on_parts
 
-from gradmesh_engine.backends import ADDRESS_VARIABLE
-from gradmesh_engine.device_group import DeviceGroup
-from gradmesh_engine.digest import digest_of
-from gradmesh_engine.protocol import Group
-from gradmesh_engine.transfers import Transfers
+from gradmesh_engine.devices.backends import ADDRESS_VARIABLE
+from gradmesh_engine.devices.device_group import DeviceGroup
+from gradmesh_engine.devices.digest import digest_of
+from gradmesh_engine.devices.transfers import Transfers
+from gradmesh_engine.node.protocol import Group
 
 BUCKETS = [(40, 90), (0, 40), (90, 101)]
 

@@ -11,7 +11,7 @@ from torch.nn import functional as F
 from torch.utils.data import default_collate
 
 from gradmesh_engine.errors import UsageError
-from gradmesh_engine.session import Session
+from gradmesh_engine.model_file.session import Session
 
 # Sequences of different lengths, whose labels are the inputs.
 LANGUAGE_MODELS = """

@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from gradmesh_engine.errors import UsageError, describe_error
-from gradmesh_engine.sync_batch_norm import SyncBatchNorm
+from gradmesh_engine.model.sync_batch_norm import SyncBatchNorm
 
 # Has tied, frozen, unused and sparse parameters, and buffers of every kind.
 MIXED = """

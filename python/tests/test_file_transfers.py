@@ -13,9 +13,9 @@ from fake_cuda import FakeCuda
 from file_trainer import LINEAR, Trainer, samples, submit
 from torch.utils.data import DataLoader
 
-from gradmesh_engine.batch_memory import BatchMemory, read_batch
-from gradmesh_engine.reader import BatchReader, SeededIndices, trainer_workers
-from gradmesh_engine.transfers import Transfers
+from gradmesh_engine.data.batch_memory import BatchMemory, read_batch
+from gradmesh_engine.data.reader import BatchReader, SeededIndices, trainer_workers
+from gradmesh_engine.devices.transfers import Transfers
 
 MAIN = threading.main_thread().name
 DEEP = "def build(): return nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 4), nn.Linear(4, 3))\n"

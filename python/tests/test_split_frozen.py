@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import gradmesh
-from gradmesh_engine.frozen import fingerprints, script_fingerprints
+from gradmesh_engine.model.frozen import fingerprints, script_fingerprints
 from gradmesh_engine.parts import building
 
 # That of actors/training/checkpoint/frozen-values.ts.

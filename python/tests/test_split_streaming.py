@@ -14,9 +14,10 @@ from file_trainer import FOLDER, HEADER, Trainer, samples
 from peak_memory import peak_growth
 
 from gradmesh_engine.errors import UsageError
-from gradmesh_engine.parts import building, checking
-from gradmesh_engine.session import Session
-from gradmesh_engine.state_dict import save_weights
+from gradmesh_engine.model.state_dict import save_weights
+from gradmesh_engine.model_file import split_checking
+from gradmesh_engine.model_file.session import Session
+from gradmesh_engine.parts import building
 
 SPLIT = {"split": {"split": "shard", "count": 2}}
 LLAMA = """
@@ -78,7 +79,7 @@ class Checking(unittest.TestCase):
         whole, _ = checked(LLAMA, **own)
         sizes = []
         for held_bytes in (2**10, 2**26):
-            with patch.object(checking, "MAX_TRIAL_BYTES", held_bytes):
+            with patch.object(split_checking, "MAX_TRIAL_BYTES", held_bytes):
                 split, _ = checked(LLAMA, **own, **SPLIT)
             for key in ("findings", "parameters", "statistics", "optimizerSize", "optimizerTensors", "optimizerRate", "data"):
                 self.assertEqual(split[key], whole[key], key)
@@ -90,7 +91,7 @@ class Checking(unittest.TestCase):
 
     def test_a_deep_module_is_neither_held_nor_computed_whole(self):
         results = []
-        with patch.object(checking, "MAX_TRIAL_BYTES", 2**20):
+        with patch.object(split_checking, "MAX_TRIAL_BYTES", 2**20):
             # The first check imports modules.
             checked(DEEP.replace("range(40)", "range(2)"), **SPLIT)
             self.assertLess(peak_growth(lambda: results.extend(checked(DEEP, **SPLIT))), 20 * 2**20)
@@ -101,11 +102,11 @@ class Checking(unittest.TestCase):
         self.assertEqual(description["sizes"]["sampleBytes"] // 4096, 2 * 40 + 1)
 
     def test_all_kinds_of_layers_can_be_streamed(self):
-        with patch.object(checking, "MAX_TRIAL_BYTES", 0):
+        with patch.object(split_checking, "MAX_TRIAL_BYTES", 0):
             self.assertNotIn("failed on a small batch", "".join(checked(MIXED, **SPLIT)[0]["notes"]))
 
     def test_the_stages_of_a_pipeline_are_measured(self):
-        with patch.object(checking, "MAX_TRIAL_BYTES", 2**10):
+        with patch.object(split_checking, "MAX_TRIAL_BYTES", 2**10):
             sizes = checked(LLAMA, ownData=True, inputs=[], split={"split": "pipeline", "count": 3})[0]["sizes"]
         # The first and the last stage both have the embedding.
         self.assertEqual(sum(stage["trained"] for stage in sizes["stages"]), sizes["whole"]["trained"] + 300 * 64)
@@ -119,7 +120,7 @@ class Checking(unittest.TestCase):
         def build(): return Net(4, 3)
         """
         for held_bytes in (0, 2**26):
-            with patch.object(checking, "MAX_TRIAL_BYTES", held_bytes), self.assertRaisesRegex(UsageError, "changes its .*'weight'"):
+            with patch.object(split_checking, "MAX_TRIAL_BYTES", held_bytes), self.assertRaisesRegex(UsageError, "changes its .*'weight'"):
                 checked(code, **SPLIT, freeze=["weight"])
 
     def test_a_module_that_was_built_before_its_function_gets_a_warning(self):

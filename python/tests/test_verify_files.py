@@ -6,7 +6,7 @@ import json
 import pytest
 import torch
 
-from gradmesh_engine.state_dict import save_weights
+from gradmesh_engine.model.state_dict import save_weights
 from gradmesh_engine.verify.files import file_differences
 from gradmesh_engine.verify.values import agree, leaves
 from gradmesh_engine.verify.variables import unattached_values

@@ -6,9 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from gradmesh_engine import writes
+from gradmesh_engine.files import writes
 
-STARTUP = Path(writes.__file__).parent / "startup"
+STARTUP = Path(writes.__file__).parents[1] / "startup"
 
 
 def journal_of(code, folder, *arguments):

@@ -110,7 +110,7 @@ t.test('a node with emulated GPUs', { ...options }, async t => {
     await t.test(`a script with --${split} ends like a plain loop on the CPU`, { ...options }, async t => {
       const script = join(at(split), 'train.py')
       mkdirSync(at(split))
-      copyFileSync(pathOf('../../python/gradmesh_engine/benchmark_script.py'), script)
+      copyFileSync(pathOf('../../python/gradmesh_engine/tools/benchmark_script.py'), script)
       const { output, costs } = await run('train', script, `${split}-run`, `--${split} 2 --trainers 2 --where device=gpu`, 'loop', '4')
       t.ok(Number(/the update differs from the CPU's by (\S+)/.exec(output)?.[1]) < 1e-4, 'the update is right', { output })
       // The submitting node has traced the pipeline without a step. Each part has about 47 kB of gradients, and sends 8 kB of activations.

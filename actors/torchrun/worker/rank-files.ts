@@ -12,7 +12,7 @@ const SEARCH_WAIT_MS = 1000
 /** Watches the working folder of one node's ranks for their leader, and the barriers at which they wait for their files. */
 export class RankFiles {
   readonly working: WorkingFolder
-  /** A rank that waits at a barrier has a file in this folder. See python/gradmesh_engine/barriers.py. */
+  /** A rank that waits at a barrier has a file in this folder. See python/gradmesh_engine/files/barriers.py. */
   readonly barriers: string
   #writing: Writing = 'nothing'
   /** The binary files that had changed at the last search. */

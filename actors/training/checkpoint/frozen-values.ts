@@ -3,7 +3,7 @@ import { InvalidParametersError } from '../../../common/index.ts'
 
 /**
  * For each frozen parameter, or for a pattern that matches several: the norm and some projections of the values, separated by spaces.
- * python/gradmesh_engine/frozen.py computes them.
+ * python/gradmesh_engine/model/frozen.py computes them.
  */
 export type FrozenValues = Record<string, string>
 

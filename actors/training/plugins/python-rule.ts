@@ -1,4 +1,4 @@
-/** Makes a strategy with rounds from a Python class. python/gradmesh_engine/outer_rule.py runs the class. */
+/** Makes a strategy with rounds from a Python class. python/gradmesh_engine/node/outer_rule.py runs the class. */
 import { basename } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { ExchangeStrategy, PythonRule } from '../exchange/strategy.ts'

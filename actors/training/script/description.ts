@@ -6,7 +6,7 @@ import type { OwnDataInfo } from '../engines/pytorch/own-data.ts'
 import type { Signature } from '../engines/pytorch/signature.ts'
 import type { Optimizer } from '../optimizers/index.ts'
 
-/** Matches the files of python/gradmesh_engine/pretrained.py and those of `job.output_dir` that a job offers one by one. */
+/** Matches the files of python/gradmesh_engine/model/pretrained.py and those of `job.output_dir` that a job offers one by one. */
 export const OUTPUT_FILE = /^(output|pretrained)(\/\w[\w.-]{0,99}){1,4}$/
 
 /** The reply to `describe`. For a pipeline, it is part of the reply to `open` on the submitting node. */

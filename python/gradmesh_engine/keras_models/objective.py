@@ -6,12 +6,12 @@ import keras
 import torch
 from torch.nn import functional
 
-from ..batches import Batch, Signature
 from ..compat.keras import mask_of
+from ..data.batches import Batch, Signature
+from ..data.weighting import IGNORED, is_index
 from ..errors import UsageError
-from ..findings import Findings
-from ..objective import LossSettings, Objective, Result
-from ..weighting import IGNORED, is_index
+from ..model_file.findings import Findings
+from ..model_file.objective import LossSettings, Objective, Result
 from .module import KerasModule
 
 

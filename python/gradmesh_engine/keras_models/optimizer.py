@@ -6,9 +6,9 @@ from typing import Any
 import keras
 import torch
 
-from ..channel import Message
-from ..optimizers import Update, mean_gradients
-from ..tensors import Slot, lay_out, total_of
+from ..model.tensors import Slot, lay_out, total_of
+from ..model_file.optimizers import Update, mean_gradients
+from ..node.channel import Message
 from .archive import Archive, RefusedFileError
 from .loading import load_optimizer, saved_optimizer_state
 

@@ -8,15 +8,15 @@ from typing import Any
 import keras
 from torch import nn
 
-from ..batches import Signature
-from ..channel import Message
 from ..compat.keras import name_optimizers_portably
 from ..compat.versions import KERAS
+from ..data.batches import Signature
 from ..errors import UsageError
-from ..findings import Findings
-from ..objective import LossSettings, Objective
-from ..program import Program, seed_generators
-from ..tensors import Slot
+from ..model.tensors import Slot
+from ..model_file.findings import Findings
+from ..model_file.objective import LossSettings, Objective
+from ..node.channel import Message
+from ..node.program import Program, seed_generators
 from .archive import RefusedFileError, loss_kind, objects_in, only_entry, read_archive
 from .loading import load_loss, load_metrics, load_model, load_optimizer
 from .module import KerasModule, NamedInputsModule

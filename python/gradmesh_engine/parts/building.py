@@ -8,10 +8,10 @@ from typing import TypeVar
 import torch
 from torch import nn
 
-from ..channel import Message
 from ..compat.transformers import loading_in_one_thread
 from ..errors import UsageError
-from ..state_dict import match_weights, stored_tensors
+from ..model.state_dict import match_weights, stored_tensors
+from ..node.channel import Message
 from .deferred import Deferred, Values, replace_data, values_of
 from .recipes import File, FileRange, View
 from .recording import Recorder

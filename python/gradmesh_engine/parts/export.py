@@ -19,11 +19,11 @@ from typing import Any, BinaryIO
 import torch
 from torch import nn
 
-from ..channel import bytes_of
 from ..compat.transformers import in_published_format, save_custom_code, tie_patterns, unsaved_names
 from ..errors import UsageError
-from ..pretrained import Pretrained, is_adapted, is_transformers_model, save_model
-from ..state_dict import header_of, stored_tensors, uncompiled
+from ..model.pretrained import Pretrained, is_adapted, is_transformers_model, save_model
+from ..model.state_dict import header_of, stored_tensors, uncompiled
+from ..node.channel import bytes_of
 from .deferred import replace_data
 from .recipes import File, FileRange, View
 

@@ -21,12 +21,12 @@ from torch import nn
 from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
-from ..blocks import repeated_blocks
-from ..channel import Message
 from ..compat.torch import own_parameters
 from ..compat.torch_distributed import FsdpParameter, FsdpUnit, keep_class_name, local_tensor
 from ..compat.torch_tensors import has_hooks, share_hooks
 from ..errors import UsageError
+from ..model.blocks import repeated_blocks
+from ..node.channel import Message
 from .autocast_types import GATHER_TYPES, allow_calls_without_autocast, autocast_type, is_rounded_by_autocast
 from .deferred import attributes_of
 from .reduction import AddGradient, Reduction

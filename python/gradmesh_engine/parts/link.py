@@ -14,8 +14,8 @@ from dataclasses import dataclass
 
 import torch
 
-from ..channel import Message
-from ..transfers import has_streams
+from ..devices.transfers import has_streams
+from ..node.channel import Message
 from .split import Mates
 
 _LENGTH = struct.Struct("<I")

@@ -12,7 +12,7 @@ import struct
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ..backends import POLL, listen
+from ..devices.backends import POLL, listen
 
 PROPOSAL_BITS = 36
 _MESSAGE = struct.Struct("<q")

@@ -17,8 +17,8 @@ from typing import Any, TypeVar
 import torch
 from torch import nn
 
-from ..channel import bytes_of
 from ..errors import UsageError
+from ..node.channel import bytes_of
 from .calls import Arguments, Place, constant_like, intercept, outline_of, placeholder_of, places_in, with_values
 from .cuts import Entry, Plan
 from .deferred import replace_data

@@ -25,10 +25,10 @@ from typing import Any, cast
 import torch
 import torch.distributed as dist
 
-from ..backends import POLL, Rendezvous, discard, in_thread, open_backend, release, wait_for
-from ..channel import Message
 from ..compat.torch_distributed import finished_work, mesh_of, set_timeout, start_all_gather, start_reduce_scatter
+from ..devices.backends import POLL, Rendezvous, discard, in_thread, open_backend, release, wait_for
 from ..errors import AbortedError, IneligibleNodeError, MateLostError, UsageError
+from ..node.channel import Message
 from .proposals import PROPOSAL_BITS, Address, Proposals
 from .split import Mates
 

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
-from ..blocks import repeated_blocks
-from ..channel import Message
+from ..model.blocks import repeated_blocks
+from ..node.channel import Message
 
 
 class LargeModuleError(BaseException):

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 import torch
 from torch import nn
 
-from ..channel import Channel, Message, bytes_of
 from ..compat.torch import BatchNorm
 from ..errors import UsageError, examples
-from ..objective import Result
-from ..runner import Runner
-from ..step_sum import StepSum
+from ..model.step_sum import StepSum
+from ..model_file.objective import Result
+from ..model_file.runner import Runner
+from ..node.channel import Channel, Message, bytes_of
 
 
 @dataclass(eq=False)

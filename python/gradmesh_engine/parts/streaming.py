@@ -11,11 +11,11 @@ from typing import Any
 import torch
 from torch import nn
 
-from ..batches import tensors_in
-from ..blocks import repeated_blocks
-from ..channel import Message
 from ..compat.torch_tensors import WrapperTensor, patched, swap_tensors, tree_map_only, written_tensors
+from ..data.batches import tensors_in
 from ..errors import UsageError
+from ..model.blocks import repeated_blocks
+from ..node.channel import Message
 from .building import InitialValues
 
 # The submitting node keeps this much of a module. One that is no larger gets all the checks of a module that is not split.

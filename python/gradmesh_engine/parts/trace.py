@@ -14,9 +14,9 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from ..batches import tensors_in
 from ..compat.torch import version_of
 from ..compat.torch_tensors import base_of, is_base_getter
+from ..data.batches import tensors_in
 from .calls import Arguments, Place, constant_like, intercept, map_tensors, outline_of, places_in, with_values
 from .deferred import replace_data
 

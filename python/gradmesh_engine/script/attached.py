@@ -13,13 +13,13 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from ..batches import tensors_in
 from ..compat.torch import inner_schedulers, own_parameters, uncompiled
+from ..data.batches import tensors_in
 from ..errors import UsageError, examples
-from ..frozen import absolute_sum
-from ..pretrained import Pretrained, is_processor
-from ..quantized import is_wrapper
-from ..tensors import lay_out
+from ..model.frozen import absolute_sum
+from ..model.pretrained import Pretrained, is_processor
+from ..model.quantized import is_wrapper
+from ..model.tensors import lay_out
 
 _PARAMETER_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 # The number of values that are watched in each parameter of a module that is not attached.

@@ -13,9 +13,9 @@ from functools import partial
 import torch
 
 from ..compat.torch import version_of
+from ..devices.transfers import Transfers
 from ..errors import logger
-from ..step_sum import Buckets, StepSum
-from ..transfers import Transfers
+from ..model.step_sum import Buckets, StepSum
 
 
 @dataclass

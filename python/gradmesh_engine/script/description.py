@@ -7,8 +7,8 @@ from typing import BinaryIO
 import torch
 
 from ..compat.versions import PYTORCH
-from ..protocol import Message, encode_number
-from ..tensors import describe_layout, total_of, write_values
+from ..model.tensors import describe_layout, total_of, write_values
+from ..node.protocol import Message, encode_number
 from .samples import Samples
 from .settings import Settings
 from .split import Split

@@ -14,10 +14,9 @@ import torch
 from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 
-from ..batches import are_equal, has_sample_rows, slice_batch
 from ..compat.torch import BatchNorm, without_compiling
-from ..protocol import Message
-from ..weighting import (
+from ..data.batches import are_equal, has_sample_rows, slice_batch
+from ..data.weighting import (
     FEW_SAMPLES,
     HALF_TOLERANCE,
     SAMPLES,
@@ -30,6 +29,7 @@ from ..weighting import (
     sampled_gradients,
     usual_denominators,
 )
+from ..node.protocol import Message
 from .attached import Attached
 from .noise import ConstantNoise
 from .samples import MicroBatch, Samples

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset
 
+from ..data.reader import BatchReader, SeededIndices, data_loader_in, trainer_workers
 from ..errors import UsageError
-from ..program import seed_generators
-from ..reader import BatchReader, SeededIndices, data_loader_in, trainer_workers
+from ..node.program import seed_generators
 from . import packing
 from .collectives import Allreduce
 

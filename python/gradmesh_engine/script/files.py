@@ -2,10 +2,10 @@
 
 import os
 
-from ..channel import Channel
+from ..files.writes import Pace, Writes
+from ..node.channel import Channel
 from ..verify import FOLDER_VARIABLE
 from ..verify.mirror import MirroredWrites
-from ..writes import Pace, Writes
 from .settings import Settings
 
 

@@ -11,9 +11,9 @@ import torch
 from torch.utils.data import IterableDataset
 
 from ..compat.interpreter import is_left_on_purpose
+from ..data.reader import data_loader_in
 from ..errors import UsageError
-from ..program import seed_generators
-from ..reader import data_loader_in
+from ..node.program import seed_generators
 from . import collectives
 from .course import Score
 from .evaluation import Batches, Evaluators, evaluate, gather

@@ -12,16 +12,16 @@ from typing import Any, NoReturn
 import torch
 
 from .. import verify
-from ..blocks import recompute_activations
-from ..channel import Channel
 from ..compat.torch import forbid_process_groups
 from ..compat.versions import PYTORCH
 from ..errors import IneligibleNodeError, MateLostError, UsageError, logger
-from ..frozen import script_fingerprints
+from ..model.blocks import recompute_activations
+from ..model.frozen import script_fingerprints
+from ..model.state_dict import check_storable
+from ..node.channel import Channel
+from ..node.program import seed_generators
+from ..node.protocol import Message, from_message
 from ..parts import building
-from ..program import seed_generators
-from ..protocol import Message, from_message
-from ..state_dict import check_storable
 from .attached import Attached
 from .ending import run_exit_handlers
 from .files import ScriptFiles

@@ -8,10 +8,11 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
 
-from ..architecture import architecture_metadata
-from ..channel import shared_tensor
 from ..errors import AbortedError, IneligibleNodeError, MateLostError, UsageError, logger
-from ..protocol import (
+from ..model.architecture import architecture_metadata
+from ..model.step_sum import Totals
+from ..node.channel import shared_tensor
+from ..node.protocol import (
     Arena,
     Describe,
     Digest,
@@ -27,7 +28,6 @@ from ..protocol import (
     Update,
     encode_number,
 )
-from ..step_sum import Totals
 from .collectives import Allreduce
 from .course import Course, Score
 from .description import describe_loop, describe_model

@@ -14,10 +14,10 @@ from typing import Any
 import torch
 from torch.utils.dlpack import from_dlpack
 
-from ..channel import bytes_of
-from ..digest import digest_of
+from ..devices.digest import digest_of
 from ..errors import UsageError
-from ..quantized import is_wrapper, put_together, take_apart
+from ..model.quantized import is_wrapper, put_together, take_apart
+from ..node.channel import bytes_of
 
 _HEAD = 2
 # The text part has this many floats, times a power of two. actors/training/script/packed-state.ts has the same rule.

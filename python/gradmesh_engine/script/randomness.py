@@ -11,9 +11,9 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
+from ..data.sampler import seed_samplers
 from ..errors import UsageError
-from ..program import seed_generators
-from ..sampler import seed_samplers
+from ..node.program import seed_generators
 
 # The states of the global generators and of a loader's own ones, by name.
 _States = dict[str, Any]

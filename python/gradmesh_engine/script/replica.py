@@ -8,14 +8,14 @@ from typing import Literal
 
 import torch
 
-from ..buffers import Buffers
-from ..channel import Channel, shared_tensor
-from ..device_group import DeviceGroup
+from ..devices.device_group import DeviceGroup
+from ..devices.transfers import Transfers
 from ..errors import logger
-from ..protocol import Group, Message, Start, Update
-from ..step_sum import TAIL, Buckets, StepSum, Totals
-from ..tensors import Slot
-from ..transfers import Transfers
+from ..model.buffers import Buffers
+from ..model.step_sum import TAIL, Buckets, StepSum, Totals
+from ..model.tensors import Slot
+from ..node.channel import Channel, shared_tensor
+from ..node.protocol import Group, Message, Start, Update
 from .attached import Attached
 from .buckets import EarlyBuckets
 from .packing import move_into

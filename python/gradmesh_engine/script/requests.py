@@ -6,8 +6,8 @@ import sys
 import tempfile
 from typing import NoReturn
 
-from ..channel import Channel
-from ..protocol import Join, Message, Place, Request, Start, parse_request
+from ..node.channel import Channel
+from ..node.protocol import Join, Message, Place, Request, Start, parse_request
 
 # Names the descriptor of the file in which a process passes its requests on to the one that replaces it.
 RESTART_VARIABLE = "GRADMESH_RESTARTED_SCRIPT"

@@ -11,9 +11,9 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
+from ..data.reader import BatchReader, SeededIndices, data_loader_in, trainer_workers
+from ..data.sampler import DIGEST_SAMPLES, check_repeatable, check_unsharded, digest_text
 from ..errors import UsageError
-from ..reader import BatchReader, SeededIndices, data_loader_in, trainer_workers
-from ..sampler import DIGEST_SAMPLES, check_repeatable, check_unsharded, digest_text
 from .randomness import Randomness
 
 

@@ -6,7 +6,7 @@ import os
 from dataclasses import dataclass, field
 from typing import Literal
 
-from ..protocol import Message
+from ..node.protocol import Message
 
 
 @dataclass(frozen=True)

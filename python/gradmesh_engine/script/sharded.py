@@ -9,13 +9,13 @@ from typing import Any, NoReturn
 import torch
 from torch import nn
 
-from ..channel import Channel
 from ..compat.torch_distributed import local_tensor
 from ..errors import MateLostError, UsageError
+from ..model.pretrained import Pretrained
+from ..model.tensors import lay_out
+from ..node.channel import Channel
+from ..node.protocol import Export, Join, Message, Update
 from ..parts.split import Mates, describe_pieces
-from ..pretrained import Pretrained
-from ..protocol import Export, Join, Message, Update
-from ..tensors import lay_out
 from .attached import Attached
 from .collectives import Allreduce
 from .placement import DeferredMoves

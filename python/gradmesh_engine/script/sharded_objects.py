@@ -15,11 +15,11 @@ from torch import nn
 from torch.distributed.fsdp import register_fsdp_forward_method
 from torch.distributed.tensor import DTensor, Shard
 
-from ..channel import bytes_of
 from ..compat.torch import own_parameters, uncompiled
 from ..compat.torch_distributed import local_tensor, reading_whole_tensors
 from ..compat.torch_tensors import get_total_norm, replacing_total_norm, tree_map_only
 from ..errors import UsageError
+from ..node.channel import bytes_of
 from ..parts.building import initial_values_of
 from ..parts.deferred import replace_data
 from ..parts.export import Exporter

@@ -7,9 +7,9 @@ from typing import Any
 
 import torch
 
+from ..model.state_dict import save_weights
+from ..node.protocol import Export, Join, Message, Squares, Update
 from ..parts.split import Mates, sum_of_squares
-from ..protocol import Export, Join, Message, Squares, Update
-from ..state_dict import save_weights
 from .attached import Attached
 from .collectives import Allreduce
 from .replica import Replica

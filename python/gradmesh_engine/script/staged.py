@@ -10,15 +10,15 @@ from typing import Any, NoReturn
 import torch
 from torch import nn
 
-from ..channel import Channel
 from ..errors import MateLostError, UsageError
+from ..model.pretrained import Pretrained
+from ..model.step_sum import Totals
+from ..node.channel import Channel
+from ..node.protocol import Export, Join, Message, Squares, Update
 from ..parts.calls import Arguments, intercept
 from ..parts.cuts import Plan, decode_plan
 from ..parts.split import Mates, Piece, StepGradients, describe_pieces
 from ..parts.trace import SkippedProducts
-from ..pretrained import Pretrained
-from ..protocol import Export, Join, Message, Squares, Update
-from ..step_sum import Totals
 from .attached import Attached
 from .description import describe_loop, describe_model
 from .placement import DeferredMoves

@@ -13,11 +13,12 @@ from typing import Any
 import torch
 from torch import nn
 
-from ..batches import tensors_in
-from ..channel import bytes_of
 from ..compat.torch import own_parameters
 from ..compat.torch_tensors import get_total_norm, replacing_total_norm
+from ..data.batches import tensors_in
 from ..errors import AbortedError, MateLostError, UsageError
+from ..model.tensors import Slot
+from ..node.channel import bytes_of
 from ..parts.building import InitialValues, initial_values_of
 from ..parts.calls import constant_like
 from ..parts.cuts import Plan, holders_of, plan_stages
@@ -25,7 +26,6 @@ from ..parts.deferred import replace_data
 from ..parts.export import Exporter
 from ..parts.link import Link
 from ..parts.split import Mates, sum_of_squares
-from ..tensors import Slot
 from .placement import DeferredMoves
 from .staged_calls import StagedCalls
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from ..errors import UsageError
-from ..quantized import deep_copy
+from ..model.quantized import deep_copy
 from .attached import Attached
 from .course import Course
 from .randomness import Randomness

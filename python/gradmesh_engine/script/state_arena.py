@@ -4,8 +4,8 @@ from typing import Any
 
 import torch
 
-from ..channel import Channel, forget_arenas, shared_tensor
-from ..protocol import Place
+from ..node.channel import Channel, forget_arenas, shared_tensor
+from ..node.protocol import Place
 from . import packing
 from .settings import Settings
 

@@ -9,10 +9,10 @@ from typing import Any
 
 import torch
 
-from ..buffers import preserving_buffers
 from ..compat.torch import intercepting_backward
 from ..errors import AbortedError, UsageError, logger
-from ..program import seed_generators
+from ..model.buffers import preserving_buffers
+from ..node.program import seed_generators
 from .collectives import Allreduce
 from .counters import restoring_counters
 from .division import DivisionCheck, Verdict, Weighting, unchecked

@@ -8,12 +8,12 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from ..batches import are_equal
 from ..compat.torch import INDEXED_DATASET
+from ..data.batches import are_equal
+from ..data.reader import BatchReader, SeededIndices
+from ..data.sampler import DIGEST_SAMPLES
 from ..errors import UsageError
-from ..program import seed_generators
-from ..reader import BatchReader, SeededIndices
-from ..sampler import DIGEST_SAMPLES
+from ..node.program import seed_generators
 from .randomness import Randomness
 from .samples import EpochSize, MicroBatch, Samples, StepLayout
 

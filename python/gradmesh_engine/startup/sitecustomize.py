@@ -18,10 +18,10 @@ def watch_writes(package_folder: str) -> None:
     spec = importlib.machinery.ModuleSpec(PACKAGE, None, is_package=True)
     spec.submodule_search_locations = [package_folder]
     sys.modules[PACKAGE] = importlib.util.module_from_spec(spec)
-    writes = importlib.import_module(f"{PACKAGE}.writes").Writes(settings["journal"], settings["folders"], sys.argv[1:])
+    writes = importlib.import_module(f"{PACKAGE}.files.writes").Writes(settings["journal"], settings["folders"], sys.argv[1:])
     writes.install()
     if "barriers" in settings:
-        share = importlib.import_module(f"{PACKAGE}.barriers").share_files_at_barriers
+        share = importlib.import_module(f"{PACKAGE}.files.barriers").share_files_at_barriers
         after_import = importlib.import_module(f"{PACKAGE}.compat.writers").after_import
         after_import("torch.distributed.distributed_c10d", lambda c10d: share(c10d, writes, settings["barriers"]))
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..weighting import HALF_TOLERANCE, TOLERANCE
+from ..data.weighting import HALF_TOLERANCE, TOLERANCE
 from .causes import Suspects, likely_cause, variable_of
 from .files import file_differences
 from .records import Record, read_records

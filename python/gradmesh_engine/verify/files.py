@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 
 from ..errors import UsageError
-from ..state_dict import read_tensors
+from ..model.state_dict import read_tensors
 from .values import STRICT_TOLERANCE, Values, first_difference, is_measurement, leaves
 
 # The folders of a run that have the script's files, and what the script calls them.

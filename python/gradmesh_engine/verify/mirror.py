@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from ..writes import Writes
+from ..files.writes import Writes
 
 # Windows lacks this module. It imports this file, without using it, when a script runs under plain `python`.
 with suppress(ImportError):

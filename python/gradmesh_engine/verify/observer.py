@@ -19,7 +19,7 @@ from torch import nn
 from torch.utils.data import IterableDataset
 
 from ..compat.torch import BatchNorm, without_compiling
-from ..reader import data_loader_in
+from ..data.reader import data_loader_in
 from ..script.job import Job
 from ..script.noise import ConstantNoise
 from ..script.samples import Samples, StepLayout

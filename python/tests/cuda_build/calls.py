@@ -7,14 +7,14 @@ import types
 import torch
 from torch import nn
 
-from gradmesh_engine.device_group import DeviceGroup
-from gradmesh_engine.digest import digest_of
+from gradmesh_engine.devices.device_group import DeviceGroup
+from gradmesh_engine.devices.digest import digest_of
+from gradmesh_engine.devices.transfers import Transfers, Upload
+from gradmesh_engine.node.protocol import Group
 from gradmesh_engine.parts.fsdp import ShardDriver
 from gradmesh_engine.parts.link import Link, Parcel
 from gradmesh_engine.parts.proposals import Proposals
 from gradmesh_engine.parts.split import sharded_pieces
-from gradmesh_engine.protocol import Group
-from gradmesh_engine.transfers import Transfers, Upload
 
 DEVICE, FOLDER = torch.device("cuda"), sys.argv[1]
 

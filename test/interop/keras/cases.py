@@ -18,14 +18,14 @@ import numpy as np
 import torch
 from keras import layers, losses, optimizers
 
-from gradmesh_engine.batches import Batch
-from gradmesh_engine.buffers import Buffers
+from gradmesh_engine.data.batches import Batch
 from gradmesh_engine.errors import UsageError
-from gradmesh_engine.inspection import Inspection
 from gradmesh_engine.keras_models.archive import loss_kind, read_archive
-from gradmesh_engine.optimizers import Update
-from gradmesh_engine.runner import Runner
-from gradmesh_engine.tensors import Parameters
+from gradmesh_engine.model.buffers import Buffers
+from gradmesh_engine.model.tensors import Parameters
+from gradmesh_engine.model_file.inspection import Inspection
+from gradmesh_engine.model_file.optimizers import Update
+from gradmesh_engine.model_file.runner import Runner
 
 KERAS_2 = Path(sys.argv.pop(1))
 FOLDER = tempfile.TemporaryDirectory()

@@ -7,8 +7,8 @@ from pathlib import Path
 import torch
 
 sys.path.insert(0, str(Path(__file__).parents[3] / "python"))
-from gradmesh_engine.optimizers import JobOptimizer, Update
-from gradmesh_engine.tensors import lay_out
+from gradmesh_engine.model.tensors import lay_out
+from gradmesh_engine.model_file.optimizers import JobOptimizer, Update
 
 cases = json.loads(Path(sys.argv[1]).read_text())
 for case in cases:

@@ -151,12 +151,12 @@ function scriptSettings(spec: JobSpec, script: EngineContext['script']): object 
   return { ...given, ownSeed: ownSeed === true, hasLocalSteps, sendsGradients, scriptFormat: script?.format ?? 1 }
 }
 
-/** Returns the `plan` that python/gradmesh_engine/inspection.py reads. */
+/** Returns the `plan` that python/gradmesh_engine/model_file/inspection.py reads. */
 function planOf({ epochs, steps }: JobSpec, { batch, ...sizes }: NonNullable<EngineContext['plan']>, staging: Staging): object {
   return { epochs, steps, ...sizes, batch: batch && staging.batch(batch) }
 }
 
-/** Whether python/gradmesh_engine/optimizers.py implements the job's optimizer. */
+/** Whether python/gradmesh_engine/model_file/optimizers.py implements the job's optimizer. */
 function hasDeviceRule({ name, groups }: OptimizerSpec): boolean {
   return ['sgd', 'adam', 'adamw'].includes(name) && groups === undefined
 }

@@ -6,7 +6,7 @@ import { CrashedError } from '../../../../common/index.ts'
 import type { Bucket, Contribution, DeviceCall, DeviceExchange } from '../device-exchange.ts'
 import type { Request } from './process.ts'
 
-/** The reply of python/gradmesh_engine/device_group.py. */
+/** The reply of python/gradmesh_engine/devices/device_group.py. */
 export interface GroupReply {
   value?: unknown
   problem?: string

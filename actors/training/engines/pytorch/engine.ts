@@ -63,7 +63,7 @@ export interface ModuleDescription {
   /** The highest learning rate of that optimizer at the start, unless it chooses its own rates. */
   optimizerRate: number | null
   scheduler: { name: string; interval: 'step' | 'epoch' } | null
-  /** What the submitting node has found out about the module. Only python/gradmesh_engine/findings.py reads the text. */
+  /** What the submitting node has found out about the module. Only python/gradmesh_engine/model_file/findings.py reads the text. */
   findings: string
   /** The frozen parameters that the module changes itself, which are among the `statistics`. */
   updated: string[]
@@ -87,7 +87,7 @@ type Counters = { copied?: Copied; rate?: number | null; course?: Omit<ScriptCou
 type SentScore = (Omit<Score, 'value'> & { value: number | string }) | null
 type Computed = Omit<Outcome, 'lossSum' | 'correct'> & { lossSum: number | string; correct: number | null; waitMs?: number } & Counters
 
-/** The trainer's side of a module that a Python process has built. python/gradmesh_engine/training.py is the other side. */
+/** The trainer's side of a module that a Python process has built. python/gradmesh_engine/model_file/training.py is the other side. */
 export class PytorchEngine implements Engine {
   readonly layout: TensorLayout
   readonly statistics: TensorLayout

@@ -1,4 +1,4 @@
-/** Finds out which GPUs a node's PyTorch can use. python/gradmesh_engine/gpus.py is the other side. */
+/** Finds out which GPUs a node's PyTorch can use. python/gradmesh_engine/tools/gpus.py is the other side. */
 import { execFile } from 'node:child_process'
 import { createRequire } from 'node:module'
 import { dirname, join } from 'node:path'
@@ -33,7 +33,7 @@ export async function findRocmGpus(python: string): Promise<GpuQuery> {
 }
 
 function ask<Result>(python: string, question: 'list' | 'try', variables: Record<string, string>): Promise<Answer<Result>> {
-  const file = join(dirname(createRequire(import.meta.url).resolve('gradmesh/package.json')), 'python/gradmesh_engine/gpus.py')
+  const file = join(dirname(createRequire(import.meta.url).resolve('gradmesh/package.json')), 'python/gradmesh_engine/tools/gpus.py')
   const options = { env: { ...process.env, ...variables }, timeout: TIMEOUT_MS, killSignal: 'SIGKILL' as const }
   return new Promise(resolve => {
     execFile(python, [file, question], options, (error, stdout) => {

@@ -29,7 +29,7 @@ export function deviceOf(provider: string, exchange?: string): string | undefine
   return process.env['GRADMESH_TORCH_DEVICE'] || (provider === 'cpu' ? onCpu : 'cuda')
 }
 
-/** @param settings - the fields of the `open` request that python/gradmesh_engine/runner.py and training.py read */
+/** @param settings - the fields of the `open` request that python/gradmesh_engine/model_file/runner.py and training.py read */
 export async function launch<Description>(init: LaunchInit, settings: { mode: string; [field: string]: unknown }) {
   const { code, scratch, provider, threads, deterministic, signal, isKeras, isPacked = true } = init
   const folder = dirname(code)

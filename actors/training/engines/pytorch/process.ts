@@ -1,4 +1,4 @@
-/** Starts the Python process of an engine and sends it requests. python/gradmesh_engine/channel.py describes the frames. */
+/** Starts the Python process of an engine and sends it requests. python/gradmesh_engine/node/channel.py describes the frames. */
 import { closeSync, openSync, readSync, writeFileSync } from 'node:fs'
 import { createRequire } from 'node:module'
 import { dirname, join } from 'node:path'

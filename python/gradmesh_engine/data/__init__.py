@@ -1,0 +1,1 @@
+"""Reads batches, divides them, and decides how their parts add up."""

@@ -1,0 +1,224 @@
+"""Makes a `DataLoader` read the samples that the trainer chooses. Model files and scripts both read their batches through this."""
+
+import collections
+import contextlib
+import itertools
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from typing import Any, Generic, TypeVar
+
+import torch
+from torch.utils.data import DataLoader
+
+from ..compat.torch import PERSISTENT_ITERATOR, forked_workers, ignore_worker_signals, loader_attributes
+from ..errors import UsageError, is_lost_worker, logger
+from ..node.program import seed_generators
+from .batch_memory import CollateIntoMemory
+
+_Key = TypeVar("_Key", bound=Hashable)
+
+
+class SeededIndices(list[Any]):
+    """The indices of one batch. A loop over them seeds the global generators for each, so a sample's transforms are the same anywhere.
+
+    Args:
+        indices: What the dataset is indexed with.
+        seeds: For each index, the key of its random numbers. Samples that have been read already need only one key for all.
+        collate_seed: The key of the random numbers after the last sample. Without it, those of that sample continue.
+    """
+
+    def __init__(self, indices: Iterable[Any], seeds: list[tuple[object, ...]], collate_seed: tuple[object, ...] | None = None) -> None:
+        super().__init__(indices)
+        self.seeds, self.collate_seed = seeds, collate_seed
+
+    def __iter__(self) -> Iterator[Any]:
+        for index, seed in itertools.zip_longest(super().__iter__(), self.seeds):
+            if seed is not None:
+                seed_generators(*seed)
+            yield index
+        if self.collate_seed is not None:
+            seed_generators(*self.collate_seed)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _seeded_on_arrival, (self[:], self.seeds, self.collate_seed)
+
+    def seed_batch(self) -> None:
+        """Seeds the generators for code that handles the batch as a whole, such as a dataset's `__getitems__`."""
+        seed_generators("batch", *self.seeds[0], self.collate_seed)
+
+
+def _seeded_on_arrival(indices: list[Any], seeds: list[tuple[object, ...]], collate_seed: tuple[object, ...] | None) -> SeededIndices:
+    """A worker unpickles the indices right before it reads them."""
+    batch = SeededIndices(indices, seeds, collate_seed)
+    batch.seed_batch()
+    return batch
+
+
+def data_loader_in(loader: object) -> DataLoader[Any]:
+    """Returns the DataLoader that does the reading for a loader, which may be a wrapper such as timm's `PrefetchLoader`.
+
+    Raises:
+        UsageError: If there is not exactly one.
+    """
+    found = {id(inner): inner for inner in _data_loaders_in(loader, depth=3)}
+    if len(found) != 1 or not isinstance(loader, Iterable):
+        raise UsageError(
+            f"job.steps() takes a DataLoader, or an object that iterates over one in an attribute, but not a {type(loader).__name__}"
+        )
+    return next(iter(found.values()))
+
+
+def _data_loaders_in(value: object, depth: int) -> list[DataLoader[Any]]:
+    # Accelerate's wrapper pretends to be the DataLoader that it holds.
+    attributes = getattr(value, "__dict__", {})
+    if isinstance(value, DataLoader) and "batch_sampler" in attributes:
+        return [value]
+    wrapped = [item for item in attributes.values() if isinstance(item, Iterable) and not isinstance(item, type)]
+    return [inner for item in wrapped for inner in _data_loaders_in(item, depth - 1)] if depth > 0 else []
+
+
+class BatchReader(Generic[_Key]):
+    """Takes the place of a loader's batch sampler. Everything else is the loader's own: its class, its workers and its `collate_fn`.
+
+    The loader is changed only while it is asked for a batch, so other code can use it in between.
+
+    Args:
+        loader: A DataLoader, or a wrapper of one.
+        indices_of: Returns the indices of the batch that has a key.
+        attributes: Further attributes that the DataLoader has while it reads, such as those of `trainer_workers`.
+    """
+
+    def __init__(self, loader: Iterable[Any], indices_of: Callable[[_Key], SeededIndices], attributes: Mapping[str, Any]) -> None:
+        self._loader, self._indices_of = loader, indices_of
+        self._data_loader = data_loader_in(loader)
+        self._attributes = {
+            "batch_sampler": _Sampler(self._data_loader.batch_sampler, self._next_indices),
+            # The workers' seeds must not use up numbers of the script's generator.
+            "generator": torch.Generator(),
+            "in_order": True,
+            PERSISTENT_ITERATOR: None,
+            **attributes,
+        }
+        self._has_workers: bool = attributes.get("num_workers", self._data_loader.num_workers) > 0
+        # Whether code of the script handles the batches in this process, where it may draw random numbers.
+        self._handles_batches = not self._has_workers or type(loader) is not DataLoader
+        self._batches: Iterator[Any] | None = None
+        # The batches that the loader has been given and has not delivered yet, and those that it may be given next.
+        self._reading: collections.deque[tuple[_Key, SeededIndices]] = collections.deque()
+        self._planned: Iterator[_Key] = iter(())
+
+    def get(self, key: _Key, upcoming: Callable[[], Iterable[_Key]] = tuple) -> Any:
+        """Returns a batch. The loader may read the `upcoming` ones ahead. A wrong guess costs the time to start its iterator again.
+
+        If a worker has died, the workers are replaced once.
+        """
+        try:
+            return self._get(key, upcoming)
+        except RuntimeError as error:
+            if not is_lost_worker(error):
+                raise
+        logger.info("restarting the data workers: one ended, for example because memory ran out; if this recurs, lower num_workers")
+        self.close()
+        return self._get(key, upcoming)
+
+    def start_workers(self) -> None:
+        """Forks persistent workers now. They cannot use CUDA if this process has initialized it."""
+        if self._has_workers:
+            self._start(iter(()))
+
+    def end_epoch(self) -> None:
+        """Lets the loader's iterator run to its end, as it does in an ordinary loop."""
+        self._planned = iter(())
+        if self._batches is not None and not self._reading:
+            with loader_attributes(self._data_loader, self._attributes):
+                next(self._batches, None)
+        self._forget_iterator()
+
+    def close(self) -> None:
+        """Stops the workers. A DataLoader does that when its iterator is freed."""
+        self._forget_iterator()
+        self._attributes[PERSISTENT_ITERATOR] = None
+
+    def _get(self, key: _Key, upcoming: Callable[[], Iterable[_Key]]) -> Any:
+        def wanted() -> Iterator[_Key]:
+            yield key
+            yield from upcoming()
+
+        # Without workers, an iterator that holds no batch can go on with any.
+        goes_on = self._reading[0][0] == key if self._reading else not self._has_workers
+        if goes_on and self._batches is not None:
+            self._planned = itertools.islice(wanted(), len(self._reading), None)
+            # A wrapper that reads ahead has ended if it found no further batch.
+            with contextlib.suppress(StopIteration):
+                return self._next()
+        self._start(wanted())
+        try:
+            return self._next()
+        except StopIteration:
+            raise UsageError(self._misbehaves("fewer")) from None
+
+    def _start(self, wanted: Iterator[_Key]) -> None:
+        self._forget_iterator()
+        self._planned = wanted
+        with loader_attributes(self._data_loader, self._attributes):
+            self._batches = iter(self._loader)
+
+    def _next(self) -> Any:
+        assert self._batches is not None
+        if self._reading and self._handles_batches:
+            self._reading[0][1].seed_batch()
+        try:
+            with loader_attributes(self._data_loader, self._attributes):
+                batch = next(self._batches)
+        except BaseException:
+            self._forget_iterator()
+            raise
+        if not self._reading:
+            raise UsageError(self._misbehaves("more or other"))
+        self._reading.popleft()
+        return batch
+
+    def _next_indices(self) -> SeededIndices:
+        key = next(self._planned)
+        indices = self._indices_of(key)
+        if not self._reading and self._handles_batches:
+            indices.seed_batch()
+        self._reading.append((key, indices))
+        return indices
+
+    def _forget_iterator(self) -> None:
+        self._batches = None
+        self._reading.clear()
+
+    def _misbehaves(self, amount: str) -> str:
+        return (
+            f"{type(self._loader).__name__} yields {amount} batches than its batch sampler gives, so the trainers cannot divide them; "
+            "make its __iter__ yield one batch for each one of the DataLoader"
+        )
+
+
+def trainer_workers(loader: DataLoader[Any], pinned: bool) -> dict[str, Any]:
+    """Returns the attributes for a loader's workers on a trainer. They are forked, and their batches do not pass through /dev/shm."""
+    if loader.num_workers == 0:
+        return {}
+    ignore_worker_signals()
+    collate = CollateIntoMemory(loader.collate_fn, batches_per_worker=loader.prefetch_factor or 1, pinned=pinned)
+    return {"collate_fn": collate, **forked_workers()}
+
+
+class _Sampler:
+    """Stands for a batch sampler. Unlike a generator, it can go on after it has run out, when further batches are planned."""
+
+    def __init__(self, original: Any, next_indices: Callable[[], SeededIndices]) -> None:
+        self._original, self._next_indices = original, next_indices
+
+    def __iter__(self) -> "_Sampler":
+        return self
+
+    def __next__(self) -> SeededIndices:
+        return self._next_indices()
+
+    def __len__(self) -> int:
+        return len(self._original)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._original, name)

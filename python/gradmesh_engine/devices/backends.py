@@ -1,0 +1,122 @@
+"""Forms groups of NCCL or Gloo. Neither encrypts its traffic, so they stay on this machine unless the node has a trusted network."""
+
+import contextlib
+import json
+import os
+import socket
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from datetime import timedelta
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+
+from ..compat.torch import gloo_on
+
+# actors/training/trusted-network.ts sets this variable, together with those that name the network to NCCL.
+ADDRESS_VARIABLE = "GRADMESH_TRUSTED_ADDRESS"
+POLL = timedelta(milliseconds=50)
+_LOOPBACK = "127.0.0.1"
+# PyTorch would end the process when NCCL loses a connection, and the trainer's state with it. The group is aborted instead.
+_WITHOUT_TEARDOWN = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_NCCL_ENABLE_MONITORING": "0", "TORCH_NCCL_DUMP_ON_TIMEOUT": "0"}
+_Result = TypeVar("_Result")
+
+
+def own_address(spans_nodes: bool) -> str:
+    """Returns the address on which this member of a group listens."""
+    return os.environ[ADDRESS_VARIABLE] if spans_nodes else _LOOPBACK
+
+
+def listen(spans_nodes: bool) -> socket.socket:
+    """Returns a socket that listens on a free port of `own_address`."""
+    address = own_address(spans_nodes)
+    return socket.create_server((address, 0), family=socket.AF_INET6 if ":" in address else socket.AF_INET)
+
+
+class Rendezvous:
+    """The store through which the members of a group that spans nodes find each other. It lasts as long as this object.
+
+    Attributes:
+        invitation: What the members pass to `open_backend`.
+    """
+
+    def __init__(self) -> None:
+        # The store would listen on all networks if it opened its socket itself.
+        listener = listen(spans_nodes=True)
+        host, port = listener.getsockname()[:2]
+        self._store = dist.TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())  # type: ignore[attr-defined]
+        self.invitation = json.dumps([host, port])
+
+
+def open_backend(meeting: str, rank: int, size: int, device: torch.device, timeout: timedelta, spans_nodes: bool = False) -> Any:
+    """Forms a group of NCCL or Gloo.
+
+    Args:
+        meeting: The path of a file that all members use, or with `spans_nodes` the invitation of a `Rendezvous`.
+    """
+    if spans_nodes:
+        store: Any = dist.TCPStore(*json.loads(meeting), is_master=False, timeout=timeout)  # type: ignore[attr-defined,misc]
+    else:
+        store = dist.FileStore(meeting, size)  # type: ignore[attr-defined]
+        store.set_timeout(timeout)
+    if library_for(device) == "gloo":
+        return gloo_on(own_address(spans_nodes), store, rank, size, timeout)
+    # NCCL reads its variables once, so on a node with a trusted network all groups use that.
+    os.environ.update(_WITHOUT_TEARDOWN if ADDRESS_VARIABLE in os.environ else {"NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"})
+    # NCCL allocates outside of PyTorch's cache, which may hold all of the GPU's memory.
+    torch.cuda.empty_cache()
+    return dist.ProcessGroupNCCL(store, rank, size, dist.ProcessGroupNCCL.Options())
+
+
+def library_for(device: torch.device) -> str:
+    name = "nccl" if device.type == "cuda" else "gloo"
+    if torch.__version__ < "2.7":
+        raise RuntimeError(f"PyTorch {torch.__version__} cannot abort a process group; install 2.7 or newer")
+    if not (dist.is_available() and dist.is_backend_available(name)):
+        raise RuntimeError(f"PyTorch {torch.__version__} was built without {name}")
+    return name
+
+
+def in_thread(connect: Callable[[], _Result], check: Callable[[], None]) -> _Result:
+    """Runs a function that waits for other members and cannot be interrupted. If `check` raises meanwhile, its thread is left behind."""
+    outcome: Future[_Result] = Future()
+
+    def run() -> None:
+        try:
+            outcome.set_result(connect())
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    thread = threading.Thread(target=run, daemon=True)
+    thread.start()
+    while not outcome.done():
+        thread.join(POLL.total_seconds())
+        check()
+    return outcome.result()
+
+
+def wait_for(work: Any, device: torch.device, gives_up: Callable[[], bool]) -> None:
+    """Waits for a collective. With NCCL, only the current stream waits."""
+    while device.type != "cuda" and not work.is_completed():
+        if gives_up():
+            return
+        # It raises an error when the time is up. The call below raises a real one again.
+        with contextlib.suppress(RuntimeError):
+            work.wait(POLL)
+    work.wait()
+
+
+def discard(backend: Any, device: torch.device) -> None:
+    """Ends a group without waiting for its other members, as an orderly shutdown would."""
+    if device.type == "cuda":
+        backend.abort()
+    release(backend)
+
+
+def release(backend: Any) -> None:
+    """Gloo cannot be aborted, and its destructor waits for pending work. So another thread holds the last reference."""
+    timer = threading.Timer(1, [backend].clear)
+    timer.daemon = True
+    timer.start()

@@ -1,0 +1,1 @@
+"""Shares, checks and saves a module's parameters, gradients and buffers."""

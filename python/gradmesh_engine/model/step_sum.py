@@ -1,0 +1,151 @@
+"""Adds up the micro-batches of a step. Model files, parts of models and scripts all use this."""
+
+from dataclasses import astuple, dataclass
+
+import torch
+
+from ..devices import transfers
+from .tensors import Slot, total_of
+
+# The number of floats that `Totals` takes at the end of the `gradients` arena.
+TAIL = 4
+
+
+@dataclass
+class Totals:
+    """The numbers that the trainers sum along with their gradients."""
+
+    loss_sum: float = 0
+    # What the sums of the losses and of the gradients are divided by.
+    weight: float = 0
+    correct: float = 0
+    samples: int = 0
+
+    def add(self, loss_sum: float, weight: float, correct: float = 0, samples: int = 0) -> None:
+        self.loss_sum += loss_sum
+        self.weight += weight
+        self.correct += correct
+        self.samples += samples
+
+    def write(self, arena: torch.Tensor) -> None:
+        arena[-TAIL:] = torch.tensor(astuple(self))
+
+    @classmethod
+    def read(cls, arena: torch.Tensor) -> "Totals":
+        loss_sum, weight, correct, samples = arena[-TAIL:].tolist()
+        return cls(loss_sum, weight, correct, round(samples))
+
+
+class StepSum:
+    """A flat float32 array with the layout of the `gradients` arena, on any device.
+
+    The array holds the gradients, then the changes of the buffers, and then for each parameter the step's weight if it was used. It is
+    never cleared: a parameter's first gradient overwrites its range.
+    """
+
+    def __init__(self, slots: list[Slot], buffer_floats: int, tracks_usage: bool = True) -> None:
+        self.slots = slots
+        gradient_floats = total_of(slots)
+        self.buffer_range = slice(gradient_floats, gradient_floats + buffer_floats)
+        self.usage_range = slice(self.buffer_range.stop, self.buffer_range.stop + len(slots) * tracks_usage)
+        self.array = torch.empty(0)
+        self.views: list[torch.Tensor] = []
+        self.begin()
+
+    @property
+    def floats(self) -> int:
+        """The length of the array, without the totals."""
+        return self.usage_range.stop
+
+    def bind(self, array: torch.Tensor) -> None:
+        if array is not self.array:
+            self.array = array
+            self.views = [slot.view(array) for slot in self.slots]
+
+    def unbind(self) -> None:
+        """Lets go of the array, so that its memory can be freed."""
+        self.array = torch.empty(0)
+        self.views = []
+
+    def begin(self) -> None:
+        """Starts a new sum."""
+        self.totals = Totals()
+        # The indices of the parameters that have got a gradient. The optimizer leaves the others alone.
+        self.used: set[int] = set()
+        self._written: set[int] = set()
+
+    def add(self, index: int, gradient: torch.Tensor, factor: float = 1) -> None:
+        """Adds a multiple of a parameter's gradient, which may be sparse, of another type and on another device."""
+        view = self.views[index]
+        gradient = gradient.detach().to(view.device)
+        if index in self._written or gradient.layout != torch.strided:
+            self.sum_of(index).add_(gradient, alpha=factor)
+        elif factor == 1:
+            view.copy_(gradient)
+        elif gradient.dtype == view.dtype:
+            torch.mul(gradient, factor, out=view)
+        else:
+            # The product could overflow in 16 bits.
+            view.copy_(gradient).mul_(factor)
+        self._written.add(index)
+        self.used.add(index)
+
+    def sum_of(self, index: int) -> torch.Tensor:
+        """Returns a parameter's sum so far, which may be changed in place."""
+        if index not in self._written:
+            self._written.add(index)
+            self.views[index].zero_()
+        return self.views[index]
+
+    def zero_unused(self) -> None:
+        """Completes the gradients after the last micro-batch."""
+        for index in range(len(self.slots)):
+            self.sum_of(index)
+
+    def write_usage(self, weight: float, all_used: bool = False) -> None:
+        """Records which parameters were used. It does not wait for the device."""
+        usage = self.array[self.usage_range]
+        if len(usage) > 0:
+            is_used = torch.tensor([all_used or index in self.used for index in range(len(self.slots))])
+            usage.copy_(transfers.to_device(is_used * float(weight), usage.device))
+
+
+class Buckets:
+    """Divides the parameters into ranges that can be sent as soon as the backward pass has finished them, which is from the last one on."""
+
+    def __init__(self, slots: list[Slot], count: int, min_floats: int = 1) -> None:
+        total = total_of(slots)
+        count = min(count, max(1, total // min_floats))
+        limits = [total * bucket / count for bucket in range(count)]
+        firsts = {next((index for index, slot in enumerate(slots) if slot.offset >= limit), 0) for limit in limits}
+        # A part of a model may have nothing to train.
+        self._starts = {first: slots[first].offset if slots else 0 for first in sorted(firsts, reverse=True)}
+        self._parameters = len(slots)
+        # The offsets at which the buckets start, in the order in which they are finished. The last one is 0.
+        self.starts = list(self._starts.values())
+        self.begin()
+
+    def begin(self) -> None:
+        """Starts a backward pass."""
+        self._arrived: set[int] = set()
+        self._final_from = self._finished_from = self._parameters
+
+    def is_finished(self, index: int) -> bool:
+        """Whether the bucket of a parameter has been returned."""
+        return index >= self._finished_from
+
+    def arrive(self, index: int) -> list[int]:
+        """Notes a parameter's gradient, and returns the starts of the buckets that it finishes. The bucket at 0 is left to `rest`."""
+        self._arrived.add(index)
+        while self._final_from > 1 and self._final_from - 1 in self._arrived:
+            self._final_from -= 1
+        return self._finish_from(self._final_from)
+
+    def rest(self) -> list[int]:
+        """Returns the starts of the remaining buckets, after the backward pass."""
+        return self._finish_from(0) if self._parameters > 0 else [0]
+
+    def _finish_from(self, index: int) -> list[int]:
+        firsts = [first for first in self._starts if index <= first < self._finished_from]
+        self._finished_from = min([self._finished_from, *firsts])
+        return [self._starts[first] for first in firsts]

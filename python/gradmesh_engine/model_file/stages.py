@@ -1,0 +1,204 @@
+"""`--pipeline` for a model's file. A batch passes through the stages in micro-batches."""
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from itertools import pairwise
+from typing import Any
+
+import torch
+from torch import nn
+
+from ..compat.torch_tensors import has_hooks
+from ..data.batches import Batch
+from ..errors import UsageError
+from ..node.channel import Message
+from ..parts.cuts import decode_plan, holders_of, plan_stages
+from ..parts.deferred import replace_data
+from ..parts.link import Link
+from ..parts.schedule import Schedule
+from ..parts.section import Section
+from ..parts.split import Mates, Piece, Split, StepGradients
+from ..parts.tied import TiedParameters
+from ..parts.trace import named_state
+from .objective import Result
+from .runner import Runner
+
+# With m micro-batches, each of K stages waits for (K - 1) / (m + K - 1) of a step, which is then less than a fifth.
+_MICRO_BATCHES_PER_STAGE = 4
+# If the first samples leave layers unused, this many further pairs from all over the dataset are traced.
+_FURTHER_TRACES = 8
+
+
+def fix_cuts(runner: Runner, settings: Message, count: int) -> None:
+    """Chooses the stages when a job is submitted, and adds them to its findings and its summary."""
+    plan = settings["plan"]
+    _micro_batches(runner, count)
+    memory = plan.get("stageMemory") or []
+    first, *further = [partial(_compute_pair, runner, plan, start) for start in _starts_of_pairs(runner, plan)]
+    stages = plan_stages(runner.model, first, count, settings.get("cuts") or [], memory, further_runs=further)
+    runner.objective.findings.stages = stages.encode()
+    runner.summary += stages.summary(runner.model)
+    runner.notes += stages.warnings(runner.model, memory)
+
+
+def _sample_count(runner: Runner, plan: Message) -> int:
+    return int(plan["batch"]["count"] if runner.data is None else runner.data.count)
+
+
+def _starts_of_pairs(runner: Runner, plan: Message) -> list[int]:
+    last = max(0, _sample_count(runner, plan) - 2)
+    return sorted({last * index // _FURTHER_TRACES for index in range(_FURTHER_TRACES + 1)})
+
+
+def _compute_pair(runner: Runner, plan: Message, start: int) -> Result:
+    """Computes two samples of the file's dataset, or else of the batch that the node has sent."""
+    end = min(start + 2, _sample_count(runner, plan))
+    if runner.data is None:
+        batch = runner.batch(plan["batch"]).part(start, end)
+    else:
+        batch = runner.batch({"split": "train", "ids": list(range(start, end))})
+    return runner.compute(batch, {"ids": []}, training=True)
+
+
+def _micro_batches(runner: Runner, stages: int) -> int:
+    count = runner.program.value("pipeline_micro_batches")
+    if count is not None and (not isinstance(count, int) or count < 1):
+        raise UsageError(f"pipeline_micro_batches in {runner.program.file} must be a whole number of at least 1, not {count!r:.100}")
+    return count or _MICRO_BATCHES_PER_STAGE * stages
+
+
+class Stages(Split):
+    def __init__(self, runner: Runner, settings: Message, mates: Mates) -> None:
+        super().__init__(runner, settings, mates)
+        fields = runner.objective.findings.stages
+        assert fields is not None, "the submitting node has chosen the stages"
+        self._plan = plan = decode_plan(fields)
+        users = plan.users(runner.model)
+        self._parameters = dict(runner.model.named_parameters())
+        self.pieces = [
+            Piece(name, parameter, is_copy=users[name][0] != mates.index)
+            for name, parameter in self._parameters.items()
+            if mates.index in holders_of(parameter, users[name])
+        ]
+        names = list(named_state(runner.model))
+        self._foreign_buffers = [names[index] for index in plan.written if users[names[index]][0] != mates.index]
+        self._micro_batches = _micro_batches(runner, mates.count) if plan.divides else 1
+        self._link = Link(mates, runner.device)
+        self._schedule = Schedule(self._link, mates.index, mates.count, runner.device)
+        self._section: Section | None = None
+        # Whether the stages have computed some of the current step's pieces, and what the tied parameters were last lent for.
+        self._is_in_step = False
+        self._lent_for: str | None = None
+
+    def hold(self, values: dict[str, torch.Tensor]) -> None:
+        for name, tensor in values.items():
+            if self._section is None:
+                replace_data(self._parameters[name], tensor)
+            else:
+                self._parameters[name].data = tensor
+        if self._section is None:
+            self._start()
+
+    def _start(self) -> None:
+        model, device, mates = self.runner.model, self.runner.device, self.mates
+        self._section = Section(model, self._plan, mates.index, device)
+        self._tied = TiedParameters(model, self._plan, mates.index, self._link, device)
+        trained = [piece for piece in self.pieces if piece.parameter.requires_grad]
+        # A dense gradient of a whole vocabulary for each micro-batch would take more time and memory than the rest of the layer.
+        # A hook of the user's expects a dense one.
+        without_hooks = {piece.parameter for piece in trained if not has_hooks(piece.parameter)}
+        for layer in model.modules():
+            if isinstance(layer, nn.Embedding) and type(layer).forward is nn.Embedding.forward and device.type == "cpu":
+                layer.sparse |= layer.weight in without_hooks and not layer.scale_grad_by_freq
+        for piece in trained:
+            piece.parameter.register_post_accumulate_grad_hook(partial(self._collect, piece.name))
+
+    def join(self, request: Message) -> None:
+        self._schedule.reset()
+        self._tied.forget_lent()
+        self._is_in_step, self._lent_for = False, None
+        self._link.take_waited_ms()
+
+    def step(self, batch: Message, gradients: StepGradients) -> list[Result]:
+        self._gradients = gradients
+        if not self._is_in_step:
+            self._tied.forget_gradients()
+        self._lend("step", is_same=self._is_in_step)
+        self._is_in_step = not gradients.is_last
+        with self._keeping_foreign_buffers():
+            results = self._run(batch, training=True)
+        if gradients.is_last:
+            self._tied.return_gradients(gradients.add_to_range)
+        return results
+
+    def evaluate(self, batch: Message) -> list[Result]:
+        self._lend("evaluation", is_same=batch.get("hasSameParameters", False))
+        return self._run(batch, training=False)
+
+    def sum(self, values: torch.Tensor) -> torch.Tensor:
+        with self._link.waiting():
+            return super().sum(values)
+
+    def report(self) -> Message:
+        return {"waitMs": self._link.take_waited_ms()}
+
+    def _lend(self, purpose: str, is_same: bool) -> None:
+        self._tied.lend(have_changed=not is_same or purpose != self._lent_for)
+        self._lent_for = purpose
+
+    def _run(self, request: Message, training: bool) -> list[Result]:
+        results: list[Result] = []
+        computations = [partial(self.runner.compute, batch, own, training) for batch, own in self._divide(request)]
+        self._schedule.run([partial(self._forward, compute, results, training) for compute in computations], training)
+        return results
+
+    def _forward(self, compute: Callable[[], Result], results: list[Result], training: bool, received: torch.Tensor | None) -> torch.Tensor:
+        """Returns a micro-batch's activations. The last stage adds to `results`, and returns the loss."""
+        assert self._section is not None
+        output = self._section.run(compute, received)
+        if isinstance(output, torch.Tensor):
+            return output
+        # The scores of a language model are among the largest tensors of a step.
+        keeps_scores = not training and self.runner.program.defines("compute_metrics")
+        results.append(replace(output, loss_sum=output.loss_sum.detach(), scores=output.scores if keeps_scores else None))
+        return output.loss_sum * (self._gradients.loss_scale if training else 1)
+
+    def _divide(self, request: Message) -> list[tuple[Batch, Message]]:
+        """Returns the micro-batches, each with the request from which its random numbers follow."""
+        whole = self.runner.batch(request)
+        host = whole.on_host
+        count = min(whole.count, self._micro_batches) if _has_rows([host.args, host.kwargs, host.target], whole.count) else 1
+        if count == 1:
+            return [(whole, request)]
+        parts = []
+        for start, end in pairwise(whole.count * index // count for index in range(count + 1)):
+            part = replace(whole.part(start, end), original=None)
+            part = part if host is whole else part.uploaded_from(host.part(start, end))
+            parts.append((part, request | {"ids": request["ids"][start:end]}))
+        return parts
+
+    @contextlib.contextmanager
+    def _keeping_foreign_buffers(self) -> Iterator[None]:
+        """The code before this stage's start may change buffers, but the replica must count only the changes of their own stage."""
+        model = self.runner.model
+        before = {name: model.get_buffer(name).clone() for name in self._foreign_buffers}
+        yield
+        for name, values in before.items():
+            if model.get_buffer(name).shape == values.shape:
+                model.get_buffer(name).data.copy_(values)
+
+    def _collect(self, name: str, parameter: torch.Tensor) -> None:
+        gradient, parameter.grad = parameter.grad, None
+        if gradient is not None:
+            self._gradients.add(name, gradient)
+
+
+def _has_rows(value: Any, count: int) -> bool:
+    """Whether `Batch.part` can divide a value. It cannot divide packed sequences or a graph, for example."""
+    if isinstance(value, torch.Tensor):
+        return bool(value.ndim == 0 or len(value) == count)
+    if isinstance(value, Mapping) or type(value) in (list, tuple):
+        return all(_has_rows(item, count) for item in (value.values() if isinstance(value, Mapping) else value))
+    return value is None or isinstance(value, int | float | str)

@@ -1,0 +1,59 @@
+"""Runs a user's outer update rule on a trainer's arenas. actors/training/plugins/python-rule.ts is the strategy that calls it."""
+
+import inspect
+import linecache
+import os
+import sys
+import types
+from typing import Any
+
+import torch
+
+from ..errors import UsageError
+from .channel import Channel, shared_tensor
+from .protocol import Message
+
+# Errors show the lines of files in this folder. It does not exist, because the rule arrives as text.
+_FOLDER = "<plug-in>"
+# The arguments that `update` gets besides its tensors, if it declares them.
+_OPTIONAL_ARGUMENTS = ("name", "round")
+
+
+class OuterRuleService:
+    source: str | None = _FOLDER
+
+    def handle(self, request: Message) -> tuple[Message, bytes]:
+        return (self._open(request) if request["type"] == "open" else self._update(request)), b""
+
+    def _open(self, request: Message) -> Message:
+        rule = request["outerRule"]
+        kind = _load_class(rule["file"], rule["source"])
+        self._buffers: list[str] = rule["buffers"]
+        if list(getattr(kind, "buffers", ())) != self._buffers or getattr(kind, "h", rule["h"]) != rule["h"]:
+            raise UsageError(f"{rule['file']} must set h and buffers to literal values in the class OuterRule, each on one line")
+        self._rule = kind(**request["options"])
+        declared = inspect.signature(self._rule.update).parameters
+        self._optional = [name for name in _OPTIONAL_ARGUMENTS if name in declared]
+        self._tensors: list[Message] = request["tensors"]
+        return {"pid": os.getpid(), "pipes": Channel.serve_in_thread(self)}
+
+    @torch.no_grad()
+    def _update(self, request: Message) -> Message:
+        parameters, change = shared_tensor(request["parameters"]), shared_tensor(request["change"])
+        buffers = shared_tensor(request["buffers"]).view(len(self._buffers), len(parameters))
+        for tensor in self._tensors:
+            own = slice(tensor["offset"], tensor["offset"] + tensor["size"])
+            parameter, gradient, *state = (values[own].view(tensor["shape"]) for values in (parameters, change, *buffers))
+            optional = {"name": tensor["name"], "round": request["round"]}
+            returned = self._rule.update(parameter, -gradient, *state, **{name: optional[name] for name in self._optional})
+            if returned is not None:
+                raise UsageError("OuterRule.update() must change its parameter in place, as with sub_(), and return nothing")
+        return {}
+
+
+def _load_class(file: str, source: str) -> Any:
+    path = os.path.join(_FOLDER, file)
+    linecache.cache[path] = (len(source), None, source.splitlines(keepends=True), path)
+    module = sys.modules["outer_rule"] = types.ModuleType("outer_rule")
+    exec(compile(source, path, "exec"), module.__dict__)
+    return module.OuterRule

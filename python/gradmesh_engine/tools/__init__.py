@@ -1,0 +1,1 @@
+"""Programs that a node starts by their paths. They import nothing of this package."""
