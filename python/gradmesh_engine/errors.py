@@ -32,7 +32,7 @@ class AbortedError(Exception):
     """The generation has ended, or another part of the replica has died. The engine can join the next generation."""
 
 
-class MateLostError(BaseException):
+class PeerLostError(BaseException):
     """The same has happened at a point from which this process cannot continue. A script's `except Exception` must not hide that."""
 
 
@@ -64,7 +64,7 @@ def describe_error(error: BaseException, source: str | None) -> dict[str, Any]:
         return {"kind": "usage" if isinstance(error, UsageError) else "ineligible", "message": str(error)}
     if isinstance(error, AbortedError):
         return {"kind": "aborted", "message": "the replica's computation was interrupted"}
-    if isinstance(error, MateLostError):
+    if isinstance(error, PeerLostError):
         return {"kind": "lost", "message": "another trainer of the replica was lost at a point from which this one cannot continue"}
     report = traceback.TracebackException.from_exception(error)
     # The engine's own frames lead to the model's code. They are of interest only if there is no other.

@@ -12,7 +12,7 @@ import torch
 from gradmesh_engine.errors import UsageError
 from gradmesh_engine.parts import building
 from gradmesh_engine.parts.cuts import decode_plan
-from gradmesh_engine.parts.split import Mates
+from gradmesh_engine.parts.split import Peers
 from gradmesh_engine.script.placement import DeferredMoves
 from gradmesh_engine.script.sharded_objects import ShardedObjects
 from gradmesh_engine.script.staged_objects import StagedObjects
@@ -22,7 +22,7 @@ _LIMIT_SECONDS = 120
 RATE = 0.1
 
 
-class QueueMates(Mates):
+class QueuePeers(Peers):
     def __init__(self, index, count, queues, folder):
         self.index, self.count, self._queues, self.folder = index, count, queues, folder
         self.join_request = {"folder": folder, "generationFile": folder}
@@ -34,12 +34,12 @@ class QueueMates(Mates):
         return self._queues[part][self.index].get()
 
 
-def on_parts(count: int, function: Callable[[QueueMates], object]) -> list:
+def on_parts(count: int, function: Callable[[QueuePeers], object]) -> list:
     """Returns what the function returns on each part. The first error of a part is raised here."""
     queues = [[_FORK.Queue() for _ in range(count)] for _ in range(count)]
     pipes = [_FORK.Pipe(duplex=False) for _ in range(count)]
     with tempfile.TemporaryDirectory() as folder:
-        arguments = [(function, QueueMates(index, count, queues, folder), pipes[index][1]) for index in range(count)]
+        arguments = [(function, QueuePeers(index, count, queues, folder), pipes[index][1]) for index in range(count)]
         processes = [_FORK.Process(target=_run_part, args=own) for own in arguments]
         try:
             for process in processes:
@@ -62,14 +62,14 @@ def _collect(readers, sentinels):
     return [results[reader] for reader in readers]
 
 
-def _run_part(function, mates, pipe):
+def _run_part(function, peers, pipe):
     building.defers_in_script = True
     try:
-        outcome = (None, function(mates))
+        outcome = (None, function(peers))
     except UsageError as error:
         outcome = (error, None)
     except BaseException:
-        outcome = (AssertionError(f"part {mates.index} failed:\n{traceback.format_exc()}"), None)
+        outcome = (AssertionError(f"part {peers.index} failed:\n{traceback.format_exc()}"), None)
     data = io.BytesIO()
     torch.save(outcome, data)
     pipe.send_bytes(data.getvalue())
@@ -102,14 +102,14 @@ def train_whole(build, loss_of, steps):
 def train_sharded(build, loss_of, steps):
     """Like `train_whole`, with one part for each micro-batch of a step."""
 
-    def part(mates):
+    def part(peers):
         moves = DeferredMoves()
         model = _seeded(build)
         optimizer = _optimizer_of(model)
-        sharded = ShardedObjects(model, [model], [optimizer], [], mates, moves, mates.folder)
-        sharded.driver.join(mates.join_request)
+        sharded = ShardedObjects(model, [model], [optimizer], [], peers, moves, peers.folder)
+        sharded.driver.join(peers.join_request)
         for step in steps:
-            samples = step[mates.index]
+            samples = step[peers.index]
             optimizer.zero_grad()
             with sharded.group.computing():
                 loss = _seeded(loss_of, model, samples)
@@ -125,16 +125,16 @@ def train_sharded(build, loss_of, steps):
 def train_staged(build, loss_of, steps, count=2, cuts=(), traced=None):
     """Like `train_whole`, on a pipeline. The stages are chosen from the samples `traced`, by default those of the first micro-batch."""
 
-    def open_stage(mates, plan):
+    def open_stage(peers, plan):
         moves = DeferredMoves()
         model = _seeded(build)
         optimizer = _optimizer_of(model)
-        return model, optimizer, StagedObjects(model, [model], [optimizer], [], mates, moves, mates.folder, plan)
+        return model, optimizer, StagedObjects(model, [model], [optimizer], [], peers, moves, peers.folder, plan)
 
-    def stage(mates):
-        model, _, planning = open_stage(mates, None)
+    def stage(peers):
+        model, _, planning = open_stage(peers, None)
         plan = planning.plan_stages(lambda: _seeded(loss_of, model, traced or steps[0][0]), cuts, [])
-        model, optimizer, staged = open_stage(mates, decode_plan(plan.encode()))
+        model, optimizer, staged = open_stage(peers, decode_plan(plan.encode()))
         for step in steps:
             _staged_step(model, staged, loss_of, step)
             optimizer.step()

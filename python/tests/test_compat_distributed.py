@@ -45,16 +45,16 @@ def unit_of(module, mesh):
 
 
 def test_the_collectives_of_a_backend_and_its_timeout():
-    def part(mates):
-        backend = open_backend(os.path.join(mates.folder, "store"), mates.index, 2, torch.device("cpu"), timedelta(days=1))
+    def part(peers):
+        backend = open_backend(os.path.join(peers.folder, "store"), peers.index, 2, torch.device("cpu"), timedelta(days=1))
         gathered, own = torch.empty(2), torch.empty(1)
-        compat.start_all_gather(backend, gathered, torch.tensor([1.0 + mates.index])).wait()
+        compat.start_all_gather(backend, gathered, torch.tensor([1.0 + peers.index])).wait()
         compat.start_reduce_scatter(backend, own, gathered).wait()
         compat.set_timeout(backend, timedelta(milliseconds=50))
-        if mates.index == 0:
+        if peers.index == 0:
             with pytest.raises(RuntimeError, match=r"(?i)timed out|timeout"):
                 backend.allreduce([torch.zeros(1)]).wait()
-        mates.gather(b"")
+        peers.gather(b"")
         return gathered.tolist(), own.item()
 
     assert on_parts(2, part) == [([1, 2], 2), ([1, 2], 4)]

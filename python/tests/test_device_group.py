@@ -23,27 +23,27 @@ def gradients_of(rank):
 
 
 class Member:
-    def __init__(self, mates, device, spans_nodes):
+    def __init__(self, peers, device, spans_nodes):
         os.environ[ADDRESS_VARIABLE] = "127.0.0.1"
-        self.own, self.host = gradients_of(mates.index).to(device), torch.zeros(101)
+        self.own, self.host = gradients_of(peers.index).to(device), torch.zeros(101)
         self._group = DeviceGroup(device, Transfers(device, print), [90, 40, 0], lambda: (self.own, self.host))
-        self.abort_file = Path(mates.folder, f"abort-{mates.index}")
-        opening = {"rank": mates.index, "size": mates.count, "folder": mates.folder, "timeout_ms": 60000, "known": [1.0]}
+        self.abort_file = Path(peers.folder, f"abort-{peers.index}")
+        opening = {"rank": peers.index, "size": peers.count, "folder": peers.folder, "timeout_ms": 60000, "known": [1.0]}
         if spans_nodes:
-            invitation = self.call("invite")["value"] if mates.index == 0 else ""
-            opening |= {"invitation": mates.gather(invitation.encode())[0].decode(), "abort_file": str(self.abort_file)}
-        assert self.call("open", **opening)["value"]["sum"] == [mates.count]
+            invitation = self.call("invite")["value"] if peers.index == 0 else ""
+            opening |= {"invitation": peers.gather(invitation.encode())[0].decode(), "abort_file": str(self.abort_file)}
+        assert self.call("open", **opening)["value"]["sum"] == [peers.count]
 
     def call(self, name, **fields):
         return self._group.handle(Group(message={}, call=name, **fields))
 
 
 def sum_and_abort(device_type):
-    def member(mates):
-        own = Member(mates, torch.device(device_type), spans_nodes=True)
+    def member(peers):
+        own = Member(peers, torch.device(device_type), spans_nodes=True)
         own.call("allreduce", buckets=BUCKETS)
         summed = own.own.cpu().clone()
-        if mates.index == 2:
+        if peers.index == 2:
             # A machine that has lost its power closes no connection, and takes part in nothing.
             return summed, None, None
         threading.Timer(0.3, own.abort_file.touch).start()
@@ -63,8 +63,8 @@ def test_a_group_that_spans_nodes_sums_and_is_aborted_when_a_member_is_silent(tm
 
 
 def test_each_member_gets_its_share_of_each_bucket():
-    def member(mates):
-        own = Member(mates, torch.device("cpu"), spans_nodes=False)
+    def member(peers):
+        own = Member(peers, torch.device("cpu"), spans_nodes=False)
         own.call("reduceScatter", buckets=BUCKETS[:1], is_last=False, divides_buckets=True)
         early = own.host.nonzero().flatten().tolist()
         own.call("reduceScatter", buckets=BUCKETS[1:], divides_buckets=True)

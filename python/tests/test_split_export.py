@@ -47,11 +47,11 @@ def test_the_folder_has_the_tensors_of_save_pretrained(build, is_loaded, tmp_pat
 def test_a_sharded_script_that_calls_save_pretrained_writes_them_too(tmp_path):
     model = MODELS["ViT"]()
 
-    def part(mates):
-        sharded = ShardedObjects(model, [model], [], [], mates, DeferredMoves(), mates.folder)
-        sharded.driver.join(mates.join_request)
+    def part(peers):
+        sharded = ShardedObjects(model, [model], [], [], peers, DeferredMoves(), peers.folder)
+        sharded.driver.join(peers.join_request)
         sharded.save_result(str(tmp_path / "model.safetensors"), {})
-        model.save_pretrained(tmp_path / f"own-{mates.index}")
+        model.save_pretrained(tmp_path / f"own-{peers.index}")
 
     on_parts(2, part)
     model.save_pretrained(tmp_path / "plain")

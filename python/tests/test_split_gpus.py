@@ -15,19 +15,19 @@ def build():
     return VisionLanguage()
 
 
-def summed_gradients(mates):
+def summed_gradients(peers):
     """Returns this part's rows of the gradients of all steps."""
-    device = torch.device("cuda", mates.index)
+    device = torch.device("cuda", peers.index)
     torch.cuda.set_device(device)
     model = build()
-    pieces = sharded_pieces(model, mates.index, mates.count)
+    pieces = sharded_pieces(model, peers.index, peers.count)
     sums = {piece.name: torch.zeros(piece.shape, device=device) for piece in pieces}
-    driver = ShardDriver(mates, device, lambda piece, rows: sums[piece.name].add_(rows))
+    driver = ShardDriver(peers, device, lambda piece, rows: sums[piece.name].add_(rows))
     driver.shard(model, pieces, lambda piece: piece.parameter.detach()[piece.rows].to(device), keeps_root=True)
-    driver.join(mates.join_request)
+    driver.join(peers.join_request)
     for step in STEPS:
         with driver.group.computing():
-            loss_of(model, step[mates.index]).backward()
+            loss_of(model, step[peers.index]).backward()
             driver.end_micro_batch()
         torch.cuda.nvtx.mark("")
     return {name: rows.cpu() for name, rows in sums.items()}

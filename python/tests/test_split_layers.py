@@ -93,14 +93,14 @@ def test_a_shard_without_samples_calls_nothing_and_gets_its_gradients():
     torch.manual_seed(1)
     model = VisionLanguage()
 
-    def part(mates):
+    def part(peers):
         gradients = {}
-        driver = ShardDriver(mates, torch.device("cpu"), lambda piece, rows: gradients.update({piece.name: rows}))
-        pieces = sharded_pieces(model, mates.index, mates.count)
+        driver = ShardDriver(peers, torch.device("cpu"), lambda piece, rows: gradients.update({piece.name: rows}))
+        pieces = sharded_pieces(model, peers.index, peers.count)
         driver.shard(model, pieces, lambda piece: piece.parameter[piece.rows], keeps_root=True)
-        driver.join(mates.join_request)
+        driver.join(peers.join_request)
         with driver.group.computing():
-            if mates.index == 1:
+            if peers.index == 1:
                 loss_of(model, [0]).backward()
             _, used = driver.end_micro_batch()
         return {piece.name: gradients[piece.name] for piece in used}
@@ -112,10 +112,10 @@ def test_a_shard_without_samples_calls_nothing_and_gets_its_gradients():
 
 
 def test_shards_that_reach_different_collectives_are_told_so():
-    def part(mates):
-        driver = ShardDriver(mates, torch.device("cpu"))
-        driver.join(mates.join_request)
-        driver.group.sum(torch.zeros(1 + mates.index))
+    def part(peers):
+        driver = ShardDriver(peers, torch.device("cpu"))
+        driver.join(peers.join_request)
+        driver.group.sum(torch.zeros(1 + peers.index))
 
     with pytest.raises(UsageError, match="reached different operations on sharded tensors"):
         on_parts(2, part)
@@ -210,17 +210,17 @@ def test_the_schedule_takes_micro_batches_of_any_number_and_shape_and_alternates
     model = layers(3)
     batches = [[_VALUES[:1]], [_VALUES[:size] for size in (3, 1, 2, 5, 4)]]
 
-    def stage(mates):
-        layer, passes = model[mates.index], []
+    def stage(peers):
+        layer, passes = model[peers.index], []
         layer.weight.register_hook(lambda _: passes.append("B"))
 
         def forward(inputs, received):
             passes.append("F")
             output = layer(inputs if received is None else received)
             set_parcel(output, Parcel({"needsGradient": True}))
-            return output.square().sum() if mates.index == 2 else output
+            return output.square().sum() if peers.index == 2 else output
 
-        schedule = Schedule(Link(mates, torch.device("cpu")), mates.index, mates.count, torch.device("cpu"))
+        schedule = Schedule(Link(peers, torch.device("cpu")), peers.index, peers.count, torch.device("cpu"))
         for batch in batches:
             for training in (False, True):
                 passes.clear()

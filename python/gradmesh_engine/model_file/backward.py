@@ -7,7 +7,7 @@ import torch
 
 from ..compat.torch import is_reentrant_checkpoint
 from ..errors import UsageError
-from ..model.step_sum import Buckets, StepSum
+from ..step.step_sum import Buckets, StepSum
 
 
 class BackwardPass:

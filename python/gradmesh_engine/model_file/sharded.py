@@ -6,7 +6,7 @@ import torch
 
 from ..node.channel import Message
 from ..parts.fsdp import ShardDriver
-from ..parts.split import Mates, Piece, Split, StepGradients, sharded_pieces
+from ..parts.split import Peers, Piece, Split, StepGradients, sharded_pieces
 from .objective import Result
 from .runner import Runner
 
@@ -14,10 +14,10 @@ from .runner import Runner
 class Sharded(Split):
     divides_batch = True
 
-    def __init__(self, runner: Runner, settings: Message, mates: Mates) -> None:
-        super().__init__(runner, settings, mates)
-        self.pieces = sharded_pieces(runner.model, mates.index, mates.count)
-        self._driver = ShardDriver(mates, runner.device, self._add_gradient)
+    def __init__(self, runner: Runner, settings: Message, peers: Peers) -> None:
+        super().__init__(runner, settings, peers)
+        self.pieces = sharded_pieces(runner.model, peers.index, peers.count)
+        self._driver = ShardDriver(peers, runner.device, self._add_gradient)
         self._is_sharded = False
         self._gradients: StepGradients | None = None
 

@@ -10,26 +10,26 @@ import torch
 
 from ..errors import UsageError, examples
 from ..model.pretrained import PROCESSOR_NAMES
-from ..model.step_sum import TAIL
 from ..model.tensors import Parameters, Slot, total_of
 from ..node.channel import Channel, Message, bytes_of
 from ..node.protocol import Evaluate, Export, Join, Squares, Start, Step, encode_number
 from ..parts.export import Exporter
-from ..parts.split import Mates, Piece, Split, StepGradients, describe_pieces, sum_of_squares
+from ..parts.split import Peers, Piece, Split, StepGradients, describe_pieces, sum_of_squares
+from ..step.step_sum import TAIL
 from .objective import Result
 from .runner import Runner
 from .training import Training
 
 
-def _open_split(runner: Runner, settings: Message, mates: Mates) -> Split:
+def _open_split(runner: Runner, settings: Message, peers: Peers) -> Split:
     # Each of these modules takes a second to import.
     if settings["part"]["split"] == "pipeline":
         from .stages import Stages
 
-        return Stages(runner, settings, mates)
+        return Stages(runner, settings, peers)
     from .sharded import Sharded
 
-    return Sharded(runner, settings, mates)
+    return Sharded(runner, settings, peers)
 
 
 class _PartParameters(Parameters):
@@ -60,10 +60,10 @@ class PartTraining(Training):
     def __init__(self, runner: Runner, settings: Message, channel: Channel) -> None:
         if updated := runner.objective.findings.updated:
             raise UsageError(f"the module changes its frozen parameters {examples(updated)}, which a split model cannot; train it unsplit")
-        self._mates = Mates(channel, settings["part"])
+        self._peers = Peers(channel, settings["part"])
         processors = [runner.program.value(name) for name in PROCESSOR_NAMES]
-        self._exporter = Exporter(runner.model, processors) if self._mates.index == 0 else None
-        self._split = _open_split(runner, settings, self._mates)
+        self._exporter = Exporter(runner.model, processors) if self._peers.index == 0 else None
+        self._split = _open_split(runner, settings, self._peers)
         # The denominator of the step's samples that have moved this part's buffers.
         self._own_denominator = 0.0
         super().__init__(runner, settings, channel)
@@ -84,7 +84,7 @@ class PartTraining(Training):
 
     def describe(self, trial: bool) -> Message:
         description = super().describe(trial)
-        describe_pieces(description, self._parameters.pieces, self._mates.index)
+        describe_pieces(description, self._parameters.pieces, self._peers.index)
         return description
 
     def start(self, request: Start) -> Message:
@@ -105,7 +105,7 @@ class PartTraining(Training):
         if request.is_first:
             self._own_denominator = 0
         gradients.loss_scale, gradients.is_last = request.loss_scale or 1, request.is_last
-        with self._allowing_one_sample() if samples < 2 * self._mates.count else contextlib.nullcontext():
+        with self._allowing_one_sample() if samples < 2 * self._peers.count else contextlib.nullcontext():
             results = self._split.step(request.batch, gradients)
         self._buffers.check_bound()
         self._own_denominator += sum(result.denominator for result in results)
@@ -157,7 +157,7 @@ class PartTraining(Training):
         pairs = [(result.scores, result.labels) for result in results]
         own = io.BytesIO()
         torch.save([[value.to("cpu", copy=True) if isinstance(value, torch.Tensor) else None for value in pair] for pair in pairs], own)
-        for data in self._mates.gather(own.getvalue()):
+        for data in self._peers.gather(own.getvalue()):
             yield from torch.load(io.BytesIO(data), weights_only=True)
 
     def _replica_outcome(self, results: list[Result]) -> Message:

@@ -19,7 +19,7 @@ from ..parts.deferred import replace_data
 from ..parts.link import Link
 from ..parts.schedule import Schedule
 from ..parts.section import Section
-from ..parts.split import Mates, Piece, Split, StepGradients
+from ..parts.split import Peers, Piece, Split, StepGradients
 from ..parts.tied import TiedParameters
 from ..parts.trace import named_state
 from .objective import Result
@@ -70,23 +70,23 @@ def _micro_batches(runner: Runner, stages: int) -> int:
 
 
 class Stages(Split):
-    def __init__(self, runner: Runner, settings: Message, mates: Mates) -> None:
-        super().__init__(runner, settings, mates)
+    def __init__(self, runner: Runner, settings: Message, peers: Peers) -> None:
+        super().__init__(runner, settings, peers)
         fields = runner.objective.findings.stages
         assert fields is not None, "the submitting node has chosen the stages"
         self._plan = plan = decode_plan(fields)
         users = plan.users(runner.model)
         self._parameters = dict(runner.model.named_parameters())
         self.pieces = [
-            Piece(name, parameter, is_copy=users[name][0] != mates.index)
+            Piece(name, parameter, is_copy=users[name][0] != peers.index)
             for name, parameter in self._parameters.items()
-            if mates.index in holders_of(parameter, users[name])
+            if peers.index in holders_of(parameter, users[name])
         ]
         names = list(named_state(runner.model))
-        self._foreign_buffers = [names[index] for index in plan.written if users[names[index]][0] != mates.index]
-        self._micro_batches = _micro_batches(runner, mates.count) if plan.divides else 1
-        self._link = Link(mates, runner.device)
-        self._schedule = Schedule(self._link, mates.index, mates.count, runner.device)
+        self._foreign_buffers = [names[index] for index in plan.written if users[names[index]][0] != peers.index]
+        self._micro_batches = _micro_batches(runner, peers.count) if plan.divides else 1
+        self._link = Link(peers, runner.device)
+        self._schedule = Schedule(self._link, peers.index, peers.count, runner.device)
         self._section: Section | None = None
         # Whether the stages have computed some of the current step's pieces, and what the tied parameters were last lent for.
         self._is_in_step = False
@@ -102,9 +102,9 @@ class Stages(Split):
             self._start()
 
     def _start(self) -> None:
-        model, device, mates = self.runner.model, self.runner.device, self.mates
-        self._section = Section(model, self._plan, mates.index, device)
-        self._tied = TiedParameters(model, self._plan, mates.index, self._link, device)
+        model, device, peers = self.runner.model, self.runner.device, self.peers
+        self._section = Section(model, self._plan, peers.index, device)
+        self._tied = TiedParameters(model, self._plan, peers.index, self._link, device)
         trained = [piece for piece in self.pieces if piece.parameter.requires_grad]
         # A dense gradient of a whole vocabulary for each micro-batch would take more time and memory than the rest of the layer.
         # A hook of the user's expects a dense one.

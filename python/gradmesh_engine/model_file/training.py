@@ -29,7 +29,6 @@ from ..errors import UsageError, examples, logger
 from ..model.buffers import Buffers
 from ..model.frozen import FrozenState, absolute_sum, fingerprints
 from ..model.state_dict import save_weights
-from ..model.step_sum import TAIL, Buckets, StepSum
 from ..model.sync_batch_norm import SyncBatchNorm
 from ..model.tensors import Parameters, Slot, describe_layout, write_values
 from ..node.channel import Channel, forget_arenas, shared_tensor
@@ -50,6 +49,7 @@ from ..node.protocol import (
     Update,
     encode_number,
 )
+from ..step.step_sum import TAIL, Buckets, StepSum
 from . import metrics, optimizers
 from .backward import BackwardPass
 from .inspection import MAX_BACKWARD_PARAMETERS, Inspection

@@ -31,7 +31,7 @@ from .autocast_types import GATHER_TYPES, allow_calls_without_autocast, autocast
 from .deferred import attributes_of
 from .reduction import AddGradient, Reduction
 from .shard_group import Purpose, ShardGroup
-from .split import Mates, Piece
+from .split import Peers, Piece
 
 # For each parameter: the layers that have it, with the names of their attributes.
 _Owners = dict[nn.Parameter, list[tuple[nn.Module, str]]]
@@ -43,13 +43,13 @@ class ShardDriver:
     Outside of a module's forward and backward passes, its parameters are `DTensor`s.
 
     Args:
-        mates: The other parts of the replica.
+        peers: The other parts of the replica.
         device: The device of this part.
         add_gradient: Takes this part's rows of each summed gradient. By default, they are added to the `grad` of the `DTensor`.
     """
 
-    def __init__(self, mates: Mates, device: torch.device, add_gradient: AddGradient | None = None) -> None:
-        self.group = ShardGroup(mates, device)
+    def __init__(self, peers: Peers, device: torch.device, add_gradient: AddGradient | None = None) -> None:
+        self.group = ShardGroup(peers, device)
         # The factor of this part's gradients in the sum. With 0, they may be NaN.
         self.weight = 1.0
         self._reduction = Reduction(self.group, add_gradient or self._accumulate)

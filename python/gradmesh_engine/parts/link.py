@@ -16,7 +16,7 @@ import torch
 
 from ..devices.transfers import has_streams
 from ..node.channel import Message
-from .split import Mates
+from .split import Peers
 
 _LENGTH = struct.Struct("<I")
 _PIECE_BYTES = 4 << 20
@@ -46,8 +46,8 @@ def describe_tensor(tensor: torch.Tensor) -> Message:
 class Link:
     """The messages between two stages arrive in order. Once the generation has ended, each call raises `AbortedError`."""
 
-    def __init__(self, mates: Mates, device: torch.device) -> None:
-        self._mates = mates
+    def __init__(self, peers: Peers, device: torch.device) -> None:
+        self._peers = peers
         # A GPU copies to and from pinned memory without holding up the host.
         self._pins = has_streams(device)
         self._waited_seconds = 0.0
@@ -61,17 +61,17 @@ class Link:
             for rest in map(_memory_of, tensors):
                 while rest:
                     if len(piece) >= _PIECE_BYTES:
-                        self._mates.send(stage, piece, wait)
+                        self._peers.send(stage, piece, wait)
                         piece.clear()
                     room = _PIECE_BYTES - len(piece)
                     piece += rest[:room]
                     rest = rest[room:]
-            self._mates.send(stage, piece, wait)
+            self._peers.send(stage, piece, wait)
 
     def receive(self, stage: int) -> Parcel:
         """Returns the next message of a stage, with its tensors on the host."""
         with self.waiting():
-            piece = memoryview(self._mates.receive(stage))
+            piece = memoryview(self._peers.receive(stage))
             end = _LENGTH.size + _LENGTH.unpack_from(piece)[0]
             head, piece = json.loads(bytes(piece[_LENGTH.size : end])), piece[end:]
             tensors = [
@@ -79,7 +79,7 @@ class Link:
             ]
             for rest in map(_memory_of, tensors):
                 while rest:
-                    piece = piece or memoryview(self._mates.receive(stage))
+                    piece = piece or memoryview(self._peers.receive(stage))
                     count = min(len(rest), len(piece))
                     rest[:count] = piece[:count]
                     rest, piece = rest[count:], piece[count:]

@@ -27,10 +27,10 @@ import torch.distributed as dist
 
 from ..compat.torch_distributed import finished_work, mesh_of, set_timeout, start_all_gather, start_reduce_scatter
 from ..devices.backends import POLL, Rendezvous, discard, in_thread, open_backend, release, wait_for
-from ..errors import AbortedError, IneligibleNodeError, MateLostError, UsageError
+from ..errors import AbortedError, IneligibleNodeError, PeerLostError, UsageError
 from ..node.channel import Message
 from .proposals import PROPOSAL_BITS, Address, Proposals
-from .split import Mates
+from .split import Peers
 
 _SLOW_FIRST_SUM = timedelta(seconds=60)
 _HANGING_FIRST_SUM = (
@@ -61,13 +61,13 @@ class Purpose(enum.IntEnum):
 class ShardGroup(dist.ProcessGroup):
     """It is not PyTorch's default group, so libraries do not take it for a distributed launch."""
 
-    def __init__(self, mates: Mates, device: torch.device) -> None:
+    def __init__(self, peers: Peers, device: torch.device) -> None:
         if torch.__version__ < "2.10":
             raise IneligibleNodeError(f"--shard needs PyTorch 2.10 or newer, but this node has {torch.__version__}; upgrade it")
         # PyTorch's type stubs lack the constructor without a store.
-        cast(Any, super()).__init__(mates.index, mates.count)
+        cast(Any, super()).__init__(peers.index, peers.count)
         self.device = device
-        self._mates = mates
+        self._peers = peers
         self._name = f"gradmesh-{uuid.uuid4().hex}"
         self._backend: Any = None
         self._lock = threading.Lock()
@@ -79,7 +79,7 @@ class ShardGroup(dist.ProcessGroup):
         self.is_interruptible = False
         # It is called for each collective on a broken group, which gives zeros unless this raises an error.
         self.when_broken: Callable[[], None] = self.raise_lost
-        self._proposals = Proposals(mates.index)
+        self._proposals = Proposals(peers.index)
         # For each proposal of another part: the function with which this one takes part in that collective.
         self._helpers: dict[int, Callable[[], None]] = {}
         self._unit_count = 0
@@ -96,7 +96,7 @@ class ShardGroup(dist.ProcessGroup):
 
     @staticmethod
     def raise_lost() -> None:
-        raise MateLostError
+        raise PeerLostError
 
     def connect(self, request: Message) -> None:
         """Forms the library's group for the request `join`. All parts must call it."""
@@ -105,7 +105,7 @@ class ShardGroup(dist.ProcessGroup):
         self._rendezvous = Rendezvous() if self.spans_nodes and self.rank() == 0 else None
         meeting = os.path.join(request["folder"], uuid.uuid4().hex) if self._rendezvous is None else self._rendezvous.invitation
         own = {"address": asdict(self._proposals.listen(self.spans_nodes)), "meeting": meeting}
-        members = [json.loads(data) for data in self._mates.gather(json.dumps(own).encode())]
+        members = [json.loads(data) for data in self._peers.gather(json.dumps(own).encode())]
         self._connect_proposals([Address(**member["address"]) for member in members])
         warn_at = time.monotonic() + _SLOW_FIRST_SUM.total_seconds() if self.device.type == "cuda" else math.inf
 
@@ -142,7 +142,7 @@ class ShardGroup(dist.ProcessGroup):
             was_broken = self._backend is None
             self._break()
             if was_broken:
-                raise MateLostError from None
+                raise PeerLostError from None
             raise
         finally:
             with self._lock:

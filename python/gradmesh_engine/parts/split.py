@@ -9,10 +9,10 @@ from torch import nn
 
 from ..compat.torch import BatchNorm
 from ..errors import UsageError, examples
-from ..model.step_sum import StepSum
 from ..model_file.objective import Result
 from ..model_file.runner import Runner
 from ..node.channel import Channel, Message, bytes_of
+from ..step.step_sum import StepSum
 
 
 @dataclass(eq=False)
@@ -81,7 +81,7 @@ def sum_of_squares(tensors: list[torch.Tensor]) -> float:
     return float(torch.stack(norms).double().square().sum()) if norms else 0.0
 
 
-class Mates:
+class Peers:
     """Sends messages to the other parts of the replica, in order. Only the thread that answers a request may use it, or autograd's.
 
     Its methods raise `AbortedError` once the generation has ended.
@@ -149,8 +149,8 @@ class Split(ABC):
     # Whether each part computes some of the samples. Otherwise all samples pass through each part.
     divides_batch = False
 
-    def __init__(self, runner: Runner, settings: Message, mates: Mates) -> None:
-        self.runner, self.settings, self.mates = runner, settings, mates
+    def __init__(self, runner: Runner, settings: Message, peers: Peers) -> None:
+        self.runner, self.settings, self.peers = runner, settings, peers
 
     @abstractmethod
     def hold(self, values: dict[str, torch.Tensor]) -> None:
@@ -177,7 +177,7 @@ class Split(ABC):
 
     def sum(self, values: torch.Tensor) -> torch.Tensor:
         """Sums a float64 vector on the host over the replica. All parts get the same bits."""
-        parts = [torch.frombuffer(bytearray(data), dtype=torch.float64) for data in self.mates.gather(bytes_of(values))]
+        parts = [torch.frombuffer(bytearray(data), dtype=torch.float64) for data in self.peers.gather(bytes_of(values))]
         return torch.stack(parts).sum(0)
 
     def report(self) -> Message:

@@ -15,7 +15,7 @@ import torch
 from ..compat.torch import version_of
 from ..devices.transfers import Transfers
 from ..errors import logger
-from ..model.step_sum import Buckets, StepSum
+from ..step.step_sum import Buckets, StepSum
 
 
 @dataclass

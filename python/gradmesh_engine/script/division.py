@@ -30,8 +30,8 @@ from ..data.weighting import (
     usual_denominators,
 )
 from ..node.protocol import Message
+from ..step.noise import ConstantNoise
 from .attached import Attached
-from .noise import ConstantNoise
 from .samples import MicroBatch, Samples
 
 # The keys and indices that lead to a tensor in a batch.

@@ -48,7 +48,7 @@ class Job:
     """
 
     def __init__(self, state: ScriptState, split: Split, trainer: Trainer, settings: Settings, checks_loss: bool) -> None:
-        self.is_split = split.mates is not None
+        self.is_split = split.peers is not None
         self.is_asynchronous = settings.volatile
         self.ranks = settings.ranks
         self._state, self._split, self._trainer, self._settings = state, split, trainer, settings
@@ -271,12 +271,12 @@ class Job:
 
         A stage of a pipeline gets those of the same stage in the other replicas.
         """
-        group, mates = self.runner.group(), self._split.mates
+        group, peers = self.runner.group(), self._split.peers
         if group is None or group[1] <= 1:
             return [value]
         index = self._trainer.replica_index()
-        if mates is not None and self._split.divides_batches:
-            index = (index * mates.count + mates.index) % group[1]
+        if peers is not None and self._split.divides_batches:
+            index = (index * peers.count + peers.index) % group[1]
         return [other for other in gather(value, Evaluators(group[0], index, group[1])) if other is not None]
 
     def from_main(self, value: Any) -> Any:
@@ -365,10 +365,10 @@ class Job:
 
     def _evaluators(self) -> Evaluators | None:
         """The parts of a replica must compute the same batches. Those of a pipeline could not agree on which are missing."""
-        replicas, mates = self._trainer.replicas(is_computing=False), self._split.mates
-        if replicas is None or replicas[1] == 1 or (mates is not None and not self._split.divides_batches):
+        replicas, peers = self._trainer.replicas(is_computing=False), self._split.peers
+        if replicas is None or replicas[1] == 1 or (peers is not None and not self._split.divides_batches):
             return None
-        allreduce, _ = self._split.over_all_trainers(replicas[0], is_filler=mates is not None and mates.index > 0)
+        allreduce, _ = self._split.over_all_trainers(replicas[0], is_filler=peers is not None and peers.index > 0)
         return None if allreduce is None else Evaluators(allreduce, self._trainer.replica_index(), replicas[1])
 
     @property

@@ -14,7 +14,7 @@ import torch
 from .. import verify
 from ..compat.torch import forbid_process_groups
 from ..compat.versions import PYTORCH
-from ..errors import IneligibleNodeError, MateLostError, UsageError, logger
+from ..errors import IneligibleNodeError, PeerLostError, UsageError, logger
 from ..model.blocks import recompute_activations
 from ..model.frozen import script_fingerprints
 from ..model.state_dict import check_storable
@@ -100,8 +100,8 @@ def _attach_to_trainer(process: _Process, objects: Sequence[Any], settings: Sett
     split.attached.frozen_values = frozen_values
     attached = split.attached
     check_storable(attached.model)
-    if split.mates is not None and attached.scales_loss and settings.has_local_steps:
-        # A replacement copies the scaler of another replica, whose scale may differ from that of its own mates.
+    if split.peers is not None and attached.scales_loss and settings.has_local_steps:
+        # A replacement copies the scaler of another replica, whose scale may differ from that of its own peers.
         raise UsageError("a split model cannot take local steps with a GradScaler; use bfloat16, or --strategy allreduce")
     summary = [recompute_activations(attached.model)] if settings.recompute else []
     state = ScriptState(attached, settings)
@@ -157,7 +157,7 @@ def run_script(channel: Channel, received: list[Message]) -> NoReturn:
     except BaseException as error:
         failure = _recover(process, error)
         # A trainer that has lost its replica is restarted, so its script has not ended.
-        if not isinstance(failure, MateLostError):
+        if not isinstance(failure, PeerLostError):
             run_exit_handlers()
         requests.fail_forever(failure)
 
@@ -172,9 +172,9 @@ def _recover(process: _Process, error: BaseException) -> BaseException:
     cause = " ".join(f"{type(error).__name__}: {error}".split())[:200]
     if not (isinstance(process.trainer, MeshTrainer) and process.job.runner.give_up_check(cause)):
         return error
-    if process.split.mates is not None:
+    if process.split.peers is not None:
         # The other parts are in the middle of the trial, so the whole replica has to start again.
-        return MateLostError()
+        return PeerLostError()
     process.trainer.restart_from_here("it has failed in the check of its loss")
 
 

@@ -8,9 +8,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
 
-from ..errors import AbortedError, IneligibleNodeError, MateLostError, UsageError, logger
+from ..errors import AbortedError, IneligibleNodeError, PeerLostError, UsageError, logger
 from ..model.architecture import architecture_metadata
-from ..model.step_sum import Totals
 from ..node.channel import shared_tensor
 from ..node.protocol import (
     Arena,
@@ -28,6 +27,7 @@ from ..node.protocol import (
     Update,
     encode_number,
 )
+from ..step.step_sum import Totals
 from .collectives import Allreduce
 from .course import Course, Score
 from .description import describe_loop, describe_model
@@ -99,7 +99,7 @@ class MeshTrainer(Trainer):
             self._restore_output = self._restore_output or silence()
 
         # The parts of a split model must all take the same path through the script.
-        self.is_main = self._split.mates is not None or self.agree("main", True)[1]
+        self.is_main = self._split.peers is not None or self.agree("main", True)[1]
         self._split.run_alone(require_restart)
         position, limits = self._state.position, self._limits
         step_limits = [limit for limit in (limits.max_steps, self._settings.steps) if limit is not None]
@@ -142,7 +142,7 @@ class MeshTrainer(Trainer):
         self._settings = dataclasses.replace(self._settings, findings=description["findings"])
         self._requests.reply(description)
         self._wait()
-        if self._split.mates is not None and not self.is_main:
+        if self._split.peers is not None and not self.is_main:
             list(self.logged.take())
 
     def end(self) -> None:
@@ -292,7 +292,7 @@ class MeshTrainer(Trainer):
             if not isinstance(self._requests.pending, Describe):
                 self._split.before_request()
             request = self._next_for_script()
-            if self._split.mates is None or isinstance(request, Describe) or (isinstance(request, Export) and self._is_in_step):
+            if self._split.peers is None or isinstance(request, Describe) or (isinstance(request, Export) and self._is_in_step):
                 return request
             if isinstance(request, Update):
                 # A replica without samples has had no request `step`. An update must also go on if its generation has ended.
@@ -307,7 +307,7 @@ class MeshTrainer(Trainer):
                 return request
             except AbortedError as error:
                 if isinstance(request, Export):
-                    raise MateLostError from None
+                    raise PeerLostError from None
                 self._requests.fail(error)
 
     def _next_for_script(self) -> Request:
@@ -353,15 +353,15 @@ class MeshTrainer(Trainer):
         return {}
 
     def _connect(self, occasion: Request | None) -> None:
-        mates, joined = self._split.mates, self._requests.joined
+        peers, joined = self._split.peers, self._requests.joined
         if occasion is self._connected:
             return
-        assert mates is not None and joined is not None
+        assert peers is not None and joined is not None
         # A new part runs the script from the top. The code on the way may call the model, so the others have to run it too.
-        while len(set(mates.gather(bytes([self._has_begun])))) > 1:
+        while len(set(peers.gather(bytes([self._has_begun])))) > 1:
             if self._has_begun:
                 self.restart_from_here("another trainer of its replica starts it")
-        if len(set(mates.gather(self._state.randomness.digest(self._state.position.epoch)))) > 1:
+        if len(set(peers.gather(self._state.randomness.digest(self._state.position.epoch)))) > 1:
             raise UsageError("the parts of the model have different random seeds; with a split, the script must set a fixed seed, or none")
         self._split.join(joined)
         self._connected = occasion

@@ -12,10 +12,10 @@ from ..devices.device_group import DeviceGroup
 from ..devices.transfers import Transfers
 from ..errors import logger
 from ..model.buffers import Buffers
-from ..model.step_sum import TAIL, Buckets, StepSum, Totals
 from ..model.tensors import Slot
 from ..node.channel import Channel, shared_tensor
 from ..node.protocol import Group, Message, Start, Update
+from ..step.step_sum import TAIL, Buckets, StepSum, Totals
 from .attached import Attached
 from .buckets import EarlyBuckets
 from .packing import move_into

@@ -10,12 +10,12 @@ import torch
 from torch import nn
 
 from ..compat.torch_distributed import local_tensor
-from ..errors import MateLostError, UsageError
+from ..errors import PeerLostError, UsageError
 from ..model.pretrained import Pretrained
 from ..model.tensors import lay_out
 from ..node.channel import Channel
 from ..node.protocol import Export, Join, Message, Update
-from ..parts.split import Mates, describe_pieces
+from ..parts.split import Peers, describe_pieces
 from .attached import Attached
 from .collectives import Allreduce
 from .placement import DeferredMoves
@@ -29,8 +29,8 @@ from .split import Split
 class ShardedAttached(Attached):
     """Its `slots` and `frozen` hold this part's rows as ordinary tensors."""
 
-    def __init__(self, objects: Sequence[Any], settings: Settings, mates: Mates, moves: DeferredMoves) -> None:
-        self._place = (mates, moves, settings.scratch)
+    def __init__(self, objects: Sequence[Any], settings: Settings, peers: Peers, moves: DeferredMoves) -> None:
+        self._place = (peers, moves, settings.scratch)
         super().__init__(objects, places_frozen=settings.script_format > 1)
         self.parameters: list[Any] = [slot.tensor for slot in self.slots]
         self.pieces = [self.sharded.piece_of(parameter) for parameter in self.parameters]
@@ -75,13 +75,13 @@ class ShardedAttached(Attached):
 
 class ShardedSplit(Split):
     attached: ShardedAttached
-    mates: Mates
+    peers: Peers
     divides_batches = True
 
     def __init__(self, objects: Sequence[Any], settings: Settings, channel: Channel, moves: DeferredMoves) -> None:
         assert settings.part is not None
-        self.mates = Mates(channel, settings.part)
-        attached = ShardedAttached(objects, settings, self.mates, moves)
+        self.peers = Peers(channel, settings.part)
+        attached = ShardedAttached(objects, settings, self.peers, moves)
         super().__init__(attached, Replica(attached, settings, channel))
         self._sharded, self._group = attached.sharded, attached.sharded.group
         self._group.when_broken = _refuse_early_call
@@ -90,7 +90,7 @@ class ShardedSplit(Split):
     def divide(self, samples: MicroBatch, size: int | None) -> list[MicroBatch]:
         """All parts get the same number of micro-batches. One without samples of its own computes another part's with the weight 0."""
         micro_batches = []
-        for shared in super().divide(samples, size and size * self.mates.count):
+        for shared in super().divide(samples, size and size * self.peers.count):
             own = shared.positions[self._sharded.driver.share_of(len(shared.positions))]
             micro_batches.append(MicroBatch(samples.epoch, own or shared.positions[:1], is_filler=not own))
         return micro_batches
@@ -98,9 +98,9 @@ class ShardedSplit(Split):
     def assign(self, ranks: list[list[MicroBatch]]) -> list[MicroBatch]:
         """The parts take the ranks in turn."""
         micro_batches = []
-        for start in range(0, len(ranks), self.mates.count):
-            together = ranks[start : start + self.mates.count]
-            own = together[self.mates.index] if self.mates.index < len(together) else []
+        for start in range(0, len(ranks), self.peers.count):
+            together = ranks[start : start + self.peers.count]
+            own = together[self.peers.index] if self.peers.index < len(together) else []
             most = max(together, key=len)
             for longest, batch in itertools.zip_longest(most, own):
                 micro_batches.append(batch or MicroBatch(longest.epoch, longest.positions, is_filler=True))
@@ -135,16 +135,16 @@ class ShardedSplit(Split):
         def allreduce(values: torch.Tensor) -> torch.Tensor:
             return self._sharded.sum_over_trainers(torch.zeros_like(values) if is_filler else values, over_replicas)
 
-        return allreduce, self.mates.count
+        return allreduce, self.peers.count
 
     def values_to_log(self, values: Mapping[str, Any]) -> Mapping[str, Any]:
         """The values may be sharded, so all parts read them."""
         values = {name: self._sharded.whole(value) if isinstance(value, torch.Tensor) else value for name, value in values.items()}
-        return values if self.mates.index == 0 and not self._group.is_broken else {}
+        return values if self.peers.index == 0 and not self._group.is_broken else {}
 
     def explain(self, error: BaseException) -> BaseException:
         """The script may have failed on the zeros that it computes with once the group is broken."""
-        return MateLostError() if self._group.is_interruptible and self._group.is_broken else error
+        return PeerLostError() if self._group.is_interruptible and self._group.is_broken else error
 
     def run_alone(self, on_model_call: Callable[[], None]) -> None:
         self._group.when_broken = on_model_call
@@ -176,7 +176,7 @@ class ShardedSplit(Split):
 
     def describe(self, description: Message) -> None:
         description.update(self._sharded.signature)
-        describe_pieces(description, self.attached.pieces, self.mates.index)
+        describe_pieces(description, self.attached.pieces, self.peers.index)
 
     def warnings(self) -> list[str]:
         # With ranks, batch normalization sees whole batches.

@@ -24,7 +24,7 @@ from ..parts.building import initial_values_of
 from ..parts.deferred import replace_data
 from ..parts.export import Exporter
 from ..parts.fsdp import ShardDriver
-from ..parts.split import Mates, Piece, rows_of, sharded_pieces, sharding_warnings
+from ..parts.split import Peers, Piece, rows_of, sharded_pieces, sharding_warnings
 from .placement import DeferredMoves
 
 # The methods through which Hugging Face and Lightning use a module's layers without calling the module.
@@ -42,7 +42,7 @@ class ShardedObjects:
         modules: All attached modules, including those that are not trained.
         optimizers: The attached optimizers, which get the sharded parameters.
         processors: The tokenizers and processors to save with the model.
-        mates: The other parts of the replica.
+        peers: The other parts of the replica.
         moves: The moves to devices that the script has asked for.
         scratch: A folder for temporary files.
     """
@@ -53,13 +53,13 @@ class ShardedObjects:
         modules: Sequence[nn.Module],
         optimizers: Sequence[torch.optim.Optimizer],
         processors: Sequence[Any],
-        mates: Mates,
+        peers: Peers,
         moves: DeferredMoves,
         scratch: str,
     ) -> None:
-        self._model, self._mates, self._scratch = model, mates, scratch
+        self._model, self._peers, self._scratch = model, peers, scratch
         self._exporter = Exporter(model, processors)
-        self.driver = ShardDriver(mates, moves.device_of(model))
+        self.driver = ShardDriver(peers, moves.device_of(model))
         self.group = self.driver.group
         initial = initial_values_of(model)
         self.signature = initial.signature()
@@ -127,7 +127,7 @@ class ShardedObjects:
         """
         tensors = dict([*self._model.named_parameters(), *self._model.named_buffers()])
         files = []
-        if self._mates.index == 0:
+        if self._peers.index == 0:
             files = self._exporter.write(path, metadata, lambda name: [self.whole(tensors[name])])
         else:
             for name in self._exporter.names:
@@ -147,9 +147,9 @@ class ShardedObjects:
                 return tensor.full_tensor().detach().cpu()
         if self.group.spans_nodes:
             return self._gather_into_file(tensor)
-        rows = rows_of(len(tensor), self._mates.index, self._mates.count)
+        rows = rows_of(len(tensor), self._peers.index, self._peers.count)
         with tempfile.TemporaryFile(dir=self._scratch) as own:
-            is_first = self._mates.index == 0
+            is_first = self._peers.index == 0
             pid, descriptor = self.group.sum(torch.tensor([os.getpid(), own.fileno()]) * is_first).tolist()
             if pid == 0:
                 # The group is broken, or only checks the script and has no other parts.
@@ -180,20 +180,20 @@ class ShardedObjects:
         if not any(_has_rows(tensor) for tensor in tensors):
             return get_total_norm(tensors, norm_type, error_if_nonfinite, foreach)
         # A tensor that all parts have counts on the first one.
-        own = [local_tensor(tensor) for tensor in tensors if _has_rows(tensor) or self._mates.index == 0]
-        norms = torch.zeros(self._mates.count, device=self.group.device)
-        norms[self._mates.index] = get_total_norm([tensor for tensor in own if tensor.numel() > 0], norm_type, False, foreach)
+        own = [local_tensor(tensor) for tensor in tensors if _has_rows(tensor) or self._peers.index == 0]
+        norms = torch.zeros(self._peers.count, device=self.group.device)
+        norms[self._peers.index] = get_total_norm([tensor for tensor in own if tensor.numel() > 0], norm_type, False, foreach)
         return get_total_norm(self.group.sum(norms), norm_type, error_if_nonfinite, False)
 
     def _total_weight(self, weight: float, is_backward: bool) -> float:
         backward_passes, total = self.group.sum(torch.tensor([is_backward, weight], dtype=torch.float64)).tolist()
-        if backward_passes not in (0, self._mates.count):
+        if backward_passes not in (0, self._peers.count):
             raise UsageError("with --shard, call backward() for every micro-batch; to leave one out, set step.weight = 0 before that")
         return float(total)
 
     def _shard(self, root: nn.Module) -> None:
         initial = initial_values_of(root)
-        pieces = sharded_pieces(root, self._mates.index, self._mates.count)
+        pieces = sharded_pieces(root, self._peers.index, self._peers.count)
         self.driver.shard(root, pieces, lambda piece: initial.read(piece.name, piece.rows).to(self.group.device), keeps_root=False)
         self._pieces |= {root.get_parameter(piece.name): piece for piece in pieces}
         for layer in root.modules():
@@ -219,7 +219,7 @@ class ShardedObjects:
                 state[key] = self._divide(value)
 
     def _divide(self, whole: torch.Tensor) -> torch.Tensor:
-        rows = rows_of(len(whole), self._mates.index, self._mates.count)
+        rows = rows_of(len(whole), self._peers.index, self._peers.count)
         return self.driver.distribute(whole.detach()[rows].to(self.group.device, copy=True), whole.shape)
 
     def _gather_state(self, layer: nn.Module, state: dict[str, Any], prefix: str, _metadata: Any) -> None:

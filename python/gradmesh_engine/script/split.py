@@ -9,7 +9,7 @@ import torch
 
 from ..model.state_dict import save_weights
 from ..node.protocol import Export, Join, Message, Squares, Update
-from ..parts.split import Mates, sum_of_squares
+from ..parts.split import Peers, sum_of_squares
 from .attached import Attached
 from .collectives import Allreduce
 from .replica import Replica
@@ -20,7 +20,7 @@ class Split:
     """This class itself stands for a whole model. The parts of a split one all run the script in step, and make the same calls."""
 
     # The connection to the replica's other parts.
-    mates: Mates | None = None
+    peers: Peers | None = None
     # Whether the parts divide each of the replica's batches among themselves.
     divides_batches = False
 

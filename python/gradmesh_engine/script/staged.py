@@ -10,15 +10,15 @@ from typing import Any, NoReturn
 import torch
 from torch import nn
 
-from ..errors import MateLostError, UsageError
+from ..errors import PeerLostError, UsageError
 from ..model.pretrained import Pretrained
-from ..model.step_sum import Totals
 from ..node.channel import Channel
 from ..node.protocol import Export, Join, Message, Squares, Update
 from ..parts.calls import Arguments, intercept
 from ..parts.cuts import Plan, decode_plan
-from ..parts.split import Mates, Piece, StepGradients, describe_pieces
+from ..parts.split import Peers, Piece, StepGradients, describe_pieces
 from ..parts.trace import SkippedProducts
+from ..step.step_sum import Totals
 from .attached import Attached
 from .description import describe_loop, describe_model
 from .placement import DeferredMoves
@@ -35,8 +35,8 @@ from .trainer import Limits, Positions, Share, Trainer
 class StagedAttached(Attached):
     """Its `slots` and `frozen` hold the parameters that this stage owns."""
 
-    def __init__(self, objects: Sequence[Any], settings: Settings, mates: Mates, moves: DeferredMoves, plan: Plan | None) -> None:
-        self._place = (mates, moves, settings.scratch, plan)
+    def __init__(self, objects: Sequence[Any], settings: Settings, peers: Peers, moves: DeferredMoves, plan: Plan | None) -> None:
+        self._place = (peers, moves, settings.scratch, plan)
         self._foreign: set[int] = set()
         super().__init__(objects, places_frozen=False)
         self._placed |= {id(parameter) for parameter in self.staged.trained}
@@ -56,14 +56,14 @@ class StagedAttached(Attached):
 
 class StagedSplit(Split):
     attached: StagedAttached
-    mates: Mates
+    peers: Peers
 
     def __init__(self, objects: Sequence[Any], settings: Settings, channel: Channel, moves: DeferredMoves) -> None:
         assert settings.split is not None
         # The submitting node has no plan yet, and plays the first stage.
-        self.mates = Mates(channel, settings.part or {"index": 0, "count": settings.split["count"]})
+        self.peers = Peers(channel, settings.part or {"index": 0, "count": settings.split["count"]})
         self._plan = decode_plan(settings.found["stages"]) if "stages" in settings.found else None
-        attached = StagedAttached(objects, settings, self.mates, moves, self._plan)
+        attached = StagedAttached(objects, settings, self.peers, moves, self._plan)
         super().__init__(attached, Replica(attached, settings, channel))
         self.staged = attached.staged
         self._own_squares = 0.0
@@ -107,11 +107,11 @@ class StagedSplit(Split):
 
     def values_to_log(self, values: Mapping[str, Any]) -> Mapping[str, Any]:
         """Only the last stage has the model's outputs."""
-        return values if self.mates.index == self.mates.count - 1 else {}
+        return values if self.peers.index == self.peers.count - 1 else {}
 
     def explain(self, error: BaseException) -> BaseException:
         """The script may have failed on the placeholders that it gets once the generation has ended."""
-        return MateLostError() if self._plan is not None and self.staged.calls.is_interrupted else error
+        return PeerLostError() if self._plan is not None and self.staged.calls.is_interrupted else error
 
     def begin(self) -> None:
         self.staged.share_state_dict()
@@ -128,7 +128,7 @@ class StagedSplit(Split):
     def describe(self, description: Message) -> None:
         description.update(self.staged.signature)
         if self._plan is not None:
-            describe_pieces(description, [Piece(slot.name, slot.tensor) for slot in self.attached.slots], self.mates.index)  # type: ignore[arg-type]
+            describe_pieces(description, [Piece(slot.name, slot.tensor) for slot in self.attached.slots], self.peers.index)  # type: ignore[arg-type]
 
     def warnings(self) -> list[str]:
         return self.staged.warnings

@@ -14,12 +14,12 @@ import torch
 from torch import nn
 
 from ..compat.torch_tensors import TreeSpec, tree_flatten, tree_leaves, tree_unflatten
-from ..errors import AbortedError, MateLostError, UsageError
+from ..errors import AbortedError, PeerLostError, UsageError
 from ..parts.calls import Arguments, constant_like
 from ..parts.cuts import Plan
 from ..parts.link import Link, Parcel, parcel_of, set_parcel
 from ..parts.section import Section
-from ..parts.split import Mates
+from ..parts.split import Peers
 from ..parts.tied import TiedParameters
 from ..parts.trace import SkippedProducts
 
@@ -37,11 +37,11 @@ class _Pass:
 
 
 class StagedCalls:
-    def __init__(self, model: nn.Module, plan: Plan, mates: Mates, link: Link, device: torch.device) -> None:
+    def __init__(self, model: nn.Module, plan: Plan, peers: Peers, link: Link, device: torch.device) -> None:
         self._model, self._link, self._device = model, link, device
-        self._index, self._last = mates.index, mates.count - 1
-        self._section = Section(model, plan, mates.index, device)
-        self.tied = TiedParameters(model, plan, mates.index, link, device)
+        self._index, self._last = peers.index, peers.count - 1
+        self._section = Section(model, plan, peers.index, device)
+        self.tied = TiedParameters(model, plan, peers.index, link, device)
         self._unseen = list(plan.unseen_tensors(model).values())
         # What the tied parameters were last lent for. Whoever changes them in a way that PyTorch does not count resets it.
         self.lent_for: object = None
@@ -68,7 +68,7 @@ class StagedCalls:
                     return output
         except AbortedError:
             if self._passes is None:
-                raise MateLostError from None
+                raise PeerLostError from None
             self.is_interrupted = True
         leaves, structure = self._sketch(proceed, arguments)
         return tree_unflatten([_placeholder(leaf, self._device, is_training) for leaf in leaves], structure)

@@ -16,7 +16,7 @@ from torch import nn
 from ..compat.torch import own_parameters
 from ..compat.torch_tensors import get_total_norm, replacing_total_norm
 from ..data.batches import tensors_in
-from ..errors import AbortedError, MateLostError, UsageError
+from ..errors import AbortedError, PeerLostError, UsageError
 from ..model.tensors import Slot
 from ..node.channel import bytes_of
 from ..parts.building import InitialValues, initial_values_of
@@ -25,7 +25,7 @@ from ..parts.cuts import Plan, holders_of, plan_stages
 from ..parts.deferred import replace_data
 from ..parts.export import Exporter
 from ..parts.link import Link
-from ..parts.split import Mates, sum_of_squares
+from ..parts.split import Peers, sum_of_squares
 from .placement import DeferredMoves
 from .staged_calls import StagedCalls
 
@@ -47,7 +47,7 @@ class StagedObjects:
         modules: All attached modules, of which only `model` may have parameters.
         optimizers: The attached optimizers.
         processors: The tokenizers and processors to save with the model.
-        mates: The other stages.
+        peers: The other stages.
         moves: The moves to devices that the script has asked for.
         scratch: A folder for temporary files.
         plan: The stages. Without it, all parameters become constants, with which `plan_stages` can trace the model.
@@ -59,7 +59,7 @@ class StagedObjects:
         modules: Sequence[nn.Module],
         optimizers: Sequence[torch.optim.Optimizer],
         processors: Sequence[Any],
-        mates: Mates,
+        peers: Peers,
         moves: DeferredMoves,
         scratch: str,
         plan: Plan | None,
@@ -68,14 +68,14 @@ class StagedObjects:
             raise UsageError("--pipeline cuts one module into stages, but the script attaches several with parameters; use --shard")
         if any(tensor.ndim > 0 for optimizer in optimizers for tensor in tensors_in(optimizer.state)):
             raise UsageError("the optimizer has state for the whole model before its first step; with --pipeline, use one such as AdamW")
-        self._model, self._optimizers, self._mates, self._scratch = model, optimizers, mates, scratch
+        self._model, self._optimizers, self._peers, self._scratch = model, optimizers, peers, scratch
         self._exporter = Exporter(model, processors)
         self.device = moves.device_of(model)
         moves.finish([model])
         initial = initial_values_of(model)
         self.signature = initial.signature()
         self.warnings = initial.warnings("the function of gradmesh.build()")
-        self.link = Link(mates, self.device)
+        self.link = Link(peers, self.device)
         self._names = {parameter: name for name, parameter in model.named_parameters()}
         optimized = {parameter for optimizer in optimizers for group in optimizer.param_groups for parameter in group["params"]}
         # The trained parameters of all stages.
@@ -95,12 +95,12 @@ class StagedObjects:
             self._keep_stage(plan, initial)
 
     def _keep_stage(self, plan: Plan, initial: InitialValues) -> None:
-        index = self._mates.index
+        index = self._peers.index
         self._users = plan.users(self._model)
         for parameter, name in self._names.items():
             if index in holders_of(parameter, self._users[name]):
                 replace_data(parameter, initial.read(name).to(self.device))
-        self.calls = StagedCalls(self._model, plan, self._mates, self.link, self.device)
+        self.calls = StagedCalls(self._model, plan, self._peers, self.link, self.device)
         for parameter, name in self._names.items():
             if self._users[name][0] != index:
                 self.foreign.add(parameter)
@@ -120,7 +120,7 @@ class StagedObjects:
             rate: This stage's learning rate, which must equal that of the others.
         """
         with self.link.waiting():
-            messages = self._mates.gather(bytes_of(torch.cat([torch.tensor([rate]), values])))
+            messages = self._peers.gather(bytes_of(torch.cat([torch.tensor([rate]), values])))
         received = torch.stack([torch.frombuffer(bytearray(message), dtype=torch.float32) for message in messages])
         rates, buffers = received[:, 0], received[:, 1:]
         if not torch.allclose(rates, rates[0], atol=0):
@@ -187,7 +187,7 @@ class StagedObjects:
                 return [buffers[name]]
             return self._blocks_for(name, receivers=[0])
 
-        if self._mates.index == 0:
+        if self._peers.index == 0:
             return self._exporter.write(path, metadata, blocks)
         for name in self._exporter.names:
             list(blocks(name))
@@ -197,18 +197,18 @@ class StagedObjects:
         """Sends a parameter from its owner to some stages, which get its values in order. All stages must run this to its end."""
         owner, parameter = self._users[name][0], self._model.get_parameter(name)
         try:
-            if owner == self._mates.index:
+            if owner == self._peers.index:
                 for stage in sorted(set(receivers) - {owner}):
                     self.link.stream(stage, parameter)
                 yield parameter.detach()
-            elif self._mates.index in receivers:
+            elif self._peers.index in receivers:
                 yield from (values for _, values in self.link.streamed(owner))
         except AbortedError:
-            raise MateLostError from None
+            raise PeerLostError from None
 
     def _whole(self, parameter: nn.Parameter) -> torch.Tensor:
         """Another stage's parameter is mapped from a file, so that the kernel can drop its pages when memory is short."""
-        blocks = self._blocks_for(self._names[parameter], range(self._mates.count))
+        blocks = self._blocks_for(self._names[parameter], range(self._peers.count))
         if parameter not in self.foreign:
             (own,) = blocks
             return own
@@ -237,7 +237,7 @@ class StagedObjects:
         for key, parameter in own_parameters(layer).items():
             if parameter is None or parameter not in self._names:
                 continue
-            is_absent = self._mates.index not in self._users[self._names[parameter]]
+            is_absent = self._peers.index not in self._users[self._names[parameter]]
             if is_absent and getattr(state.get(prefix + key), "shape", None) == parameter.shape:
                 state[prefix + key] = parameter
 
@@ -246,7 +246,7 @@ class StagedObjects:
     def plan_stages(self, run: Callable[[], object], cuts: Sequence[str], memory: Sequence[float]) -> Plan:
         """Chooses the stages from one call of the model, which `run` makes, and adds to `warnings`."""
         optimized = [self._names[parameter] for parameter in self.trained]
-        plan = plan_stages(self._model, run, self._mates.count, cuts, memory, optimized)
+        plan = plan_stages(self._model, run, self._peers.count, cuts, memory, optimized)
         self.warnings += plan.warnings(self._model, memory)
         # The script decides how batches are divided.
         return replace(plan, divides=True)

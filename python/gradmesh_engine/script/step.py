@@ -197,7 +197,7 @@ class StepRunner:
             # A batch without labels may have a loss of NaN.
             totals.add(loss * weight if weight > 0 else 0, weight)
             self.own_samples += 0 if micro_batch.is_filler else len(micro_batch.positions)
-            is_whole_sum = computation.is_only and self._split.mates is None and weight > 0 and sum_weight in (None, count)
+            is_whole_sum = computation.is_only and self._split.peers is None and weight > 0 and sum_weight in (None, count)
             if not (is_whole_sum and fullness == 1 and replica.keep_gradients()):
                 replica.add_gradients(weight)
 
@@ -285,12 +285,12 @@ class StepRunner:
         following: Callable[[int], Callable[[], Iterable[MicroBatch]]],
     ) -> Iterator[Any]:
         """Takes the weighting that another trainer has found, or else finds it."""
-        mates = self._split.mates
+        peers = self._split.peers
         known, _ = self._trainer.agree(_WEIGHTING, None)
-        unknown = [bytes([known is None])] if mates is None else mates.gather(bytes([known is None]))
+        unknown = [bytes([known is None])] if peers is None else peers.gather(bytes([known is None]))
         if any(flag[0] for flag in unknown):
-            own_size = len(micro_batches[0].positions) if mates is None else 0
-            check = DivisionCheck(self._attached, samples, batch, own_size, is_split=mates is not None)
+            own_size = len(micro_batches[0].positions) if peers is None else 0
+            check = DivisionCheck(self._attached, samples, batch, own_size, is_split=peers is not None)
             verdict = yield from self._check(step, check, following(0), is_only=len(micro_batches) == 1)
             self._remaining_checks -= 1
             if not verdict.is_conclusive and self._remaining_checks > 0:

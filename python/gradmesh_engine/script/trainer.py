@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from ..errors import AbortedError
-from ..model.step_sum import Totals
 from ..node.protocol import Message, Update
+from ..step.step_sum import Totals
 from .collectives import Allreduce
 from .course import Score
 from .logged import LoggedValues

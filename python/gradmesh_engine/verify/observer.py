@@ -21,13 +21,13 @@ from torch.utils.data import IterableDataset
 from ..compat.torch import BatchNorm, without_compiling
 from ..data.reader import data_loader_in
 from ..script.job import Job
-from ..script.noise import ConstantNoise
 from ..script.samples import Samples, StepLayout
 from ..script.settings import Settings
 from ..script.split import Split
 from ..script.state import ScriptState
 from ..script.step import Step, StepRunner
 from ..script.trainer import Trainer
+from ..step.noise import ConstantNoise
 from .records import Plan, Record
 from .values import Values, leaves
 from .variables import script_variables, unattached_values

@@ -5,7 +5,7 @@ from dataclasses import astuple, dataclass
 import torch
 
 from ..devices import transfers
-from .tensors import Slot, total_of
+from ..model.tensors import Slot, total_of
 
 # The number of floats that `Totals` takes at the end of the `gradients` arena.
 TAIL = 4
