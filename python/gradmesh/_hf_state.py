@@ -31,7 +31,7 @@ class TrainerProgress(FrameworkState):
         own = [state.log_history[self._shared_entries :], state.num_input_tokens_seen, self._decisions(), control.should_training_stop]
         entries, state.num_input_tokens_seen, decisions, control.should_training_stop = json.loads(job.from_main(_to_json(own)))
         state.log_history[self._shared_entries :] = entries
-        if not job.is_main:
+        if not job.trainer.is_main:
             self._load_decisions(decisions)
         self._shared_entries, self._shared_tokens = len(state.log_history), state.num_input_tokens_seen
 

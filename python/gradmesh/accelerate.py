@@ -5,6 +5,7 @@ import functools
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 from typing import Any
 
 import accelerate
@@ -159,14 +160,14 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     on_local_main_process = on_main_process
 
     def print(self, *args: Any, **kwargs: Any) -> None:
-        if self.is_main_process:
+        if self.__job is None or self.__job.trainer.is_main:
             super().print(*args, **kwargs)
 
     def log(self, values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Passes the numbers to `job.log`, and on the main trainer all values to Accelerate's trackers."""
         if self.__job is not None:
             self.__job.log(numbers_in(values))
-        if self.is_main_process:
+        if self.__job is None or self.__job.trainer.is_main:
             super().log(values, *args, **kwargs)
 
     def save(self, *args: Any, **kwargs: Any) -> None:
@@ -184,10 +185,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             return save_state(output_dir, *args, **kwargs)
         if self.__job.is_split:
             raise UsageError("no trainer of a split model has the whole state for save_state(); the job's own checkpoints have it")
-        is_repeated = not self.__job.is_main
+        is_repeated = not self.__job.trainer.is_main
 
         def write() -> None:
-            if is_numbered and is_repeated:
+            if is_numbered and (iteration > self.__last_earlier_save() or is_repeated):
                 # Accelerate refuses a folder that the previous main trainer has begun.
                 shutil.rmtree(str(folder), ignore_errors=True)
             following, project.iteration = project.iteration, iteration
@@ -197,6 +198,14 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         project.iteration += 1
         self.__writes.do(write)
         return folder
+
+    def __last_earlier_save(self) -> int:
+        """Returns the highest number of a checkpoint from before the job. A job that repeats steps replaces only its own ones."""
+        folders = Path(self.project_dir, "checkpoints").glob("checkpoint_*")
+        suffixes = [folder.name.removeprefix("checkpoint_") for folder in folders]
+        highest = max((int(suffix) for suffix in suffixes if suffix.isdecimal()), default=-1)
+        agreed, _ = self.job.trainer.agree("saves", highest)
+        return int(agreed)
 
     def __write(self, write: Callable[[], object]) -> None:
         if self.__job is None:

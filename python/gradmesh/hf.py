@@ -205,13 +205,13 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
     # Logs, evaluations and checkpoints
 
     def is_world_process_zero(self) -> bool:
-        return self.__epochs is None or self.job.is_main
+        return self.__epochs is None or self.job.trainer.is_main
 
     def is_local_process_zero(self) -> bool:
         return self.is_world_process_zero()
 
     def __follow_main(self) -> None:
-        self.state.is_world_process_zero = self.state.is_local_process_zero = self.job.is_main
+        self.state.is_world_process_zero = self.state.is_local_process_zero = self.job.trainer.is_main
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
         # The job has ended within an epoch. A further checkpoint could replace the best one that a resumed run will expect.

@@ -137,7 +137,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         loop.epoch_loop._batches_that_stepped = job.step
         self.__loggers.is_resumed = self.__progress.step > 0
         # The loggers start at the first step. A trainer that shares the folder would otherwise find theirs, and choose the next version.
-        set_rank(job.is_main)
+        set_rank(job.trainer.is_main)
         if epoch is None:
             self.__end_job()
 
@@ -201,7 +201,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         progress = trainer.fit_loop.epoch_loop.batch_progress
         for step in self.__steps:
             self.__step = self.__writes.watch(step)
-            self.__loggers.follow(self.job.is_main)
+            self.__loggers.follow(self.job.trainer.is_main)
             done = step.index * self.__accumulation
             if progress.total.ready == 0:
                 _advance(progress.current, done)
@@ -268,7 +268,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             computing = self.job.runner.computing
             if not (step.is_trial or computing is None or computing.micro_batch.is_filler):
                 logged.append((step.attempts, index, self.__recorder.entries(batch, loss, step.weight)))
-        self.__loggers.follow(self.job.is_main)
+        self.__loggers.follow(self.job.trainer.is_main)
         self.__gradients = [(parameter, parameter.grad) for parameter in module.parameters() if parameter.grad is not None]
         for parameter, _ in self.__gradients:
             parameter.grad = None
@@ -335,7 +335,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
 
     @property
     def is_global_zero(self) -> bool:
-        return self.job is None or self.job.is_main
+        return self.job is None or self.job.trainer.is_main
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
         return bool(self.job.from_main(bool(decision))) if self.job is not None and self.__is_training else decision

@@ -37,5 +37,10 @@ class ScriptFiles:
         elif was_main:
             self._save()
 
+    def save_and_wait(self) -> None:
+        """Returns when the other trainers have all that the script has written, however large it is."""
+        if self._pace is not None and self._is_first_part:
+            self._channel.ask("saveFiles", {"waits": True})
+
     def _save(self) -> None:
         self._channel.ask("saveFiles", {})

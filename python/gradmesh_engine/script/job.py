@@ -15,7 +15,7 @@ from ..data.reader import data_loader_in
 from ..errors import UsageError
 from ..node.program import seed_generators
 from . import collectives
-from .course import Score
+from .decisions import Score
 from .evaluation import Batches, Evaluators, evaluate, gather
 from .samples import IndexedSamples, Samples, StepLayout
 from .settings import Settings
@@ -51,7 +51,7 @@ class Job:
         self.is_split = split.peers is not None
         self.is_asynchronous = settings.volatile
         self.ranks = settings.ranks
-        self._state, self._split, self._trainer, self._settings = state, split, trainer, settings
+        self._state, self._split, self.trainer, self._settings = state, split, trainer, settings
         self.runner = StepRunner(state, split, trainer, checks_loss)
         self._limits: Limits | None = None
         self._samples: Samples | None = None
@@ -67,13 +67,14 @@ class Job:
     @property
     def is_main(self) -> bool:
         """Whether this trainer is the one that should print and write files. That can change from one step to the next."""
-        return self._trainer.is_main
+        self.trainer.was_asked_for_main = True
+        return self.trainer.is_main
 
     @property
     def output_dir(self) -> str:
         """A folder for results, which becomes `output` in the run's folder. Its path differs on each trainer."""
-        os.makedirs(self._trainer.output_dir, exist_ok=True)
-        return self._trainer.output_dir
+        os.makedirs(self.trainer.output_dir, exist_ok=True)
+        return self.trainer.output_dir
 
     def epochs(self, count: int, max_steps: int | None = None) -> Iterator[int]:
         """Yields the numbers of the epochs, from 0 or from the epoch in which this trainer joins. `break` ends the job.
@@ -90,9 +91,9 @@ class Job:
         self._limits = Limits(positive("the number of epochs", count), _optional_positive("max_steps", max_steps))
         state = self._state
         state.begin(count, max_steps)
-        self._trainer.begin(self._limits)
+        self.trainer.begin(self._limits)
         self._is_training = True
-        while state.position.epoch < count and not self._is_over and self._trainer.wait_for_epoch():
+        while state.position.epoch < count and not self._is_over and self.trainer.wait_for_epoch():
             state.epoch = epoch = state.position.epoch
             state.randomness.begin_epoch(epoch)
             self._has_steps = False
@@ -123,7 +124,7 @@ class Job:
         self._state.epoch = None
         if self._samples is not None:
             self._samples.close()
-        self._trainer.end()
+        self.trainer.end()
 
     def steps(
         self, loader: Any, micro_batch_size: int | None = None, steps_per_epoch: int | None = None, phases: int = 1
@@ -157,7 +158,7 @@ class Job:
 
     def steps_with(self, loader: Any, layout: StepLayout) -> Iterator[Step]:
         """Like `steps`, for the adapters of frameworks."""
-        state, trainer = self._state, self._trainer
+        state, trainer = self._state, self.trainer
         if state.epoch != state.position.epoch:
             raise UsageError("call job.steps(loader) once in each round of a loop over job.epochs(n)")
         self._end_step_loop()
@@ -223,17 +224,17 @@ class Job:
         if self.runner.computing is not None or (settings.keep_best is not None and self._is_in_step):
             raise UsageError("call job.score() after a step's inner loop and its optimizer's step, and not before or inside that loop")
         self.log({name: value})
-        if not state.course.follows(name, settings.keep_best) or state.is_ahead_of_script:
+        if not state.decisions.follows(name, settings.keep_best) or state.is_ahead_of_script:
             return False
-        number = self._mean(float(value), float(self.is_main or settings.has_local_steps), "job.score()")
+        number = self._mean(float(value), float(self.trainer.is_main or settings.has_local_steps), "job.score()")
         score = Score(name, number, bool(higher_is_better), state.position.step)
-        if self._trainer.is_stopped or (self._limits is not None and not self._is_training):
-            self._trainer.final_score = score
-            return score.beats(state.course.best)
-        is_best = state.course.add(score)
+        if self.trainer.is_stopped or (self._limits is not None and not self._is_training):
+            self.trainer.final_score = score
+            return score.beats(state.decisions.best)
+        is_best = state.decisions.add(score)
         # Replicas that take local steps have different scores, and the best model is the main one's.
-        decides = self.is_main or not settings.has_local_steps
-        if decides and settings.early_stop is not None and state.course.scores_since_best >= settings.early_stop:
+        decides = self.trainer.is_main or not settings.has_local_steps
+        if decides and settings.early_stop is not None and state.decisions.scores_since_best >= settings.early_stop:
             self.stop()
         return is_best
 
@@ -264,7 +265,7 @@ class Job:
             raise UsageError("call job.evaluate() between two steps, and not inside the loop over a step's micro-batches")
         randomness, on_gpu = self._state.randomness, self._state.attached.is_on_gpu
         with randomness.set_aside(self.step, on_gpu):
-            return evaluate(function, Batches(loader, randomness.seed, self._trainer.is_on_mesh, on_gpu), self._evaluators())
+            return evaluate(function, Batches(loader, randomness.seed, self.trainer.is_on_mesh, on_gpu), self._evaluators())
 
     def gather(self, value: Any) -> list[Any]:
         """For the adapters: returns the values of those trainers that deliver one between two steps. After a failure, that is only this.
@@ -274,19 +275,19 @@ class Job:
         group, peers = self.runner.group(), self._split.peers
         if group is None or group[1] <= 1:
             return [value]
-        index = self._trainer.replica_index()
+        index = self.trainer.replica_index()
         if peers is not None and self._split.divides_batches:
             index = (index * peers.count + peers.index) % group[1]
         return [other for other in gather(value, Evaluators(group[0], index, group[1])) if other is not None]
 
     def from_main(self, value: Any) -> Any:
         """For the adapters: returns the main trainer's value between two steps, or its own if it has no connection to that one."""
-        return next((other for other in self.gather(value if self.is_main else None) if other is not None), value)
+        return next((other for other in self.gather(value if self.trainer.is_main else None) if other is not None), value)
 
     def replace_result(self) -> None:
         """For the adapters: makes the module's present weights the run's model, in the code after the last epoch."""
         if not self.is_split:
-            self._trainer.save_result()
+            self.trainer.save_result()
 
     def mean(self, value: Any, weight: float | None = None) -> Any:
         """Returns the weighted mean of a value over the trainers, without a gradient. All of them must call it.
@@ -347,12 +348,12 @@ class Job:
         if computing is not None and computing.step.is_trial:
             return
         values = self._split.values_to_log(values)
-        if self.is_main:
-            self._trainer.logged.add(self.step, values)
+        if self.trainer.is_main:
+            self.trainer.logged.add(self.step, values)
 
     def _wait_for_step(self) -> bool:
         """Runs when the script's code between two steps has ended. `mesh verify` pauses here."""
-        return self._trainer.wait_for_step()
+        return self.trainer.wait_for_step()
 
     def _mean(self, value: Any, weight: float, name: str) -> Any:
         tensor = value.detach() if isinstance(value, torch.Tensor) else torch.tensor(value, dtype=torch.float64)
@@ -365,11 +366,11 @@ class Job:
 
     def _evaluators(self) -> Evaluators | None:
         """The parts of a replica must compute the same batches. Those of a pipeline could not agree on which are missing."""
-        replicas, peers = self._trainer.replicas(is_computing=False), self._split.peers
+        replicas, peers = self.trainer.replicas(is_computing=False), self._split.peers
         if replicas is None or replicas[1] == 1 or (peers is not None and not self._split.divides_batches):
             return None
         allreduce, _ = self._split.over_all_trainers(replicas[0], is_filler=peers is not None and peers.index > 0)
-        return None if allreduce is None else Evaluators(allreduce, self._trainer.replica_index(), replicas[1])
+        return None if allreduce is None else Evaluators(allreduce, self.trainer.replica_index(), replicas[1])
 
     @property
     def _is_in_step(self) -> bool:
@@ -380,13 +381,13 @@ class Job:
     def _is_at_limit(self) -> bool:
         assert self._limits is not None
         limits = (self._limits.max_steps, self._settings.steps)
-        return self._trainer.is_stopped or any(limit is not None and self.step >= limit for limit in limits)
+        return self.trainer.is_stopped or any(limit is not None and self.step >= limit for limit in limits)
 
     @property
     def _is_over(self) -> bool:
         assert self._limits is not None
         max_steps = self._limits.max_steps
-        has_stopped = self._wants_stop or self._state.has_stopped or self._trainer.is_stopped
+        has_stopped = self._wants_stop or self._state.has_stopped or self.trainer.is_stopped
         return has_stopped or (max_steps is not None and self.step >= max_steps)
 
     def _end_step_loop(self) -> None:
@@ -401,14 +402,14 @@ class Job:
         loop.samples.end_epoch()
         if isinstance(loop.samples, IndexedSamples):
             self._state.randomness.end_epoch(loop.samples.data_loader, loop.epoch)
-        self._trainer.report_logged()
+        self.trainer.report_logged()
 
     def _while_closing(self, action: Callable[[], None]) -> None:
         """Python ignores the exceptions of a generator that `break` closes."""
         try:
             action()
         except Exception as error:
-            self._trainer.fail(error)
+            self.trainer.fail(error)
 
     def _samples_of(self, loader: Any, layout: StepLayout) -> Samples:
         """A script may build a new loader for each epoch."""
@@ -422,21 +423,21 @@ class Job:
         if layout.phases > 1 and (is_stream or self._settings.volatile):
             raise UsageError("phases need a dataset with indices and a synchronous strategy; let the optimizers take turns by step.number")
         is_drawn = state.is_ahead_of_script
-        self._trainer.enter_steps()
+        self.trainer.enter_steps()
         if not is_stream:
             state.randomness.follow_script(data_loader, state.position.epoch, is_drawn)
         if before is not None and before.loader is loader:
             before.layout = layout
             return before
-        known = self._trainer.known_size() if before is None else before.size
+        known = self.trainer.known_size() if before is None else before.size
         if is_stream:
             samples: Samples = StreamSamples(loader, layout, state.randomness, known)
         else:
-            on_mesh, epoch = self._trainer.is_on_mesh, state.position.epoch
+            on_mesh, epoch = self.trainer.is_on_mesh, state.position.epoch
             samples = IndexedSamples(loader, layout, state.randomness, epoch, known, on_mesh, keeps_workers=self._settings.volatile)
         self._samples = samples
         if before is None:
-            self._trainer.use(samples)
+            self.trainer.use(samples)
         elif samples.size == before.size:
             before.close()
         else:

@@ -22,11 +22,12 @@ from ..node.channel import Channel
 from ..node.program import seed_generators
 from ..node.protocol import Message, from_message
 from ..parts import building
+from .asynchronous_trainer import AsynchronousTrainer
 from .attached import Attached
 from .ending import run_exit_handlers
 from .files import ScriptFiles
 from .job import Job, positive
-from .mesh_trainer import AsynchronousTrainer, MeshTrainer
+from .mesh_trainer import MeshTrainer
 from .output import silence
 from .placement import DeferredMoves
 from .replica import Replica

@@ -25,7 +25,7 @@ class MainWrites:
         self.catch_up()
 
     def catch_up(self) -> None:
-        if self._job.is_main:
+        if self._job.trainer.is_main:
             pending, self._pending = self._pending, []
             for write in pending:
                 write()

@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import enum
 import gc
 import tempfile
 import time
@@ -29,18 +30,32 @@ from ..node.protocol import (
 )
 from ..step.step_sum import Totals
 from .collectives import Allreduce
-from .course import Course, Score
+from .decisions import Score
 from .description import describe_loop, describe_model
 from .files import ScriptFiles
 from .output import silence
-from .packing import PackedState
 from .requests import Requests
 from .samples import EpochSize, Samples
 from .settings import Settings
 from .split import Split
-from .state import Position, ScriptState
-from .state_arena import StateArena
-from .trainer import Limits, Positions, Share, Trainer, own_update
+from .state import ScriptState
+from .state_arenas import StateArenas
+from .trainer import Limits, Positions, Share, Trainer
+
+
+class Phase(enum.Enum):
+    """Where the script is. A synchronous step goes from `WAITING` through `COMPUTING` and `UPDATING` back to `WAITING`."""
+
+    # It has not entered its loop over epochs, so it can still take the state of any step.
+    SETTING_UP = enum.auto()
+    # It is before a step's inner loop, or after its last epoch.
+    WAITING = enum.auto()
+    # Only in an asynchronous job: it has copied the parameters for its next step, and may be changing them at the start of an epoch.
+    COPIED = enum.auto()
+    # It is in the loop over a step's micro-batches, which starts again after a failure.
+    COMPUTING = enum.auto()
+    # It runs `optimizer.step()` and all code up to the next step. The trainer waits for the reply meanwhile.
+    UPDATING = enum.auto()
 
 
 class MeshTrainer(Trainer):
@@ -59,23 +74,30 @@ class MeshTrainer(Trainer):
         super().__init__(state)
         self._split, self._requests, self._settings, self._summary = split, requests, settings, summary
         self._attached, self._replica, self._channel = split.attached, split.replica, requests.channel
-        self._arena = StateArena(requests.channel, settings, split.distribute)
+        self._arenas = StateArenas(state, split, requests.channel, settings)
         self._files, self.output_dir = files, files.output_dir
-        self._frozen_sums = self._attached.frozen_sums()
         self._initial = tempfile.TemporaryFile(dir=settings.scratch)  # noqa: SIM115
         self._samples: Samples | None = None
         self._result_files: list[str] = []
-        # Whether the script has entered its loop over epochs, and whether it is inside a step.
-        self._has_begun = self._is_in_step = False
+        self._phase = Phase.SETTING_UP
         # It is set if the script has run code for its description that it must not have run for its steps. It then has to restart.
         self._restore_output: Callable[[], None] | None = None
-        self._is_loaded = False
-        # The arenas that are out of date because the script has taken a step.
-        self._unsaved: set[Arena] = set()
-        self._has_moved_optimizers = False
         # The request `join` or `export` for which the parts of a split model have last connected.
         self._connected: Request | None = None
         self._started = 0.0
+
+    @property
+    def is_stopped(self) -> bool:
+        return isinstance(self._requests.pending, Export)
+
+    @property
+    def _is_at_step_limit(self) -> bool:
+        limits = (self._limits.max_steps, self._settings.steps)
+        return any(limit is not None and self._state.steps_taken >= limit for limit in limits)
+
+    @property
+    def _has_taken_last_step(self) -> bool:
+        return self._state.position.epoch >= self._limits.epochs or self._state.has_stopped or self._is_at_step_limit
 
     # The loop over epochs
 
@@ -85,10 +107,10 @@ class MeshTrainer(Trainer):
         if submitted is not None and limits != Limits(submitted["epochs"], submitted["maxSteps"]):
             raise IneligibleNodeError("the script has other limits in job.epochs() on this node than on the one that checked it")
         if self._requests.pending is self._requests.opening:
-            self._requests.reply(describe_model(self._split, self._settings, self._frozen_sums, self._initial))
+            self._requests.reply(describe_model(self._split, self._settings, self._arenas.frozen_sums, self._initial))
         if isinstance(self._wait(), Describe):
             self._prepare_description()
-        self._has_begun = True
+        self._phase = Phase.WAITING
         self._split.begin()
 
     def _prepare_description(self) -> None:
@@ -101,17 +123,13 @@ class MeshTrainer(Trainer):
         # The parts of a split model must all take the same path through the script.
         self.is_main = self._split.peers is not None or self.agree("main", True)[1]
         self._split.run_alone(require_restart)
-        position, limits = self._state.position, self._limits
-        step_limits = [limit for limit in (limits.max_steps, self._settings.steps) if limit is not None]
-        state = self._state
-        if position.epoch >= limits.epochs or state.has_stopped or any(state.steps_taken >= limit for limit in step_limits):
+        if self._has_taken_last_step:
             # A run that is resumed after its last step would not reach its loader.
-            state.position, state.course, state.is_ahead_of_script = Position(), Course(), False
-            state.randomness.begin()
+            self._state.rewind()
             require_restart()
 
     def wait_for_epoch(self) -> bool:
-        return self._settings.steps is None or self._state.steps_taken < self._settings.steps
+        return not self._is_at_step_limit
 
     def enter_steps(self) -> None:
         # The loaded state includes the effects of the code that the script has just run on it.
@@ -158,7 +176,6 @@ class MeshTrainer(Trainer):
         self._replica.load(shared_tensor(request.parameters))
         request.metadata |= architecture_metadata(self._attached.pretrained().models)
         self.save_result()
-        self.is_main = True
 
     def save_result(self) -> None:
         assert isinstance(self._requests.pending, Export)
@@ -174,14 +191,13 @@ class MeshTrainer(Trainer):
 
     def finish(self) -> NoReturn:
         """Delivers the results once the script has ended."""
-        request = self._requests.pending
-        if not (self.is_stopped and isinstance(request, Export)):
+        if not self.is_stopped:
             raise UsageError("the script ended without taking a step; loop over job.epochs() and job.steps()")
         self.report_logged()
         self._requests.reply({"files": self._result_files, "finalScore": _encode_score(self.final_score)})
         # A new generation asks for the results again if this one ends before the job does.
         self._follow_arena(self._requests.next())
-        self._requests.restart_script(self._arena.place)
+        self._requests.restart_script(self._arenas.place)
 
     # A step
 
@@ -192,7 +208,7 @@ class MeshTrainer(Trainer):
         return not isinstance(self._wait(), Export)
 
     def next_in_step(self, samples: Samples) -> Share | Update:
-        self._is_in_step = True
+        self._phase = Phase.COMPUTING
         if self._replica.share_parameters(self._split.can_move):
             self._split.hold_slots()
         request, position = self._wait(), self._state.position
@@ -205,7 +221,9 @@ class MeshTrainer(Trainer):
             # The job ends at a step that this script has already entered, and it must not run the code after that step.
             self._restart()
         assert request.progress["step"] == position.step, "the script is at the trainer's step"
-        self._is_in_step, self._unsaved = False, {"parameters", "optimizer"}
+        self._phase = Phase.UPDATING
+        self._arenas.outdated = {"parameters", "optimizer"}
+        self.was_asked_for_main = False
         return request
 
     def _share_of(self, request: Step) -> Share:
@@ -239,25 +257,33 @@ class MeshTrainer(Trainer):
     def _pending_update(self) -> Update | None:
         """Returns the update whose code the script is running."""
         request = self._requests.pending
-        return request if isinstance(request, Update) and request.progress["step"] < self._state.position.step else None
+        return request if isinstance(request, Update) and self._phase is Phase.UPDATING else None
 
     def _finish_update(self) -> None:
         """An update is complete when the script asks for the next step, so that its state includes the code between the steps."""
-        if self._pending_update() is None:
+        if self._phase is not Phase.UPDATING:
             return
-        if not (self._has_moved_optimizers or self._attached.is_on_gpu):
-            # The optimizers' state moves into the arena now, so that it never takes twice the memory for long.
-            self._has_moved_optimizers = True
-            self._store_state()
+        self._arenas.move_optimizers()
         self._files.after_step(self.is_main)
-        self._requests.reply({"rate": self._attached.rate()} | self._course())
+        if self.is_main and self.was_asked_for_main and self._has_taken_last_step:
+            # The other trainers have skipped some of this code. The reply tells them that it need not be repeated.
+            self._files.save_and_wait()
+        self._requests.reply({"rate": self._attached.rate()} | self._decisions())
+        self._phase = Phase.WAITING
 
-    def _course(self) -> Message:
-        """Returns the fields of a reply from which the trainer learns what the script has decided. See `ScriptCourse` in engine.ts."""
+    def _decisions(self) -> Message:
+        """Returns the fields of a reply from which the trainer learns what the script has decided."""
         state = self._state
-        position, course = state.position, state.course
-        decisions = {"hasStopped": state.has_stopped, "emptySteps": course.empty_steps, "score": _encode_score(course.latest)}
-        return {"course": {"step": position.step, "epoch": position.epoch, **decisions}}
+        return {
+            "course": {
+                "step": state.position.step,
+                "epoch": state.position.epoch,
+                "hasStopped": state.has_stopped,
+                "emptySteps": state.decisions.empty_steps,
+                "score": _encode_score(state.decisions.latest),
+                "askedForMain": self.was_asked_for_main and self._phase is Phase.UPDATING,
+            }
+        }
 
     # The script's calls
 
@@ -292,7 +318,10 @@ class MeshTrainer(Trainer):
             if not isinstance(self._requests.pending, Describe):
                 self._split.before_request()
             request = self._next_for_script()
-            if self._split.peers is None or isinstance(request, Describe) or (isinstance(request, Export) and self._is_in_step):
+            if self._split.peers is None or isinstance(request, Describe):
+                return request
+            if self.is_stopped and self._phase is Phase.COMPUTING:
+                # The script is about to restart, and connects after that.
                 return request
             if isinstance(request, Update):
                 # A replica without samples has had no request `step`. An update must also go on if its generation has ended.
@@ -311,6 +340,8 @@ class MeshTrainer(Trainer):
                 self._requests.fail(error)
 
     def _next_for_script(self) -> Request:
+        if isinstance(self._requests.pending, Export):
+            return self._requests.pending
         while True:
             request = self._requests.next()
             self._follow_arena(request)
@@ -321,11 +352,11 @@ class MeshTrainer(Trainer):
                 self._replica.bind(request)
             stale, request.stale = request.stale, []
             self._load(stale)
-            if isinstance(request, Export) and not self.is_stopped:
+            if isinstance(request, Export):
                 self._replica.unshare_parameters()
                 self._split.hold_slots()
                 self._replica.load(shared_tensor(request.parameters))
-                self.is_stopped = self.is_main = True
+                self.is_main = True
             if isinstance(request, Step | Update):
                 self.is_main = request.is_main
             if isinstance(request, Describe | Step | Update | Export):
@@ -334,22 +365,20 @@ class MeshTrainer(Trainer):
 
     def _follow_arena(self, request: Request) -> None:
         if isinstance(request, Start) or "optimizer" in request.stale:
-            self._arena.move_to(request.optimizer)
+            self._arenas.move_to(request.optimizer)
 
     def _answer(self, request: Request) -> Message:
         if isinstance(request, Group):
             return self._replica.answer_group(request)
         if isinstance(request, Locate):
-            return self._course()
+            return self._decisions()
         if isinstance(request, Digest):
-            self._check_unshared()
-            parameters = [*(slot.tensor for slot in self._attached.slots), self._replica.read_buffers()]
-            return {"digest": PackedState(self._state.collect()).digest(parameters)}
+            return {"digest": self._arenas.digest()}
         if isinstance(request, Squares):
             return {"squares": encode_number(self._split.gradient_squares(request))}
         # A script that has yet to run anything on a loaded state would forget that it is ahead of it.
-        if isinstance(request, Download) and (self._has_begun or not self._is_loaded):
-            self._download(request.arena)
+        if isinstance(request, Download) and not (self._phase is Phase.SETTING_UP and self._arenas.is_loaded):
+            self._arenas.store(request.arena)
         return {}
 
     def _connect(self, occasion: Request | None) -> None:
@@ -357,142 +386,38 @@ class MeshTrainer(Trainer):
         if occasion is self._connected:
             return
         assert peers is not None and joined is not None
+        is_in_loops = self._phase is not Phase.SETTING_UP
         # A new part runs the script from the top. The code on the way may call the model, so the others have to run it too.
-        while len(set(peers.gather(bytes([self._has_begun])))) > 1:
-            if self._has_begun:
+        while len(set(peers.gather(bytes([is_in_loops])))) > 1:
+            if is_in_loops:
                 self.restart_from_here("another trainer of its replica starts it")
         if len(set(peers.gather(self._state.randomness.digest(self._state.position.epoch)))) > 1:
             raise UsageError("the parts of the model have different random seeds; with a split, the script must set a fixed seed, or none")
         self._split.join(joined)
         self._connected = occasion
 
-    # The state
-
-    def _download(self, arena: Arena) -> None:
-        self._unsaved.discard(arena)
-        if arena == "parameters":
-            return self._replica.store(self._replica.parameters)
-        self._check_unshared()
-        self._store_state()
-
-    def _check_unshared(self) -> None:
-        """Looks for changes to the tensors that the trainers do not share."""
-        self._attached.check_frozen(self._frozen_sums)
-        warning = self._attached.stray_warning()
-        if warning is not None:
-            logger.warning(warning)
-
-    def _store_state(self) -> None:
-        # In an asynchronous job, the trainer reads the arena while the script continues.
-        self._arena.write(self._state.collect(), [] if self._settings.volatile else self._attached.optimizer_tensors())
+    # Restarts
 
     def _load(self, arenas: Sequence[Arena]) -> None:
         """Takes over the arenas that have changed on the host. A script that is running cannot move to another step, so it restarts."""
-        self._unsaved.difference_update(arenas)
-        if "optimizer" in arenas:
-            state = self._arena.read()
-            if self._has_begun and not self._state.is_reachable(state):
-                self._restart()
-            if state is not None:
-                self._state.is_ahead_of_script = not self._has_begun and state["isInEpoch"]
-                self._state.restore(state)
-                self._is_loaded = True
-            elif self._is_loaded:
-                self._restart()
-            elif self._settings.fixed_sizes is None:
-                # The job starts from the script's own parameters.
-                return
-        if "parameters" in arenas:
-            self._replica.load(self._replica.parameters)
+        if not self._arenas.load(arenas, is_in_loops=self._phase is not Phase.SETTING_UP):
+            self._restart()
 
     def restart_from_here(self, reason: str) -> NoReturn:
         """Runs the script from the top, and continues with its present state."""
-        for arena in [] if self.is_stopped else list(self._unsaved):
-            self._download(arena)
+        if not self.is_stopped:
+            for arena in list(self._arenas.outdated):
+                self._arenas.store(arena)
         self._restart(reason)
 
     def _restart(self, reason: str = "the job continues from another step than this trainer's") -> NoReturn:
         logger.info(f"restarting the script, because {reason}")
         if self._samples is not None:
             self._samples.close()
-        self._requests.restart_script(self._arena.place)
+        self._requests.restart_script(self._arenas.place)
 
 
 def _encode_score(score: Score | None) -> Message | None:
     if score is None:
         return None
     return {"name": score.name, "value": encode_number(score.value), "higherIsBetter": score.higher_is_better, "step": score.step}
-
-
-class AsynchronousTrainer(MeshTrainer):
-    """The script takes whole steps on a copy of the parameters, and the trainer adds the change to its replica."""
-
-    # The update of the step that has just been computed, and whether the change of a step has yet to be delivered.
-    _update: Update | None = None
-    _has_change = False
-    # Whether the next step has its copy of the parameters already, which the code at the start of an epoch may have changed.
-    _has_copy = False
-    # Whether the latest step had samples of the job's last epoch. The script counts its own epochs, which may lag.
-    _is_job_ending = False
-
-    def wait_for_epoch(self) -> bool:
-        self.report_logged()
-        self._finish_update()
-        request = self._wait()
-        if isinstance(request, Step) and not self._has_copy:
-            self._replica.copy_for_step()
-            self._has_copy = not self._state.is_ahead_of_script
-        return not isinstance(request, Export)
-
-    def leave_steps(self) -> None:
-        """If this epoch is the script's last, the code at its end must validate and save the job's final model instead of this replica."""
-        if self._state.position.epoch >= self._limits.epochs:
-            self._finish_update()
-            self._wait_for_export()
-        elif self._is_job_ending:
-            self.wait_for_epoch()
-
-    def next_in_step(self, samples: Samples) -> Share | Update:
-        update, self._update = self._update, None
-        if update is not None:
-            self._has_change, self._unsaved = True, {"optimizer"}
-            return update
-        request = self._wait()
-        if not isinstance(request, Step):
-            self._restart()
-        if not self._has_copy:
-            self._replica.copy_for_step()
-        self._has_copy = False
-        self._is_job_ending = request.batch["epoch"] >= self._limits.epochs - 1
-        return self._share_of(request)
-
-    def report(self, totals: Totals, fields: Message) -> None:
-        request = self._requests.pending
-        if not (isinstance(request, Step) and request.sums_gradients):
-            self._update = own_update(totals)
-            return
-        try:
-            self._channel.call("sumGradients", {})
-        except AbortedError as error:
-            # The next request has this step's samples again, divided among the trainers that are left.
-            self.report_abort(error)
-            return
-        self._update = Update(message={}, rate=0, denominator=self._replica.read_totals().weight, gradients="host")
-
-    def _finish_update(self) -> None:
-        """The change includes the code between the steps."""
-        if self._has_change:
-            self._has_change = False
-            self._replica.store_change()
-            self._files.after_step(self.is_main)
-            sent = self._replica.sent_gradients
-            rate = {} if sent is None else {"rate": sent.rate}
-            self._requests.reply(self._outcome(self._replica.sum.totals) | self._course() | rate)
-
-    def _wait_for_export(self) -> None:
-        """A script that has taken all its steps can only be given samples that another trainer has trained on too. It skips them."""
-        while isinstance(self._wait(), Step):
-            self._replica.copy_for_step()
-            self._replica.sum.begin()
-            self._replica.store_change()
-            self._requests.reply({"lossSum": 0, "denominator": 0, "correct": None, "computeMs": 0} | self._course())

@@ -11,9 +11,12 @@ import torch
 from ..errors import UsageError
 from ..model.quantized import deep_copy
 from .attached import Attached
-from .course import Course
+from .decisions import Decisions
 from .randomness import Randomness
 from .settings import Settings
+
+# Checkpoints have the decisions under this name.
+_DECISIONS_KEY = "course"
 
 
 @dataclass
@@ -30,7 +33,7 @@ class ScriptState:
         self.attached, self._settings = attached, settings
         self.randomness = Randomness(settings.seed, settings.own_seed, reads_any_epoch=settings.volatile)
         self.position = Position()
-        self.course = Course()
+        self.decisions = Decisions()
         # A stop holds as long as the run has the arguments and the limits from which this is computed.
         self._terms = ""
         # The epoch whose code the script is running.
@@ -41,12 +44,12 @@ class ScriptState:
     @property
     def steps_taken(self) -> int:
         """The number of steps as the script counts them."""
-        return self.position.step - self.course.empty_steps
+        return self.position.step - self.decisions.empty_steps
 
     @property
     def has_stopped(self) -> bool:
         """Whether the script has left its loop over epochs before the job's limits."""
-        return self.course.stopped_with == self._terms
+        return self.decisions.stopped_with == self._terms
 
     def begin(self, epochs: int, max_steps: int | None) -> None:
         """Runs when the script enters its loop over epochs."""
@@ -55,9 +58,16 @@ class ScriptState:
         self._terms = hashlib.sha256(repr(terms).encode()).hexdigest()[:16]
         self.randomness.begin()
 
+    def rewind(self) -> None:
+        """Returns to the position before the first step. The attached objects stay as they are."""
+        self.position = Position()
+        self.decisions = Decisions()
+        self.is_ahead_of_script = False
+        self.randomness.begin()
+
     def stop(self) -> None:
         self._check_may_leave()
-        self.course.stopped_with, self.epoch = self._terms, None
+        self.decisions.stopped_with, self.epoch = self._terms, None
 
     def skip_rest_of_epoch(self) -> None:
         self._check_may_leave()
@@ -81,7 +91,7 @@ class ScriptState:
         }
         if self._settings.fixed_sizes is None:
             state["frozen"] = attached.frozen_slots()
-            state["course"] = self.course.encode()
+            state[_DECISIONS_KEY] = self.decisions.encode()
         if self._settings.fixed_sizes is None and attached.framework is not None:
             state["framework"] = attached.framework.state_dict()
         if self.randomness.uses_own:
@@ -92,7 +102,7 @@ class ScriptState:
         """Whether a script that has entered its loops can take a state. It cannot go back, or move to another step."""
         if state is None:
             return False
-        if (state.get("course", {}).get("stopped_with") == self._terms) != self.has_stopped:
+        if (state.get(_DECISIONS_KEY, {}).get("stopped_with") == self._terms) != self.has_stopped:
             return False
         return Position(**state["position"]) == self.position and (state["isInEpoch"] or self.epoch is None)
 
@@ -103,8 +113,8 @@ class ScriptState:
         if len(state["objects"]) != len(self.attached.others):
             raise UsageError("the script attaches other objects than when its run was saved; attach the same ones, or start a new run")
         self.position = Position(**state["position"])
-        self.course = Course.decode(state.get("course", {}))
-        self.course.forget_other_than(self._settings.keep_best)
+        self.decisions = Decisions.decode(state.get(_DECISIONS_KEY, {}))
+        self.decisions.forget_other_than(self._settings.keep_best)
         # An optimizer takes over the tensors that it is given, so on a CPU its state stays in the arena.
         may_share = not (self._settings.volatile or self.is_ahead_of_script)
         for value, own in zip(self.attached.others, state["objects"], strict=True):

@@ -141,7 +141,7 @@ class StepRunner:
             trainer.report(replica.sum.totals, self._split.report())
         replica.install(request)
         self._attached.clear_gradients()
-        self._state.course.empty_steps += 1
+        self._state.decisions.empty_steps += 1
         self._complete(step, samples)
 
     def _complete(self, step: Step, samples: Samples) -> None:

@@ -9,7 +9,7 @@ from ..errors import AbortedError
 from ..node.protocol import Message, Update
 from ..step.step_sum import Totals
 from .collectives import Allreduce
-from .course import Score
+from .decisions import Score
 from .logged import LoggedValues
 from .samples import EpochSize, Samples
 from .state import ScriptState
@@ -54,8 +54,9 @@ class Trainer(ABC):
     is_main: bool
     # The folder for the script's results.
     output_dir: str
-    # Whether the job has ended, or is about to.
-    is_stopped = False
+    # Whether the script has read `job.is_main` since its latest step. It then has code there that only one trainer runs.
+    # The adapters read `is_main` here instead, because `MainWrites` repeats what they write.
+    was_asked_for_main = False
     # Whether the loader's workers are those of a trainer.
     is_on_mesh = False
 
@@ -65,8 +66,12 @@ class Trainer(ABC):
         # A score that the code after the last epoch has reported.
         self.final_score: Score | None = None
 
-    @abstractmethod
-    def begin(self, limits: Limits) -> None:
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the job has ended, or is about to."""
+        return False
+
+    def begin(self, limits: Limits) -> None:  # noqa: B027
         """Sets the position at which the script starts."""
 
     def wait_for_epoch(self) -> bool:
@@ -138,9 +143,6 @@ class LoneTrainer(Trainer):
     is_main = True
     output_dir = "output"
     _update: Update | None = None
-
-    def begin(self, limits: Limits) -> None:
-        pass
 
     def next_in_step(self, samples: Samples) -> Share | Update:
         update, self._update = self._update, None

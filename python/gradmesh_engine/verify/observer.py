@@ -182,7 +182,7 @@ class ObservedJob(Job):
     def log(self, values: Mapping[str, Any]) -> None:
         super().log(values)
         # Inside the inner loop, a value is meant to describe one trainer's samples.
-        if self.is_main and self.runner.computing is None:
+        if self.trainer.is_main and self.runner.computing is None:
             self._observer.record(self.step, "log", {"logged": dict(leaves("", {name: float(value) for name, value in values.items()}))})
 
     def _wait_for_step(self) -> bool:

@@ -27,7 +27,7 @@ class Score:
 
 
 @dataclass
-class Course:
+class Decisions:
     """It is part of the script's state, so it is committed with the step, and a trainer that joins gets it."""
 
     # The steps that the script has left before their inner loop. The job counts them, but the script does not.
@@ -65,7 +65,7 @@ class Course:
         return dataclasses.asdict(self)
 
     @classmethod
-    def decode(cls, fields: dict[str, Any]) -> "Course":
+    def decode(cls, fields: dict[str, Any]) -> "Decisions":
         scores: dict[str, Any] = {name: Score(**fields[name]) for name in ("latest", "best") if fields.get(name) is not None}
         return cls(**(fields | scores))
 
