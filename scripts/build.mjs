@@ -1,7 +1,7 @@
 // `npm run build`: compiles the package into dist/. This is plain JavaScript because an installation from a git URL runs it under the
 // user's own Node, which may not strip types.
 import { spawnSync } from 'node:child_process'
-import { copyFileSync, cpSync, existsSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { copyFileSync, cpSync, existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { root } from '../native/artifact.mjs'
 
@@ -33,7 +33,13 @@ for (const file of [
 }
 
 // The server bundles the dashboard's sources when the page is first requested.
-cpSync(join(root, 'web/dashboard/app'), join(dist, 'web/dashboard/app'), { recursive: true })
+const app = join(dist, 'web/dashboard/app')
+cpSync(join(root, 'web/dashboard/app'), app, { recursive: true })
+// They also import modules of the package, of which dist/ has only the compiled files.
+for (const name of readdirSync(app)) {
+  const source = readFileSync(join(app, name), 'utf8')
+  writeFileSync(join(app, name), source.replace(/(from '\.\.\/[^']+)\.ts'/g, "$1.js'"))
+}
 
 // The declarations use Node's types, which TypeScript 6 and newer load only on request.
 const declarations = join(dist, 'index.d.ts')

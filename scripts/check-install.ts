@@ -9,6 +9,7 @@ import { delimiter, join, resolve } from 'node:path'
 import { parseArgs, promisify } from 'node:util'
 import { findCompiler } from '../native/build.mjs'
 import { packageEntries } from './entries.ts'
+import { requestDashboard, withNode } from './release/installed-node.ts'
 import { fail, PHASE_OPTIONS, root, tsc } from './steps.ts'
 import { commitWorkingTree } from './working-tree.ts'
 
@@ -123,6 +124,9 @@ async function train(project: string, report: (text: string) => void): Promise<v
   assertLearned(await run(project, mesh, 'train', ...options, '--out', 'run', '--json'))
   assert.ok(statSync(join(project, 'run', 'model.onnx')).size > 0)
   report('the command trained a model')
+
+  await withNode({ env, project, mesh }, [], requestDashboard)
+  report('a node served the dashboard')
 
   if (findCompiler() === undefined || env['GRADMESH_NATIVE'] === 'off') return
   assert.match(await run(project, mesh, 'doctor'), /addon: kernels/)

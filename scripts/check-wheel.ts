@@ -5,8 +5,7 @@
 // The check `readme` needs root, iproute2 and nftables instead, and builds its wheel from the addon that this machine has compiled. With
 // --record, it also rewrites the README's recording.
 import assert from 'node:assert/strict'
-import { execFile, execFileSync, spawn } from 'node:child_process'
-import { once } from 'node:events'
+import { execFile, execFileSync } from 'node:child_process'
 import {
   copyFileSync,
   cpSync,
@@ -23,13 +22,13 @@ import {
 } from 'node:fs'
 import { cpus, tmpdir } from 'node:os'
 import { basename, join, resolve } from 'node:path'
-import { createInterface } from 'node:readline'
 import { promisify } from 'node:util'
 import sharp from 'sharp'
 import { parts } from '../native/build.mjs'
 import { blocksOf, commandsOf } from '../test/docs/markdown.ts'
 import { type Environment, installInEnvironment } from './release/environment.ts'
 import { followFirstScreen } from './release/first-screen.ts'
+import { requestDashboard, withNode } from './release/installed-node.ts'
 import { animate } from './release/recording.ts'
 import { OLDEST_GLIBC, oldestSystem } from './release/toolchain.ts'
 import { buildWheel } from './release/wheel.ts'
@@ -125,33 +124,6 @@ async function writePicture(picture: string): Promise<void> {
   await sharp(pixels, { raw: { width: 28, height: 28, channels: 1 } }).toFile(picture)
 }
 
-/** Calls `use` with the HTTP server of a node that has these flags. */
-async function withNode(
-  { env, project }: User,
-  flags: string[],
-  use: (http: { url: string; token: string }) => Promise<void>
-): Promise<void> {
-  const args = ['join', '--cpus=1', '--no-mdns', '--listen=/ip4/127.0.0.1/tcp/0', '--http=0', '--json', ...flags]
-  const node = spawn('mesh', args, { cwd: project, env, stdio: ['ignore', 'pipe', 'inherit'], timeout: COMMAND_TIMEOUT_MS })
-  const exit = once(node, 'exit')
-  let isUsed = false
-  try {
-    for await (const line of createInterface({ input: node.stdout })) {
-      const record = JSON.parse(line)
-      if (record.type !== 'http') continue
-      await use(record)
-      isUsed = true
-      break
-    }
-    assert.ok(isUsed, 'the node ended before it was ready')
-    node.stdout.resume()
-  } finally {
-    node.kill('SIGTERM')
-    await exit
-  }
-  assert.equal(node.exitCode, 0, 'the signal did not reach the node')
-}
-
 /** Returns a program for Node.js that loads all native code of a runtime, and prints the parts of the addon and the version of glibc. */
 function loadingProgram(runtime: string, packages: string[]): string {
   return `const load = require('node:module').createRequire(${JSON.stringify(join(runtime, 'package.json'))})
@@ -210,6 +182,7 @@ async function checkX64(folder: string): Promise<void> {
   await writePicture(predicting[1])
   assert.match(await run('mesh', 'predict', ...predicting, '--json'), /"type":"prediction"/)
   await withNode(user, [], async ({ url, token }) => {
+    await requestDashboard({ url })
     await assert.rejects(run('mesh', 'train', 'train.py'), { code: 2, stderr: /mesh join --python\b/ })
     // The node runs this command for its client, and a single file is predicted inside the command.
     const headers = { authorization: `Bearer ${token}`, 'content-type': 'application/json' }
@@ -223,6 +196,7 @@ async function checkX64(folder: string): Promise<void> {
   await run('tar', '-xzf', '../gradmesh.tar.gz', '--one-top-level=../unpacked')
   assert.match(await run('../unpacked/bin/mesh', 'doctor'), /addon: kernels/)
   assert.ok(existsSync(join(folder, 'unpacked/bin/LICENSE')), 'the archive lacks the licence of Node.js')
+  await withNode({ ...user, mesh: join(folder, 'unpacked/bin/mesh') }, [], requestDashboard)
   const addon = globSync('build/prebuilt/*/*.node', { cwd: join(packages, RUNTIME) })
   assert.equal(addon.length, Object.keys(parts).length)
   for (const path of addon) assert.ok(readFileSync(join(folder, 'unpacked', path)).equals(readFileSync(join(packages, RUNTIME, path))))
