@@ -42,6 +42,11 @@ export async function chooseStrategy(service: NodeService, spec: JobSpec, option
     )
   }
   if (nodes.length <= 1 || spec.trainers === 1) return onOneNode
+  if (spec.scriptArgs !== undefined) {
+    // A short run of the script would also run the code that saves and reports its results.
+    options.warn(`--strategy auto does not time a script, and takes ${plainest.strategy}; mesh compare SCRIPT.py tells which suits it`)
+    return choice(plainest, ['nothing was measured'])
+  }
   // The links come first, because the files of the timing job would compete with the test.
   const report = await sampleLinks(service, nodes, options)
   const timing = await timeSteps(service, spec, options)

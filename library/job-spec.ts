@@ -2,8 +2,8 @@ import { resolve } from 'node:path'
 import { isKerasFile, PYTORCH_ENGINE } from '../actors/training/engines/pytorch/names.ts'
 import { withPluginPaths } from '../actors/training/plugins/references.ts'
 import {
+  applicableFlags,
   COMPILED_SETTINGS,
-  checkFlagsApply,
   DEFAULT_BATCH,
   EXPLICIT_FIELDS,
   type JobSpec,
@@ -29,9 +29,15 @@ const defaults = { ...Object.fromEntries(EXPLICIT_FIELDS.map(name => [name, jobO
  *
  * @param cwd - the base of relative paths in `data`, `weights` and plug-ins
  * @param earlier - the job that is resumed, or the settings in the model file; it supplies every flag that is not given
+ * @param warn - receives a message for each flag that is ignored
  * @throws InvalidParametersError if a flag is missing, contradicts another or does not apply to this kind of job
  */
-export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>): JobSpec {
+export function jobSpec(
+  flags: JobFlags,
+  cwd: string,
+  earlier?: Partial<JobSpec>,
+  warn: (message: string) => void = process.emitWarning
+): JobSpec {
   if (flags.batch !== undefined && flags.globalBatch !== undefined && !(flags.balance ?? earlier?.balance)) {
     throw new InvalidParametersError('--batch is per trainer and --global-batch is the total: give one of the two')
   }
@@ -43,7 +49,7 @@ export function jobSpec(flags: JobFlags, cwd: string, earlier?: Partial<JobSpec>
   if (model === undefined) throw new InvalidParametersError('--model is missing; for example --model lenet')
   if (data === undefined) throw new InvalidParametersError('--data is missing; for example --data digits')
   const kind = kindOf({ model, engine: flags.engine ?? earlier?.engine, scriptArgs: flags.scriptArgs ?? earlier?.scriptArgs })
-  checkFlagsApply(trainOptions, flags, kind)
+  flags = applicableFlags(trainOptions, flags, kind, warn)
   // Release 0.3.0 stored some options that had no effect.
   earlier &&= withoutInapplicable(earlier, kind)
   const spec = withoutImplied(jobOptions, {

@@ -112,9 +112,6 @@ function timingJob({ balance, maxBatch, ...spec }: JobSpec, trainers: number): J
  * @throws InvalidParametersError if the job is invalid, or GradmeshError if it does not finish
  */
 export async function timeSteps(service: NodeService, spec: JobSpec, { signal, warn, onStatus }: MeasureOptions): Promise<Timing> {
-  if (spec.scriptArgs !== undefined) {
-    throw new InvalidParametersError('--strategy auto cannot time the steps of a script; name a strategy, such as allreduce or diloco')
-  }
   const { trainersOf } = await import('../actors/jobs/records.ts')
   const devices = deviceCount((await service.status({ signal })).members, spec.where)
   const { job, data, parameters } = await service.submit(timingJob(spec, Math.min(devices, trainersOf(spec).max)), { signal })

@@ -57,7 +57,7 @@ export async function prepareRun(context: RunContext, given: RunFlags): Promise<
   const { settings, checkpoint, path } =
     flags.resume === undefined ? await newRun(context, flags) : await resumedRun(context, flags, flags.resume)
 
-  const spec = jobSpec(flags, context.cwd, settings)
+  const spec = jobSpec(flags, context.cwd, settings, context.warn)
   const resume = flags.snapshot === undefined ? checkpoint : snapshotFile(context, flags.snapshot)
   if (resume !== undefined) spec.resume = resume
   checkPluginsAreWanted(flags, spec)
@@ -108,7 +108,7 @@ async function resumedRun(context: RunContext, flags: RunFlags, resume: string):
   const inPlace = path === named
   if (inPlace) await checkInPlace(context, flags, path)
   const { config, checkpoint } = earlierRun(named)
-  if (config.spec.shareData && !flags.shareData && flags.data === undefined) {
+  if (config.spec.shareData && config.spec.scriptArgs === undefined && !flags.shareData && flags.data === undefined) {
     context.warn('this run used --share-data; pass it again, or only nodes that have the files themselves can train')
   }
   const recorded = withOptimizerName(config.spec)

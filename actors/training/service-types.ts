@@ -49,7 +49,7 @@ export type { InviteInfo, Link, LinkNode, LinkProblem, LinkReport, MeasureLinksO
 export { DEFAULT_PRIORITY, DEFAULT_SLICE, MAX_PRIORITY } from '../jobs/queue/limits.ts'
 export * from '../jobs/types.ts'
 export { causeOf, isDivergence, resumeFlags, withResumeAdvice } from './failure-message.ts'
-export { checkFlagsApply, kindOf, withoutInapplicable } from './job/applicable.ts'
+export { applicableFlags, kindOf, withoutInapplicable } from './job/applicable.ts'
 export { type EffectiveSettings, effectiveSettings, type FoundSettings, foundSettings } from './job/effective-settings.ts'
 export * from './job/options/index.ts'
 export { COMPILED_SETTINGS, EXPLICIT_FIELDS, type JobSpec, resolveSpec, samplesPerStep } from './job/spec.ts'

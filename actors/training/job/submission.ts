@@ -20,7 +20,7 @@ import { bundleFileName, pluginsOf, withPluginPaths } from '../plugins/reference
 import { packUncheckedScript, SCRIPT_FORMAT } from '../script/submission.ts'
 import { type StrategyTraits, traitsOf } from '../strategies/index.ts'
 import type { TrainerInit } from '../trainer/definition.ts'
-import { checkFieldsApply, kindOf } from './applicable.ts'
+import { checkFieldsApply, kindOf, withoutIgnored } from './applicable.ts'
 import { inspectData, usesOwnData } from './data.ts'
 import { foundSettings, seedSetting } from './effective-settings.ts'
 import { FIXED_BATCH_FEATURE, NEW_ONNX_FEATURE, PYTORCH_FINDINGS_FEATURE, SPLIT_CHECKPOINT_FEATURE } from './features.ts'
@@ -53,7 +53,7 @@ export async function prepareJob(
   const bundles = pluginsOf(submitted).length > 0 ? await inspectPlugins({ spec: submitted, folder: modelFolder }, signal) : undefined
   const strategy = bundles?.strategy ?? traitsOf(submitted)
   // The submitter's paths mean nothing on other nodes, so the record names the bundles.
-  let given = withPluginPaths(withoutSecrets(submitted), bundleFileName)
+  let given = withPluginPaths(withoutSecrets(withoutIgnored(submitted)), bundleFileName)
 
   const { resume, optimizer, seed } = given
   const checkpoint = resume === undefined || isSnapshot(resume) ? undefined : await latestCheckpoint(resume)

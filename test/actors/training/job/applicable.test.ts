@@ -1,5 +1,5 @@
 import t from 'tap'
-import { checkFieldsApply } from '../../../../actors/training/job/applicable.ts'
+import { checkFieldsApply, withoutIgnored } from '../../../../actors/training/job/applicable.ts'
 import { checkStrategy } from '../../../../actors/training/job/checks.ts'
 import { requiredFeatures, supportedFeatures } from '../../../../actors/training/job/features.ts'
 import { checkSpec } from '../../../../actors/training/job/records.ts'
@@ -29,7 +29,8 @@ t.test('a script takes only the options that have an effect on it', async t => {
     `model engine steps ranks accumulate strategy strategyOption worker codec stages exchange seed deterministic threads stepTimeout
     shard pipeline cut recompute checkpointEvery logEvery trainers priority slice timeLimit where after wait onSplit name project env requirements memory out
     keepBest earlyStop minAccuracy checkpointInterval resume allowPlugins mlflow detach embedded python dataRoot engineModule`.split(/\s+/)
-  const others = Object.keys(trainOptions).filter(name => !accepted.includes(name) && name !== 'solver')
+  const ignored = ['solver', 'shareData', 'dataOption', 'optimizerOption', 'warmUp', 'warmUpFrom']
+  const others = Object.keys(trainOptions).filter(name => !accepted.includes(name) && !ignored.includes(name))
   for (const name of others) t.throws(() => specOf('script', { [name]: 'given' }), refusal(name), name)
   t.throws(() => specOf('script', { epochs: 3 }), refusal('epochs'), 'a flag is refused even if it has its default value')
   t.doesNotThrow(() => checkSpec(specOf('script', { steps: 5, accumulate: 2, scaleLr: false, balance: false, freeze: [] })))
@@ -43,10 +44,6 @@ t.test('flags and specifications are refused for the same kinds of jobs', async 
     [{ shard: 2 }, { shard: 2 }, ['module', 'script', 'engine']],
     [{ recompute: true }, { recompute: true }, ['module', 'script']],
     [{ env: ['A=1'] }, { env: { A: '1' } }, ['module', 'keras', 'script']],
-    [{ project: '/' }, { project: '/' }, ['script']],
-    [{ syncBatchNorm: true }, { syncBatchNorm: true }, ['onnx', 'caffe', 'module', 'engine']],
-    [{ warmUp: 9 }, { schedule: { policy: 'fixed', warmUp: { steps: 9 } } }, ['onnx', 'caffe', 'module', 'keras', 'engine']],
-    [{ clipNorm: 1 }, { optimizer: { name: 'sgd', clipNorm: 1 } }, ['onnx', 'caffe', 'module', 'keras', 'engine']],
     [{ aggregate: 'median' }, { strategyOptions: { aggregate: 'median' } }, ['onnx', 'caffe', 'module', 'keras', 'engine']]
   ]
   for (const [flags, fields, kinds] of cases) {
@@ -58,6 +55,42 @@ t.test('flags and specifications are refused for the same kinds of jobs', async 
       }
     }
   }
+})
+
+t.test('the flags that release 0.3.0 accepted without effect give a warning each, and the same job', async t => {
+  const cases: [Kind, RunFlags][] = [
+    ['script', { shareData: true }],
+    ['script', { warmUp: 9, warmUpFrom: 0.5 }],
+    ['script', { optimizerOption: { momentum: 0.5 } }],
+    ['script', { dataOption: ['ignore-label=3'] }],
+    ['keras', { syncBatchNorm: true }],
+    ['onnx', { solver: 'lenet' }]
+  ]
+  for (const [kind, flags] of cases) {
+    const warnings: string[] = []
+    const given = withModelDefaults({ ...JOBS[kind], ...flags, ...(flags.solver && { model: undefined }) }, '/')
+    const spec = jobSpec(given, '/', {}, warning => warnings.push(warning))
+    t.same(spec, specOf(kind))
+    t.same(
+      warnings.map(warning => /--([\w-]+)/.exec(warning)?.[1]),
+      Object.keys(flags).map(dashed)
+    )
+  }
+})
+
+t.test('the fields that release 0.3.0 accepted without effect give a warning', async t => {
+  const dropped: [Kind, Partial<JobSpec>][] = [
+    ['script', { shareData: true }],
+    ['keras', { syncBatchNorm: true }],
+    ['module', { project: '/' }]
+  ]
+  for (const [kind, fields] of dropped) {
+    const spec = checkSpec({ ...specOf(kind), ...fields })
+    t.match(checkFieldsApply(spec), [`no effect: ${Object.keys(fields)}`])
+    t.same(withoutIgnored(spec), checkSpec(specOf(kind)))
+  }
+  const update = { optimizer: { name: 'sgd', clipNorm: 1 }, schedule: { policy: 'exp', gamma: 0.5, warmUp: { steps: 9 } } }
+  t.match(checkFieldsApply(checkSpec({ ...JOBS.script, ...update })), ['no effect: clipNorm, schedule, warmUp'])
 })
 
 t.test('a script needs none of the fields that it decides, and gets a warning for those that release 0.3.0 required', async t => {
