@@ -16,6 +16,8 @@ from contextlib import closing, suppress
 
 from pyspark import SparkConf, SparkContext
 
+from gradmesh_engine.compat.spark import start_jvm
+
 from ._errors import GradmeshError, InvalidParametersError, UnreachableError
 from ._nodes import Nodes, flag_values
 from ._server import find_command
@@ -85,7 +87,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _configuration() -> SparkConf:
-    SparkContext._ensure_initialized()
+    start_jvm(SparkContext)
     configuration = SparkConf().setIfMissing("spark.app.name", "gradmesh")
     # Spark takes a training executor for idle, so dynamic allocation would release it and never replace a lost one.
     if configuration.get("spark.dynamicAllocation.enabled", "false").lower() == "true":

@@ -3,10 +3,11 @@
 import contextlib
 from collections.abc import Iterator
 from typing import Any
-from unittest import mock
 
 from torch.utils.data import DataLoader, IterableDataset
 from transformers.trainer_pt_utils import nested_detach
+
+from gradmesh_engine.compat import transformers as compat
 
 
 def is_stock(method: Any) -> bool:
@@ -36,7 +37,7 @@ def divided_evaluation(trainer: Any, loader: Any, loss_only: bool | None, ignore
     if callable(getattr(trainer.optimizer, "eval", None)):
         trainer.optimizer.eval()
     predictions = iter(trainer.job.evaluate(predict, loader))
-    with mock.patch.multiple(trainer, prediction_step=lambda *_, **__: next(predictions), preprocess_logits_for_metrics=None):
+    with compat.replaying_predictions(trainer, predictions):
         yield numbers
     trainer.callback_handler.eval_dataloader = loader
 

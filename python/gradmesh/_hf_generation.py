@@ -3,8 +3,10 @@
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
-from unittest import mock
 
+from gradmesh_engine.compat import transformers as compat
+from gradmesh_engine.compat.patching import replaced
+from gradmesh_engine.compat.trl import train_on_slices
 from gradmesh_engine.errors import UsageError, logger
 from gradmesh_engine.script.main import is_on_trainer
 from gradmesh_engine.script.samples import StepLayout
@@ -40,8 +42,9 @@ class Generation:
         spans_groups = getattr(arguments, "scale_rewards", None) == "batch" or aggregation == "normalize_then_sum"
         if is_on_trainer() and (spans_groups or getattr(arguments, "normalize_advantages", False)):
             logger.warning("the rewards are normalized over one trainer's part of a step, and not over the whole step")
-        trainer._train_batch_size = size = arguments.generation_batch_size
-        with mock.patch.multiple(arguments, steps_per_generation=1, generation_batch_size=size * (ranks or 1)):
+        size = arguments.generation_batch_size
+        compat.set_loader_batch_size(trainer, size)
+        with replaced(arguments, steps_per_generation=1, generation_batch_size=size * (ranks or 1)):
             yield StepLayout(ranks=ranks, group_size=trainer.num_generations)
 
     def compute(self, step: Step, batch: list[Any], training_step: Callable[..., Any], model: Any) -> None:
@@ -49,12 +52,10 @@ class Generation:
         trainer, size = self._trainer, len(batch)
         # TRL's slices have equal sizes.
         slices = next(count for count in range(1, size + 1) if size % count == 0 and size // count <= trainer.args.train_batch_size)
-        iteration = trainer.state.global_step % trainer.num_iterations
         place = (trainer.job.runner.computing.offset, size)
         generation = trainer.state.global_step // trainer.num_iterations
         if generation != self._generation:
             self._generation, self._completions = generation, {}
-        trainer._buffered_inputs, trainer._step = self._completions.get(place), iteration * slices
         compute_loss = trainer.compute_loss
 
         def weighted_loss(model: Any, inputs: Any, **kwargs: Any) -> Any:
@@ -62,10 +63,5 @@ class Generation:
                 step.weight = float(inputs["num_items_in_batch"])
             return compute_loss(model, inputs, **kwargs)
 
-        with (
-            mock.patch.multiple(trainer.args, steps_per_generation=slices, gradient_accumulation_steps=slices),
-            mock.patch.multiple(trainer, current_gradient_accumulation_steps=slices, compute_loss=weighted_loss),
-        ):
-            for _ in range(slices):
-                training_step(model, batch, None)
-        self._completions[place] = trainer._buffered_inputs
+        earlier = self._completions.get(place)
+        self._completions[place] = train_on_slices(trainer, lambda: training_step(model, batch, None), weighted_loss, slices, earlier)

@@ -7,6 +7,7 @@ from typing import Any
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
+from gradmesh_engine.compat import transformers as compat
 from gradmesh_engine.script.attached import FrameworkState
 from gradmesh_engine.script.job import Job
 
@@ -43,8 +44,7 @@ class TrainerProgress(FrameworkState):
             "tokens": self._shared_tokens,
             "epoch": trainer.state.epoch,
             "savedStep": self.saved_step,
-            "loggedStep": trainer._globalstep_last_logged,
-            "losses": [trainer._total_loss_scalar, trainer._tr_loss.item()],
+            **compat.running_losses(trainer),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -53,9 +53,9 @@ class TrainerProgress(FrameworkState):
         self._shared_entries = len(trainer.state.log_history)
         self._load_decisions(json.loads(state["decisions"]))
         self._shared_tokens = trainer.state.num_input_tokens_seen = state["tokens"]
-        trainer.state.epoch, self.saved_step, trainer._globalstep_last_logged = state["epoch"], state["savedStep"], state["loggedStep"]
-        trainer._total_loss_scalar = state["losses"][0]
-        trainer._tr_loss.fill_(state["losses"][1])
+        trainer.state.epoch = state["epoch"]
+        self.saved_step = state["savedStep"]
+        compat.load_running_losses(trainer, state)
         self.is_loaded = True
 
     def _decisions(self) -> dict[str, Any]:

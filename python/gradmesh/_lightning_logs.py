@@ -1,7 +1,6 @@
 """Gives `self.log` the values of the whole batch, and lets only the main trainer use Lightning's loggers."""
 
 import csv
-import functools
 import inspect
 import numbers
 import os
@@ -9,13 +8,11 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
-from unittest import mock
 
 import torch
 
+from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.script.main_writes import MainWrites
-
-from ._lightning_package import imported
 
 # A call of `self.log` as JSON: its `name`, `value`, `weight`, `size` in samples, and further arguments as `options`.
 Entry = dict[str, Any]
@@ -36,7 +33,7 @@ class LogRecorder:
     @contextmanager
     def recording(self) -> Iterator[None]:
         self._calls = []
-        with mock.patch.object(self._module, "log", self._note):
+        with compat.redirecting_log(self._module, self._note):
             yield
 
     def entries(self, batch: Any, loss: Any = None, loss_weight: float = 0) -> list[Entry]:
@@ -82,15 +79,10 @@ def merged(entries: Iterable[Entry]) -> list[Entry]:
 
 def _size_of(batch: Any) -> int:
     try:
-        return int(imported("utilities.data").extract_batch_size(batch))
-    except imported("utilities.exceptions").MisconfigurationException:
+        return int(compat.imported("utilities.data").extract_batch_size(batch))
+    except compat.imported("utilities.exceptions").MisconfigurationException:
         # Lightning needs the size only for a mean over the epoch. Batches without a tensor count equally.
         return 1
-
-
-def set_rank(is_main: bool) -> None:
-    """Loggers, and whatever else has `rank_zero_only`, work only in a process whose rank is 0."""
-    imported("utilities.rank_zero").rank_zero_only.rank = int(not is_main)
 
 
 class MainLoggers:
@@ -103,31 +95,24 @@ class MainLoggers:
         self.is_resumed = False
         # For each CSV logger, the latest rows that another trainer was to write.
         self._unwritten: dict[int, deque[tuple[dict[str, Any], int]]] = defaultdict(lambda: deque(maxlen=_KEPT_ROWS))
-        for logger in trainer.loggers:
-            logger.log_metrics = functools.partial(self._log_metrics, logger)
 
     def follow(self, is_main: bool) -> None:
-        set_rank(is_main)
+        compat.set_rank(is_main)
         was_started, self._is_started = self._is_started, is_main
         if not is_main or was_started:
             return
         for logger in self._trainer.loggers:
-            if isinstance(logger, imported("loggers").CSVLogger):
+            if isinstance(logger, compat.imported("loggers").CSVLogger):
                 self._continue_file(logger)
         if self._logs_hyperparameters:
-            imported("loggers.utilities")._log_hyperparams(self._trainer)
+            compat.log_hyperparameters(self._trainer)
 
-    def close(self) -> None:
-        set_rank(True)
-        for logger in self._trainer.loggers:
-            vars(logger).pop("log_metrics", None)
-
-    def _log_metrics(self, logger: Any, metrics: dict[str, Any], step: int | None = None) -> None:
+    def log_metrics(self, logger: Any, metrics: dict[str, Any], step: int | None = None) -> None:
         def write() -> None:
             self.follow(is_main=True)
             type(logger).log_metrics(logger, metrics, step)
 
-        if self._is_started or not isinstance(logger, imported("loggers").CSVLogger):
+        if self._is_started or not isinstance(logger, compat.imported("loggers").CSVLogger):
             self._writes.do(write)
         elif step is not None:
             self._unwritten[id(logger)].append((dict(metrics), step))
@@ -139,12 +124,11 @@ class MainLoggers:
             with open(path, newline="") as file:
                 reader = csv.DictReader(file)
                 rows, columns = list(reader), list(reader.fieldnames or ())
-            with mock.patch.object(imported("loggers.csv_logs").ExperimentWriter, "_check_log_dir_exists"):
-                logger.experiment.metrics_keys = columns
+            compat.append_to_csv(logger, columns)
         # The file reaches the other nodes only every few seconds.
         last_step = int(rows[-1]["step"]) if rows else -1
         last_names = [{name for name in row if row[name]} for row in rows if row["step"] == str(last_step)]
-        prefix = logger._prefix and logger._prefix + logger.LOGGER_JOIN_CHAR
+        prefix = compat.metric_prefix(logger)
         for metrics, step in self._unwritten.pop(id(logger), ()):
             if step > last_step or (step == last_step and {"step", *(prefix + name for name in metrics)} not in last_names):
                 type(logger).log_metrics(logger, metrics, step)

@@ -6,18 +6,15 @@ from typing import Any
 
 import torch
 
+from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.errors import UsageError, logger
 from gradmesh_engine.script.attached import FrameworkState
 from gradmesh_engine.script.main import project_folders
 from gradmesh_engine.script.packing import PackedState
 
 from ._lightning_logs import Entry
-from ._lightning_package import imported
 
-_callbacks: Any = imported("callbacks")
-_loggers: Any = imported("loggers")
-# The attributes that say where a logger writes its files.
-_LOGGER_PLACE = ("_root_dir", "_save_dir", "_version")
+_loggers: Any = compat.imported("loggers")
 
 
 class TrainerProgress(FrameworkState):
@@ -37,8 +34,7 @@ class TrainerProgress(FrameworkState):
         self._left_out: set[str] = set()
 
     def schedulers(self) -> list[Any]:
-        averagers = [callback for callback in self._trainer.callbacks if isinstance(callback, _callbacks.StochasticWeightAveraging)]
-        return [callback._swa_scheduler for callback in averagers]
+        return compat.averaging_schedulers(self._trainer)
 
     def state_dict(self) -> dict[str, Any]:
         trainer = self._trainer
@@ -58,26 +54,22 @@ class TrainerProgress(FrameworkState):
                 self._load(callback, state["callbacks"][callback.state_key])
         for own, place in zip(filter(_has_folder, trainer.loggers), state["loggers"], strict=False):
             if place != self._place_of(own):
-                vars(own).update(self._moved(place, is_stored=True), _experiment=None)
+                compat.move_logger(own, self._moved(place, is_stored=True))
         self.has_loaded_logs |= not self.epoch_logs
         self.epoch_logs, self.metrics = json.loads(state["logs"])
         self.epoch, self.step = state["counters"]
         trainer.callback_metrics.update({name: torch.tensor(value) for name, value in self.metrics.items()})
 
     def _place_of(self, own: Any) -> Any:
-        place = {name: vars(own)[name] for name in _LOGGER_PLACE if name in vars(own)}
-        return self._moved(place | {"_version": own.version}, is_stored=False)
+        return self._moved(compat.logger_location(own), is_stored=False)
 
     def _state_of(self, callback: Any) -> Any:
         # A timer's state differs on each trainer.
-        if isinstance(callback, _callbacks.Timer) or callback.state_key in self._left_out:
+        if isinstance(callback, compat.callbacks.Timer) or callback.state_key in self._left_out:
             return None
-        state = dict(callback.state_dict())
-        if isinstance(callback, _callbacks.ModelCheckpoint):
-            state["_saved"] = (callback._last_global_step_saved, callback._last_checkpoint_saved, callback._defer_save_until_validation)
+        state = compat.callback_state(callback)
+        if isinstance(callback, compat.callbacks.ModelCheckpoint):
             state = self._moved(state, is_stored=False)
-        if isinstance(callback, _callbacks.WeightAveraging):
-            state["_average"] = (callback._average_model.state_dict(), callback._latest_update_epoch)
         try:
             PackedState(state, origin=f"the state of the callback {type(callback).__name__}")
         except UsageError as error:
@@ -87,15 +79,9 @@ class TrainerProgress(FrameworkState):
         return state
 
     def _load(self, callback: Any, state: dict[str, Any]) -> None:
-        if isinstance(callback, _callbacks.ModelCheckpoint):
+        if isinstance(callback, compat.callbacks.ModelCheckpoint):
             state = self._moved(state, is_stored=True)
-            # This trainer has chosen a new folder, since that of the job exists already.
-            callback.dirpath, callback.current_score = state["dirpath"], state["current_score"]
-            callback._last_global_step_saved, callback._last_checkpoint_saved, callback._defer_save_until_validation = state.pop("_saved")
-        if isinstance(callback, _callbacks.WeightAveraging):
-            average, callback._latest_update_epoch = state.pop("_average")
-            callback._average_model.load_state_dict(average)
-        callback.load_state_dict(state)
+        compat.load_callback_state(callback, state)
 
     def _moved(self, value: Any, is_stored: bool) -> Any:
         """Replaces the project's folders in the paths of a state with placeholders, or the reverse if the state `is_stored`."""

@@ -18,6 +18,8 @@ from contextlib import ExitStack, suppress
 
 from pyspark import SparkContext
 
+from gradmesh_engine.compat.spark import hadoop_package, java_context
+
 from . import _supervisor
 from ._errors import GradmeshError, GradmeshWarning, InvalidParametersError, UnreachableError
 from ._http import Http, Record
@@ -95,7 +97,7 @@ class Nodes:
 
     def is_spark_running(self) -> bool:
         try:
-            return not self._context._jsc.sc().isStopped()
+            return not java_context(self._context).sc().isStopped()
         except Exception:  # PySpark has dropped its context, or the JVM has ended.
             return False
 
@@ -135,7 +137,7 @@ class Nodes:
     def _executors(self) -> set[str]:
         if not self._has_own_executors:
             return {_LOCAL_EXECUTOR}
-        return set(self._context._jsc.sc().getExecutorIds().mkString(" ").split())
+        return set(java_context(self._context).sc().getExecutorIds().mkString(" ").split())
 
     def _are_all_members(self) -> bool:
         """Whether the driver's node sees every node that has a lifeline. A member's release arrives together with its devices."""
@@ -186,7 +188,7 @@ class Nodes:
         """Returns the addresses of an executor's GPUs, or None until Spark has listed it. A task would know only its own share."""
         if not self._has_own_executors:
             return []
-        store = self._context._jsc.sc().statusStore()
+        store = java_context(self._context).sc().statusStore()
         try:
             gpus = store.executorSummary(executor).resources().get("gpu")
         except Exception as error:
@@ -253,10 +255,10 @@ def _driver_tokens(context: SparkContext, cleanup: ExitStack) -> dict[str, str]:
     """In client mode the driver has no file of delegation tokens, so those that Spark has obtained with Kerberos are written to one."""
     if context.master != "yarn" or "HADOOP_TOKEN_FILE_LOCATION" in os.environ:
         return {}
-    hadoop = context._jvm.org.apache.hadoop
+    hadoop = hadoop_package(context)
     credentials = hadoop.security.UserGroupInformation.getCurrentUser().getCredentials()
     if credentials.numberOfTokens() == 0:
         return {}
     path = os.path.join(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="gradmesh-")), "tokens")
-    credentials.writeTokenStorageFile(hadoop.fs.Path(f"file://{path}"), context._jsc.hadoopConfiguration())
+    credentials.writeTokenStorageFile(hadoop.fs.Path(f"file://{path}"), java_context(context).hadoopConfiguration())
     return {"HADOOP_TOKEN_FILE_LOCATION": path}

@@ -9,6 +9,8 @@ from contextlib import ExitStack
 from pyspark import SparkContext
 from pyspark.sql import DataFrame, SparkSession, functions
 
+from gradmesh_engine.compat.spark import hadoop_package, java_context
+
 from ._errors import InvalidParametersError
 
 _SCHEMES = ("file", "s3a", "hdfs", "webhdfs", "swebhdfs")
@@ -34,9 +36,9 @@ class Staging:
             if (scheme := parent.partition("://")[0]) not in _SCHEMES:
                 raise InvalidParametersError(f"gradmesh cannot read {scheme}://; give staging= a shared path, hdfs:// or s3a://")
             self._root = f"{parent.rstrip('/')}/gradmesh-{uuid.uuid4().hex}"
-        self._hadoop_path = context._jvm.org.apache.hadoop.fs.Path
+        self._hadoop_path = hadoop_package(context).fs.Path
         root = self._hadoop_path(self._root)
-        self._files = root.getFileSystem(context._jsc.hadoopConfiguration())
+        self._files = root.getFileSystem(java_context(context).hadoopConfiguration())
         if not self._files.mkdirs(root):
             raise InvalidParametersError(f"cannot create {self._root}; give staging= a folder that you can write to")
         self._files.deleteOnExit(root)

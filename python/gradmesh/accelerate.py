@@ -12,6 +12,7 @@ import accelerate
 import torch
 from torch.utils.data import IterableDataset
 
+from gradmesh_engine.compat.accelerate import prepared_objects
 from gradmesh_engine.compat.versions import ACCELERATE
 from gradmesh_engine.data.reader import data_loader_in
 from gradmesh_engine.errors import UsageError, logger
@@ -69,8 +70,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             max_steps: Ends the job after this many steps, also within an epoch.
             also: Further objects for `gradmesh.attach`, such as a moving average or a tokenizer.
         """
-        optimizers = [prepared.optimizer for prepared in self._optimizers]
-        objects = [*self._models, *optimizers, *self._schedulers, *self._custom_objects, *filter(None, [self.scaler]), *also]
+        objects = [*prepared_objects(self), *filter(None, [self.scaler]), *also]
         self.__job = attach(*{id(value): value for value in objects}.values(), _SaveCount(self.project_configuration))
         self.__writes = MainWrites(self.__job)
         self.__mark_last_batches(self.__job)
@@ -226,10 +226,10 @@ class _SaveCount(FrameworkState):
     """The number in the name of the next folder of `save_state`."""
 
     def __init__(self, project: Any) -> None:
-        self._project = project
+        self.__project = project
 
     def state_dict(self) -> dict[str, Any]:
-        return {"iteration": self._project.iteration} if self._project.automatic_checkpoint_naming else {}
+        return {"iteration": self.__project.iteration} if self.__project.automatic_checkpoint_naming else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._project.iteration = state.get("iteration", self._project.iteration)
+        self.__project.iteration = state.get("iteration", self.__project.iteration)

@@ -8,13 +8,15 @@ import math
 import os
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
-from unittest import mock
 
 import torch
 import transformers
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
+from gradmesh_engine.compat import transformers as compat
+from gradmesh_engine.compat.accelerate import leaving_streams_unprepared
+from gradmesh_engine.compat.patching import replaced
 from gradmesh_engine.compat.versions import TRANSFORMERS
 from gradmesh_engine.errors import UsageError, logger
 from gradmesh_engine.model.pretrained import is_processor
@@ -55,7 +57,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
     __log_save_evaluate: Callable[[], None] | None = None
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
-        if not hasattr(transformers.Trainer, "_run_epoch"):
+        if not compat.has_epoch_method(transformers.Trainer):
             raise UsageError(f"gradmesh.hf does not support transformers {transformers.__version__}; install version 5.17 or later")
         for warning in TRANSFORMERS.warnings(transformers.__version__):
             logger.warning(warning)
@@ -64,8 +66,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         if self.args.auto_find_batch_size:
             raise UsageError("auto_find_batch_size needs one process; turn it off, or use mesh run")
         if is_on_trainer() and self.args.n_gpu > 1:
-            # The Trainer would use DataParallel on all GPUs that it sees, and multiply the batch size by their number.
-            self.args._n_gpu = 1
+            compat.use_one_gpu(self.args)
         self.__next_epoch: int | None = None
         self.__is_cut_short = False
         self.__accumulation = self.args.gradient_accumulation_steps
@@ -83,21 +84,17 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         if not self.is_in_train:
             return super().get_train_dataloader()
         ranks, batch_size = requested_ranks(), self.args.train_batch_size
-        self._train_batch_size = batch_size
+        compat.set_loader_batch_size(self, batch_size)
         with contextlib.ExitStack() as changes:
             if self.__generation is not None:
                 self.__layout = changes.enter_context(self.__generation.building_loader(ranks))
             elif ranks is None and is_stock(super().get_train_dataloader):
                 self.__layout = StepLayout(micro_batch_size=batch_size, has_micro_batch_loss=True)
-                self._train_batch_size = batch_size * self.__accumulation
+                compat.set_loader_batch_size(self, batch_size * self.__accumulation)
             else:
                 # A subclass's own loader may take its batch size from anywhere.
                 self.__layout = StepLayout(ranks=ranks, accumulation=self.__accumulation)
-            # Accelerate seeds a sampler as the stock Trainer does, but it would wrap a stream to divide it among its own processes.
-            prepare = self.accelerator.prepare
-            changes.enter_context(
-                mock.patch.object(self.accelerator, "prepare", lambda x: x if isinstance(x.dataset, IterableDataset) else prepare(x))
-            )
+            changes.enter_context(leaving_streams_unprepared(self.accelerator))
             loader = self.__loader = super().get_train_dataloader()
         if self.__layout.batches == 1 or self.__is_endless:
             return loader
@@ -157,7 +154,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         state = self.state
         state.global_step = self.job.step
         if not self.__progress.is_loaded:
-            self._globalstep_last_logged = state.global_step
+            compat.set_logged_step(self, state.global_step)
         if self.__progress.saved_step == state.global_step:
             last_file = os.path.join(self.__progress.checkpoint_at(state.global_step), "trainer_state.json")
             self.__writes.do(lambda: None if os.path.exists(last_file) else self.__write_checkpoint())
@@ -270,7 +267,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
 
     def __write_checkpoint(self) -> None:
         self.__follow_main()
-        with mock.patch.object(self.args, "gradient_accumulation_steps", self.__accumulation):
+        with replaced(self.args, gradient_accumulation_steps=self.__accumulation):
             super()._save_checkpoint(self.model_wrapped, None)
 
 

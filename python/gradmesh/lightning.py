@@ -6,11 +6,12 @@ import functools
 import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
-from unittest import mock
 
 import torch
 from torch.utils.data import IterableDataset
 
+from gradmesh_engine.compat import lightning as compat
+from gradmesh_engine.compat.patching import replaced
 from gradmesh_engine.compat.versions import LIGHTNING
 from gradmesh_engine.data.reader import data_loader_in
 from gradmesh_engine.errors import UsageError, logger
@@ -22,12 +23,10 @@ from gradmesh_engine.script.samples import StepLayout
 from gradmesh_engine.script.step import Step
 
 from ._attach import attach
-from ._lightning_logs import Entry, LogRecorder, MainLoggers, merged, set_rank
-from ._lightning_package import has_own_hook, imported, lightning
+from ._lightning_logs import Entry, LogRecorder, MainLoggers, merged
 from ._lightning_state import TrainerProgress
 
-_callbacks: Any = imported("callbacks")
-_strategies: Any = imported("strategies")
+_strategies: Any = compat.imported("strategies")
 
 
 class _StandIn:
@@ -54,8 +53,8 @@ class _StandIn:
 class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
     """Pass it as `Trainer(strategy=Strategy())`. The training loader's batch size is that of all trainers together.
 
-    With `--ranks N`, it is that of each of N processes instead, as with `strategy="ddp"`. This class uses private names of Lightning,
-    which python/tests/test_frameworks.py lists. Its own names start with two underscores, so that they cannot collide with those.
+    With `--ranks N`, it is that of each of N processes instead, as with `strategy="ddp"`. This class's own names start with two
+    underscores, so that they cannot collide with Lightning's.
     """
 
     job: Job | None = None
@@ -81,13 +80,13 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if trainer.state.fn == "fit":
             # Lightning would start the loggers now, on all trainers.
             self.__logs_hyperparameters = trainer.enable_autolog_hparams
-            self.__changes.enter_context(mock.patch.object(trainer, "enable_autolog_hparams", False))
-            self.__changes.callback(set_rank, True)
-            set_rank(not is_on_trainer())
+            self.__changes.enter_context(replaced(trainer, enable_autolog_hparams=False))
+            self.__changes.callback(compat.set_rank, True)
+            compat.set_rank(not is_on_trainer())
 
     def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
         if name == "pre_setup" and self.__trainer.state.fn == "fit":
-            set_rank(True)
+            compat.set_rank(True)
 
     def process_dataloader(self, dataloader: Any) -> Any:
         trainer = self.__trainer
@@ -105,7 +104,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
 
     def on_train_start(self) -> None:
         module, trainer = self.lightning_module, self.__trainer
-        for warning in LIGHTNING.warnings(lightning.__version__):
+        for warning in LIGHTNING.warnings(compat.lightning.__version__):
             logger.warning(warning)
         _check(trainer)
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
@@ -116,28 +115,24 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             raise UsageError("Lightning cannot average the weights of a split model; remove the callback, or omit --shard and --pipeline")
         self.__writes, self.__recorder = MainWrites(job), LogRecorder(module)
         self.__loggers = MainLoggers(trainer, self.__writes, self.__logs_hyperparameters)
-        self.__changes.callback(self.__loggers.close)
-        loop = trainer.fit_loop
-        self.__changes.enter_context(mock.patch.object(loop, "on_advance_end", functools.partial(self.__end_epoch, loop.on_advance_end)))
+        for own in trainer.loggers:
+            self.__changes.enter_context(compat.redirecting_metrics(own, self.__loggers.log_metrics))
+        self.__changes.enter_context(compat.ending_epochs_with(trainer, self.__end_epoch))
 
         self.__accumulation = trainer.accumulate_grad_batches
         steps_per_epoch = math.ceil(trainer.num_training_batches / self.__accumulation)
         max_steps = trainer.max_steps if trainer.max_steps > 0 else None
-        # StochasticWeightAveraging may add an epoch for the batch normalization, which runs after the job's last step.
-        max_epochs = min([trainer.max_epochs, *(getattr(callback, "_max_epochs", math.inf) for callback in _averagers(trainer))])
+        max_epochs = compat.epochs_with_steps(trainer, _averagers(trainer))
         self.__epoch_count = max_epochs if max_epochs >= 0 else math.ceil(trainer.max_steps / steps_per_epoch)
         self.__epochs = job.epochs(self.__epoch_count, max_steps)
         self.__is_training, self.__is_cut_short = True, False
         epoch = next(self.__epochs, None)
         # A trainer that joins starts with Lightning's counters at zero.
         first_epoch = next(known for known in (epoch, self.__progress.epoch, self.__epoch_count) if known is not None)
-        for tracker in (loop.epoch_progress.current, loop.epoch_progress.total):
-            _advance(tracker, first_epoch)
-        _advance(loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total, job.step)
-        loop.epoch_loop._batches_that_stepped = job.step
+        compat.continue_at(trainer, first_epoch, job.step)
         self.__loggers.is_resumed = self.__progress.step > 0
         # The loggers start at the first step. A trainer that shares the folder would otherwise find theirs, and choose the next version.
-        set_rank(job.trainer.is_main)
+        compat.set_rank(job.trainer.is_main)
         if epoch is None:
             self.__end_job()
 
@@ -152,15 +147,14 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             self.__validate_final_model()
         if trainer.current_epoch < self.__epoch_count or trainer.max_epochs < 0:
             trainer.should_stop = True
-            self.__changes.enter_context(mock.patch.object(trainer.fit_loop, "min_epochs", 0))
-            self.__changes.enter_context(mock.patch.object(trainer.fit_loop.epoch_loop, "min_steps", None))
+            self.__changes.enter_context(replaced(trainer.fit_loop, min_epochs=0))
+            self.__changes.enter_context(replaced(trainer.fit_loop.epoch_loop, min_steps=None))
 
     def __validate_final_model(self) -> None:
         """The last validation and checkpoint were those of one replica, and an epoch that the job has cut short has had neither."""
         trainer = self.__trainer
         for callback in trainer.checkpoint_callbacks:
-            # It would save nothing for a step that has a checkpoint already.
-            callback._last_global_step_saved = -1
+            compat.forget_saved_step(callback)
         if trainer.enable_validation:
             trainer.validating = True
             trainer.fit_loop.epoch_loop.val_loop.run()
@@ -172,7 +166,9 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         assert self.job is not None
         trainer = self.__trainer
         # These may have given the module other weights, such as their average.
-        if _averagers(trainer) or any(has_own_hook(value, "on_train_end".__eq__) for value in (self.lightning_module, *trainer.callbacks)):
+        if _averagers(trainer) or any(
+            compat.has_own_hook(value, "on_train_end".__eq__) for value in (self.lightning_module, *trainer.callbacks)
+        ):
             self.job.replace_result()
 
     def teardown(self) -> None:
@@ -198,15 +194,11 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             limits["steps_per_epoch"] = math.ceil(batches / self.__accumulation)
         layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, shrinks_short_step=True, **limits)
         self.__steps = self.job.steps_with(self.__loader, layout)
-        progress = trainer.fit_loop.epoch_loop.batch_progress
         for step in self.__steps:
             self.__step = self.__writes.watch(step)
             self.__loggers.follow(self.job.trainer.is_main)
             done = step.index * self.__accumulation
-            if progress.total.ready == 0:
-                _advance(progress.current, done)
-                _advance(progress.total, trainer.current_epoch * batches + done)
-                trainer.fit_loop._data_fetcher.fetched += done
+            compat.skip_first_batches(trainer, done)
             for _ in range(min(self.__accumulation, batches - done)):
                 yield torch.empty(0)
         # Lightning asks for more batches than the job has only if the job ends early.
@@ -223,8 +215,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             # The epoch's means arrive after its validation.
             assert self.job is not None
             self.__progress.metrics = self.job.from_main(self.__metrics())
-        fit_loop = self.__trainer.fit_loop
-        has_stopped = self.__is_cut_short or (self.__trainer.should_stop and fit_loop._can_stop_early)
+        has_stopped = self.__is_cut_short or compat.stops_early(self.__trainer)
         if has_stopped or next(self.__epochs, None) is None:
             self.__end_job()
 
@@ -253,18 +244,17 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         logged: list[tuple[int, int, list[Entry]]] = []
         self.__output: Any = None
         for batch in step:
-            batch = self.__to_device(batch)
+            batch = compat.to_device(self, batch)
             index = step.batch_index // (self.job.ranks or 1)
             # The means of an epoch must not include the trials.
-            with mock.patch.object(module, "log") if step.is_trial else self.__recorder.recording():
+            with compat.redirecting_log(module, _log_nothing) if step.is_trial else self.__recorder.recording():
                 self.__output = output = super().training_step(batch, *[first_index + index for _ in args], **kwargs)
             loss = output.get("loss") if isinstance(output, Mapping) else output
             if loss is None:
                 step.weight = 0
             else:
-                hook = module._current_fx_name
-                super().backward(loss, self.optimizers[0])
-                module._current_fx_name = hook
+                with compat.staying_in_hook(module):
+                    super().backward(loss, self.optimizers[0])
             computing = self.job.runner.computing
             if not (step.is_trial or computing is None or computing.micro_batch.is_filler):
                 logged.append((step.attempts, index, self.__recorder.entries(batch, loss, step.weight)))
@@ -277,10 +267,6 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             for index, entries in own:
                 by_index.setdefault(index, []).extend(entries)
         self.__logged = {index: merged(entries) for index, entries in by_index.items()}
-
-    def __to_device(self, batch: Any) -> Any:
-        module = self.lightning_module
-        return module._apply_batch_transfer_handler(module._on_before_batch_transfer(self.precision_plugin.convert_input(batch)))
 
     def backward(self, closure_loss: torch.Tensor, *_args: Any, **_kwargs: Any) -> torch.Tensor:
         """Lightning clears the gradients after `training_step`, so they are put back here."""
@@ -296,11 +282,11 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if self.job is None or not self.__is_training or list(trainer.num_val_batches) != [len(loader)]:
             yield from loader
             return
-        signatures = imported("utilities.signature_utils")
+        signatures = compat.imported("utilities.signature_utils")
         takes_index = signatures.is_param_in_hook_signature(self.lightning_module.validation_step, "batch_idx", min_args=2)
 
         def compute(index: int, batch: Any) -> list[Entry]:
-            batch = self.__to_device(batch)
+            batch = compat.to_device(self, batch)
             with self.__recorder.recording():
                 super(Strategy, self).validation_step(batch, *([index] if takes_index else []))
             return self.__recorder.entries(batch)
@@ -345,7 +331,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         return self.reduce_boolean_decision(obj) if isinstance(obj, bool) else obj
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
-        if self.__is_training and not self.is_global_zero and self.__trainer.fit_loop._should_accumulate():
+        if self.__is_training and not self.is_global_zero and compat.is_accumulating(self.__trainer):
             # The optimizer is about to change the tensors.
             checkpoint = copy.deepcopy(checkpoint)
         self.__write(functools.partial(super().save_checkpoint, checkpoint, filepath, storage_options))
@@ -364,7 +350,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
 def _check(trainer: Any) -> None:
     if not trainer.lightning_module.automatic_optimization:
         raise UsageError("gradmesh.lightning needs automatic optimization; write the loop with gradmesh.attach(), or use mesh run")
-    if len(trainer.fit_loop._combined_loader.flattened) != 1:
+    if len(compat.training_loaders(trainer)) != 1:
         raise UsageError("gradmesh.lightning trains on one DataLoader; combine the datasets, or use mesh run")
     if trainer.ckpt_path is not None:
         raise UsageError("ckpt_path does not apply; continue a run with mesh train --resume")
@@ -378,7 +364,9 @@ def _has_length(loader: Any) -> bool:
 
 
 def _averagers(trainer: Any) -> list[Any]:
-    return [own for own in trainer.callbacks if isinstance(own, _callbacks.WeightAveraging | _callbacks.StochasticWeightAveraging)]
+    return [
+        own for own in trainer.callbacks if isinstance(own, compat.callbacks.WeightAveraging | compat.callbacks.StochasticWeightAveraging)
+    ]
 
 
 def _only_logs(trainer: Any) -> bool:
@@ -387,10 +375,8 @@ def _only_logs(trainer: Any) -> bool:
     if any(kind.__module__.startswith("torchmetrics.") for layer in module.modules() for kind in type(layer).__mro__):
         return False
     owners = [module, *trainer.callbacks, *filter(None, [trainer.datamodule])]
-    return not any(has_own_hook(owner, lambda name: name.startswith(("on_", "transfer_batch"))) for owner in owners)
+    return not any(compat.has_own_hook(owner, lambda name: name.startswith(("on_", "transfer_batch"))) for owner in owners)
 
 
-def _advance(tracker: Any, count: int) -> None:
-    """Sets all counters of one of Lightning's progress trackers."""
-    for name in vars(tracker):
-        setattr(tracker, name, count)
+def _log_nothing(*_args: Any, **_kwargs: Any) -> None:
+    """Stands for `self.log` in a trial."""

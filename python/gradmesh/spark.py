@@ -14,6 +14,8 @@ from typing import Any
 from pyspark import SparkContext
 from pyspark.sql import DataFrame, SparkSession
 
+from gradmesh_engine.compat.spark import has_jvm
+
 from ._client import Client, Location, Model
 from ._data import Data
 from ._errors import InvalidParametersError
@@ -40,7 +42,7 @@ def start(
     at least `executors` executors (default: `spark.executor.instances`, or else those that are running). Other keywords are flags of
     `mesh join` for the executors' nodes, such as `cpus=2`. Executors that Spark adds or replaces later get a node by themselves.
     """
-    if not hasattr(spark, "_jsc"):
+    if not has_jvm(spark):
         raise InvalidParametersError(
             "spark must be a classic SparkSession or a SparkContext; Spark Connect cannot start processes on executors"
         )

@@ -1,8 +1,7 @@
-"""The private names of transformers and PEFT with which a model is built in parts and saved. Neither is imported until a model needs it."""
+"""The private names of transformers and PEFT, and the patches of the Trainer. Neither library is imported until a model needs it."""
 
 import contextlib
 import importlib
-import os
 import re
 from collections.abc import Iterator
 from typing import Any
@@ -10,21 +9,12 @@ from typing import Any
 import torch
 from torch import nn
 
-_SERIAL_LOADING = "HF_DEACTIVATE_ASYNC_LOAD"
+from .patching import environment, replaced
 
 
-@contextlib.contextmanager
-def loading_in_one_thread() -> Iterator[None]:
+def loading_in_one_thread() -> contextlib.AbstractContextManager[None]:
     """Keeps `from_pretrained` from converting weights in a pool of threads."""
-    before = os.environ.get(_SERIAL_LOADING)
-    os.environ[_SERIAL_LOADING] = "1"
-    try:
-        yield
-    finally:
-        if before is None:
-            del os.environ[_SERIAL_LOADING]
-        else:
-            os.environ[_SERIAL_LOADING] = before
+    return environment(HF_DEACTIVATE_ASYNC_LOAD="1")
 
 
 def has_added_adapter(model: nn.Module) -> bool:
@@ -70,3 +60,41 @@ def _published_name(name: str, renamings: dict[str, str]) -> str:
             plain_pattern = re.sub(r"\(.*\)", "", pattern.removeprefix("^"))
             return re.sub(replacement, plain_pattern, name)
     return name
+
+
+# The Trainer
+
+
+def has_epoch_method(trainer_class: type) -> bool:
+    """Whether the Trainer runs each epoch in the method that gradmesh.hf overrides."""
+    return hasattr(trainer_class, "_run_epoch")
+
+
+def use_one_gpu(arguments: Any) -> None:
+    """The Trainer would use DataParallel on all GPUs that it sees, and multiply the batch size by their number."""
+    arguments._n_gpu = 1
+
+
+def set_loader_batch_size(trainer: Any, size: int) -> None:
+    trainer._train_batch_size = size
+
+
+def set_logged_step(trainer: Any, step: int) -> None:
+    """The next logged loss is the mean over the steps after this one."""
+    trainer._globalstep_last_logged = step
+
+
+def running_losses(trainer: Any) -> dict[str, Any]:
+    """Returns the step of the latest log, and the sums of the losses before and after it."""
+    return {"loggedStep": trainer._globalstep_last_logged, "losses": [trainer._total_loss_scalar, trainer._tr_loss.item()]}
+
+
+def load_running_losses(trainer: Any, state: dict[str, Any]) -> None:
+    set_logged_step(trainer, state["loggedStep"])
+    trainer._total_loss_scalar = state["losses"][0]
+    trainer._tr_loss.fill_(state["losses"][1])
+
+
+def replaying_predictions(trainer: Any, predictions: Iterator[Any]) -> contextlib.AbstractContextManager[None]:
+    """Gives the Trainer's evaluation predictions that have been computed and preprocessed already."""
+    return replaced(trainer, prediction_step=lambda *_, **__: next(predictions), preprocess_logits_for_metrics=None)

@@ -1,7 +1,6 @@
 """Takes back what a script has added to its running losses and counters during the trials of a check."""
 
 import contextlib
-import ctypes
 import numbers
 import sys
 import sysconfig
@@ -14,6 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from ..compat.interpreter import assign_variables
 from ..compat.torch import own_buffers, own_parameters, version_of
 
 _MAX_DEPTH = 6
@@ -55,16 +55,7 @@ class _Snapshot:
         if frame.f_locals is frame.f_globals:
             return
         before = self._counters_in(frame.f_locals, 0)
-
-        def restore() -> None:
-            variables = frame.f_locals
-            for name, value in before.items():
-                variables[name] = value
-            # Before Python 3.13, `f_locals` is only a copy.
-            if sys.version_info < (3, 13):
-                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
-
-        self._undo.append(restore)
+        self._undo.append(lambda: assign_variables(frame, before))
 
     def _add_mapping(self, mapping: MutableMapping[Any, Any], depth: int) -> None:
         before = self._counters_in(mapping, depth)

@@ -1,6 +1,5 @@
 """Runs a script as `python` would, and gives it its job."""
 
-import argparse
 import dataclasses
 import os
 import runpy
@@ -12,6 +11,7 @@ from typing import Any, NoReturn
 import torch
 
 from .. import verify
+from ..compat.interpreter import run_exit_handlers, silence_argument_errors
 from ..compat.torch import forbid_process_groups
 from ..compat.versions import PYTORCH
 from ..errors import IneligibleNodeError, PeerLostError, UsageError, logger
@@ -24,7 +24,6 @@ from ..node.protocol import Message, from_message
 from ..parts import building
 from .asynchronous_trainer import AsynchronousTrainer
 from .attached import Attached
-from .ending import run_exit_handlers
 from .files import ScriptFiles
 from .job import Job, positive
 from .mesh_trainer import MeshTrainer
@@ -192,7 +191,7 @@ def _run(process: _Process) -> None:
     path = os.path.join(settings.source, settings.file)
     sys.path[:0] = dict.fromkeys([os.path.dirname(path), settings.source])
     sys.argv = [path, *settings.script_args]
-    argparse.ArgumentParser.error = _exit_with_message  # type: ignore[method-assign, assignment]
+    silence_argument_errors()
     # A script that sets no seed must still build the same model on all trainers. A GPU gets its seed when it is first used.
     seed_generators(settings.seed, cuda=True)
     try:
@@ -203,11 +202,6 @@ def _run(process: _Process) -> None:
         if ending.code not in (None, 0):
             # Hydra exits while it handles the script's error, which says more than the exit code.
             raise (ending.__context__ or ending) from None
-
-
-def _exit_with_message(_parser: argparse.ArgumentParser, message: str) -> NoReturn:
-    """Replaces argparse's `error`, with which each trainer would print the usage and the message that the command prints anyway."""
-    sys.exit(message)
 
 
 def _silence_other_parts(part: Message | None) -> None:

@@ -1,0 +1,166 @@
+"""The private names of Lightning that its adapter uses, and the adapter's patches."""
+
+import functools
+import importlib
+import importlib.util
+import math
+import sys
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any
+
+from .patching import replaced
+
+# Lightning is published under two names, whose classes do not mix. The one that the script has imported takes precedence.
+_NAMES = ("lightning.pytorch", "pytorch_lightning")
+_INSTALLED = _NAMES[0] if importlib.util.find_spec("lightning") else _NAMES[1]
+lightning: Any = importlib.import_module(next((name for name in _NAMES if name in sys.modules), _INSTALLED))
+callbacks: Any = lightning.callbacks
+
+
+def imported(name: str) -> Any:
+    """Returns one of Lightning's modules."""
+    return importlib.import_module(f"{lightning.__name__}.{name}")
+
+
+def has_own_hook(value: Any, is_hook: Callable[[str], bool]) -> bool:
+    """Whether a module, a data module or a callback has a hook that is not Lightning's own."""
+    classes = [kind for kind in type(value).__mro__ if not kind.__module__.startswith((*_NAMES, "lightning", "torch."))]
+    return any(is_hook(name) and callable(item) for owner in (value, *classes) for name, item in vars(owner).items())
+
+
+# The loops
+
+
+def ending_epochs_with(trainer: Any, end_epoch: Callable[[Callable[[], None]], None]) -> AbstractContextManager[None]:
+    """Replaces the end of each epoch. `end_epoch` gets the function that runs Lightning's own hooks there."""
+    loop = trainer.fit_loop
+    return replaced(loop, on_advance_end=functools.partial(end_epoch, loop.on_advance_end))
+
+
+def continue_at(trainer: Any, epoch: int, step: int) -> None:
+    """Sets the counters of epochs and of optimizer steps."""
+    loop = trainer.fit_loop
+    _advance(loop.epoch_progress.current, epoch)
+    _advance(loop.epoch_progress.total, epoch)
+    _advance(loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total, step)
+    loop.epoch_loop._batches_that_stepped = step
+
+
+def skip_first_batches(trainer: Any, count: int) -> None:
+    """Sets the counters of batches if this process has had none yet, as it may start in the middle of an epoch."""
+    progress = trainer.fit_loop.epoch_loop.batch_progress
+    if progress.total.ready == 0:
+        _advance(progress.current, count)
+        _advance(progress.total, trainer.current_epoch * trainer.num_training_batches + count)
+        trainer.fit_loop._data_fetcher.fetched += count
+
+
+def _advance(tracker: Any, count: int) -> None:
+    """Sets all counters of one of Lightning's progress trackers."""
+    for name in vars(tracker):
+        setattr(tracker, name, count)
+
+
+def stops_early(trainer: Any) -> bool:
+    return bool(trainer.should_stop and trainer.fit_loop._can_stop_early)
+
+
+def is_accumulating(trainer: Any) -> bool:
+    return bool(trainer.fit_loop._should_accumulate())
+
+
+def training_loaders(trainer: Any) -> list[Any]:
+    return list(trainer.fit_loop._combined_loader.flattened)
+
+
+def to_device(strategy: Any, batch: Any) -> Any:
+    """Converts and moves a batch with the hooks that Lightning's loops would call."""
+    module = strategy.lightning_module
+    converted = strategy.precision_plugin.convert_input(batch)
+    return module._apply_batch_transfer_handler(module._on_before_batch_transfer(converted))
+
+
+def staying_in_hook(module: Any) -> AbstractContextManager[None]:
+    """Encloses calls of other hooks, after which `self.log` would no longer know the one that is running."""
+    return replaced(module, _current_fx_name=module._current_fx_name)
+
+
+# The callbacks
+
+
+def epochs_with_steps(trainer: Any, averagers: list[Any]) -> Any:
+    """Returns `max_epochs` without the epoch that StochasticWeightAveraging may add for the batch normalization."""
+    return min([trainer.max_epochs, *(getattr(callback, "_max_epochs", math.inf) for callback in averagers)])
+
+
+def averaging_schedulers(trainer: Any) -> list[Any]:
+    return [callback._swa_scheduler for callback in trainer.callbacks if isinstance(callback, callbacks.StochasticWeightAveraging)]
+
+
+def forget_saved_step(checkpoint_callback: Any) -> None:
+    """The callback would save nothing for a step that has a checkpoint already."""
+    checkpoint_callback._last_global_step_saved = -1
+
+
+def callback_state(callback: Any) -> dict[str, Any]:
+    """Returns a callback's `state_dict`, and what that lacks to continue in the middle of a run."""
+    state = dict(callback.state_dict())
+    if isinstance(callback, callbacks.ModelCheckpoint):
+        state["_saved"] = (callback._last_global_step_saved, callback._last_checkpoint_saved, callback._defer_save_until_validation)
+    if isinstance(callback, callbacks.WeightAveraging):
+        state["_average"] = (callback._average_model.state_dict(), callback._latest_update_epoch)
+    return state
+
+
+def load_callback_state(callback: Any, state: dict[str, Any]) -> None:
+    if isinstance(callback, callbacks.ModelCheckpoint):
+        # This trainer has chosen a new folder, since that of the job exists already.
+        callback.dirpath, callback.current_score = state["dirpath"], state["current_score"]
+        callback._last_global_step_saved, callback._last_checkpoint_saved, callback._defer_save_until_validation = state.pop("_saved")
+    if isinstance(callback, callbacks.WeightAveraging):
+        average, callback._latest_update_epoch = state.pop("_average")
+        callback._average_model.load_state_dict(average)
+    callback.load_state_dict(state)
+
+
+# The loggers
+
+
+def set_rank(is_main: bool) -> None:
+    """Loggers, and whatever else has `rank_zero_only`, work only in a process whose rank is 0."""
+    imported("utilities.rank_zero").rank_zero_only.rank = int(not is_main)
+
+
+def redirecting_log(module: Any, log: Callable[..., None]) -> AbstractContextManager[None]:
+    """Replaces a module's `self.log`."""
+    return replaced(module, log=log)
+
+
+def redirecting_metrics(logger: Any, log_metrics: Callable[..., None]) -> AbstractContextManager[None]:
+    """Replaces a logger's method with a function that also gets the logger."""
+    return replaced(logger, log_metrics=functools.partial(log_metrics, logger))
+
+
+def log_hyperparameters(trainer: Any) -> None:
+    imported("loggers.utilities")._log_hyperparams(trainer)
+
+
+def logger_location(logger: Any) -> dict[str, Any]:
+    """Returns the attributes that say where a logger writes its files."""
+    folders = {name: vars(logger)[name] for name in ("_root_dir", "_save_dir") if name in vars(logger)}
+    return folders | {"_version": logger.version}
+
+
+def move_logger(logger: Any, location: dict[str, Any]) -> None:
+    vars(logger).update(location, _experiment=None)
+
+
+def append_to_csv(logger: Any, columns: list[str]) -> None:
+    """Opens a CSVLogger's writer, which would otherwise delete the existing file."""
+    with replaced(imported("loggers.csv_logs").ExperimentWriter, _check_log_dir_exists=lambda _writer: None):
+        logger.experiment.metrics_keys = columns
+
+
+def metric_prefix(logger: Any) -> str:
+    return f"{logger._prefix}{logger.LOGGER_JOIN_CHAR}" if logger._prefix else ""
