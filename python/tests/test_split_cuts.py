@@ -88,11 +88,11 @@ class Cuts(unittest.TestCase):
             for name, parameter in model.named_parameters():
                 if index in users[name]:
                     replace_data(parameter, initial.read(name))
-            received = None if output is None else output.detach().requires_grad_()
-            if received is not None:
-                received.parcel = output.parcel
-                links.append((output, received))
-            output = Section(model, plan, index, torch.device("cpu")).run(partial(seeded, loss, model, 9), received)
+            if output is not None:
+                sent = output.tensors[0]
+                output.tensors[0] = sent.detach().requires_grad_()
+                links.append((sent, output.tensors[0]))
+            output = Section(model, plan, index, torch.device("cpu")).run(partial(seeded, loss, model, 9), output)
             models.append(model)
         output.backward()
         for sent, received in reversed(links):

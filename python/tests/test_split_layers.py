@@ -10,8 +10,8 @@ from torch.testing import assert_close
 
 from gradmesh_engine.errors import UsageError
 from gradmesh_engine.parts.fsdp import ShardDriver
-from gradmesh_engine.parts.link import Link, Parcel, set_parcel
-from gradmesh_engine.parts.schedule import Schedule
+from gradmesh_engine.parts.link import Link, Packet
+from gradmesh_engine.parts.schedule import FileSchedule
 from gradmesh_engine.parts.split import sharded_pieces
 
 _VALUES = torch.randn(16, 2, 5, generator=torch.Generator().manual_seed(0))
@@ -216,11 +216,10 @@ def test_the_schedule_takes_micro_batches_of_any_number_and_shape_and_alternates
 
         def forward(inputs, received):
             passes.append("F")
-            output = layer(inputs if received is None else received)
-            set_parcel(output, Parcel({"needsGradient": True}))
-            return output.square().sum() if peers.index == 2 else output
+            output = layer(inputs if received is None else received.tensors[0])
+            return output.square().sum() if peers.index == 2 else Packet({"needsGradient": True}, [output])
 
-        schedule = Schedule(Link(peers, torch.device("cpu")), peers.index, peers.count, torch.device("cpu"))
+        schedule = FileSchedule(Link(peers, torch.device("cpu")), peers.index, peers.count, torch.device("cpu"))
         for batch in batches:
             for training in (False, True):
                 passes.clear()

@@ -16,8 +16,8 @@ from ..errors import UsageError
 from ..node.channel import Message
 from ..parts.cuts import decode_plan, holders_of, plan_stages
 from ..parts.deferred import replace_data
-from ..parts.link import Link
-from ..parts.schedule import Schedule
+from ..parts.link import Link, Packet
+from ..parts.schedule import FileSchedule
 from ..parts.section import Section
 from ..parts.split import Peers, Piece, Split, StepGradients
 from ..parts.tied import TiedParameters
@@ -86,7 +86,7 @@ class Stages(Split):
         self._foreign_buffers = [names[index] for index in plan.written if users[names[index]][0] != peers.index]
         self._micro_batches = _micro_batches(runner, peers.count) if plan.divides else 1
         self._link = Link(peers, runner.device)
-        self._schedule = Schedule(self._link, peers.index, peers.count, runner.device)
+        self._schedule = FileSchedule(self._link, peers.index, peers.count, runner.device)
         self._section: Section | None = None
         # Whether the stages have computed some of the current step's pieces, and what the tied parameters were last lent for.
         self._is_in_step = False
@@ -154,11 +154,13 @@ class Stages(Split):
         self._schedule.run([partial(self._forward, compute, results, training) for compute in computations], training)
         return results
 
-    def _forward(self, compute: Callable[[], Result], results: list[Result], training: bool, received: torch.Tensor | None) -> torch.Tensor:
+    def _forward(
+        self, compute: Callable[[], Result], results: list[Result], training: bool, received: Packet | None
+    ) -> Packet | torch.Tensor:
         """Returns a micro-batch's activations. The last stage adds to `results`, and returns the loss."""
         assert self._section is not None
         output = self._section.run(compute, received)
-        if isinstance(output, torch.Tensor):
+        if isinstance(output, Packet):
             return output
         # The scores of a language model are among the largest tensors of a step.
         keeps_scores = not training and self.runner.program.defines("compute_metrics")

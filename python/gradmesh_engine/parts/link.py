@@ -9,7 +9,7 @@ import ctypes
 import json
 import struct
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 import torch
@@ -24,19 +24,11 @@ _STREAMED_VALUES = 1_000_000
 
 
 @dataclass
-class Parcel:
-    note: Message
-    tensors: Sequence[torch.Tensor] = ()
+class Packet:
+    """A message between two stages. Its header travels as JSON."""
 
-
-def parcel_of(tensor: torch.Tensor) -> Parcel:
-    """Returns what travels with a tensor between stages."""
-    parcel: Parcel = vars(tensor).get("parcel", Parcel({}))
-    return parcel
-
-
-def set_parcel(tensor: torch.Tensor, parcel: Parcel) -> None:
-    vars(tensor)["parcel"] = parcel
+    header: Message
+    tensors: list[torch.Tensor]
 
 
 def describe_tensor(tensor: torch.Tensor) -> Message:
@@ -52,10 +44,10 @@ class Link:
         self._pins = has_streams(device)
         self._waited_seconds = 0.0
 
-    def send(self, stage: int, parcel: Parcel, wait: bool = False) -> None:
+    def send(self, stage: int, packet: Packet, wait: bool = False) -> None:
         """Queues a message in the trainer. With `wait`, it keeps pace with the receiver instead, which saves the memory for that."""
-        tensors = _on_host([tensor.detach() for tensor in parcel.tensors])
-        head = json.dumps({"note": parcel.note, "tensors": [describe_tensor(tensor) for tensor in tensors]}).encode()
+        tensors = _on_host([tensor.detach() for tensor in packet.tensors])
+        head = json.dumps({"note": packet.header, "tensors": [describe_tensor(tensor) for tensor in tensors]}).encode()
         piece = bytearray(_LENGTH.pack(len(head)) + head)
         with self.waiting():
             for rest in map(_memory_of, tensors):
@@ -68,7 +60,7 @@ class Link:
                     rest = rest[room:]
             self._peers.send(stage, piece, wait)
 
-    def receive(self, stage: int) -> Parcel:
+    def receive(self, stage: int) -> Packet:
         """Returns the next message of a stage, with its tensors on the host."""
         with self.waiting():
             piece = memoryview(self._peers.receive(stage))
@@ -83,18 +75,18 @@ class Link:
                     count = min(len(rest), len(piece))
                     rest[:count] = piece[:count]
                     rest, piece = rest[count:], piece[count:]
-        return Parcel(head["note"], tensors)
+        return Packet(head["note"], tensors)
 
     def stream(self, stage: int, tensor: torch.Tensor | None) -> None:
         """Sends a tensor of any size at the pace of `streamed`, so that no process holds a second copy of it."""
         pieces = [] if tensor is None else tensor.detach().flatten().split(_STREAMED_VALUES)
-        self.send(stage, Parcel({"pieces": len(pieces)}))
+        self.send(stage, Packet({"pieces": len(pieces)}, []))
         for piece in pieces:
-            self.send(stage, Parcel({}, [piece]), wait=True)
+            self.send(stage, Packet({}, [piece]), wait=True)
 
     def streamed(self, stage: int) -> Iterator[tuple[slice, torch.Tensor]]:
         """Yields the ranges of the flattened tensor with their values."""
-        for index in range(self.receive(stage).note["pieces"]):
+        for index in range(self.receive(stage).header["pieces"]):
             yield slice(index * _STREAMED_VALUES, (index + 1) * _STREAMED_VALUES), self.receive(stage).tensors[0]
 
     def take_waited_ms(self) -> float:

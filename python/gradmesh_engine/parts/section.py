@@ -22,7 +22,7 @@ from ..node.channel import bytes_of
 from .calls import Arguments, Place, constant_like, intercept, outline_of, placeholder_of, places_in, with_values
 from .cuts import Entry, Plan
 from .deferred import replace_data
-from .link import Parcel, describe_tensor, parcel_of, set_parcel
+from .link import Packet, describe_tensor
 from .trace import named_state
 
 _T = TypeVar("_T")
@@ -35,7 +35,7 @@ class _Finished(BaseException):
 
 @dataclass
 class _Pass:
-    received: torch.Tensor | None
+    received: Packet | None
     # The layer whose arguments have been received, until the pass has reached it.
     awaited: str | None = None
     # The name and the outline of the output for each call of a layer so far, including those of earlier stages.
@@ -48,15 +48,14 @@ class _Pass:
     unseen_buffers: list[tuple[torch.Tensor, torch.Tensor]] = field(default_factory=list)
     skipped: int = 0
     is_in_layer: bool = False
-    output: torch.Tensor | None = None
+    output: Packet | None = None
 
 
 class Section:
-    """Activations enter and leave it as one flat tensor, whose parcel has all else that the next stage needs."""
+    """Activations enter and leave it as the flat first tensor of a packet, which also has all else that the next stage needs."""
 
     def __init__(self, model: nn.Module, plan: Plan, index: int, device: torch.device) -> None:
         self._model, self._device, self._index = model, device, index
-        self._start = plan.stages[index].start
         self._next_start = plan.stages[index + 1].start if index + 1 < len(plan.stages) else None
         starts = {stage.start: Entry(at, stage.crossing, is_bypassed=False) for at, stage in enumerate(plan.stages) if at > 0}
         entries = plan.entries | starts
@@ -76,7 +75,7 @@ class Section:
         for name in {*plan.skippable, *entries}:
             intercept(model.get_submodule(name), name, self._call)
 
-    def run(self, forward: Callable[[], _T], received: torch.Tensor | None) -> _T | torch.Tensor:
+    def run(self, forward: Callable[[], _T], received: Packet | None) -> _T | Packet:
         """Returns the activations for the next stage. The last stage returns the result of `forward`."""
         self._pass = current = self._begin_pass(received)
         try:
@@ -95,13 +94,13 @@ class Section:
             )
         return result
 
-    def _begin_pass(self, received: torch.Tensor | None) -> _Pass:
+    def _begin_pass(self, received: Packet | None) -> _Pass:
         current = _Pass(received)
         if received is not None:
-            note = parcel_of(received).note
-            current.awaited = note.get("layer", self._start)
-            current.calls = [(name, outline) for name, outline in note["calls"]]
-            current.random_states = dict(note.get("randomStates", {}))
+            header = received.header
+            current.awaited = header["layer"]
+            current.calls = [(name, outline) for name, outline in header["calls"]]
+            current.random_states = dict(header["randomStates"])
             buffers = [self._model.get_buffer(name) for name in self._unseen_buffers]
             current.unseen_buffers = [(buffer, buffer.clone()) for buffer in buffers]
         return current
@@ -150,7 +149,7 @@ class Section:
             torch.set_rng_state(torch.frombuffer(bytearray(base64.b64decode(state)), dtype=torch.uint8))
         return placeholder_of(current.calls[current.skipped - 1][1], self._device)
 
-    def _pack(self, name: str, arguments: Arguments, current: _Pass) -> torch.Tensor:
+    def _pack(self, name: str, arguments: Arguments, current: _Pass) -> Packet:
         entry = self._exits[name]
         if entry.is_bypassed and current.calls:
             raise UsageError(
@@ -161,7 +160,7 @@ class Section:
         floats = {place: tensor for place, tensor in tensors.items() if tensor.is_floating_point()}
         others = {place: tensor for place, tensor in tensors.items() if place not in floats}
         packed = self._concatenate(list(floats.values()))
-        note = {
+        header = {
             "layer": name,
             "calls": current.calls,
             "randomStates": current.random_states,
@@ -173,32 +172,31 @@ class Section:
         generators = [torch.get_rng_state()]
         if self._device.type == "cuda":
             generators.append(torch.cuda.get_rng_state(self._device))
-        set_parcel(packed, Parcel(note, [*others.values(), *generators]))
-        return packed
+        return Packet(header, [packed, *others.values(), *generators])
 
     def _concatenate(self, tensors: list[torch.Tensor]) -> torch.Tensor:
         if not tensors:
             return torch.zeros(0, device=self._device)
         dtype = functools.reduce(torch.promote_types, (tensor.dtype for tensor in tensors))
         flat = [tensor.flatten().to(dtype) for tensor in tensors]
-        # The view is a new tensor, which can carry a parcel.
-        return flat[0].view(-1) if len(flat) == 1 else torch.cat(flat)
+        return flat[0] if len(flat) == 1 else torch.cat(flat)
 
     def _unpack(self, current: _Pass) -> dict[Place, torch.Tensor]:
-        received = current.received
-        assert received is not None
-        note, tensors = parcel_of(received).note, parcel_of(received).tensors
+        assert current.received is not None
+        header = current.received.header
+        received, *tensors = current.received.tensors
         if current.skipped < len(current.calls):
             raise UsageError(f"stage {self._index + 1} did not reach '{current.calls[current.skipped][0]}'; {_SAME_ORDER}")
         values = {
-            (key, index): tensor.to(self._device, non_blocking=True) for (key, index), tensor in zip(note["others"], tensors, strict=False)
+            (key, index): tensor.to(self._device, non_blocking=True)
+            for (key, index), tensor in zip(header["others"], tensors, strict=False)
         }
-        shapes = [torch.Size(entry["shape"]) for _, entry in note["floats"]]
-        flat = received if note["needsGradient"] else received.detach()
+        shapes = [torch.Size(entry["shape"]) for _, entry in header["floats"]]
+        flat = received if header["needsGradient"] else received.detach()
         pieces = flat.split([shape.numel() for shape in shapes]) if len(shapes) > 1 else [flat] * len(shapes)
-        for ((key, index), entry), piece in zip(note["floats"], pieces, strict=True):
+        for ((key, index), entry), piece in zip(header["floats"], pieces, strict=True):
             values[key, index] = piece.view(entry["shape"]).to(getattr(torch, entry["dtype"]))
-        host, *device = tensors[len(note["others"]) :]
+        host, *device = tensors[len(header["others"]) :]
         torch.set_rng_state(host)
         if self._device.type == "cuda" and device:
             torch.cuda.set_rng_state(device[0], self._device)

@@ -5,9 +5,9 @@ the next micro-batch, and their backward passes follow in the order of the 1F1B 
 """
 
 import contextlib
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -15,9 +15,11 @@ from torch import nn
 
 from ..compat.torch_tensors import TreeSpec, tree_flatten, tree_leaves, tree_unflatten
 from ..errors import AbortedError, PeerLostError, UsageError
+from ..node.channel import Message
 from ..parts.calls import Arguments, constant_like
 from ..parts.cuts import Plan
-from ..parts.link import Link, Parcel, parcel_of, set_parcel
+from ..parts.link import Link, Packet
+from ..parts.schedule import Schedule
 from ..parts.section import Section
 from ..parts.split import Peers
 from ..parts.tied import TiedParameters
@@ -26,14 +28,6 @@ from ..parts.trace import SkippedProducts
 # The number of shapes of inputs for which the form of the output is remembered.
 _MAX_SKETCHES = 4096
 _PLAIN = (bool, int, float, str, type(None))
-
-
-@dataclass
-class _Pass:
-    """The activations that a forward pass has received and sent. The first stage receives none, and the last one sends none."""
-
-    received: torch.Tensor | None
-    sent: torch.Tensor | None
 
 
 class StagedCalls:
@@ -47,9 +41,8 @@ class StagedCalls:
         self.lent_for: object = None
         self._borrowed_sums: dict[nn.Parameter, torch.Tensor] = {}
         self._sketches: OrderedDict[str, tuple[list[Any], TreeSpec]] = OrderedDict()
-        # The passes of the micro-batch that the script is computing, and those of the ones that wait for their backward pass.
-        self._passes: list[_Pass] | None = None
-        self._unfinished: deque[list[_Pass]] = deque()
+        self._schedule = Schedule(link, peers.index, peers.count, device, self._drop_placeholder_gradients, self._take_gradients)
+        self._is_in_micro_batch = False
         # The mean loss and the weight of each micro-batch that has been finished since the last one ended.
         self._finished: list[tuple[float, float]] = []
         # Whether the generation has ended during the current micro-batch, which the script then finishes with placeholders.
@@ -58,7 +51,7 @@ class StagedCalls:
     def call(self, proceed: Callable[[Arguments], Any], arguments: Arguments) -> Any:
         if any(type(leaf).__name__.endswith("Cache") for leaf in tree_leaves(arguments)):
             raise UsageError("with --pipeline, no stage has the whole cache of keys and values; pass use_cache=False to generate()")
-        is_training = self._passes is not None and torch.is_grad_enabled()
+        is_training = self._is_in_micro_batch and torch.is_grad_enabled()
         try:
             if not self.is_interrupted:
                 output = self._forward(proceed, arguments, is_training)
@@ -67,7 +60,7 @@ class StagedCalls:
                 if self._index == self._last:
                     return output
         except AbortedError:
-            if self._passes is None:
+            if not self._is_in_micro_batch:
                 raise PeerLostError from None
             self.is_interrupted = True
         leaves, structure = self._sketch(proceed, arguments)
@@ -75,19 +68,17 @@ class StagedCalls:
 
     def begin_micro_batch(self, add_gradients: Callable[[float], None]) -> None:
         """`add_gradients` takes the gradients of one micro-batch from this stage's parameters, and gets that micro-batch's weight."""
-        self._passes, self._add_gradients = [], add_gradients
+        self._is_in_micro_batch = True
+        self._add_gradients = add_gradients
 
     def end_micro_batch(self, loss: float, weight: float, is_last: bool) -> list[tuple[float, float]]:
         """Returns the loss and the weight of the micro-batches that this stage has finished. With `is_last`, none remains unfinished."""
-        passes, self._passes = self._passes, None
-        assert passes is not None
+        self._is_in_micro_batch = False
         if self.is_interrupted:
             raise AbortedError
-        if self._index == self._last:
-            self._finish(passes, loss, weight)
-        else:
-            self._unfinished.append(passes)
-            self._backward(remaining=0 if is_last else self._last - self._index)
+        self._schedule.end_micro_batch({"loss": loss, "weight": weight})
+        if is_last:
+            self._schedule.flush()
         finished, self._finished = self._finished, []
         return finished
 
@@ -99,9 +90,11 @@ class StagedCalls:
 
     def reset(self) -> None:
         """Forgets the current step, and what other stages have been sent."""
-        self._passes, self.is_interrupted, self.lent_for = None, False, None
-        for collection in (self._unfinished, self._finished, self._borrowed_sums):
-            collection.clear()
+        self._is_in_micro_batch = self.is_interrupted = False
+        self.lent_for = None
+        self._schedule.reset()
+        self._finished.clear()
+        self._borrowed_sums.clear()
         self.tied.forget_gradients()
         self.tied.forget_lent()
 
@@ -109,46 +102,29 @@ class StagedCalls:
         versions = self.tied.versions()
         self.tied.lend(have_changed=versions != self.lent_for)
         self.lent_for = versions
-        received, checksum = None, _checksum(arguments)
-        if self._index > 0:
-            parcel = self._link.receive(self._index - 1)
-            if parcel.note["checksum"] != checksum:
+        checksum = _checksum(arguments)
+
+        def run_section(received: Packet | None) -> Any:
+            if received is not None and received.header["checksum"] != checksum:
                 raise UsageError(
                     "the stages call the model with different inputs; with --pipeline, only the last stage gets its output within a "
                     "micro-batch, unless the call is under torch.no_grad()"
                 )
-            received = parcel.tensors[0].to(self._device, non_blocking=True).requires_grad_(parcel.note["needsGradient"])
-            set_parcel(received, Parcel(parcel.note, parcel.tensors[1:]))
-        with torch.set_grad_enabled(is_training):
-            output = self._section.run(lambda: proceed(arguments), received)
-        sent = None if self._index == self._last else output
-        if sent is not None:
-            parcel = parcel_of(sent)
-            self._link.send(self._index + 1, Parcel(parcel.note | {"checksum": checksum}, [sent, *parcel.tensors]))
-        if is_training and self._passes is not None:
-            self._passes.append(_Pass(received, sent))
-        return output
+            with torch.set_grad_enabled(is_training):
+                output = self._section.run(partial(proceed, arguments), received)
+            if isinstance(output, Packet):
+                output.header["checksum"] = checksum
+            return output
 
-    def _backward(self, remaining: int) -> None:
-        while len(self._unfinished) > remaining:
-            passes, parcel = self._unfinished.popleft(), self._link.receive(self._index + 1)
-            if len(parcel.note["hasGradient"]) != len(passes):
-                raise UsageError("the stages call the model a different number of times; with --pipeline, that cannot depend on its output")
-            flagged = zip(passes, parcel.note["hasGradient"], strict=True)
-            outputs = [one.sent for one, has_gradient in flagged if has_gradient and one.sent is not None]
-            # The script's loss may use these parameters, and has then given them gradients that it has computed from placeholders.
-            for tensor in self._unseen:
-                tensor.grad = None
-            with torch.autocast(self._device.type, enabled=False):
-                torch.autograd.backward(outputs, [gradient.to(self._device, non_blocking=True) for gradient in parcel.tensors])
-            self._finish(passes, parcel.note["loss"], parcel.note["weight"])
+        return self._schedule.forward(run_section, is_training)
 
-    def _finish(self, passes: list[_Pass], loss: float, weight: float) -> None:
-        """Follows this stage's backward pass of a micro-batch. One without labels may have gradients of NaN."""
-        if self._index > 0:
-            gradients = [one.received.grad if one.received is not None and weight > 0 else None for one in passes]
-            note = {"loss": loss, "weight": weight, "hasGradient": [gradient is not None for gradient in gradients]}
-            self._link.send(self._index - 1, Parcel(note, [gradient for gradient in gradients if gradient is not None]))
+    def _drop_placeholder_gradients(self) -> None:
+        """The script's loss may use these parameters, and has then given them gradients that it has computed from placeholders."""
+        for tensor in self._unseen:
+            tensor.grad = None
+
+    def _take_gradients(self, outcome: Message) -> None:
+        weight = outcome["weight"]
         self._add_gradients(weight)
         for parameter in self.tied.borrowed:
             gradient, parameter.grad = parameter.grad, None
@@ -156,24 +132,24 @@ class StagedCalls:
                 self._borrowed_sums[parameter].add_(gradient, alpha=weight)
             elif gradient is not None and weight > 0:
                 self._borrowed_sums[parameter] = gradient.to_dense().float().mul_(weight)
-        self._finished.append((loss, weight))
+        self._finished.append((outcome["loss"], weight))
 
     def _share(self, output: Any, proceed: Callable[[Arguments], Any], arguments: Arguments) -> Any:
         """Gives all stages the last one's output and random state. Objects such as a cache become None, because it has only a part."""
         if self._index == self._last:
             leaves, structure = tree_flatten(output)
             tensors = [leaf for leaf in leaves if isinstance(leaf, torch.Tensor)]
-            note = {"leaves": [{} if isinstance(leaf, torch.Tensor) else _plain(leaf) for leaf in leaves]}
+            header = {"leaves": [{} if isinstance(leaf, torch.Tensor) else _plain(leaf) for leaf in leaves]}
             for stage in range(self._last):
-                self._link.send(stage, Parcel(note, [torch.get_rng_state(), *tensors]))
+                self._link.send(stage, Packet(header, [torch.get_rng_state(), *tensors]))
         else:
             # The gradients of earlier micro-batches may be ahead of the output.
-            self._backward(remaining=0)
-            structure, parcel = self._sketch(proceed, arguments)[1], self._link.receive(self._last)
-            note, tensors = parcel.note, [tensor.to(self._device, non_blocking=True) for tensor in parcel.tensors[1:]]
-            torch.set_rng_state(parcel.tensors[0])
+            self._schedule.flush()
+            structure, packet = self._sketch(proceed, arguments)[1], self._link.receive(self._last)
+            header, tensors = packet.header, [tensor.to(self._device, non_blocking=True) for tensor in packet.tensors[1:]]
+            torch.set_rng_state(packet.tensors[0])
         remaining = iter(tensors)
-        return tree_unflatten([next(remaining) if leaf == {} else leaf for leaf in note["leaves"]], structure)
+        return tree_unflatten([next(remaining) if leaf == {} else leaf for leaf in header["leaves"]], structure)
 
     def _sketch(self, proceed: Callable[[Arguments], Any], arguments: Arguments) -> tuple[list[Any], TreeSpec]:
         """Returns the form of the model's output without asking another stage. Its tensors are on the meta device."""

@@ -12,7 +12,7 @@ from gradmesh_engine.devices.digest import digest_of
 from gradmesh_engine.devices.transfers import Transfers, Upload
 from gradmesh_engine.node.protocol import Group
 from gradmesh_engine.parts.fsdp import ShardDriver
-from gradmesh_engine.parts.link import Link, Parcel
+from gradmesh_engine.parts.link import Link, Packet
 from gradmesh_engine.parts.proposals import Proposals
 from gradmesh_engine.parts.split import sharded_pieces
 
@@ -57,7 +57,7 @@ def copy_and_hash():
     digest_of([own, own.bfloat16()])
     sent = []
     link = Link(types.SimpleNamespace(send=lambda _, data, _wait: sent.append(bytes(data)), receive=lambda _: sent.pop()), DEVICE)
-    link.send(1, Parcel({}, [own]))
+    link.send(1, Packet({}, [own]))
     link.receive(1).tensors[0].to(DEVICE, non_blocking=True)
 
 
