@@ -109,9 +109,10 @@ def test_mark_stepped_silences_the_warning_about_the_order():
 
 
 @pytest.mark.parametrize("is_reentrant", [False, True])
-def test_is_reentrant_checkpoint_tells_the_two_kinds_apart(is_reentrant):
-    output = checkpoint(torch.sin, torch.ones(1, requires_grad=True), use_reentrant=is_reentrant)
-    assert compat.is_reentrant_checkpoint(output.grad_fn) == is_reentrant
+def test_reached_leaves_are_those_that_get_a_gradient_unless_a_reentrant_checkpoint_hides_them(is_reentrant):
+    used, detached = (torch.ones(1, requires_grad=True) for _ in range(2))
+    output = checkpoint(torch.sin, used * detached.detach(), use_reentrant=is_reentrant)
+    assert compat.reached_leaves(output) == (None if is_reentrant else {used})
 
 
 def test_argument_names_are_the_operators_keywords():

@@ -73,9 +73,19 @@ def mark_stepped(optimizer: torch.optim.Optimizer) -> None:
     optimizer._opt_called = True  # type: ignore[attr-defined]
 
 
-def is_reentrant_checkpoint(node: object) -> bool:
-    """Whether a node of autograd's graph runs a backward pass of its own."""
-    return type(node).__name__ == "CheckpointFunctionBackward"
+def reached_leaves(loss: torch.Tensor) -> set[torch.Tensor] | None:
+    """Returns the tensors that a backward pass will give a gradient, each once, or None if the graph does not show that."""
+    nodes = [loss.grad_fn]
+    seen = set()
+    while nodes:
+        node = nodes.pop()
+        # Reentrant checkpointing runs a backward pass of its own.
+        if type(node).__name__ == "CheckpointFunctionBackward":
+            return None
+        if node is not None and node not in seen:
+            seen.add(node)
+            nodes += [following for following, _ in node.next_functions]
+    return {node.variable for node in seen if type(node).__name__ == "AccumulateGrad"}  # type: ignore[attr-defined]
 
 
 def argument_names(operator: Any) -> list[str]:

@@ -117,7 +117,7 @@ class DeviceGroup:
         """The running statistics come last, because a script has them only when its step ends."""
         if len(self._bounds) == 2:
             return None
-        return [*zip(self._bounds[1:], self._bounds, strict=False), (self._bounds[0], len(self._arrays()[0]))]
+        return [*zip(self._bounds[1:], self._bounds, strict=False), (self._bounds[0], len(self._arrays()[1]))]
 
     def _start_thread(self) -> list[str]:
         """Starts the thread that sums buckets during a step, unless it runs. Returns the paths of the trainer's ends of its pipes."""

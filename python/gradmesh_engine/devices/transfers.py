@@ -73,7 +73,7 @@ class Transfers:
 
     def __init__(self, device: torch.device, warn: Callable[[str], None]) -> None:
         self.copied = {"toDevice": 0, "fromDevice": 0}
-        self._device, self._warn = device, warn
+        self.device, self._warn = device, warn
         self._stream = torch.cuda.Stream(device) if has_streams(device) else None
         self._waiter = ThreadPoolExecutor(1, "gradmesh-downloads")
         self._downloads: list[Future[None]] = []
@@ -101,7 +101,7 @@ class Transfers:
             return
         # CUDA reports the error again after the next launch, which must not be one of the module's.
         with contextlib.suppress(RuntimeError):
-            torch.ones(1, device=self._device)
+            torch.ones(1, device=self.device)
         self._refused.add(arena)
         self._warn(f"{part.nbytes} bytes of host memory could not be pinned (CUDA error {error}), so copies to and from the GPU are slower")
 
@@ -131,7 +131,7 @@ class Transfers:
     def note_writer(self) -> None:
         """Makes later downloads wait for the current stream. A module may compute some of its gradients on streams of its own."""
         if self._stream is not None:
-            self._writers.add(torch.cuda.current_stream(self._device))
+            self._writers.add(torch.cuda.current_stream(self.device))
 
     def download(self, target: torch.Tensor, source: torch.Tensor, then: Callable[[], None]) -> None:
         """Copies `source` as the kernels launched so far leave it, and calls `then`. Such calls keep their order, in any thread."""
@@ -141,6 +141,13 @@ class Transfers:
     def after_kernels(self, then: Callable[[], None]) -> None:
         """Like `download`, but copies nothing."""
         self._start([], then)
+
+    def after_downloads(self, then: Callable[[], None]) -> None:
+        """Calls `then` in order with the earlier calls, without waiting for later kernels."""
+        if self._downloads:
+            self._downloads.append(self._waiter.submit(then))
+        else:
+            then()
 
     def read(self, scalars: Sequence[torch.Tensor], then: Callable[[list[float]], None]) -> None:
         """Like `download`, but passes the values of a few scalars to `then`."""

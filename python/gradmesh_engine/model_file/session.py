@@ -10,7 +10,6 @@ from ..parts.sizes import LargeModuleError, limiting_parameters
 from ..parts.streaming import stream_for_inference
 from .runner import Runner
 from .split_checking import SplitCheck
-from .split_training import PartTraining
 from .training import Training
 
 
@@ -43,9 +42,23 @@ class Session:
                 self._streaming = stream_for_inference(runner.model, runner.initial, runner.device, settings)
             runner.model.to(runner.device)
             return {"notes": runner.notes, **({} if runner.data is None else {"data": runner.describe_data(training=False)})}
-        kind = Training if runner.initial is None else PartTraining if "part" in settings else SplitCheck
-        self._training = kind(runner, settings, self._channel)
+        self._training = _training_class(settings)(runner, settings, self._channel)
         description = self._training.describe(trial=settings["mode"] == "check")
         # The garbage collector would otherwise keep visiting the million objects of the imported libraries.
         gc.freeze()
         return {**description, "pid": os.getpid(), "pipes": Channel.serve_in_thread(self)}
+
+
+def _training_class(settings: Message) -> type[Training]:
+    if "split" not in settings:
+        return Training
+    if "part" not in settings:
+        return SplitCheck
+    # Each of these modules takes a second to import.
+    if settings["part"]["split"] == "pipeline":
+        from .stages import PipelineTraining
+
+        return PipelineTraining
+    from .sharded import ShardedTraining
+
+    return ShardedTraining

@@ -5,58 +5,62 @@ import math
 import torch
 
 from ..node.channel import Message
+from ..node.protocol import Evaluate, Join, Step
 from ..parts.fsdp import ShardDriver
-from ..parts.split import Peers, Piece, Split, StepGradients, sharded_pieces
+from ..parts.split import Piece, sharded_pieces
 from .objective import Result
 from .runner import Runner
+from .split_training import PartTraining
 
 
-class Sharded(Split):
-    divides_batch = True
+class ShardedTraining(PartTraining):
+    _divides_batch = True
 
-    def __init__(self, runner: Runner, settings: Message, peers: Peers) -> None:
-        super().__init__(runner, settings, peers)
-        self.pieces = sharded_pieces(runner.model, peers.index, peers.count)
-        self._driver = ShardDriver(peers, runner.device, self._add_gradient)
+    def _split(self, runner: Runner) -> list[Piece]:
+        self._driver = ShardDriver(self._peers, runner.device, self._add_gradient)
         self._is_sharded = False
-        self._gradients: StepGradients | None = None
+        return sharded_pieces(runner.model, self._peers.index, self._peers.count)
 
-    def hold(self, values: dict[str, torch.Tensor]) -> None:
+    def _hook_gradients(self) -> None:
+        """The driver passes them to `_add_gradient`, once the parts have summed them."""
+
+    def _hold(self, values: dict[str, torch.Tensor]) -> None:
         if not self._is_sharded:
             self._is_sharded = True
-            self._driver.shard(self.runner.model, self.pieces, lambda piece: values[piece.name], keeps_root=True)
+            self._driver.shard(self._runner.model, self._pieces, lambda piece: values[piece.name], keeps_root=True)
             return
-        for piece in self.pieces:
+        for piece in self._pieces:
             if piece.name in values:
                 self._driver.hold(piece, values[piece.name])
 
-    def join(self, request: Message) -> None:
-        self._driver.join(request)
+    def join(self, request: Join) -> Message:
+        self._driver.join(request.message)
+        return {}
 
-    def step(self, batch: Message, gradients: StepGradients) -> list[Result]:
-        self._gradients = gradients
-        used_before = set(gradients.used)
+    def _forward_backward_part(self, request: Step) -> list[Result]:
+        used_before = set(self._sum.used)
         self._driver.group.check()
         with self._driver.group.computing():
-            results = self._compute(batch, training=True)
+            results = self._compute(request.batch, training=True)
             for result in results:
                 # The scores of a language model are among the largest tensors of a step.
                 result.scores = None
                 # This part's samples may have no labels, or may pass through no trained layer.
                 if result.loss_sum.requires_grad:
-                    torch.autograd.backward(result.loss_sum * gradients.loss_scale)
+                    torch.autograd.backward(result.loss_sum * self._loss_scale)
             _, used = self._driver.end_micro_batch()
-        gradients.used = used_before | {piece.name for piece in used}
+        # A piece that no part has used may have got zeros.
+        self._sum.used = used_before | {index for index, piece in enumerate(self._parameters.pieces) if piece in used}
         return results
 
-    def evaluate(self, batch: Message) -> list[Result]:
+    def _forward(self, request: Evaluate) -> list[Result]:
         self._driver.group.check()
-        with self._driver.group.computing():
-            results = self._compute(batch, training=False)
+        with self._runner.evaluating(), self._driver.group.computing():
+            results = self._compute(request.batch, training=False)
             self._driver.end_micro_batch()
         return results
 
-    def sum(self, values: torch.Tensor) -> torch.Tensor:
+    def _sum_over_parts(self, values: torch.Tensor) -> torch.Tensor:
         with self._driver.group.computing():
             return self._driver.group.sum(values)
 
@@ -67,7 +71,7 @@ class Sharded(Split):
             return []
         upcoming = [self._own_samples(later) for later in batch.get("upcoming", [])]
         own["upcoming"] = [later for later in upcoming if later["ids"]]
-        return [self.runner.compute(self.runner.batch(own), own, training)]
+        return [self._runner.compute(self._runner.batch(own), own, training)]
 
     def _own_samples(self, batch: Message) -> Message:
         share = self._driver.share_of(len(batch["ids"]))
@@ -80,9 +84,8 @@ class Sharded(Split):
         return own
 
     def _add_gradient(self, piece: Piece, rows: torch.Tensor) -> None:
-        assert self._gradients is not None
         if rows.numel() > 0:
-            self._gradients.add(piece.name, rows)
+            self._sum.add(self._sum.indices[piece.name], rows, 1 / self._loss_scale)
 
 
 def _rows(entry: Message, rows: slice) -> Message:

@@ -10,7 +10,6 @@ from functools import partial
 import torch
 from torch import nn
 
-from ..errors import UsageError, examples
 from ..model.buffers import Buffers
 from ..model.frozen import fingerprints
 from ..model.tensors import describe_layout, trained_slots
@@ -21,6 +20,7 @@ from ..parts.split import sharded_pieces, sharding_warnings
 from ..parts.streaming import MAX_TRIAL_BYTES, skipping_repeats, stream_parameters, streamed_names
 from .inspection import Inspection
 from .runner import Runner
+from .split_training import refuse_updated_parameters
 from .training import Training
 
 # A miniature keeps the sizes up to this one, such as those of a convolution's kernel.
@@ -43,9 +43,7 @@ class SplitCheck(Training):
             runner.notes += sharding_warnings(model)
         with stream_parameters(model, initial, runner.device, MAX_TRIAL_BYTES):
             self._try_module(runner, settings["plan"])
-        updated = runner.objective.findings.updated
-        if updated:
-            raise UsageError(f"the module changes its frozen parameters {examples(updated)}, which a split model cannot; train it unsplit")
+        refuse_updated_parameters(runner)
         if settings["split"]["split"] == "pipeline":
             self._sizes["stages"] = _plan_stages(runner, settings)
         self._full_sizes = _shrink(model)

@@ -1,9 +1,8 @@
-"""Training steps and evaluation of one part. The arenas hold only the part's pieces, and updates work on them as on a whole model."""
+"""What changes when a trainer has only a part of the model. The arenas hold its pieces, and updates treat them as a whole model."""
 
-import contextlib
 import io
-import time
-from collections.abc import Iterator
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
 from typing import BinaryIO
 
 import torch
@@ -12,33 +11,27 @@ from ..errors import UsageError, examples
 from ..model.pretrained import PROCESSOR_NAMES
 from ..model.tensors import Parameters, Slot, total_of
 from ..node.channel import Channel, Message, bytes_of
-from ..node.protocol import Evaluate, Export, Join, Squares, Start, Step, encode_number
+from ..node.protocol import Export, Squares, Start, Step, encode_number
 from ..parts.export import Exporter
-from ..parts.split import Peers, Piece, Split, StepGradients, describe_pieces, sum_of_squares
-from ..step.step_sum import TAIL
+from ..parts.split import Peers, Piece, describe_pieces, sum_of_squares
 from .objective import Result
 from .runner import Runner
 from .training import Training
 
 
-def _open_split(runner: Runner, settings: Message, peers: Peers) -> Split:
-    # Each of these modules takes a second to import.
-    if settings["part"]["split"] == "pipeline":
-        from .stages import Stages
-
-        return Stages(runner, settings, peers)
-    from .sharded import Sharded
-
-    return Sharded(runner, settings, peers)
+def refuse_updated_parameters(runner: Runner) -> None:
+    updated = runner.objective.findings.updated
+    if updated:
+        raise UsageError(f"the module changes its frozen parameters {examples(updated)}, which a split model cannot; train it unsplit")
 
 
 class _PartParameters(Parameters):
     """The trained pieces. A slot has the whole parameter as its `tensor`, and the piece's `shape`."""
 
-    def __init__(self, split: Split) -> None:
-        self._split = split
-        self.pieces = [piece for piece in split.pieces if piece.parameter.requires_grad]
-        # The values of the frozen pieces, until the split has got them.
+    def __init__(self, pieces: list[Piece], hold: Callable[[dict[str, torch.Tensor]], None]) -> None:
+        self._hold = hold
+        self.pieces = [piece for piece in pieces if piece.parameter.requires_grad]
+        # The values of the frozen pieces, until the module has got them.
         self.frozen: dict[str, torch.Tensor] = {}
         slots: list[Slot] = []
         for piece in self.pieces:
@@ -48,28 +41,58 @@ class _PartParameters(Parameters):
     def bind(self, flat: torch.Tensor) -> None:
         self._follow(flat)
         frozen, self.frozen = self.frozen, {}
-        self._split.hold(frozen | {slot.name: view for slot, view in zip(self.slots, self._views, strict=True)})
+        self._hold(frozen | {slot.name: view for slot, view in zip(self.slots, self._views, strict=True)})
 
     def check_bound(self) -> None:
-        """The split binds the parameters again before each computation."""
+        """The parameters are bound again before each computation."""
 
 
-class PartTraining(Training):
+class PartTraining(Training, ABC):
+    """Computes together with the replica's other parts. sharded.py and stages.py have the two ways to split a model.
+
+    The module's buffers are real, and every part has all of them.
+    """
+
     _parameters: _PartParameters
+    # Whether each part computes some of the samples. Otherwise all samples pass through each part.
+    _divides_batch = False
 
     def __init__(self, runner: Runner, settings: Message, channel: Channel) -> None:
-        if updated := runner.objective.findings.updated:
-            raise UsageError(f"the module changes its frozen parameters {examples(updated)}, which a split model cannot; train it unsplit")
+        refuse_updated_parameters(runner)
         self._peers = Peers(channel, settings["part"])
         processors = [runner.program.value(name) for name in PROCESSOR_NAMES]
         self._exporter = Exporter(runner.model, processors) if self._peers.index == 0 else None
-        self._split = _open_split(runner, settings, self._peers)
+        self._pieces = self._split(runner)
         # The denominator of the step's samples that have moved this part's buffers.
         self._own_denominator = 0.0
         super().__init__(runner, settings, channel)
 
+    @abstractmethod
+    def _split(self, runner: Runner) -> list[Piece]:
+        """Prepares the split, and returns what this part holds, trained or frozen, in the order of `named_parameters()`."""
+
+    @abstractmethod
+    def _hold(self, values: dict[str, torch.Tensor]) -> None:
+        """Makes the module compute with these tensors, without copying them if possible.
+
+        They have the shapes and types of the pieces, and are on the device. The first call has all pieces. Later ones have the trained
+        pieces, and come before each step and each evaluated batch, so that a copy can be refreshed.
+        """
+
+    @abstractmethod
+    def _forward_backward_part(self, request: Step) -> list[Result]:
+        """Computes a micro-batch of the replica, and adds this part's gradients of its summed loss.
+
+        Each sample must be in the results of exactly one part, of which only the numbers are read. It raises `AbortedError` if the
+        generation ends or another part dies.
+        """
+
+    @abstractmethod
+    def _sum_over_parts(self, values: torch.Tensor) -> torch.Tensor:
+        """Sums a float64 vector on the host over the replica. All parts get the same bits."""
+
     def _find_parameters(self) -> Parameters:
-        return _PartParameters(self._split)
+        return _PartParameters(self._pieces, self._hold)
 
     def _place_module(self) -> None:
         """The pieces move when the engine starts."""
@@ -88,62 +111,30 @@ class PartTraining(Training):
         return description
 
     def start(self, request: Start) -> Message:
-        frozen = [piece for piece in self._split.pieces if not piece.parameter.requires_grad]
+        frozen = [piece for piece in self._pieces if not piece.parameter.requires_grad]
         self._parameters.frozen = {piece.name: self._read(piece).to(self._runner.device, piece.parameter.dtype) for piece in frozen}
         return super().start(request)
 
-    def _hook_gradients(self) -> None:
-        self._step_gradients = StepGradients(self._sum)
-
-    def join(self, request: Join) -> Message:
-        self._split.join(request.message)
-        return {}
-
-    def step(self, request: Step) -> Message:
-        started, gradients, samples = time.perf_counter(), self._step_gradients, len(request.batch["ids"])
-        self._begin_micro_batch(request)
+    def _forward_backward(self, request: Step) -> Result:
+        samples = len(request.batch["ids"])
+        with self._allowing_one_sample(samples < 2 * self._peers.count):
+            results = self._forward_backward_part(request)
         if request.is_first:
             self._own_denominator = 0
-        gradients.loss_scale, gradients.is_last = request.loss_scale or 1, request.is_last
-        with self._allowing_one_sample() if samples < 2 * self._peers.count else contextlib.nullcontext():
-            results = self._split.step(request.batch, gradients)
-        self._buffers.check_bound()
         self._own_denominator += sum(result.denominator for result in results)
-        outcome = self._replica_outcome(results)
-        self._sum.totals.add(float(outcome["lossSum"]), outcome["denominator"], outcome["correct"] or 0, samples)
-        if request.is_last:
-            self._complete(request)
-        return outcome | self._overflow(request) | self._report(started)
+        total = self._total_of(results)
+        self._record_forward(total, samples, request.is_last)
+        return total
 
-    def _complete(self, request: Step) -> None:
-        """Fills in the rest of the `gradients` arena after the last micro-batch."""
-        step_sum, host = self._sum, self._host["gradients"]
-        step_sum.zero_unused()
-        if self._buffers.total > 0:
-            moved = step_sum.array[step_sum.buffer_range]
-            changes = (self._buffers.read(moved) - self._statistics_before).cpu().double()
-            moved.copy_(self._split.sum(changes * (self._own_denominator if self._split.divides_batch else step_sum.totals.weight)))
-        step_sum.write_usage(step_sum.totals.weight)
-        if self._on_device and not self._keeps_gradients(request):
-            self._transfers.pin(host)
-            self._transfers.copy(host[:-TAIL], step_sum.array[:-TAIL], "fromDevice")
-        step_sum.totals.write(host)
+    def _write_buffer_changes(self) -> None:
+        weight = self._own_denominator if self._divides_batch else self._sum.totals.weight
+        changes = self._reducer.write_buffer_changes(1)
+        changes.copy_(self._sum_over_parts(changes.cpu().double() * weight))
 
     def squares(self, request: Squares) -> Message:
         gradients = (self._own if request.gradients == "device" else self._host)["gradients"]
         pairs = zip(self._parameters.slots, self._parameters.pieces, strict=True)
         return {"squares": encode_number(sum_of_squares([slot.view(gradients) for slot, piece in pairs if not piece.is_copy]))}
-
-    def evaluate(self, request: Evaluate) -> Message:
-        started = time.perf_counter()
-        with self._holding(request.parameters), self._runner.evaluating():
-            results = self._split.evaluate(request.batch | {"hasSameParameters": request.parameters is None})
-        if self._metrics is not None and request.collect is not None:
-            if request.collect == "first":
-                self._metrics.clear()
-            for scores, labels in self._scores_of_replica(results):
-                self._metrics.add(scores, labels)
-        return self._replica_outcome(results) | self._report(started)
 
     def export(self, request: Export) -> Message:
         """Writes the whole module from the last checkpoint. Only the first part is asked."""
@@ -152,26 +143,19 @@ class PartTraining(Training):
         files = self._exporter.from_checkpoint(request.checkpoint, self._runner.initial.read, request.path, metadata, request.prefix)
         return {"files": files}
 
-    def _scores_of_replica(self, results: list[Result]) -> Iterator[tuple[torch.Tensor | None, torch.Tensor | None]]:
+    def _scores_and_labels(self, results: list[Result]) -> Iterator[tuple[torch.Tensor | None, torch.Tensor | None]]:
         """Yields the scores and the labels of all parts, so that each part arrives at the same metrics."""
-        pairs = [(result.scores, result.labels) for result in results]
+        pairs = super()._scores_and_labels(results)
         own = io.BytesIO()
         torch.save([[value.to("cpu", copy=True) if isinstance(value, torch.Tensor) else None for value in pair] for pair in pairs], own)
         for data in self._peers.gather(own.getvalue()):
             yield from torch.load(io.BytesIO(data), weights_only=True)
 
-    def _replica_outcome(self, results: list[Result]) -> Message:
+    def _total_of(self, results: list[Result]) -> Result:
+        """Adds up the numbers of all parts' results."""
         own = torch.zeros(5, dtype=torch.float64)
         for result in results:
             correct = (0, 0) if result.correct is None else (int(result.correct), 1)
             own += own.new_tensor([result.loss_sum.item(), result.denominator, result.count, *correct])
-        loss_sum, denominator, count, correct_sum, classifies = self._split.sum(own).tolist()
-        return {
-            "lossSum": encode_number(loss_sum),
-            "denominator": denominator,
-            "labelCount": count,
-            "correct": correct_sum if classifies else None,
-        }
-
-    def _report(self, started: float) -> Message:
-        return {"computeMs": 1000 * (time.perf_counter() - started), "copied": self._copied, **self._split.report()}
+        loss_sum, denominator, count, correct_sum, classifies = self._sum_over_parts(own)
+        return Result(loss_sum, int(count), correct_sum if classifies else None, scores=None, target=None, weight=float(denominator))

@@ -13,17 +13,19 @@ from torch import nn
 from ..compat.torch_tensors import has_hooks
 from ..data.batches import Batch
 from ..errors import UsageError
-from ..node.channel import Message
+from ..node.channel import Message, bytes_of
+from ..node.protocol import Evaluate, Join, Step
 from ..parts.cuts import decode_plan, holders_of, plan_stages
 from ..parts.deferred import replace_data
 from ..parts.link import Link, Packet
 from ..parts.schedule import FileSchedule
 from ..parts.section import Section
-from ..parts.split import Peers, Piece, Split, StepGradients
+from ..parts.split import Piece
 from ..parts.tied import TiedParameters
 from ..parts.trace import named_state
 from .objective import Result
 from .runner import Runner
+from .split_training import PartTraining
 
 # With m micro-batches, each of K stages waits for (K - 1) / (m + K - 1) of a step, which is then less than a fifth.
 _MICRO_BATCHES_PER_STAGE = 4
@@ -69,80 +71,77 @@ def _micro_batches(runner: Runner, stages: int) -> int:
     return count or _MICRO_BATCHES_PER_STAGE * stages
 
 
-class Stages(Split):
-    def __init__(self, runner: Runner, settings: Message, peers: Peers) -> None:
-        super().__init__(runner, settings, peers)
+class PipelineTraining(PartTraining):
+    def _split(self, runner: Runner) -> list[Piece]:
+        peers = self._peers
         fields = runner.objective.findings.stages
         assert fields is not None, "the submitting node has chosen the stages"
         self._plan = plan = decode_plan(fields)
         users = plan.users(runner.model)
-        self._parameters = dict(runner.model.named_parameters())
-        self.pieces = [
-            Piece(name, parameter, is_copy=users[name][0] != peers.index)
-            for name, parameter in self._parameters.items()
-            if peers.index in holders_of(parameter, users[name])
-        ]
+        self._by_name = dict(runner.model.named_parameters())
         names = list(named_state(runner.model))
         self._foreign_buffers = [names[index] for index in plan.written if users[names[index]][0] != peers.index]
         self._micro_batches = _micro_batches(runner, peers.count) if plan.divides else 1
         self._link = Link(peers, runner.device)
         self._schedule = FileSchedule(self._link, peers.index, peers.count, runner.device)
         self._section: Section | None = None
-        # Whether the stages have computed some of the current step's pieces, and what the tied parameters were last lent for.
-        self._is_in_step = False
+        # What the tied parameters were last lent for.
         self._lent_for: str | None = None
+        return [
+            Piece(name, parameter, is_copy=users[name][0] != peers.index)
+            for name, parameter in self._by_name.items()
+            if peers.index in holders_of(parameter, users[name])
+        ]
 
-    def hold(self, values: dict[str, torch.Tensor]) -> None:
+    def _hold(self, values: dict[str, torch.Tensor]) -> None:
         for name, tensor in values.items():
             if self._section is None:
-                replace_data(self._parameters[name], tensor)
+                replace_data(self._by_name[name], tensor)
             else:
-                self._parameters[name].data = tensor
+                self._by_name[name].data = tensor
         if self._section is None:
-            self._start()
+            self._open_section()
 
-    def _start(self) -> None:
-        model, device, peers = self.runner.model, self.runner.device, self.peers
+    def _open_section(self) -> None:
+        model, device, peers = self._runner.model, self._runner.device, self._peers
         self._section = Section(model, self._plan, peers.index, device)
         self._tied = TiedParameters(model, self._plan, peers.index, self._link, device)
-        trained = [piece for piece in self.pieces if piece.parameter.requires_grad]
         # A dense gradient of a whole vocabulary for each micro-batch would take more time and memory than the rest of the layer.
         # A hook of the user's expects a dense one.
-        without_hooks = {piece.parameter for piece in trained if not has_hooks(piece.parameter)}
+        without_hooks = {piece.parameter for piece in self._parameters.pieces if not has_hooks(piece.parameter)}
         for layer in model.modules():
             if isinstance(layer, nn.Embedding) and type(layer).forward is nn.Embedding.forward and device.type == "cpu":
                 layer.sparse |= layer.weight in without_hooks and not layer.scale_grad_by_freq
-        for piece in trained:
-            piece.parameter.register_post_accumulate_grad_hook(partial(self._collect, piece.name))
 
-    def join(self, request: Message) -> None:
+    def join(self, _request: Join) -> Message:
         self._schedule.reset()
         self._tied.forget_lent()
-        self._is_in_step, self._lent_for = False, None
+        self._lent_for = None
         self._link.take_waited_ms()
+        return {}
 
-    def step(self, batch: Message, gradients: StepGradients) -> list[Result]:
-        self._gradients = gradients
-        if not self._is_in_step:
+    def _forward_backward_part(self, request: Step) -> list[Result]:
+        if request.is_first:
             self._tied.forget_gradients()
-        self._lend("step", is_same=self._is_in_step)
-        self._is_in_step = not gradients.is_last
+        self._lend("step", is_same=not request.is_first)
         with self._keeping_foreign_buffers():
-            results = self._run(batch, training=True)
-        if gradients.is_last:
-            self._tied.return_gradients(gradients.add_to_range)
+            results = self._run(request.batch, training=True)
+        if request.is_last:
+            self._tied.return_gradients(partial(self._sum.add_to_range, factor=1 / self._loss_scale))
         return results
 
-    def evaluate(self, batch: Message) -> list[Result]:
-        self._lend("evaluation", is_same=batch.get("hasSameParameters", False))
-        return self._run(batch, training=False)
+    def _forward(self, request: Evaluate) -> list[Result]:
+        self._lend("evaluation", is_same=request.parameters is None)
+        with self._runner.evaluating():
+            return self._run(request.batch, training=False)
 
-    def sum(self, values: torch.Tensor) -> torch.Tensor:
+    def _sum_over_parts(self, values: torch.Tensor) -> torch.Tensor:
         with self._link.waiting():
-            return super().sum(values)
+            gathered = self._peers.gather(bytes_of(values))
+        return torch.stack([torch.frombuffer(bytearray(data), dtype=torch.float64) for data in gathered]).sum(0)
 
-    def report(self) -> Message:
-        return {"waitMs": self._link.take_waited_ms()}
+    def _outcome(self, result: Result, started: float) -> Message:
+        return super()._outcome(result, started) | {"waitMs": self._link.take_waited_ms()}
 
     def _lend(self, purpose: str, is_same: bool) -> None:
         self._tied.lend(have_changed=not is_same or purpose != self._lent_for)
@@ -150,11 +149,11 @@ class Stages(Split):
 
     def _run(self, request: Message, training: bool) -> list[Result]:
         results: list[Result] = []
-        computations = [partial(self.runner.compute, batch, own, training) for batch, own in self._divide(request)]
-        self._schedule.run([partial(self._forward, compute, results, training) for compute in computations], training)
+        computations = [partial(self._runner.compute, batch, own, training) for batch, own in self._divide(request)]
+        self._schedule.run([partial(self._run_section, compute, results, training) for compute in computations], training)
         return results
 
-    def _forward(
+    def _run_section(
         self, compute: Callable[[], Result], results: list[Result], training: bool, received: Packet | None
     ) -> Packet | torch.Tensor:
         """Returns a micro-batch's activations. The last stage adds to `results`, and returns the loss."""
@@ -163,13 +162,13 @@ class Stages(Split):
         if isinstance(output, Packet):
             return output
         # The scores of a language model are among the largest tensors of a step.
-        keeps_scores = not training and self.runner.program.defines("compute_metrics")
+        keeps_scores = not training and self._runner.program.defines("compute_metrics")
         results.append(replace(output, loss_sum=output.loss_sum.detach(), scores=output.scores if keeps_scores else None))
-        return output.loss_sum * (self._gradients.loss_scale if training else 1)
+        return output.loss_sum * (self._loss_scale if training else 1)
 
     def _divide(self, request: Message) -> list[tuple[Batch, Message]]:
         """Returns the micro-batches, each with the request from which its random numbers follow."""
-        whole = self.runner.batch(request)
+        whole = self._runner.batch(request)
         host = whole.on_host
         count = min(whole.count, self._micro_batches) if _has_rows([host.args, host.kwargs, host.target], whole.count) else 1
         if count == 1:
@@ -184,17 +183,12 @@ class Stages(Split):
     @contextlib.contextmanager
     def _keeping_foreign_buffers(self) -> Iterator[None]:
         """The code before this stage's start may change buffers, but the replica must count only the changes of their own stage."""
-        model = self.runner.model
+        model = self._runner.model
         before = {name: model.get_buffer(name).clone() for name in self._foreign_buffers}
         yield
         for name, values in before.items():
             if model.get_buffer(name).shape == values.shape:
                 model.get_buffer(name).data.copy_(values)
-
-    def _collect(self, name: str, parameter: torch.Tensor) -> None:
-        gradient, parameter.grad = parameter.grad, None
-        if gradient is not None:
-            self._gradients.add(name, gradient)
 
 
 def _has_rows(value: Any, count: int) -> bool:

@@ -13,24 +13,22 @@ import os
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 import torch
 from torch import nn
 
-from ..compat.torch import BatchNorm
+from ..compat.torch import BatchNorm, reached_leaves
 from ..compat.versions import PYTORCH
-from ..data.batches import tensors_in
+from ..data.batches import Batch, tensors_in
 from ..devices import transfers
-from ..devices.device_group import DeviceGroup
 from ..devices.digest import digest_of
 from ..errors import UsageError, examples, logger
 from ..model.buffers import Buffers
 from ..model.frozen import FrozenState, absolute_sum, fingerprints
 from ..model.state_dict import save_weights
 from ..model.sync_batch_norm import SyncBatchNorm
-from ..model.tensors import Parameters, Slot, describe_layout, write_values
+from ..model.tensors import Parameters, describe_layout, write_values
 from ..node.channel import Channel, forget_arenas, shared_tensor
 from ..node.protocol import (
     Apply,
@@ -49,9 +47,9 @@ from ..node.protocol import (
     Update,
     encode_number,
 )
+from ..step.reducer import Reducer
 from ..step.step_sum import TAIL, Buckets, StepSum
 from . import metrics, optimizers
-from .backward import BackwardPass
 from .inspection import MAX_BACKWARD_PARAMETERS, Inspection
 from .objective import Result
 from .runner import Runner
@@ -60,11 +58,10 @@ from .scheduler import defines_scheduler
 if TYPE_CHECKING:
     from ..keras_models.optimizer import KerasOptimizer
 
-# The name of the statistic that `Engine.usage` describes in actors/training/engines/engine.ts.
-_USAGE_NAME = "@missed"
-
 
 class Training:
+    """Has a method for each of the trainer's requests. split_training.py extends it for a part of a model."""
+
     def __init__(self, runner: Runner, settings: Message, channel: Channel) -> None:
         self._runner = runner
         self._channel = channel
@@ -72,7 +69,6 @@ class Training:
         self._on_device = "device" in settings
         self._volatile = settings["volatile"]
         self._parameters = parameters = self._find_parameters()
-        self._buckets = Buckets(parameters.slots, settings["buckets"], settings.get("minBucketFloats", 1))
         self._findings = findings = runner.objective.findings
         # Module.to() would give each owner of a shared buffer its own copy.
         self._buffers = Buffers(model, device)
@@ -94,22 +90,22 @@ class Training:
         self._place_module()
         compute_metrics = runner.program.function("compute_metrics", metrics.USAGE) if runner.has_findings else None
         self._metrics = None if compute_metrics is None else metrics.FileMetrics(compute_metrics)
-        missed = torch.zeros(len(parameters.slots))
-        self._usage_slots = [Slot(_USAGE_NAME, missed, self._buffers.total, missed.shape)] * runner.has_findings
+        self._sum = StepSum(parameters.slots, self._buffers.total, runner.has_findings)
+        self._transfers = transfers.Transfers(device, lambda message: channel.notify("warn", message))
+        buckets = Buckets(parameters.slots, settings["buckets"], settings.get("minBucketFloats", 1))
+        self._reducer = Reducer(self._sum, buckets, self._buffers, self._transfers, channel)
         self._sync_batch_norm = SyncBatchNorm(model) if settings.get("syncBatchNorm") else None
         if self._sync_batch_norm is None and any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
             runner.notes.append("the module's SyncBatchNorm layers use each trainer's own batch, unless you pass --sync-batch-norm")
         # The trainer may ask for the initial values at any time, and a file without a name holds them without taking memory.
         self._initial = tempfile.TemporaryFile(dir=os.path.dirname(settings["source"]))  # noqa: SIM115
         self._write_parameters(self._initial)
-        write_values(self._buffers.slots + self._usage_slots, self._initial)
+        write_values(self._reducer.statistics, self._initial)
         self._initial.flush()
         self._evaluated: torch.Tensor | None = None
-        self._sum = StepSum(parameters.slots, self._buffers.total, runner.has_findings)
+        self._loss_scale = 1.0
         self._single_samples = 0
-        self._transfers = transfers.Transfers(device, lambda message: channel.notify("warn", message))
         self._copied = self._transfers.copied
-        self._group = DeviceGroup(device, self._transfers, [parameters.total, *self._buckets.starts], self._summed_arrays)
 
     def _inspect(self, plan: Message) -> None:
         Inspection(self._runner, self._buffers, plan).run()
@@ -155,7 +151,7 @@ class Training:
         scheduler = None if own is None else own.scheduler
         description = {
             "parameters": describe_layout(self._parameters.slots),
-            "statistics": describe_layout(self._buffers.slots + self._usage_slots),
+            "statistics": describe_layout(self._reducer.statistics),
             "tracksUsage": runner.has_findings,
             "findings": self._findings.encode(),
             "updated": self._findings.updated,
@@ -163,7 +159,7 @@ class Training:
             "hasMetrics": self._metrics is not None,
             "scheduler": None if scheduler is None else {"name": scheduler.name, "interval": scheduler.interval},
             "summary": runner.summary,
-            "buckets": self._buckets.starts,
+            "buckets": self._reducer.buckets.starts,
             "frozen": list(frozen),
             **(runner.whole_signature or {"frozenSum": encode_number(sum(map(absolute_sum, frozen.values())))}),
             "optimizerSize": own and own.size,
@@ -194,98 +190,110 @@ class Training:
             if name == "parameters":
                 # This frees the module's own tensors before the other arrays are allocated.
                 self._parameters.bind(self._own[name])
-        self._statistics_before = torch.zeros(self._buffers.total, device=device)
         self._sum.bind(self._own["gradients"])
+        self._reducer.arena = self._host["gradients"]
         self._hook_gradients()
         return {}
 
     def _hook_gradients(self) -> None:
-        self._backward_pass = BackwardPass(self._sum, self._buckets, self._transfers.note_writer)
+        """Each gradient moves into the step's sum as soon as it exists, so that they never take twice their memory."""
+        self._runner.model.zero_grad()
+        self._reducer.register_hooks(lambda index: self._reducer.take_gradient(index, 1 / self._loss_scale))
 
     def step(self, request: Step) -> Message:
         """Computes one micro-batch, and after the last one delivers the step's sum."""
-        runner, started = self._runner, time.perf_counter()
-        self._begin_micro_batch(request)
-        batch = runner.batch(request.batch)
-        self._count_batch(batch.args, batch.kwargs, batch.target)
+        started = time.perf_counter()
+        reducer = self._reducer
+        self._load_state(request)
+        if request.is_first:
+            reducer.begin_step()
+        reducer.keeps_sum = self.resident and request.keep_gradients
+        self._loss_scale = request.loss_scale or 1
+        with self._transfers.overlapping():
+            result = self._forward_backward(request)
+            if request.is_last:
+                reducer.finish_step(in_buckets=True)
+        self._parameters.check_bound()
+        outcome = self._outcome(result, started)
+        if request.is_last and reducer.keeps_sum and request.loss_scale is not None:
+            # The trainer cannot see these gradients. The finite values of a step are far too small for their sum to overflow, and a
+            # group's sum in progress leaves no overflow finite.
+            outcome["overflow"] = not self._sum.array[:-TAIL].sum().isfinite().item()
+        return outcome
+
+    def _load_state(self, request: Step) -> None:
+        if self.resident:
+            self._upload(request.stale)
+        elif request.is_first:
+            self._upload(["parameters"])
+        self._parameters.bind(self._own["parameters"])
+        if request.is_first:
+            self._buffers.load(self._own["parameters"][self._sum.buffer_range])
+
+    def _forward_backward(self, request: Step) -> Result:
+        batch = self._read_batch(request.batch)
         if self._sync_batch_norm is not None:
             self._sync_batch_norm.allreduce = self._channel.allreduce if request.allreduce else None
-            self._sync_batch_norm.loss_scale = request.loss_scale or 1
-        with self._allowing_one_sample() if batch.count == 1 and not request.allreduce else contextlib.nullcontext():
-            result = runner.compute(batch, request.batch, training=True)
+            self._sync_batch_norm.loss_scale = self._loss_scale
+        with self._allowing_one_sample(batch.count == 1 and not request.allreduce):
+            result = self._runner.compute(batch, request.batch, training=True)
+        self._record_forward(result, batch.count, request.is_last)
+        loss = result.loss_sum
+        if not loss.requires_grad:
+            raise UsageError("the loss does not depend on any trained parameter; check for detach(), no_grad() and --freeze")
+        if request.is_last and self._can_overlap(loss):
+            self._reducer.write_totals(all_used=True)
+            self._reducer.is_overlapping = True
+        if self._loss_scale != 1:
+            loss = loss * self._loss_scale
+        loss.backward()
+        return result
+
+    def _record_forward(self, result: Result, samples: int, is_last: bool) -> None:
+        """Adds a micro-batch's loss to the step's sum, and after the last one the changes of the buffers."""
         self._buffers.check_bound()
         if self._frozen is not None:
             self._frozen.check_quickly()
-        with self._transfers.overlapping():
-            self._backward(result, batch.count, request)
-        self._parameters.check_bound()
-        return self._outcome(result, started) | self._overflow(request)
+        totals = self._sum.totals
+        totals.add(weight=result.denominator, samples=samples)
+        scalars = [scalar for scalar in (result.loss_sum, result.correct) if scalar is not None]
+        self._transfers.read(scalars, lambda values: totals.add(loss_sum=values[0], correct=sum(values[1:])))
+        if is_last and self._buffers.total > 0:
+            self._write_buffer_changes()
 
-    def _begin_micro_batch(self, request: Step) -> None:
-        self._upload(request.stale if self.resident else ["parameters"] * request.is_first)
-        self._parameters.bind(self._own["parameters"])
-        if request.is_first:
-            self._sum.begin()
-            self._buffers.load(self._own["parameters"][self._sum.buffer_range])
-            self._buffers.read(self._statistics_before)
+    def _write_buffer_changes(self) -> None:
+        self._reducer.write_buffer_changes(self._sum.totals.weight)
 
-    def _keeps_gradients(self, request: Step) -> bool:
-        return bool(self.resident and request.keep_gradients)
-
-    def _overflow(self, request: Step) -> Message:
-        """Tells the trainer whether gradients that it cannot see have overflowed."""
-        if not (request.is_last and self._keeps_gradients(request)) or request.loss_scale is None:
-            return {}
-        # The finite values of a step are far too small for their sum to overflow. A group's sum in progress leaves no overflow finite.
-        return {"overflow": not self._own["gradients"][:-TAIL].sum().isfinite().item()}
-
-    def _backward(self, result: Result, count: int, request: Step) -> None:
-        """After the last micro-batch, it announces each bucket once that is on the host. The step's totals precede the first."""
-        step_sum, gradients, host = self._sum, self._own["gradients"], self._host["gradients"]
-        downloads = self._on_device and not self._keeps_gradients(request)
-        weight = step_sum.totals.weight + result.denominator
-        end = step_sum.floats
-
-        def add_up(values: list[float]) -> None:
-            loss_sum, *correct = values
-            step_sum.totals.add(loss_sum, result.denominator, sum(correct), count)
-            if request.is_last:
-                step_sum.totals.write(host)
-
-        def announce(start: int) -> None:
-            if start > 0:
-                self._channel.notify("ready", start)
-
-        def deliver(start: int) -> None:
-            nonlocal end
-            if end == step_sum.floats:
-                step_sum.write_usage(weight, all_used=self._backward_pass.is_overlapping)
-            if downloads:
-                self._transfers.download(host[start:end], gradients[start:end], partial(announce, start))
-            elif not self._on_device:
-                announce(start)
-            elif self._group.is_open and start > 0:
-                self._transfers.after_kernels(partial(announce, start))
-            end = start
-
-        if downloads:
-            self._transfers.pin(host)
-        self._transfers.read([result.loss_sum] if result.correct is None else [result.loss_sum, result.correct], add_up)
-        if request.is_last and self._buffers.total > 0:
-            self._buffers.read(gradients[step_sum.buffer_range]).sub_(self._statistics_before).mul_(weight)
-        self._backward_pass.run(result.loss_sum, request.loss_scale or 1, deliver if request.is_last else None)
+    def _can_overlap(self, loss: torch.Tensor) -> bool:
+        """The first bucket says which parameters were used, so it can be sent early only if all of them will be."""
+        if len(self._reducer.buckets.starts) == 1:
+            return False
+        reached = reached_leaves(loss)
+        unused = {slot.tensor for index, slot in enumerate(self._sum.slots) if index not in self._sum.used}
+        return reached is not None and unused <= reached
 
     def evaluate(self, request: Evaluate) -> Message:
-        batch = self._runner.batch(request.batch)
         started = time.perf_counter()
-        self._count_batch(batch.args, batch.kwargs, batch.target)
-        with self._holding(request.parameters), self._runner.evaluating():
-            result = self._runner.compute(batch, request.batch, training=False)
+        with self._holding(request.parameters):
+            results = self._forward(request)
         if self._metrics is not None and request.collect is not None:
             if request.collect == "first":
                 self._metrics.clear()
-            self._metrics.add(result.scores, batch.target)
-        return self._outcome(result, started)
+            for scores, labels in self._scores_and_labels(results):
+                self._metrics.add(scores, labels)
+        return self._outcome(self._total_of(results), started)
+
+    def _forward(self, request: Evaluate) -> list[Result]:
+        """Returns the results of this trainer's samples of a test batch, in their order."""
+        batch = self._read_batch(request.batch)
+        with self._runner.evaluating():
+            return [self._runner.compute(batch, request.batch, training=False)]
+
+    def _scores_and_labels(self, results: list[Result]) -> Iterator[tuple[torch.Tensor | None, Any]]:
+        return ((result.scores, result.labels) for result in results)
+
+    def _total_of(self, results: list[Result]) -> Result:
+        return results[0]
 
     def metrics(self, _request: Metrics) -> Message:
         assert self._metrics is not None
@@ -324,10 +332,7 @@ class Training:
 
     def group(self, request: Group) -> Message:
         """Sums gradients with the other trainers of this node."""
-        return self._group.handle(request) | {"copied": self._copied}
-
-    def _summed_arrays(self) -> tuple[torch.Tensor, torch.Tensor]:
-        return self._own["gradients"][:-TAIL], self._host["gradients"][:-TAIL]
+        return self._reducer.group.handle(request) | {"copied": self._copied}
 
     def digest(self, request: Digest) -> Message:
         self._upload(request.stale)
@@ -366,7 +371,7 @@ class Training:
                 self._evaluated = self._transfers.copy(torch.empty_like(self._own["parameters"]), self._evaluated, "toDevice")
         assert self._evaluated is not None
         # The buffers may be in use between two micro-batches.
-        training = self._buffers.read(torch.empty_like(self._statistics_before))
+        training = self._buffers.read(torch.empty_like(self._reducer.buffers_before))
         self._parameters.bind(self._evaluated)
         self._buffers.load(self._evaluated[self._sum.buffer_range])
         try:
@@ -377,7 +382,7 @@ class Training:
             self._buffers.load(training)
 
     @contextlib.contextmanager
-    def _allowing_one_sample(self) -> Iterator[None]:
+    def _allowing_one_sample(self, may_have_one: bool) -> Iterator[None]:
         """The end of an epoch can leave a trainer with one sample, for which batch normalization raises an error. No sample is dropped."""
 
         def use_running_statistics(layer: BatchNorm, inputs: tuple[torch.Tensor, ...]) -> None:
@@ -389,7 +394,7 @@ class Training:
 
         used: list[BatchNorm] = []
         with contextlib.ExitStack() as undo:
-            for layer in self._runner.model.modules():
+            for layer in self._runner.model.modules() if may_have_one else ():
                 if isinstance(layer, BatchNorm):
                     undo.callback(layer.register_forward_pre_hook(use_running_statistics).remove)
             yield
@@ -405,9 +410,12 @@ class Training:
                     self._transfers.pin(self._host[name])
                 self._transfers.copy(self._own[name], self._host[name], "toDevice")
 
-    def _count_batch(self, *parts: Any) -> None:
+    def _read_batch(self, request: Message) -> Batch:
+        batch = self._runner.batch(request)
         if self._on_device:
-            self._copied["toDevice"] += sum(tensor.numel() * tensor.element_size() for tensor in tensors_in(parts))
+            tensors = tensors_in([batch.args, batch.kwargs, batch.target])
+            self._copied["toDevice"] += sum(tensor.numel() * tensor.element_size() for tensor in tensors)
+        return batch
 
     def _outcome(self, result: Result, started: float) -> Message:
         return {

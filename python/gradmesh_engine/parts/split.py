@@ -1,7 +1,6 @@
-"""The interface between training.py and the two ways to split a model, which are in sharded.py and stages.py."""
+"""What a part of a split model holds, and how it reaches the other parts of its replica."""
 
 import math
-from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
 import torch
@@ -9,10 +8,7 @@ from torch import nn
 
 from ..compat.torch import BatchNorm
 from ..errors import UsageError, examples
-from ..model_file.objective import Result
-from ..model_file.runner import Runner
-from ..node.channel import Channel, Message, bytes_of
-from ..step.step_sum import StepSum
+from ..node.channel import Channel, Message
 
 
 @dataclass(eq=False)
@@ -105,81 +101,3 @@ class Peers:
             if part != self.index:
                 self.send(part, data)
         return [data if part == self.index else self.receive(part) for part in range(self.count)]
-
-
-class StepGradients:
-    """Adds to a step's sum by the names of the pieces."""
-
-    def __init__(self, step_sum: StepSum) -> None:
-        self._sum = step_sum
-        self._indices = {slot.name: index for index, slot in enumerate(step_sum.slots)}
-        # The factor by which the loss must be multiplied before the backward pass. `add` divides by it again.
-        self.loss_scale = 1.0
-        # Whether the current micro-batch is the step's last one.
-        self.is_last = False
-
-    @property
-    def used(self) -> set[str]:
-        """The pieces that have got a gradient in this step. The optimizer leaves the others alone."""
-        return {self._sum.slots[index].name for index in self._sum.used}
-
-    @used.setter
-    def used(self, names: set[str]) -> None:
-        self._sum.used = {self._indices[name] for name in names if name in self._indices}
-
-    def add(self, name: str, gradient: torch.Tensor) -> None:
-        self._sum.add(self._indices[name], gradient, 1 / self.loss_scale)
-
-    def add_to_range(self, name: str, place: slice, values: torch.Tensor) -> None:
-        """Adds gradients that another stage has computed to a range of a piece's flat sum."""
-        index = self._indices[name]
-        total = self._sum.sum_of(index).view(-1)
-        total[place].add_(values.to(total.device), alpha=1 / self.loss_scale)
-        self._sum.used.add(index)
-
-
-class Split(ABC):
-    """Computes with one part of `runner.model`, together with the replica's other parts.
-
-    The constructor and `hold` need no other part. The module's buffers are real, and every part has all of them.
-    """
-
-    # The parameters that this part holds, trained or frozen, in the order of `named_parameters()`. The constructor sets it.
-    pieces: list[Piece]
-    # Whether each part computes some of the samples. Otherwise all samples pass through each part.
-    divides_batch = False
-
-    def __init__(self, runner: Runner, settings: Message, peers: Peers) -> None:
-        self.runner, self.settings, self.peers = runner, settings, peers
-
-    @abstractmethod
-    def hold(self, values: dict[str, torch.Tensor]) -> None:
-        """Makes the module compute with these tensors, without copying them if possible.
-
-        They have the shapes and types of the pieces, and are on the device. The first call has all pieces. Later ones have the trained
-        pieces, and come before each step and each evaluated batch, so that a copy can be refreshed.
-        """
-
-    def join(self, request: Message) -> None:  # noqa: B027
-        """Starts a generation, possibly after an aborted computation. `request` has the replica's `folder`."""
-
-    @abstractmethod
-    def step(self, batch: Message, gradients: StepGradients) -> list[Result]:
-        """Computes a micro-batch of the replica, and adds this part's gradients of its summed loss.
-
-        `batch` is for `Runner.batch` and `Runner.compute`. Each sample must be in the results of exactly one part, of which only the
-        numbers are read. It raises `AbortedError` if the generation ends or another part dies.
-        """
-
-    @abstractmethod
-    def evaluate(self, batch: Message) -> list[Result]:
-        """Like `step`, inside `Runner.evaluating`. The results have their `scores` and `labels` too, in the order of the samples."""
-
-    def sum(self, values: torch.Tensor) -> torch.Tensor:
-        """Sums a float64 vector on the host over the replica. All parts get the same bits."""
-        parts = [torch.frombuffer(bytearray(data), dtype=torch.float64) for data in self.peers.gather(bytes_of(values))]
-        return torch.stack(parts).sum(0)
-
-    def report(self) -> Message:
-        """Returns further fields for the `Outcome` of the computation that has just ended."""
-        return {}

@@ -3,21 +3,19 @@
 import contextlib
 import math
 from collections.abc import Callable
-from functools import partial
 from typing import Literal
 
 import torch
 
-from ..devices.device_group import DeviceGroup
 from ..devices.transfers import Transfers
 from ..errors import logger
 from ..model.buffers import Buffers
-from ..model.tensors import Slot
 from ..node.channel import Channel, shared_tensor
 from ..node.protocol import Group, Message, Start, Update
+from ..step.reducer import Reducer
 from ..step.step_sum import TAIL, Buckets, StepSum, Totals
 from .attached import Attached
-from .buckets import EarlyBuckets
+from .overlap import Overlap
 from .packing import move_into
 from .sent_gradients import SentGradients
 from .settings import Settings
@@ -41,19 +39,15 @@ class Replica:
         self._buffers = Buffers(torch.nn.Module() if channel is None else attached.model, self._device)
         self.buffer_slots = self._buffers.slots
         self.sum = StepSum(self._slots, self._buffers.total)
-        # The last statistic says which parameters were used. `Engine.tracksUsage` describes it.
-        missed = torch.zeros(len(self._slots))
-        self.statistics = [*self._buffers.slots, Slot("@missed", missed, self._buffers.total, missed.shape)]
         self.buckets = Buckets(self._slots, settings.buckets, settings.min_bucket_floats)
-        self._early_buckets = EarlyBuckets(self.sum, self.buckets)
         self._transfers = Transfers(self._device, logger.warning)
-        bounds = [self.sum.buffer_range.start, *self.buckets.starts]
-        self._group = DeviceGroup(self._device, self._transfers, bounds, self._summed_arrays)
-        self._gradients: torch.Tensor | None = None
+        self.reducer = Reducer(self.sum, self.buckets, self._buffers, self._transfers, channel)
+        self.statistics = self.reducer.statistics
+        self._group = self.reducer.group
+        self._overlap = Overlap(self.reducer)
         self.sent_gradients = SentGradients(attached) if settings.sends_gradients else None
         self._is_sharing = False
-        # The buffers before the step and after it.
-        self.committed_buffers = self._moved_buffers = self.read_buffers()
+        self._buffers_after = self.read_buffers()
         # Whether no other trainer gets the step's sum, and whether the parameters' own gradients are that sum.
         self._is_local = self._is_in_place = False
         # Whether the changes of the buffers are averaged. Otherwise only one trainer has any.
@@ -62,12 +56,16 @@ class Replica:
     # The arenas
 
     def bind(self, request: Start) -> None:
-        self.parameters, self._gradients = shared_tensor(request.parameters), shared_tensor(request.gradients)
+        self.parameters = shared_tensor(request.parameters)
+        self.reducer.arena = shared_tensor(request.gradients)
 
     @property
     def _arena(self) -> torch.Tensor:
-        assert self._gradients is not None
-        return self._gradients
+        return self.reducer.arena
+
+    @property
+    def _has_arena_for_sum(self) -> bool:
+        return len(self._arena) > 0 and not self._keeps_start_in_arena
 
     def share_parameters(self, can_move: Callable[[int], bool]) -> bool:
         """Moves the parameters into their arena where that is possible, so that a CPU holds them only once. Returns whether any moved."""
@@ -105,16 +103,18 @@ class Replica:
 
     def begin_step(self, is_local: bool) -> None:
         """Starts a step, or starts it again. With `is_local`, the trainer does not need the gradients."""
-        self._is_local, self._is_in_place = is_local and not self._group.is_open, False
-        self.committed_buffers = self.read_buffers()
-        self._early_buckets.release()
-        self.sum.begin()
+        self._is_local = is_local and not self._group.is_open
+        self._is_in_place = False
+        self._overlap.release()
+        self._buffers.check_bound()
+        self.reducer.keeps_sum = self._group.is_open
+        self.reducer.begin_step()
 
     def last_micro_batch(self, weight: Callable[[], float]) -> contextlib.AbstractContextManager[None]:
         """Encloses the script's code for the step's last micro-batch, during which a device group starts its sum."""
-        if self._channel is None or not self._group.is_open or len(self.buckets.starts) == 1:
+        if not self._group.is_open or len(self.buckets.starts) == 1:
             return contextlib.nullcontext()
-        return self._early_buckets.sending(weight, self._transfers, partial(self._channel.notify, "ready"))
+        return self._overlap.last_micro_batch(weight)
 
     def keep_gradients(self) -> bool:
         """Leaves the gradients of a step's only micro-batch where they are, if no other trainer needs them. Returns whether it did."""
@@ -128,37 +128,28 @@ class Replica:
     def add_gradients(self, weight: float) -> None:
         """Moves the parameters' weighted gradients into the step's sum."""
         self.allocate_sum()
-        for index, slot in enumerate(self._slots):
-            gradient, slot.tensor.grad = slot.tensor.grad, None
-            if gradient is not None and weight > 0 and not self._early_buckets.has_added(index):
-                self.sum.add(index, gradient, weight)
+        for index in range(len(self._slots)):
+            self.reducer.take_gradient(index, weight)
 
     def allocate_sum(self) -> None:
         """On a GPU, the sum takes memory only from the end of the first backward pass to the end of the step."""
         if len(self.sum.array) > 0:
             return
-        uses_arena = self._gradients is not None and self._device.type == "cpu" and not self._keeps_start_in_arena
+        uses_arena = self._has_arena_for_sum and self._device.type == "cpu"
         self.sum.bind(self._arena if uses_arena else torch.empty(self.sum.floats, device=self._device))
 
     def finish_step(self) -> None:
         """Delivers the step's sum after the last micro-batch, and gives the buffers their committed values again."""
-        step_sum = self.sum
-        self._moved_buffers = self.read_buffers()
-        self._buffers.load(self.committed_buffers)
-        if self._gradients is not None and not self._keeps_start_in_arena:
-            step_sum.totals.write(self._gradients)
-        if self._is_in_place:
-            return
-        self.allocate_sum()
-        step_sum.zero_unused()
-        if self._is_local:
-            return
-        weight = step_sum.totals.weight
-        step_sum.array[step_sum.buffer_range] = (self._moved_buffers - self.committed_buffers) * (weight if self.averages_buffers else 1)
-        step_sum.write_usage(weight)
-        if step_sum.array is not self._arena and not self._group.is_open:
-            self._transfers.pin(self._arena)
-            self._arena[:-TAIL].copy_(step_sum.array)
+        self._buffers_after = self.read_buffers()
+        if not self._is_in_place:
+            self.allocate_sum()
+            self.sum.zero_unused()
+        if not self._is_local:
+            self.reducer.write_buffer_changes(self.sum.totals.weight if self.averages_buffers else 1)
+            self.reducer.finish_step()
+        elif self._has_arena_for_sum:
+            self.sum.totals.write(self._arena)
+        self._buffers.load(self.reducer.buffers_before)
 
     def summed_gradients(self, place: Literal["host", "device"]) -> list[torch.Tensor]:
         """Returns the sum of each parameter's gradients, from the arena or from where this trainer's own step has left it."""
@@ -167,12 +158,12 @@ class Replica:
         return [slot.view(self._arena) for slot in self._slots]
 
     def drop_step(self) -> None:
-        self.load_buffers(self.committed_buffers)
+        self.load_buffers(self.reducer.buffers_before)
 
     def install(self, update: Update) -> float:
         """Gives the script the mean gradients and the buffers of the whole step, and returns the mean loss."""
         step_sum, weight = self.sum, update.denominator
-        self._early_buckets.release()
+        self._overlap.release()
         is_own = update.gradients == "device" and not self._group.is_open
         if not (is_own and self._is_in_place and weight > 0):
             for slot in self._slots:
@@ -180,7 +171,7 @@ class Replica:
         if weight == 0:
             return math.nan
         if is_own:
-            used, buffers, loss_sum = step_sum.used, self._moved_buffers, step_sum.totals.loss_sum
+            used, buffers, loss_sum = step_sum.used, self._buffers_after, step_sum.totals.loss_sum
         else:
             self._receive_sum(update)
             used = {index for index, usage in enumerate(step_sum.array[step_sum.usage_range].tolist()) if usage > 0}
@@ -199,7 +190,7 @@ class Replica:
 
     def _give_gradients(self, used: set[int], weight: float) -> None:
         # Peers may still read the arena while the script clips its gradients, and a device group uses its array again.
-        is_spare = self.sum.array is not self._gradients and not self._group.is_open
+        is_spare = self.sum.array is not self._arena and not self._group.is_open
         for index in used:
             parameter, total = self._slots[index].tensor, self.sum.views[index]
             if is_spare and (parameter.dtype, parameter.device) == (total.dtype, total.device) and parameter.is_contiguous():
@@ -213,18 +204,13 @@ class Replica:
 
     def answer_group(self, request: Group) -> Message:
         if request.restore and not request.empty:
-            self._early_buckets.restore()
+            self._overlap.restore()
         reply = self._group.handle(request)
         if request.call in ("open", "close"):
             self.sum.unbind()
             if self._group.is_open:
                 self.sum.bind(torch.zeros(self.sum.floats, device=self._device))
         return reply
-
-    def _summed_arrays(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """Before a group is open, only their length is needed."""
-        host = self._arena[:-TAIL]
-        return self.sum.array if self._group.is_open else host, host
 
     # Asynchronous steps
 

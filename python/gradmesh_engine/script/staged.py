@@ -16,7 +16,7 @@ from ..node.channel import Channel
 from ..node.protocol import Export, Join, Message, Squares, Update
 from ..parts.calls import Arguments, intercept
 from ..parts.cuts import Plan, decode_plan
-from ..parts.split import Peers, Piece, StepGradients, describe_pieces
+from ..parts.split import Peers, Piece, describe_pieces
 from ..parts.trace import SkippedProducts
 from ..step.step_sum import Totals
 from .attached import Attached
@@ -86,8 +86,8 @@ class StagedSplit(Split):
         if self._plan is None:
             return
         replica = self.replica
-        self.staged.calls.return_tied_gradients(StepGradients(replica.sum).add_to_range)
-        before, now = replica.committed_buffers.cpu(), replica.read_buffers().cpu()
+        self.staged.calls.return_tied_gradients(replica.sum.add_to_range)
+        before, now = replica.reducer.buffers_before.cpu(), replica.read_buffers().cpu()
         replica.load_buffers(self.staged.merge_buffers(replica.buffer_slots, before, now, self.attached.rate() or 0.0))
 
     def drop_step(self) -> None:

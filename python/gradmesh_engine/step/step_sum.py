@@ -21,7 +21,7 @@ class Totals:
     correct: float = 0
     samples: int = 0
 
-    def add(self, loss_sum: float, weight: float, correct: float = 0, samples: int = 0) -> None:
+    def add(self, loss_sum: float = 0, weight: float = 0, correct: float = 0, samples: int = 0) -> None:
         self.loss_sum += loss_sum
         self.weight += weight
         self.correct += correct
@@ -45,6 +45,8 @@ class StepSum:
 
     def __init__(self, slots: list[Slot], buffer_floats: int, tracks_usage: bool = True) -> None:
         self.slots = slots
+        self.indices = {slot.name: index for index, slot in enumerate(slots)}
+        self.tracks_usage = tracks_usage
         gradient_floats = total_of(slots)
         self.buffer_range = slice(gradient_floats, gradient_floats + buffer_floats)
         self.usage_range = slice(self.buffer_range.stop, self.buffer_range.stop + len(slots) * tracks_usage)
@@ -90,6 +92,12 @@ class StepSum:
         self._written.add(index)
         self.used.add(index)
 
+    def add_to_range(self, name: str, place: slice, values: torch.Tensor, factor: float = 1) -> None:
+        """Adds a multiple of gradients that another stage has computed to a range of a parameter's flat sum."""
+        index = self.indices[name]
+        self.sum_of(index).view(-1)[place].add_(values.to(self.array.device), alpha=factor)
+        self.used.add(index)
+
     def sum_of(self, index: int) -> torch.Tensor:
         """Returns a parameter's sum so far, which may be changed in place."""
         if index not in self._written:
@@ -102,12 +110,12 @@ class StepSum:
         for index in range(len(self.slots)):
             self.sum_of(index)
 
-    def write_usage(self, weight: float, all_used: bool = False) -> None:
+    def write_usage(self, all_used: bool) -> None:
         """Records which parameters were used. It does not wait for the device."""
         usage = self.array[self.usage_range]
         if len(usage) > 0:
             is_used = torch.tensor([all_used or index in self.used for index in range(len(self.slots))])
-            usage.copy_(transfers.to_device(is_used * float(weight), usage.device))
+            usage.copy_(transfers.to_device(is_used * float(self.totals.weight), usage.device))
 
 
 class Buckets:

@@ -1,4 +1,4 @@
-"""Hands a script's gradients to its device group during the last backward pass of a step.
+"""Lets the reducer send buckets during a script's last backward pass, although the script keeps its gradients.
 
 Until the micro-batch ends, the script may still change a gradient or `step.weight`. The buckets are then taken back, and the whole group
 sums again after the step, for which each member keeps what its own sum consists of. This trainer then stops sending buckets early.
@@ -13,9 +13,8 @@ from functools import partial
 import torch
 
 from ..compat.torch import version_of
-from ..devices.transfers import Transfers
 from ..errors import logger
-from ..step.step_sum import Buckets, StepSum
+from ..step.reducer import Reducer
 
 
 @dataclass
@@ -27,9 +26,11 @@ class _Sent:
     checksum: torch.Tensor
 
 
-class EarlyBuckets:
-    def __init__(self, step_sum: StepSum, buckets: Buckets) -> None:
-        self._sum, self._buckets, self._slots = step_sum, buckets, step_sum.slots
+class Overlap:
+    def __init__(self, reducer: Reducer) -> None:
+        self._reducer = reducer
+        self._sum = reducer.sum
+        self._slots = reducer.sum.slots
         self._is_trusted = True
         self.release()
 
@@ -40,47 +41,44 @@ class EarlyBuckets:
         self._last: dict[int, torch.Tensor] = {}
         self._weight = 0.0
 
-    def has_added(self, index: int) -> bool:
-        """Whether the sum already has a parameter's gradient of the last micro-batch."""
-        return index in self._sent
-
     @contextlib.contextmanager
-    def sending(self, weight: Callable[[], float], transfers: Transfers, announce: Callable[[int], None]) -> Iterator[None]:
-        """Encloses the last micro-batch.
-
-        `announce` is the `onReady` that `DeviceExchange.buckets` describes in actors/training/engines/device-exchange.ts.
-        """
-        step_sum = self._sum
-        used_earlier = set(step_sum.used)
-
-        def collect(index: int, parameter: torch.Tensor) -> None:
-            gradient = parameter.grad
-            if not self._sent:
-                self._weight = weight()
-            if index in self._sent or gradient is None or gradient.layout != torch.strided or not 0 < self._weight < math.inf:
-                return
-            if index in used_earlier:
-                self._earlier[index] = step_sum.views[index].clone()
-            step_sum.add(index, gradient, self._weight)
-            self._sent[index] = _Sent(gradient, version_of(gradient), _checksum(gradient, step_sum.array.device))
-            transfers.note_writer()
-            for start in self._buckets.arrive(index):
-                transfers.after_kernels(partial(announce, start))
-
-        self._buckets.begin()
-        with transfers.overlapping(), contextlib.ExitStack() as hooks:
-            for index, slot in enumerate(self._slots):
-                if self._is_trusted and slot.tensor.requires_grad:
-                    hooks.callback(slot.tensor.register_post_accumulate_grad_hook(partial(collect, index)).remove)
+    def last_micro_batch(self, weight: Callable[[], float]) -> Iterator[None]:
+        """Encloses the script's code for a step's last micro-batch, and then drops the gradients that the sum already has."""
+        reducer = self._reducer
+        with reducer.transfers.overlapping(), contextlib.ExitStack() as hooks:
+            if self._is_trusted:
+                reducer.is_overlapping = True
+                hooks.enter_context(reducer.register_hooks(partial(self._add_gradient, weight)))
             yield
         if self._has_changed(weight()):
             self._is_trusted = False
-            announce(step_sum.buffer_range.start)
+            reducer.take_back_buckets()
             logger.info("the gradients' sum does not overlap the backward pass, because the script changes them or step.weight afterwards")
         self._weight = weight()
-        self._earlier |= {index: step_sum.views[index].clone() for index in used_earlier if index not in self._sent}
-        if self._weight > 0:
-            self._last = {index: slot.tensor.grad for index, slot in enumerate(self._slots) if slot.tensor.grad is not None}
+        for index, slot in enumerate(self._slots):
+            if slot.tensor.grad is not None and self._weight > 0:
+                self._last[index] = slot.tensor.grad
+            if index in self._sent:
+                slot.tensor.grad = None
+            else:
+                self._save_earlier(index)
+
+    def _add_gradient(self, weight: Callable[[], float], index: int) -> bool:
+        if not self._sent:
+            self._weight = weight()
+        gradient = self._slots[index].tensor.grad
+        is_wanted = index not in self._sent and 0 < self._weight < math.inf
+        if not is_wanted or gradient is None or gradient.layout != torch.strided:
+            return False
+        self._save_earlier(index)
+        self._sum.add(index, gradient, self._weight)
+        self._sent[index] = _Sent(gradient, version_of(gradient), _checksum(gradient, self._sum.array.device))
+        return True
+
+    def _save_earlier(self, index: int) -> None:
+        """Copies what the earlier micro-batches have added for a parameter."""
+        if index in self._sum.used:
+            self._earlier[index] = self._sum.views[index].clone()
 
     def restore(self) -> None:
         """Writes this trainer's own gradients of the step again."""
