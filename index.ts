@@ -65,13 +65,13 @@ export {
 } from './actors/runtime/index.ts'
 export type {
   Batch,
-  Engine,
   EngineArenas,
   EngineContext,
-  EngineDefinition,
   Optimizer,
   Outcome,
   Part,
+  PluginEngine as Engine,
+  PluginEngineDefinition as EngineDefinition,
   ReplicaEngine,
   ReplicaLink,
   ResidentArena,

@@ -14,6 +14,7 @@ export { encodeSafetensors, readSafetensors, type TypedTensor, writeSafetensors 
 export type { Codec } from './compression/codecs.ts'
 export type * from './engines/engine.ts'
 export type * from './engines/parts.ts'
+export type { PluginEngine, PluginEngineDefinition } from './engines/plugin.ts'
 export { type ProbeReply, pinnedTo, type Trial, type TrialResult, tryProvider, tryTraining } from './engines/probe.ts'
 export { checkStrategy } from './job/checks.ts'
 export { checkModel, downloadCaffeFiles, filesOfCaffeModel, modelFileName, readNamedWeights, sourceOf } from './model/index.ts'

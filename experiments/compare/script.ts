@@ -124,7 +124,7 @@ async function timeSteps(script: OpenedScript, trainers: number, signal: AbortSi
     batch,
     computeMs,
     parameters: first.engine.layout.total,
-    isOnGpu: first.engine.resident?.digest !== undefined
+    isOnGpu: first.engine.device.resident?.digest !== undefined
   }
 }
 

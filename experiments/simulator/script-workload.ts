@@ -157,13 +157,13 @@ class Replica {
     const { engine, step } = await this.#ready()
     const { synchronous, rounds = false } = this.#init.strategy
     // An averaging round may have changed the parameters.
-    if (rounds) engine.resident!.invalidate('parameters')
+    if (rounds) engine.device.resident!.invalidate('parameters')
     if (start === end) return void this.arenas.gradients.fill(0)
     const batch = { ...(await this.#init.script.batch({ epoch, start, end })), epoch }
     const allreduce = synchronous && !rounds ? refuseSum : undefined
     await engine.forwardBackward(batch, { isMain, keepGradients: rounds, microBatch: { index: 0, count: pieces }, allreduce })
     this.rate = step.rate(this.steps)
-    if (this.#init.hasChurn) await engine.storeOptimizer?.()
+    if (this.#init.hasChurn) await engine.update.storeOptimizer?.()
   }
 
   async apply(gradients: Float32Array, scale: number, isMain: boolean): Promise<void> {
@@ -173,7 +173,7 @@ class Replica {
     else {
       if (scale !== 1) throw new InvalidParametersError('the strategy scales the learning rate, but a script sets that itself')
       this.arenas.gradients.set(gradients)
-      const resident = this.#process!.engine.resident!
+      const resident = this.#process!.engine.device.resident!
       const [denominator, progress] = [gradients[this.arenas.parameters.length + 1]!, { step: this.steps, epoch: 0 }]
       await resident.update({ rate: this.rate, denominator, gradients: strategy.rounds ? 'device' : 'host', half: false, progress, isMain })
       await resident.download('parameters')

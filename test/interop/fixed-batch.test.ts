@@ -44,7 +44,10 @@ t.test('default exports of BERT and Llama run in micro-batches, and match PyTorc
       const context = { spec, data, folder, provider: 'cpu', threads: 1, buckets: 2 }
       const checked = await onnxEngine.open({ ...context, mode: 'check' })
       await checked.close()
-      t.equal(checked.notes?.filter(note => note.includes(`only for a batch of ${expected.batch}, so it runs in micro-batches`)).length, 1)
+      t.equal(
+        checked.report.notes.filter(note => note.includes(`only for a batch of ${expected.batch}, so it runs in micro-batches`)).length,
+        1
+      )
 
       const engine = await onnxEngine.open({ ...context, mode: 'train' })
       t.teardown(() => engine.close())

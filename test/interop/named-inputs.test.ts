@@ -56,7 +56,7 @@ t.test('BERT-like models train on named inputs', { skip: python.skip }, async t 
   for (const name of ['sentence', 'tokens', 'own-loss', 'fixed', 'dynamo']) {
     await t.test(`${name}.onnx has autograd's loss and gradients, however far the batch is padded`, async t => {
       const { engine, parameters, gradients } = await start(t, name, { buckets: name === 'tokens' ? 3 : 1 })
-      t.same(engine.notes, ['the model has no input for token_type_ids of the data, which is not used'])
+      t.same(engine.report.notes, ['the model has no input for token_type_ids of the data, which is not used'])
       t.same(engine.layout.parameters.map(p => p.name).sort(), Object.keys(models[name].gradients).sort())
       for (const length of [LENGTH, 9, LENGTH]) {
         const { lossSum, denominator } = await engine.forwardBackward(batch(name, undefined, length))

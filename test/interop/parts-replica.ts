@@ -136,7 +136,8 @@ export class Replica {
 
   /** Brings the state of resident engines into the arenas. */
   async download(): Promise<void> {
-    for (const { engine } of this.members) for (const arena of ['parameters', 'optimizer'] as const) await engine.resident?.download(arena)
+    for (const { engine } of this.members)
+      for (const arena of ['parameters', 'optimizer'] as const) await engine.device.resident?.download(arena)
   }
 
   /** Returns the trained parameters and the buffers of the whole model, by name. */
@@ -159,8 +160,8 @@ export class Replica {
   async #update({ engine, arenas, updates }: Member, gradientNorm: number | undefined): Promise<void> {
     const progress = { step: this.steps, epoch: 0 }
     const [rate, denominator] = [updates.rate(this.steps), arenas.gradients.at(-3)!]
-    if (engine.resident === undefined) return updates.apply(arenas, this.steps, 1, 0, gradientNorm)
-    await engine.resident.update({ rate, denominator, gradients: 'host', half: false, progress, gradientNorm, isMain: true })
+    if (engine.device.resident === undefined) return updates.apply(arenas, this.steps, 1, 0, gradientNorm)
+    await engine.device.resident.update({ rate, denominator, gradients: 'host', half: false, progress, gradientNorm, isMain: true })
   }
 
   #open(context: Pick<EngineContext, 'mode' | 'plan' | 'part'>): Promise<Engine> | Engine {

@@ -27,7 +27,8 @@ t.test('a sharded script gives the results of one process, also after an interru
   await Promise.all([replica.join(), interrupted])
   // A trainer has its engine load the arenas in every generation.
   await replica.download()
-  for (const { engine } of replica.members) for (const arena of ['parameters', 'optimizer'] as const) engine.resident!.invalidate(arena)
+  for (const { engine } of replica.members)
+    for (const arena of ['parameters', 'optimizer'] as const) engine.device.resident!.invalidate(arena)
   await replica.step(batch(3))
   t.notMatch(replica.log.join('\n'), /restarting the script, because (?!it has run)/, 'a new generation alone restarts no script')
 

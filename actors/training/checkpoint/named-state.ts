@@ -14,7 +14,7 @@
 import { createHash } from 'node:crypto'
 import type { StatePart } from '../optimizers/index.ts'
 
-/** The name of the statistic that `Engine.tracksUsage` describes. */
+/** The name of the statistic that `GradientDelivery.tracksUsage` describes. */
 export const USAGE_NAME = '@missed'
 
 export const BEST_NAME = '@best'

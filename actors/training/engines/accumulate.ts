@@ -19,12 +19,12 @@ export async function accumulate(engine: Engine, batch: Batch, options: Accumula
   const total: Outcome = { lossSum: 0, denominator: 0, correct: 0, computeMs: 0 }
   const run = async (piece: number, onReady?: (from: number) => void) => {
     const [start, end] = [piece, piece + 1].map(i => Math.floor((batch.count * i) / pieces))
-    const own = engine.accumulates ? { microBatch: { index: piece, count: pieces } } : {}
+    const own = engine.gradients.accumulates ? { microBatch: { index: piece, count: pieces } } : {}
     const outcome = await engine.forwardBackward(pickSamples(batch, end! - start!, start), { ...step, ...own, onReady })
     for (const key of ['lossSum', 'denominator', 'correct', 'computeMs'] as const) total[key] += outcome[key]
     if (outcome.overflow !== undefined) total.overflow = outcome.overflow
   }
-  if (engine.accumulates) {
+  if (engine.gradients.accumulates) {
     for (let piece = 0; piece < pieces; piece++) {
       if (piece > 0) signal?.throwIfAborted()
       await run(piece, piece === pieces - 1 ? onReady : undefined)

@@ -60,9 +60,9 @@ export function tensorsOf({ layout, statistics }: Layouts): PlacedTensor[] {
   return [...layout.parameters, ...statistics.parameters.map(p => ({ ...p, offset: layout.total + p.offset }))]
 }
 
-/** Returns the number of floats at the end of the running statistics that {@link Engine.tracksUsage} describes. */
-export function usageSize({ layout, tracksUsage }: Pick<Engine, 'layout' | 'tracksUsage'>): number {
-  return tracksUsage ? layout.parameters.length : 0
+/** Returns the number of floats at the end of the running statistics that `tracksUsage` describes. */
+export function usageSize({ layout, gradients }: Pick<Engine, 'layout' | 'gradients'>): number {
+  return gradients.tracksUsage ? layout.parameters.length : 0
 }
 
 /** Writes the initial parameters and running statistics into an array with the layout of the `parameters` arena. */
@@ -73,8 +73,8 @@ export function initializeParameters(engine: Engine, seed: number | string, into
 
 /** Starts an engine that belongs to no run, with new arenas that hold its initial parameters. */
 export async function startFromSeed(engine: Engine, seed: number): Promise<TrainerArenas> {
-  const { layout, statistics, optimizer } = engine
-  const arenas = createArenas({ parameters: layout.total, statistics: statistics.total, optimizer: optimizer?.stateFloats ?? 0 })
+  const { layout, statistics, update } = engine
+  const arenas = createArenas({ parameters: layout.total, statistics: statistics.total, optimizer: update.optimizer?.stateFloats ?? 0 })
   initializeParameters(engine, seed, arenas.parameters)
   await engine.start(arenas)
   return arenas

@@ -8,6 +8,7 @@ import type { ModelContext, ModelFile, OpenedModel } from '../model/source.ts'
 import type { Optimizer, SchedulePosition } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import type { DeviceExchange } from './device-exchange.ts'
+import type { LoopOwner } from './loop-owner.ts'
 import type { ModelSizes, Part, ReplicaEngine } from './parts.ts'
 
 /** A batch of named tensors. An engine may transfer their buffers to another thread, so a batch is used only once. */
@@ -31,7 +32,7 @@ export interface Outcome {
   overflow?: boolean
 }
 
-/** The options of {@link Engine.forwardBackward}. */
+/** The options of an engine's `forwardBackward`. */
 export interface StepOptions {
   /** To be called for each bucket but the last, when the `gradients` arena is final from index `from` to its end. */
   onReady?(from: number): void
@@ -42,25 +43,25 @@ export interface StepOptions {
   /** If only some ranks take part in `allreduce`: the positions in the epoch that their batches cover. */
   summedPositions?: [start: number, end: number] | undefined
   /**
-   * For an engine that {@link Engine.accumulates}: the batch is part `index` of the `count` parts of a step. Part 0 starts a new sum, and
+   * For an engine that `accumulates`: the batch is part `index` of the `count` parts of a step. Part 0 starts a new sum, and
    * the last part delivers it, including the four numbers after the gradients. The outcome is that of this part alone. An engine that
-   * {@link Engine.ownsLoop} gets the whole batch as part 0, and divides it itself.
+   * owns the loop gets the whole batch as part 0, and divides it itself.
    */
   microBatch?: { index: number; count: number }
-  /** For a {@link Engine.resident} engine: the host needs only the four numbers after the gradients, so the rest may stay on the device. */
+  /** For a `resident` engine: the host needs only the four numbers after the gradients, so the rest may stay on the device. */
   keepGradients?: boolean
   /** Whether the gradients will be sent with a 16-bit codec, so that they may also be copied from the device in 16 bits. */
   half?: boolean
   /**
-   * For a `volatile` engine that {@link Engine.ownsLoop}: to be called when the `gradients` arena holds the batch's gradients, which may be
+   * For a `volatile` engine that owns the loop: to be called when the `gradients` arena holds the batch's gradients, which may be
    * those of no sample. It leaves the node's sum there for the optimizer's step. If it rejects, the step must reject without any effect.
    */
   sumGradients?(): Promise<void>
-  /** For an engine that {@link Engine.ownsLoop}: whether this trainer is the one that should print and log. */
+  /** For an engine that owns the loop: whether this trainer is the one that should print and log. */
   isMain?: boolean
 }
 
-/** The options of {@link Engine.forward}. */
+/** The options of an engine's `forward`. */
 export interface ForwardOptions {
   unchanged?: boolean
   collect?: 'first' | 'later'
@@ -97,7 +98,7 @@ export interface ResidentUpdate extends Pick<StepOptions, 'isMain'> {
   gradientNorm?: number | undefined
   /** The job's position before this step. */
   progress?: SchedulePosition | undefined
-  /** For an engine that {@link Engine.ownsLoop}: lets the code between two steps sum values like {@link StepOptions.allreduce}. */
+  /** For an engine that owns the loop: lets the code between two steps sum values like {@link StepOptions.allreduce}. */
   ranks?: { count: number; index: number; allreduce(values: Float32Array | Float64Array): Promise<void> } | undefined
 }
 
@@ -182,65 +183,16 @@ export interface EngineArenas {
 }
 
 /**
- * One job's model on one device. A computation rejects with `InvalidParametersError` if the same batch would always fail, which fails the
+ * Runs one job's model on one device. A computation rejects with `InvalidParametersError` if the same batch would always fail, which fails the
  * job. Any other error restarts the trainer. A call of `forward` may overlap another computation.
  */
-export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'notes' | 'summary'> {
+export interface ModelRunner {
   /** The trainable parameters. Every trainer of a job must arrive at the same layout. */
   readonly layout: TensorLayout
   /** The running statistics, which are updated without a gradient. Their offsets count from the end of the parameters. */
   readonly statistics: TensorLayout
   /** Whether {@link Outcome.correct} is meaningful, so that an accuracy is reported. */
   readonly classifies: boolean
-  /** The offsets at which the gradient buckets start, in the order in which they are completed. The last one is 0. @default [0] */
-  readonly buckets?: number[]
-  /** Set this if `buckets` are the engine's own choice; see {@link EngineContext.mayChooseBuckets}. */
-  readonly choseBuckets?: boolean
-  /** The names of the tensors that keep their initial values. A checkpoint in which one of them was trained cannot be resumed. */
-  readonly frozen?: ReadonlySet<string>
-  /** Numbers that describe each of those tensors. A checkpoint stores them, and cannot be resumed with others. */
-  readonly frozenValues?: Record<string, string> | undefined
-  /** Sentences for the job's log about how this device differs from what the job asked for. */
-  readonly warnings?: string[]
-  /** Set this if the model cannot fail on the job's data, to skip the trial batches when the job is submitted. */
-  readonly skipTrial?: boolean
-  /** Replaces the job's optimizer. With `resident`, it only describes the state, and its `apply` is not called. */
-  readonly optimizer?: Optimizer
-  /** The tensors in the state of that optimizer. With them, a run can resume with its model split in another way. */
-  readonly optimizerTensors?: readonly OptimizerTensor[] | undefined
-  /**
-   * Set this if a step can leave parameters without a gradient, so that the optimizer leaves them alone. The last running statistic must
-   * then have one element per parameter tensor. In the `gradients` arena, the engine sets it to the denominator if the tensor was used, and
-   * otherwise to 0. In the `parameters` arena, it counts the updates that left the tensor out.
-   */
-  readonly tracksUsage?: boolean
-  /** Set this if the loss of a batch is a sum, so that the optimizer gets its gradient without a division by the denominator. */
-  readonly sumsLoss?: boolean
-  /** Returns the rate of the engine's own `optimizer`, which then replaces the job's `lr`. The job's schedule multiplies it. */
-  baseRate?(position: SchedulePosition): number | undefined
-  /** Whether the model brings the optimizer that takes the steps, so that the job's is not used. */
-  readonly usesOwnOptimizer?: boolean
-  /** Keeps the parameters and the optimizer state on a device. A `volatile` engine may have it only with `localUpdates`. */
-  readonly resident?: ResidentState
-  /** An engine that was opened for a {@link EngineContext.part} must have this. */
-  readonly replica?: ReplicaEngine
-  /** Sums gradients with the other trainers of the node on their devices. It is used only if the engine is `resident` and `accumulates`. */
-  readonly deviceExchange?: DeviceExchange
-  /**
-   * Set this if the engine runs a user's training loop. If it is `resident`, it gets an update for every step, also for one without labels,
-   * and its replicas are compared at intervals. If it is `volatile`, it never takes more steps than the job has finished ranges.
-   */
-  readonly ownsLoop?: boolean
-  /** It is present with `ownsLoop`, unless release 0.3.0 has submitted the job. The length of the `optimizer` arena then varies. */
-  readonly script?: ScriptControl
-  /** Writes the optimizer's state to its arena, for a `volatile` engine that keeps that state elsewhere. It may overlap a computation. */
-  storeOptimizer?(): Promise<void>
-  /** Set this if the engine sums the gradients of micro-batches itself. See {@link StepOptions.microBatch}. */
-  readonly accumulates?: boolean
-  /** The bytes that the engine has copied to and from its device so far. It is absent if the engine computes in host memory. */
-  readonly copied?: { toDevice: number; fromDevice: number }
-  /** For a stage of a pipeline: how long its steps have waited for the other stages so far. */
-  readonly stageWaitMs?: number
   /** Writes the initial values of the parameters or the running statistics. They must depend only on the model and the seed. */
   initialize(part: 'layout' | 'statistics', seed: number | string, into: Float32Array): void
   /** Acquires the device. It is called once, before the first computation. An engine that is only inspected is closed without it. */
@@ -251,18 +203,16 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
    * Evaluates a batch with other parameters, followed by their running statistics. It leaves the arenas unchanged.
    *
    * @param options.unchanged - whether this array was passed before and has not changed since, so that a copy on a device is still valid
-   * @param options.collect - set if the batch is the first or a later one of an evaluation, whose {@link Engine.metrics} will be asked for
+   * @param options.collect - set if the batch is the first or a later one of an evaluation, whose `metrics` will be asked for
    */
   forward(batch: Batch, parameters: Float32Array, options?: ForwardOptions): Promise<Outcome>
-  /** With `check`, for a split model: its sizes, and whether a GPU would hold the optimizer's state. */
-  readonly measured?: { sizes: ModelSizes; isResident: boolean } | undefined
   /** Returns further metrics of the batches that were collected, by name. */
   metrics?(): Promise<Record<string, number> | undefined>
   /**
    * Writes the trained model into an existing folder as `model.EXT`, with any further files as `model.EXT.*`. It returns their names.
    *
    * Of a split model, only the first {@link Part} is called, and `checkpoint` has the paths of the files of all parts. An engine that
-   * {@link Engine.ownsLoop} is instead called on all parts of a replica, of which the first writes the files.
+   * owns the loop is instead called on all parts of a replica, of which the first writes the files.
    *
    * @param prefix - what precedes the names of the model's tensors in `checkpoint`
    */
@@ -276,11 +226,88 @@ export interface Engine extends Pick<OpenedModel, 'snapshot' | 'restore' | 'note
   close(): void | Promise<void>
 }
 
+/** How an engine delivers its gradients. */
+export interface GradientDelivery {
+  /** The offsets at which the gradient buckets start, in the order in which they are completed. The last one is 0. */
+  readonly buckets: number[]
+  /** Whether `buckets` are the engine's own choice; see {@link EngineContext.mayChooseBuckets}. */
+  readonly choseBuckets: boolean
+  /** Whether the engine sums the gradients of micro-batches itself. See {@link StepOptions.microBatch}. */
+  readonly accumulates: boolean
+  /** Whether the last running statistic says which parameters a step has used; see `PluginEngine.tracksUsage`. */
+  readonly tracksUsage: boolean
+  /** Whether the loss of a batch is a sum, so that the optimizer gets its gradient without a division by the denominator. */
+  readonly sumsLoss: boolean
+}
+
+/** What an engine replaces of the job's optimizer. It is empty if that optimizer takes the steps on the host. */
+export interface UpdateRule {
+  /** With a {@link EngineDevice.resident} state, it only describes that state, and its `apply` is not called. */
+  readonly optimizer?: Optimizer | undefined
+  /** The tensors in the state of that optimizer. With them, a run can resume with its model split in another way. */
+  readonly optimizerTensors?: readonly OptimizerTensor[] | undefined
+  /** Returns the rate that replaces the job's `lr`. The job's schedule multiplies it. */
+  baseRate?(position: SchedulePosition): number | undefined
+  /** Writes the optimizer's state to its arena, for a `volatile` engine that keeps that state elsewhere. It may overlap a computation. */
+  storeOptimizer?(): Promise<void>
+}
+
+/** What an engine keeps outside the host's arenas. It is empty if the engine computes in those. */
+export interface EngineDevice {
+  /** A `volatile` engine may have this only with `localUpdates`. */
+  readonly resident?: ResidentState | undefined
+  /** Sums gradients with other trainers on their devices. It is used only if the engine is `resident` and accumulates. */
+  readonly exchange?: DeviceExchange | undefined
+  /** The bytes that the engine has copied to and from its device so far. */
+  copied?: { toDevice: number; fromDevice: number } | undefined
+  /** For a stage of a pipeline: how long its steps have waited for the other stages so far. */
+  stageWaitMs?: number | undefined
+}
+
+/** What checkpoints and other trainers have to know about an engine's state, besides its layout. */
+export interface StateFormat extends Pick<OpenedModel, 'snapshot' | 'restore'> {
+  /** The names of the tensors that keep their initial values. A checkpoint in which one of them was trained cannot be resumed. */
+  readonly frozen: ReadonlySet<string>
+  /** Numbers that describe each of those tensors. A checkpoint stores them, and cannot be resumed with others. */
+  readonly frozenValues?: Record<string, string> | undefined
+  /** Whether the length of the `optimizer` arena varies, so that it travels with the state. */
+  readonly isResizable: boolean
+}
+
+/** What an engine has found out when it was opened. */
+export interface EngineReport {
+  /** The warnings and the other sentences that are shown when the job is submitted. */
+  readonly notes: string[]
+  readonly summary: string[]
+  /** Sentences for the job's log about how this device differs from what the job asked for. */
+  readonly warnings: string[]
+  /** Whether the model cannot fail on the job's data, so that the submission needs no trial batches. */
+  readonly skipTrial: boolean
+  /** Whether the model brings the optimizer that takes the steps, so that the job's is not used. */
+  readonly usesOwnOptimizer: boolean
+  /** With `check`, for a split model: its sizes, and whether a GPU would hold the optimizer's state. */
+  readonly measured?: { sizes: ModelSizes; isResident: boolean } | undefined
+}
+
+/** An open engine, by its roles. plugin.ts gives the engines of other packages this form. */
+export interface Engine extends ModelRunner {
+  readonly loop: LoopOwner
+  readonly gradients: GradientDelivery
+  readonly update: UpdateRule
+  readonly device: EngineDevice
+  readonly state: StateFormat
+  readonly report: EngineReport
+  /** An engine that was opened for a {@link EngineContext.part} must have this. */
+  readonly replica?: ReplicaEngine | undefined
+  /** It is present for a script whose state is resizable. */
+  readonly script?: ScriptControl | undefined
+}
+
 /** The job, the data and the device that an engine is opened for. */
 export interface EngineContext {
   data: ModelContext['data'] & Pick<DatasetInfo, 'inputs' | 'labels'>
   spec: ModelContext['spec'] & Pick<JobSpec, 'optimizer' | 'shard' | 'pipeline' | 'cuts' | 'recompute'> & { seed: number | string }
-  /** The folder with the files that {@link EngineDefinition.collect} returned. */
+  /** The folder with the files that the definition's `collect` returned. */
   folder: string
   /**
    * A trainer opens its engine with `train`, and must not have its thread blocked for long. The submitting node uses `check`. With
@@ -292,7 +319,7 @@ export interface EngineContext {
     stepSamples: number
     count?: number
     batch?: Batch
-    /** Asks for {@link Engine.measured}, even though the model is not split. */
+    /** Asks for the engine's `measured`, even though the model is not split. */
     measures?: boolean
     /** Asks for a `TooLargeError` as soon as the model turns out to have more parameters than this. */
     maxParameters?: number

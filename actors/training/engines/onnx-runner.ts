@@ -5,7 +5,7 @@ import { sessionsAvailable } from '../../../native/index.ts'
 import * as ort from '../onnx-runtime.ts'
 import type { OptimizerSpec } from '../optimizers/index.ts'
 import { type PlacedTensor, tensorsOf } from './arenas.ts'
-import type { Engine, Outcome, StepOptions } from './engine.ts'
+import type { EngineDevice, Outcome, StepOptions } from './engine.ts'
 import { openSession, type Session, type SessionSettings, type Tensors } from './session.ts'
 import { StagedSession } from './staged-session.ts'
 
@@ -16,7 +16,8 @@ export interface GraphBatch {
 }
 
 /** Runs a training graph on a pair of arenas, one batch at a time. The methods have the contracts of those of `Engine`. */
-export interface GraphRunner extends Pick<Engine, 'resident' | 'deviceExchange' | 'copied'> {
+export interface GraphRunner extends Pick<EngineDevice, 'resident' | 'copied'> {
+  readonly deviceExchange?: EngineDevice['exchange']
   forwardBackward(batch: GraphBatch, options?: StepOptions): Promise<Outcome>
   forward(batch: GraphBatch, parameters: Float32Array, options?: { unchanged?: boolean }): Promise<Outcome>
   close(): Promise<void>

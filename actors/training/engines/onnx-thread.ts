@@ -4,13 +4,13 @@ import type { ParameterLayout } from '../../../models/index.ts'
 import { moduleUrl, startOf } from '../../runtime/index.ts'
 import { type FloatsForThread, forThread } from './arenas.ts'
 import type { DeviceCall, DeviceExchange } from './device-exchange.ts'
-import type { Engine, Outcome, ResidentArena, ResidentUpdate, StepOptions } from './engine.ts'
+import type { Outcome, ResidentArena, ResidentUpdate, StepOptions } from './engine.ts'
 import { type GraphBatch, type GraphRunner, type RunnerInit, usesDevice } from './onnx-runner.ts'
 
 /** The result of a call, and the bytes that have been copied to and from the device so far. */
 export interface Reply<Result = void> {
   result: Result
-  copied: Engine['copied']
+  copied: GraphRunner['copied']
 }
 
 /** What the engine's thread offers. */

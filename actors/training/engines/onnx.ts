@@ -11,6 +11,7 @@ import type { Engine, EngineDefinition } from './engine.ts'
 import { feedsOf } from './feeds.ts'
 import { inMicroBatches } from './fixed-batch.ts'
 import { parkInitialWeights } from './initial-weights.ts'
+import { TRAINER_LOOP } from './loop-owner.ts'
 import { checkPrecision } from './numerics.ts'
 import { type GraphRunner, openRunner, usesDevice } from './onnx-runner.ts'
 import { startThread } from './onnx-thread.ts'
@@ -31,7 +32,7 @@ export const onnxEngine: EngineDefinition = {
       signal,
       verify: mode === 'check'
     })
-    const { graph, training, snapshot, restore, notes, summary, fixedBatch } = model
+    const { graph, training, snapshot, restore, notes = [], summary = [], fixedBatch } = model
     const { layout, state: statistics } = training
     const weights = mode === 'simulate' ? undefined : await parkInitialWeights(layout, folder)
     // The micro-batches of a model with a fixed batch size are summed on the host.
@@ -43,29 +44,44 @@ export const onnxEngine: EngineDefinition = {
       return runner
     }
     const engine: Engine = {
-      ...{ snapshot, restore, notes, summary, warnings },
       layout,
       statistics,
       classifies: training.outputs.counts,
-      buckets: training.stages?.filter(stage => stage.exchange === undefined).map(stage => stage.from),
-      choseBuckets,
-      frozen: graph.frozen,
-      // A zoo model is built for the shape of the data, so only the indices that it looks up in a table can be wrong.
-      skipTrial: sourceOf(spec.model) === undefined && !graph.nodes.some(node => node.op === 'Gather'),
-      accumulates: onDevice,
-      // The trainer asks for this before the engine is started.
-      resident: resident
-        ? {
-            update: update => started().resident!.update(update),
-            download: arena => started().resident!.download(arena),
-            invalidate: arena => started().resident!.invalidate(arena)
-          }
-        : undefined,
-      get deviceExchange() {
-        return runner?.deviceExchange
+      loop: TRAINER_LOOP,
+      gradients: {
+        buckets: (fixedBatch === undefined && training.stages?.filter(stage => stage.exchange === undefined).map(stage => stage.from)) || [
+          0
+        ],
+        choseBuckets,
+        accumulates: onDevice,
+        tracksUsage: false,
+        sumsLoss: false
       },
-      get copied() {
-        return runner?.copied
+      update: {},
+      device: {
+        // The trainer asks for this before the engine is started.
+        resident: resident
+          ? {
+              update: update => started().resident!.update(update),
+              download: arena => started().resident!.download(arena),
+              invalidate: arena => started().resident!.invalidate(arena)
+            }
+          : undefined,
+        get exchange() {
+          return runner?.deviceExchange
+        },
+        get copied() {
+          return runner?.copied
+        }
+      },
+      state: { frozen: graph.frozen ?? new Set(), snapshot, restore, isResizable: false },
+      report: {
+        notes,
+        summary,
+        warnings,
+        // A zoo model is built for the shape of the data, so only the indices that it looks up in a table can be wrong.
+        skipTrial: sourceOf(spec.model) === undefined && !graph.nodes.some(node => node.op === 'Gather'),
+        usesOwnOptimizer: false
       },
       initialize(part, seed, into) {
         if (part === 'layout' && weights !== undefined) weights.initialize(seed, into)
@@ -86,6 +102,6 @@ export const onnxEngine: EngineDefinition = {
       close: async () => void (await Promise.all([runner?.close(), weights?.close()]))
     }
     if (fixedBatch === undefined) return engine
-    return Object.assign(engine, inMicroBatches({ ...engine }, fixedBatch), { buckets: undefined })
+    return Object.assign(engine, inMicroBatches({ ...engine }, fixedBatch))
   }
 }

@@ -1,7 +1,8 @@
 import { pathToFileURL } from 'node:url'
-import { fromWireError, GradmeshError, InvalidParametersError, NotFoundError } from '../../../common/index.ts'
+import { InvalidParametersError, NotFoundError } from '../../../common/index.ts'
 import type { EngineDefinition } from './engine.ts'
 import { onnxEngine } from './onnx.ts'
+import { adaptPlugin } from './plugin.ts'
 import { checkPython } from './pytorch/interpreter.ts'
 import { PYTORCH_ENGINE } from './pytorch/names.ts'
 
@@ -11,43 +12,12 @@ import { PYTORCH_ENGINE } from './pytorch/names.ts'
  */
 const PYTHON_PREFIX = 'python:'
 
-/**
- * Converts the errors that an object's methods throw to the classes of the same name in this process. The process runs from a bundle, so a
- * module that imports `gradmesh` has other copies of those classes.
- */
-function withOwnErrors<T extends object>(object: T): T {
-  const rethrow = (error: unknown): never => {
-    if (!(error instanceof Error) || error instanceof GradmeshError) throw error
-    const own = fromWireError({ name: error.name, message: error.message, retryable: 'retryable' in error && error.retryable === true })
-    throw own.name === error.name ? own : error
-  }
-  // The proxy has an empty target, because it could not replace the methods of a frozen one.
-  return new Proxy({} as T, {
-    get(_, key) {
-      const member: unknown = Reflect.get(object, key)
-      if (typeof member !== 'function') return member
-      return (...args: unknown[]) => {
-        try {
-          const result = member.apply(object, args)
-          return result instanceof Promise ? result.catch(rethrow) : result
-        } catch (error) {
-          return rethrow(error)
-        }
-      }
-    }
-  })
-}
-
 async function importEngine(url: string): Promise<EngineDefinition> {
   if (url.startsWith(PYTHON_PREFIX)) return (await import('./pytorch/definition.ts')).pytorchEngine(url.slice(PYTHON_PREFIX.length))
   const { default: engine } = await import(url).catch(cause => {
     throw new InvalidParametersError(`the engine module ${url} cannot be loaded: ${String(cause.message).split('\n')[0]}`, { cause })
   })
-  if (typeof engine?.name === 'string' && typeof engine.open === 'function') {
-    const definition = withOwnErrors<EngineDefinition>(engine)
-    const { collect, copyFiles } = definition
-    return { name: engine.name, collect, copyFiles, open: async context => withOwnErrors(await definition.open(context)) }
-  }
+  if (typeof engine?.name === 'string' && typeof engine.open === 'function') return adaptPlugin(engine)
   throw new InvalidParametersError(`${url} does not define an engine; its default export needs a name and an open() function`)
 }
 

@@ -40,7 +40,7 @@ export async function runTrial({ provider, ...settings }: Trial): Promise<TrialR
 
 async function train(run: TrainingRun): Promise<TrialResult> {
   const skippedSteps = () => run.scaler?.save().skippedSteps ?? 0
-  const copied = () => ({ toDevice: 0, fromDevice: 0, ...run.engine.copied })
+  const copied = () => ({ toDevice: 0, fromDevice: 0, ...run.engine.device.copied })
   /** Takes one step, and repeats it with a smaller loss scale for as long as it overflows. */
   const step = async (size: number) => {
     for (;;) {

@@ -1,32 +1,12 @@
-// A script makes its initial state itself, and the size of that state varies. These are the transfers that follow from that.
+// A script makes its initial state itself, so its trainers may start from different ones.
 import { UnreachableError } from '../../../common/index.ts'
-import type { GroupRecord } from '../../jobs/records.ts'
 import { transferName } from '../collectives/collective.ts'
-import { bytesOf, resizeOptimizer } from '../engines/arenas.ts'
-import type { TrainingRun } from '../trainer/run/run.ts'
+import { bytesOf } from '../engines/arenas.ts'
+import { receiveOptimizerSize, sendOptimizerSize } from '../trainer/loops/state-transfer.ts'
 import type { SessionInit } from '../trainer/session/session.ts'
-
-type Channel = NonNullable<ReturnType<SessionInit['peers']['channel']>>
 
 /** The length of a state hash. */
 const HASH_BYTES = 8
-
-export function encodeOptimizerSize({ optimizer }: { optimizer: Float32Array }): Uint8Array {
-  return new Uint8Array(Float64Array.of(optimizer.length).buffer)
-}
-
-/** Receives the result of {@link encodeOptimizerSize}, and gives the run's `optimizer` arena that size. */
-export async function receiveOptimizerSize(run: TrainingRun, channel: Channel, id: string, signal: AbortSignal): Promise<void> {
-  const size = new Float64Array(1)
-  await channel.receive(id, new Uint8Array(size.buffer), { signal })
-  signal.throwIfAborted()
-  resizeOptimizer(run.arenas, size[0]!)
-}
-
-/** Whether a generation starts from the states that the trainers' scripts have made themselves. */
-export function isScriptStart({ engine, job }: TrainingRun, { from, checkpoint }: GroupRecord['resume']): boolean {
-  return engine.script !== undefined && from.length === 0 && checkpoint === undefined && job.resume === undefined
-}
 
 /**
  * Gives all trainers the state of the first one, as DistributedDataParallel does. They usually have it already, and only compare a hash.
@@ -41,9 +21,10 @@ export async function startFromFirstTrainer(
   timeoutMs?: number
 ): Promise<void> {
   const [first, ...others] = trainers
-  if (others.length === 0) return
+  // A state of a fixed size follows from the seed.
+  if (others.length === 0 || !run.engine.state.isResizable) return
   const id = (name: string) => transferName(generation, `start/${name}`)
-  const channelTo = (trainer: string): Channel => {
+  const channelTo = (trainer: string) => {
     const channel = peers.channel(trainer)
     if (channel === undefined) throw new UnreachableError(`the channel to ${trainer} has closed`)
     return channel
@@ -56,7 +37,7 @@ export async function startFromFirstTrainer(
       const [channel, differs] = [channelTo(trainer), new Uint8Array(1)]
       await Promise.all([channel.send(id('hash'), hash, beginning), channel.receive(id('differs'), differs, beginning)])
       if (differs[0] === 0) return
-      await channel.send(id('size'), encodeOptimizerSize(run.arenas), { signal })
+      await sendOptimizerSize(run, channel, id('size'), signal)
       for (const arena of ['parameters', 'optimizer'] as const) await channel.send(id(arena), bytesOf(run.arenas[arena]), { signal })
     }
     // The arenas must not change while any transfer still reads them.

@@ -20,7 +20,7 @@ import { setMatmulThreads } from '../toolkit/matmul.ts'
 import { Activity } from './activity.ts'
 import type { TrainerInit } from './definition.ts'
 import { holdDevice } from './device-hold.ts'
-import { AsynchronousSession, GENERATION } from './loops/asynchronous.ts'
+import { AsynchronousSession } from './loops/asynchronous.ts'
 import { DeviceGroups } from './loops/devices/device-groups.ts'
 import { Generations } from './loops/generations-core.ts'
 import { PartStop } from './loops/part-stop.ts'
@@ -36,6 +36,7 @@ import { type RunInit, TrainingRun } from './run/run.ts'
 import { type CoordinatedTrainer, CoordinatorClient, type TrainingReport } from './session/coordinator-client.ts'
 import { InitialState } from './session/initial-state.ts'
 import { Reporter } from './session/reporter.ts'
+import { GENERATION } from './session/session.ts'
 import { StopTimeout } from './stop-timeout.ts'
 
 /** How long a request to stop a split model waits for a generation that is beginning, and how often it looks. */
@@ -391,7 +392,7 @@ export class Trainer implements CoordinatedTrainer {
     const { run, reporter, initialState } = loaded
     // Only initial members load the checkpoint. A trainer that joins later receives its parameters from a neighbour.
     if (reply.checkpoint !== undefined && initialMembers.includes(this.#peers.self)) await initialState.use(reply.checkpoint)
-    const leading = { node: this.#node.peer, trainers: reply.peers?.length ?? 1, hasScriptState: this.#hasLeadersState }
+    const leading = { node: this.#node.peer, trainers: reply.peers?.length ?? 1, hasLoopState: this.#hasLeadersState }
     try {
       this.#asynchronous = new AsynchronousSession(
         loaded,

@@ -8,12 +8,14 @@ import { parseLoss } from '../../../../models/index.ts'
 import { splitOf } from '../../job/split.ts'
 import type { OptimizerSpec } from '../../optimizers/index.ts'
 import type { CheckedScript, LoopDescription } from '../../script/description.ts'
+import { ScriptEngine } from '../../script/engine.ts'
 import type { JobSpec } from '../../service-types.ts'
 import { strategyNamed } from '../../strategies/index.ts'
 import { MAX_DEFAULT_BUCKETS, MIN_BUCKET_FLOATS } from '../default-buckets.ts'
 import type { EngineContext, EngineDefinition } from '../engine.ts'
-import { type ModuleDescription, PytorchEngine } from './engine.ts'
+import type { ModuleDescription, OpenedFile, PytorchEngine } from './engine.ts'
 import { deviceOf, launch } from './launch.ts'
+import { ModuleEngine } from './module-engine.ts'
 import { codeFileName, isKerasFile, isOwnData, PYTORCH_ENGINE, WEIGHTS_FILE } from './names.ts'
 import { openOuterRule } from './outer-rule.ts'
 import { Staging } from './shared-memory.ts'
@@ -106,7 +108,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   try {
     // Python stops building such a module, and describes nothing else.
     if (description.isLarge) throw new TooLargeError(`${file} has more than ${context.plan?.maxParameters} parameters`)
-    const { parameters, statistics, optimizerSize, frozenSum, resident, findings } = description
+    const { parameters, statistics, optimizerSize, frozenSum, resident, findings, sizes } = description
     const layout = createHash('sha256').update(JSON.stringify(description.whole ?? [parameters, statistics, optimizerSize]))
     const frozenValues = description.frozenValues ?? submitted?.frozenValues
     const signature = { layout: layout.digest('hex'), frozenSum: Number(frozenSum), frozenValues, data: description.data, findings }
@@ -129,14 +131,27 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
       summary: [...(await describeSource(code)), ...(part === undefined ? summary : []), ...lines],
       warnings: [...notes, ...scriptUpdateWarnings(spec.strategy)]
     })
-    const engine = new PytorchEngine(python, { ...description, choseBuckets, frozenValues }, { ...context, spec }, summary, checked)
+    const opened: OpenedFile = {
+      python,
+      description: { ...description, choseBuckets, frozenValues },
+      context: { ...context, spec },
+      report: {
+        notes: description.notes,
+        summary,
+        warnings: [],
+        // The Python process has tried the file's datasets itself. It cannot take a step with a model that it has only measured.
+        skipTrial: description.data !== undefined || sizes !== undefined,
+        usesOwnOptimizer: optimizerSize !== null && !strategyNamed(spec.strategy).ownRules,
+        measured: sizes && { sizes, isResident: optimizerSize !== null || hasDeviceRule(optimizer) }
+      }
+    }
+    const engine = spec.scriptArgs === undefined ? new ModuleEngine(opened) : new ScriptEngine(opened, checked)
     const { pythonRule } = strategyNamed(spec.strategy)
     if (pythonRule !== undefined && mode === 'train') {
       const init = { python: context.python?.python ?? interpreter, env: context.python?.env, cwd: folder, threads, log }
       engine.onClose = await openOuterRule(pythonRule, spec.strategyOptions ?? {}, engine.layout, init)
     }
-    const { sizes } = description
-    return Object.assign(engine, sizes && { measured: { sizes, isResident: optimizerSize !== null || hasDeviceRule(optimizer) } })
+    return engine
   } catch (error) {
     await python.close()
     throw error

@@ -34,10 +34,10 @@ type Tensors = ReadonlyMap<string, { shape: number[] }>
  * @param path - the checkpoint's name in error messages
  * @throws InvalidParametersError
  */
-export function checkShapes(path: string, tensors: Tensors, engine: Layouts & Pick<Engine, 'script'>, optimizer: Optimizer): void {
+export function checkShapes(path: string, tensors: Tensors, engine: Layouts & Pick<Engine, 'state'>, optimizer: Optimizer): void {
   checkParameters(path, tensors, engine)
   const saved = sizeOf(tensors, '@optimizer') ?? 0
-  if (saved !== optimizer.stateFloats && engine.script === undefined)
+  if (saved !== optimizer.stateFloats && !engine.state.isResizable)
     throw new InvalidParametersError(`${path} has ${saved} values of optimizer state, but ${optimizer.name} needs ${optimizer.stateFloats}`)
 }
 
@@ -52,8 +52,8 @@ function checkParameters(path: string, tensors: Tensors, layouts: Layouts): void
 }
 
 /** Rejects freezing a parameter that the run has trained. A frozen parameter has its initial values, so the training would be lost. */
-function checkFrozen(path: string, tensors: Tensors, { frozen = new Set() }: Engine): void {
-  const lost = [...frozen].find(name => tensors.has(name))
+function checkFrozen(path: string, tensors: Tensors, { state }: Engine): void {
+  const lost = [...state.frozen].find(name => tensors.has(name))
   if (lost === undefined) return
   throw new InvalidParametersError(
     `${path}: '${lost}' was trained in this run, and freezing it would reset it to its initial values; remove it from --freeze, or start a new run with another --out`
@@ -77,7 +77,7 @@ function checkOptional({ folder, hasWeights }: CheckpointRequest, tensors: Tenso
 
 /** Checks the values that the job takes from the model's code instead of the checkpoint, and returns warnings. */
 function checkUnstored(request: CheckpointRequest, saved: SavedRun, tensors: Tensors, engine: Engine): string[] {
-  const job = { frozenValues: engine.frozenValues, seed: request.seed }
+  const job = { frozenValues: engine.state.frozenValues, seed: request.seed }
   return [...checkFrozenValues(request.folder, saved, job, tensors), ...checkOptional(request, tensors, engine)]
 }
 
@@ -113,8 +113,8 @@ async function checkByName(request: CheckpointRequest, saved: SavedRun, engine: 
   checkPlugin(request, saved)
   const tensors = await SavedTensors.open(statePaths(saved), saved)
   checkFrozen(folder, tensors.tensors, engine)
-  const ranges = namedRanges(stateLayoutOf(engine, engine.optimizer ?? createOptimizer(request.optimizer, engine.layout)))
-  const mayFit = hasTiedOptimizer(tensors) && (engine.ownsLoop || (isSplit && saved.parts !== undefined))
+  const ranges = namedRanges(stateLayoutOf(engine, engine.update.optimizer ?? createOptimizer(request.optimizer, engine.layout)))
+  const mayFit = hasTiedOptimizer(tensors) && (engine.loop.packsState || (isSplit && saved.parts !== undefined))
   loadableRanges(folder, tensors, mayFit ? ranges.filter(({ arena }) => arena !== 'optimizer') : ranges)
   if (!mayFit) checkNothingIsDropped(folder, tensors, ranges)
   return checkUnstored(request, saved, tensors.tensors, engine)
@@ -137,9 +137,9 @@ export async function checkCheckpoint(request: CheckpointRequest, engine: Engine
   checkFrozen(folder, tensors, engine)
   checkParameters(folder, tensors, engine)
   checkPlugin(request, saved)
-  const optimizer = engine.optimizer ?? createOptimizer(spec, engine.layout)
+  const optimizer = engine.update.optimizer ?? createOptimizer(spec, engine.layout)
   const before =
-    saved.optimizer === undefined || engine.optimizer !== undefined ? optimizer : createOptimizer(saved.optimizer, engine.layout)
+    saved.optimizer === undefined || engine.update.optimizer !== undefined ? optimizer : createOptimizer(saved.optimizer, engine.layout)
   if (JSON.stringify(before.stateParts) === JSON.stringify(optimizer.stateParts)) {
     checkShapes(folder, tensors, engine, optimizer)
     return checkUnstored(request, saved, tensors, engine)

@@ -45,14 +45,14 @@ async function prepare(request: PrepareData): Promise<PreparedModel> {
     // A plug-in checks its settings when it is given the model's layout.
     if (isPlugin(optimizer?.name)) createOptimizer(optimizer, opened.layout)
     if (snapshot !== undefined) await writeRestored(snapshot, opened)
-    const notes = [...(opened.notes ?? []), ...(checkpoint === undefined ? [] : await checkCheckpoint(checkpoint, opened))]
+    const notes = [...opened.report.notes, ...(checkpoint === undefined ? [] : await checkCheckpoint(checkpoint, opened))]
     prepared = { request, engine: opened }
-    const { summary, layout } = opened
-    const measured = opened.measured && {
-      ...opened.measured,
-      optimizerFloats: (opened.optimizer ?? createOptimizer(optimizer, layout)).stateFloats / layout.total
+    const { report, layout, update } = opened
+    const measured = report.measured && {
+      ...report.measured,
+      optimizerFloats: (update.optimizer ?? createOptimizer(optimizer, layout)).stateFloats / layout.total
     }
-    return { names, notes, summary, parameters: layout.total, usesOwnOptimizer: opened.usesOwnOptimizer, measured }
+    return { names, notes, summary: report.summary, parameters: layout.total, usesOwnOptimizer: report.usesOwnOptimizer, measured }
   } catch (error) {
     // The user knows the file by the path that was given.
     if (error instanceof GradmeshError)
@@ -63,7 +63,7 @@ async function prepare(request: PrepareData): Promise<PreparedModel> {
 
 async function tryModel({ context, trial }: PrepareData, engine: Engine): Promise<void> {
   try {
-    if (trial !== undefined && !engine.skipTrial && engine.layout.total <= MAX_TRIAL_PARAMETERS) await runTrial(trial, engine)
+    if (trial !== undefined && !engine.report.skipTrial && engine.layout.total <= MAX_TRIAL_PARAMETERS) await runTrial(trial, engine)
   } catch (error) {
     // Other errors, such as running out of memory, are local. The trainers may run elsewhere, and they report their own errors.
     if (error instanceof InvalidParametersError) throw new InvalidParametersError(`${context.spec.model}: ${error.message}`)

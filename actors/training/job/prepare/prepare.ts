@@ -41,7 +41,7 @@ export interface PreparedModel {
   parameters: number
   usesOwnOptimizer?: boolean | undefined
   /** What the engine has measured, and the floats of optimizer state for each trainable parameter. */
-  measured?: (NonNullable<Engine['measured']> & { optimizerFloats: number }) | undefined
+  measured?: (NonNullable<Engine['report']['measured']> & { optimizerFloats: number }) | undefined
 }
 
 /** What the process that reads a model offers. */

@@ -33,9 +33,9 @@ export function isSnapshot(resume: string): boolean {
  */
 export async function writeRestored(request: SnapshotRequest, engine: Engine): Promise<void> {
   const { path, folder, optimizer: spec, seed, samples, count } = request
-  if (engine.restore === undefined)
+  if (engine.state.restore === undefined)
     throw new InvalidParametersError(`${path}: a Caffe snapshot requires its net; pass --solver or --model net.prototxt`)
-  const state = await engine.restore(path, {})
+  const state = await engine.state.restore(path, {})
   const { layout, statistics } = engine
   const optimizer = createOptimizer(spec, layout)
   const parts = optimizer.stateParts.filter(part => part.size === layout.total)

@@ -5,26 +5,24 @@ import { type Progress, samplesOf } from '../../../jobs/records.ts'
 import type { CheckpointExtra, SavedRun } from '../../checkpoint/saved-run.ts'
 import { resizeArenas, sharedCopy } from '../../engines/arenas.ts'
 import { samplesPerWorker } from '../../job/spec.ts'
-import { ScriptState } from '../../script/joiner-state.ts'
-import { startFromFirstTrainer } from '../../script/start.ts'
 import { type Group, STRATEGY_STATE_VERSION, strategyNamed } from '../../strategies/index.ts'
 import type { Evaluation } from '../definition.ts'
 import type { SnapshotMessage, TrainerMessage } from '../network/messages.ts'
 import type { PeerAddress } from '../network/peers.ts'
 import type { BestModel } from '../run/best-model.ts'
 import { evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
-import type { SessionInit } from '../session/session.ts'
+import { GENERATION, type SessionInit } from '../session/session.ts'
 import { BoundaryTasks, type Due } from '../session/step-boundaries.ts'
 import { type Apply, StrategyExecutor, type TrainingLoop } from '../session/strategy-executor.ts'
 import { EpochReports } from './epoch-reports.ts'
 import { collectModel, minAccuracy, sendReplica } from './final-model.ts'
+import type { AsynchronousHooks } from './hooks.ts'
 import { JobSteps, stepsTaken } from './job-steps.ts'
 import { type LedgerDecision, LedgerExecutor, ledgerOf } from './ledger-executor.ts'
+import { asynchronousHooks } from './owners.ts'
 import { FINISH_RANGE_TIMEOUT_MS, StopBarrier } from './stop-barrier.ts'
 import { type Computed, Leader, type ListedTrainer } from './workers/leader.ts'
 
-/** An asynchronous job has only one generation, because its trainers need no consensus on membership. */
-export const GENERATION = 1
 /** How long a trainer waits for channels to all others before its first step. */
 const CONNECT_TIMEOUT_MS = 10_000
 /** How long a trainer waits for the updates that are in flight when the last epoch ends. */
@@ -47,8 +45,8 @@ export interface Leading {
   node: string
   /** The number of the job's trainers, including all followers. */
   trainers: number
-  /** Whether its script has the state of the node's previous leader. */
-  hasScriptState: boolean
+  /** Whether it has the loop's state from the node's previous leader. */
+  hasLoopState: boolean
 }
 
 /**
@@ -83,17 +81,16 @@ export class AsynchronousSession implements TrainingLoop {
   /** Whether the parameters are the mean that `stopAll` has collected. */
   #gathered = false
   readonly #barrier: StopBarrier
-  /** It is present if the job is a script. */
-  readonly #scriptState: ScriptState | undefined
-  readonly #hasScriptState: boolean
+  readonly #hooks: AsynchronousHooks
+  readonly #hasLoopState: boolean
   /** It is present if the node is one worker. The other trainers that this session knows are then the leaders of the other nodes. */
   readonly #leader: Leader | undefined
   readonly #hasLocalUpdates: boolean
   /** The trainers that have stopped this one, each with a function to call when it is gone. */
   readonly #collectors = new Map<string, () => void>()
   #finishing: Promise<void> | undefined
-  /** Whether a script has stopped the job, on this trainer or another. */
-  #isStoppedByScript = false
+  /** Whether the loop's owner has stopped the job, on this trainer or another. */
+  #finishesEarly = false
   #exportingBest: Promise<void> | undefined
   #boundaryTasks: BoundaryTasks | undefined
   /** For each round in which this trainer collects replicas, the callbacks that receive their weights. */
@@ -107,8 +104,8 @@ export class AsynchronousSession implements TrainingLoop {
     const members = initialMembers.map(trainer => ({ trainer }))
     this.#group = { job, generation: GENERATION, self, members, rank: initialMembers.indexOf(self), ...run.sizes }
     this.#barrier = new StopBarrier(init)
-    if (run.engine.ownsLoop) this.#scriptState = new ScriptState(init, this.#ended.signal)
-    this.#hasScriptState = leading?.hasScriptState ?? false
+    this.#hooks = asynchronousHooks(init, this.#ended.signal)
+    this.#hasLoopState = leading?.hasLoopState ?? false
     this.#leader = leading && new Leader(init, leading.node, this.#ended.signal)
     this.#ledger = ledgerOf(run, saved)
     this.#epochReports = new EpochReports(this.#ledger, (...counts) => init.reporter.epoch(...counts))
@@ -160,9 +157,12 @@ export class AsynchronousSession implements TrainingLoop {
     if (rank >= 0) await initialState.load()
     run.device.changed(run.device.isBlank ? ['parameters'] : undefined)
     await this.#connect()
-    if (rank < 0 && !this.#hasScriptState) await this.#scriptState?.fetch(() => this.#connected())
-    if (rank >= 0 && run.engine.script !== undefined && initialState.saved === undefined) await this.#startFromFirstTrainer()
-    run.engine.script?.invalidate()
+    await this.#hooks.acquireState({
+      initialMembers: this.#group.members.map(member => member.trainer),
+      hasLoopState: this.#hasLoopState,
+      connected: () => this.#connected(),
+      timeoutMs: CONNECT_TIMEOUT_MS
+    })
     // A joining trainer continues the learning rate schedule of the others.
     if (rank < 0) run.progress = { ...run.progress, step: Math.max(run.progress.step, this.#steps.furthest) }
     if (this.#ended.signal.aborted) return
@@ -178,19 +178,9 @@ export class AsynchronousSession implements TrainingLoop {
     this.#train().catch(error => this.#failed(error))
   }
 
-  /** Trainers that cannot reach each other start from their own states, as the sides of a partition do. */
-  async #startFromFirstTrainer(): Promise<void> {
-    const trainers = this.#group.members.map(member => member.trainer)
-    await startFromFirstTrainer(this.#init, trainers, GENERATION, this.#ended.signal, CONNECT_TIMEOUT_MS).catch(error => {
-      // The transfer has failed halfway.
-      if (!this.#init.run.initialised) throw error
-      this.#init.logger.debug(`the trainers did not compare their initial states: ${error.message}`)
-    })
-  }
-
   /** The training loop. It never waits at a barrier, and returns when the session ends. After the last epoch, `#finish` writes the model. */
   async #train(): Promise<void> {
-    const { run, reporter } = this.#init
+    const { run } = this.#init
     const { signal } = this.#ended
     const executor = this.#executor
     for (let step = await executor.nextStep(); step !== undefined; step = await executor.nextStep()) {
@@ -218,9 +208,7 @@ export class AsynchronousSession implements TrainingLoop {
       for await (const updates of executor.exchange(gradients)) {
         for (const update of updates) if (update.type === 'apply') this.apply(update)
       }
-      const course = run.engine.script?.course
-      if (run.device.isMain) reporter.scored(course?.score)
-      if (course?.hasStopped) this.#stopWithScript()
+      if (this.#hooks.afterStep()) this.#finishEarly()
     }
   }
 
@@ -230,13 +218,13 @@ export class AsynchronousSession implements TrainingLoop {
     const { signal } = this.#ended
     let [slice, ...following] = this.#batchesOf(range)
     let pieces = run.job.spec.accumulate
-    if (this.#isScriptAhead()) {
+    if (this.#hooks.needsWholeRange(this.#finishedRanges())) {
       pieces *= Math.ceil((range.end - slice.start) / (slice.end - slice.start))
       slice = { ...slice, end: range.end }
       following = []
     }
     range.next = slice.end
-    if (run.engine.ownsLoop) run.device.isMain = this.#isEvaluator()
+    this.#hooks.beforeStep(() => this.#isEvaluator())
     const isAlone = (this.#leader?.size ?? 1) === 1
     run.device.localGradients = this.#hasLocalUpdates && isAlone
     if (!isAlone) {
@@ -364,7 +352,7 @@ export class AsynchronousSession implements TrainingLoop {
         if (running) this.#ledgerExecutor.event({ type: 'message', from, body: message.body })
         break
       case 'state':
-        this.#scriptState?.requested(from, message.generation, this.holdsState)
+        this.#hooks.stateRequested(from, message.generation, this.holdsState)
         break
       case 'final':
         void this.#sendReplica(from, message.round)
@@ -376,7 +364,7 @@ export class AsynchronousSession implements TrainingLoop {
         void this.#stopFor(from)
         break
       case 'finish':
-        if (running) this.#stopWithScript()
+        if (running) this.#finishEarly()
         break
       case 'stopped':
         this.#barrier.answered(from, message.step)
@@ -457,9 +445,9 @@ export class AsynchronousSession implements TrainingLoop {
   }
 
   /** Ends the job with the mean of the replicas as they are. The samples of an unfinished range are not counted. */
-  #stopWithScript(): void {
-    if (this.#isStoppedByScript) return
-    this.#isStoppedByScript = true
+  #finishEarly(): void {
+    if (this.#finishesEarly) return
+    this.#finishesEarly = true
     this.#range = undefined
     this.#announceFinish()
     this.#finishing ??= this.#stopTraining()
@@ -551,15 +539,10 @@ export class AsynchronousSession implements TrainingLoop {
     return starts.filter(start => start === next || start < end).map(start => ({ epoch, start, end: Math.min(start + size, end) }))
   }
 
-  /**
-   * A script expects one step per range, and its scheduler may fail if it gets more. A trainer that has taken as many steps as the whole job
-   * has finished ranges therefore trains the rest of its range in one step.
-   */
-  #isScriptAhead(): boolean {
-    const { engine, progress } = this.#init.run
+  /** Returns the number of ranges that the whole job has finished. */
+  #finishedRanges(): number {
     const { samples, rangeSize } = this.#ledger.spec
-    const finished = Math.floor(this.samples / samples) * this.#ledger.ranges + Math.floor((this.samples % samples) / rangeSize)
-    return engine.ownsLoop === true && progress.step >= finished
+    return Math.floor(this.samples / samples) * this.#ledger.ranges + Math.floor((this.samples % samples) / rangeSize)
   }
 
   #isEvaluator(): boolean {
@@ -631,7 +614,7 @@ export class AsynchronousSession implements TrainingLoop {
       // The other trainers keep waiting, because the next one in order takes over if the evaluator dies.
       if (!this.#isEvaluator()) {
         // The evaluator may have joined since.
-        if (this.#isStoppedByScript) this.#announceFinish()
+        if (this.#finishesEarly) this.#announceFinish()
         // The pause rejects only when the session ends, which also ends the loop.
         await pause(clock, 200, signal).catch(() => {})
         continue
@@ -646,7 +629,7 @@ export class AsynchronousSession implements TrainingLoop {
       const { replicas, missing } = model
       if (missing > 0) reporter.warn(`the final model averages ${replicas} of ${replicas + missing} replicas; the others did not arrive`)
       await this.#withParameters(() => this.#adopt(model.mean))
-      if (!this.#isStoppedByScript) this.#epochReports.reportAll()
+      if (!this.#finishesEarly) this.#epochReports.reportAll()
       const report = (evaluation: Evaluation | undefined) =>
         reporter.evaluation(this.#ledger.spec.epochs - 1, run.progress.step, evaluation, minAccuracy(worst, evaluation?.accuracy))
       if (run.best !== undefined) {

@@ -1,4 +1,4 @@
-import type { Engine } from '../../engines/engine.ts'
+import type { GradientDelivery } from '../../engines/engine.ts'
 import { type Announcements, isUnknownQuestion } from '../network/ask-peers.ts'
 
 /**
@@ -9,7 +9,7 @@ import { type Announcements, isUnknownQuestion } from '../network/ask-peers.ts'
  * @param others - the other ranks, which must be connected
  */
 export async function agreeOnBuckets(
-  { buckets = [0], choseBuckets }: Pick<Engine, 'buckets' | 'choseBuckets'>,
+  { buckets = [0], choseBuckets }: Partial<GradientDelivery>,
   answers: Announcements | undefined,
   others: readonly string[],
   signal: AbortSignal

@@ -2,20 +2,15 @@ import { cpus } from 'node:os'
 import { aborted } from 'node:util'
 import { transferName } from '../../collectives/collective.ts'
 import { bytesOf } from '../../engines/arenas.ts'
-import { encodeOptimizerSize, receiveOptimizerSize } from '../../script/start.ts'
 import type { Announcements } from '../network/ask-peers.ts'
 import { type DriftMessage, encodeMessage } from '../network/messages.ts'
 import type { TrainingRun } from '../run/run.ts'
 import type { SessionInit } from '../session/session.ts'
 import { Offers } from './devices/offers.ts'
 import type { Generation } from './generations-core.ts'
+import { receiveOptimizerSize, sendOptimizerSize } from './state-transfer.ts'
 import { withChannel } from './with-channel.ts'
 
-/** A check costs about as much as three steps' copies and traffic. Rounding errors are not amplified, so they stay small for this long. */
-const INTERVAL_STEPS = 500
-/** A mistake in a script can make its replicas differ quickly. They are also compared early in the job, and before its last step. */
-const SCRIPT_INTERVAL_STEPS = 100
-const SCRIPT_FIRST_CHECK = 10
 /** The state is copied in parts of this many floats, so that the receiver needs little extra memory. */
 const PART_FLOATS = 2 ** 22
 /** A difference above this fraction of the largest parameter is more than rounding. */
@@ -31,18 +26,18 @@ const DEVICE = 'device'
 const HASHING_DEVICE = 'hashing device'
 
 function updateKindOf({ engine }: TrainingRun): string {
-  if (engine.resident === undefined && engine.optimizer === undefined) return HOST
-  if (engine.resident?.digest !== undefined) return HASHING_DEVICE
+  if (engine.device.resident === undefined && engine.update.optimizer === undefined) return HOST
+  if (engine.device.resident?.digest !== undefined) return HASHING_DEVICE
   // A script may do anything between two steps.
-  if (engine.ownsLoop) return DEVICE
+  if (engine.loop.callsOptimizer) return DEVICE
   // An engine's own optimizer may choose its instructions by the processor.
-  return engine.copied === undefined ? `engine on ${cpus()[0]?.model}` : DEVICE
+  return engine.device.copied === undefined ? `engine on ${cpus()[0]?.model}` : DEVICE
 }
 
 export interface DriftInit extends SessionInit {
   /** Without it, the replicas are not compared. */
   updateKinds?: Announcements
-  /** The number of steps between two checks. @default 500 */
+  /** The number of steps between two checks. @default as the loop's owner says */
   driftInterval?: number
 }
 
@@ -97,7 +92,7 @@ export class DriftCheck {
     const { run, coordinator } = this.#init
     if (!this.#hashesOnDevices) return false
     await run.device.idle()
-    const own = await run.watchdog.watch('hashing its state', run.engine.resident!.digest!())
+    const own = await run.watchdog.watch('hashing its state', run.engine.device.resident!.digest!())
     const all = await new Offers(this.#init, this.#generation).words(`digest/${run.progress.step}`, own).catch(async error => {
       const { signal } = this.#generation
       if (!signal.aborted) coordinator.reportFault(error)
@@ -109,11 +104,12 @@ export class DriftCheck {
 
   /** Whether {@link check} has to run before the next step is computed, given whether that step is the job's last. */
   isDue(isLast: boolean): boolean {
-    const { run, driftInterval = run.engine.ownsLoop ? SCRIPT_INTERVAL_STEPS : INTERVAL_STEPS } = this.#init
+    const { run, driftInterval } = this.#init
     const { step } = run.progress
-    const isExtra = run.engine.ownsLoop === true && (isLast || step === SCRIPT_FIRST_CHECK)
     return (
-      this.#generation.record.members.length > 1 && step > this.#generation.record.resume.step && (isExtra || step % driftInterval === 0)
+      this.#generation.record.members.length > 1 &&
+      step > this.#generation.record.resume.step &&
+      (driftInterval === undefined ? run.engine.loop.checksDrift(step, isLast) : step % driftInterval === 0)
     )
   }
 
@@ -130,7 +126,7 @@ export class DriftCheck {
       const hash = Buffer.alloc(HASH_BYTES)
       await channel.receive(this.#transferId(step, 'hash'), hash, { signal })
       if (hash.toString() === own) return
-      if (run.engine.script !== undefined) await receiveOptimizerSize(run, channel, this.#transferId(step, 'size'), signal)
+      await receiveOptimizerSize(run, channel, this.#transferId(step, 'size'), signal)
       let [difference, largest] = [0, 0]
       const buffer = new Float32Array(Math.min(PART_FLOATS, Math.max(run.sizes.size, run.sizes.optimizer)))
       for (const { id, arena, values } of this.#parts(step)) {
@@ -173,10 +169,8 @@ export class DriftCheck {
     const hash = await this.#hash.value
     await withChannel(this.#init, signal, follower, async channel => {
       const parts = hash === theirs ? [] : this.#parts(step)
-      const { engine, arenas } = this.#init.run
       const sending = [channel.send(this.#transferId(step, 'hash'), Buffer.from(hash), { signal })]
-      if (parts.length > 0 && engine.script !== undefined)
-        sending.push(channel.send(this.#transferId(step, 'size'), encodeOptimizerSize(arenas), { signal }))
+      if (parts.length > 0) sending.push(sendOptimizerSize(this.#init.run, channel, this.#transferId(step, 'size'), signal))
       await Promise.all([...sending, ...parts.map(({ id, values }) => channel.send(id, bytesOf(values), { signal }))])
     })
   }
@@ -206,12 +200,12 @@ export class DriftCheck {
     const message =
       `at step ${step}, the parameters of rank ${rank} differed from the reference replica by up to ` +
       `${difference.toPrecision(2)} and were resynchronized`
-    if (run.engine.ownsLoop && relative === 0)
+    if (run.engine.loop.callsOptimizer && relative === 0)
       reporter.warn(
         `at step ${step}, an optimizer or another attached object of rank ${rank} differed from the reference replica and was ` +
           'resynchronized; unless the devices round differently, the script updates it with something that only one trainer has'
       )
-    else if (run.engine.ownsLoop)
+    else if (run.engine.loop.callsOptimizer)
       reporter.warn(
         `${message}; unless the devices round differently, the script updates the model with something that only one trainer has`
       )

@@ -81,7 +81,7 @@ export class Replica {
   async gradientNorm(): Promise<number | undefined> {
     const { run } = this.#init
     // A script may clip after the generation has ended, when its stages can no longer reach each other.
-    const mayClip = run.job.spec.optimizer.clipNorm !== undefined || (run.engine.ownsLoop && run.part?.split === 'pipeline')
+    const mayClip = run.job.spec.optimizer.clipNorm !== undefined || (run.engine.loop.callsOptimizer && run.part?.split === 'pipeline')
     if (!mayClip) return undefined
     const place = run.device.stepOptions.keepGradients ? 'device' : 'host'
     const squares = run.tail().denominator === 0 ? 0 : await this.#engine.gradientSquares(place)

@@ -1,8 +1,8 @@
 // The I/O of a state transfer. `Generation` decides what to transfer and when.
 import { AbortedError, repeat } from '../../../../common/index.ts'
+import type { BulkChannel } from '../../../../mesh/bulk/index.ts'
 import { transferName } from '../../collectives/collective.ts'
-import { bytesOf, type StateArenas } from '../../engines/arenas.ts'
-import { encodeOptimizerSize, receiveOptimizerSize } from '../../script/start.ts'
+import { bytesOf, resizeOptimizer, type StateArenas } from '../../engines/arenas.ts'
 import { strategyNamed } from '../../strategies/index.ts'
 import { claimArenas } from '../run/state-readers.ts'
 import type { SessionInit } from '../session/session.ts'
@@ -38,7 +38,7 @@ async function fetchState({ run, peers, coordinator, clock, logger }: SessionIni
   const channel = peers.channel(donor)
   if (channel === undefined) throw new AbortedError(`the channel to ${donor} has closed`)
   const receive = async () => {
-    if (run.engine.script !== undefined) await receiveOptimizerSize(run, channel, sizeId(generation), signal)
+    await receiveOptimizerSize(run, channel, sizeId(generation), signal)
     await Promise.all(transfersOf(generation, run.arenas, run.scaler?.state).map(({ id, bytes }) => channel.receive(id, bytes, { signal })))
   }
   const receiving = receive()
@@ -59,10 +59,31 @@ async function fetchState({ run, peers, coordinator, clock, logger }: SessionIni
 export function sendState({ run, peers, coordinator }: SessionInit, generation: Generation, to: string, arenas: StateArenas): void {
   const { signal } = generation
   const channel = peers.channel(to)
-  const size = run.engine.script === undefined ? [] : [{ id: sizeId(generation), bytes: encodeOptimizerSize(arenas) }]
-  for (const { id, bytes } of [...size, ...transfersOf(generation, arenas, run.scaler?.state.slice())]) {
-    channel?.send(id, bytes, { signal }).catch(error => signal.aborted || coordinator.reportFault(error, to))
-  }
+  if (channel === undefined) return
+  Promise.all([
+    sendOptimizerSize(run, channel, sizeId(generation), signal, arenas.optimizer.length),
+    ...transfersOf(generation, arenas, run.scaler?.state.slice()).map(({ id, bytes }) => channel.send(id, bytes, { signal }))
+  ]).catch(error => signal.aborted || coordinator.reportFault(error, to))
+}
+
+/** Sends the length of an `optimizer` arena ahead of its values, if that length varies. */
+export async function sendOptimizerSize(
+  run: SessionInit['run'],
+  channel: BulkChannel,
+  id: string,
+  signal: AbortSignal,
+  floats = run.sizes.optimizer
+): Promise<void> {
+  if (run.engine.state.isResizable) await channel.send(id, new Uint8Array(Float64Array.of(floats).buffer), { signal })
+}
+
+/** Gives the run's `optimizer` arena the length from {@link sendOptimizerSize}. */
+export async function receiveOptimizerSize(run: SessionInit['run'], channel: BulkChannel, id: string, signal: AbortSignal): Promise<void> {
+  if (!run.engine.state.isResizable) return
+  const size = new Float64Array(1)
+  await channel.receive(id, new Uint8Array(size.buffer), { signal })
+  signal.throwIfAborted()
+  resizeOptimizer(run.arenas, size[0]!)
 }
 
 const sizeId = ({ record }: Generation): string => transferName(record.generation, 'state/size')

@@ -1,32 +1,26 @@
 import { AbortedError, CrashedError } from '../../../../common/index.ts'
 import { scaledByLoad } from '../../../../mesh/index.ts'
-import { evaluatorOf } from '../../../jobs/coordinator/group.ts'
-import { type GroupMember, matesOf, type Progress, replicaMembers } from '../../../jobs/records.ts'
-import { synchronousManifestFields } from '../../checkpoint/saved-run.ts'
+import { type GroupMember, type Progress, replicaMembers } from '../../../jobs/records.ts'
 import { NativeBackend, type NativeObserver } from '../../collectives/native/allreduce.ts'
 import { arenaSizes } from '../../collectives/runner.ts'
 import { TwoLevelBackend } from '../../collectives/two-level.ts'
 import { partsOf } from '../../collectives/two-level-core.ts'
 import { resizeArenas } from '../../engines/arenas.ts'
-import type { StepOptions } from '../../engines/engine.ts'
-import { compareDecisions, decisionOf } from '../../script/course.ts'
-import { isScriptStart, startFromFirstTrainer } from '../../script/start.ts'
 import { type ExchangeStrategy, type Group, strategyNamed, view, withNodeWorkers } from '../../strategies/index.ts'
 import type { Announcements } from '../network/ask-peers.ts'
 import type { TrainerMessage } from '../network/messages.ts'
-import type { BestModel } from '../run/best-model.ts'
-import { agreeOnBest, evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
-import { type Due, dueAt, evaluatedEpoch } from '../session/step-boundaries.ts'
 import { type Apply, StrategyExecutor, type TrainingLoop, type Update } from '../session/strategy-executor.ts'
 import { Balancer } from './balancer.ts'
-import { BatchSlices } from './batch-slices.ts'
-import { BatchStatistics } from './batch-statistics.ts'
+import { type BatchSlice, BatchSlices } from './batch-slices.ts'
+import { Boundaries } from './boundaries.ts'
 import { agreeOnBuckets } from './buckets.ts'
 import { CommittedState } from './committed-state.ts'
 import type { DeviceGroups } from './devices/device-groups.ts'
 import { DriftCheck, type DriftInit } from './drift.ts'
 import { EpochAnnouncements } from './epoch-announcements.ts'
 import type { Generation } from './generations-core.ts'
+import type { SynchronousHooks, SynchronousHost } from './hooks.ts'
+import { synchronousHooks } from './owners.ts'
 import { Replica } from './replica.ts'
 import { type EpochCount, SampleCounter } from './sample-counter.ts'
 import { acquireState, sendState } from './state-transfer.ts'
@@ -68,10 +62,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   readonly #rounds: boolean
   /** How many ranks a step may leave out. If there are any, steps can be applied while this rank is still computing. */
   readonly #backups: number
-  /** The trainer that reports epochs, evaluates the model and writes checkpoints. Of a split model, it holds the first part. */
-  readonly #evaluator: string
-  /** Whether this trainer is that one, or holds another part of its replica. It also is if only this trainer's script has stopped. */
-  #evaluates: boolean
+  readonly #hooks: SynchronousHooks
+  readonly #boundaries: Boundaries
   /** It is present if the model is split. */
   readonly #replica: Replica | undefined
   /** It is present if the trainers of each node are one rank of the strategy. */
@@ -88,8 +80,6 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   readonly #epochs: EpochAnnouncements
   /** It is absent with averaging rounds, which leave all replicas equal, and with backup workers, which update on the host. */
   readonly #drift: DriftCheck | undefined
-  /** It is present if the job synchronizes batch normalization, and for a script. */
-  readonly #statistics: BatchStatistics | undefined
   /** It is present if the job splits its steps by the speed of the ranks. */
   readonly #balancer: Balancer | undefined
   #native: NativeBackend | undefined
@@ -99,23 +89,15 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   #computed = { trained: 0, computeMs: 0 }
   /** Whether the exchange starts before all gradients are computed. */
   #hasBuckets = false
-  #stoppedEarly = false
   /** Whether this rank has made its last step and only waits for the job to end, without writing the model. */
   #awaitsEnd = false
-  /** Whether this session has checked if an earlier evaluator decided to stop early. */
-  #checkedBest = false
-  /** The last epoch that has ended since the previous step boundary. */
-  #endedEpoch: number | undefined
-  /** The step of the last boundary that was handled. */
-  #lastBoundary: number | undefined
 
   /** @param before - the previous generation's session; its strategy state is reused, because it holds a codec's residual */
   constructor(init: SynchronousInit, generation: Generation, before?: SynchronousSession) {
     const { run } = init
     const { spec } = run.job
-    const { self } = generation
     const { count } = run.dataset.train
-    const { job, members, algorithm } = generation.record
+    const { members, algorithm } = generation.record
     this.#init = init
     this.generation = generation
     this.#worker = NodeWorker.of(init, generation, this)
@@ -124,9 +106,6 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#rounds = this.#strategy.rounds ?? false
     this.#backups = this.#strategy.backups?.(this.strategyState) ?? 0
     this.#replica = run.part && new Replica(init, generation)
-    const firstParts = replicaMembers(generation.whole).flatMap(m => (m.part === 0 ? m.trainer : []))
-    this.#evaluator = evaluatorOf(job, run.part ? firstParts : this.#trainers())!
-    this.#evaluates = this.#evaluator === self || matesOf(generation.whole, self).some(m => m.trainer === this.#evaluator)
     this.#executor = new StrategyExecutor(this.#strategy, this.strategyState, {
       ...init,
       arenas: run.arenas,
@@ -142,8 +121,19 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#epochs = before === undefined ? new EpochAnnouncements(init) : before.#epochs
     if (!this.#rounds && this.#backups === 0)
       this.#drift = new DriftCheck(init, generation, before === undefined ? undefined : before.#drift)
-    if (spec.syncBatchNorm || (run.engine.ownsLoop && !this.#rounds) || run.engine.script !== undefined)
-      this.#statistics = new BatchStatistics(init, generation, before === undefined ? undefined : before.#statistics)
+    this.#boundaries = new Boundaries(init, generation, {
+      replica: this.#replica,
+      committed: this.#rounds ? this.#committed : undefined,
+      hasBackups: this.#backups > 0
+    })
+    const host: SynchronousHost = {
+      generation,
+      hasRounds: this.#rounds,
+      boundaries: this.#boundaries,
+      nodeMembers: () => (this.#rounds && this.#worker && this.#worker.members.length > 1 ? this.#worker.members : undefined),
+      skipRestOfEpoch: () => this.#advance(this.#counter.skipRestOfEpoch(run.progress))
+    }
+    this.#hooks = synchronousHooks(init, host, before === undefined ? undefined : before.#hooks)
     if (before !== undefined) before.#native?.close()
     if (before !== undefined) before.#worker?.close()
     generation.signal.addEventListener('abort', () => this.#stop())
@@ -173,36 +163,26 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     if (rank < 0) return await this.#handOverState()
     await this.#drift?.begin()
     run.device.updateOnHost = this.#strategy.ownRules === true
-    await this.#statistics?.begin()
-    const hasWritten = run.device.isMain === true && !this.#evaluates && (run.part?.index ?? 0) === 0
-    if (run.engine.ownsLoop) {
-      run.device.isMain = this.#evaluates
-      run.device.sumsAfter = this.#statistics && (step => this.#sumsAfter(step))
-    }
-    const others = this.#trainers().toSpliced(rank, 1)
-    const buckets = run.part || this.#worker ? [0] : await agreeOnBuckets(run.engine, this.#init.chosenBuckets, others, signal)
+    await this.#hooks.connected()
+    const others = members.map(m => m.trainer).toSpliced(rank, 1)
+    const buckets = run.part || this.#worker ? [0] : await agreeOnBuckets(run.engine.gradients, this.#init.chosenBuckets, others, signal)
     this.#hasBuckets = buckets.length > 1
     const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, buckets, counts: this.#rounds }
     const triesDevices = deviceGroups !== undefined && run.part === undefined && (await deviceGroups.applies(this.generation))
     if (!triesDevices || this.#worker !== undefined) await this.#chooseBackend(group)
     await acquireState(this.#init, this.generation, this.#worker?.donorAmong(record.resume))
-    if (isScriptStart(run, whole.resume)) await startFromFirstTrainer(this.#init, this.#trainers(), generation, signal)
-    // The logs of a trainer that was the main one may be newer than their snapshot, and its successor will add to them.
-    if (run.folders !== undefined) await (hasWritten ? run.folders.save() : run.folders.update())
-    await run.engine.script?.locate()
-    // A script that has ended answers no further call.
+    await this.#hooks.stateAcquired()
+    // A loop that has ended may answer no further call.
     if (deviceGroups !== undefined && !run.finished) await deviceGroups.leave()
     signal.throwIfAborted()
-    // A script may already have run the first lines of the next step, and loading an unchanged state would undo them.
-    if (!run.engine.ownsLoop) run.device.changed()
     // A lone rank's plain allreduce leaves the gradients as they are.
     run.device.localGradients = this.#rounds || (members.length === 1 && this.#native !== undefined)
     run.memory.replicas = members.length
     this.#catchUp()
-    this.#followScript()
+    this.#hooks.starting()
     if (this.#rounds) this.#committed.commit()
     this.generation.shareState(to => sendState(this.#init, this.generation, to, this.#committed.arenas ?? run.arenas))
-    // A script may restart to reach the starting state, so the devices form their groups only now.
+    // The engine's process may restart to reach the starting state, so the devices form their groups only now.
     if (this.#worker !== undefined) {
       await this.#worker.begin(group, triesDevices ? deviceGroups : undefined)
       run.device.localGradients = this.#rounds && !this.#worker.sumsOnHost
@@ -231,132 +211,92 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   async #train(): Promise<void> {
     const { run } = this.#init
     const { signal, record } = this.generation
-    const executor = this.#executor
-    const replica = this.#replica
-    if (replica !== undefined) await replica.join()
-    if (replica !== undefined && run.best !== undefined && this.#evaluates)
-      await agreeOnBest(this.#init, run.best, value => replica.areEqual(value), signal)
-    // With local steps, the ranks may start from states in which only some scripts have stopped.
-    if (run.engine.script !== undefined) await this.#sumsAfter(run.progress.step).finish()
+    await this.#replica?.join()
+    await this.#boundaries.begin()
+    await this.#hooks.beforeFirstStep()
     // The strategy asks for a step once the previous one has been applied and no peer reads the gradients any more.
-    while ((await executor.nextStep()) !== undefined) {
+    while ((await this.#executor.nextStep()) !== undefined) {
       this.#times.stepRequested()
-      if (run.engine.script !== undefined) {
-        await run.device.idle()
-        if (signal.aborted) return
-        this.#followScript()
-      }
+      await this.#hooks.beforeStep()
 
       // Checkpoint and evaluate. With backup workers, more steps can be applied meanwhile, so this repeats until it has caught up.
       for (let handled = -1; handled !== run.progress.step && !signal.aborted; ) {
         handled = run.progress.step
-        await this.#checkpointAndEvaluate()
-        if (this.#stoppedEarly) return
+        await this.#boundaries.checkpointAndEvaluate()
+        if (this.#boundaries.stoppedEarly) return
       }
-      this.#awaitsEnd = run.finished && (!this.#evaluates || this.#lastBoundary !== run.progress.step)
+      this.#awaitsEnd = run.finished && (!this.#boundaries.evaluates || this.#boundaries.lastStep !== run.progress.step)
       if (signal.aborted || run.finished) return
       const last = run.isLast(this.#slices.after(run.progress).epoch !== run.progress.epoch)
-      if (this.#drift?.isDue(last) && !(await this.#drift.areEqualOnDevices())) {
-        // The reference could not copy its state from the device later, when its step waits for a sum with the rank that asks for it.
-        if (this.#statistics !== undefined) await run.device.toHost()
-        await this.#drift.check()
-      }
+      if (this.#drift?.isDue(last)) await this.#compareReplicas(this.#drift)
       if (this.#balancer !== undefined) await this.#balancer.enter(run.progress.step + 1)
 
-      // Read this rank's slice of the global batch.
-      const { progress } = run
-      const step = { generation: record.generation, step: progress.step + 1 }
-      const { sharers, pieces, ofNode, ...slice } = this.#slices.next(progress)
+      // Compute the gradients of this rank's slice of the global batch.
+      const step = { generation: record.generation, step: run.progress.step + 1 }
+      const { sharers, ...slice } = this.#slices.next(run.progress)
       if (this.#backups > 0 && slice.start === slice.end) {
-        executor.event({ type: 'idle', ...step })
+        this.#executor.event({ type: 'idle', ...step })
         continue
       }
-      const started = this.#workingTime()
-      const batch = await run.batches.read(slice)
-      const { count } = batch
-      if (signal.aborted) return
-
-      // Run the forward and backward pass. The exchange of each gradient bucket starts as soon as the bucket is ready.
-      this.#times.computeStarted()
-      const allreduce = this.#sumsDuring(step.step)
-      const onHost = this.#hasBuckets ? (from: number) => executor.event({ type: 'ready', ...step, from }) : undefined
-      const onReady = this.#twoLevel === undefined ? onHost : this.#twoLevel.onReady
-      const onNode = this.#worker && { isShare: true, ...(this.#rounds && { summedPositions: ofNode }) }
-      const computing = run.compute(batch, { onReady, signal, allreduce, pieces, ...onNode })
-      run.batches.prefetch(this.#slices.following(progress, run.batches.depth).filter(({ epoch }) => epoch < run.job.spec.epochs))
-      const outcome = await computing
-      const { computeMs } = outcome
-      this.#statistics?.finish(step.step, run.engine.ownsLoop ? 0 : count)
-      this.#times.computeFinished()
-      this.#balancer?.computed(step.step, count, this.#workingTime() - started)
-      this.#computed = { trained: count / (run.part?.count ?? 1), computeMs }
-      if (replica !== undefined) {
-        // A part's checkpoint is written from the arenas during the pass.
-        await this.#init.reporter.stateReleased()
-        await replica.shareOverflow()
-        if (this.#rounds) this.#gradientNorm = await replica.gradientNorm()
-      }
-      if (this.#worker !== undefined) {
-        if (!(await this.#worker.sum(step.step))) return
-        run.adjustGradients()
-      }
-      const { denominator } = replica === undefined && this.#worker === undefined ? outcome : run.tail()
-      const sizes = { samples: denominator, count: this.#worker === undefined ? count : run.tail().samples }
+      const sizes = await this.#compute(step, slice)
+      if (sizes === undefined) return
 
       // Exchange and update. Allreduce sums the gradients over the ranks, and then applies the sum. Periodic averaging applies the local
       // gradients, and every few steps it averages the replicas and commits.
       const rate = run.rate() * this.#lrScale()
-      for await (const updates of executor.exchange({ type: 'gradients', ...step, ...sizes, rate, last, sharers })) {
+      for await (const updates of this.#executor.exchange({ type: 'gradients', ...step, ...sizes, rate, last, sharers })) {
         for (const update of updates) {
           if (update.type === 'apply') this.apply(update)
           else this.commit()
         }
       }
-      if (replica !== undefined) await this.#commitWithParts(replica)
+      if (this.#replica !== undefined) await this.#commitWithParts(this.#replica)
     }
   }
 
-  /** With local steps, a script's sums are among the trainers that have its weights. This returns them if there are several. */
-  get #nodeMembers(): GroupMember[] | undefined {
-    const members = this.#worker?.members
-    return this.#rounds && members !== undefined && members.length > 1 ? members : undefined
+  async #compareReplicas(drift: DriftCheck): Promise<void> {
+    if (await drift.areEqualOnDevices()) return
+    // The reference could not copy its state from the device later, when its step waits for a sum with the rank that asks for it.
+    if (this.#hooks.statistics !== undefined) await this.#init.run.device.toHost()
+    await drift.check()
   }
 
-  /** Returns the sum that the engine may ask for within a step. */
-  #sumsDuring(step: number): StepOptions['allreduce'] {
-    const [statistics, among] = [this.#statistics, this.#nodeMembers]
-    if (this.#rounds && this.#init.run.engine.ownsLoop && among === undefined) return undefined
-    return statistics && (values => statistics.allreduce(step, values, among))
-  }
-
-  /** Returns the sums for a script's code after a step. At its end, the ranks compare what their scripts have decided. */
-  #sumsAfter(step: number) {
-    const { run } = this.#init
-    const { finish, ...ranks } = this.#statistics!.after(step)
-    const { record, whole, rank } = this.generation
-    const evaluator = record.members.findIndex(({ trainer }) =>
-      [trainer, ...matesOf(whole, trainer).map(m => m.trainer)].includes(this.#evaluator)
-    )
-    return {
-      ranks: this.#rounds ? this.#nodeMembers && this.#statistics!.after(step, this.#nodeMembers) : ranks,
-      finish: async () => {
-        const exporter = await compareDecisions(decisionOf(run.course, run.progress.epoch), { ...ranks, step, rank, evaluator })
-        this.#evaluates ||= exporter === rank
-        finish()
-      }
-    }
-  }
-
-  /** Takes over the score of a script, and ends the epoch if the script has. */
-  #followScript(): void {
+  /**
+   * Reads a slice and runs the forward and backward pass. The exchange of each gradient bucket starts as soon as the bucket is ready.
+   *
+   * @returns the divisor of this rank's loss and the number of its samples, or undefined if the generation has ended
+   */
+  async #compute(step: { generation: number; step: number }, { pieces, ofNode, ...slice }: Omit<BatchSlice, 'sharers'>) {
     const { run, reporter } = this.#init
-    const { course, progress } = run
-    if (course === undefined) return
-    if (this.#evaluates) reporter.scored(course.score)
-    if (course.epoch <= progress.epoch) return
-    const skipped = this.#counter.skipRestOfEpoch(progress)
-    run.progress = skipped.progress
-    this.#endEpochs(skipped.epochs)
+    const { signal } = this.generation
+    const { progress } = run
+    const started = this.#workingTime()
+    const batch = await run.batches.read(slice)
+    const { count } = batch
+    if (signal.aborted) return undefined
+
+    this.#times.computeStarted()
+    const onHost = this.#hasBuckets ? (from: number) => this.#executor.event({ type: 'ready', ...step, from }) : undefined
+    const onReady = this.#twoLevel === undefined ? onHost : this.#twoLevel.onReady
+    const onNode = this.#worker && { isShare: true, ...(this.#rounds && { summedPositions: ofNode }) }
+    const computing = run.compute(batch, { onReady, signal, allreduce: this.#hooks.sumsDuring(step.step), pieces, ...onNode })
+    run.batches.prefetch(this.#slices.following(progress, run.batches.depth).filter(({ epoch }) => epoch < run.job.spec.epochs))
+    const { computeMs, denominator } = await computing
+    this.#hooks.computed(step.step, count)
+    this.#times.computeFinished()
+    this.#balancer?.computed(step.step, count, this.#workingTime() - started)
+    this.#computed = { trained: count / (run.part?.count ?? 1), computeMs }
+
+    if (this.#replica !== undefined) {
+      // A part's checkpoint is written from the arenas during the pass.
+      await reporter.stateReleased()
+      await this.#replica.shareOverflow()
+      if (this.#rounds) this.#gradientNorm = await this.#replica.gradientNorm()
+    }
+    if (this.#worker === undefined) return { samples: this.#replica === undefined ? denominator : run.tail().denominator, count }
+    if (!(await this.#worker.sum(step.step))) return undefined
+    run.adjustGradients()
+    return { samples: run.tail().denominator, count: run.tail().samples }
   }
 
   apply(update: Apply): void {
@@ -412,7 +352,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#drift?.applied()
     const updateMs = this.#times.updateFinished()
     // A step without samples has no loss to report.
-    if (samples === 0 && (this.#rounds || run.engine.ownsLoop)) {
+    if (samples === 0 && (this.#rounds || run.engine.loop.callsOptimizer)) {
       this.#endEpochs(counted.epochs)
       return
     }
@@ -440,70 +380,15 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#endEpochs(epochs)
   }
 
-  /** Runs the tasks that are due between two steps: a checkpoint, an evaluation, and writing the model at the end of the run. */
-  async #checkpointAndEvaluate(): Promise<void> {
-    const { run, reporter, peers } = this.#init
-    const { progress, finished } = run
-    const { step } = progress
-    const hasScore = run.freshScore !== undefined && run.best?.isImprovedBy(run.freshScore) === true
-    // Between averaging rounds the replicas differ, so these tasks wait until the round is committed, unless a script has ended the job.
-    if (this.#rounds && step !== this.#committed.step && !finished) {
-      if (!hasScore || !this.#evaluates) return
-      await run.device.toHost()
-      const { signal } = this.generation
-      const due = { checkpoint: false, evaluate: true }
-      return await evaluateForBest(this.#init, run.best!, { due, isLast: false, manifest: undefined, report: () => {}, signal })
-    }
-    const due = dueAt(run.job.spec, this.#lastBoundary ?? step - 1, step, this.#endedEpoch !== undefined)
-    due.checkpoint ||= reporter.isRetryDue
-    if (run.engine.ownsLoop && run.best !== undefined) due.evaluate = hasScore
-    const epoch = evaluatedEpoch(progress, this.#endedEpoch)
-    this.#lastBoundary = step
-    this.#endedEpoch = undefined
-    if (!this.#evaluates) return
-    const isOverdue = this.#replica === undefined ? reporter.isCheckpointOverdue : await this.#replica.isCheckpointOverdue()
-    due.checkpoint ||= isOverdue && step > 0
-    if (!run.device.current && (due.checkpoint || due.evaluate || finished)) {
-      await run.device.toHost()
-      if (this.generation.signal.aborted) return
-    }
-    // The state from which a script ends its job must not be rolled back.
-    if (this.#rounds && step !== this.#committed.step) this.#committed.commit()
-    if (run.best !== undefined) return await this.#evaluateForBest(run.best, { ...due, evaluate: due.evaluate || finished }, epoch)
-    // With backup workers, the other ranks keep applying steps meanwhile, so the parameters are copied.
-    const copy = this.#backups > 0 && due.evaluate ? run.arenas.parameters.slice() : undefined
-    // The checkpoint comes first, because a model that fits in memory for training may still be too large to evaluate.
-    if (due.checkpoint || finished)
-      await reporter.checkpoint(synchronousManifestFields(this.generation.record), finished ? this.generation.signal : undefined)
-    // A generation that starts after the last step evaluates again, because the previous evaluator may have died before it finished.
-    if (!due.evaluate && !finished) return
-    const parameters = copy ?? run.arenas.parameters
-    const evaluation = await reporter.evaluate(parameters, this.generation.signal)
-    if (this.#evaluator === peers.self) reporter.evaluation(epoch, step, evaluation)
-    if (finished) await reporter.finish(parameters, evaluation, run.samples, this.generation.signal)
-  }
-
-  async #evaluateForBest(best: BestModel, due: Due, epoch: number): Promise<void> {
-    const { run, reporter, peers } = this.#init
-    if ((this.#checkedBest || run.engine.ownsLoop) && !due.checkpoint && !due.evaluate) return
-    this.#checkedBest = true
-    const { record, signal } = this.generation
-    const { progress, finished } = run
-    await evaluateForBest(this.#init, best, {
-      due,
-      isLast: finished,
-      manifest: () => synchronousManifestFields(record),
-      report: evaluation => this.#evaluator === peers.self && reporter.evaluation(epoch, progress.step, evaluation),
-      signal
-    })
-    this.#stoppedEarly = best.stopsEarly
-    if (finished || best.stopsEarly) await finishWithBest(this.#init, best, run.samples, signal)
+  #advance({ progress, epochs }: Counted): void {
+    this.#init.run.progress = progress
+    this.#endEpochs(epochs)
   }
 
   message(from: string, message: TrainerMessage): void {
     const { generation } = this
     if (message.type === 'state') generation.stateRequested(from, message.generation)
-    else if (message.type === 'statistics') this.#statistics?.receive(from, message)
+    else if (message.type === 'statistics') this.#hooks.statistics?.receive(from, message)
     else if (message.type === 'replica') this.#replica?.receive(from, message)
     else if (message.type === 'drift') this.#drift?.requested(from, message)
     else if (message.type === 'strategy' && message.generation === generation.record.generation && generation.includes(from)) {
@@ -605,10 +490,10 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const { step, epoch, position } = this.#init.run.progress
     if (from.length === 0 && checkpoint === undefined) {
       // The job starts here. If it resumes an earlier run, that run has already saved and reported this step.
-      if (step > 0) this.#lastBoundary = step
+      if (step > 0) this.#boundaries.lastStep = step
       return
     }
-    if (position === 0 && epoch > 0) this.#endedEpoch = epoch - 1
+    if (position === 0 && epoch > 0) this.#boundaries.endedEpoch = epoch - 1
     const training = this.#replica === undefined ? whole.members : replicaMembers(whole)
     const survivors = from.filter(trainer => training.some(m => m.trainer === trainer))
     if (survivors.length > 0) this.#epochs.repeatLost(survivors)
@@ -616,17 +501,13 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
   #endEpochs(epochs: EpochCount[]): void {
     if (epochs.length === 0) return
-    this.#endedEpoch = epochs.at(-1)!.epoch
-    this.#epochs.announce(epochs, this.#evaluator)
+    this.#boundaries.endedEpoch = epochs.at(-1)!.epoch
+    this.#epochs.announce(epochs, this.#boundaries.evaluator)
   }
 
   /** Reads a clock that stands still while this rank waits for the batch statistics of the others. */
   #workingTime(): number {
-    return this.#init.clock.now() - (this.#statistics?.waitMs ?? 0)
-  }
-
-  #trainers(): string[] {
-    return this.generation.record.members.map(m => m.trainer)
+    return this.#init.clock.now() - (this.#hooks.statistics?.waitMs ?? 0)
   }
 
   #lrScale(): number {

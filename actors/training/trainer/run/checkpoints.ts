@@ -26,7 +26,7 @@ export async function writeCheckpoint(run: TrainingRun, extra: ExtraFields): Pro
   const { parameters, optimizer, state } = run.arenas
   if (readsInPlace(run)) return await whileUnchanged(run, () => writeState(run, { parameters, optimizer, state }, extra), extra.generation)
   const copies = { parameters: sharedCopy(parameters), state: state.slice() }
-  if (run.engine.storeOptimizer !== undefined) await run.engine.storeOptimizer()
+  if (run.engine.update.storeOptimizer !== undefined) await run.engine.update.storeOptimizer()
   return await writeState(run, { ...copies, optimizer: run.arenas.optimizer.slice() }, extra)
 }
 
@@ -53,7 +53,7 @@ export function manifestOf(run: TrainingRun, extra: ExtraFields) {
     spec: job.spec,
     parameters: engine.layout.total,
     scriptFormat: job.script?.format,
-    frozenValues: engine.frozenValues,
+    frozenValues: engine.state.frozenValues,
     initialLoss: run.initialLoss,
     lossScale: run.scaler?.save(),
     ...extra
@@ -81,9 +81,9 @@ async function writeState(run: TrainingRun, arenas: StateArenas, extra: ExtraFie
         ...(state.length > 0 ? [{ name: '@strategy', shape: [state.length], data: state }] : []),
         ...(best?.tensors.length ? [{ name: BEST_NAME, shape: [parameters.length], chunks: joined(best.tensors) }] : [])
       ],
-      { ...best?.metadata, ...(engine.optimizerTensors && { [OPTIMIZER_KEY]: JSON.stringify(engine.optimizerTensors) }) }
+      { ...best?.metadata, ...(engine.update.optimizerTensors && { [OPTIMIZER_KEY]: JSON.stringify(engine.update.optimizerTensors) }) }
     )
-    const own = engine.snapshot?.(trainedState(trained, engine, run.step.optimizer.stateParts)) ?? []
+    const own = engine.state.snapshot?.(trainedState(trained, engine, run.step.optimizer.stateParts)) ?? []
     for (const { name, parts } of own) await writeAtomically(join(folder, name), parts)
     await writeAtomically(join(folder, 'manifest.json'), JSON.stringify(manifest, null, 2) + '\n')
     await best?.wrote(join(folder, 'state.safetensors'), { parameters: engine.layout.total })
@@ -103,7 +103,7 @@ async function* joined(tensors: readonly StreamedTensor[]): AsyncGenerator<Float
 /** Computes the loss of parameters that are about to be saved; see `DivergenceDetector.checkProbe`. */
 async function probeLoss(run: TrainingRun, step: number, parameters: Float32Array) {
   const { probe, initialLoss, engine, dataset, divergence, watchdog } = run
-  if (probe === undefined || initialLoss === undefined || engine.ownsLoop) return
+  if (probe === undefined || initialLoss === undefined || engine.loop.scoresModel) return
   try {
     const computing = run.memory.evaluate(async size => {
       const sums = { lossSum: 0, denominator: 0 }
@@ -164,7 +164,7 @@ export async function restoreCheckpoint(
       if (tensors.length < tensorsOf(engine).length)
         engine.initialize('statistics', run.job.spec.seed, arenas.parameters.subarray(engine.layout.total))
       for (const { name, offset } of tensors) await load(name, arenas.parameters.subarray(offset))
-      if (engine.script !== undefined) resizeOptimizer(arenas, file.tensors.get('@optimizer')?.shape[0] ?? 0)
+      if (engine.state.isResizable) resizeOptimizer(arenas, file.tensors.get('@optimizer')?.shape[0] ?? 0)
       if (arenas.optimizer.length > 0) await load('@optimizer', arenas.optimizer)
     }
     signal?.throwIfAborted()

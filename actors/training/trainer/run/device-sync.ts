@@ -34,15 +34,11 @@ export class DeviceSync {
   #pending: Promise<unknown> | undefined
   #isBlank: boolean
 
-  constructor(
-    { resident, accumulates, ownsLoop }: Pick<Engine, 'resident' | 'accumulates' | 'ownsLoop'>,
-    spec: ResolvedSpec,
-    watchdog?: Watchdog
-  ) {
+  constructor({ device: { resident }, gradients, loop }: Engine, spec: ResolvedSpec, watchdog?: Watchdog) {
     this.#watchdog = watchdog
-    this.#activity = ownsLoop ? "running the script's code between two steps" : 'waiting for its device'
+    this.#activity = loop.updateActivity
     this.#resident = resident
-    this.#canKeepGradients = resident !== undefined && (accumulates === true || spec.accumulate === 1)
+    this.#canKeepGradients = resident !== undefined && (gradients.accumulates || spec.accumulate === 1)
     // With other strategies, the codec applies to something else than the gradients.
     const { synchronous, rounds, localUpdates } = strategyNamed(spec.strategy)
     this.#half = synchronous && !rounds && ['fp16', 'bf16'].includes(String(spec.strategyOptions['codec']))

@@ -55,14 +55,14 @@ export class LossScaler {
   #lastFiniteLoss = Number.NaN
   #warnedOfLoss = false
 
-  constructor({ buckets = [0] }: Pick<Engine, 'buckets'>, divergence: DivergenceDetector) {
+  constructor({ buckets = [0] }: { buckets?: number[] }, divergence: DivergenceDetector) {
     this.#hasBuckets = buckets.length > 1
     this.#divergence = divergence
   }
 
   /** Returns a scaler if the job needs one. bfloat16 does not, because it has the range of float32. */
   static of({ precision }: Pick<JobSpec, 'precision'>, engine: Engine, divergence: DivergenceDetector): LossScaler | undefined {
-    return precision === 'fp16' ? new LossScaler(engine, divergence) : undefined
+    return precision === 'fp16' ? new LossScaler(engine.gradients, divergence) : undefined
   }
 
   /**

@@ -20,7 +20,7 @@ export class OptimizerStep {
   readonly #lr: number
 
   constructor(engine: Engine, spec: Pick<JobSpec, 'optimizer' | 'lr'> & { schedule?: Schedule }) {
-    this.optimizer = engine.optimizer ?? createOptimizer(spec.optimizer, engine.layout)
+    this.optimizer = engine.update.optimizer ?? createOptimizer(spec.optimizer, engine.layout)
     this.#engine = engine
     this.#gradientRule = createGradientRule(spec.optimizer, engine.layout)
     this.#schedule = parseSchedule(spec.schedule)
@@ -29,7 +29,7 @@ export class OptimizerStep {
 
   /** Returns the learning rate after `step` steps and `epoch` whole epochs. */
   rate(step: number, epoch = 0): number {
-    return rateAt(this.#schedule, this.#engine.baseRate?.({ step, epoch }) ?? this.#lr, step)
+    return rateAt(this.#schedule, this.#engine.update.baseRate?.({ step, epoch }) ?? this.#lr, step)
   }
 
   /** Adjusts the gradients before the exchange, for a strategy that applies its own update rule instead of the optimizer. */
@@ -49,9 +49,8 @@ export class OptimizerStep {
     const usageStart = parameters.length - usageSize(this.#engine)
     if (scale !== 0) {
       const usage = this.#usage(parameters, gradients)
-      const { ownsLoop, sumsLoss } = this.#engine
-      const toMean = sumsLoss ? 1 : 1 / denominator
-      const factors = { rate: this.rate(step, epoch) * scale, scale: ownsLoop ? scale : toMean }
+      const toMean = this.#engine.gradients.sumsLoss ? 1 : 1 / denominator
+      const factors = { rate: this.rate(step, epoch) * scale, scale: this.#engine.loop.callsOptimizer ? scale : toMean }
       this.optimizer.apply({
         parameters,
         gradients,
@@ -66,7 +65,7 @@ export class OptimizerStep {
     for (let i = this.#engine.layout.total; i < usageStart; i++) parameters[i]! += gradients[i]! / denominator
   }
 
-  /** Reads the statistic of {@link Engine.tracksUsage}. */
+  /** Reads the statistic of `tracksUsage`. */
   #usage(parameters: Float32Array, gradients: Float32Array): ParameterUsage[] | undefined {
     const start = parameters.length - usageSize(this.#engine)
     // A count can be fractional after the statistics of several trainers were averaged.

@@ -82,7 +82,7 @@ export async function restoreByName(
   signal?.throwIfAborted()
   // A partial state must never be reported in a vote.
   run.initialised = false
-  const script = engine.ownsLoop && !onlyStrategy ? await fitScriptState(run, path, tensors, signal) : undefined
+  const script = engine.loop.packsState && !onlyStrategy ? await fitScriptState(run, path, tensors, signal) : undefined
   const isWanted = ({ arena }: NamedRange) => (arena === 'state' ? sameStrategy : !onlyStrategy && !(arena === 'optimizer' && script))
   const wanted = rangesOf(run).filter(isWanted)
   const ranges = loadableRanges(path, tensors, wanted)
@@ -109,8 +109,7 @@ async function fitScriptState({ engine, arenas, part }: TrainingRun, path: strin
   const converted =
     own === undefined ? await reshardScriptState(path, tensors, { shard: isStage ? undefined : part, isStage, parameters }) : undefined
   signal?.throwIfAborted()
-  // In a job that release 0.3.0 has submitted, the arena keeps its size.
-  if (engine.script !== undefined) resizeOptimizer(arenas, own ?? converted!.floats)
+  if (engine.state.isResizable) resizeOptimizer(arenas, own ?? converted!.floats)
   return converted
 }
 

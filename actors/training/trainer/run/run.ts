@@ -135,7 +135,7 @@ export class TrainingRun {
     const host = createArenas(
       { parameters: engine.layout.total, statistics: engine.statistics.total, optimizer: this.step.optimizer.stateFloats },
       // A synchronous job copies every rank's optimizer state when its trainers change, which is the worst time to run out of memory.
-      { gradients: engine.resident !== undefined && provider !== 'cpu', optimizer: this.device.isBlank }
+      { gradients: engine.device.resident !== undefined && provider !== 'cpu', optimizer: this.device.isBlank }
     )
     this.#host = host
     this.arenas = this.device.guard(host)
@@ -292,10 +292,10 @@ export class TrainingRun {
 
   /** The sizes that a strategy's `Group` needs. */
   get sizes() {
-    const { layout, statistics, buckets = [0] } = this.engine
+    const { layout, statistics, gradients } = this.engine
     const [size, optimizer] = [this.#host.parameters.length, this.#host.optimizer.length]
     const shapes = { matrices: matricesOf(layout.parameters), tensors: layout.parameters }
-    return { size, tail: TAIL, optimizer, statistics: statistics.total, ...shapes, buckets }
+    return { size, tail: TAIL, optimizer, statistics: statistics.total, ...shapes, buckets: gradients.buckets }
   }
 
   /**
@@ -313,8 +313,7 @@ export class TrainingRun {
       if (this.part !== undefined) signal?.throwIfAborted()
       this.divergence.throwIfDiverged()
       const options = { ...this.device.stepOptions, onReady, allreduce: sum, summedPositions, ...onNode }
-      // An exception ends a script's loop.
-      const readAgain = this.engine.ownsLoop ? undefined : this.batches.rereader(batch)
+      const readAgain = this.engine.loop.canRepeatBatch ? this.batches.rereader(batch) : undefined
       const compute = (batch: Batch, pieces: number, options: StepOptions) => this.#forwardBackward(batch, pieces, options, signal)
       const pass = (options: StepOptions) => this.memory.train({ batch, pieces, options, readAgain, compute })
       const outcome = await this.watchdog.watch(activity, this.scaler?.compute(batch, this.#host.gradients, options, pass) ?? pass(options))
@@ -338,14 +337,14 @@ export class TrainingRun {
     const { gradients } = this.arenas
     // A script that sums with others takes the step even if it has no samples in it.
     if (pieces === 1 || (pieces === 0 && options.sumGradients !== undefined)) return await this.engine.forwardBackward(batch, options)
-    if (pieces > 1 && this.engine.ownsLoop)
+    if (pieces > 1 && this.engine.loop.cutsBatches)
       return await this.engine.forwardBackward(batch, { ...options, microBatch: { index: 0, count: pieces } })
     if (pieces > 1) {
-      this.#gradientSums ??= new Float32Array(this.engine.accumulates ? 0 : gradients.length)
+      this.#gradientSums ??= new Float32Array(this.engine.gradients.accumulates ? 0 : gradients.length)
       return await accumulate(this.engine, batch, { ...options, pieces, gradients, sums: this.#gradientSums, signal })
     }
     // Only a script reads the arena although its gradients are kept, and writing to the rest would allocate it.
-    const isKept = options.keepGradients === true && !this.engine.ownsLoop
+    const isKept = options.keepGradients === true && !this.engine.loop.callsOptimizer
     gradients.fill(0, isKept ? -TAIL : 0)
     return { lossSum: 0, denominator: 0, correct: 0, computeMs: 0, ...(isKept && { overflow: false }) }
   }
@@ -369,9 +368,9 @@ export class TrainingRun {
     const { step, epoch } = this.progress
     this.progress = { ...this.progress, step: step + 1 }
     if (this.scaler?.skips(step + 1, gradients)) return
-    if (denominator === 0 ? !this.engine.ownsLoop : !this.divergence.checkLoss(step + 1, lossSum, denominator)) return
+    if (denominator === 0 ? !this.engine.loop.callsOptimizer : !this.divergence.checkLoss(step + 1, lossSum, denominator)) return
     if (scale !== 0) this.lastRate = this.step.rate(step, epoch) * scale
-    if (this.device.resident && this.engine.ownsLoop && scale !== 1) {
+    if (this.device.resident && this.engine.loop.callsOptimizer && scale !== 1) {
       const error = new InvalidParametersError(`${this.job.spec.strategy} scales the learning rate, but a script sets that itself`)
       this.#fail(error)
       return

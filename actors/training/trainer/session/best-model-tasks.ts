@@ -41,7 +41,7 @@ export async function evaluateForBest(init: SessionInit, best: BestModel, bounda
   // A split model is exported from a checkpoint that its own trainers have written.
   if (best.stopsEarly && run.part === undefined) return
   let hasChanged = best.stopsEarly
-  if (due.evaluate && !best.stopsEarly && !run.engine.ownsLoop) {
+  if (due.evaluate && !best.stopsEarly && !run.engine.loop.scoresModel) {
     const evaluation = await reporter.evaluate(parameters, signal)
     signal.throwIfAborted()
     report(evaluation)
@@ -90,7 +90,7 @@ export async function agreeOnBest(
 export async function finishWithBest({ reporter, run }: SessionInit, best: BestModel, samples?: number, signal?: AbortSignal) {
   if ((run.part?.index ?? 0) === 0) reporter.warn(best.summary)
   // A split model's file is exported straight from the checkpoint.
-  const isLoaded = best.history !== undefined && (run.part === undefined || run.engine.ownsLoop)
+  const isLoaded = best.history !== undefined && (run.part === undefined || run.engine.loop.exportsOnAllParts)
   const parameters = isLoaded ? await best.parameters() : run.arenas.parameters
   await reporter.finish(parameters, best.history?.evaluation, samples, signal)
 }

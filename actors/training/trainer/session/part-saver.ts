@@ -112,11 +112,11 @@ export class PartSaver {
     const run = this.#run
     const checkpoint = await this.complete(signal)
     if (this.#part.index > 0) {
-      if (run.engine.ownsLoop) await whileUnchanged(run, () => run.engine.export(run.folder, parameters, {}))
+      if (run.engine.loop.exportsOnAllParts) await whileUnchanged(run, () => run.engine.export(run.folder, parameters, {}))
       return undefined
     }
     let paths: string[] | undefined
-    if (!run.engine.ownsLoop) {
+    if (!run.engine.loop.exportsOnAllParts) {
       const { manifest } = await this.#node.locate(checkpoint)
       paths = stateFiles(this.#part.count).map(name => join(dirname(manifest), name))
     }

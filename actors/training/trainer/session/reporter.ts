@@ -89,7 +89,7 @@ export class Reporter {
     run.watchdog.onTimeout = error => this.failed(error)
     run.batches.onWarning = message => this.warn(message)
     run.memory.onWarning = message => this.warn(message)
-    for (const message of run.engine.warnings ?? []) this.warn(message)
+    for (const message of run.engine.report.warnings) this.warn(message)
   }
 
   /** Evaluates parameters on the test set. The result is undefined if the data has no test set. */
@@ -117,7 +117,7 @@ export class Reporter {
     const elapsed = Math.max(performance.now() - w.since, 1e-3)
     const work = { samples: step.samples, loss: step.loss, samplesPerSecond: (w.trained / elapsed) * 1000 }
     this.latest.work = work
-    const { copied, stageWaitMs } = this.#run.engine
+    const { copied, stageWaitMs } = this.#run.engine.device
     const links = this.#peers.transports()
     const linksJson = JSON.stringify(links)
     this.event({

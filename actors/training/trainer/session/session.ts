@@ -26,6 +26,9 @@ import type { CoordinatorClient } from './coordinator-client.ts'
 import type { InitialState } from './initial-state.ts'
 import type { Reporter } from './reporter.ts'
 
+/** An asynchronous job has only one generation, because its trainers need no consensus on membership. */
+export const GENERATION = 1
+
 /** The parts of a trainer that a synchronous or an asynchronous session works with. */
 export interface SessionInit {
   run: TrainingRun

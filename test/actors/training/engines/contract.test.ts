@@ -5,6 +5,7 @@ import t, { type Test } from 'tap'
 import { createArenas, initializeParameters, sharedCopy, tensorsOf } from '../../../../actors/training/engines/arenas.ts'
 import type { Engine, EngineDefinition } from '../../../../actors/training/engines/engine.ts'
 import { onnxEngine } from '../../../../actors/training/engines/onnx.ts'
+import { adaptPlugin } from '../../../../actors/training/engines/plugin.ts'
 import { checkEngineModules, engineNamed } from '../../../../actors/training/engines/registry.ts'
 import { describeData } from '../../../../actors/training/model/index.ts'
 import { InvalidParametersError } from '../../../../common/index.ts'
@@ -28,7 +29,7 @@ async function started(t: Test, definition: EngineDefinition) {
   return { engine, ...arenas }
 }
 
-for (const definition of [onnxEngine, softmax]) {
+for (const definition of [onnxEngine, adaptPlugin(softmax)]) {
   t.test(`the ${definition.name} engine meets the contract`, async t => {
     const { engine, parameters, gradients } = await started(t, definition)
     const size = parameters.length

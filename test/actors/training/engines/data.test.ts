@@ -65,7 +65,7 @@ t.test('zoo models and descriptions classify sentences, which are padded to the 
     const { engine, outputs } = await start(t, { model }, data, folder)
     const lossOf = async (ids: Tensor) => (await engine.forwardBackward(batchOf({ input_ids: ids }, ints([2], 0, 1)))).lossSum
     t.equal(outputs, 2)
-    t.match(engine.notes, [/no input for attention_mask/])
+    t.match(engine.report.notes, [/no input for attention_mask/])
     t.equal(await lossOf(ints([2, 2], 49, 3, 4, 7)), await lossOf(ints([2, 4], 49, 3, 7, 7, 4, 7, 7, 7)), model)
     await t.rejects(lossOf(ints([2, 5], ...new Array(10).fill(1))), { exitCode: 2, message: /samples of \[4\], but a batch has \[5\]/ })
     const unknown = { ...data, inputs: [{ ...tokens('input_ids'), vocabulary: undefined }] }
@@ -109,7 +109,7 @@ t.test('dropout on a varying length drops elements independently and at its rati
 
 t.test('a model that needs fixed sizes is padded to the limit, with a note', async t => {
   const { engine } = await startSum(t, (e, x) => e.op('AveragePool', [x], { kernel_shape: [2], strides: [2], ceil_mode: 1 }))
-  t.match(engine.notes, [/every batch is padded to \[1, 400\].*AveragePool/])
+  t.match(engine.report.notes, [/every batch is padded to \[1, 400\].*AveragePool/])
   const outcome = await engine.forwardBackward(batchOf({ signal: floats([2, 1, 3], 2, 4, 6, 8, 0, 0) }, floats([2], 0, 0)))
   t.equal(outcome.lossSum, 6 ** 2 + 4 ** 2)
 })

@@ -10,6 +10,7 @@ import { layers, trainingGraph } from '../../../../models/index.ts'
 import { add, sessionsAvailable } from '../../../../native/index.ts'
 import { jobOf } from '../job/jobs.ts'
 import { batchOf, initialValues, OPTIMIZERS, relativeError, smallNetwork } from './device-cases.ts'
+import { engineWith } from './partial-engine.ts'
 
 const skip = !sessionsAvailable() && 'the addon cannot create sessions here'
 const graph = smallNetwork()
@@ -143,7 +144,7 @@ t.test('the trainer never sees state that is out of date, and a download cannot 
     download: arena => later(() => host[arena].fill(device.value)),
     invalidate: () => void later(() => (device.value = host.parameters[0]!))
   }
-  const sync = new DeviceSync({ resident }, jobOf().spec)
+  const sync = new DeviceSync(engineWith({ resident }), jobOf().spec)
   const arenas = sync.guard(host)
   sync.update(1, 1)
   t.throws(() => arenas.parameters, /copied from the device/)

@@ -208,7 +208,7 @@ t.test('weights load by name in any floating-point type, with a prefix and trans
   t.strictSame(valuesOf(loaded, 'block.query.weight'), ramp(16))
   t.strictSame(valuesOf(loaded, 'narrow'), [0, 1, 0.25, 1.25, 0.5, 1.5, 0.75, 1.75])
   t.strictSame(valuesOf(loaded, 'square').slice(0, 4), [0, 1, 2, 3], 'a square matrix is stored like the others')
-  const report = [...job.engine.summary!, ...job.engine.notes!].join('\n')
+  const report = [...job.engine.report.summary, ...job.engine.report.notes].join('\n')
   t.match(report, /loaded 6 tensor\(s\) from w.safetensors, 2 of them transposed, without the file's prefix 'module.'/)
   t.match(report, /4 tensor\(s\) are missing in w.safetensors and keep their values: 'conv.weight', 'grouped', 'hidden' and 1 more/)
   t.match(report, /1 unexpected tensor\(s\) in w.safetensors are not used: 'module.extra'/)

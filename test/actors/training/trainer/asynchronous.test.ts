@@ -11,6 +11,7 @@ import { DeviceSync } from '../../../../actors/training/trainer/run/device-sync.
 import type { TrainingRun } from '../../../../actors/training/trainer/run/run.ts'
 import type { SessionInit } from '../../../../actors/training/trainer/session/session.ts'
 import { createRng, silentLogger, systemClock } from '../../../../common/index.ts'
+import { engineWith } from '../engines/partial-engine.ts'
 import { jobOf } from '../job/jobs.ts'
 
 const progress = { step: 40, epoch: 0, position: 0 }
@@ -27,8 +28,8 @@ async function newcomer(t: Test, strategy: string, saved?: SavedRun, initialMemb
     arenas: createArenas({ parameters: 4, statistics: 0, optimizer: 0 }),
     progress: { step: 0, epoch: 0, position: 0 },
     initialised: false,
-    engine: {},
-    device: new DeviceSync({}, jobOf({ strategy }).spec),
+    engine: engineWith(),
+    device: new DeviceSync(engineWith(), jobOf({ strategy }).spec),
     batches: { depth: 1, read: async () => ({ count: 8 }), prefetch() {} },
     compute: () => {
       asked.gradients++

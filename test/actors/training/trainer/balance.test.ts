@@ -11,6 +11,7 @@ import { apportion, SplitPlanner, timingOf } from '../../../../actors/training/t
 import { createRng, InvalidParametersError } from '../../../../common/index.ts'
 import { openDataset } from '../../../../datasets/index.ts'
 import { type JobFlags, jobSpec } from '../../../../library/job-spec.ts'
+import { engineWith } from '../engines/partial-engine.ts'
 
 /** The milliseconds that a rank needs for its share in a period. */
 type Cost = (share: number, rank: number, period: number) => number
@@ -135,7 +136,7 @@ t.test('a model with a fixed batch dimension is refused when the job is submitte
     }
   }
   const trial = async (balance: boolean) =>
-    runTrial(await planTrial(resolveSpec(jobSpec({ ...base, balance }, '/')), dataset, 2), engine as Engine)
+    runTrial(await planTrial(resolveSpec(jobSpec({ ...base, balance }, '/')), dataset, 2), engineWith(engine))
   await t.resolves(trial(false))
   await t.rejects(trial(true), {
     name: 'InvalidParametersError',

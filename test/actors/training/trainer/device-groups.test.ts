@@ -97,7 +97,7 @@ async function openTrainer(t: Test, given: Spec, slot: string, mesh: number, lan
     groups,
     stop,
     session,
-    devices: run.engine.deviceExchange!
+    devices: run.engine.device.exchange!
   }
   peers.on('message', (from, message) => trainer.session?.message(from, message))
   t.teardown(async () => {
@@ -151,7 +151,7 @@ t.test('the trainers of one node copy no gradient to the host', async t => {
   const trainers = await openTrainers(t, 'a/gpu a/gpu a/gpu')
   await train(t, trainers)
   t.same(
-    trainers.map(({ run }) => run.engine.copied!.fromDevice),
+    trainers.map(({ run }) => run.engine.device.copied!.fromDevice),
     [0, 0, 0]
   )
   t.same(
@@ -168,7 +168,7 @@ for (const lanes of [false, true]) {
     t.equal(pathsOf(trainers), 'nccl nccl nccl host nccl host nccl')
     t.equal(trainers[0].log.includes('allreduce runs natively over encrypted data connections'), lanes && tcpAllreduceAvailable)
     const { size } = trainers[0].run.sizes
-    t.equal(trainers[0].run.engine.copied!.fromDevice, 8 * 4 * Math.floor(size / 3), 'a trainer downloads only its slice')
+    t.equal(trainers[0].run.engine.device.copied!.fromDevice, 8 * 4 * Math.floor(size / 3), 'a trainer downloads only its slice')
     t.same(
       trainers.flatMap(({ epochs }) => epochs),
       [26, 26]
@@ -177,7 +177,7 @@ for (const lanes of [false, true]) {
 }
 
 const inBuckets: Spec = { strategyOptions: { stages: 4 } }
-const passesOf = ({ run }: Trainer) => passes.get(run.engine.copied!)!
+const passesOf = ({ run }: Trainer) => passes.get(run.engine.device.copied!)!
 
 for (const slots of ['a/gpu a/gpu a/gpu', 'a/trusted b/trusted a/trusted', 'a/0.3.0 b/0.3.0 a/0.3.0 b/0.3.0 a/0.3.0 c/0.3.0']) {
   t.test(`${slots} sum buckets during the pass, also with empty slices, micro-batches and buckets that are taken back`, async t => {
@@ -235,7 +235,7 @@ t.test('a step is repeated if a trainer takes back buckets that other nodes alre
 t.test('nodes with a trusted network form one group, and copy no gradient to the host', async t => {
   const trainers = await openTrainers(t, 'a/trusted b/trusted c/trusted b/trusted')
   await train(t, trainers)
-  t.same(new Set(trainers.map(({ run }) => run.engine.copied!.fromDevice)), new Set([0]))
+  t.same(new Set(trainers.map(({ run }) => run.engine.device.copied!.fromDevice)), new Set([0]))
   t.same(trainers[0].log, ['info: 4 trainers on 3 nodes sum their gradients through nccl on the trusted network'])
   t.same(
     trainers.flatMap(({ epochs }) => epochs),

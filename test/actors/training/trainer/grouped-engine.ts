@@ -5,9 +5,9 @@ import pLimit from 'p-limit'
 import { deviceSlice } from '../../../../actors/training/collectives/two-level-core.ts'
 import { TAIL } from '../../../../actors/training/engines/arenas.ts'
 import type { Bucket, Contribution, DeviceGroupInit } from '../../../../actors/training/engines/device-exchange.ts'
-import type { Engine, EngineArenas, EngineDefinition } from '../../../../actors/training/engines/engine.ts'
 import { createOptimizer } from '../../../../actors/training/optimizers/index.ts'
 import softmax from '../../../../examples/softmax-engine.ts'
+import type { Engine, EngineArenas, EngineDefinition } from '../../../../index.ts'
 
 /** The collectives that some members have entered, by their group's invitation or folder. */
 export const waiting = new Map<string, { parts: Float32Array[]; count: number } & PromiseWithResolvers<void>>()

@@ -6,6 +6,7 @@ import { host } from '../../../../actors/runtime/index.ts'
 import { DivergenceDetector } from '../../../../actors/training/trainer/run/divergence.ts'
 import { Reporter } from '../../../../actors/training/trainer/session/reporter.ts'
 import { silentLogger } from '../../../../common/index.ts'
+import { engineWith } from '../engines/partial-engine.ts'
 import { jobOf } from '../job/jobs.ts'
 
 /** Lets a trainer diverge on node `a` of three voters, and returns whether the node failed the job or restarted the trainer. */
@@ -22,7 +23,7 @@ async function outcomeOf(isolation: 'cut off' | 'alone' | undefined, dead: strin
   const notify = (notice: WorkerNotice) => node.call('notice', { job: record.job, slot: 'a/cpu:0', trainer: 't', notice })
   const divergence = new DivergenceDetector([], false)
   const arenas = { parameters: new Float32Array(1), optimizer: new Float32Array(0), state: new Float32Array(0) }
-  const run = { job: record, arenas, divergence, watchdog: {}, batches: {}, memory: {}, engine: {} }
+  const run = { job: record, arenas, divergence, watchdog: {}, batches: {}, memory: {}, engine: engineWith() }
   const reporter = new Reporter(run as never, { self: 't' } as never, { peer: 'a', notify } as never, silentLogger)
   reporter.onDiverged = () => isolation
   divergence.checkLoss(7, Number.NaN, 8)

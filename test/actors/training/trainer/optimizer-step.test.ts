@@ -1,7 +1,8 @@
 import t from 'tap'
-import type { Engine } from '../../../../actors/training/engines/engine.ts'
 import type { OptimizerSpec } from '../../../../actors/training/optimizers/index.ts'
 import { OptimizerStep } from '../../../../actors/training/trainer/run/optimizer-step.ts'
+import type { Engine } from '../../../../index.ts'
+import { engineWith } from '../engines/partial-engine.ts'
 
 const DENOMINATOR = 4
 
@@ -9,7 +10,7 @@ const DENOMINATOR = 4
 function trained(optimizer: OptimizerSpec, names: string[], steps: (number | undefined)[][], traits: Partial<Engine> = {}) {
   const total = 4 * names.length
   const parameters = names.map((name, i) => ({ name, shape: [2, 2], offset: 4 * i, size: 4, lrMult: 1, decayMult: 1 }))
-  const step = new OptimizerStep({ layout: { total, parameters }, tracksUsage: true, ...traits } as Engine, { optimizer, lr: 0.1 })
+  const step = new OptimizerStep(engineWith({ layout: { total, parameters }, tracksUsage: true, ...traits }), { optimizer, lr: 0.1 })
   const arenas = {
     parameters: new Float32Array(total + names.length).fill(1, 0, total),
     optimizer: new Float32Array(step.optimizer.stateFloats)

@@ -1,7 +1,8 @@
 // The softmax example with a pretended GPU. Any provider but `cpu` keeps the state in arrays of its own, and `unlike` rounds differently.
-import type { Engine, EngineArenas, EngineDefinition } from '../../../../actors/training/engines/engine.ts'
+
 import { createOptimizer } from '../../../../actors/training/optimizers/index.ts'
 import softmax from '../../../../examples/softmax-engine.ts'
+import type { Engine, EngineArenas, EngineDefinition } from '../../../../index.ts'
 
 const rounding: EngineDefinition = {
   name: 'rounding',

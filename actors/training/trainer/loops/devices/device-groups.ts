@@ -144,7 +144,7 @@ export class DeviceGroups {
     const trainers = members.map(member => member.trainer).join()
     const unreached = await this.#reachOthers(generation, offers, network!.trustedAddress!)
     if (unreached !== undefined) return unreached
-    const inviting = rank === 0 ? run.engine.deviceExchange!.invite!() : Promise.resolve(undefined)
+    const inviting = rank === 0 ? run.engine.device.exchange!.invite!() : Promise.resolve(undefined)
     const own = await inviting.then(
       invitation => ({ invitation, problem: undefined }),
       ({ message }: Error) => ({ invitation: undefined, problem: message.slice(0, 200) })
@@ -179,7 +179,7 @@ export class DeviceGroups {
     const { reason, trainers } = this.#spanFailure ?? {}
     const hasFailed = reason !== undefined && (trainers === undefined || trainers === members.map(member => member.trainer).join())
     let problem = hasFailed ? reason : undefined
-    if (this.#init.run.engine.deviceExchange!.invite === undefined) problem = "this engine's groups cannot span nodes"
+    if (this.#init.run.engine.device.exchange!.invite === undefined) problem = "this engine's groups cannot span nodes"
     const listening = await openBeacon(address).catch(({ message }: Error) => {
       problem ??= `a trainer cannot listen on its trusted network: ${message}`
     })
@@ -220,7 +220,7 @@ export class DeviceGroups {
     signal.throwIfAborted()
     if (groups.length === members.length) return undefined
     if (groups.length === 1 || this.#networks === undefined) return { groups, own: this.#group }
-    const all = await offers.values('buckets', { buckets: this.#group && this.#init.run.engine.deviceExchange!.buckets })
+    const all = await offers.values('buckets', { buckets: this.#group && this.#init.run.engine.device.exchange!.buckets })
     const grouped = groups.filter(group => group.length > 1).flat()
     return { groups, own: this.#group, buckets: commonBuckets(grouped.map(member => all[member]!.buckets)) }
   }
@@ -264,13 +264,13 @@ export class DeviceGroups {
     const { engine, job, folder } = this.#init.run
     const isAskedFor = job.spec.exchange === 'device'
     const ordinary = (reason: string) => ({ reason, ...(!isAskedFor && { level: 'info' as const }) })
-    if (engine.deviceExchange === undefined || engine.resident === undefined || !engine.accumulates) {
+    if (engine.device.exchange === undefined || engine.device.resident === undefined || !engine.gradients.accumulates) {
       return ordinary('this engine cannot sum them on this device with this optimizer')
     }
     if (existsSync(join(folder, FOLDER, HUNG_FILE))) return { reason: HUNG_REASON }
     this.#isProbing = true
     try {
-      const library = await engine.deviceExchange.probe()
+      const library = await engine.device.exchange.probe()
       return library === 'nccl' || isAskedFor ? { library } : ordinary('the model is not on a GPU')
     } catch (error) {
       return { reason: (error as Error).message }
@@ -291,7 +291,7 @@ export class DeviceGroups {
       if (Number.parseInt(name, 10) < record.generation) await rm(join(parent, name), { recursive: true, force: true })
     }
     this.#group = new DeviceGroup({
-      engine: run.engine.deviceExchange!,
+      engine: run.engine.device.exchange!,
       votes: this.#votes,
       trainers: ranks.map(member => record.members[member]!.trainer),
       rank: ranks.indexOf(rank),
@@ -319,7 +319,7 @@ export class DeviceGroups {
     await group.settled()
     // This waits, without a time limit, for what the engine is still doing, such as a script's validation. A failure shows in the next call.
     this.#isProbing = true
-    await this.#init.run.engine.deviceExchange!.probe().catch(() => {})
+    await this.#init.run.engine.device.exchange!.probe().catch(() => {})
     this.#isProbing = false
     await group.close()
     this.#group = undefined

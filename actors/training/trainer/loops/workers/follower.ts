@@ -37,14 +37,14 @@ export class Follower {
       if (channel !== undefined) await this.#serve(new Link(channel, this.#node.failed), leader)
       await pause(clock, POLL_INTERVAL_MS, this.#node.failed)
     }
-    if (this.hasScriptState) await run.engine.storeOptimizer?.()
+    if (this.hasScriptState) await run.engine.update.storeOptimizer?.()
     await run.folders?.update()
   }
 
   /** Returns when the link has broken. */
   async #serve(link: Link, leader: string): Promise<void> {
     const { run } = this.#init
-    if (run.engine.ownsLoop) await this.#receiveScriptState(link)
+    if (run.engine.loop.packsState) await this.#receiveScriptState(link)
     for (let order = await link.receiveOrder(); order !== undefined; order = await link.receiveOrder()) {
       const [isReceived, batch] = await Promise.all([link.receive(run.arenas.parameters), run.batches.read(shareOf(order.batch, order))])
       run.device.changed(['parameters'])
@@ -67,18 +67,18 @@ export class Follower {
 
   async #compute(link: Link, leader: string, order: Order, batch: Batch): Promise<void> {
     const { run, peers } = this.#init
-    const { ownsLoop = false } = run.engine
+    const { callsOptimizer } = run.engine.loop
     let isSent = false
     const send = async (): Promise<boolean> => {
       isSent = true
       const { gradients } = run.arenas
-      return (await link.send(gradients)) && ownsLoop && (await link.receiveNumber()) === 1 && (await link.receive(gradients))
+      return (await link.send(gradients)) && callsOptimizer && (await link.receiveNumber()) === 1 && (await link.receive(gradients))
     }
     const sumGradients = async (): Promise<void> => {
       if (!(await send())) throw new AbortedError('a trainer of this node was lost during the step')
     }
     try {
-      const computing = run.compute(batch, { pieces: order.pieces, isShare: true, ...(ownsLoop && { sumGradients }) })
+      const computing = run.compute(batch, { pieces: order.pieces, isShare: true, ...(callsOptimizer && { sumGradients }) })
       run.batches.prefetch(sharesAfter(order, run.batches.depth))
       await computing
     } catch (error) {

@@ -68,8 +68,8 @@ export class Leader {
     const channels = this.followers.flatMap(({ trainer }) => peers.channel(trainer) ?? []).filter(channel => !this.#linked.has(channel))
     for (const channel of channels) this.#linked.add(channel)
     const links = channels.map(channel => new Link(channel, this.#signal))
-    if (links.length > 0 && run.engine.ownsLoop) {
-      await run.engine.storeOptimizer?.()
+    if (links.length > 0 && run.engine.loop.packsState) {
+      await run.engine.update.storeOptimizer?.()
       // A checkpoint may overwrite the arena during the transfer.
       const state = run.arenas.optimizer.slice()
       await Promise.all(links.map(async link => (await link.sendNumber(state.length)) && (await link.send(state))))
@@ -80,7 +80,7 @@ export class Leader {
   /** Computes a batch on all trainers of the node, as if this one had. It returns undefined if a follower was lost and nothing has changed. */
   async compute(work: Pick<Order, 'batch' | 'rangeEnd' | 'pieces'>): Promise<Computed | undefined> {
     const { run } = this.#init
-    const { ownsLoop } = run.engine
+    const { callsOptimizer } = run.engine.loop
     const signal = this.#signal
     const order: Order = { ...work, index: 0, count: this.size, progress: run.progress, lossScale: run.scaler?.save().scale ?? 0 }
     const batch = await run.batches.read(shareOf(order.batch, order))
@@ -93,10 +93,10 @@ export class Leader {
       if (!(await this.#sum(true))) throw new AbortedError('a trainer of this node was lost during the step')
     }
     try {
-      const computing = run.compute(batch, { signal, pieces: order.pieces, isShare: true, ...(ownsLoop && { sumGradients }) })
+      const computing = run.compute(batch, { signal, pieces: order.pieces, isShare: true, ...(callsOptimizer && { sumGradients }) })
       run.batches.prefetch(sharesAfter(order, run.batches.depth))
       const { computeMs } = await computing
-      if (!ownsLoop) await sumGradients()
+      if (!callsOptimizer) await sumGradients()
       // A script that has taken its last step skips the batch.
       if (!isSummed) await ordered.then(() => this.#sum(false))
       run.adjustGradients()
@@ -131,7 +131,7 @@ export class Leader {
       if (isComplete) add(arenas.gradients, this.#buffer!)
     }
     const answer = async (link: Link) => (await link.sendNumber(Number(isComplete))) && isComplete && (await link.send(arenas.gradients))
-    if (engine.ownsLoop) await Promise.all(this.#links.map(answer))
+    if (engine.loop.callsOptimizer) await Promise.all(this.#links.map(answer))
     return isComplete
   }
 }

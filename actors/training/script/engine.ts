@@ -1,0 +1,103 @@
+import { MAX_SCORE_NAME, type Score } from '../../jobs/records.ts'
+import type { Batch, Outcome, ScriptControl, StepOptions, UpdateRule } from '../engines/engine.ts'
+import { SCRIPT_LOOP } from '../engines/loop-owner.ts'
+import { type Counters, type ExportArguments, type OpenedFile, PytorchEngine, type SentScore } from '../engines/pytorch/engine.ts'
+import { RESULT_FILE } from '../engines/pytorch/names.ts'
+import type { ScriptShare } from '../engines/pytorch/own-data.ts'
+import type { Request } from '../engines/pytorch/process.ts'
+import { placeOf } from '../engines/pytorch/shared-memory.ts'
+import { type LoopDescription, scriptOptimizer, withoutInterruptions } from './description.ts'
+
+/** The trainer's side of an attached script. python/gradmesh_engine/script/mesh_trainer.py answers its requests. */
+export class ScriptEngine extends PytorchEngine implements ScriptControl {
+  readonly loop = SCRIPT_LOOP
+  readonly update: UpdateRule
+  readonly script: ScriptControl | undefined = this.state.isResizable ? this : undefined
+  course: ScriptControl['course']
+  finalScore: Score | undefined
+  readonly #checked: (loop: LoopDescription) => Promise<object>
+  /** The learning rate of the next step. */
+  #rate: number | undefined
+
+  /** @param checked - turns what the script has found before its first step into the result of its check */
+  constructor(opened: OpenedFile, checked: (loop: LoopDescription) => Promise<object>) {
+    super(opened)
+    this.#checked = checked
+    this.update = {
+      optimizer: scriptOptimizer(() => this.arenas?.optimizer.length ?? opened.description.optimizerSize!, this.layout.total),
+      baseRate: () => this.#rate,
+      ...(this.context.volatile && { storeOptimizer: () => this.#storeOptimizer() })
+    }
+  }
+
+  override forwardBackward(batch: Batch, options: StepOptions = {}): Promise<Outcome> {
+    return super.forwardBackward(batch, { ...options, allreduce: withoutInterruptions(options.allreduce) })
+  }
+
+  /** Lets the script run to its end. All parts of a replica do that, and the first one has the files. */
+  async export(...args: ExportArguments): Promise<string[]> {
+    const { folders, part } = this.context
+    const hasFiles = (part?.index ?? 0) === 0
+    await folders?.update()
+    let saved: string[] | undefined
+    const onSaved = (names: string[]) => {
+      saved = [RESULT_FILE, ...names]
+    }
+    try {
+      const { files, finalScore } = await this.writeModel(args, () => this.takeStale(), onSaved)
+      this.finalScore = scoreOf(finalScore)
+      return hasFiles ? [...files, ...((await folders?.finish()) ?? [])] : []
+    } catch (error) {
+      // A script has saved the model before its code after the last epoch runs.
+      if (hasFiles && saved !== undefined) await folders?.keep(saved)
+      throw error
+    }
+  }
+
+  async locate(): Promise<void> {
+    if (this.course === undefined || this.stale.has('optimizer')) await this.withState({ type: 'locate' })
+  }
+
+  async check(): Promise<object> {
+    return await this.#checked(await this.call<LoopDescription>({ type: 'describe', ...this.takeStale() }))
+  }
+
+  async store(): Promise<void> {
+    for (const arena of ['parameters', 'optimizer']) await this.withState({ type: 'download', arena })
+  }
+
+  invalidate(): void {
+    this.stale.add('parameters').add('optimizer')
+  }
+
+  /** The script gets its new state first, because it may have to restart for that, which would end its group. */
+  protected override inGroup(request: Request) {
+    return super.inGroup({ ...request, ...this.takeStale() })
+  }
+
+  protected override takeStale(): object {
+    if (!this.stale.has('optimizer')) return super.takeStale()
+    this.course = undefined
+    return { ...super.takeStale(), optimizer: placeOf(this.arenas!.optimizer) }
+  }
+
+  protected count({ rate, course }: Counters): void {
+    if (course !== undefined) this.course = { ...course, score: scoreOf(course.score) }
+    this.#rate = rate ?? this.#rate
+  }
+
+  /** A script's ids are consecutive positions. */
+  protected describe({ epoch, count, ids: [start = 0] }: Batch): object {
+    const data = this.context.data as { upcomingShares?(): ScriptShare[] }
+    return { epoch, start, end: start + count, upcoming: data.upcomingShares?.() ?? [] }
+  }
+
+  async #storeOptimizer(): Promise<void> {
+    // Before the first step, the arena still holds the state that the script starts from.
+    if (this.stale.size === 0) await this.withState({ type: 'download', arena: 'optimizer' })
+  }
+}
+
+function scoreOf(sent: SentScore | undefined): Score | undefined {
+  return sent ? { ...sent, name: sent.name.slice(0, MAX_SCORE_NAME), value: Number(sent.value) } : undefined
+}

@@ -1,0 +1,147 @@
+import { AbortedError, InvalidParametersError } from '../../../common/index.ts'
+import { matesOf } from '../../jobs/records.ts'
+import type { ScriptControl, ScriptCourse, StepOptions } from '../engines/engine.ts'
+import { BatchStatistics } from '../trainer/loops/batch-statistics.ts'
+import type { SynchronousHooks, SynchronousHost } from '../trainer/loops/hooks.ts'
+import type { SessionInit } from '../trainer/session/session.ts'
+import { startFromFirstTrainer } from './start.ts'
+
+/** What a script has decided after a step. */
+const GOES_ON = 0
+const ENDS_EPOCH = 1
+const STOPS = 2
+
+/** Keeps a script in step with one generation. A script may end an epoch or the job early, and its trainer follows that decision. */
+export class SynchronousScript implements SynchronousHooks {
+  readonly statistics: BatchStatistics | undefined
+  readonly #init: SessionInit
+  readonly #host: SynchronousHost
+  /** Without it, the script has a state of a fixed size, and takes no decisions. */
+  readonly #control: ScriptControl | undefined
+  /** Whether this trainer has just ceased to be the one that writes the script's files. */
+  #wasMain = false
+
+  constructor(init: SessionInit, host: SynchronousHost) {
+    this.#init = init
+    this.#host = host
+    this.#control = init.run.engine.script
+    if (this.#control !== undefined || !host.hasRounds || init.run.job.spec.syncBatchNorm)
+      this.statistics = new BatchStatistics(init, host.generation)
+  }
+
+  async connected(): Promise<void> {
+    const { device, part } = this.#init.run
+    const { evaluates } = this.#host.boundaries
+    await this.statistics?.begin()
+    this.#wasMain = device.isMain === true && !evaluates && (part?.index ?? 0) === 0
+    device.isMain = evaluates
+    device.sumsAfter = this.statistics && (step => this.#sumsAfter(step))
+  }
+
+  async stateAcquired(): Promise<void> {
+    const { job, folders } = this.#init.run
+    const { whole, record, signal } = this.#host.generation
+    const isFresh = whole.resume.from.length === 0 && whole.resume.checkpoint === undefined && job.resume === undefined
+    const trainers = record.members.map(member => member.trainer)
+    if (isFresh) await startFromFirstTrainer(this.#init, trainers, record.generation, signal)
+    // The logs of a trainer that was the main one may be newer than their snapshot, and its successor will add to them.
+    await (this.#wasMain ? folders?.save() : folders?.update())
+    await this.#control?.locate()
+  }
+
+  /** It does not load the state again, because that would undo the first lines of the next step, which the script may already have run. */
+  starting(): void {
+    this.#follow()
+  }
+
+  /** With local steps, the ranks may start from states in which only some scripts have stopped. */
+  async beforeFirstStep(): Promise<void> {
+    if (this.#control !== undefined) await this.#sumsAfter(this.#init.run.progress.step).finish()
+  }
+
+  async beforeStep(): Promise<void> {
+    await this.#init.run.device.idle()
+    if (!this.#host.generation.signal.aborted) this.#follow()
+  }
+
+  /** With local steps, a script's sums are among the trainers that have its weights. */
+  sumsDuring(step: number): StepOptions['allreduce'] {
+    const among = this.#host.nodeMembers()
+    if (this.#host.hasRounds && among === undefined) return undefined
+    return this.statistics && (values => this.statistics!.allreduce(step, values, among))
+  }
+
+  /** A script need not ask for any sum. */
+  computed(step: number): void {
+    this.statistics?.finish(step, 0)
+  }
+
+  /** Takes over the script's score, and ends the epoch if the script has. */
+  #follow(): void {
+    const { course, progress } = this.#init.run
+    if (course === undefined) return
+    if (this.#host.boundaries.evaluates) this.#init.reporter.scored(course.score)
+    if (course.epoch > progress.epoch) this.#host.skipRestOfEpoch()
+  }
+
+  /** Returns the sums for the script's code after a step. At its end, the ranks compare what their scripts have decided. */
+  #sumsAfter(step: number) {
+    const { run } = this.#init
+    const { generation, hasRounds, boundaries, nodeMembers } = this.#host
+    const { finish, ...ranks } = this.statistics!.after(step)
+    const { record, whole, rank } = generation
+    const evaluator = record.members.findIndex(({ trainer }) =>
+      [trainer, ...matesOf(whole, trainer).map(m => m.trainer)].includes(boundaries.evaluator)
+    )
+    return {
+      ranks: hasRounds ? nodeMembers() && this.statistics!.after(step, nodeMembers()) : ranks,
+      finish: async () => {
+        const exporter = await compareDecisions(decisionOf(run.course, run.progress.epoch), { ...ranks, step, rank, evaluator })
+        boundaries.evaluates ||= exporter === rank
+        finish()
+      }
+    }
+  }
+}
+
+/** @param epoch - the epoch that follows the step if the script does not end one early */
+function decisionOf(course: ScriptCourse | undefined, epoch: number): number {
+  if (course?.hasStopped) return STOPS
+  return course !== undefined && course.epoch > epoch ? ENDS_EPOCH : GOES_ON
+}
+
+interface Ballot {
+  step: number
+  rank: number
+  count: number
+  /** The rank that would export the model. */
+  evaluator: number
+  /** A rank that makes no call counts as zeros, so a step after which all go on costs no message. */
+  allreduce(values: Float64Array): Promise<void>
+}
+
+/**
+ * Compares a decision with those of the other ranks. If only some scripts stop, as after a limit of time, the others are already waiting
+ * for them in the next step. The job then ends with the state of one that has stopped.
+ *
+ * @returns the rank that has to export the model, if this one stops and the generation has not ended
+ * @throws InvalidParametersError if only some scripts have ended the epoch
+ */
+async function compareDecisions(own: number, { step, rank, count, evaluator, allreduce }: Ballot): Promise<number | undefined> {
+  if (own === GOES_ON) return undefined
+  const decisions = new Float64Array(count)
+  decisions[rank] = own
+  try {
+    await allreduce(decisions)
+  } catch (error) {
+    // The next generation gives all ranks the same state.
+    if (error instanceof AbortedError) return undefined
+    throw error
+  }
+  if (own === STOPS) return decisions[evaluator] === STOPS ? evaluator : decisions.indexOf(STOPS)
+  if (decisions.includes(STOPS) || !decisions.includes(GOES_ON)) return undefined
+  throw new InvalidParametersError(
+    `only some of the trainers have left the loop over job.steps() after step ${step}; let the condition depend on step.index, ` +
+      'step.loss or job.mean(), which are the same on all of them'
+  )
+}

@@ -1,0 +1,118 @@
+import { evaluatorOf } from '../../../jobs/coordinator/group.ts'
+import { matesOf, replicaMembers } from '../../../jobs/records.ts'
+import { synchronousManifestFields } from '../../checkpoint/saved-run.ts'
+import type { BestModel } from '../run/best-model.ts'
+import { agreeOnBest, evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
+import type { SessionInit } from '../session/session.ts'
+import { type Due, dueAt, evaluatedEpoch } from '../session/step-boundaries.ts'
+import type { CommittedState } from './committed-state.ts'
+import type { Generation } from './generations-core.ts'
+import type { Replica } from './replica.ts'
+
+interface SessionParts {
+  /** It is present if the model is split. */
+  replica: Replica | undefined
+  /** It is present with averaging rounds. */
+  committed: CommittedState | undefined
+  /** Whether steps can be applied without this rank. */
+  hasBackups: boolean
+}
+
+/** The tasks between two steps of a generation: checkpoints, evaluations, and writing the model at the end of the run. */
+export class Boundaries {
+  /** The trainer that reports epochs, evaluates the model and writes checkpoints. Of a split model, it holds the first part. */
+  readonly evaluator: string
+  /** Whether this trainer is that one, or holds another part of its replica. It also is if only this trainer's script has stopped. */
+  evaluates: boolean
+  stoppedEarly = false
+  /** The last epoch that has ended since the previous boundary. */
+  endedEpoch: number | undefined
+  /** The step of the last boundary that was handled. */
+  lastStep: number | undefined
+  readonly #init: SessionInit
+  readonly #generation: Generation
+  readonly #parts: SessionParts
+  /** Whether this object has checked if an earlier evaluator decided to stop early. */
+  #checkedBest = false
+
+  constructor(init: SessionInit, generation: Generation, parts: SessionParts) {
+    const { whole, record, self } = generation
+    this.#init = init
+    this.#generation = generation
+    this.#parts = parts
+    const candidates = init.run.part ? replicaMembers(whole).filter(m => m.part === 0) : record.members
+    this.evaluator = evaluatorOf(
+      record.job,
+      candidates.map(m => m.trainer)
+    )!
+    this.evaluates = this.evaluator === self || matesOf(whole, self).some(m => m.trainer === this.evaluator)
+  }
+
+  /** Gives all parts of the evaluating replica the same best model. */
+  async begin(): Promise<void> {
+    const { replica } = this.#parts
+    const { best } = this.#init.run
+    if (replica && best && this.evaluates) await agreeOnBest(this.#init, best, value => replica.areEqual(value), this.#generation.signal)
+  }
+
+  /** Runs the tasks that are due at the run's present step. */
+  async checkpointAndEvaluate(): Promise<void> {
+    const { run, reporter, peers } = this.#init
+    const { progress, finished } = run
+    const { replica, committed, hasBackups } = this.#parts
+    const { step } = progress
+    const hasScore = run.freshScore !== undefined && run.best?.isImprovedBy(run.freshScore) === true
+    // Between averaging rounds the replicas differ, so these tasks wait until the round is committed, unless a script has ended the job.
+    if (committed !== undefined && step !== committed.step && !finished) {
+      if (!hasScore || !this.evaluates) return
+      await run.device.toHost()
+      const { signal } = this.#generation
+      const due = { checkpoint: false, evaluate: true }
+      return await evaluateForBest(this.#init, run.best!, { due, isLast: false, manifest: undefined, report: () => {}, signal })
+    }
+    const due = dueAt(run.job.spec, this.lastStep ?? step - 1, step, this.endedEpoch !== undefined)
+    due.checkpoint ||= reporter.isRetryDue
+    if (run.engine.loop.scoresModel && run.best !== undefined) due.evaluate = hasScore
+    const epoch = evaluatedEpoch(progress, this.endedEpoch)
+    this.lastStep = step
+    this.endedEpoch = undefined
+    if (!this.evaluates) return
+    const isOverdue = replica === undefined ? reporter.isCheckpointOverdue : await replica.isCheckpointOverdue()
+    due.checkpoint ||= isOverdue && step > 0
+    if (!run.device.current && (due.checkpoint || due.evaluate || finished)) {
+      await run.device.toHost()
+      if (this.#generation.signal.aborted) return
+    }
+    // The state from which a script ends its job must not be rolled back.
+    if (committed !== undefined && step !== committed.step) committed.commit()
+    if (run.best !== undefined) return await this.#evaluateForBest(run.best, { ...due, evaluate: due.evaluate || finished }, epoch)
+    // With backup workers, the other ranks keep applying steps meanwhile, so the parameters are copied.
+    const copy = hasBackups && due.evaluate ? run.arenas.parameters.slice() : undefined
+    // The checkpoint comes first, because a model that fits in memory for training may still be too large to evaluate.
+    if (due.checkpoint || finished)
+      await reporter.checkpoint(synchronousManifestFields(this.#generation.record), finished ? this.#generation.signal : undefined)
+    // A generation that starts after the last step evaluates again, because the previous evaluator may have died before it finished.
+    if (!due.evaluate && !finished) return
+    const parameters = copy ?? run.arenas.parameters
+    const evaluation = await reporter.evaluate(parameters, this.#generation.signal)
+    if (this.evaluator === peers.self) reporter.evaluation(epoch, step, evaluation)
+    if (finished) await reporter.finish(parameters, evaluation, run.samples, this.#generation.signal)
+  }
+
+  async #evaluateForBest(best: BestModel, due: Due, epoch: number): Promise<void> {
+    const { run, reporter, peers } = this.#init
+    if ((this.#checkedBest || run.engine.loop.scoresModel) && !due.checkpoint && !due.evaluate) return
+    this.#checkedBest = true
+    const { record, signal } = this.#generation
+    const { progress, finished } = run
+    await evaluateForBest(this.#init, best, {
+      due,
+      isLast: finished,
+      manifest: () => synchronousManifestFields(record),
+      report: evaluation => this.evaluator === peers.self && reporter.evaluation(epoch, progress.step, evaluation),
+      signal
+    })
+    this.stoppedEarly = best.stopsEarly
+    if (finished || best.stopsEarly) await finishWithBest(this.#init, best, run.samples, signal)
+  }
+}

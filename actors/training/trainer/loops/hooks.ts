@@ -1,0 +1,60 @@
+// The points at which the two protocols call whoever owns the training loop. owners.ts chooses the implementations.
+import type { GroupMember } from '../../../jobs/records.ts'
+import type { StepOptions } from '../../engines/engine.ts'
+import type { BatchStatistics } from './batch-statistics.ts'
+import type { Generation } from './generations-core.ts'
+
+/** What the hooks of one generation get from its session. */
+export interface SynchronousHost {
+  readonly generation: Generation
+  /** Whether the ranks take local steps between averaging rounds. */
+  readonly hasRounds: boolean
+  /** Which trainer evaluates and exports the model, and whether this one takes part in that. */
+  readonly boundaries: { readonly evaluator: string; evaluates: boolean }
+  /** With local steps: the trainers that have this one's weights, if there are several. */
+  nodeMembers(): GroupMember[] | undefined
+  /** Ends the epoch without training its remaining samples. */
+  skipRestOfEpoch(): void
+}
+
+/** The session of a generation calls these in this order, and the last three in each step. */
+export interface SynchronousHooks {
+  /** It is present if the ranks sum small vectors besides their gradients. */
+  readonly statistics: BatchStatistics | undefined
+  /** The ranks have connected. */
+  connected(): Promise<void>
+  /** The arenas hold the state that the generation's record names. */
+  stateAcquired(): Promise<void>
+  /** That state is about to be committed and offered to the other ranks. */
+  starting(): void
+  beforeFirstStep(): Promise<void>
+  /** Resolves when the run's progress says which step comes next, if any. */
+  beforeStep(): Promise<void>
+  /** Returns the sum that the engine may ask for within a step. */
+  sumsDuring(step: number): StepOptions['allreduce']
+  /** This rank has its gradients for that many samples. */
+  computed(step: number, samples: number): void
+}
+
+/** Where a trainer of an asynchronous job starts. */
+export interface AsynchronousStart {
+  initialMembers: string[]
+  /** Whether the trainer has the loop's state from the previous leader of its node. */
+  hasLoopState: boolean
+  /** Returns the other live trainers to which a channel is open. */
+  connected(): string[]
+  /** How long to wait for another initial member. */
+  timeoutMs: number
+}
+
+export interface AsynchronousHooks {
+  /** Gets whatever the loop needs besides the parameters, which the strategy passes on. */
+  acquireState(start: AsynchronousStart): Promise<void>
+  /** Answers that call of a joining trainer. */
+  stateRequested(from: string, attempt: number, holdsState: boolean): void
+  /** Whether the rest of a range has to be trained in one step, given the number of ranges that the whole job has finished. */
+  needsWholeRange(finishedRanges: number): boolean
+  beforeStep(isEvaluator: () => boolean): void
+  /** Returns whether the loop has stopped the job. */
+  afterStep(): boolean
+}
