@@ -78,8 +78,8 @@ export type GenerationCalls = {
 /** A message from a worker to its node. */
 export type WorkerNotice =
   | { type: 'events'; events: JobEvent[] }
-  /** These files, named relative to the job's folder, are complete and may be fetched. */
-  | { type: 'files'; names: string[] }
+  /** These files, named relative to the job's folder, are complete and may be fetched. By default, a result `waits` for a replica. */
+  | { type: 'files'; names: string[]; waits?: boolean }
   /** The job is done and its results have been written. */
   | ({ type: 'finished' } & Pick<JobResult, 'accuracy' | 'loss' | 'testLoss' | 'score' | 'samples' | 'step' | 'dataWaitMs'>)
   /**

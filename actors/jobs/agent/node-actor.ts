@@ -115,7 +115,7 @@ async function handleNotice(init: NodeActorInit, job: LocalJob, slot: string, no
       for (const event of notice.events) job.add(event)
       return
     case 'files':
-      return await init.files.offer(job, notice.names)
+      return await init.files.offer(job, notice.names, notice)
     case 'finished': {
       const { step, samples, accuracy, loss, testLoss, score, dataWaitMs } = notice
       return await init.completion.conclude(job, { ...ended('done', ''), step, samples, accuracy, loss, testLoss, score, dataWaitMs })

@@ -99,11 +99,11 @@ export class Files {
    * Announces files in the job's folder. For a result it also waits until another node has a copy, because the user may stop
    * this node as soon as the job is done.
    */
-  async offer(job: LocalJob, names: string[]): Promise<void> {
+  async offer(job: LocalJob, names: string[], { waits = true } = {}): Promise<void> {
     for (const name of names) job.files.set(name, await describe(job.folder, name))
     this.#announce(job)
     this.#removeOld(job)
-    if (names.some(name => job.kind.resultFiles.test(name))) await this.copied(job, names)
+    if (waits && names.some(name => job.kind.resultFiles.test(name))) await this.copied(job, names)
   }
 
   /** Deletes the folder of an ended job and withdraws its offer. */

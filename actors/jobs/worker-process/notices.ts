@@ -3,8 +3,8 @@ import type { Handle, ProcessContext } from '../../runtime/index.ts'
 import { Coordinator, type CoordinatorCalls, Node, type NodeCalls } from '../actors.ts'
 import type { Remedy, WorkerInit, WorkerNotice } from '../worker.ts'
 
-/** The node hashes the files that a notice names, which may have hundreds of gigabytes, and waits for another node to copy results. */
-const NOTICE_TIMEOUT_MS = 2 * 3_600_000
+/** The longest delay of a timer. Files may have any size, and the node itself gives up on a transfer that makes no progress. */
+const FILES_TIMEOUT_MS = 2 ** 31 - 1
 
 /** Sends a worker's notices to the node that supervises it. */
 export class Notices {
@@ -28,17 +28,17 @@ export class Notices {
 
   async notify(notice: WorkerNotice): Promise<void> {
     const waitsForFiles = notice.type === 'files' || notice.type === 'finished'
-    await this.node.call('notice', { ...this.caller, notice }, waitsForFiles ? { deadline: NOTICE_TIMEOUT_MS } : {})
+    await this.node.call('notice', { ...this.caller, notice }, waitsForFiles ? { deadline: FILES_TIMEOUT_MS } : {})
   }
 
-  /** Announces one of the job's files. For a result, it also waits until another node has a copy. */
-  offer(name: string): Promise<void> {
-    return this.notify({ type: 'files', names: [name] })
+  /** Announces one of the job's files. For a result, it also waits until another node has a copy, unless `waits` is false. */
+  offer(name: string, { waits = true } = {}): Promise<void> {
+    return this.notify({ type: 'files', names: [name], waits })
   }
 
   /** Returns the local paths of the chain of a snapshot, or else of the newest one. */
-  locateSnapshot(id?: string): Promise<string[]> {
-    return this.node.call('snapshot', { job: this.caller.job, ...(id !== undefined && { id }) }, { deadline: NOTICE_TIMEOUT_MS })
+  locateSnapshot(id?: string, { priority = 'awaited' }: { priority?: 'awaited' | 'background' } = {}): Promise<string[]> {
+    return this.node.call('snapshot', { job: this.caller.job, priority, ...(id !== undefined && { id }) }, { deadline: FILES_TIMEOUT_MS })
   }
 
   /** Reports that the job's packages cannot be installed. That fails the job, unless it already runs and can do without this node. */
