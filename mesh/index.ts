@@ -27,6 +27,8 @@ export {
 } from './admission/index.ts'
 export * from './agreement/index.ts'
 export * from './bulk/index.ts'
+export type { Priority } from './bulk/reads/pacing-core.ts'
+export { BulkReads, MAX_PIECE_BYTES } from './bulk/reads/reads.ts'
 export * from './capabilities/index.ts'
 export {
   type Control,

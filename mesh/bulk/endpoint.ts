@@ -44,6 +44,10 @@ export interface BulkEndpointOptions extends KeepaliveOptions {
   connectTimeout?: number
   /** Resolves when both ends of a dialed connection have admitted each other. Pass a mesh host's `admission`. @default no wait */
   admitted?(connection: Connection): Promise<unknown>
+  /** Returns a connection on which a channel opens its stream, and which outlives the channel. @default each channel dials its own */
+  sharedConnection?(peer: string): Promise<Connection>
+  /** What the channels carry, for the log. @default 'gradients' */
+  carries?: string
   /** Reaches peers behind NAT through relays. Pass a mesh host's `fallback`. @default direct connections only */
   fallback?: RelayFallback
   /** Tries to replace a relayed connection with a direct one before a channel opens on it. @default it stays relayed */
@@ -112,7 +116,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
     }
     const open = this.channel(peer)
     if (open) return open
-    parseCandidates(peer, candidates)
+    if (this.#options.sharedConnection === undefined) parseCandidates(peer, candidates)
     return this.#link(peer).connect(candidates, options.signal)
   }
 
@@ -189,7 +193,7 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
 
   decided(peer: string, wire: Wire): void {
     this.#forget(wire)
-    const { logger = silentLogger, fallback, puncher } = this.#options
+    const { logger = silentLogger, fallback, puncher, carries = 'gradients' } = this.#options
     const connection = this.#connections.get(wire)!
     const relayed = connection.direct === false
     const punched = puncher?.isPunched(connection) ?? false
@@ -208,8 +212,8 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
         giveUp()
         if (wire.ended) return
         if (await fallback?.hasRelays(peer))
-          logger.info(`gradients from ${peer} arrive without a data connection, because it is behind NAT`)
-        else logger.warn(`gradients from ${peer} arrive more slowly without a data connection: ${error.message}`)
+          logger.info(`${carries} from ${peer} arrive without a data connection, because it is behind NAT`)
+        else logger.warn(`${carries} from ${peer} arrive more slowly without a data connection: ${error.message}`)
       })
     }
     if (lanes) void this.#offerDataConnection(wire)
@@ -258,8 +262,9 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
 
   async dial(peer: string, candidates: string[], attempt: number, signal: AbortSignal, dialer: Dialer): Promise<void> {
     await this.#registered
-    const { puncher } = this.#options
-    const opened = await this.#open(peer, parseCandidates(peer, candidates), signal)
+    const { puncher, sharedConnection } = this.#options
+    const ownsConnection = sharedConnection === undefined
+    const opened = await (sharedConnection?.(peer) ?? this.#open(peer, parseCandidates(peer, candidates), signal))
     const connection = opened.direct || puncher === undefined ? opened : await puncher.replace(opened, signal)
     this.#dialed.add(connection)
     let accepted = false
@@ -284,17 +289,17 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
           this.#options
         )
         this.#connections.set(wire, connection)
-        // The connection belongs to this channel and ends with it.
-        wire.onEnd(error => (error ? connection.abort(error) : connection.close().catch(reason => connection.abort(reason))))
+        if (ownsConnection)
+          wire.onEnd(error => (error ? connection.abort(error) : connection.close().catch(reason => connection.abort(reason))))
         signal.addEventListener('abort', () => accepted || wire.fail(signal.reason), { once: true })
         wire.control(encodeFrame(FrameType.hello, 0, attempt))
       })
     } finally {
-      if (!accepted) connection.close().catch(error => connection.abort(error))
+      if (!accepted && ownsConnection) connection.close().catch(error => connection.abort(error))
     }
   }
 
-  /** Dials a new connection to `peer`. Bulk data never shares a connection with control traffic. */
+  /** Dials a new connection to `peer`. A trainer's channel never shares a connection with control traffic. */
   async #open(peer: string, addresses: Multiaddr[], signal: AbortSignal): Promise<Connection> {
     try {
       const direct = (signal: AbortSignal) => this.#host.dial(addresses, { signal, force: true })
