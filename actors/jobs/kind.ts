@@ -112,6 +112,8 @@ export interface JobOutline {
   saving?: Saving
   /** Names the user's code that decides what the workers wait for, such as `the strategy mine.ts`. If set, a deadlock fails the job. */
   mayDeadlock?: string | undefined
+  /** Set it if the job runs a script, which keeps the checkpoints that it wants itself. Nodes then keep only their newest large one. */
+  runsScript?: boolean
   /** The manifest of the checkpoint from which the job starts, until it has written its own. */
   initialManifest?: Block
   /** The job that wrote that checkpoint, and its step. */

@@ -24,7 +24,17 @@ import {
 import { nativeReport } from '../../native/index.ts'
 import { inferenceKind, modelActor, servingKind } from '../inference/hosting.ts'
 import { Model } from '../inference/model-actor-type.ts'
-import { featuresOf, type JobKind, NodeAgent, OUTPUT_FEATURE, RESOURCES_FEATURE, RETENTION_FEATURE, version } from '../jobs/index.ts'
+import {
+  type AgentInit,
+  featuresOf,
+  type JobKind,
+  NodeAgent,
+  OUTPUT_FEATURE,
+  RESOURCES_FEATURE,
+  RETENTION_FEATURE,
+  STORE_FEATURE,
+  version
+} from '../jobs/index.ts'
 import { RecentDelay } from '../jobs/worker-process/index.ts'
 import {
   Actors,
@@ -205,7 +215,7 @@ async function run(
     {
       state,
       release: version,
-      features: [...featuresOf(kinds), MODEL_FEATURE, RETENTION_FEATURE, RESOURCES_FEATURE, OUTPUT_FEATURE],
+      features: [...featuresOf(kinds), MODEL_FEATURE, RETENTION_FEATURE, RESOURCES_FEATURE, OUTPUT_FEATURE, STORE_FEATURE],
       devices,
       fabrics,
       logger,
@@ -222,7 +232,7 @@ async function run(
       ...(options.stateDir === undefined && { neighbour: async () => options.neighbour?.(taken.length > 0) }),
       // The actors and protocols must be registered before the node accepts connections.
       prepare: mesh => {
-        prepared = prepare(mesh, state, logger, kinds, announce)
+        prepared = prepare(mesh, state, logger, kinds, { announce, filePorts: bulkPorts?.files })
         shared.start(prepared.agent.components)
         // It is registered after the nodes' own actors, because deployed actors may call it.
         const eligible = (_: string, peer: string) => mesh.capabilities(peer)?.features?.includes(MODEL_FEATURE) === true
@@ -299,11 +309,11 @@ function nativeWarnings(): string[] {
   return problem === undefined ? [] : [`training is slower without the native layer: ${problem}`]
 }
 
-function prepare(mesh: Mesh, state: State, plainLogger: Logger, kinds: JobKind[], announce?: string[]) {
+function prepare(mesh: Mesh, state: State, plainLogger: Logger, kinds: JobKind[], network: Pick<AgentInit, 'announce' | 'filePorts'>) {
   const logger = rewritingLogger(plainLogger, mesh.withHostNames)
   const deployments = new Deployments({ mesh, logger, clock: systemClock, folder: join(state.directory, 'code') })
   const runtime = new Runtime({ mesh, logger, store: state.kv(`actors/${mesh.name}`), hold: holdDeviceNow, deployed: deployments })
-  const agent = new NodeAgent({ mesh, runtime, clock: systemClock, logger, kinds, folder: join(state.directory, 'jobs'), announce })
+  const agent = new NodeAgent({ mesh, runtime, clock: systemClock, logger, kinds, folder: join(state.directory, 'jobs'), ...network })
   agent.start()
   deployments.attach(runtime)
   const access = new Access({ ...agent.components, kv: state.kv(`tokens/${mesh.name}`), stateDir: state.directory })

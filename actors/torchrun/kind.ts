@@ -67,6 +67,7 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
       epochSize: 0,
       inputs,
       idles: true,
+      runsScript: true,
       saving: 'by itself',
       generations: { algorithm: SCRIPT_KIND, waitForSlowNodes: true }
     }),

@@ -1,3 +1,4 @@
+import { dirname, join } from 'node:path'
 import { repeat } from '../../../common/index.ts'
 import { overload } from '../../../mesh/index.ts'
 import { requiredBy, supports } from '../compatibility.ts'
@@ -10,6 +11,7 @@ import { Drains } from '../queue/drains.ts'
 import { JobQueue } from '../queue/job-queue.ts'
 import { Resources } from '../resources.ts'
 import { Retention } from '../retention/retention.ts'
+import { ContentStore } from '../store/content-store.ts'
 import { UsageByPerson } from '../usage/usage.ts'
 import { JobCompletion } from './completion.ts'
 import { coordinatorActor, hostCoordinators } from './coordinator-host.ts'
@@ -26,9 +28,12 @@ const DRAINS_INTERVAL_MS = 10_000
 export interface AgentInit extends Omit<AgentContext, 'jobs' | 'stopping' | 'closed'> {
   /** The multiaddrs at which other nodes reach this machine. */
   announce?: string[]
+  /** The first and last port on which to accept the data connections of files. @default any free port */
+  filePorts?: readonly [number, number] | undefined
 }
 
 export interface AgentComponents extends AgentContext {
+  store: ContentStore
   files: Files
   workers: LocalWorkers
   completion: JobCompletion
@@ -49,7 +54,8 @@ export class NodeAgent {
 
   constructor(init: AgentInit) {
     const context = { ...init, jobs: new Map<string, LocalJob>(), stopping: this.#stopping.signal, closed: this.#closed.signal }
-    const files = new Files(context)
+    const store = new ContentStore({ ...context, folder: join(dirname(init.folder), 'partial'), ports: init.filePorts })
+    const files = new Files({ ...context, store })
     const workers = new LocalWorkers({ ...context, files })
     const completion = new JobCompletion(context)
     const voters = new JobVoters({ ...context, files, workers })
@@ -57,7 +63,7 @@ export class NodeAgent {
     const queue = new JobQueue({ ...context, completion, drains })
     const [usage, retention] = [new UsageByPerson(context), new Retention({ ...context, files })]
     const resources = new Resources(context)
-    this.components = { ...context, resources, files, workers, completion, voters, queue, drains, usage, retention }
+    this.components = { ...context, resources, store, files, workers, completion, voters, queue, drains, usage, retention }
   }
 
   /** Registers the actors and protocols. Call it before the node accepts connections. */
@@ -81,6 +87,7 @@ export class NodeAgent {
       node.retention.start(),
       node.resources.start(),
       ...node.voters.start(),
+      ...node.store.start(),
       ...node.files.start(),
       ...hostCoordinators(node, coordinator),
       forgetOrphanedRegisters(mesh.agreement, id => jobs.has(id), node.clock),

@@ -74,9 +74,9 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
         checkLocal(from)
         return completeCheckpoints(init.files.list(jobNamed(jobs, job)).map(file => file.name))
       },
-      snapshot: ({ from }, { job, id }) => {
+      snapshot: ({ from }, { job, id, priority = 'awaited' }) => {
         checkLocal(from)
-        return init.files.snapshotPaths(jobNamed(jobs, job), id)
+        return init.files.snapshotPaths(jobNamed(jobs, job), id, priority)
       },
       agree: ({ from }, { job, slot, name, text }) => {
         checkLocal(from)

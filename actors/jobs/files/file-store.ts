@@ -1,11 +1,11 @@
-import { createHash } from 'node:crypto'
 import { createReadStream } from 'node:fs'
 import { mkdir, readFile, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { InvalidParametersError, MAX_BULK_CHUNK } from '../../../common/index.ts'
 import { writeAtomically } from '../../../disk/index.ts'
-import { digestId, verified } from '../../runtime/index.ts'
+import { verified } from '../../runtime/index.ts'
 import type { Block } from '../records.ts'
+import { contentOf } from '../store/content.ts'
 
 /** Returns the path of a file in a job's folder. @throws InvalidParametersError if the name is invalid or leads out of the folder */
 export function pathOf(folder: string, name: string): string {
@@ -29,12 +29,23 @@ export async function describe(folder: string, name: string): Promise<Block> {
   const cacheFile = cacheFileOf(path)
   const [bytes, time, known, end] = size < MIN_CACHED_BYTES ? [] : (await readFile(cacheFile, 'utf8').catch(() => '')).split(' ')
   if (known !== undefined && end === '.' && bytes === String(size) && time === String(mtimeMs)) return { name, cid: known, bytes: size }
-  const hash = createHash('sha256')
-  for await (const chunk of createReadStream(path)) hash.update(chunk)
-  const cid = digestId(hash.digest())
+  const block = { name, ...(await contentOf(path)) }
+  await cacheId(folder, block, mtimeMs)
+  return block
+}
+
+/** Saves the content id of a large file for {@link describe}. @param modifiedMs - its time when it was hashed; by default, its present one */
+export async function cacheId(folder: string, { name, cid, bytes }: Block, modifiedMs?: number): Promise<void> {
+  if (bytes < MIN_CACHED_BYTES) return
+  const path = pathOf(folder, name)
+  const mtimeMs = modifiedMs ?? (await stat(path)).mtimeMs
   // If the cache cannot be written, the file is simply hashed again next time.
-  if (size >= MIN_CACHED_BYTES) await writeFile(cacheFile, `${size} ${mtimeMs} ${cid} .`).catch(() => {})
-  return { name, cid, bytes: size }
+  await writeFile(cacheFileOf(path), `${bytes} ${mtimeMs} ${cid} .`).catch(() => {})
+}
+
+/** Returns the folder of the files that are being fetched for a job. */
+export function partialFolderOf(folder: string): string {
+  return join(folder, '.partial')
 }
 
 /** Yields the content of a file in chunks that fit into a frame. */

@@ -8,7 +8,7 @@ import { type Block, decodeOrUndefined, MAX_FILE_BYTES } from '../records.ts'
 
 /** An offer of version 1 is a bare list of files. A later version is an object with a `format` field. */
 const OFFER_FORMAT = 1
-/** About as many files fit into a record. Release 0.2.0 accepts 256, which only the job of a split model can exceed. */
+/** About as many files fit into a record. */
 const MAX_OFFERED_FILES = 512
 const offerSchema = z
   .array(z.object({ name: z.string(), cid: z.string().max(128), bytes: z.int().nonnegative().max(MAX_FILE_BYTES) }))
@@ -46,6 +46,12 @@ export function offersOf(
         return []
       }
     })
+}
+
+/** Returns the offers of the other live nodes. */
+export function liveOffers(mesh: Pick<Mesh, 'records' | 'alive' | 'peer'>, job: LocalJob): ReturnType<typeof offersOf> {
+  const alive = new Set(mesh.alive())
+  return offersOf(mesh, job).filter(({ holder }) => holder !== mesh.peer && alive.has(holder))
 }
 
 /** Returns the checkpoints that are complete among these files, newest first. */

@@ -1,4 +1,5 @@
 import { InvalidParametersError } from '../../../common/index.ts'
+import type { Priority } from '../../../mesh/index.ts'
 import type { Handle, ProcessContext } from '../../runtime/index.ts'
 import { Coordinator, type CoordinatorCalls, Node, type NodeCalls } from '../actors.ts'
 import type { Remedy, WorkerInit, WorkerNotice } from '../worker.ts'
@@ -37,7 +38,7 @@ export class Notices {
   }
 
   /** Returns the local paths of the chain of a snapshot, or else of the newest one. */
-  locateSnapshot(id?: string, { priority = 'awaited' }: { priority?: 'awaited' | 'background' } = {}): Promise<string[]> {
+  locateSnapshot(id?: string, { priority = 'awaited' }: { priority?: Priority } = {}): Promise<string[]> {
     return this.node.call('snapshot', { job: this.caller.job, priority, ...(id !== undefined && { id }) }, { deadline: FILES_TIMEOUT_MS })
   }
 

@@ -111,6 +111,7 @@ export function trainingKind(
       inputs: [...model, ...resume, ...environment, ...(plugins?.files ?? [])],
       initialManifest: resume.find(block => block.name === 'resume/manifest.json'),
       resumes,
+      runsScript: spec.scriptArgs !== undefined,
       mayDeadlock: isPlugin(spec.strategy) ? `the strategy ${spec.strategy}` : undefined,
       // With `scaleLr`, the learning rate depends on the initial world size.
       generations: (plugins ?? strategyNamed(spec.strategy)).synchronous

@@ -1,15 +1,17 @@
 import { createHash } from 'node:crypto'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { encode } from 'cborg'
-import pLimit, { type LimitFunction } from 'p-limit'
 import { z } from 'zod'
 import { type Logger, MalformedError, NotFoundError, rendezvousOrder, UnreachableError } from '../../../common/index.ts'
-import type { Mesh } from '../../../mesh/index.ts'
+import type { BulkReads, Mesh } from '../../../mesh/index.ts'
+import { STORE_FEATURE, supports } from '../../jobs/index.ts'
 import { decodeOrUndefined } from '../../jobs/records.ts'
 import { download, fromAnyHolder } from '../../runtime/index.ts'
 
 /** Returns a signed block. */
-export const BLOCK_PROTOCOL = '/gradmesh/data-block/1.0.0'
+export const BLOCK_PROTOCOL = '/gradmesh/data-block/2.0.0'
+/** The same for nodes of release 0.4.0, as a stream on the control connection. Signatures include this name. */
+export const STREAMED_BLOCK_PROTOCOL = '/gradmesh/data-block/1.0.0'
 /** Returns one byte, which is 1 if the node has a block or is fetching it from the submitter. */
 export const HAVE_PROTOCOL = '/gradmesh/data-have/1.0.0'
 
@@ -21,12 +23,6 @@ const MIN_PEER_BYTES = 64 * 1024
 /** How long to wait for a node that has a block, such as a submitter that restarts. */
 const UNAVAILABLE_TIMEOUT_MS = 120_000
 const RETRY_DELAY_MS = 500
-/**
- * Blocks share a connection with heartbeats, which wait behind the blocks in flight. The number of those is halved whenever a block takes
- * longer than the target, so on a slow link a heartbeat waits for at most one block.
- */
-const TARGET_LATENCY_MS = 150
-const MAX_BLOCKS_IN_FLIGHT = 16
 const TRAILER_LENGTH_BYTES = 2
 
 /** `line` is the offset of the file's line in the manifest, and 0 for the manifest itself. */
@@ -70,7 +66,7 @@ export function dataOf(signed: Uint8Array): Uint8Array {
 }
 
 function statement(key: string, data: Uint8Array): Uint8Array {
-  return Buffer.concat([Buffer.from(`${BLOCK_PROTOCOL} ${key}\n`), createHash('sha256').update(data).digest()])
+  return Buffer.concat([Buffer.from(`${STREAMED_BLOCK_PROTOCOL} ${key}\n`), createHash('sha256').update(data).digest()])
 }
 
 /** Gets signed blocks from other nodes. It prefers peers to the submitter, whose link would otherwise limit the whole job. */
@@ -80,11 +76,12 @@ export class BlockFetcher {
   readonly #mesh: Mesh
   readonly #logger: Logger
   readonly #closed: AbortSignal
-  readonly #windows = new Map<string, LimitFunction>()
+  readonly #reads: BulkReads
   /** The submitters whose absence has been logged. */
   readonly #reported = new Set<string>()
 
-  constructor(mesh: Mesh, logger: Logger, closed: AbortSignal) {
+  constructor(mesh: Mesh, reads: BulkReads, logger: Logger, closed: AbortSignal) {
+    this.#reads = reads
     this.#mesh = mesh
     this.#logger = logger
     this.#closed = closed
@@ -142,20 +139,21 @@ export class BlockFetcher {
     return await fromAnyHolder(holders(), peer => this.#from(peer, wanted), { missing, onError }).catch(() => undefined)
   }
 
-  async #from(peer: string, { request, key, submitter }: WantedBlock): Promise<Uint8Array> {
-    // A peer may wait for its own fetch from the submitter. A window for each role keeps two peers from waiting for each other's slots.
-    const name = `${peer} ${peer === submitter}`
-    const window = this.#windows.get(name) ?? pLimit(2)
-    this.#windows.set(name, window)
-    const signed = await window(async () => {
-      const started = performance.now()
-      for await (const reply of download(this.#mesh, peer, BLOCK_PROTOCOL, encode(request), { signal: this.#closed })) {
-        const slow = performance.now() - started > TARGET_LATENCY_MS
-        window.concurrency = slow ? Math.ceil(window.concurrency / 2) : Math.min(MAX_BLOCKS_IN_FLIGHT, window.concurrency + 1)
-        return reply
-      }
+  #read(peer: string, { request, size, submitter }: WantedBlock): Promise<Uint8Array> {
+    const signal = this.#closed
+    // A peer may wait for its own fetch from the submitter. A window for each role keeps two peers from waiting for each other's room.
+    const window = this.#reads.window(peer, peer === submitter ? undefined : 'forwarded')
+    if (supports(this.#mesh, peer, [STORE_FEATURE]))
+      return this.#reads.read(peer, BLOCK_PROTOCOL, request, { bytes: size, priority: 'awaited', signal, window })
+    return window.run(size, async () => {
+      for await (const reply of download(this.#mesh, peer, STREAMED_BLOCK_PROTOCOL, encode(request), { signal })) return reply
       return new Uint8Array(0)
     })
+  }
+
+  async #from(peer: string, wanted: WantedBlock): Promise<Uint8Array> {
+    const { request, key, submitter } = wanted
+    const signed = await this.#read(peer, wanted)
     const data = dataOf(signed)
     const signature = signatureSchema.safeParse(decodeOrUndefined(signed.subarray(data.length, -TRAILER_LENGTH_BYTES))).data
     try {

@@ -20,6 +20,7 @@ import { writeAtomically } from '../../../disk/index.ts'
 import {
   type AgentContext,
   type AnyJobRecord,
+  type ContentStore,
   type LocalJob,
   nodesSupporting,
   type Submission,
@@ -28,7 +29,16 @@ import {
 } from '../../jobs/index.ts'
 import { decodeOrUndefined } from '../../jobs/records.ts'
 import { sharedFetch } from '../../runtime/index.ts'
-import { BLOCK_PROTOCOL, BlockFetcher, type BlockRequest, dataOf, HAVE_PROTOCOL, requestSchema, signBlock } from './block-fetcher.ts'
+import {
+  BLOCK_PROTOCOL,
+  BlockFetcher,
+  type BlockRequest,
+  dataOf,
+  HAVE_PROTOCOL,
+  requestSchema,
+  STREAMED_BLOCK_PROTOCOL,
+  signBlock
+} from './block-fetcher.ts'
 
 /** The manifest that a submission on this node wrote. No peer can create it, so it proves that this node's user asked to share. */
 const OWN_MANIFEST = 'shared-data.jsonl'
@@ -37,7 +47,7 @@ const FETCHED_MANIFEST = 'shared-data-copy.jsonl'
 const MANIFEST_LINE = 0
 const MAX_REMEMBERED_FILES = 1024
 
-type Node = Pick<AgentContext, 'mesh' | 'logger' | 'jobs' | 'closed' | 'folder'>
+type Node = Pick<AgentContext, 'mesh' | 'logger' | 'jobs' | 'closed' | 'folder'> & { store: Pick<ContentStore, 'reads'> }
 
 /**
  * Provides the data of jobs that were submitted with `shareData`.
@@ -65,12 +75,16 @@ export class SharedData implements SharedDataProvider {
 
   /** Registers the protocols. They are served until the node closes. */
   start(node: Node): void {
-    const { mesh, logger, closed } = node
+    const { mesh, logger, closed, store } = node
     const { dataRoots } = this.#options
     const local = new LocalStorage(dataRoots && [...dataRoots, uploadsFolderOf(node.folder)], false)
-    this.#started = { node, fetcher: new BlockFetcher(mesh, logger, closed), local }
+    this.#started = { node, fetcher: new BlockFetcher(mesh, store.reads, logger, closed), local }
+    const serve = (request: BlockRequest) => this.#serve(request)
     const handlers = [
-      mesh.handleStream(BLOCK_PROTOCOL, request => this.#serve(parseRequest(request))),
+      store.reads.serve(BLOCK_PROTOCOL, requestSchema, serve),
+      mesh.handleStream(STREAMED_BLOCK_PROTOCOL, async function* (request) {
+        yield await serve(parseRequest(request))
+      }),
       mesh.handle(HAVE_PROTOCOL, async request => Uint8Array.of(Number(await this.#has(parseRequest(request)))))
     ]
     closed.addEventListener('abort', () => {
@@ -146,7 +160,7 @@ export class SharedData implements SharedDataProvider {
     return this.#started
   }
 
-  async *#serve(request: BlockRequest): AsyncGenerator<Uint8Array> {
+  async #serve(request: BlockRequest): Promise<Uint8Array> {
     const { job, key, file } = await this.#resolve(request)
     const { node, fetcher, local } = this.#running
     if (this.#isOwn(job)) {
@@ -156,12 +170,11 @@ export class SharedData implements SharedDataProvider {
       const data = await (file === undefined
         ? buffer(createReadStream(this.#manifestOf(job), { start: offset, end: offset + BLOCK_BYTES - 1 }))
         : local.read(file, offset, Math.min(BLOCK_BYTES, file.size - offset)))
-      yield signBlock(node.mesh, key, data)
-      return
+      return signBlock(node.mesh, key, data)
     }
     const signed = await ((fetcher.fromSubmitter.has(key) ? this.#blocks.get(key) : undefined) ?? this.#cache.get(key))
     if (signed === undefined) throw new NotFoundError(`this node does not have that block of job ${request.job}`)
-    yield signed
+    return signed
   }
 
   async #has(request: BlockRequest): Promise<boolean> {

@@ -19,7 +19,7 @@ import {
 } from 'node:fs'
 import { dirname, join } from 'node:path'
 import t, { type Test } from 'tap'
-import { isOld } from '../../../actors/jobs/files/cleanup.ts'
+import { isOld } from '../../../actors/jobs/files/old-versions.ts'
 import { snapshotChain } from '../../../actors/jobs/records.ts'
 import { archiveOfFolder, listProject, unpackProject, withLocalPaths } from '../../../actors/projects/index.ts'
 import { fetchSnapshot, WorkingFolder } from '../../../actors/snapshots/index.ts'

@@ -1,18 +1,18 @@
 import { readdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { buffer } from 'node:stream/consumers'
 import { isDeepStrictEqual } from 'node:util'
 import { gunzipSync } from 'node:zlib'
-import { encode } from 'cborg'
 import t, { type Test } from 'tap'
 import type { LocalJob } from '../../../actors/jobs/agent/local-job.ts'
+import { STORE_FEATURE, supports } from '../../../actors/jobs/index.ts'
 import { BLOCK_PROTOCOL } from '../../../actors/training/shared-data/block-fetcher.ts'
 import { SharedData } from '../../../actors/training/shared-data/shared-data.ts'
 import { openDataset } from '../../../datasets/index.ts'
 import { BLOCK_BYTES, BlockCache } from '../../../datasets/storage/block-cache.ts'
 import { createStorage, type DataStorage, type FileEntry, type StorageOptions } from '../../../datasets/storage/index.ts'
 import { sharedKey } from '../../../datasets/storage/shared/manifest.ts'
-import { folder, node, recorder, together } from '../../mesh/fixtures.ts'
+import { BulkReads } from '../../../mesh/index.ts'
+import { folder, node, recorder, together, until } from '../../mesh/fixtures.ts'
 import { npy, writeCifarFolder, writeIdxFolder } from '../fixtures.ts'
 import { drawImage } from '../image-fixtures.ts'
 import { LARGE, storageContract, writeFiles } from './contract.ts'
@@ -20,24 +20,28 @@ import { serveFolder } from './servers.ts'
 
 /** Starts a mesh whose first node owns the data. The data roots of the others hide all local files. */
 async function startNodes(t: Test, count: number) {
-  const started = [await node(t)]
-  while (started.length < count) started.push(await node(t, { invite: started[0].mesh.invite() }))
+  const features = [STORE_FEATURE]
+  const started = [await node(t, { features })]
+  while (started.length < count) started.push(await node(t, { features, invite: started[0].mesh.invite() }))
   await together(...started)
+  await until(() => started.every(a => started.every(b => supports(a.mesh, b.mesh.peer, features))), 'the features have spread')
   const nodes = started.map(({ mesh, directory, end }, index) => {
     const cache = join(directory, 'cache')
     const shared = new SharedData({ cache, ...(index > 0 && { dataRoots: [] }) })
     const closing = new AbortController()
     const state = { mesh, logger: recorder(), jobs: new Map<string, LocalJob>(), closed: closing.signal, folder: directory }
-    shared.start(state)
+    const reads = new BulkReads(state)
+    t.teardown(() => reads.close())
+    shared.start({ ...state, store: { reads } })
     t.teardown(() => closing.abort())
     /** The peers that this node has requested blocks from. */
     const sources: string[] = []
-    const { stream } = mesh
-    mesh.stream = (peer, ...rest) => {
-      sources.push(peer)
-      return stream(peer, ...rest)
+    const { request } = mesh
+    mesh.request = (peer, protocol, ...rest) => {
+      if (protocol === BLOCK_PROTOCOL) sources.push(peer)
+      return request(peer, protocol, ...rest)
     }
-    return { ...state, shared, cache, directory, sources, end }
+    return { ...state, shared, reads, cache, directory, sources, end }
   })
   /** Makes a job known to all nodes, and returns the storage options of its submission and of its trainers. */
   const submit = () => {
@@ -120,8 +124,9 @@ t.test('blocks are verified and passed on, and only the files of a live job are 
 
   const manifest = readFileSync(submission.manifest!, 'latin1')
   const lineOf = (name: string) => manifest.indexOf(`{"url":"${join(base, name)}`)
+  const options = { bytes: BLOCK_BYTES, priority: 'awaited', signal: joiner.closed } as const
   const ask = ({ mesh }: typeof owner, request: object) =>
-    buffer(joiner.mesh.stream(mesh.peer, BLOCK_PROTOCOL, encode({ job, line: lineOf('large'), block: 0, ...request })))
+    joiner.reads.read(mesh.peer, BLOCK_PROTOCOL, { job, line: lineOf('large'), block: 0, ...request }, options)
   const refused = { name: 'NotFoundError' }
   for (const holder of [owner, peer]) {
     t.ok((await ask(holder, {})).length > BLOCK_BYTES)

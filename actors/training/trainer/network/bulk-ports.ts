@@ -9,6 +9,8 @@ export interface BulkPorts {
   endpoints: PortRange
   /** The ports for data connections. They start after one port per trainer, so that every trainer can always get an endpoint port. */
   lanes: PortRange
+  /** The ports that the trainers leave over. The node takes one for the data connections of files. */
+  files: PortRange
 }
 
 /**
@@ -19,7 +21,7 @@ export interface BulkPorts {
  */
 export function dividePorts([first, last]: PortRange, trainers: number): BulkPorts {
   const count = last - first + 1
-  if (count >= trainers) return { endpoints: [first, last], lanes: [first + trainers, last] }
+  if (count >= trainers) return { endpoints: [first, last], lanes: [first + trainers, last], files: [first + 2 * trainers, last] }
   throw new InvalidParametersError(
     `--bulk-ports ${first}-${last} has ports for only ${count} of the ${trainers} trainers on this node; ` +
       `give ${trainers} ports, or ${2 * trainers} for full speed`

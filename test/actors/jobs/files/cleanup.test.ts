@@ -2,13 +2,14 @@
 import { existsSync, mkdirSync, utimesSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { forgetOrphanedRegisters, isOld, markEnded, OldCheckpoints, removeForgotten } from '../../../../actors/jobs/files/cleanup.ts'
+import { forgetOrphanedRegisters, markEnded, removeForgotten } from '../../../../actors/jobs/files/cleanup.ts'
+import { isOld, OldVersions } from '../../../../actors/jobs/files/old-versions.ts'
 import { jobOf, localJob } from '../../training/job/jobs.ts'
 
 t.test('all but the newest four checkpoints are removed once they have not been read for a minute', async t => {
   let now = 0
   const job = localJob(jobOf(), t.testdir())
-  const old = new OldCheckpoints({ now: () => now, setTimer: () => () => {} })
+  const old = new OldVersions({ now: () => now, setTimer: () => () => {} }, { isBeingRead: () => false, remove() {} })
   for (const checkpoint of [1, 2, 3, 4, 5, 6]) {
     mkdirSync(join(job.folder, `checkpoints/${checkpoint}`), { recursive: true })
     for (const file of ['state.safetensors', 'manifest.json']) {
@@ -41,6 +42,29 @@ t.test('all but the newest four checkpoints are removed once they have not been 
   t.same(await left(), [3, 4, 5, 6], 'who follows the job copies them at its end')
   now = 180_000
   t.same(await left(), [6], 'of a job that has ended the newest is kept')
+  await job.journal.flush()
+})
+
+t.test("a script's large checkpoint is removed once the next is complete and nobody reads it", async t => {
+  let [now, isBeingRead] = [0, true]
+  const job = localJob(jobOf(), t.testdir())
+  job.outline.runsScript = true
+  const old = new OldVersions({ now: () => now, setTimer: () => () => {} }, { isBeingRead: () => isBeingRead, remove() {} })
+  const add = (name: string, bytes: number) => job.files.set(name, { name, cid: name, bytes })
+  const first = 'checkpoints/1/state.safetensors'
+  const isKeptAt = async (seconds: number) => {
+    now = seconds * 1000
+    await old.remove(job)
+    return job.files.has(first)
+  }
+  add(first, 1e8)
+  add('checkpoints/2/state.safetensors', 1e8)
+  t.notOk(isOld(job, first), 'the next one has no manifest yet')
+  add('checkpoints/2/manifest.json', 100)
+  t.same([await isKeptAt(0), await isKeptAt(1000)], [true, true], 'another node is copying it')
+  isBeingRead = false
+  old.hold(job, first)()
+  t.same([await isKeptAt(1009), await isKeptAt(1010)], [true, false], 'a trainer has time to read it')
   await job.journal.flush()
 })
 

@@ -1,12 +1,17 @@
-import { existsSync, mkdirSync, symlinkSync, writeFileSync } from 'node:fs'
+import { existsSync, mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
+import { buffer } from 'node:stream/consumers'
+import { setTimeout as sleep } from 'node:timers/promises'
+import { decode } from 'cborg'
 import t, { type Test } from 'tap'
 import type { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
 import { checkpointFiles } from '../../../../actors/jobs/checkpoint-names.ts'
 import { Files } from '../../../../actors/jobs/files/file-exchange.ts'
+import { ContentStore } from '../../../../actors/jobs/store/content-store.ts'
+import { STORE_FEATURE } from '../../../../actors/jobs/store/protocol.ts'
 import { NotFoundError, silentLogger } from '../../../../common/index.ts'
 import type { Mesh } from '../../../../mesh/index.ts'
-import { Meshes } from '../../runtime/meshes.ts'
+import { Meshes, until } from '../../runtime/meshes.ts'
 import { jobOf, localJob, tableOf } from '../../training/job/jobs.ts'
 
 const name = 'checkpoints/00000001/manifest.json'
@@ -34,12 +39,7 @@ t.test('a reader gets the new content of a file that its holder rewrites during 
     await holder.files.offer(holder.job, [name])
   }
   await write('first')
-  const { stream } = reader.mesh
-  let asked = 0
-  reader.mesh.stream = async function* (...parameters) {
-    if (++asked === 1) await write('second')
-    yield* stream.apply(reader.mesh, parameters)
-  }
+  beforeNextRequest(reader, () => write('second'))
   const parts: Uint8Array[] = []
   for await (const part of reader.files.read(reader.job, name)) parts.push(part)
   t.equal(Buffer.concat(parts).toString(), 'second')
@@ -94,15 +94,12 @@ t.test('a reader that cancels a transfer does not fail other readers of the same
   mkdirSync(join(holder.job.folder, name, '..'), { recursive: true })
   writeFileSync(join(holder.job.folder, name), '{}')
   await holder.files.offer(holder.job, [name])
-  const { stream } = reader.mesh
   const asked = Promise.withResolvers<void>()
   const giveUp = new AbortController()
-  reader.mesh.stream = async function* (...parameters) {
-    reader.mesh.stream = stream
+  beforeNextRequest(reader, async () => {
     asked.resolve()
     await new Promise((_, reject) => giveUp.signal.addEventListener('abort', () => reject(new Error('given up'))))
-    yield* stream.apply(reader.mesh, parameters)
-  }
+  })
   const first = reader.files.read(reader.job, name, giveUp.signal).next()
   await asked.promise
   const second = reader.files.read(reader.job, name).next()
@@ -126,6 +123,67 @@ t.test('partial files of a killed process are removed when their job becomes kno
   t.same([...reader.job.files.keys()], [name])
 })
 
+for (const [kind, namesOf] of [
+  ['checkpoint', (version: number) => checkpointFiles(`0000000${version}`)],
+  ['snapshot', (version: number) => [`snapshots/${String(version).padStart(20, '0')}.safetensors`]]
+] as const) {
+  t.test(`a replica finishes the ${kind} that it has begun, and then skips to the newest`, async t => {
+    const [replica, holder] = await readerAndHolder(t)
+    for (const stop of replica.files.start()) t.teardown(stop)
+    beforeNextRequest(replica, async () => {
+      for (const version of [2, 3, 4]) await save(holder, namesOf(version))
+    })
+    await save(holder, namesOf(1))
+    await until('the newest is copied', () => namesOf(4).every(name => replica.job.files.has(name)))
+    t.same([...replica.job.files.keys()].sort(), [...namesOf(1), ...namesOf(4)].sort())
+    t.ok(await holder.files.copied(holder.job, namesOf(2)), 'a later version stands for a skipped one')
+  })
+}
+
+t.test('the wait for a replica lasts as long as the copy progresses', async t => {
+  const [replica, holder] = await readerAndHolder(t)
+  for (const stop of replica.files.start()) t.teardown(stop)
+  let now = performance.now()
+  t.intercept(performance, 'now', { value: () => now })
+  const { request } = replica.mesh
+  const priorities = new Set<string>()
+  replica.mesh.request = async (...parameters) => {
+    priorities.add(decode(parameters[2]).priority)
+    const reply = await request(...parameters)
+    now += 5000
+    await sleep(30)
+    return reply
+  }
+  await save(holder, ['model.onnx'], 2 ** 20)
+  t.ok(await holder.files.copied(holder.job, ['model.onnx']))
+  t.same([...priorities], ['background', 'awaited'], 'the replica learns that somebody waits')
+})
+
+t.test('a file comes as one stream from a node that has no store', async t => {
+  const [reader, holder] = await readerAndHolder(t)
+  holder.mesh.publishCapabilities({ features: [] })
+  reader.mesh.request = () => Promise.reject(new Error('the holder does not serve pieces'))
+  await save(holder, ['model.onnx'])
+  t.ok((await buffer(reader.files.read(reader.job, 'model.onnx'))).equals(readFileSync(join(holder.job.folder, 'model.onnx'))))
+})
+
+async function save({ job, files }: Party, names: readonly string[], bytes = 300_000): Promise<void> {
+  for (const name of names) {
+    mkdirSync(dirname(join(job.folder, name)), { recursive: true })
+    writeFileSync(join(job.folder, name), Buffer.alloc(bytes, name))
+  }
+  await files.offer(job, [...names], { waits: false })
+}
+
+function beforeNextRequest({ mesh }: Party, action: () => Promise<void>): void {
+  const { request } = mesh
+  mesh.request = async (...parameters) => {
+    mesh.request = request
+    await action()
+    return await request(...parameters)
+  }
+}
+
 /** Creates two nodes that know the same job. Neither replicates the other's files. */
 async function readerAndHolder(t: Test): Promise<[Party, Party]> {
   const meshes = await Meshes.of(t, ['a', 'b'])
@@ -134,7 +192,12 @@ async function readerAndHolder(t: Test): Promise<[Party, Party]> {
     const folder = join(t.testdirName, peer)
     const job = localJob(jobOf(), folder)
     const mesh = { ...meshes.node(peer).mesh } as unknown as Mesh
-    const files = new Files({ mesh, logger: silentLogger, folder, jobs: tableOf(job), closed: new AbortController().signal })
+    mesh.publishCapabilities({ features: [STORE_FEATURE] })
+    const closing = new AbortController()
+    const context = { mesh, logger: silentLogger, folder, jobs: tableOf(job), closed: closing.signal }
+    const store = new ContentStore({ ...context, folder: join(folder, 'partial') })
+    for (const stop of [...store.start(), () => closing.abort()]) t.teardown(stop)
+    const files = new Files({ ...context, store })
     t.teardown(async () => await job.journal.flush())
     return { job, mesh, files, folder }
   }) as [Party, Party]

@@ -1,8 +1,8 @@
 // Tests when the checkpoint of a split model counts, and how long it is kept.
 import t from 'tap'
 import { checkpointFiles, checkpointName } from '../../../../actors/jobs/checkpoint-names.ts'
-import { isOld, oldestKept } from '../../../../actors/jobs/files/cleanup.ts'
 import { completeCheckpoints } from '../../../../actors/jobs/files/offers.ts'
+import { isOld, oldestKept } from '../../../../actors/jobs/files/old-versions.ts'
 
 /** Returns the files of the first and the second of two parts. */
 function filesOf(step: number, generation = 1): [string[], string[]] {

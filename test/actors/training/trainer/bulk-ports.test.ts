@@ -3,9 +3,9 @@ import { dividePorts, onFreePort, portWarnings, withIpv4Fallback } from '../../.
 import { InUseError } from '../../../../common/index.ts'
 
 t.test('data connections never take the last port that a trainer needs', t => {
-  t.same(dividePorts([7000, 7007], 4), { endpoints: [7000, 7007], lanes: [7004, 7007] })
+  t.same(dividePorts([7000, 7007], 4), { endpoints: [7000, 7007], lanes: [7004, 7007], files: [7008, 7007] })
   t.same(portWarnings(dividePorts([7000, 7007], 4), 4), [])
-  t.same(dividePorts([7000, 7000], 1), { endpoints: [7000, 7000], lanes: [7001, 7000] }, 'none is left for data connections')
+  t.same(dividePorts([7000, 7000], 1).lanes, [7001, 7000], 'none is left for data connections')
   t.match(portWarnings(dividePorts([7000, 7000], 1), 1), [/1 trainers use 2 ports, --bulk-ports has 1/])
   t.throws(() => dividePorts([7000, 7002], 4), { name: 'InvalidParametersError', message: /3 of the 4 trainers.*give 4 ports/ })
   t.end()

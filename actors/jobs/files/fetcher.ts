@@ -1,0 +1,66 @@
+import { NotFoundError, orAborted } from '../../../common/index.ts'
+import { sharedFetch } from '../../runtime/index.ts'
+import type { LocalJob } from '../agent/local-job.ts'
+import { supports } from '../compatibility.ts'
+import type { Block } from '../records.ts'
+import type { FetchOptions } from '../store/content-store.ts'
+import { Holders } from '../store/holders.ts'
+import { STORE_FEATURE } from '../store/protocol.ts'
+import { partialFolderOf, pathOf } from './file-store.ts'
+import type { FilesInit, Holdings } from './holdings.ts'
+import { liveOffers } from './offers.ts'
+import { fetchWholeFile } from './whole-files.ts'
+
+export type FileOptions = Pick<FetchOptions, 'priority' | 'signal'>
+
+/** Brings the files of jobs to this node, from the nodes that offer them. */
+export class Fetcher {
+  readonly #init: FilesInit
+  readonly #holdings: Holdings
+  readonly #wholeFiles = new Map<string, Promise<void>>()
+  readonly #cancellations = new WeakMap<LocalJob, AbortController>()
+
+  constructor(init: FilesInit, holdings: Holdings) {
+    this.#init = init
+    this.#holdings = holdings
+  }
+
+  /** Returns the local path of a file, and fetches it if necessary. @throws NotFoundError if no live node holds it */
+  async fetch(job: LocalJob, block: Block, options: FileOptions = {}): Promise<string> {
+    const path = pathOf(job.folder, block.name)
+    const isHere = () => job.files.get(block.name)?.cid === block.cid
+    if (!isHere()) await this.#holdings.discovered(job)
+    if (isHere()) return path
+    await this.#transfer(job, block, path, options)
+    await this.#holdings.add(job, block)
+    this.#holdings.removeOld(job)
+    return path
+  }
+
+  /** Ends the transfers of a job that is being deleted. */
+  cancel(job: LocalJob): void {
+    this.#cancellations.get(job)?.abort()
+    this.#cancellations.delete(job)
+  }
+
+  async #transfer(job: LocalJob, block: Block, path: string, options: FileOptions): Promise<void> {
+    const { mesh, store } = this.#init
+    if (!this.#cancellations.has(job)) this.#cancellations.set(job, new AbortController())
+    const cancelled = this.#cancellations.get(job)!.signal
+    const signal = AbortSignal.any(options.signal === undefined ? [cancelled] : [cancelled, options.signal])
+    const name = `${block.name} of job ${job.record.job}`
+    const holders = (hasStore: boolean) =>
+      liveOffers(mesh, job)
+        .filter(({ holder, blocks }) => supports(mesh, holder, [STORE_FEATURE]) === hasStore && blocks.some(b => b.cid === block.cid))
+        .map(({ holder }) => holder)
+    try {
+      await store.fetch(block, path, { ...options, name, signal, holders: () => holders(true), partialFolder: partialFolderOf(job.folder) })
+    } catch (error) {
+      const earlier = holders(false)
+      if (!(error instanceof NotFoundError) || earlier.length === 0) throw error
+      const from = new Holders({ name, candidates: () => earlier, alive: () => mesh.alive(), patienceMs: 0 })
+      const transfer = sharedFetch(this.#wholeFiles, `${block.cid} ${path}`, () => fetchWholeFile(mesh, job, block, from, cancelled))
+      await orAborted(transfer, `the transfer of ${name}`, signal)
+    }
+  }
+}

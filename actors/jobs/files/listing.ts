@@ -1,0 +1,35 @@
+import type { Mesh } from '../../../mesh/index.ts'
+import type { LocalJob } from '../agent/local-job.ts'
+import { checkpointOf, isSplitCheckpoint } from '../checkpoint-names.ts'
+import type { Block } from '../records.ts'
+import { snapshotChain, snapshotOf } from '../snapshot-names.ts'
+import { completeCheckpoints, liveOffers, offersOf } from './offers.ts'
+import { isOld } from './old-versions.ts'
+
+/**
+ * Lists the files of a job on all nodes. The last offer of a node that is down is included, because others may have copies. The checkpoint
+ * of a split model is listed only once it is complete.
+ */
+export function listFiles(mesh: Mesh, job: LocalJob): Block[] {
+  const files = heldFiles(mesh, job)
+  const alive = new Set(mesh.alive())
+  const available = snapshotChain(files.keys())
+  for (const { holder, blocks } of offersOf(mesh, job)) {
+    if (alive.has(holder) || holder === mesh.peer) continue
+    const known = { files, result: job.result, oldestKept: job.oldestKept, snapshotChain: available }
+    for (const block of blocks) if (!files.has(block.name) && !isOld(known, block.name)) files.set(block.name, block)
+  }
+  const complete = completeCheckpoints(files.keys())
+  const isUsable = (checkpoint = '') => !isSplitCheckpoint(checkpoint) || complete.includes(checkpoint)
+  const snapshots = [...available, ...snapshotChain(files.keys())]
+  const isCurrent = (name: string) => snapshotOf(name) === undefined || snapshots.includes(name)
+  return [...files.values()]
+    .filter(({ name }) => isUsable(checkpointOf(name)) && isCurrent(name))
+    .sort((a, b) => (a.name < b.name ? -1 : 1))
+}
+
+/** Returns the files that this node or another live node holds, by name. */
+export function heldFiles(mesh: Mesh, job: LocalJob): Map<string, Block> {
+  const blocks = [...liveOffers(mesh, job).flatMap(offer => offer.blocks), ...job.files.values()]
+  return new Map(blocks.map(block => [block.name, block]))
+}

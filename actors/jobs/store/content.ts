@@ -1,0 +1,25 @@
+import { createHash, type Hash } from 'node:crypto'
+import { createReadStream } from 'node:fs'
+import { digestId } from '../../runtime/index.ts'
+
+/** Identifies the bytes of a file by their number and their content id (CIDv1, raw, sha2-256). */
+export interface Content {
+  cid: string
+  bytes: number
+}
+
+/** Returns exactly `length` bytes of some content. */
+export type ReadRange = (offset: number, length: number) => Promise<Uint8Array>
+
+export async function contentOf(path: string, signal?: AbortSignal): Promise<Content> {
+  const { hash, bytes } = await hashFile(path, signal)
+  return { cid: digestId(hash.digest()), bytes }
+}
+
+/** Returns the unfinished hash of a file, and its size. */
+export async function hashFile(path: string, signal?: AbortSignal): Promise<{ hash: Hash; bytes: number }> {
+  const hash = createHash('sha256')
+  const stream = createReadStream(path, { highWaterMark: 2 ** 20, signal })
+  for await (const chunk of stream) hash.update(chunk)
+  return { hash, bytes: stream.bytesRead }
+}

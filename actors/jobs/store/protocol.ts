@@ -1,0 +1,21 @@
+import { z } from 'zod'
+import { MAX_PIECE_BYTES } from '../../../mesh/index.ts'
+
+/** The feature of the nodes that serve pieces of content. */
+export const STORE_FEATURE = 'store'
+
+/** Returns a range of some content. */
+export const PIECE_PROTOCOL = '/gradmesh/content/1.0.0'
+/** A reader tells a holder that it needs no more of some content. The message is the content id. */
+export const DONE_PROTOCOL = '/gradmesh/content-done/1.0.0'
+/** A holder tells a reader that somebody waits for its copy. The message is the content id. */
+export const AWAITED_PROTOCOL = '/gradmesh/content-awaited/1.0.0'
+
+/** A content id also names the partial file. */
+export const CONTENT_ID = /^[a-z0-9]{1,128}$/
+
+export const pieceSchema = z.object({
+  cid: z.string().regex(CONTENT_ID),
+  offset: z.int().nonnegative(),
+  length: z.int().positive().max(MAX_PIECE_BYTES)
+})
