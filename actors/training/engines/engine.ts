@@ -110,6 +110,8 @@ export interface ScriptCourse {
   hasStopped: boolean
   /** The steps that the script has left before their inner loop. They do not count for the job's limit. */
   emptySteps: number
+  /** Whether the code after the step has read `job.is_main`, so that only one trainer may have run some of it. */
+  askedForMain: boolean
   /** The latest score. Its value may be NaN. */
   score: Score | undefined
 }

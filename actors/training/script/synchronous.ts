@@ -4,6 +4,7 @@ import type { ScriptControl, ScriptCourse, StepOptions } from '../engines/engine
 import { BatchStatistics } from '../trainer/loops/batch-statistics.ts'
 import type { SynchronousHooks, SynchronousHost } from '../trainer/loops/hooks.ts'
 import type { SessionInit } from '../trainer/session/session.ts'
+import { checkSkippedCode, skippedCode } from './epoch-end.ts'
 import { startFromFirstTrainer } from './start.ts'
 
 /** What a script has decided after a step. */
@@ -32,7 +33,10 @@ export class SynchronousScript implements SynchronousHooks {
   async connected(): Promise<void> {
     const { device, part } = this.#init.run
     const { evaluates } = this.#host.boundaries
+    checkSkippedCode(this.#init, this.#host.generation.whole)
     await this.statistics?.begin()
+    // All members have finished the code after their last step by now.
+    skippedCode.delete(this.#init.run)
     this.#wasMain = device.isMain === true && !evaluates && (part?.index ?? 0) === 0
     device.isMain = evaluates
     device.sumsAfter = this.statistics && (step => this.#sumsAfter(step))
@@ -99,7 +103,23 @@ export class SynchronousScript implements SynchronousHooks {
         const exporter = await compareDecisions(decisionOf(run.course, run.progress.epoch), { ...ranks, step, rank, evaluator })
         boundaries.evaluates ||= exporter === rank
         finish()
+        // With local steps, the loss of a trainer repeats the round, and so the code between its steps.
+        if (!hasRounds && step > record.resume.step) this.#noteEndOfEpoch(step, record.members[evaluator]!.trainer)
       }
+    }
+  }
+
+  /** At the end of an epoch, the main trainer confirms that it has run its code. The others remember if they have skipped some. */
+  #noteEndOfEpoch(step: number, main: string): void {
+    const { run, peers } = this.#init
+    const { course, progress, finished } = run
+    const hasEnded = finished || progress.position === 0 || decisionOf(course, progress.epoch) === ENDS_EPOCH
+    if (!hasEnded) return
+    if (main === peers.self) this.statistics!.confirmCodeAfter(step)
+    else if (course?.askedForMain) {
+      const trainers = this.#host.generation.record.members.map(member => member.trainer)
+      const isConfirmed = () => this.statistics!.hasConfirmedCodeAfter(step, main)
+      skippedCode.set(run, { step, isLast: finished, main, trainers, isConfirmed })
     }
   }
 }

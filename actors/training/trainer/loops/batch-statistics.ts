@@ -31,6 +31,8 @@ export class BatchStatistics {
   readonly #inboxes: Map<string, StatisticsMessage[]>
   /** The last step that this rank has finished computing. */
   #finished = 0
+  /** The last step that each other rank has said it has finished. */
+  readonly #finishedBy = new Map<string, number>()
   #wake = () => {}
   /** Whether the engine has asked for a sum, or the job has been warned that it does not. */
   #used: boolean
@@ -58,6 +60,7 @@ export class BatchStatistics {
   receive(from: string, message: StatisticsMessage): void {
     const inbox = this.#inboxes.get(from)
     if (message.generation !== this.#generation.record.generation || inbox === undefined) return
+    if (message.values.length === 0) this.#finishedBy.set(from, message.step)
     if (message.step > this.#finished) inbox.push(message)
     else if (message.values.length > 0) this.#send([from], message.step, FINISHED)
     this.#wake()
@@ -112,6 +115,15 @@ export class BatchStatistics {
     const allreduce = (values: Float32Array | Float64Array) => this.allreduce(between, values, among)
     const index = among.findIndex(({ trainer }) => trainer === this.#init.peers.self)
     return { count: among.length, index, allreduce, finish: () => this.#leave(between) }
+  }
+
+  /** Tells the other ranks that this one has finished the code after `step`, although they have not asked. */
+  confirmCodeAfter(step: number): void {
+    this.#send([...this.#inboxes.keys()], step + 0.5, FINISHED)
+  }
+
+  hasConfirmedCodeAfter(step: number, trainer: string): boolean {
+    return (this.#finishedBy.get(trainer) ?? 0) > step
   }
 
   #leave(step: number): void {
