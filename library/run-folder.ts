@@ -4,7 +4,7 @@ import { StringDecoder } from 'node:string_decoder'
 import { snapshotOf } from '../actors/jobs/records.ts'
 import { version } from '../actors/jobs/version.ts'
 import { withoutSecrets } from '../actors/projects/options.ts'
-import { type Destination, fetchSnapshot, type ProjectFiles } from '../actors/snapshots/index.ts'
+import { type Destination, type ProjectFiles, ScriptResults } from '../actors/snapshots/index.ts'
 import {
   type CallOptions,
   type EffectiveSettings,
@@ -51,6 +51,10 @@ export interface SyncOptions extends CallOptions {
   warn?(message: string): void
   /** The project into which {@link RunFolder.finish} copies what a script has written there. */
   destination?: Destination | undefined
+  /** Is told which files of that project the results have replaced. @default warn */
+  note?(message: string): void
+  /** It is set if the script's files have been delivered during the job. */
+  results?: ScriptResults
 }
 
 /**
@@ -271,7 +275,8 @@ export class RunFolder {
 
   async #fetchScriptFiles(service: NodeService, job: string, options: SyncOptions): Promise<void> {
     const isNewer = (name: string) => this.#fetched.has(name)
-    this.projectFiles = await fetchSnapshot(service, job, this.path, { ...options, replaces: true, isNewer })
+    const results = options.results ?? new ScriptResults({ service }, job, this.path, options)
+    this.projectFiles = await results.fetch({ replaces: true, isNewer })
   }
 
   /** A resumed run replaces its result. The earlier job may have stored the weights in other files, which a loader could then prefer. */

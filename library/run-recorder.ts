@@ -1,4 +1,5 @@
 import pLimit from 'p-limit'
+import { ScriptResults } from '../actors/snapshots/index.ts'
 import type { EmbeddedNode, JobEvent } from '../actors/training/service-types.ts'
 import { GradmeshError, UnreachableError } from '../common/index.ts'
 import type { JobSource } from './follow.ts'
@@ -20,7 +21,9 @@ export class RunRecorder {
     this.#folder = folder
     this.#source = source
     this.#job = job
-    this.#options = options
+    const results = new ScriptResults(source, job, folder.path, options)
+    results.follow()
+    this.#options = { ...options, results }
     if (url !== undefined) this.#mlflow = new MlflowTracker({ url, folder: folder.path, config: readConfig(folder.path), ...options })
   }
 
@@ -75,5 +78,10 @@ export class RunRecorder {
     } finally {
       await this.#mlflow?.finish()
     }
+  }
+
+  /** Leaves the script's files to the submitting node, if the job was not followed to its end. */
+  async close(): Promise<void> {
+    await this.#options.results?.close()
   }
 }

@@ -83,7 +83,9 @@ export async function train(options: TrainOptions & { detach?: boolean }): Promi
       if (folder === undefined) return { job }
       folder.begin({ job, spec, settings }, new Date(), resumed)
       const recorder = new RunRecorder(folder, { service }, job, { warn, mlflow: options.mlflow, destination })
-      const { state, message, step, accuracy, loss, score } = await record(service, job, recorder, session, options)
+      const { state, message, step, accuracy, loss, score } = await record(service, job, recorder, session, options).finally(() =>
+        recorder.close()
+      )
       if (state === 'done') {
         checkAccuracy({ accuracy, score }, options.minAccuracy, spec.scriptArgs !== undefined)
         return {

@@ -52,8 +52,25 @@ export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
   }
   /** Returns what the queue and the coordinator need to know about a job. The result must be the same on every node. */
   describe(record: R): JobOutline
+  /**
+   * Returns a function that puts a job's results into this machine's folders, if any belong there. The node calls it for each new snapshot
+   * and after the job's end, and again later if it returns false.
+   */
+  delivery?(record: R): ((job: JobDelivery) => Promise<boolean>) | undefined
   /** Returns what a worker gets in addition to `WorkerInit`, and its environment. The job's inputs are already in `folder`. */
   launch?(record: R, device: Device, folder: string): { argument?: object; env?: Record<string, string> }
+}
+
+/** A job whose results a node delivers. */
+export interface JobDelivery {
+  /** The job's folder on this node. */
+  folder: string
+  hasEnded: boolean
+  isSubmitter: boolean
+  /** On the submitting node, the local paths of the newest snapshot's chain. */
+  snapshot: string[]
+  /** Adds a line to the job's log, unless that has it already. */
+  log(level: 'info' | 'warn', message: string): void
 }
 
 /** A device that could run a job, whether or not it is free. */

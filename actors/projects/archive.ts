@@ -3,11 +3,12 @@
  * one tensor of bytes for each file. Its metadata lists the files, folders and symbolic links in order.
  */
 import { constants } from 'node:buffer'
-import { createReadStream } from 'node:fs'
+import { createReadStream, existsSync } from 'node:fs'
 import { lutimes, mkdir, open, stat, symlink } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { checkFormatVersion, MalformedError } from '../../common/index.ts'
+import { createFolderAtomically } from '../../disk/index.ts'
 
 const ARCHIVE_VERSION = 1
 /** The limit that the safetensors format sets on the size of a header. */
@@ -128,6 +129,12 @@ export async function extractArchive(
   } finally {
     await source.return?.()
   }
+}
+
+/** Extracts an archive into a folder unless that exists. Several processes may do this at the same time. */
+export async function extractOnce(archive: string, folder: string): Promise<void> {
+  if (existsSync(folder)) return
+  await createFolderAtomically(folder, async scratch => void (await extractArchive(createReadStream(archive), scratch)))
 }
 
 /** Reads the header of an archive. @throws MalformedError if the archive is damaged, or if an entry would be outside its folder */

@@ -7,9 +7,12 @@
  * const id = await first.save()
  * await second.update(id)
  */
+
+export type { Destination } from './delivery.ts'
 export { isLog } from './logs.ts'
+export { deliveryOf, hasProject } from './node-delivery.ts'
 export { openForWriting } from './open-files.ts'
-export { isSameVersion, placeFile } from './place.ts'
+export { placeFile } from './place.ts'
 export * from './results.ts'
 export { MAX_SNAPSHOT_BYTES, Snapshot } from './snapshot.ts'
-export { type SnapshotStore, WorkingFolder } from './working-folder.ts'
+export { type Difference, type SnapshotStore, WorkingFolder } from './working-folder.ts'

@@ -1,35 +1,27 @@
 /** Returns a script's files to its user, and gives them to a job that resumes the run. */
-import { createHash } from 'node:crypto'
-import { constants, createReadStream, existsSync } from 'node:fs'
-import { copyFile, mkdir, mkdtemp, rm } from 'node:fs/promises'
+import { constants, existsSync } from 'node:fs'
+import { copyFile, mkdir, mkdtemp, readdir, rm } from 'node:fs/promises'
 import { basename, join } from 'node:path'
-import { pipeline } from 'node:stream/promises'
+import { setTimeout as sleep } from 'node:timers/promises'
 import { NotFoundError } from '../../common/index.ts'
-import { counted } from '../../common/text/index.ts'
 import { writeAtomically } from '../../disk/index.ts'
 import { snapshotChain } from '../jobs/records.ts'
 import type { JobFile } from '../jobs/types.ts'
-import { type Entry, entryAt, isPrivateName, listFolder, unreadable } from '../projects/index.ts'
-import { isSameVersion, mayReplace, placeFile } from './place.ts'
+import { listFolder, named, PROJECT_FILES, unreadable } from '../projects/index.ts'
+import { CLAIM_TIMEOUT_MS, type Claim, claimDelivery } from './claim.ts'
+import { type DeliveryInit, type Destination, deliver, type Outcome } from './delivery.ts'
+import { placeFile } from './place.ts'
 import { Snapshot, type Stored } from './snapshot.ts'
 
-/** The folder of a run that has what the script has written in its project. */
-export const PROJECT_FILES = 'project-files'
 /** The folders of a run, by the first part of the paths in a snapshot. */
 export const RUN_FOLDERS = { project: PROJECT_FILES, output: 'output' } as const
-/** A message names this many files. */
-const MAX_NAMED = 5
+/** How often a command that follows a job looks for new files. */
+const POLL_INTERVAL_MS = 1000
 
 interface Service {
+  job(job: string, options: { signal?: AbortSignal | undefined }): Promise<{ finished?: number | undefined }>
   files(job: string, options: { signal?: AbortSignal | undefined }): Promise<JobFile[]>
   file(job: string, name: string, options: { signal?: AbortSignal | undefined }): AsyncIterable<Uint8Array>
-}
-
-/** The user's project, into which a script's files are copied. */
-export interface Destination {
-  project: string
-  /** When the job was submitted, in milliseconds since 1970. A file that the user has changed since then is never replaced. */
-  since: number
 }
 
 /**
@@ -43,14 +35,19 @@ export function destinationOf(
   return project !== undefined && (isNamed || project === cwd) ? { project, since } : undefined
 }
 
-export interface FetchOptions {
+export interface ResultsOptions {
   destination?: Destination | undefined
+  warn?: ((message: string) => void) | undefined
+  /** Is told which of the user's files the results have replaced. @default warn */
+  note?: ((message: string) => void) | undefined
+  signal?: AbortSignal | undefined
+}
+
+export interface FetchOptions {
   /** Whether to remove the run's earlier copy of the project's files, of which the script may have deleted some since. */
   replaces?: boolean
   /** The files in the run's folder that have a later version than the snapshot. */
   isNewer?(name: string): boolean
-  warn?: ((message: string) => void) | undefined
-  signal?: AbortSignal | undefined
 }
 
 /** The files that a script has written in its project, by their paths in it. */
@@ -60,30 +57,138 @@ export interface ProjectFiles {
   delivered: string[]
 }
 
-/** Writes the newest snapshot of a job into a run's folder, and copies what belongs in the user's project there. */
-export async function fetchSnapshot(service: Service, job: string, out: string, options: FetchOptions = {}): Promise<ProjectFiles> {
-  const result: ProjectFiles = { written: [], delivered: [] }
-  const names = (await service.files(job, options)).map(file => file.name)
-  if (snapshotChain(names).length === 0) return result
-  await mkdir(out, { recursive: true })
-  const scratch = await mkdtemp(join(out, '.snapshot-'))
-  try {
-    const { files } = await download(service, job, names, scratch, options)
-    if (options.replaces) await rm(join(out, PROJECT_FILES), { recursive: true, force: true })
-    const inProject: [string, Stored][] = []
-    for (const name of [...files.keys()].sort()) {
-      const [, top, path = ''] = /^(project|output)\/(.+)$/s.exec(name) ?? []
-      if (top === undefined || options.isNewer?.(name)) continue
-      await placeFile(join(out, RUN_FOLDERS[top as keyof typeof RUN_FOLDERS]), path, files.get(name)!)
-      if (top === 'project') inProject.push([path, files.get(name)!])
+/** Brings the files of one job's script to its run folder and its project. */
+export class ScriptResults {
+  readonly #source: { service: Service }
+  readonly #job: string
+  readonly #out: string
+  readonly #options: ResultsOptions
+  readonly #unfollowed = new AbortController()
+  #following: Promise<void> | undefined
+  #claim: Claim | undefined
+
+  /** @param source - its service may be replaced if a node goes away */
+  constructor(source: { service: Service }, job: string, out: string, options: ResultsOptions = {}) {
+    this.#source = source
+    this.#job = job
+    this.#out = out
+    this.#options = options
+  }
+
+  /** Delivers the script's files to the project as they appear, until {@link fetch} or {@link close} is called. */
+  follow(): void {
+    const { destination } = this.#options
+    if (destination !== undefined) this.#following = this.#follow(destination)
+  }
+
+  /** Writes the job's newest snapshot into the run's folder, and delivers what belongs in the project. */
+  async fetch({ replaces, isNewer }: FetchOptions = {}): Promise<ProjectFiles> {
+    const { destination, warn, signal } = this.#options
+    await this.#unfollow()
+    let scratch: string | undefined
+    try {
+      const names = await this.#names(signal)
+      if (snapshotChain(names).length === 0) return { written: [], delivered: [] }
+      await mkdir(this.#out, { recursive: true })
+      if (this.#claim === undefined) scratch = await mkdtemp(join(this.#out, '.snapshot-'))
+      const snapshot = await this.#downloadAvailable(names, scratch ?? this.#claim!.folder)
+      const copies = join(this.#out, PROJECT_FILES)
+      if (replaces) await rm(copies, { recursive: true, force: true })
+      for (const top of ['project', 'output'] as const) {
+        for (const [path, stored] of snapshot.below(top))
+          if (!isNewer?.(stored.entry.path)) await placeFile(join(this.#out, RUN_FOLDERS[top]), path, stored)
+      }
+      const files = snapshot.below('project')
+      const written = [...files].flatMap(([path, { entry }]) => (entry.type === 'folder' ? [] : path))
+      if (destination === undefined) return { written, delivered: [] }
+      const copy = (path: string, temporary: string) => copyFile(join(copies, path), temporary, constants.COPYFILE_FICLONE)
+      const { delivered, problems } = await this.#deliverWhenFree(snapshot, { ...this.#deliveryTo(destination), copy })
+      for (const problem of problems) warn?.(`${problem}; see ${copies}`)
+      return { written, delivered }
+    } finally {
+      if (scratch !== undefined) await rm(scratch, { recursive: true, force: true })
+      await this.close()
     }
-    await rm(scratch, { recursive: true })
-    result.written = inProject.flatMap(([path, { entry }]) => (entry.type === 'folder' ? [] : path))
-    if (options.destination !== undefined)
-      result.delivered = await deliver(inProject, join(out, PROJECT_FILES), options.destination, options)
-    return result
-  } finally {
-    await rm(scratch, { recursive: true, force: true })
+  }
+
+  /** Leaves further deliveries to the submitting node. */
+  async close(): Promise<void> {
+    await this.#unfollow()
+    this.#claim?.release()
+    this.#claim = undefined
+  }
+
+  async #unfollow(): Promise<void> {
+    this.#unfollowed.abort()
+    await this.#following
+  }
+
+  async #follow(destination: Destination): Promise<void> {
+    const signal = AbortSignal.any([this.#unfollowed.signal, this.#options.signal ?? []].flat())
+    let delivered = ''
+    const poll = async (): Promise<void> => {
+      this.#claim ??= await claimDelivery(destination.project, this.#job)
+      const chain = snapshotChain(await this.#names(signal))
+      if (this.#claim === undefined || (chain.at(-1) ?? '') <= delivered) return
+      // A snapshot is tried once, because a failure may have taken long.
+      delivered = chain.at(-1)!
+      await deliver(await this.#download(chain, this.#claim.folder, signal), this.#deliveryTo(destination), false)
+    }
+    while (!signal.aborted) {
+      // A node may be gone, or a snapshot replaced. The last delivery reports what still fails then.
+      await poll().catch(() => {})
+      await sleep(POLL_INTERVAL_MS, undefined, { signal, ref: false }).catch(() => {})
+    }
+  }
+
+  async #deliverWhenFree(snapshot: Snapshot, init: DeliveryInit): Promise<Outcome> {
+    const { signal } = this.#options
+    const { finished } = await this.#source.service.job(this.#job, { signal })
+    const end = performance.now() + 2 * CLAIM_TIMEOUT_MS
+    while (this.#claim === undefined) {
+      // If the project cannot be written, the delivery names the files that it therefore lacks.
+      const claim = await claimDelivery(init.project, this.#job).catch(() => null)
+      if (claim === null) break
+      this.#claim = claim
+      if (claim !== undefined) break
+      if (performance.now() > end) return { delivered: [], problems: [`another process is putting this job's files into ${init.project}`] }
+      await sleep(POLL_INTERVAL_MS / 5, undefined, { signal })
+    }
+    return await deliver(snapshot, init, finished !== undefined)
+  }
+
+  #deliveryTo(destination: Destination): DeliveryInit {
+    const { warn, note = warn } = this.#options
+    return { ...destination, receipt: this.#job, out: this.#out, note }
+  }
+
+  async #names(signal: AbortSignal | undefined): Promise<string[]> {
+    return (await this.#source.service.files(this.#job, { signal })).map(file => file.name)
+  }
+
+  async #downloadAvailable(names: string[], folder: string): Promise<Snapshot> {
+    const { warn, signal } = this.#options
+    const chain = snapshotChain(names)
+    try {
+      return await this.#download(chain, folder, signal)
+    } catch (error) {
+      const missing = chain.find(name => !existsSync(join(folder, basename(name))))
+      const others = names.filter(name => name !== missing)
+      if (!(error instanceof NotFoundError) || missing === undefined || snapshotChain(others).length === 0) throw error
+      warn?.("no live node holds the script's latest files, so these are earlier ones; fetch the job again when its nodes are back")
+      return await this.#downloadAvailable(others, folder)
+    }
+  }
+
+  /** The folder keeps the archives that the next snapshot may build on. */
+  async #download(chain: string[], folder: string, signal: AbortSignal | undefined): Promise<Snapshot> {
+    const files = chain.map(name => join(folder, basename(name)))
+    await mkdir(folder, { recursive: true })
+    for (const name of await readdir(folder)) if (!files.includes(join(folder, name))) await rm(join(folder, name))
+    for (const [i, file] of files.entries()) {
+      if (!existsSync(file)) await writeAtomically(file, this.#source.service.file(this.#job, chain[i]!, { signal }), { flush: 'nothing' })
+    }
+    return await Snapshot.read(files)
   }
 }
 
@@ -105,70 +210,8 @@ export async function packSnapshot(run: string, folder: string, tops: readonly (
   for (const top of tops) {
     const root = join(run, RUN_FOLDERS[top])
     for (const entry of existsSync(root) ? await listFolder(root, undefined, Number.POSITIVE_INFINITY).catch(unreadable) : [])
-      changed.push({ entry: { ...entry, path: `${top}/${entry.path}` }, file: join(root, entry.path), offset: 0 })
+      changed.push({ entry: { ...entry, path: `${top}/${entry.path}`, isResumed: true }, file: join(root, entry.path), offset: 0 })
   }
   if (changed.length === 0) return []
   return [(await Snapshot.EMPTY.write({ folder, generation: 0 }, { changed, removed: [] }).catch(unreadable)).name]
-}
-
-/** Lists the first of some paths. */
-export function named(paths: readonly string[]): string {
-  const others = paths.length > MAX_NAMED ? ` and ${counted(paths.length - MAX_NAMED, 'more file')}` : ''
-  return paths.slice(0, MAX_NAMED).join(', ') + others
-}
-
-async function download(service: Service, job: string, names: string[], folder: string, options: FetchOptions): Promise<Snapshot> {
-  const chain = snapshotChain(names)
-  for (const name of chain) {
-    const file = join(folder, basename(name))
-    try {
-      if (!existsSync(file)) await writeAtomically(file, service.file(job, name, options), { flush: 'nothing' })
-    } catch (error) {
-      if (!(error instanceof NotFoundError)) throw error
-      const others = names.filter(other => other !== name)
-      if (snapshotChain(others).length === 0) throw error
-      options.warn?.("no live node holds the script's latest files, so these are earlier ones; fetch the job again when its nodes are back")
-      return await download(service, job, others, folder, options)
-    }
-  }
-  return await Snapshot.read(chain.map(name => join(folder, basename(name))))
-}
-
-/** Copies files from a run's folder into the project, and returns the paths of those that the project then has. */
-async function deliver(
-  files: [string, Stored][],
-  from: string,
-  { project, since }: Destination,
-  { warn }: FetchOptions
-): Promise<string[]> {
-  const delivered: string[] = []
-  const refused = new Map<string, string[]>()
-  for (const [path, stored] of files) {
-    const { entry } = stored
-    const [source, target] = [join(from, path), join(project, path)]
-    const copy = async (): Promise<string | undefined> => {
-      if (path.split('/').some(isPrivateName)) return 'a job may not write to such a name'
-      const local = entryAt(project, path)
-      if (local !== undefined && (await hasContent(target, local, source, entry))) return undefined
-      if (local !== undefined && !(await mayReplace(target, entry, since))) return 'what is there has changed meanwhile'
-      await placeFile(project, path, stored, temporary => copyFile(source, temporary, constants.COPYFILE_FICLONE))
-      return undefined
-    }
-    const problem = await copy().catch((error: NodeJS.ErrnoException) => (error.code ? `writing failed with ${error.code}` : error.message))
-    if (entry.type === 'folder') continue
-    if (problem === undefined) delivered.push(path)
-    else refused.set(problem, [...(refused.get(problem) ?? []), path])
-  }
-  for (const [problem, paths] of refused) warn?.(`${named(paths)} did not go into ${project}, because ${problem}; see ${from}`)
-  return delivered
-}
-
-async function hasContent(file: string, local: Entry, source: string, entry: Entry): Promise<boolean> {
-  if (isSameVersion(local, entry)) return true
-  const digest = async (path: string): Promise<string> => {
-    const hash = createHash('sha256')
-    await pipeline(createReadStream(path), hash)
-    return hash.digest('hex')
-  }
-  return local.type === 'file' && entry.type === 'file' && local.bytes === entry.bytes && (await digest(file)) === (await digest(source))
 }

@@ -12,7 +12,7 @@ export const MAX_SNAPSHOT_BYTES = MAX_FILE_BYTES - 2 ** 27
 /** A node can offer only a few hundred files of a job. */
 const MAX_CHAIN_LENGTH = 128
 /** A new archive takes in those at the end of the chain while they hold less than this, so that logs do not lengthen the chain. */
-const MAX_MERGED_BYTES = 2 ** 24
+const MAX_MERGED_BYTES = 2 ** 19
 /** The number of a file's earlier versions that a snapshot remembers. */
 const MAX_EARLIER_VERSIONS = 256
 
@@ -20,6 +20,10 @@ const MAX_EARLIER_VERSIONS = 256
 export interface Version extends Entry {
   /** When the job's earlier versions were modified. A file with one of these times is not the user's work. */
   earlier?: number[]
+  /** It is set if the job has only appended to the file. Its own bytes begin at `at`. With `isNew`, the script had found no content. */
+  appended?: { at: number; isNew: boolean }
+  /** It is set if an earlier job of the run has written this version. */
+  isResumed?: true
 }
 
 /** A version, and where its content is. */
@@ -33,8 +37,8 @@ interface Link extends ArchiveIndex {
   file: string
 }
 
-export async function* readStored({ entry, file, offset }: Stored): AsyncGenerator<Uint8Array> {
-  if (entry.bytes > 0) yield* createReadStream(file, { start: offset, end: offset + entry.bytes - 1, highWaterMark: 2 ** 20 })
+export async function* readStored({ entry, file, offset }: Stored, start = 0, end = entry.bytes): AsyncGenerator<Uint8Array> {
+  if (end > start) yield* createReadStream(file, { start: offset + start, end: offset + end - 1, highWaterMark: 2 ** 20 })
 }
 
 /** Everything that a script had written at one time. */
@@ -60,6 +64,23 @@ export class Snapshot {
   /** It is empty for {@link EMPTY}. */
   get id(): string {
     return idOf(this.#chain.at(-1)) ?? ''
+  }
+
+  /** The names of its archives in a job's folder, with the bytes of their files. */
+  get archives(): { name: string; bytes: number }[] {
+    return this.#chain.map(({ file, entries }) => ({ name: `snapshots/${basename(file)}`, bytes: totalBytes(entries) }))
+  }
+
+  /** Whether it is the snapshot `id`, or a later one of the same generation of a synchronous job. */
+  continues(id: string): boolean {
+    const generation = id.slice(0, 8)
+    return this.id >= id && this.id.startsWith(generation) && Number(generation) > 0
+  }
+
+  /** Returns the files of the project or of `job.output_dir`, by their paths there and in order. */
+  below(top: 'project' | 'output'): Map<string, Stored> {
+    const paths = [...this.files.keys()].filter(path => path.startsWith(`${top}/`)).sort()
+    return new Map(paths.map(path => [path.slice(top.length + 1), this.files.get(path)!]))
   }
 
   get bytes(): number {

@@ -1,16 +1,17 @@
 import { accessSync, constants } from 'node:fs'
-import { appendFile, mkdir, realpath, rm, rmdir } from 'node:fs/promises'
-import { basename, dirname, join } from 'node:path'
+import { mkdir, realpath, rm, rmdir, truncate, writeFile } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
 import pLimit from 'p-limit'
-import { MalformedError } from '../../common/index.ts'
+import { InvalidParametersError, MalformedError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
-import { type Entry, entryAt, type Log, readArchiveIndex } from '../projects/index.ts'
+import { type Entry, isSameTime, isSameVersion, Journal, named, ownFolders } from '../projects/index.ts'
+import { AwaitedFiles } from './awaited-files.ts'
+import { LeftOut, type LeftOutInit } from './left-out.ts'
 import { isLog } from './logs.ts'
 import { openForWriting } from './open-files.ts'
-import { extendFile, isSameVersion, mayReplace, placeFile } from './place.ts'
-import { named } from './results.ts'
-import { MAX_SNAPSHOT_BYTES, Snapshot, type Stored } from './snapshot.ts'
-import { type Change, type Folders, isText, OUTSIDE_PROJECT, WrittenFiles } from './written-files.ts'
+import { extendFile, makeFolders, placeFile, replaceEnd } from './place.ts'
+import { MAX_SNAPSHOT_BYTES, Snapshot, type Stored, type Version } from './snapshot.ts'
+import { type Change, entryOf, isText, WrittenFiles } from './written-files.ts'
 
 /** How often a snapshot is tried while files change during the copy. */
 const SAVE_ATTEMPTS = 3
@@ -18,21 +19,17 @@ const SAVE_ATTEMPTS = 3
 /** The node's side of a job's snapshots. */
 export interface SnapshotStore {
   /** Returns the local paths of a snapshot's chain, which the node fetches if necessary. Without an id, that is the newest snapshot. */
-  locateSnapshot(id?: string): Promise<string[]>
-  /** Announces a file of the job, and waits until another node has a copy. */
-  offer(name: string): Promise<void>
+  locateSnapshot(id?: string, options?: { priority: 'background' | 'awaited' }): Promise<string[]>
+  /** Announces a file of the job. Unless `waits` is false, it also waits until another node has a copy. */
+  offer(name: string, options?: { waits: boolean }): Promise<void>
 }
 
-export interface WorkingFolderInit extends Folders {
-  /** The job's folder on this node, and the archive of the project in it. */
+export interface WorkingFolderInit extends LeftOutInit {
+  /** The job's folder on this node. */
   folder: string
-  project: string
-  /** When the job was submitted, in milliseconds since 1970. */
-  since: number
-  /** The node, as messages name it. */
-  node: string
+  /** The trainer's `job.output_dir`. */
+  output?: string | undefined
   store: SnapshotStore
-  log: Log
   /** @default MAX_SNAPSHOT_BYTES */
   maxBytes?: number
 }
@@ -47,48 +44,56 @@ export interface SaveOptions {
   omit?: readonly string[]
 }
 
+/** How a snapshot differs from the one before it. */
+export interface Difference {
+  id: string
+  /** The id of that earlier snapshot. */
+  after: string
+  changed: Entry[]
+  removed: string[]
+}
+
 /** Keeps the folders in which a script works on one node equal to the job's latest snapshot, and adds what the script writes to that. */
 export class WorkingFolder {
-  /** The file in which the scripts on this node note what they write. */
-  readonly journal: string
   readonly #init: WorkingFolderInit
+  readonly #journal: Journal
   readonly #written: WrittenFiles
+  readonly #awaited: AwaitedFiles
+  readonly #leftOut: LeftOut
   readonly #inTurn = pLimit(1)
   readonly #openedAt = Date.now()
   #snapshot = Snapshot.EMPTY
   /** What each local file was like when it last equalled a snapshot. A file system may round the times that it is given. */
   readonly #synced = new Map<string, Entry>()
-  /** The paths that have been left out, with the reason if the job's log does not have it yet. */
-  readonly #leftOut = new Map<string, string | undefined>()
+  /** The last snapshot that a trainer on this node has announced for each file. The script may have changed or removed the file since. */
+  readonly #ahead = new Map<string, string>()
 
-  private constructor(init: WorkingFolderInit & { journal: string }, submitted: Entry[]) {
+  private constructor(init: WorkingFolderInit, journal: Journal, written: WrittenFiles) {
     this.#init = init
-    this.journal = init.journal
-    this.#written = new WrittenFiles(init, this.journal, submitted, init.since, (path, reason) => this.#leaveOut(path, reason))
+    this.#journal = journal
+    this.#written = written
+    this.#awaited = new AwaitedFiles(dirname(journal.path))
+    this.#leftOut = new LeftOut(init)
+    this.#leftOut.report(journal)
   }
 
   static async open(init: WorkingFolderInit): Promise<WorkingFolder> {
     if (init.output !== undefined) await mkdir(init.output, { recursive: true })
-    const [source, cwd, jobFolder] = await Promise.all([realpath(init.source), realpath(init.cwd), realpath(init.folder)])
-    const output = init.output && (await realpath(init.output))
-    const real = { source, cwd, output, journal: join(jobFolder, '.journal') }
-    const folder = new WorkingFolder({ ...init, ...real }, (await readArchiveIndex(init.project)).entries)
-    await appendFile(folder.journal, '')
-    await folder.#written.readRules()
-    return folder
+    const journal = new Journal(init.journal)
+    return new WorkingFolder({ ...init, output: init.output && (await realpath(init.output)) }, journal, await WrittenFiles.open(journal))
   }
 
-  /** The id of the snapshot that the folders hold, or '' if there is none. */
-  get snapshotId(): string {
-    return this.#snapshot.id
+  /** The snapshot that the folders hold. */
+  get snapshot(): Snapshot {
+    return this.#snapshot
   }
 
-  /** The entries of the snapshot that the folders hold. */
+  /** The entries of that snapshot. */
   get entries(): Entry[] {
     return Array.from(this.#snapshot.files.values(), ({ entry }) => entry)
   }
 
-  /** Brings the folders up to a snapshot. It keeps files that are newer, and those that the user has changed. @param id - @default the newest */
+  /** Brings the folders up to a snapshot. It keeps files that are newer. @param id - @default the newest */
   update(id?: string): Promise<void> {
     return this.#inTurn(() => this.#update(id))
   }
@@ -101,13 +106,54 @@ export class WorkingFolder {
       for (const path of removed) await this.#place(this.#snapshot.files.get(path)!)
       for (const { entry, file } of changed.toReversed()) {
         const saved = this.#snapshot.files.get(entry.path)
-        if (isLog(entry.path) || this.#leftOut.has(entry.path)) continue
-        if (saved === undefined && !this.#isOriginal(file) && !this.#written.submitted.has(entry.path)) await remove(file, entry)
-        if (saved === undefined || (this.#isOriginal(file) && !this.#written.isNoted(file))) continue
-        await remove(file, entry)
-        await this.#place(saved)
+        if (isLog(entry.path) || this.#leftOut.reasons.has(file)) continue
+        if (saved !== undefined) await this.#place(saved, true)
+        else if (entry.appended?.at) await truncate(file, entry.appended.at)
+        else if (!this.#journal.given.has(file)) await remove(file, entry)
       }
     })
+  }
+
+  /** Makes the script wait if it opens a file of a snapshot that is still on its way. {@link receive} ends that. */
+  expect({ id, changed, removed }: Difference): Promise<void> {
+    return this.#inTurn(async () => {
+      if (id <= this.#snapshot.id) return
+      await this.#journal.read()
+      for (const path of removed.toSorted().reverse()) {
+        this.#awaited.release(this.#placeOf(path).file)
+        await this.#remove(path)
+        this.#ahead.set(path, id)
+      }
+      for (const entry of changed) {
+        const { root, own, file } = this.#placeOf(entry.path)
+        await ownFolders(root, dirname(own), this.#journal)
+        const local = entryOf(file)
+        if (entry.type !== 'file') await this.#place({ entry, file, offset: 0 })
+        if (entry.type !== 'file' || isSameVersion(local, entry) || !this.#mayReplace(file, local, entry)) {
+          this.#ahead.set(entry.path, id)
+          continue
+        }
+        await makeFolders(root, own.split('/').slice(0, -1))
+        const mayBeOpen =
+          local?.type === 'file' &&
+          (local.bytes === 0 || this.#journal.appended.has(file) || (await isText({ entry: local, file, offset: 0 })))
+        this.#awaited.add({ entry, file, snapshot: id }, mayBeOpen ? 'stays' : this.#snapshot.files.has(entry.path) ? 'dropped' : 'aside')
+      }
+    })
+  }
+
+  /**
+   * Fetches a snapshot behind the gradients, and applies it. If that fails, the awaited files return to their earlier versions.
+   *
+   * @param id - @default the newest one of which a file is awaited
+   */
+  async receive(id = this.#awaited.list().reduce((newest, { snapshot }) => (snapshot > newest ? snapshot : newest), '')): Promise<void> {
+    try {
+      const chain = id > this.#snapshot.id ? await this.#init.store.locateSnapshot(id, { priority: 'background' }) : []
+      await this.#inTurn(() => this.#apply(chain))
+    } finally {
+      await this.#inTurn(() => this.#release(id))
+    }
   }
 
   /** Returns what differs from the snapshot that the folders hold. */
@@ -115,13 +161,26 @@ export class WorkingFolder {
     return this.#inTurn(() => this.#changes())
   }
 
+  /** Like {@link take}, but it waits until another node has a copy, and returns only the snapshot's id. */
+  async save(options?: SaveOptions): Promise<string | undefined> {
+    const taken = await this.take(options)
+    if (taken !== undefined) await this.replicate()
+    return taken?.id
+  }
+
+  /** Waits until another node has a copy of the latest snapshot. */
+  async replicate(): Promise<void> {
+    const last = this.#snapshot.archives.at(-1)
+    if (last !== undefined) await this.#init.store.offer(last.name)
+  }
+
   /**
-   * Takes a snapshot, and waits until another node has a copy.
+   * Takes a snapshot, and announces it to the other nodes.
    *
-   * @returns its id, or undefined if nothing has changed
+   * @returns undefined if nothing has changed
    * @throws MalformedError if files keep changing while they are copied
    */
-  save({ generation = 0, after, isSettled = false, omit = [] }: SaveOptions = {}): Promise<string | undefined> {
+  take({ generation = 0, after, isSettled = false, omit = [] }: SaveOptions = {}): Promise<Difference | undefined> {
     return this.#inTurn(async () => {
       await this.#update(after)
       const busy = new Set(omit)
@@ -129,7 +188,10 @@ export class WorkingFolder {
         const { changed, removed } = await this.#changes()
         const complete = changed.filter(({ entry }) => !busy.has(entry.path))
         const taken = this.#withinLimit(isSettled ? complete : await withoutOpen(complete), removed)
-        this.#reportLeftOut()
+        this.#leftOut.report(
+          this.#journal,
+          this.#written.changedOriginals().filter(file => !this.#awaited.isPlaceholder(file))
+        )
         if (taken.changed.length + taken.removed.length === 0) return undefined
         try {
           return await this.#write(generation, taken)
@@ -143,33 +205,50 @@ export class WorkingFolder {
     })
   }
 
-  async #write(generation: number, taken: { changed: Change[]; removed: string[] }): Promise<string> {
+  async #write(generation: number, taken: { changed: Change[]; removed: string[] }): Promise<Difference> {
     const { folder, store } = this.#init
     const { snapshot, name } = await this.#snapshot.write({ folder, generation }, taken, async () => {
       const moving = taken.changed.find(change => !isIntact(change))
       if (moving !== undefined) throw new MalformedError(`${moving.file} changed while it was copied`)
     })
-    await store.offer(name)
-    // The project's copy may still have links to them.
-    for (const path of taken.removed.toSorted().reverse()) await this.#remove(this.#snapshot.files.get(path)!.entry)
+    await store.offer(name, { waits: false })
+    const after = this.#snapshot.id
     this.#snapshot = snapshot
+    for (const path of taken.removed) this.#synced.delete(this.#placeOf(path).file)
     for (const { file, entry } of taken.changed) this.#synced.set(file, entry)
-    return snapshot.id
+    await this.#release(snapshot.id)
+    return { id: snapshot.id, after, changed: taken.changed.map(({ entry }) => entry), removed: taken.removed }
+  }
+
+  async #find(): Promise<Stored[]> {
+    const { cwd, output } = this.#init
+    const leaveOut = (file: string, reason?: string) => void this.#leftOut.reasons.set(file, reason)
+    const inProject = await this.#written.find(cwd, 'project', leaveOut)
+    return output === undefined ? inProject : [...inProject, ...(await this.#written.find(output, 'output', leaveOut))]
   }
 
   async #changes(): Promise<{ changed: Change[]; removed: string[] }> {
-    const found = await this.#written.find()
     const changed: Change[] = []
-    for (const path of [...found.keys()].sort()) {
-      const stored = found.get(path)!
+    for (const stored of (await this.#find()).sort((a, b) => (a.entry.path < b.entry.path ? -1 : 1))) {
       const { entry, file } = stored
-      if (isSameVersion(entry, this.#snapshot.files.get(path)?.entry)) this.#synced.set(file, entry)
-      else if (!isSameVersion(entry, this.#synced.get(file))) changed.push({ ...stored, isText: await isText(stored) })
+      const saved = this.#snapshot.files.get(entry.path)?.entry
+      if (saved !== undefined && this.#holds(file, entry, saved)) this.#synced.set(file, entry)
+      else if (!isSameVersion(entry, this.#synced.get(file)))
+        changed.push({ ...stored, entry: this.#withAppended(stored, saved), isText: await isText(stored) })
     }
-    // A folder that was deleted in the original project is still found in the copy.
-    const isRemoved = ({ path, type }: Entry): boolean =>
-      (type === 'folder' || !found.has(path)) && this.#filesOf(path).some(file => this.#synced.has(file) && entryOf(file) === undefined)
-    return { changed, removed: this.entries.filter(isRemoved).map(({ path }) => path) }
+    const isRemoved = (path: string): boolean => {
+      const { file } = this.#placeOf(path)
+      return this.#synced.has(file) && entryOf(file) === undefined
+    }
+    return { changed, removed: [...this.#snapshot.files.keys()].filter(isRemoved) }
+  }
+
+  /** Marks a version if the job has done nothing but append to its file, on this node and on others. */
+  #withAppended({ entry, file }: Stored, saved: Version | undefined): Version {
+    const at = this.#journal.appended.get(file)
+    const isRewritten = this.#journal.rewritten.has(file) || (saved !== undefined && !saved.appended && !saved.isResumed)
+    if (at === undefined || at > entry.bytes || isRewritten || entry.type !== 'file') return entry
+    return { ...entry, appended: { at, isNew: saved?.appended?.isNew ?? at === 0 } }
   }
 
   /** Leaves out the largest files until the rest fits. Their earlier versions are removed, because they would pass for the present ones. */
@@ -185,120 +264,137 @@ export class WorkingFolder {
       if (isReadable && total + size <= maxBytes) {
         total += size
         taken.changed.push(change)
-        this.#leftOut.delete(path)
+        this.#leftOut.reasons.delete(change.file)
         continue
       }
-      this.#leaveOut(path, isReadable ? `a job keeps at most ${bytes(maxBytes)} of files` : 'it cannot be read')
+      this.#leftOut.reasons.set(change.file, isReadable ? `a job keeps at most ${bytes(maxBytes)} of files` : 'it cannot be read')
       if (files.has(path)) taken.removed.push(path)
     }
     return taken
   }
 
   async #update(id: string | undefined): Promise<void> {
+    if (id === undefined || id > this.#snapshot.id) await this.#apply(await this.#init.store.locateSnapshot(id))
+  }
+
+  async #apply(chain: string[]): Promise<void> {
     const before = this.#snapshot
-    if (id !== undefined && id <= before.id) return
-    const next = await Snapshot.read(await this.#init.store.locateSnapshot(id), before)
+    const next = await Snapshot.read(chain, before)
     if (next.id <= before.id) return
     if (before === Snapshot.EMPTY) await this.#ignoreLeftovers(next)
-    await this.#written.readJournal()
+    await this.#journal.read()
     for (const path of [...before.files.keys()].sort().reverse()) {
-      const { entry } = before.files.get(path)!
-      if (next.files.get(path)?.entry.type !== entry.type) await this.#remove(entry)
+      if (next.files.get(path)?.entry.type !== before.files.get(path)!.entry.type) await this.#remove(path)
     }
     for (const path of [...next.files.keys()].sort()) {
-      const stored = next.files.get(path)!
-      if (!isSameVersion(stored.entry, before.files.get(path)?.entry)) await this.#place(stored)
+      const [stored, { file }] = [next.files.get(path)!, this.#placeOf(path)]
+      if (isSameVersion(stored.entry, before.files.get(path)?.entry) || (this.#awaited.get(file)?.snapshot ?? '') > next.id) continue
+      if ((this.#ahead.get(path) ?? '') < next.id) await this.#place(stored)
+      else this.#synced.set(file, stored.entry)
     }
     this.#snapshot = next
+    await this.#release(next.id)
+  }
+
+  /** Ends the wait for the files of all snapshots up to `id`, and names those that have not arrived. */
+  async #release(id: string): Promise<void> {
+    const { cwd, output, node, log } = this.#init
+    const lost: string[] = []
+    for (const { entry, file, snapshot } of this.#awaited.list()) {
+      if (snapshot > id || ![cwd, output].some(root => file.startsWith(`${root}/`))) continue
+      const stored = this.#snapshot.files.get(entry.path)
+      const hasArrived =
+        stored !== undefined && (isSameTime(stored.entry.modified, entry.modified) || stored.entry.modified > entry.modified)
+      // Within one generation, a later snapshot lacks a file only if the script has removed it.
+      if (!hasArrived && !this.#snapshot.continues(snapshot)) lost.push(this.#placeOf(entry.path).own)
+      // The script must not wait forever, so a file that cannot be written is missing, and named.
+      if (stored !== undefined && this.#awaited.isPlaceholder(file)) await this.#place(stored).catch(() => lost.push(file))
+      this.#awaited.release(file)
+    }
+    if (lost.length > 0)
+      log('warn', [`the script's last save of ${named(lost)} was lost on its way to ${node}; any earlier version remains`])
   }
 
   /** An earlier worker on this node may have left files that the script has deleted since. They must not return as changes. */
   async #ignoreLeftovers({ files }: Snapshot): Promise<void> {
     const savedAt = [...files.values()].reduce((latest, { entry }) => Math.max(latest, entry.modified), 0)
-    for (const [path, { entry, file }] of await this.#written.find()) {
-      if (!files.has(path) && entry.modified < Math.min(savedAt, this.#openedAt)) this.#synced.set(file, entry)
+    for (const { entry, file } of await this.#find()) {
+      if (!files.has(entry.path) && entry.modified < Math.min(savedAt, this.#openedAt)) this.#synced.set(file, entry)
     }
   }
 
-  async #remove(entry: Entry): Promise<void> {
-    const files = this.#filesOf(entry.path)
-    for (const file of files) {
-      const local = entryOf(file)
-      const isLinkToOriginal = local?.type === 'link' && local.target === files[0]
-      const isOurs = isSameVersion(local, entry) || isSameVersion(local, this.#synced.get(file)) || isLinkToOriginal
-      if (local !== undefined && isOurs) await remove(file, local)
-      this.#synced.delete(file)
-    }
+  async #remove(path: string): Promise<void> {
+    const { root, own, file } = this.#placeOf(path)
+    await ownFolders(root, dirname(own), this.#journal)
+    const local = entryOf(file)
+    const isSaved = [this.#snapshot.files.get(path)?.entry, this.#synced.get(file)].some(entry => isSameVersion(local, entry))
+    if (local !== undefined && isSaved) await remove(file, local)
+    this.#synced.delete(file)
   }
 
-  async #place(stored: Stored): Promise<void> {
-    const { source, cwd, output = '', node, log } = this.#init
+  /** @param discards - whether to replace even a newer file */
+  async #place(stored: Stored, discards = false): Promise<void> {
     const { entry } = stored
-    const [file, inCopy] = this.#filesOf(entry.path)
-    if (file === undefined) return
-    const path = entry.path.slice(entry.path.indexOf('/') + 1)
+    const { root, own, file } = this.#placeOf(entry.path)
+    await ownFolders(root, entry.type === 'folder' ? own : dirname(own), this.#journal)
+    const local = entryOf(file)
+    // Another worker on this node may have written it.
+    if (local === undefined || !this.#holds(file, local, entry)) {
+      const isExtended = !entry.appended && local?.type === 'file' && (await extendFile(file, local.bytes, stored))
+      if (!isExtended && !discards && !this.#mayReplace(file, local, entry)) return
+      if (!isExtended && !(await this.#replace(stored, local))) return
+    }
+    if (entry.appended && !this.#journal.appended.has(file)) this.#journal.add('appended', file, entry.appended.at)
+    this.#synced.set(file, entryOf(file) ?? entry)
+  }
+
+  /** Returns false if the file belongs behind a link of the user's that leads out of the project on this node. */
+  async #replace(stored: Stored, local: Entry | undefined): Promise<boolean> {
+    const { appended, path } = stored.entry
+    const { root, own, file } = this.#placeOf(path)
+    const kept = this.#journal.appended.get(file)
+    if (appended !== undefined && kept === 0 && local === undefined) await writeFile(file, '')
+    if (
+      appended !== undefined &&
+      kept !== undefined &&
+      (local?.type === 'file' ? local.bytes >= kept : local === undefined && kept === 0)
+    ) {
+      await replaceEnd(file, kept, stored)
+      return true
+    }
     try {
-      // Another worker on this node, or on one that shares the folder, may have written it.
-      const present = [file, inCopy].find(file => file !== undefined && isSameVersion(entryOf(file), entry))
-      const local = entryOf(file)
-      if (present === undefined && !(local?.type === 'file' && this.#isOwn(file, local) && (await extendFile(file, local.bytes, stored)))) {
-        if (local !== undefined && !(await this.#mayReplace(file, local, stored))) return
-        await placeFile(entry.path.startsWith('output/') ? output : cwd, path, stored)
-      }
-      this.#synced.set(present ?? file, entryOf(present ?? file) ?? entry)
-      // A script that builds a path from `__file__` looks in the copy.
-      if (inCopy === undefined || present === inCopy || entryOf(inCopy)?.target === file) return
-      await placeFile(source, path, entry.type === 'folder' ? stored : { ...stored, entry: { ...entry, type: 'link', target: file } })
+      await placeFile(root, own, stored)
     } catch (error) {
-      if (!this.#isOriginal(file)) throw error
-      log('warn', [`${file} cannot be written on ${node}, so the script will not find it there: ${(error as Error).message}`])
+      if (!(error instanceof InvalidParametersError)) throw error
+      this.#init.log('warn', [`the script will not find ${own} on ${this.#init.node}, because ${error.message}`])
+      return false
     }
+    if (appended !== undefined && kept !== undefined && kept !== appended.at) this.#journal.add('rewritten', file)
+    return true
   }
 
-  async #mayReplace(file: string, local: Entry, { entry }: Stored): Promise<boolean> {
-    if (local.type === 'folder') return false
-    if (isSameVersion(local, this.#synced.get(file))) return true
-    if (!this.#isOwn(file, local)) return await mayReplace(file, entry, this.#init.since)
-    return local.modified < entry.modified || isSameVersion(local, this.#written.submitted.get(entry.path))
+  /** Whether a local file has a version. What precedes the appended bytes may differ between nodes. */
+  #holds(file: string, local: Entry, version: Version): boolean {
+    const { at } = version.appended ?? {}
+    const shift = at === undefined ? 0 : at - (this.#journal.appended.get(file) ?? at)
+    return isSameVersion({ ...local, bytes: local.bytes + shift }, version)
   }
 
-  /** Whether a file is the job's and not the user's. */
-  #isOwn(file: string, local: Entry): boolean {
-    return !this.#isOriginal(file) || this.#written.isNoted(file) || isSameVersion(local, this.#synced.get(file))
+  #mayReplace(file: string, local: Entry | undefined, entry: Entry): boolean {
+    if (local === undefined || local.type === 'folder') return local === undefined
+    const isOnlyOpened = local.bytes === this.#journal.appended.get(file)
+    return (
+      local.modified < entry.modified || isOnlyOpened || isSameVersion(local, this.#synced.get(file)) || this.#written.isGiven(file, local)
+    )
   }
 
-  #isOriginal(file: string): boolean {
-    const { source, cwd, output } = this.#init
-    return cwd !== source && ![source, output].some(folder => file.startsWith(`${folder}/`))
+  /** Returns where a snapshot's path is on this node. */
+  #placeOf(path: string): { root: string; own: string; file: string } {
+    const [, top, own = ''] = /^(project|output)\/(.+)$/s.exec(path) ?? []
+    const root = top === 'project' ? this.#init.cwd : top && this.#init.output
+    if (!root || own.split('/').includes('..')) throw new MalformedError(`a snapshot cannot have the path ${JSON.stringify(path)}`)
+    return { root, own, file: join(root, own) }
   }
-
-  /** Returns the places of a snapshot's path on this node. A second one is in the project's copy, if the script works in the original. */
-  #filesOf(path: string): string[] {
-    const { source, cwd, output } = this.#init
-    const [, top, rest = ''] = /^(project|output)\/(.+)$/s.exec(path) ?? []
-    const roots = top === 'project' ? [...new Set([cwd, source])] : top === 'output' && output !== undefined ? [output] : []
-    return roots.map(root => join(root, rest))
-  }
-
-  #leaveOut(path: string, reason: string): void {
-    if (!this.#leftOut.has(path)) this.#leftOut.set(path, reason)
-  }
-
-  #reportLeftOut(): void {
-    const { source, cwd, output, node, log } = this.#init
-    const unreported = [...this.#leftOut].flatMap(([path, reason]) => (reason === undefined ? [] : { path, reason }))
-    for (const [reason, own] of Map.groupBy(unreported, ({ reason }) => reason)) {
-      const files = own.map(({ path }) => path.replace(/^(project|output)\//, (_, top) => `${top === 'project' ? cwd : output}/`))
-      // A machine with the original folder is usually the user's own, or shares its disks.
-      const level = reason === OUTSIDE_PROJECT && cwd !== source ? 'info' : 'warn'
-      log(level, [`${named(files)} will stay on ${node} and not return with the job, because ${reason}`])
-    }
-    for (const { path } of unreported) this.#leftOut.set(path, undefined)
-  }
-}
-
-function entryOf(file: string): Entry | undefined {
-  return entryAt(dirname(file), basename(file), { keepsTarget: true })
 }
 
 /** A folder stays if it has other files. */

@@ -1,25 +1,29 @@
-/**
- * Finds the files that a script has written on one node.
- *
- * The project's copy and `job.output_dir` belong to the job, so they are searched. The project's original folder is not: it may hold large
- * data sets, and the user and other jobs write there too. Only the paths in the script's journal count there (see
- * python/gradmesh_engine/files/writes.py).
- */
-import { lstatSync, readdirSync } from 'node:fs'
-import { open, readFile } from 'node:fs/promises'
-import { basename, dirname, join, relative } from 'node:path'
+/** Finds the files that a script has written on one node. Whatever has changed in the job's own folders is the script's. */
+import { lstatSync, readdirSync, statSync } from 'node:fs'
+import { open } from 'node:fs/promises'
+import { basename, dirname, join } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
-import ignore, { type Ignore } from 'ignore'
-import { ENTRIES_PER_TURN, type Entry, entryAt, isPrivateName, type ProjectCopy } from '../projects/index.ts'
+import {
+  ENTRIES_PER_TURN,
+  type Entry,
+  entryAt,
+  IgnoreRules,
+  isBorrowed,
+  isPrivateName,
+  isSameTime,
+  type Journal,
+  MESH_IGNORE
+} from '../projects/index.ts'
 import { isLog } from './logs.ts'
-import { isSameVersion } from './place.ts'
 import type { Stored } from './snapshot.ts'
 
-export const OUTSIDE_PROJECT = "it is outside the project's folder"
-/** Python's caches, and the temporary files of place.ts. Nobody misses them, so they are not named as left out. */
-const UNMENTIONED = /^(__pycache__|\.cache|\.gradmesh-.*\.part|\.nfs[0-9a-f]{16,})$/
+export const LISTED = `${MESH_IGNORE} lists it`
+/** Python's bytecode, and the temporary files of place.ts. Nobody misses them. */
+const UNMENTIONED = /^(__pycache__|\.gradmesh-.*\.part|\.nfs[0-9a-f]{16,})$/
 /** A file is taken for text if it has no null byte among this many. */
 const SNIFFED_BYTES = 4096
+/** A folder that was modified less than this long ago may change again without getting a new time. */
+const COARSE_TIME_MS = 2000
 
 /** A file that differs from the latest snapshot. */
 export interface Change extends Stored {
@@ -27,10 +31,8 @@ export interface Change extends Stored {
   isText: boolean
 }
 
-export interface Folders extends ProjectCopy {
-  /** The trainer's `job.output_dir`. */
-  output?: string | undefined
-}
+/** Is told of a file that no snapshot may have. There is no reason if the user need not know. */
+type LeaveOut = (file: string, reason?: string) => void
 
 export async function isText({ entry, file }: Stored): Promise<boolean> {
   if (entry.type !== 'file' || entry.bytes === 0 || isLog(entry.path)) return entry.type === 'file' && isLog(entry.path)
@@ -44,111 +46,88 @@ export async function isText({ entry, file }: Stored): Promise<boolean> {
   }
 }
 
+export function entryOf(file: string): Entry | undefined {
+  return entryAt(dirname(file), basename(file), { keepsTarget: true })
+}
+
 export class WrittenFiles {
-  /** The project's entries as they were submitted, by their paths in a snapshot. */
-  readonly submitted: ReadonlyMap<string, Entry>
-  readonly #folders: Folders
-  readonly #journal: string
-  readonly #since: number
-  readonly #leaveOut: (path: string, reason: string) => void
-  readonly #rules = new Map<string, Ignore>()
-  /** The journal's paths in the original folder, each with the number of levels below it that count too. */
-  readonly #noted = new Map<string, number>()
-  #journalBytes = 0
+  readonly #journal: Journal
+  readonly #rules = new IgnoreRules([MESH_IGNORE])
+  /** The names in each folder that are not borrowed, so that a data set of links is listed only once. */
+  readonly #listings = new Map<string, { modified: number; names: string[] }>()
 
-  /** @param folders - real paths @param since - when the job was submitted */
-  constructor(folders: Folders, journal: string, submitted: Entry[], since: number, leaveOut: (path: string, reason: string) => void) {
-    this.#folders = folders
+  private constructor(journal: Journal) {
     this.#journal = journal
-    this.#since = since
-    this.#leaveOut = leaveOut
-    this.submitted = new Map(submitted.map(entry => [`project/${entry.path}`, entry]))
   }
 
-  async readRules(): Promise<void> {
-    for (const { path, type } of this.submitted.values()) {
-      if (basename(path) !== '.meshignore' || type !== 'file') continue
-      const text = await readFile(join(this.#folders.source, path), 'utf8')
-      this.#rules.set(join('project', dirname(path), '/'), ignore({ ignorecase: false }).add(text.split(/\r?\n/)))
-    }
+  static async open(journal: Journal): Promise<WrittenFiles> {
+    const written = new WrittenFiles(journal)
+    await journal.read()
+    const folders = [...journal.given.keys()].flatMap(file => (basename(file) === MESH_IGNORE ? dirname(file) : []))
+    for (const folder of folders.sort()) await written.#rules.read(folder)
+    return written
   }
 
-  /** Whether the script has written to this path in the original folder, as far as the last search knows. */
-  isNoted(file: string): boolean {
-    return this.#noted.has(file)
+  /** Whether an entry is still as the job found it. */
+  isGiven(file: string, { type, target, modified }: Entry): boolean {
+    const { given } = this.#journal
+    return isBorrowed(target) || (type === 'folder' ? given.has(file) : isSameTime(modified, given.get(file)))
   }
 
-  /** Returns what the script has written, by the paths in a snapshot. It includes what earlier snapshots have put into the job's folders. */
-  async find(): Promise<Map<string, Stored>> {
-    const { source, cwd, output } = this.#folders
-    const found = new Map<string, Stored>()
+  /** Whether a path in the project stays on its node because it is a download or a cache. */
+  isLocal(file: string, { path, type }: Entry): boolean {
+    return path.split('/').includes('.cache') || this.#rules.ignores(file, type === 'folder')
+  }
+
+  /**
+   * Returns what the job has written in a folder, including what snapshots have put there.
+   *
+   * @param top - the first part of the returned paths
+   * @param leaveOut - without it, downloads and caches are returned too
+   */
+  async find(root: string, top: string, leaveOut?: LeaveOut): Promise<Stored[]> {
+    const found: Stored[] = []
     let visited = 0
-    const visit = async (root: string, prefix: string, own: string, levels: number, isNoted = false): Promise<void> => {
+    const visit = async (own: string): Promise<'borrowed' | undefined> => {
       if (++visited % ENTRIES_PER_TURN === 0) await nextTurn()
-      const [path, file] = [join(prefix, own), join(root, own)]
-      const entry = entryAt(root, own)
-      if (entry === undefined) return own.includes('\uFFFD') ? this.#leaveOut(path, 'the name is not UTF-8') : undefined
-      const isOriginal = root === cwd && cwd !== source
-      const isOld = isOriginal
-        ? !isNoted && (lstatSync(file, { throwIfNoEntry: false })?.ctimeMs ?? 0) < this.#since
-        : isSameVersion(entry, this.submitted.get(path))
-      const isLinkToOriginal = root === source && entry.target === join(cwd, own)
-      if (isLinkToOriginal || (isOld && (isOriginal || entry.type !== 'folder'))) return
-      if (own !== '' && !isOld) {
-        if (!this.#accepts(path, entry)) return
-        if (entry.modified >= (found.get(path)?.entry.modified ?? 0)) found.set(path, { entry: { ...entry, path }, file, offset: 0 })
+      const [file, entry] = [join(root, own), entryAt(root, own)]
+      if (entry === undefined) return void (own.includes('\uFFFD') && leaveOut?.(file, 'the name is not UTF-8'))
+      if (isBorrowed(entry.target)) return 'borrowed'
+      if (own !== '' && !this.isGiven(file, entry)) {
+        if (top !== 'output' && isPrivateName(basename(own))) return void leaveOut?.(file, 'such a name never travels')
+        if (leaveOut && this.isLocal(file, entry)) return void leaveOut(file, own.split('/').includes('.cache') ? undefined : LISTED)
+        found.push({ entry: { ...entry, path: join(top, own) }, file, offset: 0 })
       }
-      if (entry.type !== 'folder' || levels === 0 || (isOriginal && entry.modified < this.#since && levels === 1)) return
-      for (const name of this.#namesIn(file, path)) {
-        if (!UNMENTIONED.test(name)) await visit(root, prefix, join(own, name), levels - 1)
-      }
+      if (entry.type !== 'folder') return
+      const [known, isSettled] = [this.#listings.get(file), Date.now() - entry.modified > COARSE_TIME_MS]
+      const listed = known?.modified === entry.modified ? known.names : namesIn(file, leaveOut)
+      const names: string[] = []
+      for (const name of listed) if ((await visit(join(own, name))) !== 'borrowed') names.push(name)
+      if (isSettled && names.length < listed.length) this.#listings.set(file, { modified: entry.modified, names })
     }
-    await this.readJournal()
-    for (const [file, levels] of this.#noted) await visit(cwd, 'project', relative(cwd, file), levels, true)
-    await visit(source, 'project', '', Number.POSITIVE_INFINITY)
-    if (output !== undefined) await visit(output, 'output', '', Number.POSITIVE_INFINITY)
+    await this.#journal.read()
+    await visit('')
     return found
   }
 
-  /** Reads the records that have been added. Each has a letter, a path and a null byte. */
-  async readJournal(): Promise<void> {
-    const { source, cwd } = this.#folders
-    const added = (await readFile(this.#journal)).subarray(this.#journalBytes)
-    const complete = added.subarray(0, added.lastIndexOf(0) + 1)
-    this.#journalBytes += complete.length
-    for (const record of String(complete).split('\0').slice(0, -1)) {
-      const [kind, file] = [record[0], record.slice(1)]
-      if (kind === 'o') this.#leaveOut(file, OUTSIDE_PROJECT)
-      if (kind === 'o' || cwd === source || !file.startsWith(join(cwd, '/'))) continue
-      // The job's own folder may be inside the project. A stand-in for the project is inside the job's folder instead.
-      const jobFolder = join(dirname(this.#journal), '/')
-      if (file.startsWith(jobFolder) && !cwd.startsWith(jobFolder)) continue
-      const parts = relative(cwd, file).split('/')
-      if (parts.some(part => UNMENTIONED.test(part))) continue
-      const levels = kind === 't' ? Number.POSITIVE_INFINITY : Number(kind === 'd')
-      this.#noted.set(file, Math.max(levels, this.#noted.get(file) ?? 0))
-    }
+  /** Returns the watched links whose originals have changed since they were borrowed. */
+  changedOriginals(): string[] {
+    return [...this.#journal.borrowed].flatMap(([file, modified]) => {
+      try {
+        return lstatSync(file).isSymbolicLink() && statSync(file).mtimeMs !== modified && isBorrowed(entryOf(file)?.target) ? file : []
+      } catch {
+        // The script has removed the link, or the user the original.
+        return []
+      }
+    })
   }
+}
 
-  #namesIn(folder: string, path: string): string[] {
-    try {
-      return readdirSync(folder)
-    } catch (error) {
-      if ((error as NodeJS.ErrnoException).code === 'EACCES') this.#leaveOut(path, 'it cannot be read')
-      return []
-    }
-  }
-
-  #accepts(path: string, { type }: Entry): boolean {
-    if (!path.startsWith('project/')) return true
-    let isIgnored = false
-    for (const [folder, rules] of this.#rules) {
-      if (!path.startsWith(folder)) continue
-      const result = rules.test(path.slice(folder.length) + (type === 'folder' ? '/' : ''))
-      isIgnored = result.ignored || (isIgnored && !result.unignored)
-    }
-    const isPrivate = path.split('/').some(isPrivateName)
-    if (isIgnored || isPrivate) this.#leaveOut(path, isIgnored ? '.meshignore lists it' : 'such a name never travels')
-    return !isIgnored && !isPrivate
+function namesIn(folder: string, leaveOut?: LeaveOut): string[] {
+  try {
+    return readdirSync(folder).filter(name => !UNMENTIONED.test(name))
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code === 'EACCES') leaveOut?.(folder, 'it cannot be read')
+    return []
   }
 }

@@ -3,7 +3,15 @@ import { specDefaults, withoutImplied } from '../../common/options/index.ts'
 import type { Device } from '../../mesh/index.ts'
 import { type JobKind, parseSpec } from '../jobs/index.ts'
 import { FRESH_START, SNAPSHOT_FILE } from '../jobs/records.ts'
-import { type EnvironmentSpec, environmentsFor, type NodePython, REQUIREMENTS_FEATURE, VARIABLES_FILE } from '../projects/index.ts'
+import {
+  type EnvironmentSpec,
+  environmentsFor,
+  type NodePython,
+  PRIVATE_FOLDER_FEATURE,
+  REQUIREMENTS_FEATURE,
+  VARIABLES_FILE
+} from '../projects/index.ts'
+import { deliveryOf } from '../snapshots/index.ts'
 import { pythonIsMissing } from '../training/engines/pytorch/index.ts'
 import { type ScriptRecord, scriptRecord, submittedSchema } from './records.ts'
 import { prepareJob } from './submission.ts'
@@ -40,7 +48,13 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
     features:
       python === undefined
         ? []
-        : [PYTHON_FEATURE, MEMORY_FEATURE, FILES_FEATURE, ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])],
+        : [
+            PYTHON_FEATURE,
+            MEMORY_FEATURE,
+            FILES_FEATURE,
+            PRIVATE_FOLDER_FEATURE,
+            ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])
+          ],
     checkpoints: {
       readStart: async () => FRESH_START,
       failureMessage: ({ job }, cause) => `${cause}; to get what it has saved, run: mesh fetch ${job} --out DIR`
@@ -54,11 +68,11 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
       const [min, max] = [nnodes.min * least, nnodes.max * most].map(count => Math.min(count, MAX_TRAINERS)) as [number, number]
       return { ...spec, trainers: min === max ? min : min === 1 && max === MAX_TRAINERS ? 'all' : { min, max } }
     },
-    requiredFeatures: ({ requirements, memory, restartArgs }) => [
+    requiredFeatures: ({ requirements, memory }) => [
       PYTHON_FEATURE,
       ...(requirements === undefined ? [] : [REQUIREMENTS_FEATURE]),
       ...(memory === undefined ? [] : [MEMORY_FEATURE]),
-      ...(restartArgs === undefined ? [] : [FILES_FEATURE])
+      PRIVATE_FOLDER_FEATURE
     ],
     filesOf: ({ project, resume, requirements }) => [project, resume, requirements],
     nodeLayout: ({ nnodes, nprocPerNode }) => ({ ...nnodes, devices: nprocPerNode === 'auto' ? 'all' : nprocPerNode }),
@@ -71,6 +85,7 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
       saving: 'by itself',
       generations: { algorithm: SCRIPT_KIND, waitForSlowNodes: true }
     }),
+    ...(python !== undefined && { delivery: deliveryOf }),
     launch: ({ spec }) => ({ argument: { python: interpreter(spec), gpus } satisfies Partial<ScriptInit> })
   }
 }

@@ -1,14 +1,13 @@
 import { existsSync } from 'node:fs'
-import { mkdir, readdir } from 'node:fs/promises'
-import { dirname } from 'node:path'
+import { mkdir, mkdtemp, readdir, rename, rm } from 'node:fs/promises'
+import { join } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
-import { createAtomically } from '../../disk/index.ts'
-import { extractArchive, totalBytes } from '../projects/index.ts'
+import { extractArchive, REPLACED_FILES, totalBytes } from '../projects/index.ts'
 import type { NodeService } from '../training/service-types.ts'
 
-/** @throws InvalidParametersError unless the path is free or an empty folder */
+/** @throws InvalidParametersError unless the path is free, or a folder that has only the files which a job has replaced */
 export async function checkOutputFolder(path: string): Promise<void> {
-  if (!existsSync(path) || (await readdir(path).catch(() => undefined))?.length === 0) return
+  if (!existsSync(path) || (await readdir(path).catch(() => undefined))?.every(name => name === REPLACED_FILES)) return
   throw new InvalidParametersError(`${path} exists and is not an empty folder; name another one with --out`)
 }
 
@@ -27,11 +26,13 @@ export async function fetchSaved(
   const names = (await service.files(job, { signal })).map(file => file.name)
   const newest = names.findLast(name => /^checkpoints\/\d+\/state\.safetensors$/.test(name))
   if (newest === undefined) return undefined
-  const saved = { files: 0, bytes: 0 }
-  await mkdir(dirname(out), { recursive: true })
-  await createAtomically(out, async temporary => {
+  await mkdir(out, { recursive: true })
+  const temporary = await mkdtemp(`${out}.part-`)
+  try {
     const entries = await extractArchive(service.file(job, newest, { signal }), temporary)
-    Object.assign(saved, { files: entries.filter(entry => entry.type === 'file').length, bytes: totalBytes(entries) })
-  })
-  return saved
+    for (const name of await readdir(temporary)) await rename(join(temporary, name), join(out, name))
+    return { files: entries.filter(entry => entry.type === 'file').length, bytes: totalBytes(entries) }
+  } finally {
+    await rm(temporary, { recursive: true, force: true })
+  }
 }

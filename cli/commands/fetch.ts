@@ -1,7 +1,7 @@
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
 import { type InferenceSpec, isInferenceJob } from '../../actors/inference/types.ts'
-import { describeProjectFiles, destinationOf } from '../../actors/snapshots/index.ts'
+import { describeProjectFiles, destinationOf, ScriptResults } from '../../actors/snapshots/index.ts'
 import { isScriptJob } from '../../actors/torchrun/types.ts'
 import { causeOf } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
@@ -13,6 +13,7 @@ import { outputPath, printingResults, showWritten } from '../inference-run.ts'
 import { abortable } from '../interrupt.ts'
 import { nodeCommand } from '../options.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
+import { noteOn } from '../terminal/script-view.ts'
 import { showSaved } from './run.ts'
 import { showReport } from './test.ts'
 
@@ -32,9 +33,12 @@ export function fetchCommand(context: Context): Command {
       if (isInferenceJob(status)) return await abortable(context, signal => fetchResults(context, client, status, out, signal))
       if (isScriptJob(status)) {
         const destination = destinationOf(status.spec, { cwd: context.cwd, since: status.submitted })
-        return void (await abortable(context, signal =>
-          showSaved(context, client, status.job, resolve(context.cwd, out), signal, destination)
-        ))
+        const folder = resolve(context.cwd, out)
+        const options = { destination, warn: context.output.warn, note: noteOn(context.output) }
+        return await abortable(context, async signal => {
+          const results = new ScriptResults({ service: client }, status.job, folder, { ...options, signal })
+          await showSaved(context, client, status.job, folder, signal, results)
+        })
       }
       if (status.kind !== undefined)
         throw new InvalidParametersError(`job ${status.job} is a ${status.kind} job, which has no run to fetch`)
@@ -84,7 +88,7 @@ async function download(
       if (event.type === 'log' && event.absent !== undefined) warn(event.message)
     }
     const destination = destinationOf(status.spec, { cwd: context.cwd, since: status.submitted })
-    const files = await folder.finish(client, job, status.state === 'done', { warn, signal, destination })
+    const files = await folder.finish(client, job, status.state === 'done', { warn, note: noteOn(context.output), signal, destination })
     await remote.finish()
     for (const file of files) {
       context.output.record({ type: 'file', ...file })

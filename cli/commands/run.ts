@@ -1,7 +1,7 @@
 import { basename, relative, resolve } from 'node:path'
 import { type Command, Option } from 'commander'
 import { environmentSpec, projectFolder, projectOptions } from '../../actors/projects/options.ts'
-import { type Destination, describeProjectFiles, destinationOf, fetchSnapshot } from '../../actors/snapshots/index.ts'
+import { describeProjectFiles, destinationOf, ScriptResults } from '../../actors/snapshots/index.ts'
 import { checkOutputFolder, fetchSaved } from '../../actors/torchrun/results.ts'
 import {
   CHECKPOINT_VARIABLE,
@@ -22,7 +22,7 @@ import { showJob } from '../follow.ts'
 import { withNode } from '../inference-run.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, atNode, checkEmbedded, nodeCommand } from '../options.ts'
-import { ALL_TRAINERS_FLAG, ScriptView } from '../terminal/script-view.ts'
+import { ALL_TRAINERS_FLAG, noteOn, ScriptView } from '../terminal/script-view.ts'
 
 const { module: moduleOption, ...ownOptions } = scriptOptions
 const runOptions = {
@@ -106,12 +106,15 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
       abort()
     }
     const source = { service }
+    const results = new ScriptResults(source, job, out, { destination, warn: output.warn, note: noteOn(output), signal })
+    results.follow()
     const next = async () => (embedded === undefined ? otherNode(context, job) : undefined)
     const script = new ScriptView(output, flags.allTrainers)
     const { state, message = 'no reason was given' } = await showJob({ source, job, output, script, next, signal, reportsFailure: true })
     // An embedded node deletes its files when it closes.
-    const keepFiles = () => embedded && output.warn(`the script's own files are kept in ${embedded.keepFiles(job)}, in saved and project`)
-    const hasSaved = await showSaved(context, source.service, job, out, signal, destination).catch(error => {
+    const keepFiles = () =>
+      embedded && output.warn(`the script's own files are kept in ${embedded.keepFiles(job)}, in saved and .work/root`)
+    const hasSaved = await showSaved(context, source.service, job, out, signal, results).catch(error => {
       keepFiles()
       throw error
     })
@@ -134,14 +137,14 @@ export async function showSaved(
   job: string,
   out: string,
   signal: AbortSignal,
-  destination: Destination | undefined
+  results: ScriptResults
 ): Promise<boolean> {
   // The folder itself is the script's, and `--resume` gives it back to the script.
   const printed = `${out}.${PRINTED_FOLDER}`
   if ((await saveScriptOutput(service, job, printed, { signal, warn: output.warn })) > 0)
     output.line(`the script's output is in ${printed}`)
   const saved = await fetchSaved(service, job, out, { signal })
-  const inProject = await fetchSnapshot(service, job, out, { destination, warn: output.warn, signal })
+  const inProject = await results.fetch()
   const hasSaved = saved !== undefined || inProject.written.length > 0
   const { state, finished } = await service.job(job, { signal })
   if (finished !== undefined) await service.markFetched(job, { signal })

@@ -30,7 +30,7 @@ import { readyToResume } from '../ready-to-resume.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import { copyLines, type JobView } from '../terminal/job-view.ts'
-import { ALL_TRAINERS_FLAG, ScriptView } from '../terminal/script-view.ts'
+import { ALL_TRAINERS_FLAG, noteOn, ScriptView } from '../terminal/script-view.ts'
 
 export interface TrainFlags extends RunFlags {
   allTrainers?: boolean
@@ -177,7 +177,7 @@ async function followInto(
   script: ScriptView,
   options: { mlflow?: string; destination?: Destination }
 ): Promise<JobView> {
-  const recorder = new RunRecorder(folder, target, job, { signal, ...options, warn: context.output.warn })
+  const recorder = new RunRecorder(folder, target, job, { signal, ...options, warn: context.output.warn, note: noteOn(context.output) })
   let evaluated = false
   const view = await showJob({
     source: target,

@@ -41,22 +41,19 @@ export function verifyCommand(context: Context): Command {
     .argument('[args...]', "the script's own arguments, after --")
   return addFlags(command, verifyOptions).action(async (script: string, args: string[], flags: Flags) => {
     if (!script.endsWith('.py')) throw new InvalidParametersError(`unexpected argument '${script}'; give a script as FILE.py`)
-    showVerdict(context, await abortable(context, signal => verifyInMirror(context, script, args, flags, signal)))
+    showVerdict(context, await abortable(context, signal => verifyScript(context, script, args, flags, signal)))
   })
 }
 
-async function verifyInMirror(context: Context, given: string, args: string[], flags: Flags, signal: AbortSignal): Promise<Verdict> {
+async function verifyScript(context: Context, given: string, args: string[], flags: Flags, signal: AbortSignal): Promise<Verdict> {
   const { python = defaultPython(context), steps = DEFAULTS.steps, trainers = DEFAULTS.trainers, ranks, env = [] } = flags
   const { output, stateBase, cwd } = context
-  const { checkScriptTravels, listProject, mirrorProject, withMirroredPath } = await import('../../actors/projects/index.ts')
+  const { checkScriptTravels, listProject } = await import('../../actors/projects/index.ts')
   const [project, script] = [projectFolder(cwd, given, flags.project), resolve(cwd, given)]
-  const entries = await listProject(project)
-  await checkScriptTravels(project, relative(project, script), entries)
+  await checkScriptTravels(project, relative(project, script), await listProject(project))
   // The gradients of all steps are stored, for which a temporary folder in memory may be too small.
   makeFolder(stateBase, 0o700)
   const folder = await mkdtemp(join(stateBase, 'verify-'))
-  const root = join(folder, 'root')
-  const scriptArgs = args.map(argument => withMirroredPath(argument, project, root))
   try {
     // The node would warn of the trainer that is killed.
     const node = await context.startEmbedded({ trainers, python, signal, logger: nodeLogger(output, 'error') })
@@ -64,9 +61,8 @@ async function verifyInMirror(context: Context, given: string, args: string[], f
       const variables = [...(await sharedGpuVariables(node, python)), ...env]
       return await verify({
         ...{ node, folder, python, steps, trainers, signal },
-        flags: { model: join(root, script), project: join(root, project), scriptArgs, ranks, env: variables },
+        flags: { model: script, project, scriptArgs: args, ranks, env: variables },
         context: { ...runContext(context), env: context.env },
-        resetProject: () => mirrorProject(project, entries, root),
         onProgress: text => output.line(text)
       })
     }

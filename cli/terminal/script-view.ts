@@ -49,3 +49,11 @@ export class ScriptView {
     return [event.level === 'warn' ? `warning: ${line}` : line]
   }
 }
+
+/** Returns a function that prints a line about a script's files, which is a log event in JSON output. */
+export function noteOn(output: Output): (message: string) => void {
+  return message => {
+    output.record({ type: 'log', level: 'info', message })
+    output.line(plain(message))
+  }
+}

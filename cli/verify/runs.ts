@@ -23,8 +23,6 @@ export interface RunsInit {
   context: RunContext
   /** The folder for the records and the runs. */
   folder: string
-  /** Makes the script's working folder anew, so that a job sees no files of an earlier one, except those that it resumes with. */
-  resetProject(): Promise<void>
   signal: AbortSignal
 }
 
@@ -39,10 +37,10 @@ export class ObservedRun {
   /** @throws InvalidParametersError if the script fails before its first step */
   static async start(init: RunsInit, flags: RunFlags, plan: Plan): Promise<ObservedRun> {
     const { node, context, signal } = init
-    await init.resetProject()
     writeFileSync(join(init.folder, 'plan.json'), JSON.stringify({ ...plan, trainers: flags.trainers }))
     const env = [...(flags.env ?? []), `${FOLDER_VARIABLE}=${init.folder}`, 'PYTHONBREAKPOINT=0']
     const { spec, folder, resumed } = await prepareRun(context, { ...flags, env, steps: plan.steps })
+    spec.privateFolder = true
     const { job, settings } = await node.submit(spec, { signal }).catch(error => {
       folder!.abandon()
       throw error

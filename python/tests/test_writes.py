@@ -1,59 +1,131 @@
 """What a script writes is noted in its journal, and its snapshots come when they are due."""
 
+import hashlib
 import json
 import os
 import subprocess
 import sys
 from pathlib import Path
 
+from gradmesh_engine.files import pace as pacing
 from gradmesh_engine.files import writes
 
 STARTUP = Path(writes.__file__).parents[1] / "startup"
 
 
 def journal_of(code, folder, *arguments):
-    """Runs code as `mesh run` does, and returns its output and the journal's records with paths relative to `folder`."""
+    """Runs code as `mesh run` does, and returns its output and the journal's kinds, with paths relative to `folder`."""
     project, journal = folder / "project", folder / "journal"
-    project.mkdir()
+    project.mkdir(exist_ok=True)
     journal.touch()
     variables = {
         "PYTHONPATH": os.pathsep.join([str(STARTUP), str(folder)]),
         "GRADMESH_WRITES": json.dumps({"journal": str(journal), "folders": [str(project)]}),
-        "TMPDIR": str(project / "temporary"),
+        "TMPDIR": str(folder / "temporary"),
     }
+    (folder / "temporary").mkdir(exist_ok=True)
     output = subprocess.check_output([sys.executable, "-c", code, *arguments], cwd=project, env=os.environ | variables, text=True)
-    return output, {record.replace(f"{folder.resolve()}/", " ") for record in journal.read_text().split("\0")[:-1]}
+    records = [record.split(" ", 2) for record in journal.read_text().split("\0")[:-1]]
+    return output, {f"{kind} {os.path.relpath(path, folder.resolve())}" for kind, _, path in records}
 
 
-def test_the_journal_has_what_python_and_native_code_write_in_the_project(tmp_path):
+def content_of(folder):
+    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def test_the_journal_has_what_python_and_native_code_write_in_the_project_and_checkpoints_elsewhere(tmp_path):
     code = """
 import os, pickle, sys, tempfile
-os.mkdir("temporary")
-tempfile.mkstemp()
+tempfile.mkstemp(".pt")
 from safetensors.torch import save_file
-import torch
-os.makedirs("out.tmp")
-os.rename("out.tmp", "out")
+import safetensors, torch
+os.makedirs("out")
 torch.save(1, f="out/a.pt")
 save_file({}, "b.safetensors")
+assert isinstance(safetensors.safe_open("b.safetensors", "pt"), safetensors.safe_open | None)
 open("c.txt", "a").close()
 open("c.txt").read()
 for path in ["../relative", sys.argv[1] + "/named", sys.argv[1] + "-cache", os.devnull]:
     open(path, "w").close()
+torch.save(1, sys.argv[1] + "-far.pt")
 assert pickle.loads(pickle.dumps(torch.save)) is torch.save
 assert torch.distributed.distributed_c10d._get_default_store
 """
     (tmp_path / "results").mkdir()
     _, records = journal_of(code, tmp_path, str(tmp_path / "results"))
-    inside = {
-        "d project/temporary",
-        "d project/out.tmp",
-        "t project/out",
-        "f project/out/a.pt",
-        "f project/b.safetensors",
-        "f project/c.txt",
-    }
-    assert records == inside | {"o relative", "o results"}
+    inside = {"rewritten project/out/a.pt", "rewritten project/b.safetensors", "appended project/c.txt"}
+    assert records == inside | {"outside relative", "outside results", "outside results-far.pt"}
+
+
+def test_writes_through_borrowed_links_give_what_plain_python_gives_and_leave_the_originals(tmp_path):
+    code = """
+import os, pathlib, shutil, sqlite3
+open("replaced", "w").write("new")
+open("appended", "a").write("new")
+open("changed", "r+").write("n")
+os.truncate("cut", 1)
+os.rename("moved", "moved.old")
+open("moved.old", "a").write("new")
+open("data/train/cache", "w").write("new")
+os.remove("data/train/gone")
+shutil.rmtree("old/")
+shutil.copy("replaced", "models")
+os.symlink("indirect", "latest")
+open("latest", "w").write("new")
+sqlite3.connect("empty").execute("create table a (b)").connection.commit()
+print(sorted(map(str, pathlib.Path("data").rglob("*"))))
+"""
+    names = ["replaced", "appended", "changed", "cut", "moved", "indirect", "empty"]
+    names += ["data/train/gone", "data/train/a", "data/test/deep/b", "old/a/b", "models/a"]
+    for folder in ("original", "plain"):
+        for name in names:
+            (tmp_path / folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / folder / name).write_text("" if name == "empty" else "old")
+    before = content_of(tmp_path / "original")
+    (tmp_path / "project").mkdir()
+    for original in (tmp_path / "original").iterdir():
+        os.symlink(f"/.{original}", tmp_path / "project" / original.name)
+
+    output, _ = journal_of(code, tmp_path)
+    assert output == subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path / "plain", text=True)
+    assert content_of(tmp_path / "project") == content_of(tmp_path / "plain")
+    assert content_of(tmp_path / "original") == before
+
+
+def test_a_script_waits_only_for_the_awaited_file_that_it_opens(tmp_path):
+    (tmp_path / "awaited").mkdir()
+    awaited = tmp_path / "awaited" / hashlib.sha256(bytes(tmp_path.resolve() / "project/best.json")).hexdigest()
+    awaited.touch()
+    code = """
+import os, sys, threading
+for name in ("best.json", "other.json"):
+    open(name, "w").write("old")
+print(open("other.json").read())
+threading.Timer(0.3, lambda: (open("best.json", "w").write("new"), os.remove(sys.argv[1]))).start()
+print(open("best.json").read())
+"""
+    assert journal_of(code, tmp_path, str(awaited))[0].split() == ["old", "new"]
+
+
+def test_trainers_that_look_for_the_next_free_number_share_one_folder(tmp_path):
+    code = """
+import itertools, os, sys
+from gradmesh_engine.files.writes import Writes
+Writes("journal", ["."], [], unites_runs=True).install()
+folder = next(path for number in itertools.count() if not os.path.exists(path := f"runs/exp{number}"))
+os.makedirs(f"{folder}/weights")
+open(f"{folder}/log", "a").write(sys.argv[1])
+os.mkdir(f"{folder}/samples")
+for number in range(2):
+    os.makedirs(f"trial{number}", exist_ok=True)
+"""
+    (tmp_path / "runs/exp0").mkdir(parents=True)
+    (tmp_path / "journal").write_text(f"given 0 {tmp_path.resolve()}/runs/exp0\0")
+    for trainer in "abc":
+        subprocess.check_call([sys.executable, "-c", code, trainer], cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(STARTUP.parents[1])})
+    assert (tmp_path / "runs/exp1/log").read_text() == "abc"
+    assert sorted(path.name for path in tmp_path.glob("*/*") if not path.is_symlink()) == ["exp0", "exp1"]
+    assert not (tmp_path / "trial1").is_symlink()
 
 
 def test_the_environment_keeps_its_own_sitecustomize(tmp_path):
@@ -66,7 +138,7 @@ def saved_steps(written, steps, step_seconds=0.01, save_seconds=0.2):
     """Returns the steps after which a script waits for a snapshot, given the paths that it writes in each. It appends to `log`."""
     now, saved = [0.0], []
     noted = writes.Writes(os.devnull, [], [])
-    pace = writes.Pace(noted, lambda: now[0])
+    pace = pacing.Pace(noted, lambda: now[0])
 
     def save():
         saved.append(step)

@@ -15,6 +15,7 @@ import { ContentStore } from '../store/content-store.ts'
 import { UsageByPerson } from '../usage/usage.ts'
 import { JobCompletion } from './completion.ts'
 import { coordinatorActor, hostCoordinators } from './coordinator-host.ts'
+import { Deliveries } from './deliveries.ts'
 import { needsCopy } from './drain-status.ts'
 import { JobDirectory } from './job-directory.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
@@ -35,6 +36,7 @@ export interface AgentInit extends Omit<AgentContext, 'jobs' | 'stopping' | 'clo
 export interface AgentComponents extends AgentContext {
   store: ContentStore
   files: Files
+  deliveries: Deliveries
   workers: LocalWorkers
   completion: JobCompletion
   voters: JobVoters
@@ -56,14 +58,15 @@ export class NodeAgent {
     const context = { ...init, jobs: new Map<string, LocalJob>(), stopping: this.#stopping.signal, closed: this.#closed.signal }
     const store = new ContentStore({ ...context, folder: join(dirname(init.folder), 'partial'), ports: init.filePorts })
     const files = new Files({ ...context, store })
-    const workers = new LocalWorkers({ ...context, files })
+    const deliveries = new Deliveries({ ...context, files })
+    const workers = new LocalWorkers({ ...context, deliveries, files })
     const completion = new JobCompletion(context)
     const voters = new JobVoters({ ...context, files, workers })
     const drains = new Drains(context)
     const queue = new JobQueue({ ...context, completion, drains })
     const [usage, retention] = [new UsageByPerson(context), new Retention({ ...context, files })]
     const resources = new Resources(context)
-    this.components = { ...context, resources, store, files, workers, completion, voters, queue, drains, usage, retention }
+    this.components = { ...context, resources, store, files, deliveries, workers, completion, voters, queue, drains, usage, retention }
   }
 
   /** Registers the actors and protocols. Call it before the node accepts connections. */
@@ -85,6 +88,7 @@ export class NodeAgent {
       }),
       ...node.usage.start(),
       node.retention.start(),
+      ...node.deliveries.start(),
       node.resources.start(),
       ...node.voters.start(),
       ...node.store.start(),
@@ -112,12 +116,14 @@ export class NodeAgent {
   }
 
   async close(): Promise<void> {
-    const { runtime, jobs } = this.components
+    const { runtime, jobs, deliveries } = this.components
     this.#stopping.abort()
     this.#closed.abort()
     for (const unsubscribe of this.#subscriptions) unsubscribe()
     for (const job of jobs.values()) job.coordinator?.end()
     await runtime.close()
+    // An embedded node deletes its folder next.
+    await deliveries.settle()
     for (const job of jobs.values()) await job.journal.close()
   }
 }

@@ -7,6 +7,7 @@ import type { Files } from '../files/file-exchange.ts'
 import { holderOf } from '../queue/types.ts'
 import type { VoterReport } from '../records.ts'
 import type { FrozenState, WorkerInit } from '../worker.ts'
+import type { Deliveries } from './deliveries.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
 
 /** A healthy worker freezes at once. One that does not confirm in this time is killed, which guarantees that it takes no more steps. */
@@ -15,6 +16,7 @@ const FREEZE_TIMEOUT_MS = 1500
 export const LEAVE_TIMEOUT_MS = 15_000
 
 export interface LocalWorkersInit extends AgentContext {
+  deliveries: Deliveries
   files: Files
   /** The multiaddrs at which other nodes reach this machine. */
   announce?: string[]
@@ -45,6 +47,7 @@ export class LocalWorkers {
     const lease = runtime.leases.lease(device, holderOf(id), { itself: true })
     try {
       await files.fetchInputs(job)
+      if (record.spec.after !== undefined && kind.delivery?.(record) !== undefined) await this.#init.deliveries.settle()
       if (job.result !== undefined || closed.aborted) throw new NotFoundError(`job ${id} has ended, or this node is closing`)
       // Workers listen on any free port of their node's interfaces.
       const listen = [...new Set(mesh.host.listening().map(anyPort))]

@@ -1,6 +1,6 @@
 import { join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { FencedError, invariant, NotFoundError, UnreachableError } from '../../../common/index.ts'
+import { FencedError, NotFoundError, UnreachableError } from '../../../common/index.ts'
 import type { ScriptOutput } from '../../jobs/worker-process/index.ts'
 import type { Entry } from '../../projects/index.ts'
 import { RESUME_FILE, type ScriptRecord } from '../records.ts'
@@ -24,8 +24,7 @@ export interface AttemptInit {
   record: ScriptRecord
   worker: ScriptInit
   project: Project
-  /** It is absent if nodes of release 0.3.0 may take part in the job. */
-  files: RankFiles | undefined
+  files: RankFiles
   /** Returns the local path of a snapshot, which the node fetches if necessary. */
   locate(snapshot: string): Promise<string>
   output: ScriptOutput
@@ -58,7 +57,6 @@ export class Attempt {
   }
 
   get files(): RankFiles {
-    invariant(this.#init.files !== undefined, "a leader asks for the working folder only if the job's record requires that feature")
     return this.#init.files
   }
 
@@ -98,7 +96,7 @@ export class Attempt {
     // The exit is read first, so that the listing has everything that a script wrote before it ended.
     const { exit } = this.#process
     if (!withFolder) return { ...(exit && { exit }) }
-    return { ...(exit && { exit }), ...(await this.#init.files?.poll()), folder: await this.#folder.scan() }
+    return { ...(exit && { exit }), ...(await this.#init.files.poll()), folder: await this.#folder.scan() }
   }
 
   saveFiles(after: string, isSettled: boolean): Promise<string | null> {

@@ -81,7 +81,7 @@ export type LeaderCalls = {
   start(request: Addressed & Start): void
   /** Returns how the rank has ended, and with `folder` also the state of the node's folders and the barriers that wait for them. */
   poll(request: Addressed & { folder: boolean }): { exit?: Exit; folder?: FolderState; writing?: Writing; barriers?: string[] }
-  /** This call and the next three are made only in a job that requires `FILES_FEATURE`. See `CheckpointFolder.merge`. */
+  /** See `CheckpointFolder.merge`. */
   merge(request: Addressed & { snapshot: string; listing: Entry[] }): Entry[]
   /** Brings the node's working folder up to a snapshot, or else to the newest. With `discards`, it also drops what no snapshot has. */
   updateFiles(request: Addressed & { id?: string; discards: boolean }): Restored

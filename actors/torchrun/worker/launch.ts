@@ -2,7 +2,7 @@
 import { createRequire } from 'node:module'
 import { delimiter, dirname, isAbsolute, join } from 'node:path'
 import { onlyVisibleByNumber } from '../../../mesh/index.ts'
-import { type JobPython, type ProjectCopy, withLocalPaths } from '../../projects/index.ts'
+import { type JobPython, type PrivateFolder, withLocalPaths } from '../../projects/index.ts'
 import type { ScriptRecord } from '../records.ts'
 import { CHECKPOINT_VARIABLE } from '../types.ts'
 import type { ScriptInit, Start } from './calls.ts'
@@ -11,26 +11,24 @@ import { type Rank, rankEnvironment } from './ranks-core.ts'
 import { interfaceOf } from './routes.ts'
 import type { ScriptProcessInit } from './script-process.ts'
 
-/** `python -m` would import from the working directory, whose code may differ from what was submitted. */
-const RUN_MODULE = "import runpy, sys; del sys.path[0]; runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
-
 /** A job's project on this node, and the Python that runs it. */
-export type Project = ProjectCopy & JobPython
+export type Project = PrivateFolder & JobPython
 
 export function commandOf(
   record: ScriptRecord,
   { gpus, threads }: ScriptInit,
-  { source, cwd, python, env, folder, memory }: Project,
-  place: { ranks: readonly Rank[]; self: Rank; start: Start; checkpointFolder: string; files?: RankFiles | undefined }
+  project: Project,
+  place: { ranks: readonly Rank[]; self: Rank; start: Start; checkpointFolder: string; files: RankFiles }
 ): Omit<ScriptProcessInit, 'output'> {
-  const { script, module, project: origin, restartArgs = [] } = record.spec
+  const { script, module, restartArgs = [] } = record.spec
+  const { cwd, journal, python, env, folder, memory } = project
   const { ranks, self, start, files } = place
-  const args = withLocalPaths([...record.spec.args, ...(start.resumes ? restartArgs : [])], { origin, cwd }, record.upload?.folder)
+  const args = withLocalPaths([...record.spec.args, ...(start.resumes ? restartArgs : [])], project)
   const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
   // python/gradmesh_engine/startup/sitecustomize.py reads this.
-  const writes = files && {
-    journal: files.working.journal,
-    folders: [cwd, source, place.checkpointFolder],
+  const writes = {
+    journal,
+    folders: [cwd, place.checkpointFolder],
     ...(ranks.some(({ node }) => node !== self.node) && { barriers: files.barriers })
   }
   // A script selects its GPU by its local rank, so it sees those of all ranks on its node.
@@ -47,7 +45,7 @@ export function commandOf(
   const withFolder = (argument: string): string => argument.replaceAll('{checkpoint_dir}', () => place.checkpointFolder)
   return {
     python,
-    args: [...(module ? ['-c', RUN_MODULE, script] : [join(source, script)]), ...args.map(withFolder)],
+    args: [...(module ? ['-m', script] : [join(cwd, script)]), ...args.map(withFolder)],
     cwd,
     folder,
     memory,
@@ -57,8 +55,8 @@ export function commandOf(
       ...rankEnvironment(record, ranks, self, start),
       // The programs of the interpreter's environment, such as ninja, are found as if that had been activated.
       ...(isAbsolute(python) && { PATH: prepend(dirname(python), 'PATH') }),
-      PYTHONPATH: prepend([...(writes ? [join(root, 'python/gradmesh_engine/startup')] : []), source].join(delimiter), 'PYTHONPATH'),
-      ...(writes && { GRADMESH_WRITES: JSON.stringify(writes) }),
+      PYTHONPATH: prepend([join(root, 'python/gradmesh_engine/startup'), cwd].join(delimiter), 'PYTHONPATH'),
+      GRADMESH_WRITES: JSON.stringify(writes),
       PYTHONUNBUFFERED: '1',
       PYTHONIOENCODING: 'utf-8:backslashreplace',
       ...onlyVisibleByNumber(visible, Object.values(gpus)),

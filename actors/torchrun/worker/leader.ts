@@ -11,7 +11,7 @@ import type { WorkerNotice } from '../../jobs/index.ts'
 import { type Entry, totalBytes } from '../../projects/index.ts'
 import { isLog } from '../../snapshots/index.ts'
 import type { ScriptRecord } from '../records.ts'
-import { CHECKPOINT_VARIABLE, FILES_FEATURE, FILES_NOT_SAVED, NOT_REPLICABLE } from '../types.ts'
+import { CHECKPOINT_VARIABLE, FILES_NOT_SAVED, NOT_REPLICABLE } from '../types.ts'
 import type { Counts, Exit, LeaderCalls, Prepared, Request, Start, Writing } from './calls.ts'
 import { changedPaths } from './merge-core.ts'
 import { membersOf, type Rank } from './ranks-core.ts'
@@ -81,7 +81,7 @@ export class Leader {
   /** The first rank of each node. */
   readonly #nodes: Rank[]
   /** It is absent if nodes of release 0.3.0 may take part in the job. */
-  readonly #working: WorkingFolders | undefined
+  readonly #working: WorkingFolders
   /** Why the last snapshot of the working folders has failed, if it has. */
   #workingError: Error | undefined
   readonly #ending = new AbortController()
@@ -96,8 +96,7 @@ export class Leader {
   constructor(init: LeaderInit, after?: Promise<void>) {
     this.#init = init
     this.#nodes = init.ranks.filter(rank => rank.localRank === 0)
-    if (init.record.requires?.includes(FILES_FEATURE))
-      this.#working = new WorkingFolders(this.#nodes.length, (node, method, request) => this.#transfer(node, method, request))
+    this.#working = new WorkingFolders(this.#nodes.length, (node, method, request) => this.#transfer(node, method, request))
     this.ended = Promise.resolve(after).then(() => this.#lead())
   }
 
@@ -151,7 +150,7 @@ export class Leader {
   /** Gives every node the newest snapshot, and starts the script on all ranks. */
   async #start(prepared: Prepared[], counts: Counts): Promise<Snapshots> {
     const { ranks, folder, nextSnapshotName, notify, log } = this.#init
-    const [cluster, restored, hasFiles] = await Promise.all([this.#findRoutes(prepared), this.#restore(prepared), this.#working?.restore()])
+    const [cluster, restored, hasFiles] = await Promise.all([this.#findRoutes(prepared), this.#restore(prepared), this.#working.restore()])
     const resumes = hasFiles || restored[0]!.some(({ path, type }) => type === 'file' && !isLog(path))
     this.#ending.signal.throwIfAborted()
     const files = restored[0]!.length === 0 ? '' : `, with ${describeFiles(restored[0]!)} in ${CHECKPOINT_VARIABLE}`
@@ -281,7 +280,7 @@ export class Leader {
   /** Returns false while the script is in the middle of writing to its project. @param isLast - whether the script is about to be stopped */
   async #saveWorkingIfDue({ writing }: Survey, isLast: boolean): Promise<boolean> {
     const isBusy = writing.includes('busy')
-    const isDue = this.#working?.isDue(writing) || (isLast && !isBusy && writing.some(state => state !== 'nothing'))
+    const isDue = this.#working.isDue(writing) || (isLast && !isBusy && writing.some(state => state !== 'nothing'))
     // Only a script that is told to resume is known to continue from the files in its project.
     if (isDue && (await this.#saveWorking(false)) && writing.includes('done') && this.#init.record.spec.restartArgs !== undefined) {
       this.#savedAt = performance.now()
@@ -293,7 +292,7 @@ export class Leader {
   /** Takes a snapshot of the working folders, and returns whether that has succeeded. */
   async #saveWorking(isSettled: boolean): Promise<boolean> {
     const before = this.#workingError
-    this.#workingError = (await this.#working?.save(isSettled).catch((error: Error) => error)) ?? undefined
+    this.#workingError = (await this.#working.save(isSettled).catch((error: Error) => error)) ?? undefined
     if (this.#workingError !== undefined && before === undefined)
       this.#init.log('warn', `the script's latest files in its project are not saved: ${this.#workingError.message}`)
     return this.#workingError === undefined

@@ -33,7 +33,7 @@ export class RankFiles {
       await mkdir(this.barriers)
     }
     const hasFiles = this.working.entries.some(({ path, type }) => type === 'file' && !isLog(path))
-    return { id: this.working.snapshotId, hasFiles }
+    return { id: this.working.snapshot.id, hasFiles }
   }
 
   async save(options: { after: string | undefined; generation: number; isSettled: boolean }): Promise<string | null> {

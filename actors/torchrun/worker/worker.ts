@@ -8,13 +8,13 @@ import type { FrozenState, LastCheckpoint, WorkerState } from '../../jobs/index.
 import { FRESH_START, groupRecord } from '../../jobs/records.ts'
 import type { JobEvent } from '../../jobs/types.ts'
 import { Heartbeats, Notices, RecentDelay, ScriptOutput } from '../../jobs/worker-process/index.ts'
-import { openEnvironment, PROJECT_FILE, unpackProject, warnOfOtherPackages, warnOfStaleFiles } from '../../projects/index.ts'
+import { openEnvironment, openPrivateFolder, PROJECT_FILE, warnOfOtherPackages } from '../../projects/index.ts'
 import type { ProcessContext } from '../../runtime/index.ts'
-import { WorkingFolder } from '../../snapshots/index.ts'
+import { hasProject, WorkingFolder } from '../../snapshots/index.ts'
 import type { Log } from '../../training/engines/pytorch/index.ts'
 import { holdDevice } from '../../training/trainer/device-hold.ts'
 import { type ScriptRecord, scriptRecord } from '../records.ts'
-import { CHECKPOINT_VARIABLE, FILES_FEATURE } from '../types.ts'
+import { CHECKPOINT_VARIABLE } from '../types.ts'
 import { Attempt } from './attempt.ts'
 import { type Addressed, type Counts, type LeaderCalls, type Prepared, type ScriptInit, ScriptWorker } from './calls.ts'
 import type { Project } from './launch.ts'
@@ -130,7 +130,7 @@ export class Worker extends Notices {
         record: this.#record,
         worker,
         project,
-        files: this.#files,
+        files: this.#files!,
         locate,
         output: this.#output
       })
@@ -174,17 +174,15 @@ export class Worker extends Notices {
     void heartbeats.run(this.failed)
     const gpu = argument.gpus[slot.slice(self.length + 1)]
     if (gpu !== undefined) await holdDevice(gpu)
-    const { spec, submitter, submitted, upload, requires } = this.#record
+    const { spec, submitter, upload } = this.#record
     const options = { folder: argument.folder, log: this.#log }
-    const project = join(argument.folder, PROJECT_FILE)
-    const copy = await unpackProject(project, join(argument.folder, 'project'), spec.project, upload?.folder)
-    if (requires?.includes(FILES_FEATURE)) {
-      const working = await WorkingFolder.open({ ...copy, ...options, project, since: submitted, node: self, store: this })
-      this.#files = new RankFiles(working, argument.folder)
-    }
+    const archive = join(argument.folder, PROJECT_FILE)
+    const copy = await openPrivateFolder({ folder: argument.folder, archive, origin: spec.project, upload: upload?.folder })
+    const working = await WorkingFolder.open({ ...copy, ...options, node: self, store: this, keepsLocalFiles: hasProject(this.#record) })
+    this.#files = new RankFiles(working, argument.folder)
     const python = await openEnvironment(spec, argument.python, options).catch(error => this.failToInstall(error))
     if (python === undefined) return
-    await Promise.all([warnOfStaleFiles(copy, this.#log), warnOfOtherPackages(python, { self, submitter }, options)])
+    await warnOfOtherPackages(python, { self, submitter }, options)
     this.#project = { ...copy, ...python }
   }
 

@@ -135,17 +135,15 @@ export interface ScriptControl {
 /** Where a script works on a trainer, and what becomes of the files that it writes. */
 export interface ScriptFolders {
   readonly cwd: string
-  /** It is set if `cwd` is a stand-in for the project; see `openPrivateFolder`. */
-  readonly mirror?: string | undefined
   readonly outputDir: string
   /** The script's arguments, with this node's paths. */
   readonly args: string[]
-  /** The file in which the script notes what it writes, unless the job takes no snapshots. */
-  readonly journal: string | undefined
-  /** Adds the files that other trainers have saved. */
-  update(): Promise<void>
-  /** Gives the other trainers what the script has written. */
-  save(): Promise<void>
+  /** The file in which the script notes what it writes. */
+  readonly journal: string
+  /** Adds the files that other trainers have saved. Without `waits`, large ones may still be on their way. */
+  update(options?: { waits?: boolean }): Promise<void>
+  /** Gives the other trainers what the script has written. Without `waits`, large files follow in the background. */
+  save(options?: { waits?: boolean }): Promise<void>
   /** Saves the files of a script that has ended, and returns the names of those that it has put into the job's folder. */
   finish(): Promise<string[]>
   /** Offers files in the job's folder although the script has failed. */

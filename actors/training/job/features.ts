@@ -3,7 +3,7 @@
  * a schedule or one of their settings. They are derived from the code, so a new field or strategy needs no entry here.
  */
 
-import { REQUIREMENTS_FEATURE } from '../../projects/index.ts'
+import { PRIVATE_FOLDER_FEATURE, REQUIREMENTS_FEATURE } from '../../projects/index.ts'
 import { isKerasFile, PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import { isSafetensors } from '../model/file-name.ts'
 import { type OptimizerSpec, optimizerNames, schedulePolicies, scheduleSettings, settingsOf } from '../optimizers/index.ts'
@@ -109,6 +109,7 @@ export function supportedFeatures(): string[] {
     NEW_ONNX_FEATURE,
     PYTORCH_FINDINGS_FEATURE,
     SCRIPT_FEATURE,
+    PRIVATE_FOLDER_FEATURE,
     KERAS_FEATURE,
     ARCHITECTURE_FEATURE,
     FIXED_BATCH_FEATURE,
@@ -134,7 +135,7 @@ export function requiredFeatures(spec: JobSpec): string[] {
     ...(pluginsOf(spec).length > 0 ? [PLUGINS_FEATURE] : []),
     ...(spec.engine === undefined ? [] : [`engine:${spec.engine}`]),
     ...(spec.engine === PYTORCH_ENGINE && isKerasFile(spec.model) ? [KERAS_FEATURE] : []),
-    ...(spec.scriptArgs === undefined ? [] : [SCRIPT_FEATURE]),
+    ...(spec.scriptArgs === undefined ? [] : [SCRIPT_FEATURE, PRIVATE_FOLDER_FEATURE]),
     ...(spec.keepBest !== undefined && (spec.shard ?? spec.pipeline) !== undefined ? [SPLIT_BEST_FEATURE] : []),
     ...(spec.requirements === undefined ? [] : [REQUIREMENTS_FEATURE]),
     ...(isSafetensors(spec.weights) ? [SAFETENSORS_FEATURE] : []),

@@ -3,6 +3,7 @@ import { InvalidParametersError } from '../../../common/index.ts'
 import type { JobKind } from '../../jobs/index.ts'
 import { SNAPSHOT_FILE, TRUSTED_NETWORK_FEATURE } from '../../jobs/records.ts'
 import { envFlags, environmentsFor, REQUIREMENTS_FEATURE, VARIABLES_FILE } from '../../projects/index.ts'
+import { deliveryOf } from '../../snapshots/index.ts'
 import { readManifest, resumePointOf } from '../checkpoint/saved-run.ts'
 import { pinnedTo } from '../engines/probe.ts'
 import { pythonIsMissing } from '../engines/pytorch/interpreter.ts'
@@ -118,6 +119,7 @@ export function trainingKind(
         ? { algorithm: spec.strategy, waitForSlowNodes: spec.scaleLr, replica: replicaLayout(spec, requires) }
         : undefined
     }),
+    ...(python !== undefined && { delivery: deliveryOf }),
     launch(record, device, folder) {
       // Another node wrote the record, and may have left the feature out of it.
       checkPolicy(record.spec)

@@ -44,7 +44,7 @@ export interface JobSpec
   ownSeed?: true
   /** The absolute path of the folder that travels with that script. @default the script's folder */
   project?: string
-  /** Whether that script works in a stand-in for its project, so that jobs that run together cannot overwrite each other's files. */
+  /** Whether that script's files go only to its run folder, so that the project and the folders around it stay as they are. */
   privateFolder?: true
   /** The settings that are taken from a compiled Keras model or a module's file, instead of the fields of these names. @default none */
   compiled?: ('loss' | 'optimizer' | 'lr')[]

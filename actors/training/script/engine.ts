@@ -38,7 +38,7 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   async export(...args: ExportArguments): Promise<string[]> {
     const { folders, part } = this.context
     const hasFiles = (part?.index ?? 0) === 0
-    await folders?.update()
+    await folders?.update({ waits: true })
     let saved: string[] | undefined
     const onSaved = (names: string[]) => {
       saved = [RESULT_FILE, ...names]

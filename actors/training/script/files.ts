@@ -1,13 +1,14 @@
 /** Keeps the files of an attached script on all of its trainers. python/gradmesh_engine/script/files.py asks for the snapshots. */
 import { mkdir, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
-import { InvalidParametersError } from '../../../common/index.ts'
+import pLimit from 'p-limit'
+import { InvalidParametersError, NotFoundError } from '../../../common/index.ts'
 import { linkOrCopy } from '../../../disk/index.ts'
-import { type Log, listFolder, openPrivateFolder, PROJECT_FILE, withLocalPaths } from '../../projects/index.ts'
-import { named, WorkingFolder } from '../../snapshots/index.ts'
+import { type Log, listFolder, PRIVATE_FOLDER_FEATURE, type PrivateFolder, withLocalPaths } from '../../projects/index.ts'
+import { type Difference, hasProject, WorkingFolder } from '../../snapshots/index.ts'
 import type { ScriptFolders } from '../engines/engine.ts'
 import { codeFileName } from '../engines/pytorch/names.ts'
-import { unpackSource } from '../engines/pytorch/source.ts'
+import { openProject } from '../engines/pytorch/source.ts'
 import type { JobRecord } from '../job/records.ts'
 import type { Generation } from '../trainer/loops/generations-core.ts'
 import type { SnapshotMessage } from '../trainer/network/messages.ts'
@@ -17,6 +18,8 @@ import { OUTPUT_FILE } from './description.ts'
 
 /** Clients of release 0.3.0 download the files of `job.output_dir` one by one, and a node can offer only so many. */
 const MAX_LISTED_FILES = 48
+/** A larger snapshot travels while the trainers go on. */
+const MAX_AWAITED_BYTES = 2 ** 20
 
 export interface ScriptFilesInit {
   record: JobRecord
@@ -31,79 +34,84 @@ export interface ScriptFilesInit {
 
 export class ScriptFiles implements ScriptFolders {
   readonly cwd: string
-  readonly mirror: string | undefined
+  readonly journal: string
   readonly outputDir: string
   readonly args: string[]
   readonly #init: ScriptFilesInit
-  /** It is absent in a job that release 0.3.0 has submitted, because that release's nodes refuse snapshots. */
-  #working: WorkingFolder | undefined
-  /** The newest snapshot that each trainer has confirmed. */
-  readonly #confirmed = new Map<string, string>()
+  readonly #working: WorkingFolder
+  /** The trainers that have not answered the latest announcement. */
+  #unconfirmed = { id: '', trainers: new Set<string>() }
+  readonly #saves = pLimit(1)
+  readonly #messages = pLimit(1)
+  /** The copies that nobody waits for, and the newest snapshot that they are to bring or to send. */
+  readonly #background = pLimit(1)
+  #expected = ''
   #wake = () => {}
   #problem = ''
 
-  private constructor(init: ScriptFilesInit, cwd: string, origin: string, mirror?: string) {
-    const { record, folder, node, peers } = init
+  private constructor(init: ScriptFilesInit, project: PrivateFolder, outputDir: string, working: WorkingFolder) {
     this.#init = init
-    this.cwd = cwd
-    this.mirror = mirror
-    this.outputDir = join(folder, `.output-${node.slot.slice(node.peer.length + 1).replace(/\W/g, '-')}`)
-    this.args = withLocalPaths(record.spec.scriptArgs!, { origin, cwd }, record.upload?.folder)
-    peers.on('change', () => this.#wake())
+    this.cwd = project.cwd
+    this.journal = project.journal
+    this.outputDir = outputDir
+    this.args = withLocalPaths(init.record.spec.scriptArgs!, project)
+    this.#working = working
+    init.peers.on('change', () => this.#wake())
   }
 
   /** Unpacks the script's project, and adds the files that the job has written so far. */
   static async open(init: ScriptFilesInit): Promise<ScriptFiles> {
     const { record, folder, node, log } = init
     const code = join(folder, 'model', codeFileName(record.spec.model))
-    const { source, cwd: usual, origin } = await unpackSource(code, undefined, record.upload?.folder)
-    const { cwd, mirror } = record.spec.privateFolder && usual !== source ? await openPrivateFolder(usual, folder) : { cwd: usual }
-    const files = new ScriptFiles(init, cwd, origin, mirror)
-    if (record.script === undefined) return files
-    const project = join(folder, 'model', PROJECT_FILE)
-    const folders = { source, cwd, output: files.outputDir, folder, project }
-    files.#working = await WorkingFolder.open({ ...folders, since: record.submitted, node: node.peer, store: node, log })
+    const project = await openProject(code, { folder, upload: record.upload?.folder, isIsolated: record.spec.privateFolder })
+    const output = join(folder, `.output-${node.slot.slice(node.peer.length + 1).replace(/\W/g, '-')}`)
+    const working = await WorkingFolder.open({
+      ...project,
+      output,
+      folder,
+      node: node.peer,
+      store: node,
+      log,
+      keepsLocalFiles: hasProject(record)
+    })
+    const files = new ScriptFiles(init, project, output, working)
     await files.update()
+    // An earlier trainer on this node may have died while it awaited files.
+    await working.receive().catch(files.#warnOfMissing)
     return files
   }
 
-  get journal(): string | undefined {
-    return this.#working?.journal
+  async update({ waits = false } = {}): Promise<void> {
+    if (waits || !this.#isCopying) await this.#catchUp()
   }
 
-  /** Adds the files that another trainer has saved. @param id - @default the newest snapshot */
-  async update(id?: string): Promise<void> {
-    await this.#working?.update(id).catch(error => this.#warn(`the script's latest files are missing on ${this.#init.node.peer}`, error))
-  }
-
-  /** Saves what the script has written, and waits until the other trainers of a synchronous job have it. A failure is only a warning. */
-  async save(): Promise<void> {
-    const { peers } = this.#init
-    const id = await this.saveAlone()
-    if (id === undefined) return
-    const others = Object.keys(peers.transports())
-    for (const trainer of others) peers.send(trainer, { type: 'snapshot', id, isApplied: false })
-    const generation = this.#init.generation()
-    if (generation === undefined) return
-    const isMissing = (trainer: string) => peers.channel(trainer) !== undefined && (this.#confirmed.get(trainer) ?? '') < id
-    const members = generation.whole.members.map(member => member.trainer).filter(trainer => others.includes(trainer))
-    const wake = () => this.#wake()
-    generation.signal.addEventListener('abort', wake)
-    while (!generation.signal.aborted && members.some(isMissing)) {
-      await new Promise<void>(resolve => {
-        this.#wake = resolve
+  /** A failure is only a warning. */
+  save({ waits = false } = {}): Promise<void> {
+    return this.#saves(async () => {
+      const difference = await this.#take().catch(this.#warnOfUnsaved)
+      const { id, archives } = this.#working.snapshot
+      if (difference === undefined && (!waits || id === '')) return
+      const mayGoOn = !waits && this.#init.record.requires?.includes(PRIVATE_FOLDER_FEATURE) === true
+      const isLarge = mayGoOn && (this.#isCopying || archives.at(-1)!.bytes > MAX_AWAITED_BYTES)
+      const replicate = () => this.#working.replicate().catch(this.#warnOfUnsaved)
+      if (isLarge) this.#inBackground(id, replicate)
+      else await replicate()
+      await this.#announce({
+        type: 'snapshot',
+        id,
+        isApplied: false,
+        ...(mayGoOn && difference && { contents: { ...difference, isLarge } })
       })
-    }
-    generation.signal.removeEventListener('abort', wake)
+    })
   }
 
-  /** Like {@link save}, but it does not tell the other trainers. @returns the id of the snapshot, if it has taken one */
-  async saveAlone(): Promise<string | undefined> {
-    return await this.#save({}).catch(error => this.#warn(`the script's latest files on ${this.#init.node.peer} are not saved`, error))
+  /** Saves what the script has written, and waits until another node has it. It does not tell the other trainers. */
+  async saveAlone(): Promise<void> {
+    await this.#saveAndReplicate().catch(this.#warnOfUnsaved)
   }
 
   async finish(): Promise<string[]> {
-    const { folder, node, log } = this.#init
+    const { folder, node } = this.#init
     const entries = await listFolder(this.outputDir, undefined, Number.POSITIVE_INFINITY)
     const names = entries.flatMap(({ path, type }) => (type === 'file' ? `output/${path}` : []))
     const listed = names.filter(name => OUTPUT_FILE.test(name)).slice(0, MAX_LISTED_FILES)
@@ -112,10 +120,7 @@ export class ScriptFiles implements ScriptFolders {
       await mkdir(dirname(join(folder, name)), { recursive: true })
       await linkOrCopy(join(this.outputDir, name.slice('output/'.length)), join(folder, name))
     }
-    const others = names.filter(name => !listed.includes(name))
-    if (this.#working === undefined && others.length > 0)
-      log('warn', [`${named(others)} will stay in ${this.outputDir} on ${node.peer}, because release 0.3.0 has submitted the job`])
-    await this.#save({ isSettled: true, omit: listed }).catch(cause => {
+    await this.#saveAndReplicate({ isSettled: true, omit: listed }).catch(cause => {
       throw new InvalidParametersError(`the script's files in ${this.cwd} on ${node.peer} cannot be saved: ${cause.message}`, { cause })
     })
     return listed
@@ -125,18 +130,69 @@ export class ScriptFiles implements ScriptFolders {
     await this.#init.node.notify({ type: 'files', names })
   }
 
-  async received(from: string, { id, isApplied }: SnapshotMessage): Promise<void> {
+  async received(from: string, message: SnapshotMessage): Promise<void> {
+    const { id, isApplied } = message
     if (!isApplied) {
-      await this.update(id)
+      await this.#messages(() => this.#accept(message))
       return this.#init.peers.send(from, { type: 'snapshot', id, isApplied: true })
     }
-    this.#confirmed.set(from, id)
+    if (id === this.#unconfirmed.id) this.#unconfirmed.trainers.delete(from)
     this.#wake()
   }
 
-  async #save(options: { isSettled?: boolean; omit?: string[] }): Promise<string | undefined> {
-    return await this.#working?.save({ generation: this.#init.generation()?.record.generation ?? 0, ...options })
+  get #isCopying(): boolean {
+    return this.#background.activeCount + this.#background.pendingCount > 0
   }
+
+  /** Resolves when the script can no longer read a version from before a snapshot. */
+  async #accept({ id, contents }: SnapshotMessage): Promise<void> {
+    const isNext = contents !== undefined && (contents.after <= this.#working.snapshot.id || contents.after === this.#expected)
+    if (!isNext || !(contents.isLarge || this.#isCopying)) return await this.#catchUp(id)
+    await this.#working.expect({ ...contents, id }).catch(this.#warnOfMissing)
+    // The files that do not arrive are named in any case.
+    this.#inBackground(id, () => this.#working.receive(id).catch(error => error instanceof NotFoundError || this.#warnOfMissing(error)))
+  }
+
+  /** A copy is skipped if a later snapshot has come before its turn. */
+  #inBackground(id: string, copy: () => Promise<unknown>): void {
+    this.#expected = id
+    void this.#background(() => id === this.#expected && copy())
+  }
+
+  async #catchUp(id?: string): Promise<void> {
+    await this.#working.update(id).catch(this.#warnOfMissing)
+    if (id === undefined && this.#expected > this.#working.snapshot.id) await this.#background(() => {})
+  }
+
+  /** Tells the other trainers of a snapshot, and waits for the answers of those in a synchronous job's generation. */
+  async #announce(message: SnapshotMessage): Promise<void> {
+    const { peers } = this.#init
+    const trainers = new Set(Object.keys(peers.transports()))
+    this.#unconfirmed = { id: message.id, trainers }
+    for (const trainer of trainers) peers.send(trainer, message)
+    const generation = this.#init.generation()
+    if (generation === undefined) return
+    const isMissing = ({ trainer }: { trainer: string }) => trainers.has(trainer) && peers.channel(trainer) !== undefined
+    const wake = () => this.#wake()
+    generation.signal.addEventListener('abort', wake)
+    while (!generation.signal.aborted && generation.whole.members.some(isMissing)) {
+      await new Promise<void>(resolve => {
+        this.#wake = resolve
+      })
+    }
+    generation.signal.removeEventListener('abort', wake)
+  }
+
+  #take(options: { isSettled?: boolean; omit?: string[] } = {}): Promise<Difference | undefined> {
+    return this.#working.take({ generation: this.#init.generation()?.record.generation ?? 0, ...options })
+  }
+
+  async #saveAndReplicate(options?: { isSettled: boolean; omit: string[] }): Promise<void> {
+    if ((await this.#take(options)) !== undefined || this.#isCopying) await this.#working.replicate()
+  }
+
+  readonly #warnOfMissing = (error: Error) => this.#warn(`the script's latest files are missing on ${this.#init.node.peer}`, error)
+  readonly #warnOfUnsaved = (error: Error) => this.#warn(`the script's latest files on ${this.#init.node.peer} are not saved`, error)
 
   #warn(what: string, error: NodeJS.ErrnoException): undefined {
     const problem = `${what} ${error.code ?? error.name}`

@@ -4,13 +4,13 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { BatchRange, DataBatch } from '../../../datasets/index.ts'
-import { type Log, openPrivateFolder, withLocalPaths } from '../../projects/index.ts'
+import { type Log, withLocalPaths } from '../../projects/index.ts'
 import { createArenas, type TrainerArenas } from '../engines/arenas.ts'
 import type { Engine, EngineContext, ScriptFolders } from '../engines/engine.ts'
 import { pytorchEngine } from '../engines/pytorch/definition.ts'
 import { codeFileName } from '../engines/pytorch/names.ts'
 import { OwnDataLoader, UNCHECKED_DATA } from '../engines/pytorch/own-data.ts'
-import { unpackSource } from '../engines/pytorch/source.ts'
+import { openProject } from '../engines/pytorch/source.ts'
 import { checkSpec } from '../job/records.ts'
 import type { JobSpec, ResolvedSpec } from '../job/spec.ts'
 import { strategyNamed } from '../strategies/index.ts'
@@ -134,14 +134,13 @@ export class OpenedScript {
   }
 
   async #openFolders(model: string): Promise<ScriptFolders> {
-    const { origin } = await unpackSource(join(model, codeFileName(this.#spec.model)))
-    const { cwd, mirror } = await openPrivateFolder(origin, this.#folder)
+    const project = await openProject(join(model, codeFileName(this.#spec.model)), { folder: this.#folder, isIsolated: true })
     const outputDir = join(this.#folder, 'output')
     await mkdir(outputDir)
-    const args = withLocalPaths(this.#spec.scriptArgs!, { origin, cwd })
+    const args = withLocalPaths(this.#spec.scriptArgs!, project)
     const nothing = async () => {}
     const files = { update: nothing, save: nothing, keep: nothing, finish: async () => [] }
-    return { cwd, mirror, outputDir, args, journal: join(this.#folder, 'journal'), ...files }
+    return { ...project, outputDir, args, ...files }
   }
 
   async #openProcess(script: EngineContext['script']): Promise<ScriptProcess> {

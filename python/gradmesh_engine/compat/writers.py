@@ -1,6 +1,7 @@
-"""Patches the functions that write files from C++ or Rust, for which Python has no audit events. It imports none of their libraries."""
+"""Patches the functions that open files from C++ or Rust, for which Python has no audit events. It imports none of their libraries."""
 
 import functools
+import os
 import sys
 from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec
@@ -17,13 +18,17 @@ NATIVE_WRITERS = [
     ("soundfile", "write", 0, "file"),
     ("pyarrow.parquet", "write_table", 1, "where"),
 ]
+NATIVE_READERS = [
+    ("safetensors", "safe_open", 0, "filename"),
+    ("torch.jit", "load", 0, "f"),
+]
 
 
 class _AfterImport:
     """A finder for `sys.meta_path` that calls functions with modules as soon as those have run."""
 
     def __init__(self) -> None:
-        self.patches: dict[str, Callable[[ModuleType], None]] = {}
+        self.patches: dict[str, list[Callable[[ModuleType], None]]] = {}
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if name not in self.patches:
@@ -37,7 +42,8 @@ class _AfterImport:
         def run_and_patch(module: ModuleType) -> None:
             run(module)
             if module.__name__ == name:
-                self.patches[name](module)
+                for patch in self.patches[name]:
+                    patch(module)
 
         spec.loader.exec_module = run_and_patch  # type: ignore[method-assign]
         return spec
@@ -50,30 +56,46 @@ def after_import(name: str, patch: Callable[[ModuleType], None]) -> None:
     """Calls `patch` with a module once the script has imported it, before other modules can copy its names."""
     if name in sys.modules:
         return patch(sys.modules[name])
-    _finder.patches[name] = patch
+    _finder.patches.setdefault(name, []).append(patch)
     if _finder not in sys.meta_path:
         sys.meta_path.insert(0, _finder)
 
 
-def report_native_writes(report: Callable[[Any], None]) -> None:
-    """Calls `report` with the path, or the open file, that one of these functions is about to write to."""
+def report_native_opens(report: Callable[[Any, int], None]) -> None:
+    """Calls `report` with the path, or the open file, that one of these functions is about to use, and with the flags of `os.open`."""
     # A function that has two names must stay one object, or it could not be pickled.
     wrappers: dict[Callable[..., Any], Callable[..., Any]] = {}
 
-    def patch(name: str, position: int, keyword: str, module: ModuleType) -> None:
+    def patch(name: str, position: int, keyword: str, flags: int, module: ModuleType) -> None:
         original = getattr(module, name, None)
         if original is None or original in wrappers.values():
             return
 
-        @functools.wraps(original)
-        def write(*args: Any, **kwargs: Any) -> Any:
-            report(args[position] if len(args) > position else kwargs.get(keyword))
+        @functools.wraps(original, updated=())
+        def reporting(*args: Any, **kwargs: Any) -> Any:
+            report(args[position] if len(args) > position else kwargs.get(keyword), flags)
             return original(*args, **kwargs)
 
-        setattr(module, name, wrappers.setdefault(original, write))
+        # `safe_open` is a class, which libraries name in annotations such as `safe_open | None`.
+        wrapper = _standing_for(original, reporting) if isinstance(original, type) else reporting
+        setattr(module, name, wrappers.setdefault(original, wrapper))
 
-    for module, name, position, keyword in NATIVE_WRITERS:
-        after_import(module, functools.partial(patch, name, position, keyword))
+    for functions, flags in [(NATIVE_WRITERS, os.O_WRONLY | os.O_TRUNC), (NATIVE_READERS, os.O_RDONLY)]:
+        for module, name, position, keyword in functions:
+            after_import(module, functools.partial(patch, name, position, keyword, flags))
+
+
+def _standing_for(original: type, create: Callable[..., Any]) -> type:
+    """Returns a class whose instances are those of `original`, which allows no subclass."""
+
+    class StandIn(type):
+        def __call__(cls, *args: Any, **kwargs: Any) -> Any:
+            return create(*args, **kwargs)
+
+        def __instancecheck__(cls, instance: object) -> bool:
+            return isinstance(instance, original)
+
+    return StandIn(original.__name__, (), {"__doc__": original.__doc__})
 
 
 def default_store(c10d: ModuleType) -> Any:

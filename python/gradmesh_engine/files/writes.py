@@ -1,38 +1,52 @@
-"""Notes the paths that a script writes to, so that its node can tell them from other files. actors/snapshots/written-files.ts reads them.
+"""Watches the files that a script opens, through Python's audit events.
 
-The journal is a file to which all processes of a job append. A record has a letter, a path and a null byte. The letter is `f` for a file,
-`d` for a folder with its files, `t` for a whole tree, and `o` for a path outside the project.
-
-This module imports nothing heavy, because `mesh run` loads it into every Python process.
+This package imports nothing heavy, because `mesh run` loads it into every Python process.
 """
+
+from __future__ import annotations
 
 import contextlib
 import os
+import re
 import sys
-import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+import threading
+from collections.abc import Sequence
 from typing import Any
 
-from ..compat.writers import report_native_writes
+from ..compat.writers import report_native_opens
+from .awaited import AwaitedFiles
+from .borrowed import Effect, take_over
+from .journal import Journal
+from .numbered import NumberedFolders
 
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR
-# The audit events that make a path, each with the journal's letter and the index of that path among the event's arguments.
-_CREATING_EVENTS = {"os.mkdir": ("d", 0), "os.rename": ("t", 1), "os.link": ("f", 1), "os.symlink": ("f", 1), "sqlite3.connect": ("f", 0)}
-_REMOVING_EVENTS = {"os.remove", "os.rmdir", "shutil.rmtree"}
+# For each audit event that changes a path: the indices of that path and of the descriptor from which it counts, and the effect.
+_CHANGING_EVENTS: dict[str, tuple[int, int | None, Effect]] = {
+    "os.rename": (1, 3, "name"),
+    "os.link": (1, 3, "name"),
+    "os.symlink": (1, 2, "name"),
+    "os.remove": (0, 1, "name"),
+    "os.rmdir": (0, 1, "name"),
+    "shutil.rmtree": (0, 1, "replaces"),
+    "os.truncate": (0, None, "changes"),
+    "sqlite3.connect": (0, None, "changes"),
+}
+_STATUS_EVENTS = {"os.utime", "os.chmod"}
 _STARTING_EVENTS = {"os.system", "subprocess.Popen"}
-_EVENTS = frozenset({"open", *_CREATING_EVENTS, *_REMOVING_EVENTS, *_STARTING_EVENTS})
-
-# Logs, and files that nothing has reported, are looked for this often. A slow search makes the pause longer.
-_MIN_PAUSE_SECONDS = 10
-_MAX_PAUSE_SECONDS = 300
-_PAUSE_PER_COST = 100
-# The time for copying large files does not count against an allowance.
-_MAX_COUNTED_SECONDS = 0.3
+_EVENTS = frozenset({"open", "os.mkdir", *_CHANGING_EVENTS, *_STATUS_EVENTS, *_STARTING_EVENTS})
+_CHECKPOINT = re.compile(r"\.(pt|pth|pth\.tar|ckpt|safetensors|bin|h5|keras|onnx|distcp|pkl|joblib|npz)$")
+# Libraries download models into these.
+_CACHE = re.compile(r"/(\.cache|hub|models--[^/]+)/")
 
 
 class Writes:
     """What this process has written since its files were last saved.
+
+    Args:
+        journal: The path of the job's journal.
+        folders: The folders whose files are saved. The first is the working directory.
+        arguments: The script's arguments. What it writes at a path among them is named if it is outside those folders.
+        unites_runs: Whether a new `runs/expN` stands for the one that another trainer has made, until `end_preamble` is called.
 
     Attributes:
         paths: The files and folders that it has created, replaced or removed. Those that it has only appended to are not among them.
@@ -40,15 +54,18 @@ class Writes:
         has_started_program: Whether it has started another program, which may write anything.
     """
 
-    def __init__(self, journal: str, folders: Sequence[str], arguments: Sequence[str]) -> None:
+    def __init__(self, journal: str, folders: Sequence[str], arguments: Sequence[str], unites_runs: bool = False) -> None:
         self.paths: set[str] = set()
         self.has_appended = self.has_started_program = False
-        self._journal = journal
-        self._folders = tuple(os.path.join(os.path.realpath(folder), "") for folder in folders)
-        self._temporary = os.path.join(os.path.realpath(os.environ.get("TMPDIR", "/tmp")), "")
+        self._journal = Journal(journal)
+        self._awaited = AwaitedFiles(self._journal.folder)
+        self._numbered = NumberedFolders(self._journal) if unites_runs else None
+        self._folders = tuple(_as_prefix(folder) for folder in folders)
+        self._originals = tuple(folder.removeprefix(self._journal.root) for folder in self._folders[:1])
+        self._temporary = _as_prefix(os.environ.get("TMPDIR", "/tmp"))
         values = (argument.rpartition("=")[2] for argument in arguments)
-        self._named = tuple(os.path.join(os.path.realpath(value), "") for value in values if value.startswith(("/", "../")))
-        self._noted: set[str] = set()
+        self._named = tuple(_as_prefix(value) for value in values if value.startswith(("/", "../")))
+        self._thread = threading.local()
 
     def install(self) -> None:
         """Starts to watch this process and its forks."""
@@ -58,99 +75,119 @@ class Writes:
                 self._audit(event, arguments)
 
         sys.addaudithook(on_event)
-        report_native_writes(lambda path: self._note("f", path, follows_link=True))
+        report_native_opens(lambda path, flags: self._audit("open", (path, None, flags)))
 
     def clear(self) -> None:
         self.paths = set()
         self.has_appended = self.has_started_program = False
 
-    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "open":
-            path, _, flags = arguments
-            if flags & _WRITE_FLAGS and path != self._journal:
-                self._note("f", path, follows_link=True, appends=bool(flags & os.O_APPEND))
-        elif event in _CREATING_EVENTS:
-            letter, index = _CREATING_EVENTS[event]
-            self._note(letter, arguments[index])
-        elif event in _STARTING_EVENTS:
-            self.has_started_program = True
-        elif arguments[1] in (None, -1):
-            # A path that counts from a folder's descriptor comes from `shutil.rmtree`, which has an event of its own.
-            self._note("", arguments[0])
+    def end_preamble(self) -> None:
+        """Says that the script has begun to train, so that the folders which it makes from now on are its own."""
+        if self._numbered is not None:
+            self._numbered.settle()
+        self._numbered = None
 
-    def _note(self, letter: str, target: Any, follows_link: bool = False, appends: bool = False) -> None:
-        # An error here would fail the script's own call, which gives the better message if the path is at fault.
-        with contextlib.suppress(OSError, TypeError, ValueError):
-            given = os.fsdecode(target)
-            parent, name = os.path.split(os.path.abspath(given))
-            path = os.path.realpath(given) if follows_link else os.path.join(os.path.realpath(parent), name)
-            if "__pycache__" in path:
-                return
-            if not self._is_in_project(path):
-                named = [folder[:-1] for folder in self._named if os.path.join(path, "").startswith(folder)]
-                if (named or not os.path.isabs(given)) and letter == "f" and not path.startswith("/dev/"):
-                    self._append("o" + (named[0] if named else path))
-                return
-            if (appends or letter == "d") and os.path.exists(path):
-                self.has_appended |= appends
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        # What this class writes is not the script's.
+        if getattr(self._thread, "is_auditing", False):
+            return
+        self._thread.is_auditing = True
+        try:
+            if self._numbered is not None:
+                self._numbered.settle()
+            self._dispatch(event, arguments)
+        finally:
+            self._thread.is_auditing = False
+
+    def _dispatch(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event in _STARTING_EVENTS:
+            self.has_started_program = True
+            return self._awaited.wait_for_all()
+        index, descriptor, effect = _CHANGING_EVENTS.get(event, (0, None, "changes"))
+        path = _path_of(arguments[index])
+        # A path that counts from a folder's descriptor comes from `shutil.rmtree`, which has an event of its own.
+        has_descriptor = descriptor is not None and descriptor < len(arguments) and arguments[descriptor] not in (None, -1)
+        if path is None or has_descriptor:
+            return
+        if event == "open":
+            self._before_open(path, flags=arguments[2])
+        elif event == "os.mkdir":
+            self._before_mkdir(path)
+        elif event in _STATUS_EVENTS:
+            self._take_over(path, effect)
+        else:
+            if event == "os.rename":
+                self._before_write(os.fsdecode(arguments[0]), "changes")
+            self._before_write(path, effect)
+
+    def _before_open(self, path: str, flags: int) -> None:
+        if not flags & _WRITE_FLAGS:
+            self._awaited.wait_for(path)
+        elif flags & os.O_EXCL:
+            self._before_write(path, "name")
+        elif flags & os.O_TRUNC:
+            self._before_write(path, "replaces")
+        else:
+            self._before_write(path, "changes", appends=bool(flags & os.O_APPEND))
+
+    def _before_mkdir(self, given: str) -> None:
+        is_new = not os.path.isdir(given)
+        path = self._take_over(given, "name") if is_new else os.path.realpath(given)
+        if not self._is_saved(path):
+            return
+        if is_new:
+            self.paths.add(path)
+        if self._numbered is not None:
+            self._numbered.before_mkdir(os.path.abspath(given))
+
+    def _before_write(self, given: str, effect: Effect, appends: bool = False) -> None:
+        path = self._take_over(given, effect, waits=not appends or os.path.islink(given))
+        # A full disk fails the script's own call too, with a better message.
+        with contextlib.suppress(OSError):
+            if not self._is_saved(path):
+                self._note_outside(given, path)
+            elif appends and os.path.exists(path):
+                self.has_appended = True
+                self._journal.add("appended", path, os.path.getsize(path))
             else:
                 self.paths.add(path)
-            if letter:
-                self._append(letter + path)
+                self._journal.add("appended" if appends else "rewritten", path)
 
-    def _is_in_project(self, path: str) -> bool:
-        """The job's temporary folder does not count, even if it is inside the project."""
-        holders = [folder for folder in self._folders if path.startswith(folder)]
-        return any(folder.startswith(self._temporary) or not path.startswith(self._temporary) for folder in holders)
+    def _take_over(self, given: str, effect: Effect, waits: bool = True) -> str:
+        """Returns the real path. An error fails the script's call, which would otherwise change one of the user's files."""
+        if effect == "changes" and waits:
+            self._awaited.wait_for(given)
+        path = given if os.path.isabs(given) else os.path.join(os.getcwd(), given)
+        path = path.rstrip(os.sep) or os.sep
+        take_over(path, effect, self._journal)
+        if effect != "name":
+            return os.path.realpath(path)
+        parent, name = os.path.split(path)
+        return os.path.join(os.path.realpath(parent), name)
 
-    def _append(self, record: str) -> None:
-        if record in self._noted:
+    def _note_outside(self, given: str, path: str) -> None:
+        named = [folder[:-1] for folder in self._named if os.path.join(path, "").startswith(folder)]
+        is_checkpoint = _CHECKPOINT.search(path) is not None and _CACHE.search(path) is None
+        is_near_project = path.startswith((self._journal.root, *self._originals)) and _CACHE.search(path) is None
+        is_temporary = path.startswith(self._temporary)
+        if path.startswith("/dev/") and not is_checkpoint:
             return
-        with open(self._journal, "ab", buffering=0) as journal:
-            journal.write(os.fsencode(record) + b"\0")
-        self._noted.add(record)
+        if named:
+            self._journal.add("outside", named[0])
+        elif not is_temporary and (is_checkpoint or is_near_project or not os.path.isabs(given)):
+            self._journal.add("outside", path)
+
+    def _is_saved(self, path: str) -> bool:
+        return path.startswith(self._folders)
 
 
-@dataclass
-class _Allowance:
-    """How long a script may wait for the snapshots of one kind of change: some seconds, and then a share of its running time."""
-
-    seconds: float
-    share: float
-    is_wanted: bool = False
-
-    def is_due(self, running_seconds: float) -> bool:
-        return self.is_wanted and self.seconds + self.share * running_seconds >= 0
+def _as_prefix(folder: str) -> str:
+    return os.path.join(os.path.realpath(folder), "")
 
 
-class Pace:
-    """Decides after which steps a script waits for a snapshot of its files.
-
-    A change is saved at once while that costs little. A file that is replaced after every step waits for the next regular snapshot.
-    """
-
-    def __init__(self, writes: Writes, clock: Callable[[], float] = time.monotonic) -> None:
-        self._writes, self._clock = writes, clock
-        self._started = clock()
-        self._regular_at = self._started + _MIN_PAUSE_SECONDS
-        # A busy log must not use up the time that checkpoints need.
-        self._for_files, self._for_logs = _Allowance(10, 0.02), _Allowance(2, 0.01)
-        self._previous: set[str] = set()
-
-    def after_step(self, save: Callable[[], object]) -> None:
-        """Calls `save` if a snapshot is due."""
-        self._for_files.is_wanted |= not self._writes.paths <= self._previous
-        self._for_logs.is_wanted |= self._writes.has_appended
-        self._previous = self._writes.paths
-        self._writes.clear()
-        now = self._clock()
-        due = [allowance for allowance in (self._for_files, self._for_logs) if allowance.is_due(now - self._started)]
-        if not due and now < self._regular_at:
-            return
-        self._for_files.is_wanted = self._for_logs.is_wanted = False
-        save()
-        cost = self._clock() - now
-        if due:
-            due[0].seconds -= min(cost, _MAX_COUNTED_SECONDS)
-        else:
-            self._regular_at = now + cost + min(max(_MIN_PAUSE_SECONDS, _PAUSE_PER_COST * cost), _MAX_PAUSE_SECONDS)
+def _path_of(target: object) -> str | None:
+    """Returns None for a descriptor or an open file, and for Python's bytecode."""
+    if not isinstance(target, (str, bytes, os.PathLike)):
+        return None
+    path = os.fsdecode(target)
+    return None if "__pycache__" in path or path in ("", ":memory:") else path

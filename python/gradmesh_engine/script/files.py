@@ -2,10 +2,9 @@
 
 import os
 
-from ..files.writes import Pace, Writes
+from ..files.pace import Pace
+from ..files.writes import Writes
 from ..node.channel import Channel
-from ..verify import FOLDER_VARIABLE
-from ..verify.mirror import MirroredWrites
 from .settings import Settings
 
 
@@ -21,16 +20,17 @@ class ScriptFiles:
         # Of a split model, only the first part's files count.
         self._is_first_part = part == 0
         if settings.journal is not None:
-            watched = settings.journal, [os.getcwd(), settings.source, self.output_dir], settings.script_args
-            mirror = settings.mirror or os.environ.get(FOLDER_VARIABLE)
-            writes = Writes(*watched) if mirror is None else MirroredWrites(mirror, *watched)
-            writes.install()
-            self._pace = Pace(writes)
+            self._writes = Writes(settings.journal, [settings.source, self.output_dir], settings.script_args, unites_runs=True)
+            self._writes.install()
+            self._pace = Pace(self._writes)
 
     def after_step(self, is_main: bool) -> None:
-        """Returns when the other trainers have what the main one has written. The trainer must be waiting for a reply."""
+        """Saves what the main trainer has written, if that is due. The trainer must be waiting for a reply."""
         was_main, self._was_main = self._was_main, is_main
-        if self._pace is None or not self._is_first_part:
+        if self._pace is None:
+            return
+        self._writes.end_preamble()
+        if not self._is_first_part:
             return
         if is_main:
             self._pace.after_step(self._save)

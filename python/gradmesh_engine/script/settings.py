@@ -17,11 +17,9 @@ class Settings:
     source: str = ""
     file: str = ""
     script_args: list[str] = field(default_factory=list)
-    # The trainer's `job.output_dir`, and the file in which the script notes what it writes if the job takes snapshots.
+    # The trainer's `job.output_dir`, and the file in which the script notes what it writes.
     output_dir: str | None = None
     journal: str | None = None
-    # If the script works in a stand-in for its project: the folder that has it.
-    mirror: str | None = None
     # With `check`, the submitting node only looks where a pipeline can be cut.
     mode: Literal["train", "check"] = "train"
     threads: int = 1
@@ -58,7 +56,7 @@ class Settings:
     @property
     def scratch(self) -> str:
         """A folder for temporary files."""
-        return os.path.dirname(self.source)
+        return os.path.dirname(self.journal or self.source)
 
     @functools.cached_property
     def found(self) -> Message:

@@ -2,9 +2,7 @@
 import {
   appendFileSync,
   closeSync,
-  createReadStream,
   existsSync,
-  globSync,
   mkdirSync,
   openSync,
   readdirSync,
@@ -17,69 +15,12 @@ import {
   writeFileSync,
   writeSync
 } from 'node:fs'
-import { dirname, join } from 'node:path'
-import t, { type Test } from 'tap'
+import { join } from 'node:path'
+import t from 'tap'
 import { isOld } from '../../../actors/jobs/files/old-versions.ts'
 import { snapshotChain } from '../../../actors/jobs/records.ts'
-import { archiveOfFolder, listProject, unpackProject, withLocalPaths } from '../../../actors/projects/index.ts'
-import { fetchSnapshot, WorkingFolder } from '../../../actors/snapshots/index.ts'
-import { writeAtomically } from '../../../disk/index.ts'
-import { until } from '../../processes/cluster.ts'
-
-function write(folder: string, path: string, content: string | Uint8Array): void {
-  mkdirSync(dirname(join(folder, path)), { recursive: true })
-  writeFileSync(join(folder, path), content)
-}
-
-function textsIn(folder: string): Record<string, string> {
-  const names = globSync('**', { cwd: folder }).filter(name => statSync(join(folder, name)).isFile())
-  return Object.fromEntries(names.map(name => [name, readFileSync(join(folder, name), 'utf8')]))
-}
-
-/** Submits a project. The job's nodes keep their snapshots in folders of their own, and read those of the others in place. */
-async function submit(t: Test, files: Parameters<Test['testdir']>[0] = {}) {
-  const root = t.testdir({ project: { 'train.py': 'code', ...(files as object) } })
-  const [project, archive] = [join(root, 'project'), join(root, 'project.safetensors')]
-  await writeAtomically(archive, archiveOfFolder(project, await listProject(project)))
-  // The times of files come from a coarser clock than `Date.now()`.
-  const tick = () => {
-    writeFileSync(join(root, 'clock'), '')
-    return statSync(join(root, 'clock')).ctimeMs
-  }
-  const before = tick()
-  const since = await until('the next tick', () => tick() > before && tick())
-  const offered = new Map<string, string>()
-  const lines: string[] = []
-  const node = async (name: string, { hasOriginal = false, maxBytes = undefined as number | undefined } = {}) => {
-    const folder = join(root, name)
-    mkdirSync(folder, { recursive: true })
-    const copy = await unpackProject(archive, join(folder, 'copy'), hasOriginal ? project : join(root, 'nowhere'))
-    const store = {
-      offer: async (file: string) => void offered.set(file, join(folder, file)),
-      locateSnapshot: async () => snapshotChain(offered.keys()).map(file => offered.get(file)!)
-    }
-    const log = (_: string, added: string[]) => void lines.push(...added)
-    const working = await WorkingFolder.open({
-      ...copy,
-      folder,
-      project: archive,
-      since: since as number,
-      node: name,
-      store,
-      log,
-      maxBytes
-    })
-    const note = (record: string) => appendFileSync(working.journal, `${record[0]}${join(copy.cwd, record.slice(1))}\0`)
-    return { ...copy, working, note }
-  }
-  const service = {
-    files: async () => [...offered.keys()].map(name => ({ name, cid: '', bytes: 0 })),
-    file: (_: string, name: string) => createReadStream(offered.get(name)!)
-  }
-  const fetch = () =>
-    fetchSnapshot(service, 'job', join(root, 'run'), { destination: { project, since: since as number }, warn: line => lines.push(line) })
-  return { root, project, node, fetch, lines, chain: () => snapshotChain(offered.keys()).map(file => offered.get(file)!) }
-}
+import { privateFolderAt, withLocalPaths } from '../../../actors/projects/index.ts'
+import { submit, textsIn, write } from './job.ts'
 
 t.test('files of any name and number reach another node and the project, and so do deletions', async t => {
   const { project, node, fetch } = await submit(t, { 'old.txt': 'old' })
@@ -101,26 +42,38 @@ t.test('files of any name and number reach another node and the project, and so 
   }
 })
 
-t.test("in the original folder, only the script's own files count, and the user's changes stay", async t => {
-  const { project, node, fetch, lines } = await submit(t, { 'config.yaml': 'first', 'result.txt': 'old', out: { 'earlier.pt': 'old' } })
-  const [home, away] = [await node('home', { hasOriginal: true }), await node('away')]
-  for (const name of ['config.yaml', 'other-job.pt', 'out/native.pt', 'model.pt']) write(project, name, 'new')
-  write(home.source, 'beside.txt', 'new')
-  for (const record of ['dout', 'fmodel.pt']) home.note(record)
-  await away.working.update(await home.working.save())
-  const unchanged = { 'train.py': 'code', 'config.yaml': 'first', 'result.txt': 'old', 'out/earlier.pt': 'old' }
-  t.same(textsIn(away.cwd), { ...unchanged, 'out/native.pt': 'new', 'model.pt': 'new', 'beside.txt': 'new' })
+t.test('a large file is awaited, and the earlier version returns if it is lost on its way', async t => {
+  const { node, offered, lines, tick } = await submit(t, { 'given.pt': 'given\0' })
+  const [a, b] = [await node('a'), await node('b')]
+  write(a.cwd, 'last.pt', 'first\0')
+  const first = (await a.working.take())!
+  await b.working.expect(first)
+  t.equal(readFileSync(join(b.cwd, 'last.pt'), 'utf8'), '', 'the name exists')
+  t.same(await b.working.changes(), { changed: [], removed: [] })
+  const resolved = realpathSync(join(b.cwd, 'last.pt'))
+  await b.working.receive(first.id)
+  t.equal(readFileSync(resolved, 'utf8'), 'first\0')
 
-  for (const name of ['config.yaml', 'result.txt', 'model.pt']) write(away.cwd, name, 'from away')
-  await home.working.update(await away.working.save())
-  t.match(textsIn(project), { 'config.yaml': 'new', 'result.txt': 'from away', 'model.pt': 'from away' })
-  t.equal(readFileSync(join(home.source, 'model.pt'), 'utf8'), 'from away', 'a path from __file__ works too')
+  await tick()
+  for (const name of ['last.pt', 'given.pt', 'new.pt']) write(a.cwd, name, 'second\0')
+  await b.working.expect((await a.working.take())!)
+  offered.delete([...offered.keys()].at(-1)!)
+  const restarted = await node('b')
+  await restarted.working.update()
+  await t.rejects(restarted.working.receive(), /no node has it/)
+  t.same(textsIn(b.cwd), { 'train.py': 'code', 'last.pt': 'first\0', 'given.pt': 'given\0' })
+  for (const name of ['last.pt', 'given.pt', 'new.pt']) t.match(lines, [new RegExp(`last save of .*${name}.* was lost on its way to b`)])
+})
 
-  write(away.cwd, 'model.pt', 'the last version')
-  await away.working.save()
-  await fetch()
-  t.match(textsIn(project), { 'config.yaml': 'new', 'model.pt': 'the last version', 'beside.txt': 'new' })
-  t.match(lines, [/^config.yaml did not go into .* has changed meanwhile/])
+t.test("a trainer on the main trainer's node does not bring back what the script has removed meanwhile", async t => {
+  const { node, lines } = await submit(t)
+  const [main, other] = [await node('a'), await node('a')]
+  write(main.cwd, 'epoch-1.pt', 'first\0')
+  const saved = (await main.working.take())!
+  await other.working.expect(saved)
+  rmSync(join(main.cwd, 'epoch-1.pt'))
+  await other.working.receive(saved.id)
+  t.same([textsIn(main.cwd), lines], [{ 'train.py': 'code' }, []])
 })
 
 t.test('nothing is written through a link that leads out of the project', async t => {
@@ -133,7 +86,7 @@ t.test('nothing is written through a link that leads out of the project', async 
   t.same(await fetch(), { written: ['out/deep/model.pt'], delivered: [] })
   t.same(readdirSync(join(root, 'elsewhere')), [])
   t.match(lines, [/out\/deep\/model.pt did not go into .* leads out of/])
-  t.equal(readFileSync(join(root, 'run/project-files/out/deep/model.pt'), 'utf8'), 'weights')
+  t.equal(readFileSync(join(root, 'run-of-job/project-files/out/deep/model.pt'), 'utf8'), 'weights')
 })
 
 t.test('what is left out is named once', async t => {
@@ -218,7 +171,8 @@ t.test('a node offers the chain of its newest complete snapshot, and any that is
 
 t.test("an argument in the user's project names the node's copy", async t => {
   const args = ['/srv/project/out', '--dir=/srv/project', '/srv/project-2/out', 'a=b', 'out']
-  const local = ['/copy/out', '--dir=/copy', ...args.slice(2)]
-  t.same(withLocalPaths(args, { origin: '/srv/project', cwd: '/copy' }), local)
-  t.same(withLocalPaths(args, { origin: '/uploads/1/srv/project', cwd: '/copy' }, '/uploads/1'), local)
+  const local = ['/job/root/srv/project/out', '--dir=/job/root/srv/project', ...args.slice(2)]
+  const folder = privateFolderAt('/job', '/srv/project')
+  t.same(withLocalPaths(args, folder), local)
+  t.same(withLocalPaths(['--data=/srv/shared/a'], { ...folder, shared: ['/srv/shared'] }), ['--data=/job/root/srv/shared/a'])
 })

@@ -63,7 +63,7 @@ t.test('a project leaves out ignored files, secrets and environments', async t =
   t.same(filesOf(await listProject(join(root, 'app'))), expected)
   t.same(filesOf(await listProject(join(root, 'app/data'))), ['x'], 'a project may be in an ignored folder')
   truncateSync(join(root, 'app/lib/data/load.py'), MAX_PROJECT_BYTES + 1)
-  await t.rejects(listProject(join(root, 'app')), /of which lib has 100.*\.meshignore/)
+  await t.rejects(listProject(join(root, 'app')), /of which lib has 100.*--share.*\.gitignore/)
 })
 
 t.test("a snapshot has what the nodes' folders would hold if they were one", async t => {

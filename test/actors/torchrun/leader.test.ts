@@ -11,6 +11,7 @@ async function lead(folder: string, fault: (method: string) => void) {
     prepare: { port: 1, hosts: ['127.0.0.1'], snapshots: [] },
     probe: { '127.0.0.1': '127.0.0.1' },
     restore: [],
+    updateFiles: { id: '', hasFiles: false },
     poll: { exit: { code: 0, signal: null, time: 1, lastError: '' }, folder: { entries, open: [] } },
     read: Uint8Array.of(7)
   }

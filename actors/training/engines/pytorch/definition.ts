@@ -91,7 +91,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
       ...(part && { buckets: 1 }),
       ...(isKeras && { compiled: spec.compiled ?? [], ownRules: strategyNamed(spec.strategy).ownRules }),
       ...(spec.scriptArgs && scriptSettings(spec, script)),
-      ...(folders && { scriptArgs: folders.args, outputDir: folders.outputDir, journal: folders.journal, mirror: folders.mirror }),
+      ...(folders && { scriptArgs: folders.args, outputDir: folders.outputDir }),
       // Some operators have no 16-bit kernel for the CPU of the node that checks the job.
       precision: mode === 'check' ? undefined : spec.precision,
       weights: weights === undefined ? undefined : { path: join(folder, WEIGHTS_FILE), label: basename(weights), strict: false },

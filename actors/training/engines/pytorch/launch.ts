@@ -1,7 +1,6 @@
 /** Starts a Python process and has it load a model, for training or for inference. */
 import { basename, dirname } from 'node:path'
 import { AbortedError } from '../../../../common/index.ts'
-import { warnOfStaleFiles } from '../../../projects/index.ts'
 import { NO_GPUS } from './names.ts'
 import { type PythonInit, PythonProcess } from './process.ts'
 import { type UnpackedSource, unpackSource } from './source.ts'
@@ -33,10 +32,8 @@ export function deviceOf(provider: string, exchange?: string): string | undefine
 export async function launch<Description>(init: LaunchInit, settings: { mode: string; [field: string]: unknown }) {
   const { code, scratch, provider, threads, deterministic, signal, isKeras, isPacked = true } = init
   const folder = dirname(code)
-  const inPlace: UnpackedSource = { source: folder, file: basename(code), builder: '', cwd: folder, origin: folder }
-  const { cwd: usual, project, origin: _, ...source } = isKeras || !isPacked ? inPlace : await unpackSource(code, scratch)
-  const cwd = init.folders?.cwd ?? usual
-  if (project !== undefined && init.log !== undefined) await warnOfStaleFiles({ source: source.source, cwd }, init.log)
+  const inPlace: UnpackedSource = { source: folder, file: basename(code), builder: '', cwd: folder }
+  const { cwd, ...source } = isKeras || !isPacked ? inPlace : await unpackSource(code, scratch, init.folders)
   // A check has no lease, unless its submission has put a GPU into the environment.
   const env = settings.mode === 'check' ? { ...NO_GPUS, ...init.env } : init.env
   const python = new PythonProcess({ ...init, env, cwd })

@@ -75,7 +75,7 @@ interface StepSide {
     /** These four answer with JSON. */
     resize(call: { floats: number; moving: number }): Uint8Array
     agree(call: { name: string; value: unknown }): Uint8Array
-    saveFiles(call: object): Uint8Array
+    saveFiles(call: { waits?: boolean }): Uint8Array
     sumGradients(call: object): Uint8Array
   }
   notices: {
@@ -148,7 +148,7 @@ export class PythonProcess {
             if (name === MAIN_FINDING) this.#setMain(finding?.isFirst === true)
             return finding
           }),
-        saveFiles: () => this.#answer(() => folders?.save()),
+        saveFiles: call => this.#answer(() => folders?.save(call)),
         sumGradients: () => this.#answer(() => this.#step.sumGradients?.())
       },
       notices: {

@@ -12,11 +12,13 @@ import { createFolderAtomically } from '../../../../disk/index.ts'
 import {
   archiveOfFolder,
   checkScriptTravels,
-  describeProject,
   unreadable as forbidden,
-  listProject,
+  openPrivateFolder,
   PROJECT_FILE,
-  unpackProject
+  type PrivateFolder,
+  type PrivateFolderInit,
+  surveyProject,
+  WORK_FOLDER
 } from '../../../projects/index.ts'
 import { codeFileName, parseModuleName } from './names.ts'
 
@@ -46,12 +48,10 @@ export interface UnpackedSource {
   source: string
   file: string
   builder: string
-  /** The working directory, which is the file's original folder if this machine has it. */
+  /** The working directory. For a model's file, it is the original folder if this machine has it. */
   cwd: string
-  /** That original folder. */
-  origin: string
-  /** It is set if the folder is a whole project. */
-  project?: true
+  /** For a script: the file in which it notes what it writes. */
+  journal?: string
 }
 
 /**
@@ -123,9 +123,9 @@ export async function packScript(script: string, project = dirname(resolve(scrip
   ]
   if (parseModuleName(script) === undefined) return files(await packSource(script), await read(join(dirname(script), PROJECT_FILE)))
   const file = relative(project, script)
-  const entries = await listProject(project)
+  const { entries, summary } = await surveyProject(project)
   await checkScriptTravels(project, file, entries)
-  const code = { version: SOURCE_VERSION, file, builder: '', origin: project, project: describeProject(project, entries), files: [] }
+  const code = { version: SOURCE_VERSION, file, builder: '', origin: project, project: summary, files: [] }
   return files(Buffer.from(JSON.stringify(code)), await buffer(archiveOfFolder(project, entries)).catch(forbidden))
 }
 
@@ -153,14 +153,25 @@ function importedNames(code: string, withRelative: boolean): string[] {
 /**
  * Writes packed code into the folder `.source` next to it. Several processes may do this at the same time.
  *
- * @param upload - the folder of the job's upload
+ * @param opened - the private folder of a script's job; a script that is only checked gets one of its own
  * @throws MalformedError if the file does not hold packed code
  */
-export async function unpackSource(path: string, parent = dirname(path), upload?: string): Promise<UnpackedSource> {
+export async function unpackSource(
+  path: string,
+  parent = dirname(path),
+  opened?: Pick<PrivateFolder, 'cwd' | 'journal'>
+): Promise<UnpackedSource> {
   const { file, builder, origin, project, files } = parseSource(path, String(await read(path)))
   const source = join(parent, '.source')
   if (project !== undefined) {
-    return { ...(await unpackProject(join(dirname(path), PROJECT_FILE), source, origin, upload)), file, builder, origin, project: true }
+    const { cwd, journal } =
+      opened ??
+      (await openProject(path, {
+        folder: basename(parent) === 'model' ? dirname(parent) : parent,
+        name: `${WORK_FOLDER}-check`,
+        isIsolated: true
+      }))
+    return { source: cwd, file, builder, cwd, journal }
   }
   if (!existsSync(source)) {
     await createFolderAtomically(source, async scratch => {
@@ -170,7 +181,13 @@ export async function unpackSource(path: string, parent = dirname(path), upload?
       }
     })
   }
-  return { source, file, builder, origin, cwd: existsSync(origin) ? origin : source }
+  return { source, file, builder, cwd: existsSync(origin) ? origin : source }
+}
+
+/** Makes the private folder of a script. @param path - its packed code */
+export async function openProject(path: string, init: Omit<PrivateFolderInit, 'archive' | 'origin'>): Promise<PrivateFolder> {
+  const { origin } = parseSource(path, String(await read(path)))
+  return await openPrivateFolder({ ...init, archive: join(dirname(path), PROJECT_FILE), origin })
 }
 
 function parseSource(path: string, text: string): z.infer<typeof sourceSchema> {

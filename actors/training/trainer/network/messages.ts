@@ -1,3 +1,5 @@
+import { deflateRawSync, inflateRawSync } from 'node:zlib'
+import { z } from 'zod'
 import { MalformedError } from '../../../../common/index.ts'
 import { TAIL } from '../../engines/arenas.ts'
 
@@ -13,8 +15,23 @@ export type VoteMessage = { type: 'vote'; generation: number; values: Float32Arr
 /** Says that a part of a split model has stopped for good at `step`, and asks the other parts of its replica to do the same. */
 export type HaltMessage = { type: 'halt'; generation: number; step: number }
 
-/** Announces a snapshot of a script's files, or confirms that the sender has applied it. */
-export type SnapshotMessage = { type: 'snapshot'; id: string; isApplied: boolean }
+const entrySchema = z.object({
+  path: z.string(),
+  type: z.enum(['file', 'folder', 'link']),
+  bytes: z.int().nonnegative(),
+  modified: z.number(),
+  target: z.string().optional()
+})
+const contentsSchema = z.object({ after: z.string(), changed: z.array(entrySchema), removed: z.array(z.string()), isLarge: z.boolean() })
+/** Longer contents do not fit into a message, and are left out. */
+const MAX_CONTENTS_BYTES = { packed: 60_000, unpacked: 2 ** 22 }
+const SNAPSHOT_HEADER_BYTES = 21
+
+/**
+ * Announces a snapshot of a script's files, or confirms that the sender has applied it. A trainer that is told its `contents` may confirm
+ * it before it has arrived.
+ */
+export type SnapshotMessage = { type: 'snapshot'; id: string; isApplied: boolean; contents?: z.infer<typeof contentsSchema> }
 
 const REPLICA_TOPICS = ['data', 'term', 'prepared'] as const
 
@@ -77,7 +94,7 @@ function bodyOf(message: TrainerMessage): Uint8Array {
   if (message.type === 'vote') return float64s(...message.values)
   if (message.type === 'replica') return float64s(REPLICA_TOPICS.indexOf(message.topic), message.value)
   if (message.type === 'drift') return Buffer.concat([float64s(message.step), Buffer.from(message.hash)])
-  if (message.type === 'snapshot') return Buffer.from(`${Number(message.isApplied)}${message.id}`)
+  if (message.type === 'snapshot') return encodeSnapshot(message)
   return 'body' in message ? message.body : new Uint8Array(0)
 }
 
@@ -110,11 +127,8 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
       return { type, generation: number, step: decodeStep(type, body) }
     case 'finish':
       return { type }
-    case 'snapshot': {
-      const [, isApplied, id] = /^([01])([0-9a-f]{20})$/.exec(Buffer.from(body).toString()) ?? []
-      if (id === undefined) throw new MalformedError(`malformed snapshot message of ${body.length} bytes`)
-      return { type, id, isApplied: isApplied === '1' }
-    }
+    case 'snapshot':
+      return decodeSnapshot(Buffer.from(body))
     case 'final':
       return { type, round: number }
     case 'weight': {
@@ -145,6 +159,28 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
         ? { type, ...header, hash: Buffer.from(rest).toString() }
         : { type, ...header, values: new Float64Array(rest.buffer) }
     }
+  }
+}
+
+function encodeSnapshot({ id, isApplied, contents }: SnapshotMessage): Uint8Array {
+  const header = Buffer.from(`${Number(isApplied)}${id}`)
+  if (contents === undefined) return header
+  const text = Buffer.from(JSON.stringify(contents))
+  const packed = deflateRawSync(text)
+  return text.length > MAX_CONTENTS_BYTES.unpacked || packed.length > MAX_CONTENTS_BYTES.packed ? header : Buffer.concat([header, packed])
+}
+
+function decodeSnapshot(body: Buffer): SnapshotMessage {
+  const malformed = `malformed snapshot message of ${body.length} bytes`
+  const [, isApplied, id] = /^([01])([0-9a-f]{20})$/.exec(body.toString('latin1', 0, SNAPSHOT_HEADER_BYTES)) ?? []
+  if (id === undefined) throw new MalformedError(malformed)
+  const message = { type: 'snapshot', id, isApplied: isApplied === '1' } as const
+  if (body.length === SNAPSHOT_HEADER_BYTES) return message
+  try {
+    const text = inflateRawSync(body.subarray(SNAPSHOT_HEADER_BYTES), { maxOutputLength: MAX_CONTENTS_BYTES.unpacked })
+    return { ...message, contents: contentsSchema.parse(JSON.parse(String(text))) }
+  } catch (cause) {
+    throw new MalformedError(malformed, { cause })
   }
 }
 

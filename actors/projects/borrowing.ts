@@ -1,0 +1,137 @@
+/**
+ * Makes files that have not travelled readable in a job's private folder, through links. Before a script writes through such a link,
+ * python/gradmesh_engine/files/borrowed.py replaces it.
+ */
+import { constants, type Dirent, lstatSync, mkdirSync, readlinkSync, renameSync, statSync, symlinkSync, unlinkSync } from 'node:fs'
+import { copyFile, opendir, rm, utimes } from 'node:fs/promises'
+import { basename, dirname, join } from 'node:path'
+import { setImmediate as nextTurn } from 'node:timers/promises'
+import type { Journal } from './journal.ts'
+import { ENTRIES_PER_TURN } from './listing.ts'
+import { isOpaqueFolder, isPrivateName } from './never-sent.ts'
+
+/** The target of a link begins with this if the job must not write through it. It does not change where the link leads. */
+const MARK = '/.'
+/** A folder at the top of the project is one link if it has more entries. */
+const MAX_TOP_ENTRIES = 2000
+/** `os.walk` and `Path.rglob` skip a link to a subfolder, so subfolders are real up to this size, and only their files are links. */
+const MAX_NESTED_ENTRIES = 100_000
+/** Small files are copied, because native code and other programs can write through a link unseen. */
+const MAX_COPIED = { files: 2000, bytes: 64e6, bytesOfOne: 16e6 }
+const MAX_WATCHED_LINKS = 2000
+
+/** Whether this is the target of a link to something that belongs to the user. */
+export function isBorrowed(target: string | undefined): boolean {
+  return target?.startsWith(`${MARK}/`) === true
+}
+
+export function borrow(original: string, path: string): void {
+  symlinkSync(MARK + original, path)
+}
+
+/** Lists up to `limit` entries. A folder that this user cannot list has nothing that a script could find either. */
+export async function childrenOf(folder: string, limit = Number.POSITIVE_INFINITY): Promise<Dirent[]> {
+  const children: Dirent[] = []
+  for await (const child of await opendir(folder, { bufferSize: 1024 }).catch(() => [])) if (children.push(child) >= limit) break
+  return children
+}
+
+/** An original, and its place in the private folder. */
+export interface Loan {
+  original: string
+  path: string
+  /** Whether it is in a subfolder of the project. */
+  isNested: boolean
+}
+
+/** Puts originals into a private folder as copies, links or folders of those. The shallowest files are the first to be copied. */
+export async function lend(loans: readonly Loan[], note: Journal['add'], { copies }: { copies: boolean }): Promise<void> {
+  const left = { files: copies ? MAX_COPIED.files : 0, bytes: MAX_COPIED.bytes, watched: copies ? MAX_WATCHED_LINKS : 0 }
+  const queue: (Loan & { isCounted?: boolean })[] = [...loans]
+  for (const [i, { original, path, isNested, isCounted }] of queue.entries()) {
+    if (i % ENTRIES_PER_TURN === 0) await nextTurn()
+    const found = statusOf(original)
+    if (found === undefined || basename(original) === '__pycache__') continue
+    const isOpaque = found.isSymbolicLink() || isPrivateName(basename(original)) || (found.isDirectory() && isOpaqueFolder(original))
+    if (!isOpaque && found.isDirectory()) {
+      if (isCounted || (await hasAtMost(original, isNested ? MAX_NESTED_ENTRIES : MAX_TOP_ENTRIES))) {
+        mkdirSync(path)
+        note('given', path)
+        for (const loan of await loansIn(original, path)) queue.push({ ...loan, isCounted: true })
+        continue
+      }
+      if (isNested) note('unexpanded', path)
+    }
+    const fits = left.files > 0 && found.size <= Math.min(left.bytes, MAX_COPIED.bytesOfOne)
+    if (!isOpaque && found.isFile() && fits && (await tryCopy(original, path, found.mtimeMs))) {
+      left.files--
+      left.bytes -= found.size
+      note('given', path, statSync(path).mtimeMs)
+      continue
+    }
+    borrow(original, path)
+    if (!isOpaque && left.watched-- > 0) note('borrowed', path, found.mtimeMs)
+  }
+}
+
+/** Replaces the borrowed folders on the way to `path` in `root` with real ones, so that something can be put there. */
+export async function ownFolders(root: string, path: string, journal: Journal): Promise<void> {
+  let link = root
+  for (const name of path.split('/')) {
+    link = join(link, name)
+    const target = targetOf(link)
+    if (target === undefined || !isBorrowed(target) || !statSync(link, { throwIfNoEntry: false })?.isDirectory()) continue
+    const scratch = join(dirname(journal.path), crypto.randomUUID())
+    const note: Journal['add'] = (kind, inner, value) => journal.add(kind, link + inner.slice(scratch.length), value)
+    mkdirSync(scratch)
+    note('given', scratch)
+    await lend(await loansIn(target, scratch), note, { copies: false })
+    // Another worker may have been faster. A script may be reading there, so the folder must be absent only for a moment.
+    if (targetOf(link) === target) {
+      unlinkSync(link)
+      renameSync(scratch, link)
+    }
+    await rm(scratch, { recursive: true, force: true })
+  }
+}
+
+async function loansIn(original: string, path: string): Promise<Loan[]> {
+  return (await childrenOf(original)).map(({ name }) => ({ original: join(original, name), path: join(path, name), isNested: true }))
+}
+
+async function hasAtMost(folder: string, limit: number): Promise<boolean> {
+  const folders = [folder]
+  let left = limit
+  for (const parent of folders) {
+    const children = await childrenOf(parent, left + 1)
+    left -= children.length
+    if (left < 0) return false
+    for (const child of children) if (child.isDirectory()) folders.push(join(parent, child.name))
+  }
+  return true
+}
+
+/** A file that cannot be copied becomes a link, so that the script gets the error if it needs the file. */
+async function tryCopy(original: string, path: string, modified: number): Promise<boolean> {
+  try {
+    await copyFile(original, path, constants.COPYFILE_FICLONE)
+    await utimes(path, modified / 1000, modified / 1000)
+    return true
+  } catch {
+    await rm(path, { force: true })
+    return false
+  }
+}
+
+/** Returns undefined for what is absent or out of this user's reach. */
+function statusOf(path: string) {
+  try {
+    return lstatSync(path, { throwIfNoEntry: false })
+  } catch {
+    return undefined
+  }
+}
+
+function targetOf(path: string): string | undefined {
+  return statusOf(path)?.isSymbolicLink() ? readlinkSync(path) : undefined
+}

@@ -1,0 +1,69 @@
+/** Decides what a job is told of the results that its project already has. */
+import { basename, dirname, join } from 'node:path'
+import type { Entry } from './archive.ts'
+import { childrenOf } from './borrowing.ts'
+import { entryAt, MAX_ENTRIES, totalBytes } from './listing.ts'
+import { isOpaqueFolder, isPrivateName, PROJECT_FILES } from './never-sent.ts'
+
+/**
+ * Only names with one of these words count as results. A script that downloads its data unless `data` exists must not find an empty folder
+ * of that name.
+ */
+const RESULT_WORD = /(?<![a-z])(run|exp|experiment|trial|version|result|output|out|log|metric|score|history)s?(?![a-z])/i
+const TABLE = /\.(csv|tsv|jsonl)$/i
+/** The name of a folder into which scripts download. */
+export const DOWNLOADS = /^\.?(data|datasets?|caches?|downloads?)$/i
+const MAX_TABLE_BYTES = 1e6
+/** Results are followed this deep, as in `runs/detect/train2`. */
+const MAX_DEPTH = 3
+/** In a folder with another name, only this many entries are looked at. */
+const MAX_OTHER_ENTRIES = 1000
+
+/**
+ * Returns the folders of results among what stays behind, so that a script finds the next free `runs/expN` on every machine, and the small
+ * tables of results to which it may add.
+ *
+ * @param mayName - whether an entry may leave the machine at all
+ */
+export async function outlineOfResults(project: string, behind: readonly Entry[], mayName: (entry: Entry) => boolean): Promise<Entry[]> {
+  const outline = new Map<string, Entry>()
+  const queue = behind.map(entry => ({ entry, parents: [] as Entry[] }))
+  for (const { entry, parents } of queue) {
+    const { path, type, bytes } = entry
+    if (outline.size >= MAX_ENTRIES) break
+    if (path.split('/').some(name => DOWNLOADS.test(name) || isPrivateName(name)) || !mayName(entry)) continue
+    const isResult = RESULT_WORD.test(path)
+    const isTable = type === 'file' && TABLE.test(path) && bytes <= MAX_TABLE_BYTES && parents.length < 2
+    if (isResult && (type === 'folder' || isTable)) for (const own of [...parents, entry]) outline.set(own.path, own)
+    const folder = join(project, path)
+    if (type !== 'folder' || parents.length >= (isResult ? MAX_DEPTH : 1)) continue
+    if (basename(path) === PROJECT_FILES || isOpaqueFolder(folder)) continue
+    for (const child of await childrenOf(folder, isResult ? MAX_ENTRIES : MAX_OTHER_ENTRIES)) {
+      const isCandidate = child.isDirectory() || (isResult && TABLE.test(child.name))
+      const inner = isCandidate ? entryAt(project, join(path, child.name)) : undefined
+      if (inner !== undefined) queue.push({ entry: inner, parents: [...parents, entry] })
+    }
+  }
+  return [...outline.values()]
+}
+
+/**
+ * Leaves out the results of earlier jobs until the project fits, the largest first. All results below one name at the top of the project go
+ * together, because a script could mistake a part of a download or of a checkpoint for the whole.
+ *
+ * @returns the remaining entries, and the outermost of the others
+ */
+export function withoutResults(entries: Entry[], isResult: (entry: Entry) => boolean, fits: (entries: Entry[]) => boolean) {
+  const parts = [...Map.groupBy(entries.filter(isResult), ({ path }) => path.split('/')[0]).values()]
+  const size = entries.length > MAX_ENTRIES ? (part: Entry[]) => part.length : totalBytes
+  const left = new Set<string>()
+  let kept = entries
+  for (const part of parts.sort((a, b) => size(b) - size(a))) {
+    if (fits(kept)) break
+    for (const { path } of part) left.add(path)
+    // A folder is listed before its content, and stays if any of that does.
+    for (const { path } of entries.toReversed()) if (!left.has(path)) left.delete(dirname(path))
+    kept = entries.filter(({ path }) => !left.has(path))
+  }
+  return { kept, left: entries.filter(({ path }) => left.has(path) && !left.has(dirname(path))) }
+}

@@ -1,0 +1,28 @@
+/** What never travels with a job, whatever the project's rules say. */
+import { existsSync, readdirSync, statSync } from 'node:fs'
+import { basename, join } from 'node:path'
+import { PROJECT_FILE } from './options.ts'
+
+/** Secrets, the repository itself, caches, and the receipts of deliveries. */
+const PRIVATE = /^(\.env(\..*)?|.+\.env|\.envrc|\.ssh|\.aws|\.netrc|\.git|\.gradmesh|__pycache__|node_modules)$/
+
+/** The folder of a run that has what the script has written in its project. */
+export const PROJECT_FILES = 'project-files'
+/** The folder of a run that has the files which its results have replaced in the project. */
+export const REPLACED_FILES = 'replaced-files'
+
+export function isPrivateName(name: string): boolean {
+  return PRIVATE.test(name)
+}
+
+/**
+ * Whether a folder is a Python environment, or gradmesh has made it. A node's state folder has its keys. The run folder of a script has a
+ * copy of the project, and that of the job which is being submitted has only its metrics.
+ */
+export function isOpaqueFolder(folder: string): boolean {
+  const has = (name: string): boolean => existsSync(join(folder, name))
+  if (has('pyvenv.cfg') || has('conda-meta') || basename(folder) === REPLACED_FILES) return true
+  if (has('state.sqlite') && ['machine', 'control.token', 'jobs'].some(has)) return true
+  if (!has('metrics.jsonl')) return false
+  return has(join('model', PROJECT_FILE)) || (readdirSync(folder).length === 1 && statSync(join(folder, 'metrics.jsonl')).size === 0)
+}

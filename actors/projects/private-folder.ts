@@ -1,0 +1,167 @@
+/**
+ * The folder in which a job works on one node. It has the project as it was submitted, at the project's own path below a root, so that
+ * `../data` has a meaning there. What has not travelled is borrowed from this machine's folders.
+ */
+import { createReadStream, existsSync, lstatSync, statSync } from 'node:fs'
+import { mkdir, readFile, realpath, symlink, unlink, writeFile } from 'node:fs/promises'
+import { basename, dirname, isAbsolute, join, relative, resolve } from 'node:path'
+import { createFolderAtomically } from '../../disk/index.ts'
+import { extractArchive } from './archive.ts'
+import { borrow, childrenOf, type Loan, lend } from './borrowing.ts'
+import { type Journal, journalRecord } from './journal.ts'
+import { entryAt } from './listing.ts'
+import { isOpaqueFolder } from './never-sent.ts'
+import { IgnoreRules } from './rules.ts'
+
+/** The name of the private folder in a job's folder. */
+export const WORK_FOLDER = '.work'
+/** The feature of a node whose scripts work in private folders. Those of release 0.4.0 work in the user's own. */
+export const PRIVATE_FOLDER_FEATURE = 'script:private-folder'
+
+/** A file or folder that the user has shared, and its copy on this node. */
+interface SharedPath {
+  path: string
+  local: string
+}
+
+export interface PrivateFolderInit {
+  /** The job's folder on this node. */
+  folder: string
+  /** The private folder's name in it. @default WORK_FOLDER */
+  name?: string
+  archive: string
+  /** The project's folder on the submitting node. */
+  origin: string
+  /** The folder of the job's upload. An uploaded project is from another machine, so nothing is borrowed for it. */
+  upload?: string | undefined
+  /** Whether relative paths and links that lead out of the project are kept from changing anything, too. */
+  isIsolated?: boolean | undefined
+}
+
+/** All paths in it are real. */
+export interface PrivateFolder {
+  /** The script's working directory, which is `project` below `root`. */
+  cwd: string
+  root: string
+  /** The project's folder on the user's machine. */
+  project: string
+  /** The paths that the user has shared. */
+  shared: string[]
+  /** The file of the {@link Journal}. */
+  journal: string
+}
+
+/** Makes the private folder, unless another process has. */
+export async function openPrivateFolder(init: PrivateFolderInit): Promise<PrivateFolder> {
+  const { origin, upload, name = WORK_FOLDER } = init
+  const isUploaded = upload !== undefined && origin.startsWith(upload)
+  const list = join(init.folder, 'shared.json')
+  const shared: SharedPath[] = existsSync(list) ? JSON.parse(await readFile(list, 'utf8')) : []
+  await mkdir(init.folder, { recursive: true })
+  const work = join(await realpath(init.folder), name)
+  const folder = privateFolderAt(work, isUploaded ? origin.slice(upload.length) : origin)
+  if (!existsSync(work)) {
+    await createFolderAtomically(work, async scratch => {
+      const records: string[] = []
+      const note: Journal['add'] = (kind, path, value) => void records.push(journalRecord(kind, work + path.slice(scratch.length), value))
+      const made = privateFolderAt(scratch, folder.project)
+      await unpack(init, made, note)
+      const loans = shared.map(({ path, local }) => loanOf(made, resolve('/', path), local))
+      for (const { path } of loans) await makeParents(path, note)
+      await lend(
+        loans.filter(({ path }) => !exists(path)),
+        note,
+        { copies: false }
+      )
+      if (!isUploaded) await borrowTheRest(init, made, new Set(loans.map(({ path }) => path)), note)
+      await writeFile(made.journal, records.join(''), { flush: true })
+    })
+  }
+  return { ...folder, shared: shared.map(({ path }) => path) }
+}
+
+/** Returns the paths in a private folder. */
+export function privateFolderAt(work: string, origin: string): PrivateFolder {
+  const [root, project] = [join(work, 'root'), resolve('/', origin)]
+  return { root, project, cwd: resolve(root + project), shared: [], journal: join(work, 'journal') }
+}
+
+/** Returns a script's arguments with this node's paths in place of the project's and the shared ones, as in `--out=/srv/project/out`. */
+export function withLocalPaths(args: readonly string[], { root, project, shared }: PrivateFolder): string[] {
+  return args.map(argument => {
+    const start = argument.startsWith('/') ? 0 : argument.indexOf('=') + 1
+    const path = argument.slice(start)
+    const isPrivate = [project, ...shared].some(folder => `${path}/`.startsWith(`${folder}/`))
+    // A file that was not uploaded may still be at its own path.
+    return isPrivate && (existsSync(root + path) || !existsSync(path)) ? argument.slice(0, start) + root + path : argument
+  })
+}
+
+async function unpack({ archive, isIsolated }: PrivateFolderInit, { cwd }: PrivateFolder, note: Journal['add']): Promise<void> {
+  for (const { path, target = '' } of await extractArchive(createReadStream(archive), cwd)) {
+    const file = join(cwd, path)
+    note('given', file, lstatSync(file).mtimeMs)
+    if (!isIsolated || !isAbsolute(target)) continue
+    await unlink(file)
+    borrow(target, file)
+  }
+}
+
+/** Adds to each folder what this machine has at the same path, unless it has travelled. */
+async function borrowTheRest({ isIsolated }: PrivateFolderInit, made: PrivateFolder, shared: Set<string>, note: Journal['add']) {
+  const { root, project } = made
+  const rules = await IgnoreRules.ofProject(project).catch(() => new IgnoreRules())
+  const loans: Loan[] = []
+  const folders = ['/']
+  for (const folder of folders) {
+    const isInProject = join(folder, '/').startsWith(join(project, '/'))
+    const isOpaque = isInProject && folder !== project && isOpaqueFolder(folder)
+    // A rule that cannot be read only hides ignored Python files.
+    if (isInProject) await rules.read(folder).catch(() => {})
+    for (const own of await childrenOf(root + folder)) {
+      const original = join(folder, own.name)
+      if (own.isDirectory() && !shared.has(root + original)) folders.push(original)
+    }
+    for (const child of await childrenOf(folder)) {
+      const original = join(folder, child.name)
+      const path = root + original
+      if (exists(path)) continue
+      if (isOpaque || (isIsolated && (!isInProject || child.isSymbolicLink()))) borrow(original, path)
+      else if (!isInProject) await symlink(original, path)
+      else if (child.isSymbolicLink()) await copyLink(project, original, path, note)
+      else if (!isCode(original) || rules.ignores(original, child.isDirectory())) loans.push(loanOf(made, original))
+    }
+  }
+  await lend(loans, note, { copies: true })
+}
+
+/** Code that would have travelled is newer than the job, or belongs to another project at the same path. It must not be imported. */
+function isCode(path: string): boolean {
+  return basename(path).endsWith('.py') || existsSync(join(path, '__init__.py'))
+}
+
+async function copyLink(project: string, original: string, path: string, note: Journal['add']): Promise<void> {
+  const { target } = entryAt(project, relative(project, original)) ?? {}
+  if (target === undefined) return
+  await symlink(target, path)
+  note('given', path, lstatSync(path).mtimeMs)
+}
+
+function loanOf({ root, project }: PrivateFolder, path: string, original = path): Loan {
+  return { original, path: root + path, isNested: dirname(path).startsWith(join(project, '/')) }
+}
+
+/** A submitted link on the way would lead to the user's own folder, or nowhere. */
+async function makeParents(path: string, note: Journal['add']): Promise<void> {
+  const parent = dirname(path)
+  if (parent === path) return
+  await makeParents(parent, note)
+  if (lstatSync(parent, { throwIfNoEntry: false })?.isSymbolicLink()) await unlink(parent)
+  if (statSync(parent, { throwIfNoEntry: false }) !== undefined) return
+  await mkdir(parent)
+  note('given', parent)
+}
+
+function exists(path: string): boolean {
+  return lstatSync(path, { throwIfNoEntry: false }) !== undefined
+}

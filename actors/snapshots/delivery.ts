@@ -1,0 +1,254 @@
+/** Puts a job's results into the user's project. It never destroys what the job has not written itself. */
+import { createHash } from 'node:crypto'
+import { createReadStream, createWriteStream } from 'node:fs'
+import { cp, link, lstat, mkdir, realpath, rm, rmdir, truncate } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
+import { buffer } from 'node:stream/consumers'
+import { pipeline } from 'node:stream/promises'
+import { InvalidParametersError } from '../../common/index.ts'
+import {
+  type Delivered,
+  deliveredEntries,
+  type Entry,
+  entryAt,
+  isPrivateName,
+  isSameTime,
+  isSameVersion,
+  named,
+  REPLACED_FILES,
+  type Receipt,
+  readReceipt,
+  writeReceipt
+} from '../projects/index.ts'
+import { makeFolders, placeFile } from './place.ts'
+import { readStored, type Snapshot, type Stored } from './snapshot.ts'
+import { entryOf } from './written-files.ts'
+
+const CHANGED = 'what is there has changed meanwhile'
+/** A line is looked for in this many bytes. */
+const MAX_LINE_BYTES = 2 ** 16
+
+/** The user's project, into which a script's files are copied. */
+export interface Destination {
+  project: string
+  /** When the job was submitted, in milliseconds since 1970. A file that the user has changed since then is never replaced. */
+  since: number
+}
+
+export interface DeliveryInit extends Destination {
+  /** The name of the receipt, which is usually the job's id. */
+  receipt: string
+  /** The run's folder, which keeps the files that results replace. */
+  out: string
+  /** Is told where those files are. */
+  note?: ((message: string) => void) | undefined
+  /** Makes a file at a temporary path, in place of reading it from its snapshot. */
+  copy?(path: string, temporary: string): Promise<void>
+}
+
+export interface Outcome {
+  /** The files that the project now has. */
+  delivered: string[]
+  /** A sentence for each reason why it lacks others. */
+  problems: string[]
+}
+
+/**
+ * Brings a project up to a job's files. It may be repeated, but not by two processes at once (see claim.ts).
+ *
+ * @param source - a snapshot, or files by their paths in the project
+ * @param isFinal - whether the job has ended
+ */
+export async function deliver(source: Snapshot | Map<string, Stored>, init: DeliveryInit, isFinal: boolean): Promise<Outcome> {
+  const receipt = await readReceipt(init.project, init.receipt)
+  const [files, snapshot] = source instanceof Map ? [source, ''] : [source.below('project'), source.id]
+  // The nodes that have the job's latest files may be down.
+  if (snapshot < receipt.snapshot || files.size + receipt.files.size === 0) return { delivered: [], problems: [] }
+  return await new Delivery(init, { ...receipt, snapshot, submitted: init.since }, isFinal).run(files)
+}
+
+class Delivery {
+  readonly #init: DeliveryInit
+  readonly #receipt: Receipt
+  readonly #isFinal: boolean
+  #earlier: Map<string, Entry[]> | undefined
+
+  constructor(init: DeliveryInit, receipt: Receipt, isFinal: boolean) {
+    this.#init = init
+    this.#receipt = receipt
+    this.#isFinal = isFinal
+  }
+
+  async run(files: ReadonlyMap<string, Stored>): Promise<Outcome> {
+    const { project, note } = this.#init
+    const { replaced } = this.#receipt
+    const known = replaced.length
+    const delivered: string[] = []
+    const refused: { path: string; reason: string }[] = []
+    for (const path of [...this.#receipt.files.keys()].sort().reverse()) {
+      // What cannot be removed stays, such as a folder to which the user has added files.
+      if (files.get(path)?.entry.type !== this.#receipt.files.get(path)!.version.type) await this.#withdraw(path).catch(() => {})
+    }
+    for (const path of [...files.keys()].sort()) {
+      const stored = files.get(path)!
+      const reason = await this.#deliver(path, stored).catch(reasonOf)
+      if (stored.entry.type === 'folder') continue
+      if (reason === undefined) delivered.push(path)
+      else refused.push({ path, reason })
+    }
+    // The end of a job repeats what earlier deliveries have said, which a user of `--detach` has not seen.
+    for (const [folder, own] of Map.groupBy(replaced.slice(this.#isFinal ? 0 : known), ({ keptIn }) => keptIn))
+      note?.(`the job has replaced ${named(own.map(({ path }) => path))}; what was there is in ${folder}`)
+    const problems = Array.from(
+      Map.groupBy(refused, ({ reason }) => reason),
+      ([reason, own]) => `${named(own.map(({ path }) => path))} did not go into ${project}, because ${reason}`
+    )
+    this.#receipt.isFinal = this.#isFinal
+    await this.#writeReceipt().catch(
+      error => delivered.length > 0 && problems.push(`${project} has no record of this job's files, because ${reasonOf(error)}`)
+    )
+    return { delivered, problems }
+  }
+
+  /** Removes what the job has delivered and its script has deleted since, such as an old checkpoint. */
+  async #withdraw(path: string): Promise<void> {
+    const { project } = this.#init
+    const { local, added } = this.#receipt.files.get(path)!
+    const isInside = join(await realpath(dirname(join(project, path))), '/').startsWith(join(await realpath(project), '/'))
+    if (added !== undefined || !isInside || !isSameVersion(entryAt(project, path), local)) return
+    await (local.type === 'folder' ? rmdir : rm)(join(project, path))
+    this.#receipt.files.delete(path)
+  }
+
+  async #deliver(path: string, stored: Stored): Promise<undefined> {
+    const { project, since, copy } = this.#init
+    const { entry } = stored
+    if (path.split('/').some(isPrivateName)) throw new InvalidParametersError('a job may not write to such a name')
+    const [file, local, before] = [join(project, path), entryAt(project, path), this.#receipt.files.get(path)]
+    if (local !== undefined && entry.isResumed) return
+    const isUnrecorded = local !== undefined && before?.added === undefined && (await this.#isVersionOfJob(file, local, entry))
+    if (entry.appended !== undefined && local?.type === 'file' && !isUnrecorded)
+      return await this.#append(path, stored, local, before?.added)
+    // The user may have moved the file away. It returns when the job ends, or is fetched again.
+    if (isSameVersion(entry, before?.version) && (local === undefined ? !this.#isFinal : isSameVersion(local, before?.local))) return
+    if (local !== undefined && (await hasContent(file, local, stored))) return
+
+    const isOwn = isSameVersion(local, before?.local)
+    // A file that was moved here keeps its old time of modification, but not that of its status.
+    const isOld =
+      local !== undefined &&
+      local.type !== 'folder' &&
+      entry.type !== 'folder' &&
+      ((await lstat(file)).ctimeMs < since || (await this.#isEarlierResult(local)))
+    if (local !== undefined && !isOwn && !isOld && !isUnrecorded) throw new InvalidParametersError(CHANGED)
+    const makeRoom = async (): Promise<void> => {
+      // Copying a large file takes a while.
+      const now = entryAt(project, path)
+      if (now !== undefined && !isSameVersion(now, local)) throw new InvalidParametersError(CHANGED)
+      if (now !== undefined && (!isOwn || (before?.added !== undefined && before.added.at !== 0))) await this.#keep(path)
+    }
+    await placeFile(project, path, stored, { copy: copy && (temporary => copy(path, temporary)), makeRoom })
+    const { at } = entry.appended ?? {}
+    await this.#record(
+      path,
+      entry,
+      at === undefined ? undefined : { at, bytes: entry.bytes - at, digest: await digestOf(readStored(stored, at)) }
+    )
+  }
+
+  /** Whether a job that has ended has left a file. Jobs that run one after another replace each other's results, as scripts do. */
+  async #isEarlierResult(local: Entry): Promise<boolean> {
+    this.#earlier ??= await deliveredEntries(this.#init.project, ({ isFinal, submitted }) => isFinal && submitted < this.#init.since)
+    return this.#earlier.get(local.path)?.some(entry => isSameVersion(entry, local)) === true
+  }
+
+  /** Recognizes a file without a receipt, which an interrupted delivery or a node of release 0.4.0 leaves. It is still kept if it is replaced. */
+  async #isVersionOfJob(file: string, local: Entry, entry: Stored['entry']): Promise<boolean> {
+    const isKnown = isSameVersion(local, entry) || entry.earlier?.some(time => isSameTime(time, local.modified)) === true
+    return isKnown && (await lstat(file)).ctimeMs >= this.#init.since
+  }
+
+  /** Adds the job's new lines to the user's file, whatever the user and other jobs have added meanwhile. */
+  async #append(path: string, stored: Stored, local: Entry, added: Delivered['added']): Promise<undefined> {
+    const { project } = this.#init
+    const file = join(project, path)
+    const { at, isNew } = stored.entry.appended!
+    await makeFolders(project, path.split('/').slice(0, -1))
+    const isUntouched = isSameVersion(local, this.#receipt.files.get(path)?.local)
+    let done = added?.bytes ?? 0
+    const start = added === undefined ? local.bytes : isUntouched ? added.at : undefined
+    if (added !== undefined && added.digest !== (await digestOf(readStored(stored, at, Math.min(at + done, stored.entry.bytes))))) {
+      // The job has returned to an earlier version, or another rank's version has won.
+      if (start === undefined) throw new InvalidParametersError(CHANGED)
+      await truncate(file, start)
+      done = 0
+    }
+    const end = Math.max(at + done, this.#isFinal ? stored.entry.bytes : await endOfLastLine(stored))
+    if (added !== undefined && done === added.bytes && end === at + done) return
+    const skipped = done === 0 && isNew ? await repeatedHeaderBytes(file, stored, at) : 0
+    await pipeline(readStored(stored, at + done + skipped, end), createWriteStream(file, { flags: 'a' }))
+    await this.#record(path, stored.entry, { at: start, bytes: end - at, digest: await digestOf(readStored(stored, at, end)) })
+  }
+
+  async #keep(path: string): Promise<void> {
+    const { project, out } = this.#init
+    const first = join(out, REPLACED_FILES, path)
+    let kept = first
+    // A run that is resumed may replace the same path again.
+    for (let n = 2; entryOf(kept) !== undefined; n++) kept = `${first}.${n}`
+    await mkdir(dirname(kept), { recursive: true })
+    // A hard link fails across file systems.
+    await link(join(project, path), kept).catch(() => cp(join(project, path), kept, { preserveTimestamps: true, verbatimSymlinks: true }))
+    this.#receipt.replaced.push({ path, keptIn: join(out, REPLACED_FILES) })
+  }
+
+  async #record(path: string, { earlier: _, ...version }: Stored['entry'], added?: Delivered['added']): Promise<void> {
+    this.#receipt.files.set(path, { version, local: entryAt(this.#init.project, path) ?? version, added })
+    // An interrupted delivery must not add the same lines again.
+    if (added !== undefined) await this.#writeReceipt()
+  }
+
+  #writeReceipt(): Promise<void> {
+    return writeReceipt(this.#init.project, this.#init.receipt, this.#receipt)
+  }
+}
+
+function reasonOf(error: NodeJS.ErrnoException): string {
+  return error.syscall === undefined ? error.message : `writing failed with ${error.code}`
+}
+
+/** A line that the script is still writing must not be mixed with another job's. */
+async function endOfLastLine(stored: Stored): Promise<number> {
+  const start = Math.max(0, stored.entry.bytes - MAX_LINE_BYTES)
+  const last = (await buffer(readStored(stored, start))).lastIndexOf('\n')
+  return last < 0 ? 0 : start + last + 1
+}
+
+/** A script that has not found its table begins with the header, which the user's table has already. A line with a number is no header. */
+async function repeatedHeaderBytes(file: string, stored: Stored, at: number): Promise<number> {
+  if (!/\.[ct]sv$/i.test(file)) return 0
+  const own = await buffer(readStored(stored, at, Math.min(stored.entry.bytes, at + MAX_LINE_BYTES)))
+  const bytes = own.indexOf('\n') + 1
+  // Trimming also removes the byte order mark and the carriage return of a table that a spreadsheet has saved.
+  const header = String(own.subarray(0, bytes)).trim()
+  const [first = ''] = String(await buffer(createReadStream(file, { end: MAX_LINE_BYTES }))).split('\n')
+  const hasNumber = header.split(/[,;\t]/).some(field => field.trim() !== '' && !Number.isNaN(Number(field)))
+  return header === first.trim() && !hasNumber ? bytes : 0
+}
+
+async function hasContent(file: string, local: Entry, stored: Stored): Promise<boolean> {
+  const { entry } = stored
+  if (isSameVersion(local, entry)) return true
+  if (local.type !== 'file' || entry.type !== 'file' || local.bytes !== entry.bytes) return false
+  // The weights of two models differ from their beginning.
+  for (const end of new Set([Math.min(entry.bytes, 2 ** 20), entry.bytes])) {
+    if ((await digestOf(readStored({ entry, file, offset: 0 }, 0, end))) !== (await digestOf(readStored(stored, 0, end)))) return false
+  }
+  return true
+}
+
+async function digestOf(content: AsyncIterable<Uint8Array>): Promise<string> {
+  const hash = createHash('sha256')
+  for await (const chunk of content) hash.update(chunk)
+  return hash.digest('hex')
+}

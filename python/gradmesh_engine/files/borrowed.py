@@ -1,0 +1,116 @@
+"""Keeps a script from writing through the links to files that have not travelled. actors/projects/borrowing.ts makes them."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import uuid
+from typing import Literal
+
+from .journal import Journal
+
+# What a write does to the last part of its path: it only needs the `name`, it `replaces` the content, or it `changes` some of that.
+Effect = Literal["name", "replaces", "changes"]
+
+# The target of a borrowed link begins with this.
+_MARK = "/./"
+# The kernel follows no more links than this either.
+_MAX_LINKS = 40
+# `os.walk` and `Path.rglob` skip a link to a subfolder, so subfolders are real up to this size.
+_MAX_NESTED_ENTRIES = 100_000
+_AT_FDCWD = -100
+_RENAME_EXCHANGE = 2
+
+
+def take_over(path: str, effect: Effect, journal: Journal, links: int = 0) -> None:
+    """Replaces the borrowed links on the way to an absolute path with folders and files of the job's own."""
+    current = os.sep
+    names = path.split(os.sep)[1:]
+    for index, name in enumerate(names):
+        current = os.path.normpath(os.path.join(current, name))
+        rest = names[index + 1 :]
+        target = _target_of(current)
+        if target is None or links == _MAX_LINKS or (effect == "name" and not rest):
+            continue
+        if not target.startswith(_MARK):
+            return take_over(os.path.join(os.path.dirname(current), target, *rest), effect, journal, links + 1)
+        if not rest or os.path.isdir(current):
+            _replace(current, target, effect, journal)
+
+
+def _replace(link: str, target: str, effect: Effect, journal: Journal) -> None:
+    # Windows lacks this module, and imports this file when a script runs under plain `python`.
+    import fcntl
+
+    with open(os.path.join(journal.folder, "borrowed.lock"), "w") as lock:
+        # Another trainer may be about to do the same.
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if _target_of(link) != target:
+            return
+        temporary = os.path.join(journal.folder, uuid.uuid4().hex)
+        if os.path.isdir(link):
+            _expand(target, temporary, link, journal)
+            _swap(temporary, link)
+        elif not os.path.exists(link):
+            os.remove(link)
+        elif os.path.isfile(link):
+            _copy(link, temporary, with_content=effect == "changes")
+            journal.add_given(link, os.stat(temporary))
+            os.rename(temporary, link)
+
+
+def _copy(original: str, copy: str, with_content: bool) -> None:
+    """The copy can be written, even if this node may only read the original."""
+    status = os.stat(original)
+    if with_content:
+        shutil.copyfile(original, copy)
+    else:
+        open(copy, "x").close()
+    os.chmod(copy, status.st_mode | 0o200)
+    os.utime(copy, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+def _expand(original: str, folder: str, final_path: str, journal: Journal, is_counted: bool = False) -> None:
+    """Makes a folder with a link for each file of the original."""
+    os.mkdir(folder)
+    journal.add("given", final_path)
+    if not os.access(original, os.R_OK):
+        return
+    for entry in list(os.scandir(original)):
+        inner = os.path.join(folder, entry.name)
+        is_folder = entry.is_dir(follow_symlinks=False)
+        if is_folder and (is_counted or _is_small(entry.path)):
+            _expand(entry.path, inner, os.path.join(final_path, entry.name), journal, is_counted=True)
+            continue
+        os.symlink(entry.path, inner)
+        if is_folder:
+            journal.add("unexpanded", os.path.join(final_path, entry.name))
+
+
+def _is_small(folder: str) -> bool:
+    count = 0
+    for _, folders, files in os.walk(folder):
+        count += len(folders) + len(files)
+        if count > _MAX_NESTED_ENTRIES:
+            return False
+    return True
+
+
+def _swap(folder: str, link: str) -> None:
+    """Puts a folder in the place of a link. A loader's workers may be reading there, so the path should never be absent."""
+    import ctypes
+
+    rename = getattr(ctypes.CDLL(None), "renameat2", None)
+    if rename is not None and rename(_AT_FDCWD, os.fsencode(folder), _AT_FDCWD, os.fsencode(link), _RENAME_EXCHANGE) == 0:
+        os.remove(folder)
+        return
+    # Network file systems cannot exchange two names.
+    os.remove(link)
+    os.rename(folder, link)
+
+
+def _target_of(path: str) -> str | None:
+    with contextlib.suppress(OSError):
+        return os.readlink(path)
+    return None

@@ -1,0 +1,37 @@
+"""Tells the node what a script does in its job's private folder. actors/projects/journal.ts describes the records."""
+
+import os
+from typing import Literal
+
+Kind = Literal["given", "unexpanded", "appended", "rewritten", "outside"]
+
+
+class Journal:
+    """A file to which all processes of a job on one node append.
+
+    Attributes:
+        folder: The private folder.
+        root: The folder in it that stands for the root of the file system.
+    """
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._noted: set[tuple[Kind, str]] = set()
+        self.folder = os.path.dirname(os.path.realpath(path))
+        self.root = os.path.join(self.folder, "root")
+
+    def add(self, kind: Kind, path: str, value: float = 0) -> None:
+        if (kind, path) in self._noted:
+            return
+        with open(self._path, "ab", buffering=0) as journal:
+            journal.write(os.fsencode(f"{kind} {value} {path}\0"))
+        self._noted.add((kind, path))
+
+    def add_given(self, path: str, status: os.stat_result) -> None:
+        """Notes that a path is no result of the script while it has this status."""
+        self.add("given", path, status.st_mtime_ns / 1e6)
+
+    def given(self) -> set[str]:
+        with open(self._path, "rb") as journal:
+            records = os.fsdecode(journal.read()).split("\0")
+        return {record.split(" ", 2)[-1] for record in records if record.startswith("given ")}

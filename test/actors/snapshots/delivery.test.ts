@@ -1,0 +1,113 @@
+// runs long
+import { appendFileSync, existsSync, readdirSync, readFileSync, rmSync, truncateSync } from 'node:fs'
+import { join } from 'node:path'
+import t from 'tap'
+import { surveyProject } from '../../../actors/projects/index.ts'
+import { deliveryOf, packSnapshot } from '../../../actors/snapshots/index.ts'
+import { submit, submitAgain, textsIn, write } from './job.ts'
+
+t.test('a file from before the job is kept and named, and one that was edited since is not replaced', async t => {
+  const { project, out, node, fetch, lines, tick } = await submit(t, { 'model.pt': 'old', 'same.txt': 'same', 'config.yaml': 'first' })
+  const a = await node('a')
+  write(project, 'config.yaml', 'edited')
+  for (const name of ['model.pt', 'config.yaml', 'notes.txt']) write(a.cwd, name, 'one')
+  write(a.cwd, 'same.txt', 'same')
+  await a.working.save()
+  await fetch({ hasEnded: false })
+  await tick()
+  write(project, 'notes.txt', 'edited')
+  for (const name of ['model.pt', 'notes.txt', 'same.txt']) write(a.cwd, name, 'two')
+  await a.working.save()
+  await fetch()
+  t.same(textsIn(project), { 'train.py': 'code', 'model.pt': 'two', 'same.txt': 'two', 'config.yaml': 'edited', 'notes.txt': 'edited' })
+  t.same(textsIn(join(out, 'replaced-files')), { 'model.pt': 'old', 'same.txt': 'same' })
+  t.match(lines.slice(-2), [/replaced model.pt, same.txt; what was there is in .*replaced-files/, /^config.yaml, notes.txt did not go/])
+})
+
+t.test("a script's deletions remove only what its own job has delivered", async t => {
+  const { project, node, fetch, tick } = await submit(t, { out: { 'earlier.pt': 'old' } })
+  const a = await node('a')
+  for (const name of ['out/1/state.pt', 'out/2/state.pt']) write(a.cwd, name, 'new')
+  await a.working.save()
+  await fetch({ hasEnded: false })
+  await tick()
+  write(project, 'out/2/state.pt', 'own')
+  rmSync(join(a.cwd, 'out'), { recursive: true })
+  await a.working.save()
+  await fetch()
+  t.same(textsIn(join(project, 'out')), { 'earlier.pt': 'old', '2/state.pt': 'own' })
+  t.notOk(existsSync(join(project, 'out/1')))
+})
+
+t.test('two jobs and the user add to one table that has not travelled, from machines with and without it', async t => {
+  const first = await submit(t, { '.gitignore': '*.csv', 'table.csv': '\uFEFFname,loss\r\nold,1\r\n' })
+  const second = await submitAgain(first.root, 'second')
+  const [away, home, other] = [await first.node('away'), await first.node('home', { hasOriginal: true }), await second.node('away')]
+  await home.append('table.csv', '')
+  await away.append('table.csv', 'name,loss\na,1\na,')
+  await home.working.update(await away.working.save())
+  await first.fetch({ hasEnded: false })
+  await other.append('table.csv', 'name,loss\nb,1\n')
+  await other.working.save()
+  await second.fetch()
+  appendFileSync(join(first.project, 'table.csv'), 'user,1\n')
+  await home.append('table.csv', '2\n')
+  await away.working.update(await home.working.save())
+  t.equal(await away.working.save(), undefined)
+  for (const job of [first, second, first]) await job.fetch()
+  t.equal(readFileSync(join(first.project, 'table.csv'), 'utf8'), '\uFEFFname,loss\r\nold,1\r\na,1\nb,1\nuser,1\na,2\n')
+  t.same([...first.lines, ...second.lines], [])
+})
+
+t.test('a resumed job adds only its own lines, and a restart takes back those that no snapshot has', async t => {
+  const first = await submit(t, { '.gitignore': '*.txt', 'table.txt': 'old\n' })
+  const a = await first.node('a')
+  await a.append('table.txt', 'one\n')
+  await a.working.save()
+  await first.fetch()
+  const second = await submitAgain(first.root, 'second')
+  for (const name of await packSnapshot(first.out, first.root, ['project'])) second.offered.set(name, join(first.root, name))
+  await second.fetch({ hasEnded: false })
+  const b = await second.node('b', { hasOriginal: true })
+  await b.working.update()
+  await b.append('table.txt', 'two\n')
+  await b.working.save()
+  await b.append('table.txt', 'lost\n')
+  await b.working.restore()
+  await b.append('table.txt', 'three\n')
+  await b.working.save()
+  await second.fetch()
+  t.equal(readFileSync(join(first.project, 'table.txt'), 'utf8'), 'old\none\ntwo\nthree\n')
+})
+
+t.test("a node delivers a detached job's results, its downloads and the new files next to its project", async t => {
+  const { root, project, since, node, chain, fetch } = await submit(t, { '.meshignore': 'data/', 'model.pt': 'old' })
+  const a = await node('a', { hasOriginal: true })
+  for (const name of ['data/raw/a', '.cache/b', '../beside/c', 'model.pt']) write(a.cwd, name, 'new')
+  await a.append('log.txt', 'line\n')
+  await a.working.save()
+  t.same(readdirSync(project).sort(), ['.meshignore', 'model.pt', 'train.py'])
+  const deliver = deliveryOf({ job: 'job', submitted: since, spec: { project } })!
+  t.ok(await deliver({ folder: a.folder, hasEnded: true, isSubmitter: true, snapshot: chain(), log: () => {} }))
+  await fetch()
+  const results = { 'model.pt': 'new', 'log.txt': 'line\n', 'runs/job/replaced-files/model.pt': 'old' }
+  t.same(textsIn(project), { 'train.py': 'code', 'data/raw/a': 'new', ...results })
+  t.same([textsIn(join(project, '.cache')), textsIn(join(root, 'beside'))], [{ b: 'new' }, { c: 'new' }])
+})
+
+t.test('results stay behind if the project would be too large with them, but not once the user has changed them', async t => {
+  const { project, node, fetch } = await submit(t)
+  const a = await node('a')
+  for (const name of ['model/weights.pt', 'model/config.json', 'score.txt']) write(a.cwd, name, '')
+  truncateSync(join(a.cwd, 'model/weights.pt'), 101e6)
+  await a.working.save()
+  await fetch()
+  const { entries, summary } = await surveyProject(project)
+  t.same(
+    entries.map(({ path }) => path),
+    ['score.txt', 'train.py']
+  )
+  t.match(summary, /without large results of earlier jobs, which --share would send: model$/)
+  appendFileSync(join(project, 'model/weights.pt'), 'x')
+  await t.rejects(surveyProject(project), /of which model has 101.*--share/)
+})
