@@ -12,7 +12,7 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 import gradmesh
-from gradmesh_engine.script import division
+from gradmesh_engine.step import loss_check
 
 
 class ClassWeights(Problem):
@@ -95,7 +95,7 @@ def test_micro_batches_under_plain_python_are_weighted_too(problem):
 
 @pytest.mark.parametrize("problem", EXACT)
 def test_the_loss_alone_shows_the_weights_of_a_large_model(problem, monkeypatch):
-    monkeypatch.setattr(division, "SMALL_MODEL_PARAMETERS", 0)
+    monkeypatch.setattr(loss_check, "SMALL_MODEL_PARAMETERS", 0)
     result, warnings = train(problem().script, 2)
     assert_same(result, problem().plain())
     assert warnings == []

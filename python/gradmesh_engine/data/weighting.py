@@ -1,8 +1,9 @@
-"""Decides how the parts of a batch add up to the whole. Model files and scripts measure a few samples, and leave the decision to this."""
+"""The ways in which the losses of a batch's parts can add up to that of the whole. step/loss_check.py finds the one that fits."""
 
-import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+import functools
+import operator
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -11,13 +12,8 @@ from torch.overrides import TorchFunctionMode
 
 # The label that PyTorch's losses ignore by default.
 IGNORED = -100
-# The relative differences between gradients that rounding can explain, in 32 and in 16 bits.
-TOLERANCE, HALF_TOLERANCE = 1e-3, 5e-2
-# A check takes this many samples, or fewer for a model with more than `SMALL_MODEL_PARAMETERS`.
-SAMPLES, FEW_SAMPLES = 8, 4
-SMALL_MODEL_PARAMETERS = 2**24
-# About this many elements of a gradient are compared, so that a check needs little memory.
-_COMPARED_ELEMENTS = 2**18
+# The keys and indices that lead to a tensor in a batch.
+_Path = list[str | int]
 
 
 def is_index(value: Any) -> bool:
@@ -67,10 +63,28 @@ class Denominator:
         return " ".join(parts)
 
 
-def usual_denominators(target: Any) -> list[Denominator]:
-    """Lists what losses divide by that do not call PyTorch's cross-entropy."""
-    shifts = shifts_of(target) if is_index(target) else ()
-    return [Denominator(False), *(Denominator(True, shift, ignored) for ignored in (IGNORED, 0) for shift in shifts)]
+@dataclass
+class Weighting:
+    """How much a micro-batch counts in its step, unless the user's code states that."""
+
+    # Whether the loss is a sum over the samples.
+    is_sum: bool = False
+    # What the mean loss divides by, and where the labels for that are. Without it, labelled tokens or else samples count.
+    denominator: Denominator | None = None
+    labels: _Path = field(default_factory=list)
+
+    def weight_of(self, batch: Any, count: int, is_causal: bool = False) -> float:
+        if self.denominator is not None:
+            return self.denominator.of(count, functools.reduce(operator.getitem, self.labels, batch))
+        labels = _token_labels(batch)
+        # No token predicts the first one.
+        shift = int(is_causal and isinstance(batch, Mapping) and labels is not None and labels.ndim == 2)
+        return Denominator(labels is not None, shift).of(count, labels)
+
+    @classmethod
+    def decode(cls, fields: dict[str, Any]) -> "Weighting":
+        denominator = fields["denominator"]
+        return cls(fields["is_sum"], denominator and Denominator(**denominator), fields["labels"])
 
 
 class CrossEntropyCalls(TorchFunctionMode):
@@ -107,33 +121,41 @@ class CrossEntropyCalls(TorchFunctionMode):
         return None
 
 
-def sampled_gradients(parameters: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Returns evenly spaced elements of the parameters' gradients, as a float64 vector on the host."""
-    stride = (sum(parameter.numel() for parameter in parameters) // _COMPARED_ELEMENTS) | 1
-    elements = []
-    for parameter in parameters:
-        if parameter.grad is None:
-            elements.append(torch.zeros(math.ceil(parameter.numel() / stride), device=parameters[0].device))
-        else:
-            elements.append(parameter.grad.to_dense().flatten()[::stride].to(parameters[0].device, torch.float32, copy=True))
-    return torch.cat(elements).cpu().double()
+def plausible_weightings(batch: Any, calls: CrossEntropyCalls) -> Iterator[Weighting]:
+    """Lists the weightings to try, the most plausible first. A few samples may fit several."""
+    labels = list(_index_tensors(batch, []))
+    for path, target in labels:
+        observed = calls.denominator(target)
+        if observed is not None:
+            yield Weighting(denominator=observed, labels=path)
+            break
+    yield from (Weighting(), Weighting(is_sum=True), Weighting(denominator=Denominator(by_labels=False)))
+    # These are for losses that do not call PyTorch's cross-entropy.
+    for path, target in labels:
+        for ignored in (IGNORED, 0):
+            for shift in shifts_of(target):
+                yield Weighting(denominator=Denominator(True, shift, ignored), labels=path)
 
 
-@dataclass
-class Comparison:
-    """The same vector, such as the gradient of the loss, for a batch and for each of its parts."""
+def _token_labels(batch: Any) -> torch.Tensor | None:
+    """Returns the labels if the batch has a sequence or a grid of them for each sample."""
+    labels = None
+    if isinstance(batch, Mapping):
+        labels = batch.get("labels")
+    elif isinstance(batch, Sequence) and len(batch) == 2:
+        labels = batch[1]
+    return labels if isinstance(labels, torch.Tensor) and is_index(labels) and labels.ndim >= 2 else None
 
-    whole: torch.Tensor
-    parts: list[torch.Tensor]
 
-    def error_of_mean(self, weights: Sequence[float]) -> float:
-        """Returns how far the weighted mean of the parts is from the whole, relative to the whole."""
-        # The mean of a part without labels is NaN.
-        terms = [part * weight / sum(weights) for part, weight in zip(self.parts, weights, strict=True) if weight > 0]
-        return self.error_of(torch.stack(terms).sum(0)) if terms else math.inf
-
-    def error_of_sum(self) -> float:
-        return self.error_of(torch.stack(self.parts).sum(0))
-
-    def error_of(self, values: torch.Tensor) -> float:
-        return float((values - self.whole).norm() / self.whole.norm().clamp(min=1e-30))
+def _index_tensors(value: Any, path: _Path) -> Iterator[tuple[_Path, torch.Tensor]]:
+    """Yields the tensors of integers in a batch, from the last one on, because labels usually follow the inputs."""
+    if is_index(value) and value.ndim > 0:
+        yield path, value
+    elif isinstance(value, Mapping):
+        # A language model's inputs may equal its labels in these samples.
+        keys = sorted((key for key in value if isinstance(key, str)), key=lambda key: "label" not in key and "target" not in key)
+        for key in keys:
+            yield from _index_tensors(value[key], [*path, key])
+    elif isinstance(value, list | tuple):
+        for index in reversed(range(len(value))):
+            yield from _index_tensors(value[index], [*path, index])

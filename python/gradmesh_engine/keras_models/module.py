@@ -63,7 +63,7 @@ class KerasModule(_Layer):
         inputs = [_arranged(x, wanted) for x, wanted in zip(given, model.inputs, strict=True)]
         with keras.device(str(given[0].device)):
             if self.training:
-                # The runner seeds PyTorch for each batch. Drawing from it also makes `DivisionCheck` use evaluation mode.
+                # The runner seeds PyTorch for each batch. Drawing from it also makes the check of the loss use evaluation mode.
                 values = torch.randint(2**30, (len(self._seeds) + 1,)).tolist()
                 for seed, value in zip(self._seeds, values, strict=False):
                     seed.assign([value, 0])

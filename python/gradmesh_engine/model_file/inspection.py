@@ -10,22 +10,22 @@ from torch import nn
 from ..compat.torch import without_compiling
 from ..data.batches import Batch, has_sample_rows
 from ..data.labels import has_next_tokens, input_with_labels, is_causal
-from ..data.weighting import FEW_SAMPLES, SAMPLES, SMALL_MODEL_PARAMETERS, CrossEntropyCalls
+from ..data.weighting import CrossEntropyCalls
 from ..errors import UsageError, describe_error, examples
 from ..model.buffers import Buffers
 from ..model.frozen import FrozenState
 from ..model.state_dict import extra_state, loading_problem
 from ..node.channel import Message
 from ..node.program import matching_parameters
+from ..step.loss_check import FEW_SAMPLES, SAMPLES, Obstacle, Verdict, is_small
 from .arguments import describe_arguments
-from .division import DivisionCheck, Verdict
 from .integer_casts import IntegerCasts
+from .loss_trials import check_loss, record_verdict
 from .objective import Result
 from .runner import Runner
 
 # The backward pass of a larger module is not tried, because the submitting node may have little memory.
 MAX_BACKWARD_PARAMETERS = 2**27
-_STATE_DENOMINATOR = "define loss_denominator(output, target) in the file, or set loss_denominator = 1 if the loss is a sum"
 
 
 class Inspection:
@@ -39,13 +39,11 @@ class Inspection:
         self._streamed = set(streamed)
         self._runner, self._model, self._buffers, self._plan = runner, runner.model, buffers, plan
         self._objective, self._findings = runner.objective, runner.objective.findings
-        parameters = list(runner.model.parameters())
-        trained = sum(parameter.numel() for parameter in parameters if parameter.requires_grad)
+        trained = sum(parameter.numel() for parameter in runner.model.parameters() if parameter.requires_grad)
         self._backward = not streamed and trained <= MAX_BACKWARD_PARAMETERS
-        is_small = sum(parameter.numel() for parameter in parameters) <= SMALL_MODEL_PARAMETERS
         count = plan["count"] if runner.data is None else runner.data.count
         available = plan["batch"]["count"] if runner.data is None else count
-        size = min(available, SAMPLES if is_small else FEW_SAMPLES)
+        size = min(available, SAMPLES if is_small(runner.model) else FEW_SAMPLES)
         # The first samples of a dataset often have the same class.
         self._ids = [i * count // size for i in range(size)]
         steps_per_epoch = math.ceil(count / plan["stepSamples"])
@@ -160,7 +158,7 @@ class Inspection:
         elif has_sample_rows([whole.args, whole.kwargs, whole.target], whole.count):
             parts = [whole.part(0, edge), whole.part(edge, whole.count)]
         else:
-            return self._record(Verdict(is_random=True), is_custom)
+            return record_verdict(self._runner, Verdict(obstacle=Obstacle.RANDOM_LOADER), is_custom)
         statistics = self._buffers.read(torch.empty(self._buffers.total))
         values = {name: p.detach().clone() for name, p in self._model.named_parameters() if name in updated}
 
@@ -171,35 +169,11 @@ class Inspection:
                 self._model.get_parameter(name).data.copy_(value)
             return self._objective(batch.part(0, batch.count), training=True)
 
-        search = is_custom and not self._objective.knows_denominator
         try:
-            self._record(DivisionCheck(self._model, compute, self._backward).run(whole, parts, search), is_custom)
+            check_loss(self._runner, compute, [whole, *parts], self._backward, is_custom)
         except Exception as error:
             self._note_failure("whether its gradient depends on how batches are divided", error)
         self._buffers.check_bound()
-
-    def _record(self, verdict: Verdict, is_custom: bool) -> None:
-        runner, findings = self._runner, self._findings
-        if verdict.is_random:
-            if verdict.is_sum:
-                runner.notes.append("the loss seems to be a sum, but is trained as a mean; if it is a sum, set loss_denominator = 1")
-            elif is_custom:
-                runner.summary.append("loss: it is random, so it was not checked whether it depends on how batches are divided")
-            return
-        findings.is_sum |= verdict.is_sum
-        findings.denominator = verdict.denominator or findings.denominator
-        if verdict.error != 0:
-            advice = f"if the loss divides by something else than the job assumes, {_STATE_DENOMINATOR}; " if is_custom else ""
-            if_split = "" if runner.initial is None else ", or one replica of --pipeline with pipeline_micro_batches = 1 in the file"
-            runner.notes.append(
-                f"the result depends on how batches are divided among trainers and micro-batches: the gradient of {len(self._ids)} samples "
-                f"differs by {100 * verdict.error:.1f} % when they are computed in two parts; {advice}"
-                f"if the samples of a batch interact, only one trainer without --accumulate gives the result of a plain loop{if_split}"
-            )
-        elif findings.is_sum:
-            runner.summary.append("loss: a sum over the batch")
-        elif findings.denominator is not None:
-            runner.summary.append(f"loss: a mean over {findings.denominator}")
 
     def _note_failure(self, what: str, error: Exception) -> None:
         cause = describe_error(error, self._runner.program.folder)["message"]

@@ -12,6 +12,7 @@ from ..data.batches import Batch, Signature, shared_batch, tensors_in
 from ..errors import IneligibleNodeError, UsageError, examples
 from ..model.architecture import ArchitectureProgram
 from ..model.blocks import recompute_activations
+from ..model.modes import restoring_modes
 from ..model.pretrained import PROCESSOR_NAMES, Pretrained
 from ..model.state_dict import check_storable, load_weights, read_metadata
 from ..node.channel import Message, bytes_of
@@ -117,15 +118,13 @@ class Runner:
 
     @contextlib.contextmanager
     def evaluating(self) -> Iterator[None]:
-        modes = [(module, module.training) for module in self.model.modules()]
-        self.model.eval()
-        try:
-            with torch.no_grad():
-                yield
-        finally:
-            self.model.train()
-            for module, mode in modes:
-                module.training = mode
+        with restoring_modes(self.model):
+            self.model.eval()
+            try:
+                with torch.no_grad():
+                    yield
+            finally:
+                self.model.train()
 
     def describe_data(self, training: bool) -> Message:
         """Tries the first samples of the file's datasets, and returns what the trainer needs to know about them."""

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import torch
 from torch import nn
 
-from ..compat.torch import BatchNorm, reached_leaves
+from ..compat.torch import reached_leaves
 from ..compat.versions import PYTORCH
 from ..data.batches import Batch, tensors_in
 from ..devices import transfers
@@ -26,6 +26,7 @@ from ..devices.digest import digest_of
 from ..errors import UsageError, examples, logger
 from ..model.buffers import Buffers
 from ..model.frozen import FrozenState, absolute_sum, fingerprints
+from ..model.modes import using_running_statistics
 from ..model.state_dict import save_weights
 from ..model.sync_batch_norm import SyncBatchNorm
 from ..model.tensors import Parameters, describe_layout, write_values
@@ -384,20 +385,10 @@ class Training:
     @contextlib.contextmanager
     def _allowing_one_sample(self, may_have_one: bool) -> Iterator[None]:
         """The end of an epoch can leave a trainer with one sample, for which batch normalization raises an error. No sample is dropped."""
-
-        def use_running_statistics(layer: BatchNorm, inputs: tuple[torch.Tensor, ...]) -> None:
-            if layer.training and inputs and inputs[0].numel() == inputs[0].shape[1]:
-                layer.training = False
-                undo.callback(setattr, layer, "training", True)
-                self._single_samples += not used
-                used.append(layer)
-
-        used: list[BatchNorm] = []
-        with contextlib.ExitStack() as undo:
-            for layer in self._runner.model.modules() if may_have_one else ():
-                if isinstance(layer, BatchNorm):
-                    undo.callback(layer.register_forward_pre_hook(use_running_statistics).remove)
+        fallback = using_running_statistics(self._runner.model, _has_one_value_per_channel)
+        with fallback if may_have_one else contextlib.nullcontext() as used:
             yield
+        self._single_samples += bool(used)
         # After the first time, a line follows each time the count doubles.
         if used and self._single_samples.bit_count() == 1:
             logger.info(f"batch normalization used its running statistics for a batch of one sample ({self._single_samples} so far)")
@@ -426,3 +417,7 @@ class Training:
             "computeMs": 1000 * (time.perf_counter() - started),
             "copied": self._copied,
         }
+
+
+def _has_one_value_per_channel(inputs: tuple[torch.Tensor, ...]) -> bool:
+    return bool(inputs) and inputs[0].numel() == inputs[0].shape[1]

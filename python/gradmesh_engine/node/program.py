@@ -5,6 +5,7 @@ import importlib.machinery
 import importlib.util
 import inspect
 import os
+import pickle
 import random
 import re
 import sys
@@ -41,8 +42,13 @@ def seed_generators(*key: object, cuda: bool = False) -> None:
 
 def generator_states() -> list[object]:
     """Returns a value that changes whenever one of the global generators is used."""
+    return [torch.get_rng_state().tolist(), python_generator_states()]
+
+
+def python_generator_states() -> object:
+    """Like `generator_states`, for only those of Python and NumPy."""
     numpy = sys.modules.get("numpy")
-    return [torch.get_rng_state().tolist(), random.getstate(), numpy and repr(numpy.random.get_state())]
+    return random.getstate(), numpy and pickle.dumps(numpy.random.get_state(legacy=False))
 
 
 class Program:

@@ -3,28 +3,26 @@
 import contextlib
 import itertools
 import math
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
 
 from ..compat.torch import intercepting_backward
-from ..errors import AbortedError, UsageError, logger
+from ..errors import AbortedError, UsageError
 from ..model.buffers import preserving_buffers
 from ..node.program import seed_generators
+from ..step.loss_check import LossCheck
 from .collectives import Allreduce
 from .counters import restoring_counters
-from .division import DivisionCheck, Verdict, Weighting, unchecked
+from .loss_trials import LossTrials
+from .loss_weights import LossWeights
 from .samples import MicroBatch, Samples
 from .split import Split
 from .state import ScriptState
 from .trainer import Positions, Share, Trainer
-
-# The name under which the trainers of a job agree on how micro-batches count.
-_WEIGHTING = "weighting"
-# The check is made in up to this many steps, until it is conclusive.
-_CHECK_ATTEMPTS = 3
 
 
 class Step:
@@ -71,25 +69,20 @@ class Computation:
 
     step: Step
     micro_batch: MicroBatch
+    weights: LossWeights
     # The place of its first sample in the step's batch, and the size of that batch.
     offset: int
     batch_size: int
     # Whether it is this trainer's only one in the step, and whether it is the last.
     is_only: bool
     is_last: bool
-    # The weight of a summed loss, which turns it into a mean of which the step's total weight is its number of samples.
-    sum_weight: float | None = None
     runs_backward: bool = True
-    # It makes the batches of a step count equally, whatever their sizes.
-    batch_weight: float = 1
     # Whether the script has called `job.all_gather`, and the weights with which the gathered rows have got their gradients.
     gathers: bool = False
     gathered_weights: set[float] = field(default_factory=set)
 
     def weight(self) -> float:
-        if self.micro_batch.is_filler or self.step.weight == 0:
-            return 0
-        return self.step.weight if self.sum_weight is None else self.sum_weight
+        return self.weights.gradient_weight(self.micro_batch, self.step.weight)
 
     def weight_for_gathering(self) -> float:
         self.gathered_weights.add(self.step.weight)
@@ -106,8 +99,7 @@ class StepRunner:
     def __init__(self, state: ScriptState, split: Split, trainer: Trainer, checks_loss: bool) -> None:
         self._state, self._split, self._trainer = state, split, trainer
         self._attached, self._replica = split.attached, split.replica
-        self._weighting = Weighting()
-        self._remaining_checks = _CHECK_ATTEMPTS if checks_loss else 0
+        self._trials = LossTrials(state, split, trainer, checks_loss)
         self.computing: Computation | None = None
         # This trainer's samples in the latest step.
         self.own_samples = 0
@@ -156,56 +148,48 @@ class StepRunner:
 
     def _compute_share(self, step: Step, samples: Samples, share: Share) -> Iterator[Any]:
         """Adds up the gradients of this trainer's micro-batches."""
-        replica, positions, layout = self._replica, share.positions, samples.layout
-        batch = MicroBatch(positions.epoch, samples.batch_at(positions.epoch, positions.start))
+        replica, positions = self._replica, share.positions
+        whole = MicroBatch(positions.epoch, samples.batch_at(positions.epoch, positions.start))
+        batches = samples.batches_at(positions.epoch, positions.start)
         micro_batches = self._micro_batches(samples, positions)
+        is_only = len(micro_batches) == 1
+        count = len(samples.locate(positions.epoch, positions.start, positions.end))
+        gathered = whole.positions if share.gathered is None else samples.locate(positions.epoch, *share.gathered)
 
-        def following(index: int) -> Callable[[], Iterable[MicroBatch]]:
-            def upcoming() -> Iterator[MicroBatch]:
-                yield from micro_batches[index:]
-                for later in share.upcoming():
-                    yield from self._micro_batches(samples, later)
-
-            return upcoming
+        def upcoming(start: int = 0) -> Iterator[MicroBatch]:
+            yield from micro_batches[start:]
+            for later in share.upcoming():
+                yield from self._micro_batches(samples, later)
 
         self._attached.clear_gradients()
         replica.begin_step(share.is_local)
-        if self._remaining_checks > 0 and self._divides(samples, positions.start, batch, micro_batches):
-            yield from self._find_weighting(step, samples, batch, micro_batches, following)
-        batches = samples.batches_at(positions.epoch, positions.start)
-        # The gradient of a short step is scaled by this.
-        fullness = math.ceil(len(batches) / (layout.ranks or 1)) / layout.accumulation if layout.shrinks_short_step else 1
-        sum_weight: float | None = None
-        if self._weighting.is_sum and len(batches) > 1:
-            sum_weight = len(batch.positions) / len(batches)
-        elif self._weighting.is_sum:
-            sum_weight = min(len(batch.positions), layout.micro_batch_size or 0) if layout.has_micro_batch_loss else len(batch.positions)
-        totals, self.own_samples = replica.sum.totals, 0
-        count = len(samples.locate(*positions[:3]))
-        gathered = batch.positions if share.gathered is None else samples.locate(positions.epoch, *share.gathered)
+        if self._trials.are_due(samples, whole, batches, micro_batches):
+            run_trial = partial(self._run_trial, step, samples, is_only)
+            yield from self._trials.run(samples, whole, len(micro_batches[0].positions), upcoming, run_trial)
+        weights = LossWeights(self._trials.weighting, samples.layout, batches, self._attached.is_causal)
+        totals = replica.sum.totals
 
         for index, micro_batch in enumerate(micro_batches):
-            offset, is_last = micro_batch.positions.start - gathered.start, index == len(micro_batches) - 1
-            computation = Computation(step, micro_batch, offset, len(gathered), len(micro_batches) == 1, is_last, sum_weight)
-            step.batch_index = next(index for index, own in enumerate(batches) if micro_batch.positions.start in own)
-            computation.batch_weight = len(batches[0]) / len(batches[step.batch_index])
-            values = samples.get(micro_batch, following(index + 1))
+            is_last = index == len(micro_batches) - 1
+            offset = micro_batch.positions.start - gathered.start
+            computation = Computation(step, micro_batch, weights, offset, len(gathered), is_only, is_last)
+            step.batch_index = weights.batch_index(micro_batch)
+            values = samples.get(micro_batch, partial(upcoming, index + 1))
             # Dropout depends only on the seed and the samples, so a resumed run repeats it.
             seed_generators(self._state.randomness.seed, micro_batch.epoch, micro_batch.positions, cuda=self._attached.is_on_gpu)
             with replica.last_micro_batch(computation.weight) if is_last else contextlib.nullcontext():
                 loss, weight = yield from self._compute(computation, values)
             # A batch without labels may have a loss of NaN.
-            totals.add(loss * weight if weight > 0 else 0, weight)
-            self.own_samples += 0 if micro_batch.is_filler else len(micro_batch.positions)
-            is_whole_sum = computation.is_only and self._split.peers is None and weight > 0 and sum_weight in (None, count)
-            if not (is_whole_sum and fullness == 1 and replica.keep_gradients()):
+            if weight > 0:
+                totals.add(loss * weight, weight)
+            is_final = is_only and self._split.peers is None and weights.cancels_out(weight, count)
+            if not (is_final and replica.keep_gradients()):
                 replica.add_gradients(weight)
 
         if micro_batches:
             self._split.end_step()
-        if sum_weight is not None:
-            totals.weight = count
-        totals.weight, totals.loss_sum = totals.weight / fullness, totals.loss_sum / fullness
+        self.own_samples = sum(len(micro_batch.positions) for micro_batch in micro_batches if not micro_batch.is_filler)
+        weights.correct_totals(totals, count)
         totals.samples = positions.end - positions.start
         replica.finish_step()
 
@@ -231,10 +215,9 @@ class StepRunner:
                 with self._split.backward_pass(computation.weight):
                     run()
 
-        # DistributedDataParallel gives all ranks the same weight, and keeps only the buffers of rank 0.
-        count, is_rank = len(micro_batch.positions), micro_batch.rank is not None
         step.own_weight = None
-        step.default_weight = 1 if is_rank else computation.batch_weight * self._weighting.weight_of(values, count, attached.is_causal)
+        step.default_weight = computation.weights.default_weight(micro_batch, values)
+        # DistributedDataParallel keeps only the buffers of rank 0.
         keeps_buffers = not (step.is_trial or micro_batch.is_filler or micro_batch.rank)
         self.computing = computation
         step.offset = 0 if self.group() is None else computation.offset
@@ -265,68 +248,23 @@ class StepRunner:
 
     # The check of the loss
 
-    def _divides(self, samples: Samples, position: int, batch: MicroBatch, micro_batches: list[MicroBatch]) -> bool:
-        """Whether the script computes its loss on other samples than it would alone."""
-        layout = samples.layout
-        if layout.ranks is not None or len(batch.positions) < 2 or not micro_batches:
-            return False
-        if self._split.divides_batches:
-            return True
-        batches = [MicroBatch(batch.epoch, positions) for positions in samples.batches_at(batch.epoch, position)]
-        whole = self._split.divide(batch, layout.micro_batch_size) if layout.has_micro_batch_loss else batches
-        return any(micro_batch not in whole for micro_batch in micro_batches)
-
-    def _find_weighting(
-        self,
-        step: Step,
-        samples: Samples,
-        batch: MicroBatch,
-        micro_batches: list[MicroBatch],
-        following: Callable[[int], Callable[[], Iterable[MicroBatch]]],
-    ) -> Iterator[Any]:
-        """Takes the weighting that another trainer has found, or else finds it."""
-        peers = self._split.peers
-        known, _ = self._trainer.agree(_WEIGHTING, None)
-        unknown = [bytes([known is None])] if peers is None else peers.gather(bytes([known is None]))
-        if any(flag[0] for flag in unknown):
-            own_size = len(micro_batches[0].positions) if peers is None else 0
-            check = DivisionCheck(self._attached, samples, batch, own_size, is_split=peers is not None)
-            verdict = yield from self._check(step, check, following(0), is_only=len(micro_batches) == 1)
-            self._remaining_checks -= 1
-            if not verdict.is_conclusive and self._remaining_checks > 0:
-                return
-            known = self._agree_on(verdict)
-        self._weighting, self._remaining_checks = Weighting.decode(known), 0
-
-    def _check(
-        self, step: Step, check: DivisionCheck, upcoming: Callable[[], Iterable[MicroBatch]], is_only: bool
-    ) -> Generator[Any, None, Verdict]:
-        trials = check.read_trials(upcoming)
-        if not trials:
-            return unchecked("the loader draws random numbers for each batch")
+    def _run_trial(
+        self, step: Step, samples: Samples, is_only: bool, check: LossCheck, micro_batch: MicroBatch, values: Any
+    ) -> Generator[Any, None, bool]:
+        """Lets the script compute a batch for the check, and undoes that. Returns whether the script has called `job.all_gather`."""
+        count = len(micro_batch.positions)
+        weights = LossWeights(self._trials.weighting, samples.layout, [micro_batch.positions], self._attached.is_causal)
+        computation = Computation(step, micro_batch, weights, 0, count, is_only, is_last=True, runs_backward=check.runs_backward)
         step.is_trial = True
         try:
-            for trial in trials:
-                computation = Computation(step, trial.micro_batch, 0, trial.count, is_only, True, runs_backward=check.runs_backward)
-                seed_generators(self._state.randomness.seed, "trial", cuda=self._attached.is_on_gpu)
-                with restoring_counters(), check.observing(trial):
-                    trial.loss, _ = yield from self._compute(computation, trial.batch)
-                trial.own_weight = step.own_weight
-                self._drop_step()
-                if computation.gathers:
-                    # The script puts the batch together itself.
-                    return Verdict()
+            with restoring_counters(), check.trial(values, count) as trial:
+                trial.loss, _ = yield from self._compute(computation, values)
         finally:
             step.is_trial = False
-        return check.decide(trials)
-
-    def _agree_on(self, verdict: Verdict) -> Any:
-        known, is_first = self._trainer.agree(_WEIGHTING, verdict.weighting.encode())
-        for note in verdict.notes if is_first else ():
-            logger.info(note)
-        for warning in verdict.warnings if is_first else ():
-            logger.warning(warning)
-        return known
+        trial.weight = step.weight
+        trial.is_weight_stated = step.own_weight is not None
+        self._drop_step()
+        return computation.gathers
 
     def give_up_check(self, cause: str) -> bool:
         """If the script has failed in a trial, tells all trainers to do without the check and returns true."""
@@ -334,5 +272,5 @@ class StepRunner:
         if computing is None or not computing.step.is_trial:
             return False
         computing.step.micro_batches.close()
-        self._agree_on(unchecked(f"the script failed on a batch of {len(computing.micro_batch.positions)} samples with {cause}"))
+        self._trials.give_up(f"the script failed on a batch of {len(computing.micro_batch.positions)} samples with {cause}")
         return True

@@ -5,14 +5,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..data.weighting import HALF_TOLERANCE, TOLERANCE
+from ..step.loss_check import tolerance_of
 from .causes import Suspects, likely_cause, variable_of
 from .files import file_differences
 from .records import Record, read_records
 from .values import STRICT_TOLERANCE, Missing, agree, describe, describe_error, first_difference
 
-# GPUs compute convolutions with fewer bits by default, and choose their algorithms by the size of the batch.
-_GPU_TOLERANCE = 1e-2
 # A loss or a metric has smaller rounding errors than a gradient.
 _VALUE_TOLERANCE_FACTOR = 0.1
 _PLACES = {
@@ -38,7 +36,7 @@ class _Comparison:
         self.others = [record for record in records if record.role != "reference"]
         self.device = self.reference[-1].facts["device"]
         has_half = any(record.facts["has_half"] for record in self.reference)
-        self._gradient_tolerance = HALF_TOLERANCE if has_half else _GPU_TOLERANCE if self.device == "GPU" else TOLERANCE
+        self._gradient_tolerance = tolerance_of("gradient", self.device == "GPU", has_half)
         self.tolerance = self._gradient_tolerance * _VALUE_TOLERANCE_FACTOR
 
     def differences(self, is_complete: bool) -> Iterator[_Difference]:

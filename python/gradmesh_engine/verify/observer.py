@@ -5,9 +5,7 @@ import dataclasses
 import itertools
 import math
 import os
-import random
 import signal
-import sys
 import time
 import uuid
 from collections.abc import Callable, Generator, Iterator, Mapping
@@ -20,6 +18,7 @@ from torch.utils.data import IterableDataset
 
 from ..compat.torch import BatchNorm, without_compiling
 from ..data.reader import data_loader_in
+from ..node.program import python_generator_states
 from ..script.job import Job
 from ..script.samples import Samples, StepLayout
 from ..script.settings import Settings
@@ -82,10 +81,10 @@ class Observer:
     @contextlib.contextmanager
     def computing(self) -> Iterator[None]:
         """Encloses the script's code for a part of a batch. Dropout depends on how the batch is divided, so it is made constant."""
-        before = _python_generators()
+        before = python_generator_states()
         with without_compiling(), self._noise:
             yield
-        self._draws_in_python |= _python_generators() != before
+        self._draws_in_python |= python_generator_states() != before
 
     def kill_if_due(self, step: int) -> None:
         if step != self.plan.kill_after or not self._trainer.is_main or (self._folder / "killed").exists():
@@ -136,11 +135,6 @@ def _replace_gradient(parameter: torch.Tensor, expected: torch.Tensor | None) ->
 def _wait_until(condition: Callable[[], bool]) -> None:
     while not condition():
         time.sleep(_POLL_SECONDS)
-
-
-def _python_generators() -> object:
-    numpy = sys.modules.get("numpy")
-    return random.getstate(), numpy and (numpy.random.get_state()[1].tobytes(), numpy.random.get_state()[2])
 
 
 class ObservedRunner(StepRunner):

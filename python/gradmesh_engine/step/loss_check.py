@@ -1,0 +1,179 @@
+"""Checks that a batch gives the same gradient whether it is computed whole or divided, as it is among trainers and micro-batches.
+
+script/loss_trials.py and model_file/loss_trials.py supply the batches, and tell the user what the verdict means.
+"""
+
+import contextlib
+import enum
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import nn
+
+from ..compat.torch import without_compiling
+from ..data.batches import slice_batch
+from ..data.weighting import CrossEntropyCalls, Weighting, plausible_weightings
+from ..model.modes import using_running_statistics
+from ..node.program import python_generator_states, seed_generators
+from .noise import ConstantNoise
+
+# A check takes this many samples, or fewer for a model with more than `SMALL_MODEL_PARAMETERS`.
+SAMPLES, FEW_SAMPLES = 8, 4
+SMALL_MODEL_PARAMETERS = 2**24
+# About this many elements of a gradient are compared, so that a check needs little memory.
+_COMPARED_ELEMENTS = 2**18
+# GPUs compute convolutions with fewer bits by default, and choose their algorithms by the size of the batch. A loss has smaller rounding
+# errors than its gradient, and it also differs less if the parts are weighted wrongly.
+_TOLERANCES = {
+    "gradient": {"cpu": 1e-3, "gpu": 1e-2, "16 bits": 5e-2},
+    "loss": {"cpu": 5e-5, "gpu": 5e-4, "16 bits": 2.5e-2},
+}
+
+
+def tolerance_of(subject: str, is_on_gpu: bool, has_half: bool) -> float:
+    """Returns the relative difference of a "gradient" or a "loss" that rounding can explain."""
+    device = "gpu" if is_on_gpu else "cpu"
+    return _TOLERANCES[subject]["16 bits" if has_half else device]
+
+
+def is_small(model: nn.Module) -> bool:
+    return sum(parameter.numel() for parameter in model.parameters()) <= SMALL_MODEL_PARAMETERS
+
+
+class Obstacle(enum.Enum):
+    """Why a loss could not be checked."""
+
+    NO_SIGNAL = "it was 0 or not finite for the first samples"
+    RANDOM_LOSS = "it draws random numbers for each sample"
+    RANDOM_LOADER = "the loader draws random numbers for each batch"
+
+
+@dataclass
+class Verdict:
+    """The parts add up with `weighting`, unless there is a `mismatch` or an `obstacle`. It is then the default one."""
+
+    weighting: Weighting = field(default_factory=Weighting)
+    # A clause that says how far the parts are from the whole.
+    mismatch: str | None = None
+    obstacle: Obstacle | None = None
+
+
+@dataclass
+class Trial:
+    """A batch that is computed for the check, and what came of it."""
+
+    # The batch or its labels, as they were before the user's code could change them.
+    batch: Any
+    count: int
+    # The caller sets the mean loss, the weight that the batch would have in a step, and whether the user's code has stated that weight.
+    loss: float = 0
+    weight: float = 0
+    is_weight_stated: bool = False
+    calls: CrossEntropyCalls = field(default_factory=CrossEntropyCalls)
+    gradients: torch.Tensor = field(default_factory=lambda: torch.empty(0))
+    # The states in which it has left the generators of Python and NumPy.
+    generators: object = None
+
+
+class LossCheck:
+    """Observes the trials of a whole batch and of its two parts, in that order. A fourth one may repeat the whole batch.
+
+    Batch normalization uses its running statistics meanwhile, because it always depends on the division. So does noise such as dropout.
+
+    Args:
+        runs_backward: Whether the trials leave gradients in the `parameters`. Otherwise only their losses are compared.
+        model: The only module that computes, if the caller controls its mode and can turn its noise off. A script may call any module in
+            any mode, so without this, all random operators give constants.
+    """
+
+    def __init__(self, parameters: Sequence[torch.Tensor], runs_backward: bool, seed: object, model: nn.Module | None = None) -> None:
+        self.runs_backward = runs_backward
+        self.trials: list[Trial] = []
+        self.noise = ConstantNoise()
+        self.has_batch_norm = False
+        self._parameters = parameters
+        self._seed = seed
+        self._model = model
+        self._is_on_gpu = any(parameter.is_cuda for parameter in parameters)
+
+    @contextlib.contextmanager
+    def trial(self, batch: Any, count: int) -> Iterator[Trial]:
+        """Encloses the forward and the backward pass of `count` samples."""
+        trial = Trial(slice_batch(batch, count, 0, count), count)
+        self.trials.append(trial)
+        seed_generators(self._seed, "trial", cuda=self._is_on_gpu)
+        grad_mode = contextlib.nullcontext() if self.runs_backward else torch.no_grad()
+        noise = self.noise if self._model is None else contextlib.nullcontext()
+        with using_running_statistics(self._model) as normalized, without_compiling(), grad_mode, trial.calls, noise:
+            yield trial
+        self.has_batch_norm |= bool(normalized)
+        trial.generators = python_generator_states()
+        if self.runs_backward:
+            trial.gradients = _sampled_gradients(self._parameters)
+
+    def decide(self, search: bool = True) -> Verdict:
+        """With `search`, other ways to combine the parts are tried beside the trials' own weights."""
+        whole, parts = self.trials[0], self.trials[1:3]
+        subject, rows = self._measurements()
+        if not rows[0].isfinite().all() or not rows.nan_to_num().any():
+            return Verdict(obstacle=Obstacle.NO_SIGNAL)
+        has_half_weights = self._model is not None and any(parameter.element_size() < 4 for parameter in self._model.parameters())
+        tolerance = tolerance_of(subject, self._is_on_gpu, self.noise.has_half or has_half_weights)
+
+        errors = []
+        for weighting in self._candidates() if search else [Weighting()]:
+            errors.append(_relative_error(_combine(rows[1:3], parts, weighting), rows[0]))
+            if errors[-1] <= tolerance:
+                return Verdict(weighting)
+
+        draws_per_sample = self.noise.is_random or any(part.generators != whole.generators for part in parts)
+        if draws_per_sample or any(_relative_error(repeated, rows[0]) > tolerance for repeated in rows[3:]):
+            return Verdict(obstacle=Obstacle.RANDOM_LOSS)
+        percent = f"{100 * errors[0]:.3g} %"
+        return Verdict(mismatch=f"the {subject} of {whole.count} samples differs by {percent} when they are computed in two parts")
+
+    def _measurements(self) -> tuple[str, torch.Tensor]:
+        """Returns the name of what is compared, and a row of its values for each trial."""
+        gradients = torch.stack([trial.gradients for trial in self.trials])
+        # Gradients that a loss scaler has multiplied may overflow.
+        if self.runs_backward and gradients[0].isfinite().all() and not gradients.isinf().any():
+            return "gradient", gradients
+        return "loss", torch.tensor([[trial.loss] for trial in self.trials], dtype=torch.float64, device="cpu")
+
+    def _candidates(self) -> list[Weighting]:
+        whole, *parts = self.trials
+        if any(part.is_weight_stated for part in parts):
+            return [Weighting(), Weighting(is_sum=True)]
+        return list(plausible_weightings(whole.batch, whole.calls))
+
+
+def _combine(rows: torch.Tensor, parts: list[Trial], weighting: Weighting) -> torch.Tensor:
+    """Returns what a step would make of the parts' values."""
+    if weighting.is_sum:
+        return rows.sum(0)
+    if weighting.denominator is None:
+        weights = rows.new_tensor([part.weight for part in parts])
+    else:
+        weights = rows.new_tensor([weighting.weight_of(part.batch, part.count) for part in parts])
+    # The mean of a part without labels is NaN.
+    counted = weights > 0
+    return weights[counted] / weights.sum() @ rows[counted]
+
+
+def _relative_error(actual: torch.Tensor, expected: torch.Tensor) -> float:
+    return float((actual - expected).norm() / expected.norm().clamp(min=1e-30))
+
+
+def _sampled_gradients(parameters: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Returns evenly spaced elements of the parameters' gradients, as a float64 vector on the host."""
+    stride = (sum(parameter.numel() for parameter in parameters) // _COMPARED_ELEMENTS) | 1
+    elements = []
+    for parameter in parameters:
+        if parameter.grad is None:
+            elements.append(torch.zeros(math.ceil(parameter.numel() / stride), device=parameters[0].device))
+        else:
+            elements.append(parameter.grad.to_dense().flatten()[::stride].to(parameters[0].device, torch.float32, copy=True))
+    return torch.cat(elements).cpu().double()
