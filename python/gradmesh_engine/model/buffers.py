@@ -1,7 +1,7 @@
 """Shares the buffers of a module, such as the running statistics of batch normalization, through a flat float32 array."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 import torch
@@ -149,3 +149,14 @@ def preserving_buffers(model: nn.Module) -> Iterator[None]:
             if current is not None and current.shape == values.shape == buffer.shape:
                 own_buffers(module)[key] = buffer
                 buffer.data.copy_(values)
+
+
+@contextlib.contextmanager
+def restoring_values(model: nn.Module, names: Iterable[str]) -> Iterator[None]:
+    """Gives some buffers their values again after the block, whatever their size, unless their shape has changed."""
+    before = {name: model.get_buffer(name).clone() for name in names}
+    yield
+    for name, values in before.items():
+        buffer = model.get_buffer(name)
+        if buffer is not None and buffer.shape == values.shape:
+            buffer.data.copy_(values)

@@ -1,7 +1,6 @@
 """`--pipeline` for a model's file. A batch passes through the stages in micro-batches."""
 
-import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
@@ -13,7 +12,8 @@ from torch import nn
 from ..compat.torch_tensors import has_hooks
 from ..data.batches import Batch
 from ..errors import UsageError
-from ..node.channel import Message, bytes_of
+from ..model.buffers import restoring_values
+from ..node.channel import Message
 from ..node.protocol import Evaluate, Join, Step
 from ..parts.cuts import decode_plan, holders_of, plan_stages
 from ..parts.deferred import replace_data
@@ -85,8 +85,6 @@ class PipelineTraining(PartTraining):
         self._link = Link(peers, runner.device)
         self._schedule = FileSchedule(self._link, peers.index, peers.count, runner.device)
         self._section: Section | None = None
-        # What the tied parameters were last lent for.
-        self._lent_for: str | None = None
         return [
             Piece(name, parameter, is_copy=users[name][0] != peers.index)
             for name, parameter in self._by_name.items()
@@ -103,9 +101,9 @@ class PipelineTraining(PartTraining):
             self._open_section()
 
     def _open_section(self) -> None:
-        model, device, peers = self._runner.model, self._runner.device, self._peers
-        self._section = Section(model, self._plan, peers.index, device)
-        self._tied = TiedParameters(model, self._plan, peers.index, self._link, device)
+        model, device = self._runner.model, self._runner.device
+        self._section = Section(model, self._plan, self._peers.index, device)
+        self._tied = TiedParameters(model, self._plan, self._peers.index, self._link, device)
         # A dense gradient of a whole vocabulary for each micro-batch would take more time and memory than the rest of the layer.
         # A hook of the user's expects a dense one.
         without_hooks = {piece.parameter for piece in self._parameters.pieces if not has_hooks(piece.parameter)}
@@ -115,37 +113,35 @@ class PipelineTraining(PartTraining):
 
     def join(self, _request: Join) -> Message:
         self._schedule.reset()
-        self._tied.forget_lent()
-        self._lent_for = None
+        self._tied.reset()
         self._link.take_waited_ms()
         return {}
 
     def _forward_backward_part(self, request: Step) -> list[Result]:
         if request.is_first:
             self._tied.forget_gradients()
-        self._lend("step", is_same=not request.is_first)
-        with self._keeping_foreign_buffers():
+            self._tied.lent_for = None
+        self._tied.lend("step")
+        # The code before this stage's start may change buffers, but the replica must count only the changes of their own stage.
+        with restoring_values(self._runner.model, self._foreign_buffers):
             results = self._run(request.batch, training=True)
         if request.is_last:
             self._tied.return_gradients(partial(self._sum.add_to_range, factor=1 / self._loss_scale))
         return results
 
     def _forward(self, request: Evaluate) -> list[Result]:
-        self._lend("evaluation", is_same=request.parameters is None)
+        if request.parameters is not None:
+            self._tied.lent_for = None
+        self._tied.lend("evaluation")
         with self._runner.evaluating():
             return self._run(request.batch, training=False)
 
     def _sum_over_parts(self, values: torch.Tensor) -> torch.Tensor:
         with self._link.waiting():
-            gathered = self._peers.gather(bytes_of(values))
-        return torch.stack([torch.frombuffer(bytearray(data), dtype=torch.float64) for data in gathered]).sum(0)
+            return self._peers.all_gather(values).sum(0)
 
     def _outcome(self, result: Result, started: float) -> Message:
         return super()._outcome(result, started) | {"waitMs": self._link.take_waited_ms()}
-
-    def _lend(self, purpose: str, is_same: bool) -> None:
-        self._tied.lend(have_changed=not is_same or purpose != self._lent_for)
-        self._lent_for = purpose
 
     def _run(self, request: Message, training: bool) -> list[Result]:
         results: list[Result] = []
@@ -179,16 +175,6 @@ class PipelineTraining(PartTraining):
             part = part if host is whole else part.uploaded_from(host.part(start, end))
             parts.append((part, request | {"ids": request["ids"][start:end]}))
         return parts
-
-    @contextlib.contextmanager
-    def _keeping_foreign_buffers(self) -> Iterator[None]:
-        """The code before this stage's start may change buffers, but the replica must count only the changes of their own stage."""
-        model = self._runner.model
-        before = {name: model.get_buffer(name).clone() for name in self._foreign_buffers}
-        yield
-        for name, values in before.items():
-            if model.get_buffer(name).shape == values.shape:
-                model.get_buffer(name).data.copy_(values)
 
 
 def _has_rows(value: Any, count: int) -> bool:

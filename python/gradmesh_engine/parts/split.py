@@ -8,7 +8,7 @@ from torch import nn
 
 from ..compat.torch import BatchNorm
 from ..errors import UsageError, examples
-from ..node.channel import Channel, Message
+from ..node.channel import Channel, Message, bytes_of
 
 
 @dataclass(eq=False)
@@ -101,3 +101,7 @@ class Peers:
             if part != self.index:
                 self.send(part, data)
         return [data if part == self.index else self.receive(part) for part in range(self.count)]
+
+    def all_gather(self, values: torch.Tensor) -> torch.Tensor:
+        """Like `gather` for a vector on the host. The result has a row for each part."""
+        return torch.stack([torch.frombuffer(bytearray(data), dtype=values.dtype) for data in self.gather(bytes_of(values))])

@@ -29,22 +29,27 @@ class TiedParameters:
         self.borrowed = [parameter for _, parameter, stages in self._tied if stages[0] != stage]
         # A parameter that the trace has not seen may never be trained, so it is sent only if its checksum has changed.
         self._checksums: dict[str, list[float] | None] = dict.fromkeys(plan.unseen_tensors(model))
+        # What the values were last lent for. Whoever changes them in a way that this does not show sets it to None.
+        self.lent_for: object = None
         for parameter in self.borrowed:
             replace_data(parameter, torch.empty(parameter.shape, dtype=parameter.dtype, device=device))
 
-    def lend(self, have_changed: bool) -> None:
-        """Brings the borrowed values up to date. Only the owner's `have_changed` counts."""
+    def lend(self, purpose: object) -> None:
+        """Brings the borrowed values up to date, unless their owner has lent them for the same purpose last time."""
         for name, parameter, (owner, *borrowers) in self._tied:
             if self._stage == owner:
-                sends = have_changed and self._may_have_changed(name, parameter)
+                sends = purpose != self.lent_for and self._may_have_changed(name, parameter)
                 for borrower in borrowers:
                     self._link.stream(borrower, parameter if sends else None)
             else:
                 for place, values in self._link.streamed(owner):
                     parameter.data.view(-1)[place] = values
+        self.lent_for = purpose
 
-    def forget_lent(self) -> None:
+    def reset(self) -> None:
         """Starts a generation, in which the borrowers may be other processes."""
+        self.lent_for = None
+        self.forget_gradients()
         self._checksums = dict.fromkeys(self._checksums)
 
     def _may_have_changed(self, name: str, parameter: nn.Parameter) -> bool:

@@ -123,7 +123,7 @@ class StagedSplit(Split):
         self.staged.begin_step()
         self.staged.link.take_waited_ms()
         # The script, or an averaging round, may have written to the parameters in ways that PyTorch does not count.
-        self.staged.calls.lent_for = None
+        self.staged.calls.tied.lent_for = None
 
     def describe(self, description: Message) -> None:
         description.update(self.staged.signature)

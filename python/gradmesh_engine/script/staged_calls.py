@@ -15,6 +15,7 @@ from torch import nn
 
 from ..compat.torch_tensors import TreeSpec, tree_flatten, tree_leaves, tree_unflatten
 from ..errors import AbortedError, PeerLostError, UsageError
+from ..model.buffers import restoring_values
 from ..node.channel import Message
 from ..parts.calls import Arguments, constant_like
 from ..parts.cuts import Plan
@@ -37,8 +38,6 @@ class StagedCalls:
         self._section = Section(model, plan, peers.index, device)
         self.tied = TiedParameters(model, plan, peers.index, link, device)
         self._unseen = list(plan.unseen_tensors(model).values())
-        # What the tied parameters were last lent for. Whoever changes them in a way that PyTorch does not count resets it.
-        self.lent_for: object = None
         self._borrowed_sums: dict[nn.Parameter, torch.Tensor] = {}
         self._sketches: OrderedDict[str, tuple[list[Any], TreeSpec]] = OrderedDict()
         self._schedule = Schedule(link, peers.index, peers.count, device, self._drop_placeholder_gradients, self._take_gradients)
@@ -91,17 +90,13 @@ class StagedCalls:
     def reset(self) -> None:
         """Forgets the current step, and what other stages have been sent."""
         self._is_in_micro_batch = self.is_interrupted = False
-        self.lent_for = None
         self._schedule.reset()
         self._finished.clear()
         self._borrowed_sums.clear()
-        self.tied.forget_gradients()
-        self.tied.forget_lent()
+        self.tied.reset()
 
     def _forward(self, proceed: Callable[[Arguments], Any], arguments: Arguments, is_training: bool) -> Any:
-        versions = self.tied.versions()
-        self.tied.lend(have_changed=versions != self.lent_for)
-        self.lent_for = versions
+        self.tied.lend(self.tied.versions())
         checksum = _checksum(arguments)
 
         def run_section(received: Packet | None) -> Any:
@@ -167,16 +162,14 @@ class StagedCalls:
 
     @contextlib.contextmanager
     def _sketching(self) -> Iterator[None]:
-        buffers = {name: buffer.clone() for name, buffer in self._model.named_buffers()}
+        buffers = restoring_values(self._model, dict(self._model.named_buffers()))
+        generators = torch.random.fork_rng([self._device] if self._device.type == "cuda" else [])
         self._section.is_sketching = True
         try:
-            with torch.random.fork_rng([self._device] if self._device.type == "cuda" else []), torch.no_grad(), SkippedProducts():
+            with buffers, generators, torch.no_grad(), SkippedProducts():
                 yield
         finally:
             self._section.is_sketching = False
-            for name, buffer in self._model.named_buffers():
-                if name in buffers and buffers[name].shape == buffer.shape:
-                    buffer.data.copy_(buffers[name])
 
 
 def _plain(leaf: Any) -> Any:

@@ -18,7 +18,6 @@ from ..compat.torch_tensors import get_total_norm, replacing_total_norm
 from ..data.batches import tensors_in
 from ..errors import AbortedError, PeerLostError, UsageError
 from ..model.tensors import Slot
-from ..node.channel import bytes_of
 from ..parts.building import InitialValues, initial_values_of
 from ..parts.calls import constant_like
 from ..parts.cuts import Plan, holders_of, plan_stages
@@ -120,8 +119,7 @@ class StagedObjects:
             rate: This stage's learning rate, which must equal that of the others.
         """
         with self.link.waiting():
-            messages = self._peers.gather(bytes_of(torch.cat([torch.tensor([rate]), values])))
-        received = torch.stack([torch.frombuffer(bytearray(message), dtype=torch.float32) for message in messages])
+            received = self._peers.all_gather(torch.cat([torch.tensor([rate]), values]))
         rates, buffers = received[:, 0], received[:, 1:]
         if not torch.allclose(rates, rates[0], atol=0):
             raise UsageError(
@@ -142,7 +140,7 @@ class StagedObjects:
     def begin_update(self, whole_norm: float, own_norm: float, loss_scale: float) -> None:
         """Takes the 2-norms of the mean gradients of the whole model and of this stage, which the script has just been given."""
         self._norms = _Norms(whole_norm, own_norm, loss_scale)
-        self.calls.lent_for = None
+        self.calls.tied.lent_for = None
         if math.isnan(whole_norm):
             # A loss scaler must skip the step on all stages.
             for parameter in self._own_trained():

@@ -1,6 +1,7 @@
 """Adds up the micro-batches of a step. Model files, parts of models and scripts all use this."""
 
 from dataclasses import astuple, dataclass
+from itertools import pairwise
 
 import torch
 
@@ -126,34 +127,31 @@ class Buckets:
         count = min(count, max(1, total // min_floats))
         limits = [total * bucket / count for bucket in range(count)]
         firsts = {next((index for index, slot in enumerate(slots) if slot.offset >= limit), 0) for limit in limits}
-        # A part of a model may have nothing to train.
-        self._starts = {first: slots[first].offset if slots else 0 for first in sorted(firsts, reverse=True)}
+        self._firsts = sorted(firsts, reverse=True)
         self._parameters = len(slots)
-        # The offsets at which the buckets start, in the order in which they are finished. The last one is 0.
-        self.starts = list(self._starts.values())
+        # The offsets at which the buckets start, in the order in which they are finished. The last one is 0, even without parameters.
+        self.starts = [slots[first].offset for first in self._firsts[:-1]] + [0]
         self.begin()
 
     def begin(self) -> None:
-        """Starts a backward pass."""
-        self._arrived: set[int] = set()
-        self._final_from = self._finished_from = self._parameters
+        """Starts a step."""
+        # The parameters whose gradients each bucket waits for, and the number of buckets that have been returned.
+        self._pending = [set(range(first, end)) for end, first in pairwise([self._parameters, *self._firsts])]
+        self._finished = 0
 
     def is_finished(self, index: int) -> bool:
         """Whether the bucket of a parameter has been returned."""
-        return index >= self._finished_from
+        return self._finished > 0 and index >= self._firsts[self._finished - 1]
 
     def arrive(self, index: int) -> list[int]:
         """Notes a parameter's gradient, and returns the starts of the buckets that it finishes. The bucket at 0 is left to `rest`."""
-        self._arrived.add(index)
-        while self._final_from > 1 and self._final_from - 1 in self._arrived:
-            self._final_from -= 1
-        return self._finish_from(self._final_from)
+        for pending in self._pending:
+            pending.discard(index)
+        before = self._finished
+        while self._finished < len(self.starts) - 1 and not self._pending[self._finished]:
+            self._finished += 1
+        return self.starts[before : self._finished]
 
     def rest(self) -> list[int]:
         """Returns the starts of the remaining buckets, after the backward pass."""
-        return self._finish_from(0) if self._parameters > 0 else [0]
-
-    def _finish_from(self, index: int) -> list[int]:
-        firsts = [first for first in self._starts if index <= first < self._finished_from]
-        self._finished_from = min([self._finished_from, *firsts])
-        return [self._starts[first] for first in firsts]
+        return self.starts[self._finished :]
