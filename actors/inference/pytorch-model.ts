@@ -13,7 +13,7 @@ import {
   type TensorSpec
 } from '../../datasets/index.ts'
 import { availableMemory } from '../../native/index.ts'
-import type { PythonProcess } from '../training/engines/pytorch/index.ts'
+import type { ModuleArgument, Predict, PythonProcess } from '../training/engines/pytorch/index.ts'
 import {
   type LaunchInit,
   launch,
@@ -51,13 +51,7 @@ export interface PytorchRun {
   loss?: string | undefined
 }
 
-/** An argument of a module. It has a PyTorch type and the shape of a sample only if it is a tensor with a row per sample. */
-export interface ModuleArgument {
-  name: string
-  isKeyword: boolean
-  dtype?: string
-  shape?: number[]
-}
+export type { ModuleArgument }
 
 /** What a model has computed for a batch. */
 export interface Computed {
@@ -125,11 +119,6 @@ export interface PytorchModelInit extends Omit<LaunchInit, 'python' | 'code'> {
   isTrial?: boolean
 }
 
-interface Predicted {
-  tensors: { name: string; type: 'float32' | 'int32'; shape: number[] }[]
-  loss?: { sum: number | string; denominator: number }
-}
-
 /**
  * Converts the inputs of a batch to the types that a module was trained on, because a file's name decides how its integers are read.
  *
@@ -156,7 +145,7 @@ export class PytorchModel {
   /** The file's own dataset, if it was asked for. */
   readonly dataset: Dataset | undefined
   readonly #python: PythonProcess
-  readonly #request: object
+  readonly #request: Omit<Predict, 'batch'>
   readonly #ownInputs: TensorSpec[]
   readonly #staging = new Staging()
 
@@ -175,14 +164,14 @@ export class PytorchModel {
       throw new InvalidParametersError('only the script can read its own data; name a file or a folder with --data')
     if (init.python === undefined) throw run.settings.keras ? pythonIsMissing('a Keras model', 'runs on PyTorch') : pythonIsMissing()
     const settings = run.description?.preprocessing.inputs[0]?.settings as { vocabulary?: number } | undefined
-    const { keras } = run.settings
+    const { keras, ownInputs: _, ...given } = run.settings
     const loss = spec.loss ?? keras?.loss
-    const { python, description } = await launch<{ data?: OwnDataInfo }>(
+    const { python, description } = await launch(
       { ...init, python: init.python, code: run.code, isKeras: keras !== undefined, isPacked: run.settings.architecture === undefined },
       {
-        ...{ mode: 'infer', ...run.settings, loss, ownData, inputs: [] },
+        ...{ mode: 'infer' as const, ...given, loss, ownData, inputs: [] },
         ...(keras && { compiled: keras.isCompiled && loss === keras.loss ? ['loss'] : [] }),
-        ...(run.settings.parts !== undefined && { split: true, freeBytes: availableMemory(), isTrial: init.isTrial && !spec.layers }),
+        ...(run.settings.parts !== undefined && { freeBytes: availableMemory(), isTrial: init.isTrial && !spec.layers }),
         weights: { path: run.weights, label: RESULT_FILE, strict: true, prefix: run.settings.architecture?.prefix },
         mayBeTokens: settings?.vocabulary !== undefined
       }
@@ -192,7 +181,7 @@ export class PytorchModel {
 
   /** Returns the arguments that the module got from its file's own dataset. */
   async ownArguments(): Promise<ModuleArgument[]> {
-    return (await this.#python.call<{ arguments: ModuleArgument[] }>({ type: 'arguments' })).result.arguments
+    return (await this.#python.call('arguments', {})).result.arguments
   }
 
   /**
@@ -203,7 +192,7 @@ export class PytorchModel {
   async run(batch: DataBatch, own?: ModuleArgument[]): Promise<Computed> {
     const staged = () => ({ ...this.#staging.batch(withInputTypes(batch, this.#ownInputs)), ids: Array.from(batch.ids) })
     const samples = this.dataset === undefined ? staged() : samplesOf(batch)
-    const { result, payload } = await this.#python.call<Predicted>({ type: 'predict', ...samples, ...this.#request, arguments: own })
+    const { result, payload } = await this.#python.call('predict', { batch: { ...samples, arguments: own }, ...this.#request })
     const computed: Computed = { outputs: {}, labels: batch.labels }
     let offset = 0
     for (const { name, type, shape } of result.tensors) {

@@ -180,9 +180,9 @@ class Replica {
       if (hasChurn) await resident.download('optimizer')
     }
     this.steps++
-    const { course } = this.#process!.engine.script!
-    this.hasStopped = course?.hasStopped === true
-    if (this.hasStopped || course === undefined || course.epoch <= Math.floor(course.step / script.epochSteps)) return
+    const { decisions } = this.#process!.engine.script!
+    this.hasStopped = decisions?.hasStopped === true
+    if (this.hasStopped || decisions === undefined || decisions.epoch <= Math.floor(decisions.step / script.epochSteps)) return
     throw new InvalidParametersError('the script leaves an epoch early, which a simulated run cannot follow; pass --real')
   }
 

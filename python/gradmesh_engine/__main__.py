@@ -28,7 +28,7 @@ def main() -> None:
         channel = Channel(3, 3)
         log_to_node(channel.notify)
         received = requests_before_restart() or [channel.receive_request()]
-        is_script, is_rule = "scriptArgs" in received[0], "outerRule" in received[0]
+        is_script, is_rule = "scriptArgs" in received[0], received[0]["type"] == "openRule"
         if received[0].get("mode") == "check":
             importlib.import_module("gradmesh_engine.devices.without_gpu").keep_on_host()
         if is_script:

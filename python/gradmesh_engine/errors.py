@@ -5,9 +5,10 @@ import os
 import re
 import traceback
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Literal, TypedDict
 
 import torch
+from typing_extensions import NotRequired
 
 _RESOURCE_FAILURE = re.compile(r"out of memory|can't allocate memory|CUDA error: (?!device-side assert)|CUDNN_STATUS|CUBLAS_STATUS")
 _LOST_WORKER = re.compile(r"DataLoader worker \(pid.*\) (is killed|exited unexpectedly)")
@@ -36,6 +37,16 @@ class PeerLostError(BaseException):
     """The same has happened at a point from which this process cannot continue. A script's `except Exception` must not hide that."""
 
 
+class Failure(TypedDict):
+    """The reply to a request that has failed."""
+
+    kind: Literal["usage", "ineligible", "aborted", "lost", "resource", "exception"]
+    message: str
+    traceback: NotRequired[str]
+    # Whether the resource that ran out is the memory of a GPU.
+    isDeviceFull: NotRequired[bool]
+
+
 def log_to_node(notify: Callable[[str, Any], None]) -> None:
     """Sends the engine's messages to the job's log, where they are shown for every trainer."""
 
@@ -58,7 +69,7 @@ def is_lost_worker(error: BaseException) -> bool:
     return isinstance(error, RuntimeError) and bool(_LOST_WORKER.match(str(error)))
 
 
-def describe_error(error: BaseException, source: str | None) -> dict[str, Any]:
+def describe_error(error: BaseException, source: str | None) -> Failure:
     """Returns the reply for an exception. Paths in the folder `source`, which holds the model's code, are shown relative to it."""
     if isinstance(error, UsageError | IneligibleNodeError):
         return {"kind": "usage" if isinstance(error, UsageError) else "ineligible", "message": str(error)}
@@ -83,8 +94,8 @@ def describe_error(error: BaseException, source: str | None) -> dict[str, Any]:
     message = f"{summary} ({calls})" if calls else summary
     if isinstance(error, FileNotFoundError) and isinstance(error.filename, str) and not os.path.isabs(error.filename.removeprefix(prefix)):
         message += "; a file that .gitignore lists travels with a job only if .meshignore has a line !PATH for it"
-    reply = {"message": message, "traceback": text, "isDeviceFull": is_device_full(error)}
-    return {"kind": "resource" if is_resource or is_lost_worker(error) or reply["isDeviceFull"] else "exception", **reply}
+    is_transient = is_resource or is_lost_worker(error) or is_device_full(error)
+    return Failure(kind="resource" if is_transient else "exception", message=message, traceback=text, isDeviceFull=is_device_full(error))
 
 
 def _original_error(error: BaseException) -> tuple[str, list[traceback.FrameSummary]]:

@@ -203,8 +203,8 @@ class LocalJob:
     @property
     def is_finished(self):
         limits = self.loop["data"]["script"]
-        steps = self.step - self.course["emptySteps"]
-        return self.epoch >= limits["epochs"] or steps == limits["maxSteps"] or self.course["hasStopped"]
+        steps = self.step - self.decisions["emptySteps"]
+        return self.epoch >= limits["epochs"] or steps == limits["maxSteps"] or self.decisions["hasStopped"]
 
     def agree(self, name, value):
         is_first = value is not None and name not in self._findings
@@ -265,12 +265,12 @@ class LocalJob:
                 trainer.load(state)
         for trainer in trainers:
             trainer.request("locate")
-        self._follow(_replies(trainers)[0]["course"])
+        self._follow(_replies(trainers)[0]["decisions"])
 
-    def _follow(self, course):
-        self.course = course
-        if course["epoch"] > self.epoch:
-            self.epoch, self.position = course["epoch"], 0
+    def _follow(self, decisions):
+        self.decisions = decisions
+        if decisions["epoch"] > self.epoch:
+            self.epoch, self.position = decisions["epoch"], 0
 
     def _open(self, count, **settings):
         trainers = [Trainer(self, **settings) for _ in range(count)]
@@ -298,7 +298,7 @@ class LocalJob:
                 trainer.gradients.values.zero_()
                 continue
             upcoming = [[self.epoch, start, end, int(start < end)] for start, end in later]
-            batch = dict(epoch=self.epoch, start=first[0], end=first[1], upcoming=upcoming)
+            batch = dict(epoch=self.epoch, start=first[0], end=first[1], upcomingShares=upcoming)
             trainer.request("step", batch=batch, index=0, pieces=1, allreduce=True, isMain=rank == 0, keepGradients=len(self.trainers) == 1)
             working.append(trainer)
         _replies(working)
@@ -316,7 +316,7 @@ class LocalJob:
         self.step, self.position = self.step + 1, self.position + self.loop["data"]["script"]["batchSize"]
         if self.position >= self.loop["data"]["count"]:
             self.epoch, self.position = self.epoch + 1, 0
-        self._follow(reply["course"])
+        self._follow(reply["decisions"])
 
 
 def _replies(trainers, interrupts_sums=False):

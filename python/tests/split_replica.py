@@ -10,6 +10,7 @@ from collections.abc import Callable
 import torch
 
 from gradmesh_engine.errors import UsageError
+from gradmesh_engine.node.protocol import Join
 from gradmesh_engine.parts import building
 from gradmesh_engine.parts.cuts import decode_plan
 from gradmesh_engine.parts.split import Peers
@@ -25,7 +26,7 @@ RATE = 0.1
 class QueuePeers(Peers):
     def __init__(self, index, count, queues, folder):
         self.index, self.count, self._queues, self.folder = index, count, queues, folder
-        self.join_request = {"folder": folder, "generationFile": folder}
+        self.join_request = Join(message={}, folder=folder, generation_file=folder)
 
     def send(self, part, data, wait=False):
         self._queues[self.index][part].put(bytes(data))

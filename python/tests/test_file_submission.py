@@ -118,7 +118,7 @@ class Labels(unittest.TestCase):
         file = os.path.basename(trainer.file.__file__)
         settings = dict(source=trainer.source, file=file, builder="Wrapper", seed=1, threads=1, inputs=[], mayBeTokens=False)
         session.handle({"type": "open", "mode": "infer", "ownData": False, "weights": weights, **settings})
-        _, payload = session.handle({"type": "predict", "measure": True, **trainer.batch(*data)})
+        _, payload = session.handle({"type": "predict", "measure": True, "batch": trainer.batch(*data)})
         labels = torch.frombuffer(bytearray(payload[-4 * 80 :]), dtype=torch.int32).view(8, 10)
         self.assertEqual(labels.tolist(), F.pad(tokens[:, 1:], (0, 1), value=-100).tolist())
 

@@ -125,7 +125,7 @@ class Downloads(unittest.TestCase):
                 self.assertEqual(evaluation["correct"], expected["correct"])
 
     def test_a_prediction_has_the_same_tensors_as_on_a_cpu(self):
-        request = {**Trainer.batch(*samples(0)), "type": "predict", "measure": True}
+        request = {"batch": Trainer.batch(*samples(0)), "type": "predict", "measure": True}
         expected = Trainer(LINEAR).session.handle(request)
         with FakeCuda() as cuda:
             trainer = cuda.adopt(Trainer(LINEAR, device="cpu"))

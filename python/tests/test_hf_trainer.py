@@ -94,7 +94,7 @@ def test_the_best_model_early_stopping_and_the_history_survive_a_kill_and_a_resu
     with LocalJob(lambda: fit(tmp_path / "second", gradmesh.hf.Trainer), 1, checkpoint) as job:
         assert_like_stock(job.finish(), expected)
         assert_same(load_file(job.folder / "model.safetensors"), dict(expected["weights"]))
-        assert job.course["score"]["name"] == "eval_loss"
+        assert job.decisions["score"]["name"] == "eval_loss"
         assert warnings + job.warnings == []
 
 

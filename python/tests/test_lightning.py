@@ -111,7 +111,7 @@ def test_the_best_checkpoint_early_stopping_and_the_logs_survive_a_kill_and_a_re
     shutil.move(tmp_path / "first", tmp_path / "second")
     with LocalJob(lambda: fit(tmp_path / "second", False, stopping_early), 1, checkpoint) as job:
         assert_like_stock(job.finish(), expected)
-        assert job.course["score"]["name"] == "error"
+        assert job.decisions["score"]["name"] == "error"
         assert warnings + job.warnings == []
 
 

@@ -85,7 +85,7 @@ def test_an_exception_in_a_loop_is_not_a_stop():
     with LocalJob(lambda: Failing("both").run(attaches=True)) as job:
         with pytest.raises(ScriptError, match="KeyError: 'output'"):
             job.run()
-        assert not job.course["hasStopped"]
+        assert not job.decisions["hasStopped"]
 
 
 def test_a_stopped_run_goes_on_only_with_other_arguments():

@@ -132,7 +132,7 @@ class Checking(unittest.TestCase):
 class Inference(unittest.TestCase):
     def scores(self, code, path, **settings):
         session, _, _ = opened(code, mode="infer", weights={"path": path, "label": "weights", "strict": True}, **settings)
-        return session.handle({"type": "predict", "measure": True, **Trainer.batch(*samples(1))})[1]
+        return session.handle({"type": "predict", "measure": True, "batch": Trainer.batch(*samples(1))})[1]
 
     def saved(self, code):
         namespace, path = {}, os.path.join(FOLDER.name, f"{uuid.uuid4().hex}.safetensors")

@@ -103,7 +103,7 @@ export interface ResidentUpdate extends Pick<StepOptions, 'isMain'> {
 }
 
 /** Where a script is after `step` steps of its job, and what it has decided. */
-export interface ScriptCourse {
+export interface ScriptDecisions {
   step: number
   /** It is ahead of the job's if the script has ended an epoch early. */
   epoch: number
@@ -118,11 +118,11 @@ export interface ScriptCourse {
 
 /** The calls for an engine that runs a user's training loop. */
 export interface ScriptControl {
-  /** The course as of the script's latest step, or of {@link locate}. */
-  readonly course: ScriptCourse | undefined
+  /** The decisions as of the script's latest step, or of {@link locate}. */
+  readonly decisions: ScriptDecisions | undefined
   /** A score that the script has reported after its last epoch. */
   readonly finalScore: Score | undefined
-  /** Brings `course` up to date with a state that the host has written to the arenas. */
+  /** Brings `decisions` up to date with a state that the host has written to the arenas. */
   locate(): Promise<void>
   /** Lets the script run up to its first step, from the state in the arenas, and returns what it has found there as JSON. */
   check(): Promise<object>

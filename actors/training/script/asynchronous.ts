@@ -58,9 +58,9 @@ export class AsynchronousScript implements AsynchronousHooks {
 
   afterStep(): boolean {
     const { run, reporter } = this.#init
-    const course = run.engine.script?.course
-    if (run.device.isMain) reporter.scored(course?.score)
-    return course?.hasStopped === true
+    const decisions = run.engine.script?.decisions
+    if (run.device.isMain) reporter.scored(decisions?.score)
+    return decisions?.hasStopped === true
   }
 
   /** Asks the other trainers in turn, until one has a state or the session ends. */

@@ -9,15 +9,6 @@ import type { Optimizer } from '../optimizers/index.ts'
 /** Matches the files of python/gradmesh_engine/model/pretrained.py and those of `job.output_dir` that a job offers one by one. */
 export const OUTPUT_FILE = /^(output|pretrained)(\/\w[\w.-]{0,99}){1,4}$/
 
-/** The reply to `describe`. For a pipeline, it is part of the reply to `open` on the submitting node. */
-export interface LoopDescription {
-  data: OwnDataInfo
-  /** What the other trainers need to know. Only python/gradmesh_engine/script/settings.py reads the text. */
-  findings: string
-  summary: string[]
-  notes: string[]
-}
-
 /** What the check of a script has found. */
 export interface CheckedScript {
   signature: Signature & { data: OwnDataInfo }

@@ -1,19 +1,18 @@
 import { MAX_SCORE_NAME, type Score } from '../../jobs/records.ts'
 import type { Batch, Outcome, ScriptControl, StepOptions, UpdateRule } from '../engines/engine.ts'
 import { SCRIPT_LOOP } from '../engines/loop-owner.ts'
-import { type Counters, type ExportArguments, type OpenedFile, PytorchEngine, type SentScore } from '../engines/pytorch/engine.ts'
+import { type ExportArguments, type OpenedFile, PytorchEngine } from '../engines/pytorch/engine.ts'
 import { RESULT_FILE } from '../engines/pytorch/names.ts'
-import type { ScriptShare } from '../engines/pytorch/own-data.ts'
-import type { Request } from '../engines/pytorch/process.ts'
+import type { BatchSpec, Group, LoopDescription, Request, ScriptShare, SentScore, Status } from '../engines/pytorch/schema.ts'
 import { placeOf } from '../engines/pytorch/shared-memory.ts'
-import { type LoopDescription, scriptOptimizer, withoutInterruptions } from './description.ts'
+import { scriptOptimizer, withoutInterruptions } from './description.ts'
 
 /** The trainer's side of an attached script. python/gradmesh_engine/script/mesh_trainer.py answers its requests. */
 export class ScriptEngine extends PytorchEngine implements ScriptControl {
   readonly loop = SCRIPT_LOOP
   readonly update: UpdateRule
   readonly script: ScriptControl | undefined = this.state.isResizable ? this : undefined
-  course: ScriptControl['course']
+  decisions: ScriptControl['decisions']
   finalScore: Score | undefined
   readonly #checked: (loop: LoopDescription) => Promise<object>
   /** The learning rate of the next step. */
@@ -55,15 +54,15 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   }
 
   async locate(): Promise<void> {
-    if (this.course === undefined || this.stale.has('optimizer')) await this.withState({ type: 'locate' })
+    if (this.decisions === undefined || this.stale.has('optimizer')) await this.withState('locate', {})
   }
 
   async check(): Promise<object> {
-    return await this.#checked(await this.call<LoopDescription>({ type: 'describe', ...this.takeStale() }))
+    return await this.#checked(await this.call('describe', this.takeStale()))
   }
 
   async store(): Promise<void> {
-    for (const arena of ['parameters', 'optimizer']) await this.withState({ type: 'download', arena })
+    for (const arena of ['parameters', 'optimizer'] as const) await this.withState('download', { arena })
   }
 
   invalidate(): void {
@@ -71,33 +70,33 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   }
 
   /** The script gets its new state first, because it may have to restart for that, which would end its group. */
-  protected override inGroup(request: Request) {
+  protected override inGroup(request: Group) {
     return super.inGroup({ ...request, ...this.takeStale() })
   }
 
-  protected override takeStale(): object {
+  protected override takeStale(): Request {
     if (!this.stale.has('optimizer')) return super.takeStale()
-    this.course = undefined
+    this.decisions = undefined
     return { ...super.takeStale(), optimizer: placeOf(this.arenas!.optimizer) }
   }
 
-  protected count({ rate, course }: Counters): void {
-    if (course !== undefined) this.course = { ...course, score: scoreOf(course.score) }
+  protected count({ rate, decisions }: Status): void {
+    if (decisions !== undefined) this.decisions = { ...decisions, score: scoreOf(decisions.score) }
     this.#rate = rate ?? this.#rate
   }
 
   /** A script's ids are consecutive positions. */
-  protected describe({ epoch, count, ids: [start = 0] }: Batch): object {
+  protected describe({ epoch, count, ids: [start = 0] }: Batch): BatchSpec {
     const data = this.context.data as { upcomingShares?(): ScriptShare[] }
-    return { epoch, start, end: start + count, upcoming: data.upcomingShares?.() ?? [] }
+    return { epoch, start, end: start + count, upcomingShares: data.upcomingShares?.() ?? [] }
   }
 
   async #storeOptimizer(): Promise<void> {
     // Before the first step, the arena still holds the state that the script starts from.
-    if (this.stale.size === 0) await this.withState({ type: 'download', arena: 'optimizer' })
+    if (this.stale.size === 0) await this.withState('download', { arena: 'optimizer' })
   }
 }
 
-function scoreOf(sent: SentScore | undefined): Score | undefined {
+function scoreOf(sent: SentScore | null | undefined): Score | undefined {
   return sent ? { ...sent, name: sent.name.slice(0, MAX_SCORE_NAME), value: Number(sent.value) } : undefined
 }

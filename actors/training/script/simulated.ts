@@ -101,7 +101,7 @@ export class OpenedScript {
   /** Lets one process run the end of the script with the run's model. */
   async finish(engine: Engine, parameters: Float32Array): Promise<void> {
     await engine.export(this.#folder, parameters, {})
-    this.#finalScore = engine.script!.finalScore ?? engine.script!.course?.score
+    this.#finalScore = engine.script!.finalScore ?? engine.script!.decisions?.score
   }
 
   /** Ends all processes, and deletes the files that the script has written. */

@@ -1,6 +1,6 @@
 import { AbortedError, InvalidParametersError } from '../../../common/index.ts'
 import { matesOf } from '../../jobs/records.ts'
-import type { ScriptControl, ScriptCourse, StepOptions } from '../engines/engine.ts'
+import type { ScriptControl, ScriptDecisions, StepOptions } from '../engines/engine.ts'
 import { BatchStatistics } from '../trainer/loops/batch-statistics.ts'
 import type { SynchronousHooks, SynchronousHost } from '../trainer/loops/hooks.ts'
 import type { SessionInit } from '../trainer/session/session.ts'
@@ -82,10 +82,10 @@ export class SynchronousScript implements SynchronousHooks {
 
   /** Takes over the script's score, and ends the epoch if the script has. */
   #follow(): void {
-    const { course, progress } = this.#init.run
-    if (course === undefined) return
-    if (this.#host.boundaries.evaluates) this.#init.reporter.scored(course.score)
-    if (course.epoch > progress.epoch) this.#host.skipRestOfEpoch()
+    const { decisions, progress } = this.#init.run
+    if (decisions === undefined) return
+    if (this.#host.boundaries.evaluates) this.#init.reporter.scored(decisions.score)
+    if (decisions.epoch > progress.epoch) this.#host.skipRestOfEpoch()
   }
 
   /** Returns the sums for the script's code after a step. At its end, the ranks compare what their scripts have decided. */
@@ -100,7 +100,7 @@ export class SynchronousScript implements SynchronousHooks {
     return {
       ranks: hasRounds ? nodeMembers() && this.statistics!.after(step, nodeMembers()) : ranks,
       finish: async () => {
-        const exporter = await compareDecisions(decisionOf(run.course, run.progress.epoch), { ...ranks, step, rank, evaluator })
+        const exporter = await compareDecisions(decisionOf(run.decisions, run.progress.epoch), { ...ranks, step, rank, evaluator })
         boundaries.evaluates ||= exporter === rank
         finish()
         // With local steps, the loss of a trainer repeats the round, and so the code between its steps.
@@ -112,11 +112,11 @@ export class SynchronousScript implements SynchronousHooks {
   /** At the end of an epoch, the main trainer confirms that it has run its code. The others remember if they have skipped some. */
   #noteEndOfEpoch(step: number, main: string): void {
     const { run, peers } = this.#init
-    const { course, progress, finished } = run
-    const hasEnded = finished || progress.position === 0 || decisionOf(course, progress.epoch) === ENDS_EPOCH
+    const { decisions, progress, finished } = run
+    const hasEnded = finished || progress.position === 0 || decisionOf(decisions, progress.epoch) === ENDS_EPOCH
     if (!hasEnded) return
     if (main === peers.self) this.statistics!.confirmCodeAfter(step)
-    else if (course?.askedForMain) {
+    else if (decisions?.askedForMain) {
       const trainers = this.#host.generation.record.members.map(member => member.trainer)
       const isConfirmed = () => this.statistics!.hasConfirmedCodeAfter(step, main)
       skippedCode.set(run, { step, isLast: finished, main, trainers, isConfirmed })
@@ -125,9 +125,9 @@ export class SynchronousScript implements SynchronousHooks {
 }
 
 /** @param epoch - the epoch that follows the step if the script does not end one early */
-function decisionOf(course: ScriptCourse | undefined, epoch: number): number {
-  if (course?.hasStopped) return STOPS
-  return course !== undefined && course.epoch > epoch ? ENDS_EPOCH : GOES_ON
+function decisionOf(decisions: ScriptDecisions | undefined, epoch: number): number {
+  if (decisions?.hasStopped) return STOPS
+  return decisions !== undefined && decisions.epoch > epoch ? ENDS_EPOCH : GOES_ON
 }
 
 interface Ballot {
@@ -149,17 +149,17 @@ interface Ballot {
  */
 async function compareDecisions(own: number, { step, rank, count, evaluator, allreduce }: Ballot): Promise<number | undefined> {
   if (own === GOES_ON) return undefined
-  const decisions = new Float64Array(count)
-  decisions[rank] = own
+  const votes = new Float64Array(count)
+  votes[rank] = own
   try {
-    await allreduce(decisions)
+    await allreduce(votes)
   } catch (error) {
     // The next generation gives all ranks the same state.
     if (error instanceof AbortedError) return undefined
     throw error
   }
-  if (own === STOPS) return decisions[evaluator] === STOPS ? evaluator : decisions.indexOf(STOPS)
-  if (decisions.includes(STOPS) || !decisions.includes(GOES_ON)) return undefined
+  if (own === STOPS) return votes[evaluator] === STOPS ? evaluator : votes.indexOf(STOPS)
+  if (votes.includes(STOPS) || !votes.includes(GOES_ON)) return undefined
   throw new InvalidParametersError(
     `only some of the trainers have left the loop over job.steps() after step ${step}; let the condition depend on step.index, ` +
       'step.loss or job.mean(), which are the same on all of them'

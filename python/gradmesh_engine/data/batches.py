@@ -13,7 +13,8 @@ from torch import nn
 
 from ..compat.torch import uncompiled, version_of
 from ..devices import transfers
-from ..node.channel import Message, shared_tensor
+from ..node.channel import shared_tensor
+from ..node.protocol import BatchSpec, SharedTensor
 from .weighting import IGNORED
 
 
@@ -76,10 +77,10 @@ class Signature:
         return Batch(count, [inputs[name] for name in by_position], {name: inputs[name] for name in by_name}, target, named_target)
 
 
-def shared_batch(request: Message, signature: Signature, device: torch.device, tokens: bool) -> Batch:
+def shared_batch(request: BatchSpec, signature: Signature, device: torch.device, tokens: bool) -> Batch:
     """Returns a batch that the trainer has read. With `tokens`, a single input holds token ids even if it is stored as floats."""
 
-    def tensor(entry: Message, is_index: bool = False) -> torch.Tensor:
+    def tensor(entry: SharedTensor, is_index: bool = False) -> torch.Tensor:
         values = shared_tensor(entry["place"], getattr(torch, entry["type"])).view(entry["shape"])
         return values.long() if is_index or not values.is_floating_point() else values
 

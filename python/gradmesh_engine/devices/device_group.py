@@ -15,7 +15,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ..node.protocol import Group, Message, from_message
+from ..node.protocol import Group, from_message
+from ..node.replies import GroupProbe, GroupReply, OpenedGroup
 from .backends import POLL, Rendezvous, discard, in_thread, library_for, open_backend, wait_for
 from .transfers import Transfers
 
@@ -62,7 +63,7 @@ class DeviceGroup:
     def is_open(self) -> bool:
         return self._group is not None
 
-    def handle(self, request: Group) -> Message:
+    def handle(self, request: Group) -> GroupReply:
         """Answers a request `group`. Requests do not overlap, even if they arrive in different threads.
 
         An error is part of the reply, because it is no fault of the model's code, which continues if the group cannot be formed.
@@ -81,12 +82,12 @@ class DeviceGroup:
     def _run(self, request: Group) -> Any:
         call = request.call
         if call == "probe":
-            return {"library": library_for(self._device), "buckets": self._buckets()}
+            return GroupProbe(library=library_for(self._device), buckets=self._buckets())
         if call == "invite":
             self._rendezvous = Rendezvous()
             return self._rendezvous.invitation
         if call == "open":
-            return {"sum": self._open(request), "pipes": self._start_thread()}
+            return OpenedGroup(sum=self._open(request), pipes=self._start_thread())
         if call == "close":
             return self._close()
         own, host = self._arrays()

@@ -6,9 +6,11 @@ A CUDA copy is asynchronous only if its host memory is pinned. Any other device 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import Any
+from typing import Any, Literal
 
 import torch
+
+from ..node.replies import CopiedBytes
 
 
 def has_streams(device: torch.device) -> bool:
@@ -72,7 +74,7 @@ class Transfers:
     """Copies ranges of the trainer's arenas, and counts the bytes."""
 
     def __init__(self, device: torch.device, warn: Callable[[str], None]) -> None:
-        self.copied = {"toDevice": 0, "fromDevice": 0}
+        self.copied: CopiedBytes = {"toDevice": 0, "fromDevice": 0}
         self.device, self._warn = device, warn
         self._stream = torch.cuda.Stream(device) if has_streams(device) else None
         self._waiter = ThreadPoolExecutor(1, "gradmesh-downloads")
@@ -105,7 +107,7 @@ class Transfers:
         self._refused.add(arena)
         self._warn(f"{part.nbytes} bytes of host memory could not be pinned (CUDA error {error}), so copies to and from the GPU are slower")
 
-    def copy(self, target: torch.Tensor, source: torch.Tensor, direction: str) -> torch.Tensor:
+    def copy(self, target: torch.Tensor, source: torch.Tensor, direction: Literal["toDevice", "fromDevice"]) -> torch.Tensor:
         """Copies at once. `direction` is `toDevice` or `fromDevice`."""
         self.copied[direction] += 4 * source.numel()
         return target.copy_(source)

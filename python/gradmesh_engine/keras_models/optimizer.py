@@ -8,7 +8,8 @@ import torch
 
 from ..model.tensors import Slot, lay_out, total_of
 from ..model_file.optimizers import Update, mean_gradients
-from ..node.channel import Message
+from ..node.replies import StateTensor
+from ..node.settings import Settings
 from .archive import Archive, RefusedFileError
 from .loading import load_optimizer, saved_optimizer_state
 
@@ -22,18 +23,18 @@ class Schedule:
 class KerasOptimizer:
     """The state begins with a flag that says whether a step has been taken, because the optimizer's variables need not start as zeros."""
 
-    def __init__(self, archive: Archive, model: Any, slots: list[Slot], settings: Message, notes: list[str]) -> None:
+    def __init__(self, archive: Archive, model: Any, slots: list[Slot], settings: Settings, notes: list[str]) -> None:
         saved = load_optimizer(archive)
         self.name = type(saved).__name__
         if saved.use_ema or isinstance(saved, keras.optimizers.LossScaleOptimizer):
             what = "use_ema" if saved.use_ema else "a LossScaleOptimizer"
             raise RefusedFileError(f"is compiled with {what}, which is not supported; compile it without that, or pass --optimizer")
-        rate = saved.get_config()["learning_rate"] if "lr" in settings["compiled"] else settings["lr"]
+        rate = saved.get_config()["learning_rate"] if "lr" in settings.compiled else settings.lr
         self._rate = keras.optimizers.schedules.deserialize(rate) if isinstance(rate, dict) else rate
         self.scheduler = Schedule(type(self._rate).__name__) if callable(self._rate) else None
         # The job gives each step its rate, and unscales the gradients itself.
         self._optimizer = optimizer = load_optimizer(archive, learning_rate=1.0, loss_scale_factor=None)
-        self._clip_norm = settings["optimizer"].get("clipNorm")
+        self._clip_norm = settings.optimizer.get("clipNorm")
         by_tensor = {id(slot.tensor): index for index, slot in enumerate(slots)}
         trained = [variable for variable in model.trainable_variables if id(variable.value) in by_tensor]
         self._slots = [(index := by_tensor[id(variable.value)], slots[index]) for variable in trained]
@@ -45,7 +46,7 @@ class KerasOptimizer:
         self._state = lay_out([("started", torch.ones(())), *((f"{i}.{x.name}", x.value.detach()) for i, x in enumerate(variables))])
         self.size = total_of(self._state)
 
-    def describe_state(self) -> list[Message]:
+    def describe_state(self) -> list[StateTensor]:
         return [{"key": slot.name, "shape": list(slot.shape), "offset": slot.offset} for slot in self._state]
 
     def rate(self, step: int, epoch: int) -> float:

@@ -15,8 +15,8 @@ from ..errors import UsageError
 from ..model.tensors import Slot
 from ..model_file.findings import Findings
 from ..model_file.objective import LossSettings, Objective
-from ..node.channel import Message
 from ..node.program import Program, seed_generators
+from ..node.settings import Settings
 from .archive import RefusedFileError, loss_kind, objects_in, only_entry, read_archive
 from .loading import load_loss, load_metrics, load_model, load_optimizer
 from .module import KerasModule, NamedInputsModule
@@ -28,13 +28,13 @@ _RESULT_FILE = "model.keras"
 
 
 class KerasProgram(Program):
-    """`settings["compiled"]` lists what the job takes from the model's `compile` call. The file defines no Python names."""
+    """`settings.compiled` lists what the job takes from the model's `compile` call. The file defines no Python names."""
 
-    def __init__(self, settings: Message) -> None:
-        self.folder, self.file, self.seed = settings["source"], settings["file"], settings["seed"]
-        self._settings = settings = {"compiled": [], **settings}
-        self.has_optimizer = "optimizer" in settings["compiled"]
-        if "split" in settings:
+    def __init__(self, settings: Settings) -> None:
+        self.folder, self.file, self.seed = settings.source, settings.file, settings.seed
+        self._settings = settings
+        self.has_optimizer = "optimizer" in settings.compiled
+        if settings.is_split:
             raise UsageError("a Keras model cannot be split; remove --shard and --pipeline")
         seed_generators(self.seed)
         with self._naming_file():
@@ -42,7 +42,7 @@ class KerasProgram(Program):
             self._model = load_model(archive)
             self._check_model()
             self._loss = None
-            if "loss" in settings["compiled"]:
+            if "loss" in settings.compiled:
                 weight = only_entry(archive.compiled.get("loss_weights"))
                 self._loss = CompiledLoss(load_loss(archive), loss_kind(archive.loss), 1 if weight is None else weight)
 
@@ -65,10 +65,10 @@ class KerasProgram(Program):
                 raise RefusedFileError(f"has the stateful layer '{config.get('name')}', but batches are shuffled; set stateful=False")
             if {"float16", "mixed_float16"} & {str(config.get("name")), str(config.get("dtype"))}:
                 raise RefusedFileError("computes in float16 without the job's loss scaling; save it in float32, and pass --precision fp16")
-        if settings.get("syncBatchNorm") and any(node["class_name"] == "BatchNormalization" for node in layers):
+        if settings.sync_batch_norm and any(node["class_name"] == "BatchNormalization" for node in layers):
             raise UsageError("--sync-batch-norm does not apply to the layers of Keras; remove the flag")
         constrained = [variable.path for variable in model.trainable_variables if variable.constraint is not None]
-        if constrained and settings["mode"] == "check" and (settings.get("ownRules") or not self.has_optimizer):
+        if constrained and settings.mode == "check" and (settings.own_rules or not self.has_optimizer):
             raise RefusedFileError(
                 f"has a constraint on '{constrained[0]}', which only its compiled optimizer applies; compile the model, and pass "
                 "neither --optimizer nor a strategy with an update rule of its own"
@@ -82,7 +82,7 @@ class KerasProgram(Program):
 
     def build(self, builder: str) -> nn.Module:
         kind = KerasModule if len(self._model.inputs) == 1 else NamedInputsModule
-        return kind(self._model, self._settings.get("loss"), self._loss is not None and self._loss.takes_probabilities)
+        return kind(self._model, self._settings.loss, self._loss is not None and self._loss.takes_probabilities)
 
     def objective(self, model: nn.Module, signature: Signature, settings: LossSettings, findings: Findings) -> Objective:
         assert isinstance(model, KerasModule)

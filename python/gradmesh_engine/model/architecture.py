@@ -7,8 +7,9 @@ from typing import Any
 from torch import nn
 
 from ..errors import IneligibleNodeError, UsageError
-from ..node.channel import Message
 from ..node.program import Program
+from ..node.protocol import ModuleArgument
+from ..node.settings import Settings
 from .pretrained import is_adapted
 from .state_dict import uncompiled
 
@@ -42,9 +43,10 @@ def architecture_metadata(models: Mapping[str, Any]) -> dict[str, str]:
 class ArchitectureProgram(Program):
     """Stands for a model's file that defines nothing but `build`."""
 
-    def __init__(self, settings: Message) -> None:
-        self.folder, self.file, self.seed = settings["source"], settings["architecture"]["name"], settings["seed"]
-        self._architecture = settings["architecture"]
+    def __init__(self, settings: Settings) -> None:
+        assert settings.architecture is not None
+        self.folder, self.file, self.seed = settings.source, settings.architecture["name"], settings.seed
+        self._architecture = settings.architecture
 
     def value(self, name: str) -> Any:
         return None
@@ -67,7 +69,7 @@ class ArchitectureProgram(Program):
             raise IneligibleNodeError(f"the model needs the package {error.name}; install it for this Python") from None
         return model
 
-    def arguments(self, model: Any) -> list[Message]:
+    def arguments(self, model: Any) -> list[ModuleArgument]:
         """Describes the tensors that a served model takes, if the run has no tokenizer or image processor."""
         if model.main_input_name == "input_ids":
             return [{"name": name, "isKeyword": True, "dtype": "int64", "shape": [-1]} for name in ("input_ids", "attention_mask")]

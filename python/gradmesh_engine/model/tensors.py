@@ -7,7 +7,8 @@ import torch
 from torch import nn
 
 from ..errors import UsageError
-from ..node.channel import Message, bytes_of
+from ..node.channel import bytes_of
+from ..node.protocol import TensorEntry
 
 
 @dataclass
@@ -38,7 +39,7 @@ def total_of(slots: list[Slot]) -> int:
     return slots[-1].end if slots else 0
 
 
-def describe_layout(slots: list[Slot]) -> list[Message]:
+def describe_layout(slots: list[Slot]) -> list[TensorEntry]:
     return [{"name": slot.name, "shape": list(slot.shape), "offset": slot.offset, "size": slot.shape.numel()} for slot in slots]
 
 

@@ -3,13 +3,14 @@
 import torch
 
 from ..data.batches import Batch
-from ..node.channel import Message, shared_tensor
+from ..node.channel import shared_tensor
+from ..node.protocol import BatchSpec, ModuleArgument
 
 
-def describe_arguments(batch: Batch) -> list[Message]:
+def describe_arguments(batch: Batch) -> list[ModuleArgument]:
     """Describes each argument of a batch. One that is not a tensor with a row per sample has only a name."""
     named = {f"input{i}": value for i, value in enumerate(batch.args)} | batch.kwargs
-    arguments: list[Message] = []
+    arguments: list[ModuleArgument] = []
     for name, value in named.items():
         arguments.append({"name": name, "isKeyword": name in batch.kwargs})
         is_dense = isinstance(value, torch.Tensor) and value.layout == torch.strided and not value.is_complex()
@@ -18,7 +19,7 @@ def describe_arguments(batch: Batch) -> list[Message]:
     return arguments
 
 
-def batch_of_arguments(request: Message, device: torch.device) -> Batch:
+def batch_of_arguments(request: BatchSpec, device: torch.device) -> Batch:
     """Returns the request's `inputs` in the order and with the types of its `arguments`."""
     batch = Batch(request["count"], [], {}, None)
     for argument in request["arguments"]:

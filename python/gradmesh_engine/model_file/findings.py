@@ -6,6 +6,7 @@ from typing import Any
 
 from ..data.weighting import Denominator
 from ..errors import UsageError
+from ..node.protocol import ModuleArgument
 
 _VERSION = 1
 _METADATA_KEY = "gradmesh.findings"
@@ -24,7 +25,7 @@ class Findings:
     # The frozen parameters that the module changes itself.
     updated: list[str] = field(default_factory=list)
     # What the module gets from the file's own dataset, as arguments.py describes it.
-    arguments: list[dict[str, Any]] | None = None
+    arguments: list[ModuleArgument] | None = None
     # How many steps the job is expected to take, and in how many epochs.
     steps: int = 1
     epochs: int = 1

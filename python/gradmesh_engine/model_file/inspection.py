@@ -15,8 +15,8 @@ from ..errors import UsageError, describe_error, examples
 from ..model.buffers import Buffers
 from ..model.frozen import FrozenState
 from ..model.state_dict import extra_state, loading_problem
-from ..node.channel import Message
 from ..node.program import matching_parameters
+from ..node.settings import JobPlan
 from ..step.loss_check import FEW_SAMPLES, SAMPLES, Obstacle, Verdict, is_small
 from .arguments import describe_arguments
 from .integer_casts import IntegerCasts
@@ -31,7 +31,7 @@ MAX_BACKWARD_PARAMETERS = 2**27
 class Inspection:
     """It changes the values of the module's tensors, so the module must not be trained afterwards."""
 
-    def __init__(self, runner: Runner, buffers: Buffers, plan: Message, streamed: Collection[str] = ()) -> None:
+    def __init__(self, runner: Runner, buffers: Buffers, plan: JobPlan, streamed: Collection[str] = ()) -> None:
         """`plan` has the job's `epochs`, its limit of `steps` and its `stepSamples`. With --data, it also has a `batch` and the `count`.
 
         `streamed` names the parameters that are not in memory and can only be read. The checks that would write to them are left out.
@@ -47,7 +47,8 @@ class Inspection:
         # The first samples of a dataset often have the same class.
         self._ids = [i * count // size for i in range(size)]
         steps_per_epoch = math.ceil(count / plan["stepSamples"])
-        self._findings.steps = min(plan.get("steps", math.inf), plan["epochs"] * steps_per_epoch)
+        steps = plan["epochs"] * steps_per_epoch
+        self._findings.steps = min(plan.get("steps", steps), steps)
         self._findings.epochs = math.ceil(self._findings.steps / steps_per_epoch)
 
     def run(self) -> None:

@@ -15,8 +15,10 @@ from ..data.batches import tensors_in
 from ..errors import UsageError
 from ..model.quantized import is_wrapper, take_apart
 from ..model.tensors import Parameters, Slot
-from ..node.channel import Message
 from ..node.program import Program
+from ..node.protocol import Usage
+from ..node.replies import StateTensor
+from ..node.settings import OptimizerSpec, Settings
 from .findings import Findings
 from .scheduler import FileScheduler, find_scheduler
 
@@ -34,7 +36,7 @@ class Update:
     step: int = 0
     epoch: int = 0
     # For each parameter, whether it is `unused` in this step, and how many earlier steps it has `missed`. None means neither for all.
-    usage: list[Message] | None = None
+    usage: list[Usage] | None = None
     # For a part of a model: the norm of the whole model's summed gradients.
     norm: float | None = None
 
@@ -51,7 +53,7 @@ def mean_gradients(gradients: torch.Tensor, update: Update, clip_norm: float | N
 class JobOptimizer:
     """The job's SGD, Adam or AdamW for a device. The formulas and the state are those of the host, so CPUs and GPUs can share a job."""
 
-    def __init__(self, spec: Message, slots: list[Slot]) -> None:
+    def __init__(self, spec: OptimizerSpec, slots: list[Slot]) -> None:
         self._spec, self._slots = spec, slots
 
     def apply(self, weights: torch.Tensor, gradients: torch.Tensor, state: torch.Tensor, update: Update) -> None:
@@ -137,9 +139,9 @@ class FileOptimizer:
     """
 
     def __init__(
-        self, program: Program, model: nn.Module, parameters: Parameters, settings: Message, device: torch.device, is_resident: bool
+        self, program: Program, model: nn.Module, parameters: Parameters, settings: Settings, device: torch.device, is_resident: bool
     ) -> None:
-        make, lr = program.value("optimizer"), settings["lr"]
+        make, lr = program.value("optimizer"), settings.lr
         try:
             inspect.signature(make).bind(model, lr)
         except TypeError:
@@ -150,7 +152,7 @@ class FileOptimizer:
             raise UsageError(f"optimizer() returned a value of type {type(optimizer).__name__}; define it as {USAGE}")
         self.name = type(optimizer).__name__
         self._program, self._slots = program, parameters.slots
-        self._clip_norm = settings["optimizer"].get("clipNorm")
+        self._clip_norm = settings.optimizer.get("clipNorm")
         self.scheduler: FileScheduler | None = None
         # The trainer asks for the rate in another thread than the one that updates on a device.
         self._lock = threading.Lock()
@@ -160,7 +162,7 @@ class FileOptimizer:
         self._initial: list[dict[str, Any]] = []
         slots = {id(slot.tensor): slot for slot in parameters.slots}
         known = {id(parameter) for parameter in model.parameters()}
-        split = settings.get("split", {}).get("split")
+        split = None if settings.split is None else settings.split["split"]
         if split is not None and any(tensor.ndim > 0 for tensor in tensors_in(optimizer.state)):
             raise UsageError(f"{self.name} creates its state for whole parameters, so it cannot train a split model; use another optimizer")
         for group in optimizer.param_groups:
@@ -204,11 +206,11 @@ class FileOptimizer:
         self._gradients = gradients
         self._stand_ins = [(stand_in, slot, slot.view(gradients)) for stand_in, slot, _ in self._stand_ins]
 
-    def describe_state(self) -> list[Message]:
+    def describe_state(self) -> list[StateTensor]:
         """Lists the tensors in the flat state, by their keys and the names of their parameters."""
         names = {stand_in: slot.name for stand_in, slot, _ in self._stand_ins}
-        return [{"key": "started", "shape": [], "offset": 0}] + [
-            {"key": entry.slot.name, "parameter": names[entry.parameter], "shape": list(entry.slot.shape), "offset": entry.slot.offset}
+        return [StateTensor(key="started", shape=[], offset=0)] + [
+            StateTensor(key=entry.slot.name, parameter=names[entry.parameter], shape=list(entry.slot.shape), offset=entry.slot.offset)
             for entry in self._entries
         ]
 

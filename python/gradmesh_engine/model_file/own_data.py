@@ -14,8 +14,9 @@ from ..data.sampler import DIGEST_SAMPLES, FileSampler, digest_text
 from ..data.weighting import IGNORED
 from ..devices import transfers
 from ..errors import UsageError
-from ..node.channel import Message
 from ..node.program import Program, generator_states, seed_generators
+from ..node.protocol import BatchSpec
+from ..node.replies import OwnDataInfo
 
 _LABEL_KEYS = ("labels", "label", "target", "targets")
 
@@ -89,15 +90,22 @@ class OwnData:
             raise UsageError(f"{name} gives a value of type {type(dataset).__name__}; it must be a Dataset with __len__ and __getitem__")
         return dataset
 
-    def summary(self) -> Message:
+    def summary(self) -> OwnDataInfo:
         """Returns the sizes, and a digest of a few samples."""
         digest = hashlib.sha256()
         for split, dataset in self._splits.items():
             digest.update(f"{split} {len(dataset)}".encode())
             for index in range(0, len(dataset), len(dataset) // DIGEST_SAMPLES + 1):
                 digest.update(digest_text(self._collate[split]([self._sample(split, index)])))
-        sizes = {"count": self.count, "testCount": len(self._splits["test"])}
-        return sizes | {"digest": digest.hexdigest(), "hasSampler": self._sampler is not None}
+        return OwnDataInfo(
+            count=self.count,
+            testCount=len(self._splits["test"]),
+            digest=digest.hexdigest(),
+            hasSampler=self._sampler is not None,
+            inputs=[],
+            labels=None,
+            classes=1,
+        )
 
     def collates_randomly(self, split: str) -> bool:
         """Whether collate() draws random numbers for a split. A function that was written for the test split does not count."""
@@ -109,7 +117,7 @@ class OwnData:
         self._collate[split](samples)
         return generator_states() != before
 
-    def batch(self, request: Message, signature: Signature, device: torch.device) -> Batch:
+    def batch(self, request: BatchSpec, signature: Signature, device: torch.device) -> Batch:
         key, *upcoming = [self._key_of(part) for part in (request, *request.get("upcoming", []))]
         if transfers.has_streams(device) and self._upload_stream is None:
             self._upload_stream = torch.cuda.Stream(device)
@@ -119,7 +127,7 @@ class OwnData:
         batch = self._batch_of(len(key.ids), _moved(received.take(), device), signature)
         return batch.uploaded_from(self._batch_of(len(key.ids), received.on_host, signature))
 
-    def _key_of(self, request: Message) -> _Key:
+    def _key_of(self, request: BatchSpec) -> _Key:
         """A sampler seeds and uses the global generators, so it must not run in the receiving thread while a step draws its dropout."""
         split, epoch, ids = request["split"], request.get("epoch"), request["ids"]
         indices = ids

@@ -4,8 +4,8 @@ import math
 
 import torch
 
-from ..node.channel import Message
-from ..node.protocol import Evaluate, Join, Step
+from ..node.protocol import BatchSpec, Evaluate, Join, SharedTensor, Step
+from ..node.replies import Empty
 from ..parts.fsdp import ShardDriver
 from ..parts.split import Piece, sharded_pieces
 from .objective import Result
@@ -33,8 +33,8 @@ class ShardedTraining(PartTraining):
             if piece.name in values:
                 self._driver.hold(piece, values[piece.name])
 
-    def join(self, request: Join) -> Message:
-        self._driver.join(request.message)
+    def join(self, request: Join) -> Empty:
+        self._driver.join(request)
         return {}
 
     def _forward_backward_part(self, request: Step) -> list[Result]:
@@ -64,7 +64,7 @@ class ShardedTraining(PartTraining):
         with self._driver.group.computing():
             return self._driver.group.sum(values)
 
-    def _compute(self, batch: Message, training: bool) -> list[Result]:
+    def _compute(self, batch: BatchSpec, training: bool) -> list[Result]:
         """Returns the result for this part's samples, or nothing if it has none."""
         own = self._own_samples(batch)
         if not own["ids"]:
@@ -73,7 +73,7 @@ class ShardedTraining(PartTraining):
         own["upcoming"] = [later for later in upcoming if later["ids"]]
         return [self._runner.compute(self._runner.batch(own), own, training)]
 
-    def _own_samples(self, batch: Message) -> Message:
+    def _own_samples(self, batch: BatchSpec) -> BatchSpec:
         share = self._driver.share_of(len(batch["ids"]))
         own = batch | {"ids": batch["ids"][share]}
         if "inputs" in batch:
@@ -88,11 +88,11 @@ class ShardedTraining(PartTraining):
             self._sum.add(self._sum.indices[piece.name], rows, 1 / self._loss_scale)
 
 
-def _rows(entry: Message, rows: slice) -> Message:
+def _rows(entry: SharedTensor, rows: slice) -> SharedTensor:
     """Narrows the description of a tensor in shared memory, whose elements have four bytes."""
     count, row_shape = rows.stop - rows.start, entry["shape"][1:]
     row_size = math.prod(row_shape)
     place = entry.get("place")
     if place:
         place = place | {"byteOffset": place["byteOffset"] + 4 * row_size * rows.start, "length": row_size * count}
-    return entry | {"shape": [count, *row_shape], "place": place}
+    return SharedTensor(type=entry["type"], shape=[count, *row_shape], place=place)

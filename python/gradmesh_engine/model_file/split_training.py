@@ -10,8 +10,10 @@ import torch
 from ..errors import UsageError, examples
 from ..model.pretrained import PROCESSOR_NAMES
 from ..model.tensors import Parameters, Slot, total_of
-from ..node.channel import Channel, Message, bytes_of
+from ..node.channel import Channel, bytes_of
 from ..node.protocol import Export, Squares, Start, Step, encode_number
+from ..node.replies import Empty, ExportReply, ModuleDescription, SquaresReply
+from ..node.settings import Settings
 from ..parts.export import Exporter
 from ..parts.split import Peers, Piece, describe_pieces, sum_of_squares
 from .objective import Result
@@ -57,9 +59,10 @@ class PartTraining(Training, ABC):
     # Whether each part computes some of the samples. Otherwise all samples pass through each part.
     _divides_batch = False
 
-    def __init__(self, runner: Runner, settings: Message, channel: Channel) -> None:
+    def __init__(self, runner: Runner, settings: Settings, channel: Channel) -> None:
         refuse_updated_parameters(runner)
-        self._peers = Peers(channel, settings["part"])
+        assert settings.part is not None
+        self._peers = Peers(channel, settings.part)
         processors = [runner.program.value(name) for name in PROCESSOR_NAMES]
         self._exporter = Exporter(runner.model, processors) if self._peers.index == 0 else None
         self._pieces = self._split(runner)
@@ -105,12 +108,12 @@ class PartTraining(Training, ABC):
         assert self._runner.initial is not None
         return self._runner.initial.read(piece.name, piece.rows)
 
-    def describe(self, trial: bool) -> Message:
+    def describe(self, trial: bool) -> ModuleDescription:
         description = super().describe(trial)
         describe_pieces(description, self._parameters.pieces, self._peers.index)
         return description
 
-    def start(self, request: Start) -> Message:
+    def start(self, request: Start) -> Empty:
         frozen = [piece for piece in self._pieces if not piece.parameter.requires_grad]
         self._parameters.frozen = {piece.name: self._read(piece).to(self._runner.device, piece.parameter.dtype) for piece in frozen}
         return super().start(request)
@@ -131,12 +134,12 @@ class PartTraining(Training, ABC):
         changes = self._reducer.write_buffer_changes(1)
         changes.copy_(self._sum_over_parts(changes.cpu().double() * weight))
 
-    def squares(self, request: Squares) -> Message:
+    def squares(self, request: Squares) -> SquaresReply:
         gradients = (self._own if request.gradients == "device" else self._host)["gradients"]
         pairs = zip(self._parameters.slots, self._parameters.pieces, strict=True)
         return {"squares": encode_number(sum_of_squares([slot.view(gradients) for slot, piece in pairs if not piece.is_copy]))}
 
-    def export(self, request: Export) -> Message:
+    def export(self, request: Export) -> ExportReply:
         """Writes the whole module from the last checkpoint. Only the first part is asked."""
         assert self._exporter is not None and self._runner.initial is not None and request.checkpoint is not None
         metadata = request.metadata | self._findings.as_metadata()

@@ -13,8 +13,9 @@ from ..compat.torch_tensors import has_hooks
 from ..data.batches import Batch
 from ..errors import UsageError
 from ..model.buffers import restoring_values
-from ..node.channel import Message
-from ..node.protocol import Evaluate, Join, Step
+from ..node.protocol import BatchSpec, Evaluate, Join, Step
+from ..node.replies import Empty, StepReply
+from ..node.settings import JobPlan, Settings
 from ..parts.cuts import decode_plan, holders_of, plan_stages
 from ..parts.deferred import replace_data
 from ..parts.link import Link, Packet
@@ -33,28 +34,28 @@ _MICRO_BATCHES_PER_STAGE = 4
 _FURTHER_TRACES = 8
 
 
-def fix_cuts(runner: Runner, settings: Message, count: int) -> None:
+def fix_cuts(runner: Runner, settings: Settings, count: int) -> None:
     """Chooses the stages when a job is submitted, and adds them to its findings and its summary."""
-    plan = settings["plan"]
+    plan = settings.plan
     _micro_batches(runner, count)
     memory = plan.get("stageMemory") or []
     first, *further = [partial(_compute_pair, runner, plan, start) for start in _starts_of_pairs(runner, plan)]
-    stages = plan_stages(runner.model, first, count, settings.get("cuts") or [], memory, further_runs=further)
+    stages = plan_stages(runner.model, first, count, settings.cuts, memory, further_runs=further)
     runner.objective.findings.stages = stages.encode()
     runner.summary += stages.summary(runner.model)
     runner.notes += stages.warnings(runner.model, memory)
 
 
-def _sample_count(runner: Runner, plan: Message) -> int:
+def _sample_count(runner: Runner, plan: JobPlan) -> int:
     return int(plan["batch"]["count"] if runner.data is None else runner.data.count)
 
 
-def _starts_of_pairs(runner: Runner, plan: Message) -> list[int]:
+def _starts_of_pairs(runner: Runner, plan: JobPlan) -> list[int]:
     last = max(0, _sample_count(runner, plan) - 2)
     return sorted({last * index // _FURTHER_TRACES for index in range(_FURTHER_TRACES + 1)})
 
 
-def _compute_pair(runner: Runner, plan: Message, start: int) -> Result:
+def _compute_pair(runner: Runner, plan: JobPlan, start: int) -> Result:
     """Computes two samples of the file's dataset, or else of the batch that the node has sent."""
     end = min(start + 2, _sample_count(runner, plan))
     if runner.data is None:
@@ -111,7 +112,7 @@ class PipelineTraining(PartTraining):
             if isinstance(layer, nn.Embedding) and type(layer).forward is nn.Embedding.forward and device.type == "cpu":
                 layer.sparse |= layer.weight in without_hooks and not layer.scale_grad_by_freq
 
-    def join(self, _request: Join) -> Message:
+    def join(self, _request: Join) -> Empty:
         self._schedule.reset()
         self._tied.reset()
         self._link.take_waited_ms()
@@ -140,10 +141,10 @@ class PipelineTraining(PartTraining):
         with self._link.waiting():
             return self._peers.all_gather(values).sum(0)
 
-    def _outcome(self, result: Result, started: float) -> Message:
+    def _outcome(self, result: Result, started: float) -> StepReply:
         return super()._outcome(result, started) | {"waitMs": self._link.take_waited_ms()}
 
-    def _run(self, request: Message, training: bool) -> list[Result]:
+    def _run(self, request: BatchSpec, training: bool) -> list[Result]:
         results: list[Result] = []
         computations = [partial(self._runner.compute, batch, own, training) for batch, own in self._divide(request)]
         self._schedule.run([partial(self._run_section, compute, results, training) for compute in computations], training)
@@ -162,7 +163,7 @@ class PipelineTraining(PartTraining):
         results.append(replace(output, loss_sum=output.loss_sum.detach(), scores=output.scores if keeps_scores else None))
         return output.loss_sum * (self._loss_scale if training else 1)
 
-    def _divide(self, request: Message) -> list[tuple[Batch, Message]]:
+    def _divide(self, request: BatchSpec) -> list[tuple[Batch, BatchSpec]]:
         """Returns the micro-batches, each with the request from which its random numbers follow."""
         whole = self._runner.batch(request)
         host = whole.on_host

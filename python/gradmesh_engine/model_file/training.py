@@ -33,12 +33,12 @@ from ..model.tensors import Parameters, describe_layout, write_values
 from ..node.channel import Channel, forget_arenas, shared_tensor
 from ..node.protocol import (
     Apply,
+    BatchSpec,
     Digest,
     Download,
     Evaluate,
     Export,
     Group,
-    Message,
     Metrics,
     Place,
     Rate,
@@ -46,8 +46,11 @@ from ..node.protocol import (
     Start,
     Step,
     Update,
+    Usage,
     encode_number,
 )
+from ..node.replies import DigestReply, Empty, ExportReply, GroupReply, ModelSignature, ModuleDescription, Status, StepReply
+from ..node.settings import JobPlan, Settings
 from ..step.reducer import Reducer
 from ..step.step_sum import TAIL, Buckets, StepSum
 from . import metrics, optimizers
@@ -63,28 +66,28 @@ if TYPE_CHECKING:
 class Training:
     """Has a method for each of the trainer's requests. split_training.py extends it for a part of a model."""
 
-    def __init__(self, runner: Runner, settings: Message, channel: Channel) -> None:
+    def __init__(self, runner: Runner, settings: Settings, channel: Channel) -> None:
         self._runner = runner
         self._channel = channel
         model, device = runner.model, runner.device
-        self._on_device = "device" in settings
-        self._volatile = settings["volatile"]
+        self._on_device = settings.device is not None
+        self._volatile = settings.volatile
         self._parameters = parameters = self._find_parameters()
         self._findings = findings = runner.objective.findings
         # Module.to() would give each owner of a shared buffer its own copy.
         self._buffers = Buffers(model, device)
-        is_check = settings["mode"] == "check"
+        is_check = settings.mode == "check"
         if is_check:
             runner.notes += PYTORCH.warnings(torch.__version__)
             runner.notes += runner.program.warnings(own_data=runner.data is not None)
-            self._inspect(settings["plan"])
+            self._inspect(settings.plan)
         self._buffers.add_parameters(model, findings.updated, device)
         keras = runner.keras
         has_own = runner.program.function("optimizer", optimizers.USAGE) is not None if keras is None else keras.has_optimizer
-        owns_updates = not self._volatile or settings.get("localUpdates", False)
-        self.resident = self._on_device and owns_updates and (has_own or settings["deviceRule"])
+        owns_updates = not self._volatile or settings.local_updates
+        self.resident = self._on_device and owns_updates and (has_own or settings.device_rule)
         self._file_optimizer = self._open_file_optimizer(settings) if has_own else None
-        self._optimizer = self._file_optimizer or optimizers.JobOptimizer(settings["optimizer"], parameters.slots)
+        self._optimizer = self._file_optimizer or optimizers.JobOptimizer(settings.optimizer, parameters.slots)
         if is_check and not has_own and defines_scheduler(runner.program):
             raise UsageError(f"the scheduler in {runner.program.file} needs optimizer(model, lr) too; define that, or use --schedule")
         self._frozen: FrozenState | None = None
@@ -93,13 +96,13 @@ class Training:
         self._metrics = None if compute_metrics is None else metrics.FileMetrics(compute_metrics)
         self._sum = StepSum(parameters.slots, self._buffers.total, runner.has_findings)
         self._transfers = transfers.Transfers(device, lambda message: channel.notify("warn", message))
-        buckets = Buckets(parameters.slots, settings["buckets"], settings.get("minBucketFloats", 1))
+        buckets = Buckets(parameters.slots, settings.buckets, settings.min_bucket_floats)
         self._reducer = Reducer(self._sum, buckets, self._buffers, self._transfers, channel)
-        self._sync_batch_norm = SyncBatchNorm(model) if settings.get("syncBatchNorm") else None
+        self._sync_batch_norm = SyncBatchNorm(model) if settings.sync_batch_norm else None
         if self._sync_batch_norm is None and any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
             runner.notes.append("the module's SyncBatchNorm layers use each trainer's own batch, unless you pass --sync-batch-norm")
         # The trainer may ask for the initial values at any time, and a file without a name holds them without taking memory.
-        self._initial = tempfile.TemporaryFile(dir=os.path.dirname(settings["source"]))  # noqa: SIM115
+        self._initial = tempfile.TemporaryFile(dir=os.path.dirname(settings.source))  # noqa: SIM115
         self._write_parameters(self._initial)
         write_values(self._reducer.statistics, self._initial)
         self._initial.flush()
@@ -108,7 +111,7 @@ class Training:
         self._single_samples = 0
         self._copied = self._transfers.copied
 
-    def _inspect(self, plan: Message) -> None:
+    def _inspect(self, plan: JobPlan) -> None:
         Inspection(self._runner, self._buffers, plan).run()
 
     def _find_parameters(self) -> Parameters:
@@ -122,12 +125,12 @@ class Training:
     def _write_parameters(self, file: BinaryIO) -> None:
         write_values(self._parameters.slots, file)
 
-    def _open_file_optimizer(self, settings: Message) -> "optimizers.FileOptimizer | KerasOptimizer":
+    def _open_file_optimizer(self, settings: Settings) -> "optimizers.FileOptimizer | KerasOptimizer":
         runner = self._runner
         if runner.keras is not None:
             return runner.keras.optimizer(self._parameters.slots, runner.notes)
         place = runner.device if self.resident else torch.device("cpu")
-        frozen = FrozenState(runner.model) if settings["mode"] == "check" else None
+        frozen = FrozenState(runner.model) if settings.mode == "check" else None
         optimizer = optimizers.FileOptimizer(runner.program, runner.model, self._parameters, settings, place, self.resident)
         if runner.has_findings:
             optimizer.use_scheduler(self._findings)
@@ -140,17 +143,20 @@ class Training:
             raise UsageError(f"the optimizer changes the frozen parameters {examples(names)}, which cannot be shared; do that in forward()")
         if optimizer.scheduler is not None:
             runner.notes += optimizer.scheduler.warnings(self._findings)
-        if rates := optimizer.fixed_rates(runner.model, settings["lr"]):
+        if rates := optimizer.fixed_rates(runner.model, settings.lr):
             runner.notes.append(f"optimizer() ignores its argument lr and uses {rates}, so --lr has no effect; pass lr to the optimizer")
         return optimizer
 
-    def describe(self, trial: bool) -> Message:
+    def describe(self, trial: bool) -> ModuleDescription:
         runner = self._runner
         named = runner.model.named_parameters()
         frozen = {name: parameter for name, parameter in named if not parameter.requires_grad and name not in self._findings.updated}
         own = self._file_optimizer
         scheduler = None if own is None else own.scheduler
-        description = {
+        signature = runner.whole_signature or ModelSignature(
+            whole=None, frozen=list(frozen), frozenSum=encode_number(sum(map(absolute_sum, frozen.values())))
+        )
+        description: ModuleDescription = {
             "parameters": describe_layout(self._parameters.slots),
             "statistics": describe_layout(self._reducer.statistics),
             "tracksUsage": runner.has_findings,
@@ -161,14 +167,17 @@ class Training:
             "scheduler": None if scheduler is None else {"name": scheduler.name, "interval": scheduler.interval},
             "summary": runner.summary,
             "buckets": self._reducer.buckets.starts,
-            "frozen": list(frozen),
-            **(runner.whole_signature or {"frozenSum": encode_number(sum(map(absolute_sum, frozen.values())))}),
-            "optimizerSize": own and own.size,
-            "optimizerTensors": own and own.describe_state(),
-            "optimizerName": own and own.name,
-            "optimizerRate": own and own.rate(0, 0),
+            "frozen": signature["frozen"],
+            "frozenSum": signature["frozenSum"],
+            "whole": signature["whole"],
+            "optimizerSize": None if own is None else own.size,
+            "optimizerTensors": None if own is None else own.describe_state(),
+            "optimizerName": None if own is None else own.name,
+            "optimizerRate": None if own is None else own.rate(0, 0),
             "resident": self.resident,
             "isOnGpu": runner.device.type == "cuda",
+            "pid": os.getpid(),
+            "pipes": [],
             "initial": self._initial.fileno(),
             "notes": runner.notes,
         }
@@ -180,7 +189,7 @@ class Training:
             )
         return description
 
-    def start(self, request: Start) -> Message:
+    def start(self, request: Start) -> Empty:
         places = {"parameters": request.parameters, "gradients": request.gradients, "optimizer": request.optimizer}
         self._host = {name: shared_tensor(place) for name, place in places.items()}
         device = self._runner.device
@@ -201,7 +210,7 @@ class Training:
         self._runner.model.zero_grad()
         self._reducer.register_hooks(lambda index: self._reducer.take_gradient(index, 1 / self._loss_scale))
 
-    def step(self, request: Step) -> Message:
+    def step(self, request: Step) -> StepReply:
         """Computes one micro-batch, and after the last one delivers the step's sum."""
         started = time.perf_counter()
         reducer = self._reducer
@@ -273,7 +282,7 @@ class Training:
         unused = {slot.tensor for index, slot in enumerate(self._sum.slots) if index not in self._sum.used}
         return reached is not None and unused <= reached
 
-    def evaluate(self, request: Evaluate) -> Message:
+    def evaluate(self, request: Evaluate) -> StepReply:
         started = time.perf_counter()
         with self._holding(request.parameters):
             results = self._forward(request)
@@ -296,11 +305,11 @@ class Training:
     def _total_of(self, results: list[Result]) -> Result:
         return results[0]
 
-    def metrics(self, _request: Metrics) -> Message:
+    def metrics(self, _request: Metrics) -> dict[str, float]:
         assert self._metrics is not None
         return self._metrics.finish()
 
-    def export(self, request: Export) -> Message:
+    def export(self, request: Export) -> ExportReply:
         folder = os.path.dirname(request.path)
         with self._holding(request.parameters):
             save_weights(self._runner.model, request.path, request.metadata | self._findings.as_metadata())
@@ -310,20 +319,20 @@ class Training:
                 files += self._runner.keras.save(folder)
         return {"files": files}
 
-    def release(self, _request: Release) -> Message:
+    def release(self, _request: Release) -> Empty:
         self._evaluated = None
         self._parameters.bind(self._own["parameters"])
         forget_arenas()
         return {}
 
-    def update(self, request: Update) -> Message:
+    def update(self, request: Update) -> Status:
         """Takes an optimizer step on the device."""
         self._upload([*request.stale, "gradients"] if request.gradients == "host" else request.stale)
         weights, gradients, total = self._own["parameters"], self._own["gradients"], self._parameters.total
         unused, missed = gradients[self._sum.usage_range] <= 0, weights[self._sum.usage_range]
         usage = None
         if unused.any() or missed.any():
-            usage = [{"unused": a, "missed": round(b)} for a, b in zip(unused.tolist(), missed.tolist(), strict=True)]
+            usage = [Usage(unused=a, missed=round(b)) for a, b in zip(unused.tolist(), missed.tolist(), strict=True)]
         scale = 1 if self._findings.is_sum else 1 / request.denominator
         update = optimizers.Update(request.rate, scale, **request.progress, usage=usage, norm=request.gradient_norm)
         self._optimizer.apply(weights[:total], gradients[:total], self._own["optimizer"], update)
@@ -331,27 +340,27 @@ class Training:
         weights[self._sum.buffer_range] += gradients[self._sum.buffer_range] / request.denominator
         return {"copied": self._copied}
 
-    def group(self, request: Group) -> Message:
+    def group(self, request: Group) -> GroupReply:
         """Sums gradients with the other trainers of this node."""
         return self._reducer.group.handle(request) | {"copied": self._copied}
 
-    def digest(self, request: Digest) -> Message:
+    def digest(self, request: Digest) -> DigestReply:
         self._upload(request.stale)
         return {"digest": digest_of([self._own["parameters"], self._own["optimizer"]]), "copied": self._copied}
 
-    def download(self, request: Download) -> Message:
+    def download(self, request: Download) -> Status:
         self._upload(request.stale)
         self._transfers.copy(self._host[request.arena], self._own[request.arena], "fromDevice")
         return {"copied": self._copied}
 
-    def apply(self, request: Apply) -> Message:
+    def apply(self, request: Apply) -> Empty:
         """Takes a step of the file's optimizer on the host. It runs in another thread, and may overlap a step of a volatile job."""
         weights, gradients, state = map(shared_tensor, (request.parameters, request.gradients, request.state))
         update = optimizers.Update(request.rate, request.scale, **request.progress, usage=request.usage, norm=request.gradient_norm)
         self._optimizer.apply(weights, gradients, state, update)
         return {}
 
-    def rate(self, request: Rate) -> Message:
+    def rate(self, request: Rate) -> Status:
         """Returns the learning rate of the file's optimizer. It runs in the same thread as `apply`."""
         assert self._file_optimizer is not None
         rate = self._file_optimizer.rate(**request.progress)
@@ -401,14 +410,14 @@ class Training:
                     self._transfers.pin(self._host[name])
                 self._transfers.copy(self._own[name], self._host[name], "toDevice")
 
-    def _read_batch(self, request: Message) -> Batch:
+    def _read_batch(self, request: BatchSpec) -> Batch:
         batch = self._runner.batch(request)
         if self._on_device:
             tensors = tensors_in([batch.args, batch.kwargs, batch.target])
             self._copied["toDevice"] += sum(tensor.numel() * tensor.element_size() for tensor in tensors)
         return batch
 
-    def _outcome(self, result: Result, started: float) -> Message:
+    def _outcome(self, result: Result, started: float) -> StepReply:
         return {
             "lossSum": encode_number(result.loss_sum.item()),
             "denominator": result.denominator,

@@ -12,13 +12,14 @@ import mmap
 import os
 import struct
 import threading
+from collections.abc import Mapping
 from typing import Any, Protocol
 
 import torch
 
 from ..errors import AbortedError, UsageError, describe_error, is_device_full
 from .protocol import Message as Message
-from .protocol import Place
+from .protocol import Place, Reply
 
 _LENGTHS = struct.Struct("<II")
 
@@ -26,7 +27,7 @@ _LENGTHS = struct.Struct("<II")
 class Service(Protocol):
     source: str | None
 
-    def handle(self, request: Message) -> tuple[Message, bytes]: ...
+    def handle(self, request: Message) -> tuple[Reply, bytes]: ...
 
 
 class Channel:
@@ -53,7 +54,7 @@ class Channel:
             raise UsageError(reply["error"]["message"])
         return torch.frombuffer(bytearray(result), dtype=torch.float64).to(values.device)
 
-    def call(self, method: str, argument: Message, payload: bytes | bytearray = b"") -> bytes:
+    def call(self, method: str, argument: Mapping[str, object], payload: bytes | bytearray = b"") -> bytes:
         """Calls `send` or `receive` of the replica's link. As for `allreduce`, the node must be waiting for a reply."""
         self._send({"type": "call", "id": 0, "method": method, "argument": argument}, payload)
         reply, result = self._receive()
@@ -61,7 +62,7 @@ class Channel:
             raise AbortedError
         return result
 
-    def ask(self, method: str, argument: Message) -> Any:
+    def ask(self, method: str, argument: Mapping[str, object]) -> Any:
         """Calls one of the node's methods that answer with JSON. As for `allreduce`, the node must be waiting for a reply."""
         return json.loads(self.call(method, argument))
 
@@ -92,7 +93,7 @@ class Channel:
         call, _ = self._receive()
         return {**call["argument"], "type": call["method"], "callId": call["id"]}
 
-    def reply(self, request: Message, result: Message, payload: bytes = b"") -> None:
+    def reply(self, request: Message, result: Reply, payload: bytes = b"") -> None:
         self._send({"type": "reply", "id": request["callId"], "value": result}, payload)
 
     def fail(self, request: Message, error: BaseException, source: str | None) -> None:

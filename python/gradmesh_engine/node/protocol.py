@@ -1,13 +1,27 @@
-"""The requests of a trainer. actors/training/engines/pytorch/engine.ts sends them, with the same names in camel case."""
+"""The requests that a node sends to its Python process.
+
+With settings.py, replies.py and `Failure` in errors.py, this is the schema of all their messages. `npm run schema` translates it to
+actors/training/engines/pytorch/schema.ts. The fields of a dataclass travel under their names in camel case.
+"""
 
 import dataclasses
 import functools
 import math
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypedDict, TypeVar
 
+from typing_extensions import NotRequired
+
+# A JSON object that has not been parsed, or that only Python reads.
 Message = dict[str, Any]
+# One of the records in replies.py.
+Reply = Mapping[str, object]
+# The result of `encode_number`.
+Number = float | str
+# The epoch, the first position, the end and the number of micro-batches of a script's share of a step.
+ScriptShare = tuple[int, int, int, int]
 Arena = Literal["parameters", "optimizer"]
 
 
@@ -27,6 +41,63 @@ class Progress(TypedDict):
 
     step: int
     epoch: int
+
+
+class SharedTensor(TypedDict):
+    type: Literal["float32", "int32"]
+    shape: list[int]
+    place: NotRequired[Place | None]
+
+
+class ModuleArgument(TypedDict):
+    """An argument of a module. It has a PyTorch type and the shape of a sample only if it is a tensor with a row per sample."""
+
+    name: str
+    isKeyword: bool
+    dtype: NotRequired[str]
+    shape: NotRequired[list[int]]
+
+
+class BatchSpec(TypedDict, total=False):
+    """Names the samples of a batch. Its fields depend on who reads them."""
+
+    epoch: int
+    ids: list[int]
+    # If the file's dataset does: its split, and the batches that will probably follow.
+    split: Literal["train", "test"]
+    upcoming: list["BatchSpec"]
+    # If the node has read them: their tensors, and how the module takes them if not as it takes those of `--data`.
+    count: int
+    inputs: dict[str, SharedTensor]
+    labels: SharedTensor
+    arguments: list[ModuleArgument]
+    # If a script's loader does: their positions in the epoch.
+    start: int
+    end: int
+    upcomingShares: list[ScriptShare]
+
+
+class WholeTensor(TypedDict):
+    shape: list[int]
+    row: int
+
+
+class TensorEntry(TypedDict):
+    """A tensor in an arena. See `TensorLayout` in actors/training/engines/engine.ts."""
+
+    name: str
+    shape: list[int]
+    offset: int
+    size: int
+    whole: NotRequired[WholeTensor]
+    copy: NotRequired[bool]
+
+
+class Usage(TypedDict):
+    """Whether a parameter has no gradient in this step, and in how many earlier steps it had none."""
+
+    unused: bool
+    missed: int
 
 
 @dataclass(kw_only=True)
@@ -66,7 +137,7 @@ class Locate(Request):
 class Step(Request):
     """Computes micro-batch `index` of a step's `pieces`. A script gets one request for all of them."""
 
-    batch: Message
+    batch: BatchSpec
     index: int
     pieces: int
     # Whether the trainer needs only the four numbers after the gradients.
@@ -117,7 +188,7 @@ class Apply(Request):
     rate: float
     scale: float
     progress: Progress = field(default_factory=lambda: Progress(step=0, epoch=0))
-    usage: list[Message] | None = None
+    usage: list[Usage] | None = None
     gradient_norm: float | None = None
 
 
@@ -144,7 +215,7 @@ class Digest(Request):
 class Evaluate(Request):
     """Computes a test batch with other parameters. Without any, it uses those of the previous request."""
 
-    batch: Message
+    batch: BatchSpec
     parameters: Place | None = None
     collect: Literal["first", "later"] | None = None
 
@@ -197,6 +268,11 @@ class Group(Request):
 class Join(Request):
     """Starts a generation for a part of a model."""
 
+    folder: str
+    # This file exists as long as the generation does.
+    generation_file: str
+    spans_nodes: bool = False
+
 
 @dataclass(kw_only=True)
 class Squares(Request):
@@ -207,7 +283,15 @@ class Squares(Request):
 
 @dataclass(kw_only=True)
 class Predict(Request):
-    """Runs the model on the batch that its `message` describes."""
+    """Runs the model on a batch."""
+
+    batch: BatchSpec
+    # Whether to compute the loss too.
+    measure: bool
+    # The layers whose outputs replace the scores.
+    layers: list[str] | None = None
+    # The number of labels of a sequence.
+    positions: int | None = None
 
 
 @dataclass(kw_only=True)
@@ -215,12 +299,34 @@ class Arguments(Request):
     """Asks how the module was called in training."""
 
 
+@dataclass(kw_only=True)
+class OpenRule(Request):
+    """Loads a user's outer update rule instead of a model. The node has read `h` and `buffers` from its source."""
+
+    file: str
+    source: str
+    h: int
+    buffers: list[str]
+    options: dict[str, Any]
+    tensors: list[TensorEntry]
+
+
+@dataclass(kw_only=True)
+class ApplyRule(Request):
+    """Updates the parameters with the mean change of a round."""
+
+    parameters: Place | None = None
+    change: Place | None = None
+    buffers: Place | None = None
+    round: int
+
+
 _REQUESTS = {kind.__name__.lower(): kind for kind in Request.__subclasses__()}
 _Record = TypeVar("_Record")
 
 
 def parse_request(message: Message) -> Request:
-    return from_message(_REQUESTS[message["type"]], message | {"message": message})
+    return from_message(_REQUESTS[message["type"].lower()], message | {"message": message})
 
 
 def from_message(kind: type[_Record], message: Message) -> _Record:
@@ -235,6 +341,6 @@ def _keys_of(kind: Any) -> dict[str, str]:
     return {name: re.sub(r"_(\w)", lambda match: match[1].upper(), name) for name in names}
 
 
-def encode_number(value: float) -> float | str:
+def encode_number(value: float) -> Number:
     """JSON has no NaN or infinity, so those are sent as the strings that JavaScript's Number() reads."""
     return value if math.isfinite(value) else str(value).replace("inf", "Infinity")

@@ -11,7 +11,7 @@ from torch import nn
 from ..compat.transformers import loading_in_one_thread
 from ..errors import UsageError
 from ..model.state_dict import match_weights, stored_tensors
-from ..node.channel import Message
+from ..node.replies import ModelSignature
 from .deferred import Deferred, Values, replace_data, values_of
 from .recipes import File, FileRange, View
 from .recording import Recorder
@@ -81,7 +81,7 @@ class InitialValues:
             f"inside {function}, from safetensors or with torch.load(mmap=True)"
         ]
 
-    def signature(self) -> Message:
+    def signature(self) -> ModelSignature:
         """Returns the fields of a description by which a trainer compares its module with that of the submitting node."""
         layout = [(name, tuple(p.shape), str(p.dtype), p.requires_grad) for name, p in self.parameters.items()]
         frozen = [name for name, parameter in self.parameters.items() if not parameter.requires_grad]

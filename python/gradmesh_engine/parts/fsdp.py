@@ -26,7 +26,7 @@ from ..compat.torch_distributed import FsdpParameter, FsdpUnit, keep_class_name,
 from ..compat.torch_tensors import has_hooks, share_hooks
 from ..errors import UsageError
 from ..model.blocks import repeated_blocks
-from ..node.channel import Message
+from ..node.protocol import Join
 from .autocast_types import GATHER_TYPES, allow_calls_without_autocast, autocast_type, is_rounded_by_autocast
 from .deferred import attributes_of
 from .reduction import AddGradient, Reduction
@@ -104,7 +104,7 @@ class ShardDriver:
         stride = torch.empty(shape, device="meta").stride()
         return DTensor.from_local(local, self.group.mesh, [Shard(0)], run_check=False, shape=torch.Size(shape), stride=stride)
 
-    def join(self, request: Message) -> None:
+    def join(self, request: Join) -> None:
         """Starts a generation, possibly after an interrupted step. All parts must call it."""
         self._reset()
         self.group.connect(request)

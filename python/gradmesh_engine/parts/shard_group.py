@@ -28,7 +28,7 @@ import torch.distributed as dist
 from ..compat.torch_distributed import finished_work, mesh_of, set_timeout, start_all_gather, start_reduce_scatter
 from ..devices.backends import POLL, Rendezvous, discard, in_thread, open_backend, release, wait_for
 from ..errors import AbortedError, IneligibleNodeError, PeerLostError, UsageError
-from ..node.channel import Message
+from ..node.protocol import Join
 from .proposals import PROPOSAL_BITS, Address, Proposals
 from .split import Peers
 
@@ -98,12 +98,12 @@ class ShardGroup(dist.ProcessGroup):
     def raise_lost() -> None:
         raise PeerLostError
 
-    def connect(self, request: Message) -> None:
+    def connect(self, request: Join) -> None:
         """Forms the library's group for the request `join`. All parts must call it."""
         self._break()
-        self._generation_file, self.spans_nodes = request["generationFile"], bool(request.get("spansNodes"))
+        self._generation_file, self.spans_nodes = request.generation_file, request.spans_nodes
         self._rendezvous = Rendezvous() if self.spans_nodes and self.rank() == 0 else None
-        meeting = os.path.join(request["folder"], uuid.uuid4().hex) if self._rendezvous is None else self._rendezvous.invitation
+        meeting = os.path.join(request.folder, uuid.uuid4().hex) if self._rendezvous is None else self._rendezvous.invitation
         own = {"address": asdict(self._proposals.listen(self.spans_nodes)), "meeting": meeting}
         members = [json.loads(data) for data in self._peers.gather(json.dumps(own).encode())]
         self._connect_proposals([Address(**member["address"]) for member in members])

@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from ..model.blocks import repeated_blocks
-from ..node.channel import Message
+from ..node.replies import ModelSizes, Size
 
 
 class LargeModuleError(BaseException):
@@ -35,16 +35,15 @@ def limiting_parameters(limit: float) -> Iterator[None]:
         yield
 
 
-def size_of(parameters: Iterable[torch.Tensor]) -> Message:
-    """Returns a `Size` of memory.ts."""
-    size = {"trained": 0, "trainedBytes": 0, "frozenBytes": 0}
+def size_of(parameters: Iterable[torch.Tensor]) -> Size:
+    size: Size = {"trained": 0, "trainedBytes": 0, "frozenBytes": 0}
     for parameter in parameters:
         size["trained"] += parameter.numel() * parameter.requires_grad
         size["trainedBytes" if parameter.requires_grad else "frozenBytes"] += parameter.nbytes
     return size
 
 
-def parameter_sizes(model: nn.Module) -> Message:
+def parameter_sizes(model: nn.Module) -> ModelSizes:
     blocks = [block for _, block in repeated_blocks(model)]
     inside = {id(parameter) for block in blocks for parameter in block.parameters()}
     sizes = [size_of(block.parameters()) for block in blocks]
@@ -53,6 +52,8 @@ def parameter_sizes(model: nn.Module) -> Message:
         "outside": size_of(parameter for parameter in model.parameters() if id(parameter) not in inside),
         "block": max(sizes, key=lambda size: size["trainedBytes"] + size["frozenBytes"], default=size_of([])),
         "blocks": len(blocks),
+        # The caller measures this.
+        "sampleBytes": 0,
     }
 
 

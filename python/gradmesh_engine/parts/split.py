@@ -8,7 +8,9 @@ from torch import nn
 
 from ..compat.torch import BatchNorm
 from ..errors import UsageError, examples
-from ..node.channel import Channel, Message, bytes_of
+from ..node.channel import Channel, bytes_of
+from ..node.replies import ModuleDescription, Receive, Send
+from ..node.settings import PartSpec
 
 
 @dataclass(eq=False)
@@ -59,7 +61,7 @@ def sharding_warnings(model: nn.Module) -> list[str]:
     ]
 
 
-def describe_pieces(description: Message, trained: list[Piece], index: int) -> None:
+def describe_pieces(description: ModuleDescription, trained: list[Piece], index: int) -> None:
     """Adds `whole` and `copy` of a `TensorLayout` to the reply to `open`. The last statistic is the part's own if it tracks the usage."""
     for entry, piece in zip(description["parameters"], trained, strict=True):
         if piece.rows is not None:
@@ -83,17 +85,17 @@ class Peers:
     Its methods raise `AbortedError` once the generation has ended.
     """
 
-    def __init__(self, channel: Channel, part: Message) -> None:
+    def __init__(self, channel: Channel, part: PartSpec) -> None:
         self.index: int = part["index"]
         self.count: int = part["count"]
         self.channel = channel
 
     def send(self, part: int, data: bytes | bytearray, wait: bool = False) -> None:
         """Queues the data in the trainer. With `wait`, it keeps pace with the receiver instead, so that nothing piles up there."""
-        self.channel.call("send", {"part": part, "wait": wait}, data)
+        self.channel.call("send", Send(part=part, wait=wait), data)
 
     def receive(self, part: int) -> bytes:
-        return self.channel.call("receive", {"part": part})
+        return self.channel.call("receive", Receive(part=part))
 
     def gather(self, data: bytes) -> list[bytes]:
         """Returns the data of all parts by their index. All of them must call it."""

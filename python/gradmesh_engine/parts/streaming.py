@@ -15,7 +15,7 @@ from ..compat.torch_tensors import WrapperTensor, patched, swap_tensors, tree_ma
 from ..data.batches import tensors_in
 from ..errors import UsageError
 from ..model.blocks import repeated_blocks
-from ..node.channel import Message
+from ..node.settings import Settings
 from .building import InitialValues
 
 # The submitting node keeps this much of a module. One that is no larger gets all the checks of a module that is not split.
@@ -66,15 +66,16 @@ def stream_parameters(model: nn.Module, initial: InitialValues, device: torch.de
     return undo
 
 
-def stream_for_inference(model: nn.Module, initial: InitialValues, device: torch.device, settings: Message) -> contextlib.ExitStack:
+def stream_for_inference(model: nn.Module, initial: InitialValues, device: torch.device, settings: Settings) -> contextlib.ExitStack:
     """Follows `parts`, `freeBytes` and `isTrial` of actors/inference/pytorch-model.ts. Keep the result for as long as the module runs."""
-    if settings["parts"] == "auto":
-        free_bytes = torch.cuda.mem_get_info(device)[0] if device.type == "cuda" else settings["freeBytes"]
+    assert settings.parts is not None
+    if settings.parts == "auto":
+        free_bytes = torch.cuda.mem_get_info(device)[0] if device.type == "cuda" else settings.free_bytes
         budget = free_bytes / 2
     else:
-        budget = sum(parameter.nbytes for parameter in model.parameters()) / settings["parts"]
-    undo = stream_parameters(model, initial, device, MAX_TRIAL_BYTES if settings.get("isTrial") else budget)
-    if settings.get("isTrial") and streamed_names(model):
+        budget = sum(parameter.nbytes for parameter in model.parameters()) / settings.parts
+    undo = stream_parameters(model, initial, device, MAX_TRIAL_BYTES if settings.is_trial else budget)
+    if settings.is_trial and streamed_names(model):
         undo.enter_context(skipping_repeats(model))
     return undo
 

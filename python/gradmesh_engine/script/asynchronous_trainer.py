@@ -3,10 +3,10 @@
 from ..errors import AbortedError
 from ..node.protocol import (
     Export,
-    Message,
     Step,
     Update,
 )
+from ..node.replies import Status, StepReply
 from ..step.step_sum import Totals
 from .mesh_trainer import MeshTrainer, Phase
 from .samples import Samples
@@ -54,7 +54,7 @@ class AsynchronousTrainer(MeshTrainer):
         self._is_job_ending = request.batch["epoch"] >= self._limits.epochs - 1
         return self._share_of(request)
 
-    def report(self, totals: Totals, fields: Message) -> None:
+    def report(self, totals: Totals, fields: Status) -> None:
         request = self._requests.pending
         if not (isinstance(request, Step) and request.sums_gradients):
             self._update = own_update(totals)
@@ -73,9 +73,11 @@ class AsynchronousTrainer(MeshTrainer):
             self._phase = Phase.WAITING
             self._replica.store_change()
             self._files.after_step(self.is_main)
-            sent = self._replica.sent_gradients
-            rate = {} if sent is None else {"rate": sent.rate}
-            self._requests.reply(self._outcome(self._replica.sum.totals) | self._decisions() | rate)
+            reply = self._outcome(self._replica.sum.totals)
+            reply["decisions"] = self._decisions()
+            if self._replica.sent_gradients is not None:
+                reply["rate"] = self._replica.sent_gradients.rate
+            self._requests.reply(reply)
 
     def _wait_for_export(self) -> None:
         """A script that has taken all its steps can only be given samples that another trainer has trained on too. It skips them."""
@@ -83,4 +85,4 @@ class AsynchronousTrainer(MeshTrainer):
             self._replica.copy_for_step()
             self._replica.sum.begin()
             self._replica.store_change()
-            self._requests.reply({"lossSum": 0, "denominator": 0, "correct": None, "computeMs": 0} | self._decisions())
+            self._requests.reply(StepReply(lossSum=0, denominator=0, correct=None, computeMs=0, decisions=self._decisions()))

@@ -9,15 +9,16 @@ import torch
 from ..compat.versions import PYTORCH
 from ..model.tensors import describe_layout, total_of, write_values
 from ..node.protocol import Message, encode_number
+from ..node.replies import LoopDescription, ModuleDescription, OwnDataInfo, ScriptLoop
+from ..node.settings import Settings
 from .samples import Samples
-from .settings import Settings
 from .split import Split
 from .stream import StreamSamples
 from .trainer import Limits
 
 
-def describe_model(split: Split, settings: Settings, frozen_sums: dict[str, float], initial: BinaryIO) -> Message:
-    """Returns a `ModuleDescription` of actors/training/engines/pytorch/engine.ts, and writes the initial values to a file."""
+def describe_model(split: Split, settings: Settings, frozen_sums: dict[str, float], initial: BinaryIO) -> ModuleDescription:
+    """Returns the reply to `open`, and writes the initial values to a file."""
     attached, statistics, fixed_sizes = split.attached, split.replica.statistics, settings.fixed_sizes
     if fixed_sizes is None:
         # The trainer asks the script for the parameters that a job starts from.
@@ -26,11 +27,12 @@ def describe_model(split: Split, settings: Settings, frozen_sums: dict[str, floa
         write_values(attached.slots, initial)
     write_values(statistics, initial)
     initial.flush()
-    description = {
+    description: ModuleDescription = {
         "parameters": describe_layout(attached.slots),
         "statistics": describe_layout(statistics),
         "frozen": list(attached.frozen),
         "frozenSum": encode_number(sum(frozen_sums.values())),
+        "whole": None,
         "frozenValues": attached.frozen_values,
         "optimizerSize": 0 if fixed_sizes is None else fixed_sizes["total"],
         "optimizerName": None,
@@ -53,8 +55,8 @@ def describe_model(split: Split, settings: Settings, frozen_sums: dict[str, floa
     return description
 
 
-def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, summary: list[str], found: Message) -> Message:
-    """Checks what the script has done before its first step, and returns a `LoopDescription` of script/description.ts.
+def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, summary: list[str], found: Message) -> LoopDescription:
+    """Checks what the script has done before its first step, and returns the reply to `describe`.
 
     Args:
         summary: Further sentences for the job's log.
@@ -63,7 +65,7 @@ def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, su
     attached, size, ranks = split.attached, samples.size, samples.layout.ranks
     attached.check_optimizers()
     samples.check_repeatable(epoch)
-    script = {
+    script: ScriptLoop = {
         "epochs": limits.epochs,
         "maxSteps": limits.max_steps,
         "batchSize": size.batch_size,
@@ -71,8 +73,9 @@ def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, su
     }
     if ranks is not None:
         script["ranks"] = ranks
-    data = {"count": size.count, "testCount": 0, "digest": samples.digest(), "hasSampler": True, "script": script}
-    data |= {"inputs": [], "labels": None, "classes": 1}
+    data = OwnDataInfo(
+        count=size.count, testCount=0, digest=samples.digest(), hasSampler=True, script=script, inputs=[], labels=None, classes=1
+    )
     division = "which the trainers divide" if ranks is None else f"as {samples.layout.batches} whole batches of {ranks} ranks"
     lines = [
         f"attached: {', '.join(type(value).__name__ for value in [attached.model, *attached.others])}",

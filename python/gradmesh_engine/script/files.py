@@ -5,7 +5,8 @@ import os
 from ..files.pace import Pace
 from ..files.writes import Writes
 from ..node.channel import Channel
-from .settings import Settings
+from ..node.replies import SaveFiles
+from ..node.settings import Settings
 
 
 class ScriptFiles:
@@ -40,7 +41,7 @@ class ScriptFiles:
     def save_and_wait(self) -> None:
         """Returns when the other trainers have all that the script has written, however large it is."""
         if self._pace is not None and self._is_first_part:
-            self._channel.ask("saveFiles", {"waits": True})
+            self._channel.ask("saveFiles", SaveFiles(waits=True))
 
     def _save(self) -> None:
-        self._channel.ask("saveFiles", {})
+        self._channel.ask("saveFiles", SaveFiles())

@@ -14,11 +14,11 @@ from ..compat.interpreter import is_left_on_purpose
 from ..data.reader import data_loader_in
 from ..errors import UsageError
 from ..node.program import seed_generators
+from ..node.settings import Settings
 from . import collectives
 from .decisions import Score
 from .evaluation import Batches, Evaluators, evaluate, gather
 from .samples import IndexedSamples, Samples, StepLayout
-from .settings import Settings
 from .split import Split
 from .state import ScriptState
 from .step import Step, StepRunner

@@ -21,6 +21,7 @@ from ..model.state_dict import check_storable
 from ..node.channel import Channel
 from ..node.program import seed_generators
 from ..node.protocol import Message, from_message
+from ..node.settings import PartSpec, Settings
 from ..parts import building
 from .asynchronous_trainer import AsynchronousTrainer
 from .attached import Attached
@@ -31,7 +32,6 @@ from .output import silence
 from .placement import DeferredMoves
 from .replica import Replica
 from .requests import Requests
-from .settings import Settings
 from .split import Split
 from .state import ScriptState
 from .trainer import LoneTrainer, Trainer
@@ -204,7 +204,7 @@ def _run(process: _Process) -> None:
             raise (ending.__context__ or ending) from None
 
 
-def _silence_other_parts(part: Message | None) -> None:
+def _silence_other_parts(part: PartSpec | None) -> None:
     """All parts of a replica print the same lines, but only the last stage knows the losses. Errors and warnings still appear."""
     if part is not None and part["index"] != (part["count"] - 1 if part["split"] == "pipeline" else 0):
         silence()

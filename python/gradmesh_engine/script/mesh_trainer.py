@@ -20,7 +20,7 @@ from ..node.protocol import (
     Export,
     Group,
     Locate,
-    Message,
+    Reply,
     Request,
     Squares,
     Start,
@@ -28,6 +28,8 @@ from ..node.protocol import (
     Update,
     encode_number,
 )
+from ..node.replies import Agree, DigestReply, ExportReply, LogValues, SentDecisions, SentScore, SquaresReply, Status, StepReply
+from ..node.settings import Settings
 from ..step.step_sum import Totals
 from .collectives import Allreduce
 from .decisions import Score
@@ -36,7 +38,6 @@ from .files import ScriptFiles
 from .output import silence
 from .requests import Requests
 from .samples import EpochSize, Samples
-from .settings import Settings
 from .split import Split
 from .state import ScriptState
 from .state_arenas import StateArenas
@@ -194,7 +195,7 @@ class MeshTrainer(Trainer):
         if not self.is_stopped:
             raise UsageError("the script ended without taking a step; loop over job.epochs() and job.steps()")
         self.report_logged()
-        self._requests.reply({"files": self._result_files, "finalScore": _encode_score(self.final_score)})
+        self._requests.reply(ExportReply(files=self._result_files, finalScore=_encode_score(self.final_score)))
         # A new generation asks for the results again if this one ends before the job does.
         self._follow_arena(self._requests.next())
         self._requests.restart_script(self._arenas.place)
@@ -234,15 +235,15 @@ class MeshTrainer(Trainer):
 
         def upcoming() -> Iterator[Positions]:
             # A trainer may have no samples in a small step.
-            later = (Positions(*fields) for fields in batch["upcoming"])
+            later = (Positions(*fields) for fields in batch["upcomingShares"])
             return (share for share in later if share.epoch == positions.epoch and share.pieces > 0)
 
         return Share(positions, upcoming, is_local, request.summed_positions)
 
-    def report(self, totals: Totals, fields: Message) -> None:
+    def report(self, totals: Totals, fields: Status) -> None:
         self._requests.reply(self._outcome(totals) | fields)
 
-    def _outcome(self, totals: Totals) -> Message:
+    def _outcome(self, totals: Totals) -> StepReply:
         return {
             "lossSum": encode_number(totals.loss_sum),
             "denominator": totals.weight,
@@ -268,21 +269,19 @@ class MeshTrainer(Trainer):
         if self.is_main and self.was_asked_for_main and self._has_taken_last_step:
             # The other trainers have skipped some of this code. The reply tells them that it need not be repeated.
             self._files.save_and_wait()
-        self._requests.reply({"rate": self._attached.rate()} | self._decisions())
+        self._requests.reply(Status(rate=self._attached.rate(), decisions=self._decisions()))
         self._phase = Phase.WAITING
 
-    def _decisions(self) -> Message:
-        """Returns the fields of a reply from which the trainer learns what the script has decided."""
+    def _decisions(self) -> SentDecisions:
+        """Returns the field of a reply from which the trainer learns what the script has decided."""
         state = self._state
         return {
-            "course": {
-                "step": state.position.step,
-                "epoch": state.position.epoch,
-                "hasStopped": state.has_stopped,
-                "emptySteps": state.decisions.empty_steps,
-                "score": _encode_score(state.decisions.latest),
-                "askedForMain": self.was_asked_for_main and self._phase is Phase.UPDATING,
-            }
+            "step": state.position.step,
+            "epoch": state.position.epoch,
+            "hasStopped": state.has_stopped,
+            "emptySteps": state.decisions.empty_steps,
+            "score": _encode_score(state.decisions.latest),
+            "askedForMain": self.was_asked_for_main and self._phase is Phase.UPDATING,
         }
 
     # The script's calls
@@ -300,12 +299,12 @@ class MeshTrainer(Trainer):
         return 0 if update is None else update.rank
 
     def agree(self, name: str, value: Any) -> tuple[Any, bool]:
-        answer = self._channel.ask("agree", {"name": name, "value": value})
+        answer = self._channel.ask("agree", Agree(name=name, value=value))
         return answer["value"], answer["isFirst"]
 
     def report_logged(self) -> None:
         for step, values in self.logged.take():
-            self._channel.notify("logValues", {"step": step, "values": {name: encode_number(value) for name, value in values.items()}})
+            self._channel.notify("logValues", LogValues(step=step, values={name: encode_number(value) for name, value in values.items()}))
 
     # Requests
 
@@ -367,15 +366,15 @@ class MeshTrainer(Trainer):
         if isinstance(request, Start) or "optimizer" in request.stale:
             self._arenas.move_to(request.optimizer)
 
-    def _answer(self, request: Request) -> Message:
+    def _answer(self, request: Request) -> Reply:
         if isinstance(request, Group):
             return self._replica.answer_group(request)
         if isinstance(request, Locate):
-            return self._decisions()
+            return Status(decisions=self._decisions())
         if isinstance(request, Digest):
-            return {"digest": self._arenas.digest()}
+            return DigestReply(digest=self._arenas.digest())
         if isinstance(request, Squares):
-            return {"squares": encode_number(self._split.gradient_squares(request))}
+            return SquaresReply(squares=encode_number(self._split.gradient_squares(request)))
         # A script that has yet to run anything on a loaded state would forget that it is ahead of it.
         if isinstance(request, Download) and not (self._phase is Phase.SETTING_UP and self._arenas.is_loaded):
             self._arenas.store(request.arena)
@@ -417,7 +416,7 @@ class MeshTrainer(Trainer):
         self._requests.restart_script(self._arenas.place)
 
 
-def _encode_score(score: Score | None) -> Message | None:
+def _encode_score(score: Score | None) -> SentScore | None:
     if score is None:
         return None
     return {"name": score.name, "value": encode_number(score.value), "higherIsBetter": score.higher_is_better, "step": score.step}

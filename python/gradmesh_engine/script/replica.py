@@ -11,14 +11,15 @@ from ..devices.transfers import Transfers
 from ..errors import logger
 from ..model.buffers import Buffers
 from ..node.channel import Channel, shared_tensor
-from ..node.protocol import Group, Message, Start, Update
+from ..node.protocol import Group, Start, Update
+from ..node.replies import GroupReply
+from ..node.settings import Settings
 from ..step.reducer import Reducer
 from ..step.step_sum import TAIL, Buckets, StepSum, Totals
 from .attached import Attached
 from .overlap import Overlap
 from .packing import move_into
 from .sent_gradients import SentGradients
-from .settings import Settings
 
 
 class Replica:
@@ -202,7 +203,7 @@ class Replica:
 
     # The device group
 
-    def answer_group(self, request: Group) -> Message:
+    def answer_group(self, request: Group) -> GroupReply:
         if request.restore and not request.empty:
             self._overlap.restore()
         reply = self._group.handle(request)

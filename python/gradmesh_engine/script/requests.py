@@ -7,7 +7,7 @@ import tempfile
 from typing import NoReturn
 
 from ..node.channel import Channel
-from ..node.protocol import Join, Message, Place, Request, Start, parse_request
+from ..node.protocol import Join, Message, Place, Reply, Request, Start, parse_request
 
 # Names the descriptor of the file in which a process passes its requests on to the one that replaces it.
 RESTART_VARIABLE = "GRADMESH_RESTARTED_SCRIPT"
@@ -40,7 +40,7 @@ class Requests:
             self.joined = self.pending
         return self.pending
 
-    def reply(self, result: Message) -> None:
+    def reply(self, result: Reply) -> None:
         request, self.pending = self.next(), None
         # The process before the restart has answered all replayed requests but the last.
         if not self._replayed:

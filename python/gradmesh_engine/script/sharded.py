@@ -14,14 +14,15 @@ from ..errors import PeerLostError, UsageError
 from ..model.pretrained import Pretrained
 from ..model.tensors import lay_out
 from ..node.channel import Channel
-from ..node.protocol import Export, Join, Message, Update
+from ..node.protocol import Export, Join, Update
+from ..node.replies import ModuleDescription
+from ..node.settings import Settings
 from ..parts.split import Peers, describe_pieces
 from .attached import Attached
 from .collectives import Allreduce
 from .placement import DeferredMoves
 from .replica import Replica
 from .samples import MicroBatch
-from .settings import Settings
 from .sharded_objects import ShardedObjects
 from .split import Split
 
@@ -154,7 +155,7 @@ class ShardedSplit(Split):
         self._group.is_interruptible, self._group.when_broken = False, self._group.raise_lost
 
     def join(self, request: Join) -> None:
-        self._sharded.driver.join(request.message)
+        self._sharded.driver.join(request)
 
     def before_step(self) -> None:
         self._group.check()
@@ -174,8 +175,8 @@ class ShardedSplit(Split):
     def distribute(self, local: torch.Tensor, shape: list[int] | None) -> torch.Tensor:
         return self._sharded.driver.distribute(local, shape)
 
-    def describe(self, description: Message) -> None:
-        description.update(self._sharded.signature)
+    def describe(self, description: ModuleDescription) -> None:
+        description.update(self._sharded.signature)  # type: ignore[typeddict-item]
         describe_pieces(description, self.attached.pieces, self.peers.index)
 
     def warnings(self) -> list[str]:

@@ -8,7 +8,8 @@ from typing import Any
 import torch
 
 from ..model.state_dict import save_weights
-from ..node.protocol import Export, Join, Message, Squares, Update
+from ..node.protocol import Export, Join, Squares, Update
+from ..node.replies import ModuleDescription, Status
 from ..parts.split import Peers, sum_of_squares
 from .attached import Attached
 from .collectives import Allreduce
@@ -57,7 +58,7 @@ class Split:
     def drop_step(self) -> None:
         """Forgets the micro-batches of the current step."""
 
-    def report(self) -> Message:
+    def report(self) -> Status:
         """Returns further fields for the reply to a request `step`."""
         return {}
 
@@ -115,7 +116,7 @@ class Split:
         """Returns the tensor of which packing.py has stored this part's rows."""
         return local
 
-    def describe(self, description: Message) -> None:
+    def describe(self, description: ModuleDescription) -> None:
         """Completes the reply to `open`."""
 
     def warnings(self) -> list[str]:

@@ -13,7 +13,9 @@ from torch import nn
 from ..errors import PeerLostError, UsageError
 from ..model.pretrained import Pretrained
 from ..node.channel import Channel
-from ..node.protocol import Export, Join, Message, Squares, Update
+from ..node.protocol import Export, Join, Squares, Update
+from ..node.replies import ModuleDescription, Status
+from ..node.settings import PartSpec, Settings
 from ..parts.calls import Arguments, intercept
 from ..parts.cuts import Plan, decode_plan
 from ..parts.split import Peers, Piece, describe_pieces
@@ -25,7 +27,6 @@ from .placement import DeferredMoves
 from .replica import Replica
 from .requests import Requests
 from .samples import MicroBatch, Samples
-from .settings import Settings
 from .split import Split
 from .staged_objects import StagedObjects
 from .state import ScriptState
@@ -61,7 +62,7 @@ class StagedSplit(Split):
     def __init__(self, objects: Sequence[Any], settings: Settings, channel: Channel, moves: DeferredMoves) -> None:
         assert settings.split is not None
         # The submitting node has no plan yet, and plays the first stage.
-        self.peers = Peers(channel, settings.part or {"index": 0, "count": settings.split["count"]})
+        self.peers = Peers(channel, settings.part or PartSpec(index=0, **settings.split))
         self._plan = decode_plan(settings.found["stages"]) if "stages" in settings.found else None
         attached = StagedAttached(objects, settings, self.peers, moves, self._plan)
         super().__init__(attached, Replica(attached, settings, channel))
@@ -93,7 +94,7 @@ class StagedSplit(Split):
     def drop_step(self) -> None:
         self.staged.calls.reset()
 
-    def report(self) -> Message:
+    def report(self) -> Status:
         return {} if self._plan is None else {"waitMs": self.staged.link.take_waited_ms()}
 
     def begin_update(self, update: Update) -> None:
@@ -125,8 +126,8 @@ class StagedSplit(Split):
         # The script, or an averaging round, may have written to the parameters in ways that PyTorch does not count.
         self.staged.calls.tied.lent_for = None
 
-    def describe(self, description: Message) -> None:
-        description.update(self.staged.signature)
+    def describe(self, description: ModuleDescription) -> None:
+        description.update(self.staged.signature)  # type: ignore[typeddict-item]
         if self._plan is not None:
             describe_pieces(description, [Piece(slot.name, slot.tensor) for slot in self.attached.slots], self.peers.index)  # type: ignore[arg-type]
 
@@ -171,7 +172,7 @@ class PlanningTrainer(Trainer):
         # Two samples are enough.
         return Share(Positions(0, 0, min(size, math.ceil(2 * size / batch))), tuple, is_local=True)
 
-    def report(self, totals: Totals, fields: Message) -> None:
+    def report(self, totals: Totals, fields: Status) -> None:
         raise UsageError("the first micro-batch does not call the attached module, which --pipeline needs; call it as in model(inputs)")
 
     def _call(self, _name: str, proceed: Callable[[Arguments], Any], arguments: Arguments) -> Any:

@@ -10,10 +10,10 @@ import torch
 
 from ..errors import UsageError
 from ..model.quantized import deep_copy
+from ..node.settings import Settings
 from .attached import Attached
 from .decisions import Decisions
 from .randomness import Randomness
-from .settings import Settings
 
 # Checkpoints have the decisions under this name.
 _DECISIONS_KEY = "course"

@@ -5,8 +5,9 @@ from collections.abc import Sequence
 from ..errors import logger
 from ..node.channel import Channel, forget_arenas, shared_tensor
 from ..node.protocol import Arena, Place
+from ..node.replies import Resize
+from ..node.settings import Settings
 from . import packing
-from .settings import Settings
 from .split import Split
 from .state import ScriptState
 
@@ -89,5 +90,5 @@ class StateArenas:
         before = self._values
         if packed.floats != len(before):
             moving = sum(tensor.numel() for tensor in shared if packing.can_move(tensor))
-            self.move_to(self._channel.ask("resize", {"floats": packed.floats, "moving": moving}))
+            self.move_to(self._channel.ask("resize", Resize(floats=packed.floats, moving=moving)))
         packed.write(self._values, before, shared)

@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from ..errors import AbortedError
-from ..node.protocol import Message, Update
+from ..node.protocol import Update
+from ..node.replies import Status
 from ..step.step_sum import Totals
 from .collectives import Allreduce
 from .decisions import Score
@@ -100,7 +101,7 @@ class Trainer(ABC):
         """Returns what to compute, or the update that ends the step. After a failure, a share follows another one and replaces it."""
 
     @abstractmethod
-    def report(self, totals: Totals, fields: Message) -> None:
+    def report(self, totals: Totals, fields: Status) -> None:
         """Reports that the share has been computed."""
 
     def report_abort(self, error: AbortedError) -> None:
@@ -156,5 +157,5 @@ class LoneTrainer(Trainer):
 
         return Share(step_at(first), lambda: map(step_at, later), is_local=True)
 
-    def report(self, totals: Totals, fields: Message) -> None:
+    def report(self, totals: Totals, fields: Status) -> None:
         self._update = own_update(totals)

@@ -19,9 +19,9 @@ from torch.utils.data import IterableDataset
 from ..compat.torch import BatchNorm, without_compiling
 from ..data.reader import data_loader_in
 from ..node.program import python_generator_states
+from ..node.settings import Settings
 from ..script.job import Job
 from ..script.samples import Samples, StepLayout
-from ..script.settings import Settings
 from ..script.split import Split
 from ..script.state import ScriptState
 from ..script.step import Step, StepRunner

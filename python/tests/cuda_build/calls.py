@@ -10,7 +10,7 @@ from torch import nn
 from gradmesh_engine.devices.device_group import DeviceGroup
 from gradmesh_engine.devices.digest import digest_of
 from gradmesh_engine.devices.transfers import Transfers, Upload
-from gradmesh_engine.node.protocol import Group
+from gradmesh_engine.node.protocol import Group, Join
 from gradmesh_engine.parts.fsdp import ShardDriver
 from gradmesh_engine.parts.link import Link, Packet
 from gradmesh_engine.parts.proposals import Proposals
@@ -68,7 +68,7 @@ def train_shard():
     model = nn.Sequential(Scale(), Scale(), Scale())
     driver.shard(model, sharded_pieces(model, 0, 2), lambda piece: torch.ones(piece.shape, device=DEVICE), keeps_root=True)
     for spans_nodes in (False, True):
-        driver.join({"generationFile": FOLDER, "folder": FOLDER, "spansNodes": spans_nodes})
+        driver.join(Join(message={}, generation_file=FOLDER, folder=FOLDER, spans_nodes=spans_nodes))
         with driver.group.computing():
             model(torch.ones(2, 8, device=DEVICE)).sum().backward()
             driver.end_backward()

@@ -1,4 +1,5 @@
 /** The engine that trains a `torch.nn.Module` in a Python process. See docs/train/pytorch.md. */
+
 import { createHash } from 'node:crypto'
 import { constants, copyFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
@@ -7,17 +8,18 @@ import { createAtomically } from '../../../../disk/index.ts'
 import { parseLoss } from '../../../../models/index.ts'
 import { splitOf } from '../../job/split.ts'
 import type { OptimizerSpec } from '../../optimizers/index.ts'
-import type { CheckedScript, LoopDescription } from '../../script/description.ts'
+import type { CheckedScript } from '../../script/description.ts'
 import { ScriptEngine } from '../../script/engine.ts'
 import type { JobSpec } from '../../service-types.ts'
 import { strategyNamed } from '../../strategies/index.ts'
 import { MAX_DEFAULT_BUCKETS, MIN_BUCKET_FLOATS } from '../default-buckets.ts'
 import type { EngineContext, EngineDefinition } from '../engine.ts'
-import type { ModuleDescription, OpenedFile, PytorchEngine } from './engine.ts'
+import type { OpenedFile, PytorchEngine } from './engine.ts'
 import { deviceOf, launch } from './launch.ts'
 import { ModuleEngine } from './module-engine.ts'
 import { codeFileName, isKerasFile, isOwnData, PYTORCH_ENGINE, WEIGHTS_FILE } from './names.ts'
 import { openOuterRule } from './outer-rule.ts'
+import type { JobPlan, LoopDescription, ModuleDescription } from './schema.ts'
 import { Staging } from './shared-memory.ts'
 import { checkSignature, readSignature, writeSignature } from './signature.ts'
 import { describeSource, packScript, packSource } from './source.ts'
@@ -59,7 +61,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   const { part, script, agree, output, folders } = context
   // Until the job has a main trainer, the output of the first one to start is shown. A job of release 0.3.0 cannot agree on that.
   if (output && agree && script && script.format > 1) output.isMain = (await agree(`output${part?.index ?? ''}`, true)).isFirst
-  const split = context.plan?.measures ? { split: 'shard', count: 1 } : splitOf(spec)
+  const split = context.plan?.measures ? { split: 'shard' as const, count: 1 } : splitOf(spec)
   const ownData = isOwnData(spec.data)
   const code = join(folder, codeFileName(spec.model))
   const isKeras = isKerasFile(spec.model)
@@ -67,7 +69,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   const choseBuckets = context.mayChooseBuckets === true && part === undefined && deviceOf(provider, exchange) !== undefined
   const env = split === undefined ? context.python?.env : { ...SPLIT_ENVIRONMENT, ...context.python?.env }
   const staging = new Staging()
-  const { python, description, file } = await launch<ModuleDescription & { isLarge?: true }>(
+  const { python, description, file } = await launch(
     {
       python: interpreter,
       ...context.python,
@@ -107,7 +109,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   ).finally(() => staging.close())
   try {
     // Python stops building such a module, and describes nothing else.
-    if (description.isLarge) throw new TooLargeError(`${file} has more than ${context.plan?.maxParameters} parameters`)
+    if ('isLarge' in description) throw new TooLargeError(`${file} has more than ${context.plan?.maxParameters} parameters`)
     const { parameters, statistics, optimizerSize, frozenSum, resident, findings, sizes } = description
     const layout = createHash('sha256').update(JSON.stringify(description.whole ?? [parameters, statistics, optimizerSize]))
     const frozenValues = description.frozenValues ?? submitted?.frozenValues
@@ -158,16 +160,14 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   }
 }
 
-/** Returns the further fields that python/gradmesh_engine/script/settings.py reads. */
-function scriptSettings(spec: JobSpec, script: EngineContext['script']): object {
+function scriptSettings(spec: JobSpec, script: EngineContext['script']) {
   const { scriptArgs, logEvery, steps, ranks, ownSeed, strategy, keepBest, earlyStop } = spec
   const { rounds: hasLocalSteps = false, ownRules: sendsGradients = false } = strategyNamed(strategy)
   const given = { scriptArgs, logEvery, steps, ranks, keepBest, earlyStop, worker: spec.worker }
   return { ...given, ownSeed: ownSeed === true, hasLocalSteps, sendsGradients, scriptFormat: script?.format ?? 1 }
 }
 
-/** Returns the `plan` that python/gradmesh_engine/model_file/inspection.py reads. */
-function planOf({ epochs, steps }: JobSpec, { batch, ...sizes }: NonNullable<EngineContext['plan']>, staging: Staging): object {
+function planOf({ epochs, steps }: JobSpec, { batch, ...sizes }: NonNullable<EngineContext['plan']>, staging: Staging): JobPlan {
   return { epochs, steps, ...sizes, batch: batch && staging.batch(batch) }
 }
 

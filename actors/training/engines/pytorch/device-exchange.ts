@@ -3,26 +3,17 @@ import { Socket } from 'node:net'
 import { join } from 'node:path'
 import { createInterface } from 'node:readline'
 import { CrashedError } from '../../../../common/index.ts'
-import type { Bucket, Contribution, DeviceCall, DeviceExchange } from '../device-exchange.ts'
-import type { Request } from './process.ts'
-
-/** The reply of python/gradmesh_engine/devices/device_group.py. */
-export interface GroupReply {
-  value?: unknown
-  problem?: string
-}
-
-/** The known sum, and the paths of the pipes of the thread that sums during a step. */
-type Opened = { sum: number[]; pipes: [requests: string, replies: string] }
+import type { Bucket, Contribution, DeviceExchange } from '../device-exchange.ts'
+import type { Group, GroupProbe, GroupReply, OpenedGroup } from './schema.ts'
 
 /** @param send - sends a request in turn with the engine's others */
-export function pytorchExchange(send: (request: Request) => Promise<GroupReply>): DeviceExchange {
+export function pytorchExchange(send: (request: Group) => Promise<GroupReply>): DeviceExchange {
   let buckets: Bucket[] | undefined
   let thread: SummingThread | undefined
   /** A thread of the Python process watches for this file, because the others may be inside a collective. */
   let abortFile = ''
-  async function call<T = void>(call: DeviceCall, fields: object = {}, through = send): Promise<T> {
-    const { value, problem } = await through({ type: 'group', call, ...fields })
+  async function call<T = void>(call: Group['call'], fields: Omit<Group, 'call'> = {}, through = send): Promise<T> {
+    const { value, problem } = await through({ call, ...fields })
     if (problem !== undefined) throw new CrashedError(problem)
     return value as T
   }
@@ -33,14 +24,14 @@ export function pytorchExchange(send: (request: Request) => Promise<GroupReply>)
       return buckets
     },
     async probe() {
-      const found = await call<{ library: string; buckets: Bucket[] | null }>('probe')
+      const found = await call<GroupProbe>('probe')
       buckets = found.buckets ?? undefined
       return found.library
     },
     async open(group) {
       abortFile = join(group.folder, `abort-${group.rank}`)
-      const { sum, pipes } = await call<Opened>('open', { ...group, abortFile })
-      if (buckets !== undefined) thread = new SummingThread(...pipes)
+      const { sum, pipes } = await call<OpenedGroup>('open', { ...group, abortFile })
+      if (buckets !== undefined) thread = new SummingThread(pipes)
       return sum
     },
     allreduce: contribution => sum('allreduce', contribution),
@@ -62,15 +53,15 @@ class SummingThread {
   readonly #replies: Socket
   readonly #lines: AsyncIterator<string>
 
-  constructor(requests: string, replies: string) {
+  constructor([requests, replies]: string[]) {
     this.#requests = openSync(requests, 'w')
     this.#replies = new Socket({ fd: openSync(replies, 'r'), readable: true, writable: false }).unref()
     this.#lines = createInterface({ input: this.#replies })[Symbol.asyncIterator]()
   }
 
   /** Calls must not overlap. */
-  async send(request: Request): Promise<GroupReply> {
-    writeFileSync(this.#requests, `${JSON.stringify(request)}\n`)
+  async send(request: Group): Promise<GroupReply> {
+    writeFileSync(this.#requests, `${JSON.stringify({ type: 'group', ...request })}\n`)
     const { done, value } = await this.#lines.next()
     return done ? { problem: 'the Python process has ended' } : JSON.parse(value)
   }

@@ -2,7 +2,6 @@ import { closeSync, openSync } from 'node:fs'
 import { join } from 'node:path'
 import pLimit from 'p-limit'
 import { invariant } from '../../../../common/index.ts'
-import type { Score } from '../../../jobs/records.ts'
 import { withoutInterruptions } from '../../script/description.ts'
 import type { JobSpec } from '../../service-types.ts'
 import { resizeOptimizer } from '../arenas.ts'
@@ -18,82 +17,40 @@ import type {
   Outcome,
   ResidentArena,
   ResidentState,
-  ScriptCourse,
   StateFormat,
   StepOptions,
   TensorLayout,
   UpdateRule
 } from '../engine.ts'
-import type { ModelSizes, ReplicaEngine, ReplicaLink } from '../parts.ts'
-import { type GroupReply, pytorchExchange } from './device-exchange.ts'
+import type { ReplicaEngine, ReplicaLink } from '../parts.ts'
+import { pytorchExchange } from './device-exchange.ts'
 import { generationFile } from './generation-file.ts'
 import { RESULT_FILE } from './names.ts'
-import type { OwnDataInfo } from './own-data.ts'
-import { type PythonProcess, type Request, readFully, type StepCallbacks } from './process.ts'
+import { type Exact, type PythonProcess, readFully, type StepCallbacks } from './process.ts'
+import type {
+  BatchSpec,
+  Evaluate,
+  Group,
+  GroupReply,
+  ModuleDescription,
+  Replies,
+  Request,
+  Requests,
+  Status,
+  StepReply,
+  TensorEntry
+} from './schema.ts'
 import { placeOf, Staging } from './shared-memory.ts'
 
 /** The parameters of an evaluation are freed by the first step that starts this long after it. */
 const RELEASE_DELAY_MS = 2000
-
-type Tensors = Omit<TensorLayout['parameters'][number], 'lrMult' | 'decayMult'>[]
-
-/** The reply to `open`. A number that may not be finite can be a string. */
-export interface ModuleDescription {
-  parameters: Tensors
-  statistics: Tensors
-  /** If the job splits the model: a hash of the whole model's tensors, which is the same for all parts. */
-  whole?: string
-  /** The submitting node measures a model that is split. */
-  sizes?: ModelSizes
-  buckets: number[]
-  /** The trainer's side adds this. */
-  choseBuckets?: boolean
-  frozen: string[]
-  frozenSum: number | string
-  /** Only the process that checks the job computes them. */
-  frozenValues?: StateFormat['frozenValues']
-  /** The size of the state of the file's optimizer, if the file has one. */
-  optimizerSize: number | null
-  /** The tensors in that state. A script has none. */
-  optimizerTensors?: UpdateRule['optimizerTensors'] | null
-  /** The class of that optimizer. */
-  optimizerName: string | null
-  /** The highest learning rate of that optimizer at the start, unless it chooses its own rates. */
-  optimizerRate: number | null
-  scheduler: { name: string; interval: 'step' | 'epoch' } | null
-  /** What the submitting node has found out about the module. Only python/gradmesh_engine/model_file/findings.py reads the text. */
-  findings: string
-  /** The frozen parameters that the module changes itself, which are among the `statistics`. */
-  updated: string[]
-  tracksUsage: boolean
-  sumsLoss: boolean
-  hasMetrics: boolean
-  summary: string[]
-  resident: boolean
-  isOnGpu?: boolean
-  notes: string[]
-  data?: OwnDataInfo
-  pid: number
-  /** The process's descriptors of the file with the initial values, and of the pipes for blocking calls. */
-  initial: number
-  pipes: number[]
-}
-
-/** What the replies to steps and updates report besides. Only a script has a `rate` and a `course`. */
-export type Counters = {
-  copied?: EngineDevice['copied']
-  rate?: number | null
-  course?: Omit<ScriptCourse, 'score'> & { score: SentScore }
-}
-export type SentScore = (Omit<Score, 'value'> & { value: number | string }) | null
-type Computed = Omit<Outcome, 'lossSum' | 'correct'> & { lossSum: number | string; correct: number | null; waitMs?: number } & Counters
 
 export type ExportArguments = Parameters<Engine['export']>
 
 /** A Python process that has opened a job's file. */
 export interface OpenedFile {
   python: PythonProcess
-  description: ModuleDescription
+  description: ModuleDescription & { choseBuckets: boolean }
   context: EngineContext & { spec: JobSpec }
   report: EngineReport
 }
@@ -128,20 +85,20 @@ export abstract class PytorchEngine implements Engine {
   #closed = false
 
   constructor({ python, description, context, report }: OpenedFile) {
-    const { buckets, choseBuckets = false, tracksUsage, sumsLoss, frozen, frozenValues } = description
+    const { buckets, choseBuckets, tracksUsage, sumsLoss, frozen, frozenValues } = description
     this.python = python
     this.context = context
     this.report = report
     this.layout = layoutOf(description.parameters)
     this.statistics = layoutOf(description.statistics)
     this.gradients = { buckets, choseBuckets, accumulates: true, tracksUsage, sumsLoss }
-    this.state = { frozen: new Set(frozen), frozenValues, isResizable: context.script !== undefined }
+    this.state = { frozen: new Set(frozen), frozenValues: frozenValues ?? undefined, isResizable: context.script !== undefined }
     // A checkpoint may lack the usage and the frozen parameters that change; see `checkOptional`.
     for (const tensor of this.statistics.parameters) {
       const isUsage = tracksUsage && tensor === this.statistics.parameters.at(-1)
       if (isUsage || description.updated.includes(tensor.name)) tensor.optional = true
     }
-    if (description.hasMetrics) this.metrics = () => this.call<Record<string, number>>({ type: 'metrics' })
+    if (description.hasMetrics) this.metrics = () => this.call('metrics', {})
     if (description.resident) {
       // The state on the device starts as zeros.
       if (context.localUpdates) this.stale.delete('optimizer')
@@ -157,10 +114,10 @@ export abstract class PytorchEngine implements Engine {
   abstract export(...args: ExportArguments): Promise<string[]>
 
   /** Returns a batch as a field of a request. */
-  protected abstract describe(batch: Batch): object
+  protected abstract describe(batch: Batch): BatchSpec
 
   /** Takes what a reply reports besides its result. */
-  protected abstract count(counters: Counters): void
+  protected abstract count(status: Status): void
 
   /** The module was built with the job's seed. */
   initialize(part: 'layout' | 'statistics', _seed: number | string, into: Float32Array): void {
@@ -176,7 +133,7 @@ export abstract class PytorchEngine implements Engine {
       return placeOf(arenas.optimizer)
     }
     const state = optimizer.subarray(0, this.update.optimizer?.stateFloats ?? 0)
-    await this.python.call({ type: 'start', parameters: placeOf(parameters), gradients: placeOf(gradients), optimizer: placeOf(state) })
+    await this.python.call('start', { parameters: placeOf(parameters), gradients: placeOf(gradients)!, optimizer: placeOf(state) })
   }
 
   forwardBackward(batch: Batch, options: StepOptions = {}): Promise<Outcome> {
@@ -186,21 +143,23 @@ export abstract class PytorchEngine implements Engine {
       await this.#releaseEvaluated()
       const settings = { index, pieces, lossScale, isMain, keepGradients, ...stale, allreduce: allreduce !== undefined }
       const request = {
-        type: 'step',
         batch: this.describe(batch),
         ...settings,
         summedPositions,
         sumsGradients: sumGradients !== undefined
       }
-      return await this.#compute(request, { onReady, allreduce, sumGradients, link })
+      const { result } = await this.python.call('step', request, { onReady, allreduce, sumGradients, link })
+      if (result.waitMs !== undefined) this.device.stageWaitMs = (this.device.stageWaitMs ?? 0) + result.waitMs
+      return this.#outcomeOf(result)
     })
   }
 
   forward(batch: Batch, parameters: Float32Array, { unchanged = false, collect }: ForwardOptions = {}): Promise<Outcome> {
     const link = this.#link
-    return this.#inTurn(() =>
-      this.#compute({ type: 'evaluate', batch: this.describe(batch), collect, ...this.#hold(parameters, unchanged) }, { link })
-    )
+    return this.#inTurn(async () => {
+      const request = { batch: this.describe(batch), collect, ...this.#hold(parameters, unchanged) }
+      return this.#outcomeOf((await this.python.call('evaluate', request, { link })).result)
+    })
   }
 
   async close(): Promise<void> {
@@ -214,23 +173,31 @@ export abstract class PytorchEngine implements Engine {
   }
 
   /** Sends a request after all earlier ones have been answered. */
-  protected async call<Reply>(request: Request, callbacks?: StepCallbacks): Promise<Reply> {
-    return (await this.#inTurn(() => this.python.call<Reply>(request, callbacks))).result
+  protected async call<Type extends keyof Requests, Fields extends Requests[Type]>(
+    type: Type,
+    fields: Exact<Fields, Requests[Type]>,
+    callbacks?: StepCallbacks
+  ): Promise<Replies[Type]> {
+    return (await this.#inTurn(() => this.python.call<Type, Fields>(type, fields, callbacks))).result
   }
 
   /** Like {@link call}, for a request that needs the state in the arenas. */
-  protected async withState(request: Request, callbacks?: StepCallbacks): Promise<void> {
-    this.count(await this.call<Counters>({ ...request, ...this.takeStale() }, callbacks))
+  protected async withState<Type extends 'update' | 'download' | 'locate', Fields extends Requests[Type]>(
+    type: Type,
+    fields: Exact<Fields, Requests[Type]>,
+    callbacks?: StepCallbacks
+  ): Promise<void> {
+    this.count(await this.call<Type, Fields>(type, { ...fields, ...this.takeStale() }, callbacks))
   }
 
-  protected async inGroup(request: Request): Promise<GroupReply> {
-    const reply = await this.call<GroupReply & Counters>(request)
+  protected async inGroup(request: Group): Promise<GroupReply> {
+    const reply = await this.call('group', request)
     this.count(reply)
     return reply
   }
 
   /** Returns the fields of a request that say which arenas have changed. */
-  protected takeStale(): object {
+  protected takeStale(): Request {
     const stale = [...this.stale]
     this.stale.clear()
     return { stale }
@@ -239,13 +206,13 @@ export abstract class PytorchEngine implements Engine {
   /** @param fields - returns further fields of the request when it is sent */
   protected async writeModel(
     [folder, parameters, metadata, checkpoint, prefix = '']: ExportArguments,
-    fields?: () => object,
+    fields?: () => Request,
     onSaved?: StepCallbacks['onSaved']
   ) {
     const { result } = await this.#inTurn(() =>
-      this.python.call<{ files?: string[]; finalScore?: SentScore }>(
+      this.python.call(
+        'export',
         {
-          type: 'export',
           ...fields?.(),
           path: join(folder, RESULT_FILE),
           metadata,
@@ -259,13 +226,14 @@ export abstract class PytorchEngine implements Engine {
 
   #residentState({ isOnGpu }: ModuleDescription): ResidentState {
     return {
-      update: ({ ranks, ...update }) =>
+      update: ({ ranks, half: _, ...update }) =>
         this.withState(
-          { type: 'update', ...update, ranks: ranks?.count, rank: ranks?.index },
+          'update',
+          { ...update, ranks: ranks?.count, rank: ranks?.index },
           { allreduce: withoutInterruptions(ranks?.allreduce), link: linkForUpdate(this.#link) }
         ),
-      download: arena => this.withState({ type: 'download', arena }),
-      ...(isOnGpu && { digest: async () => (await this.call<{ digest: string }>({ type: 'digest', ...this.takeStale() })).digest }),
+      download: arena => this.withState('download', { arena }),
+      ...(isOnGpu && { digest: async () => (await this.call('digest', this.takeStale())).digest }),
       invalidate: arena => void this.stale.add(arena)
     }
   }
@@ -275,22 +243,20 @@ export abstract class PytorchEngine implements Engine {
       join: async link => {
         this.#link = link
         const { folder, spansNodes } = link
-        await this.call({ type: 'join', folder, spansNodes, generationFile: generationFile(link, index) }, { link })
+        await this.call('join', { folder, spansNodes, generationFile: generationFile(link, index) }, { link })
       },
-      gradientSquares: async gradients => Number((await this.call<{ squares: number | string }>({ type: 'squares', gradients })).squares)
+      gradientSquares: async gradients => Number((await this.call('squares', { gradients })).squares)
     }
   }
 
-  async #compute(request: Request, callbacks?: StepCallbacks): Promise<Outcome> {
-    const { lossSum, correct, copied, rate, course, waitMs, ...rest } = (await this.python.call<Computed>(request, callbacks)).result
+  #outcomeOf({ lossSum, correct, copied, rate, decisions, waitMs: _, ...rest }: StepReply): Outcome {
     this.classifies ||= correct !== null
-    if (waitMs !== undefined && request.type === 'step') this.device.stageWaitMs = (this.device.stageWaitMs ?? 0) + waitMs
-    this.count({ copied, rate, course })
+    this.count({ copied, rate, decisions })
     return { ...rest, lossSum: Number(lossSum), correct: correct ?? 0 }
   }
 
   /** Returns the fields of a request that gives the module other parameters. */
-  #hold(parameters: Float32Array, unchanged: boolean): object {
+  #hold(parameters: Float32Array, unchanged: boolean): Pick<Evaluate, 'parameters'> {
     const isHeld = unchanged && this.#evaluated?.parameters === parameters
     this.#evaluated = { parameters, at: performance.now() }
     return isHeld ? {} : { parameters: this.staging.evaluated.share(parameters) }
@@ -299,7 +265,7 @@ export abstract class PytorchEngine implements Engine {
   async #releaseEvaluated(): Promise<void> {
     if (this.#evaluated === undefined || performance.now() - this.#evaluated.at < RELEASE_DELAY_MS) return
     this.#evaluated = undefined
-    await this.python.call({ type: 'release' })
+    await this.python.call('release', {})
     this.staging.evaluated.close()
   }
 }
@@ -311,7 +277,7 @@ function linkForUpdate(link: ReplicaLink | undefined): ReplicaLink | undefined {
   return { folder, signal, send: (part, data) => link.send(part, data).catch(() => {}), receive: part => link.receive(part) }
 }
 
-function layoutOf(tensors: Tensors): TensorLayout {
+function layoutOf(tensors: TensorEntry[]): TensorLayout {
   const total = tensors.reduce((sum, { size }) => sum + size, 0)
   return { total, parameters: tensors.map(tensor => ({ ...tensor, lrMult: 1, decayMult: 1 })) }
 }

@@ -1,8 +1,10 @@
 /** Starts a Python process and has it load a model, for training or for inference. */
+
 import { basename, dirname } from 'node:path'
 import { AbortedError } from '../../../../common/index.ts'
 import { NO_GPUS } from './names.ts'
-import { type PythonInit, PythonProcess } from './process.ts'
+import { type Exact, type PythonInit, PythonProcess } from './process.ts'
+import type { Descriptions, Settings } from './schema.ts'
 import { type UnpackedSource, unpackSource } from './source.ts'
 
 export interface LaunchInit extends Omit<PythonInit, 'cwd'> {
@@ -28,8 +30,7 @@ export function deviceOf(provider: string, exchange?: string): string | undefine
   return process.env['GRADMESH_TORCH_DEVICE'] || (provider === 'cpu' ? onCpu : 'cuda')
 }
 
-/** @param settings - the fields of the `open` request that python/gradmesh_engine/model_file/runner.py and training.py read */
-export async function launch<Description>(init: LaunchInit, settings: { mode: string; [field: string]: unknown }) {
+export async function launch<Given extends Settings & { mode: keyof Descriptions }>(init: LaunchInit, settings: Exact<Given, Settings>) {
   const { code, scratch, provider, threads, deterministic, signal, isKeras, isPacked = true } = init
   const folder = dirname(code)
   const inPlace: UnpackedSource = { source: folder, file: basename(code), builder: '', cwd: folder }
@@ -42,8 +43,8 @@ export async function launch<Description>(init: LaunchInit, settings: { mode: st
   try {
     signal?.throwIfAborted()
     const device = settings.mode === 'check' ? undefined : deviceOf(provider, init.exchange)
-    const { result } = await python.call<Description>({ type: 'open', ...source, isKeras, threads, deterministic, device, ...settings })
-    return { python, description: result, file: source.file }
+    const { result } = await python.call('open', { ...source, isKeras, threads, deterministic, device, ...(settings as Settings) })
+    return { python, description: result as Descriptions[Given['mode']], file: source.file }
   } catch (error) {
     await python.close()
     throw signal?.aborted ? new AbortedError('loading the model was aborted') : error

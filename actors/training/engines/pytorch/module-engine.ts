@@ -1,9 +1,10 @@
 import { createOptimizer, type Optimizer, type SchedulePosition } from '../../optimizers/index.ts'
 import type { Batch, UpdateRule } from '../engine.ts'
 import { TRAINER_LOOP } from '../loop-owner.ts'
-import { type Counters, type ExportArguments, type ModuleDescription, type OpenedFile, PytorchEngine } from './engine.ts'
+import { type ExportArguments, type OpenedFile, PytorchEngine } from './engine.ts'
 import { deviceOf } from './launch.ts'
 import { type OwnDataInfo, type SampleRequest, samplesOf } from './own-data.ts'
+import type { BatchSpec, ModuleDescription, Status } from './schema.ts'
 import { placeOf } from './shared-memory.ts'
 
 /** The number of test batches that a `Dataset`'s workers read ahead. */
@@ -37,11 +38,11 @@ export class ModuleEngine extends PytorchEngine {
     return (await this.writeModel(args)).files
   }
 
-  protected count({ copied }: Counters): void {
+  protected count({ copied }: Status): void {
     this.device.copied &&= copied
   }
 
-  protected describe(batch: Batch): object {
+  protected describe(batch: Batch): BatchSpec {
     if (this.#ownData === undefined) return { ...this.staging.batch.batch(batch), epoch: batch.epoch, ids: Array.from(batch.ids) }
     const samples = samplesOf(batch)
     if (samples.split === 'train') return { ...samples, upcoming: (this.context.data as { upcoming?(): SampleRequest[] }).upcoming?.() }
@@ -62,7 +63,7 @@ export class ModuleEngine extends PytorchEngine {
       apply: ({ parameters, gradients, state, ...update }) => {
         const arrays = { parameters: placeOf(parameters.subarray(0, total)), state: placeOf(state.subarray(0, stateFloats)) }
         const summed = this.staging.gradients.share(gradients.subarray(0, total))
-        this.python.callBlocking({ type: 'apply', ...arrays, gradients: summed, ...update })
+        this.python.callBlocking('apply', { ...arrays, gradients: summed, ...update, usage: update.usage?.slice() })
       }
     }
   }
@@ -71,8 +72,8 @@ export class ModuleEngine extends PytorchEngine {
   #fileRate({ optimizerRate, scheduler }: ModuleDescription): (position: SchedulePosition) => number {
     let last = { at: 0, rate: optimizerRate! }
     return progress => {
-      const at = scheduler === null ? 0 : progress[scheduler.interval]
-      if (at !== last.at) last = { at, ...this.python.callBlocking<{ rate: number }>({ type: 'rate', progress }) }
+      const at = scheduler === null ? 0 : progress[scheduler.interval as keyof SchedulePosition]
+      if (at !== last.at) last = { at, rate: this.python.callBlocking('rate', { progress }).rate! }
       return last.rate
     }
   }

@@ -23,10 +23,11 @@ export async function openOuterRule(
   if (!opened.has(rule)) {
     const python = new PythonProcess({ ...init, env: { ...init.env, ...NO_GPUS } })
     const options = Object.fromEntries(rule.known.flatMap(name => (name in given ? [[name.replaceAll('-', '_'), given[name]]] : [])))
-    const ready = python.call<{ pid: number; pipes: number[] }>({ type: 'open', outerRule: rule, options, tensors }).then(({ result }) => {
+    const { file, source, h, buffers } = rule
+    const ready = python.call('openRule', { file, source, h, buffers, options, tensors }).then(({ result }) => {
       python.connect(result.pid, result.pipes)
       rule.update = (parameters, change, buffers, round) =>
-        python.callBlocking({ type: 'update', parameters: placeOf(parameters), change: placeOf(change), buffers: placeOf(buffers), round })
+        python.callBlocking('applyRule', { parameters: placeOf(parameters), change: placeOf(change), buffers: placeOf(buffers), round })
     })
     opened.set(rule, { python, ready, users: 0 })
   }

@@ -2,6 +2,7 @@
  * Stands for the `Dataset` in a model's file. The trainer chooses samples as with any other data, but its batches hold only their ids, and
  * the Python process reads the samples.
  */
+
 import { basename } from 'node:path'
 import { InvalidParametersError } from '../../../../common/index.ts'
 import {
@@ -13,10 +14,10 @@ import {
   MAX_SAMPLES,
   parseUri,
   type Split,
-  sampleOrder,
-  type TensorSpec
+  sampleOrder
 } from '../../../../datasets/index.ts'
 import { OWN_DATA } from './names.ts'
+import type { OwnDataInfo, ScriptShare } from './schema.ts'
 
 const PREFETCH_BATCHES = 8
 /** A script's loader may have two batches in progress for each of many workers. */
@@ -24,19 +25,7 @@ const SCRIPT_PREFETCH_BATCHES = 64
 /** A job record describes samples of at most this many dimensions. */
 const MAX_DIMENSIONS = 8
 
-/** What the Python process has found in the datasets. The shapes are those of the first batch. */
-export interface OwnDataInfo {
-  count: number
-  testCount: number
-  digest: string
-  /** Whether the file's sampler chooses the order. A training sample's id is then its position in the epoch. */
-  hasSampler?: boolean
-  /** What a script has passed to `job.epochs`, and what its loader is like. */
-  script?: { epochs: number; maxSteps: number | null; batchSize: number; isStream: boolean; ranks?: number }
-  inputs: TensorSpec[]
-  labels: TensorSpec | null
-  classes: number
-}
+export type { OwnDataInfo }
 
 /** The samples of one batch, as the Python process is asked for them. */
 export interface SampleRequest {
@@ -44,9 +33,6 @@ export interface SampleRequest {
   epoch?: number | undefined
   ids: number[]
 }
-
-/** The epoch, the first position, the end and the number of micro-batches of a script's share of a step. */
-export type ScriptShare = [epoch: number, start: number, end: number, pieces: number]
 
 /** Stands for the data of a script until its first trainer has found that. */
 export const UNCHECKED_DATA: OwnDataInfo = { count: 0, testCount: 0, digest: '', hasSampler: true, inputs: [], labels: null, classes: 1 }

@@ -1,4 +1,5 @@
 /** Starts the Python process of an engine and sends it requests. python/gradmesh_engine/node/channel.py describes the frames. */
+
 import { closeSync, openSync, readSync, writeFileSync } from 'node:fs'
 import { createRequire } from 'node:module'
 import { dirname, join } from 'node:path'
@@ -19,6 +20,7 @@ import { outOfMemoryMessage } from '../../failure-message.ts'
 import type { EngineContext, StepOptions } from '../engine.ts'
 import type { ReplicaLink } from '../parts.ts'
 import { type Log, PythonOutput } from './output.ts'
+import type { Calls, Failure, Notices, Place, Replies, Requests } from './schema.ts'
 
 const HEAD_BYTES = 8
 /** The first script to ask for this finding is the main one until the job's first step. */
@@ -46,18 +48,8 @@ export interface PythonInit extends Omit<JobPython, 'env'> {
   folders?: EngineContext['folders']
 }
 
-export interface Request {
-  type: string
-  [field: string]: unknown
-}
-
-interface Failure {
-  kind: 'usage' | 'ineligible' | 'aborted' | 'lost' | 'resource' | 'exception'
-  message: string
-  traceback?: string
-  /** Whether the resource that ran out is the memory of a GPU. */
-  isDeviceFull?: boolean
-}
+/** Refuses fields that the schema lacks, and that Python would ignore. TypeScript itself does not look for them in a spread. */
+export type Exact<Given, Declared> = Given & Record<Exclude<keyof Given, keyof Declared>, never>
 
 /** The JSON part of a frame from the process. The node words the error, because it has the process's output. */
 type PythonMessage = Exclude<Message, { type: 'failed' }> | { type: 'failed'; id: number; error: Failure }
@@ -66,26 +58,10 @@ interface PythonSide {
   calls: Record<string, (fields: object) => { result: unknown; payload: Buffer }>
 }
 
-/** What the process may ask for while it works on a request. A value that is not finite is a string. */
+/** What the process may ask for while it works on a request. A call also gets the raw bytes of its frame. */
 interface StepSide {
-  calls: {
-    allreduce(call: { data: Buffer }): Uint8Array
-    send(call: { part: number; wait: boolean; data: Buffer }): Uint8Array
-    receive(call: { part: number }): Uint8Array
-    /** These four answer with JSON. */
-    resize(call: { floats: number; moving: number }): Uint8Array
-    agree(call: { name: string; value: unknown }): Uint8Array
-    saveFiles(call: { waits?: boolean }): Uint8Array
-    sumGradients(call: object): Uint8Array
-  }
-  notices: {
-    ready(from: number): void
-    info(message: string): void
-    warn(message: string): void
-    /** A script has written the trained model and these further files. */
-    saved(names: string[]): void
-    logValues(logged: { step: number; values: Record<string, number | string> }): void
-  }
+  calls: { [Name in keyof Calls]: (call: Calls[Name] & { data: Buffer }) => Uint8Array }
+  notices: { [Name in keyof Notices]: (argument: Notices[Name]) => void }
 }
 
 export type StepCallbacks = Pick<StepOptions, 'onReady' | 'allreduce' | 'sumGradients'> & {
@@ -97,7 +73,7 @@ type PendingStep = StepCallbacks & { failure?: { error: unknown }; sends?: Promi
 /** The process answers one request at a time, so the caller must wait for each reply. It ends when this process does. */
 export class PythonProcess {
   /** Resizes the `optimizer` arena when a script asks for that, and returns its place. */
-  onResize: ((floats: number, moving: number) => object | undefined) | undefined
+  onResize: ((floats: number, moving: number) => Place | undefined) | undefined
   readonly #child: JobProcess
   readonly #socket: Duplex
   readonly #output: PythonOutput
@@ -175,11 +151,16 @@ export class PythonProcess {
    * @param callbacks - those of a training step. The first error that one of them throws is that of the call.
    * @throws InvalidParametersError for an exception, NotFoundError if only this node is at fault, and CrashedError if a restart may help
    */
-  async call<T>({ type, ...fields }: Request, callbacks: StepCallbacks = {}): Promise<{ result: T; payload: Buffer }> {
+  async call<Type extends keyof Requests, Fields extends Requests[Type]>(
+    type: Type,
+    fields: Exact<Fields, Requests[Type]>,
+    callbacks: StepCallbacks = {}
+  ): Promise<{ result: Replies[Type]; payload: Buffer }> {
     const step: PendingStep = { ...callbacks }
     this.#step = step
-    if (type === 'step' || type === 'update' || type === 'export') this.#setMain(type === 'export' || fields['isMain'] === true)
-    const { result, payload } = await this.#peer.call(type, fields).catch(error => {
+    if (type === 'step' || type === 'update' || type === 'export')
+      this.#setMain(type === 'export' || ('isMain' in fields && fields.isMain === true))
+    const { result, payload } = await this.#peer.call<string>(type, fields).catch(error => {
       // A process that cannot continue must be restarted, whatever has caused that.
       throw error instanceof CrashedError && step.link !== undefined ? error : (step.failure?.error ?? error)
     })
@@ -190,7 +171,7 @@ export class PythonProcess {
     }
     if (step.sends !== undefined) await Promise.all(step.sends)
     if (step.failure !== undefined) throw step.failure.error
-    return { result: result as T, payload }
+    return { result: result as Replies[Type], payload }
   }
 
   /** Opens the channel for {@link callBlocking}, given the descriptors of its pipes in the process. */
@@ -199,7 +180,10 @@ export class PythonProcess {
   }
 
   /** Blocks this thread until another thread of the process has answered, so it may be called while a {@link call} is pending. */
-  callBlocking<T>({ type, ...fields }: Request): T {
+  callBlocking<Type extends keyof Requests, Fields extends Requests[Type]>(
+    type: Type,
+    fields: Exact<Fields, Requests[Type]>
+  ): Replies[Type] {
     if (this.#peer.failure !== undefined) throw this.#peer.failure
     const [requests, replies] = this.#pipes as [number, number]
     const read = (length: number): Buffer => {

@@ -1,13 +1,9 @@
 /** Hands tensors to the Python process through arenas, which it maps. */
+
 import { invariant } from '../../../../common/index.ts'
 import type { DataBatch, Tensor } from '../../../../datasets/index.ts'
-import { type Arena, arenaOf, createArena, type SharedArena } from '../../../../native/index.ts'
-
-/** A range of an arena. Its length counts elements of four bytes. */
-export interface Place extends SharedArena {
-  byteOffset: number
-  length: number
-}
+import { type Arena, arenaOf, createArena } from '../../../../native/index.ts'
+import type { BatchSpec, Place, SharedTensor } from './schema.ts'
 
 type Values = Float32Array | Int32Array
 
@@ -31,10 +27,10 @@ export class Staging {
   }
 
   /** Copies the tensors of a batch, and returns their description for the Python process. */
-  batch({ count, inputs, labels }: DataBatch): object {
+  batch({ count, inputs, labels }: DataBatch): BatchSpec {
     const tensors = [labels, ...Object.values(inputs)]
     const places = this.#copy(tensors.map(tensor => tensor.data))
-    const entry = ({ data, shape }: Tensor, i: number) => ({
+    const entry = ({ data, shape }: Tensor, i: number): SharedTensor => ({
       type: data instanceof Int32Array ? 'int32' : 'float32',
       shape,
       place: places[i]

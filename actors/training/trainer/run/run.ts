@@ -16,7 +16,16 @@ import {
   type TrainerArenas,
   tensorsOf
 } from '../../engines/arenas.ts'
-import type { Batch, Engine, EngineArenas, EngineContext, Outcome, ScriptControl, ScriptCourse, StepOptions } from '../../engines/engine.ts'
+import type {
+  Batch,
+  Engine,
+  EngineArenas,
+  EngineContext,
+  Outcome,
+  ScriptControl,
+  ScriptDecisions,
+  StepOptions
+} from '../../engines/engine.ts'
 import type { Part } from '../../engines/parts.ts'
 import { isOwnData, PYTORCH_ENGINE } from '../../engines/pytorch/names.ts'
 import { OwnDataLoader, UNCHECKED_DATA } from '../../engines/pytorch/own-data.ts'
@@ -254,25 +263,25 @@ export class TrainingRun {
   }
 
   /** What a script has decided up to the run's step, once its engine has reported that. */
-  get course(): ScriptCourse | undefined {
-    const course = this.engine.script?.course
-    return course?.step === this.progress.step ? course : undefined
+  get decisions(): ScriptDecisions | undefined {
+    const decisions = this.engine.script?.decisions
+    return decisions?.step === this.progress.step ? decisions : undefined
   }
 
   /** The score that a script has reported for the run's present parameters. */
   get freshScore(): Score | undefined {
-    const score = this.course?.score
+    const score = this.decisions?.score
     return score?.step === this.progress.step ? score : undefined
   }
 
   /** Whether the job has reached its limit of epochs or steps, or its script has stopped it. */
   get finished(): boolean {
-    return this.progress.epoch >= this.job.spec.epochs || this.#stepsLeft <= 0 || this.course?.hasStopped === true
+    return this.progress.epoch >= this.job.spec.epochs || this.#stepsLeft <= 0 || this.decisions?.hasStopped === true
   }
 
   get #stepsLeft(): number {
     const { steps = Number.POSITIVE_INFINITY } = this.job.spec
-    return steps + (this.engine.script?.course?.emptySteps ?? 0) - this.progress.step
+    return steps + (this.engine.script?.decisions?.emptySteps ?? 0) - this.progress.step
   }
 
   /** Whether the next step is the job's last, given whether that step ends its epoch. */

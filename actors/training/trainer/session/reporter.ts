@@ -256,7 +256,7 @@ export class Reporter {
     await this.#flushing
     const { progress, engine, best } = this.#run
     const { step } = progress
-    const score = engine.script?.finalScore ?? best?.history?.score ?? engine.script?.course?.score ?? this.latest.scriptScore
+    const score = engine.script?.finalScore ?? best?.history?.score ?? engine.script?.decisions?.score ?? this.latest.scriptScore
     saveCompiledCode()
     await this.#node.notify({
       type: 'finished',

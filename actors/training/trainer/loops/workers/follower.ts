@@ -88,7 +88,7 @@ export class Follower {
     run.progress = { ...order.progress, step: order.progress.step + 1 }
     if (isSent) return
     // A script that has stopped has skipped its share, so the leader must not count it.
-    if (run.engine.script?.course?.hasStopped) peers.send(leader, { type: 'finish' })
+    if (run.engine.script?.decisions?.hasStopped) peers.send(leader, { type: 'finish' })
     await send()
   }
 }

@@ -1,0 +1,324 @@
+"""What the process sends to its node: the replies to requests, and its own calls and notices. It is part of the schema; see protocol.py."""
+
+from typing import Any, Literal, TypedDict
+
+from typing_extensions import NotRequired
+
+from .protocol import ModuleArgument, Number, TensorEntry
+
+
+class Empty(TypedDict):
+    """A reply without a result, or a call without an argument."""
+
+
+# The model and its data
+
+
+class StateTensor(TypedDict):
+    """A tensor in the flat state of a file's optimizer."""
+
+    key: str
+    parameter: NotRequired[str]
+    shape: list[int]
+    offset: int
+
+
+class Size(TypedDict):
+    trained: int
+    trainedBytes: int
+    frozenBytes: int
+
+
+class ModelSizes(TypedDict):
+    """See the type of this name in actors/training/engines/parts.ts."""
+
+    whole: Size
+    blocks: int
+    block: Size
+    outside: Size
+    stages: NotRequired[list[Size]]
+    sampleBytes: int
+
+
+class TensorSpec(TypedDict):
+    name: str
+    type: Literal["float32", "int32"]
+    shape: list[int]
+
+
+class ScriptLoop(TypedDict):
+    """What a script has passed to `job.epochs`, and what its loader is like."""
+
+    epochs: int
+    maxSteps: int | None
+    batchSize: int
+    isStream: bool
+    ranks: NotRequired[int]
+
+
+class OwnDataInfo(TypedDict):
+    """What the process has found in the datasets. The shapes are those of the first batch, if it has computed one."""
+
+    count: int
+    testCount: int
+    digest: str
+    # Whether the file's sampler chooses the order. A training sample's id is then its position in the epoch.
+    hasSampler: NotRequired[bool]
+    script: NotRequired[ScriptLoop]
+    inputs: list[TensorSpec]
+    labels: TensorSpec | None
+    classes: int
+
+
+class SchedulerInfo(TypedDict):
+    name: str
+    # It is `step` or `epoch`.
+    interval: str
+
+
+class Pipes(TypedDict):
+    """The process's descriptors of the channel for blocking calls."""
+
+    pid: int
+    pipes: list[int]
+
+
+class ModelSignature(TypedDict):
+    """What a trainer compares with the module that was checked, besides the layout."""
+
+    frozen: list[str]
+    frozenSum: Number
+    # If the job splits the model: a hash of the whole model's tensors, which is the same for all parts.
+    whole: str | None
+
+
+class ModuleDescription(ModelSignature, Pipes):
+    parameters: list[TensorEntry]
+    statistics: list[TensorEntry]
+    # The submitting node measures a model that is split.
+    sizes: NotRequired[ModelSizes]
+    buckets: list[int]
+    # Only the process that checks the job computes them.
+    frozenValues: NotRequired[dict[str, str] | None]
+    # The size of the state of the file's optimizer, if the file has one.
+    optimizerSize: int | None
+    optimizerTensors: NotRequired[list[StateTensor] | None]
+    optimizerName: str | None
+    # The highest learning rate of that optimizer at the start, unless it chooses its own rates.
+    optimizerRate: float | None
+    scheduler: SchedulerInfo | None
+    # What the check has found out about the module. The node only passes the text on.
+    findings: NotRequired[str]
+    # The frozen parameters that the module changes itself, which are among the `statistics`.
+    updated: list[str]
+    tracksUsage: bool
+    sumsLoss: bool
+    hasMetrics: bool
+    resident: bool
+    isOnGpu: bool
+    summary: list[str]
+    notes: list[str]
+    data: NotRequired[OwnDataInfo]
+    # The process's descriptor of the file with the initial values.
+    initial: int
+
+
+class TooLarge(TypedDict):
+    """The module has more than the plan's `maxParameters`, so it was not built."""
+
+    isLarge: bool
+
+
+class InferenceDescription(TypedDict):
+    data: NotRequired[OwnDataInfo]
+
+
+class Descriptions(TypedDict):
+    """The reply to `open` in each mode."""
+
+    train: ModuleDescription
+    simulate: ModuleDescription
+    check: ModuleDescription | TooLarge
+    infer: InferenceDescription
+
+
+class LoopDescription(TypedDict):
+    """For a pipeline, it is also part of the reply to `open` on the submitting node."""
+
+    data: OwnDataInfo
+    # What the other trainers need to know. The node only passes the text on.
+    findings: str
+    summary: list[str]
+    notes: list[str]
+
+
+# Steps and results
+
+
+class SentScore(TypedDict):
+    name: str
+    value: Number
+    higherIsBetter: bool
+    step: int
+
+
+class SentDecisions(TypedDict):
+    """See `ScriptDecisions` in actors/training/engines/engine.ts."""
+
+    step: int
+    epoch: int
+    hasStopped: bool
+    emptySteps: int
+    askedForMain: bool
+    score: SentScore | None
+
+
+class CopiedBytes(TypedDict):
+    toDevice: int
+    fromDevice: int
+
+
+class Status(TypedDict, total=False):
+    """What a reply reports besides its result. Only a script has a `rate` and `decisions`."""
+
+    copied: CopiedBytes
+    rate: float | None
+    decisions: SentDecisions
+    # How long a stage has waited for the others.
+    waitMs: float
+
+
+class StepReply(Status):
+    """See `Outcome` in actors/training/engines/engine.ts."""
+
+    lossSum: Number
+    denominator: float
+    labelCount: NotRequired[float]
+    correct: int | None
+    computeMs: float
+    overflow: NotRequired[bool]
+
+
+class GroupReply(Status, total=False):
+    """It has the `problem`, or else the `value` of a call that returns one."""
+
+    value: Any
+    problem: str
+
+
+class GroupProbe(TypedDict):
+    library: str
+    buckets: list[tuple[int, int]] | None
+
+
+class OpenedGroup(TypedDict):
+    sum: list[float]
+    # The paths of the pipes for the requests and the replies of the thread that sums during a step.
+    pipes: list[str]
+
+
+class DigestReply(Status):
+    digest: str
+
+
+class SquaresReply(TypedDict):
+    squares: Number
+
+
+class ExportReply(TypedDict):
+    # The files next to the weights.
+    files: NotRequired[list[str]]
+    finalScore: NotRequired[SentScore | None]
+
+
+class LossSum(TypedDict):
+    sum: Number
+    denominator: float
+
+
+class PredictReply(TypedDict):
+    # Their values follow as the frame's raw bytes.
+    tensors: list[TensorSpec]
+    loss: NotRequired[LossSum]
+
+
+class ArgumentsReply(TypedDict):
+    arguments: list[ModuleArgument]
+
+
+class Replies(TypedDict):
+    """The reply to each request."""
+
+    open: ModuleDescription | TooLarge | InferenceDescription
+    start: Empty
+    describe: LoopDescription
+    locate: Status
+    step: StepReply
+    update: Status
+    apply: Empty
+    rate: Status
+    download: Status
+    digest: DigestReply
+    evaluate: StepReply
+    export: ExportReply
+    metrics: dict[str, float]
+    release: Empty
+    group: GroupReply
+    join: Empty
+    squares: SquaresReply
+    predict: PredictReply
+    arguments: ArgumentsReply
+    openRule: Pipes
+    applyRule: Empty
+
+
+# What the process sends while it works on a request
+
+
+class Receive(TypedDict):
+    part: int
+
+
+class Send(Receive):
+    wait: bool
+
+
+class Resize(TypedDict):
+    floats: int
+    moving: int
+
+
+class Agree(TypedDict):
+    name: str
+    value: Any
+
+
+class SaveFiles(TypedDict):
+    waits: NotRequired[bool]
+
+
+class Calls(TypedDict):
+    """The argument of each call. The first three exchange raw bytes, and the others are answered with JSON."""
+
+    allreduce: Empty
+    send: Send
+    receive: Receive
+    resize: Resize
+    agree: Agree
+    saveFiles: SaveFiles
+    sumGradients: Empty
+
+
+class LogValues(TypedDict):
+    step: int
+    values: dict[str, Number]
+
+
+class Notices(TypedDict):
+    # The gradients from this offset on are complete.
+    ready: int
+    info: str
+    warn: str
+    # A script has written the trained model and these further files.
+    saved: list[str]
+    logValues: LogValues
