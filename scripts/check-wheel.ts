@@ -2,8 +2,8 @@
 // runs it with no Node.js or compiler on the PATH. GRADMESH_PYTHON names a Python with PyTorch and pandas. With --wheels, the wheels in that
 // folder are checked instead. It needs micromamba and UCX, and for aarch64 also qemu-user-static.
 //
-// The check `readme` needs root, iproute2 and nftables instead, and builds its wheel from the addon that this machine has compiled. With
-// --record, it also rewrites the README's recording.
+// The check `day` needs root, iproute2, nftables, curl and Chromium instead, and builds its wheel from the addon that this machine has
+// compiled. With --record, it follows only the README's first screen, and rewrites its recording.
 import assert from 'node:assert/strict'
 import { execFile, execFileSync } from 'node:child_process'
 import {
@@ -26,8 +26,10 @@ import { promisify } from 'node:util'
 import sharp from 'sharp'
 import { parts } from '../native/build.mjs'
 import { blocksOf, commandsOf } from '../test/docs/markdown.ts'
+import { spendDay } from '../test/wheel/day.ts'
+import { followFirstScreen } from '../test/wheel/first-screen.ts'
+import { Lab } from '../test/wheel/lab.ts'
 import { type Environment, installInEnvironment } from './release/environment.ts'
-import { followFirstScreen } from './release/first-screen.ts'
 import { requestDashboard, withNode } from './release/installed-node.ts'
 import { animate } from './release/recording.ts'
 import { OLDEST_GLIBC, oldestSystem } from './release/toolchain.ts'
@@ -51,7 +53,7 @@ const checks: Record<string, (folder: string) => Promise<void>> = {
   aarch64: checkArm64,
   any: checkPythonAlone,
   git: checkGitUrl,
-  readme: checkReadme
+  day: checkDay
 }
 const usage = `usage: npm run test:wheel -- [${Object.keys(checks).join('|')} ...] [--wheels FOLDER] [--record]`
 const { values, positionals } = parseCommandLine(usage, { wheels: { type: 'string' }, record: { type: 'boolean' } })
@@ -310,11 +312,15 @@ async function checkGitUrl(folder: string): Promise<void> {
   await trainBoth(user)
 }
 
-async function checkReadme(folder: string): Promise<void> {
+async function checkDay(folder: string): Promise<void> {
   const named = commandsOf(blocksOf('README.md')[0]!)[0]!.replace('pip install ', '')
-  const wheel = values.wheels === undefined ? buildWheel('local', folder) : join(wheels, named)
+  const wheel = existsSync(join(wheels, named)) ? join(wheels, named) : wheelFor('local', 'linux_*')
   assert.equal(named.split('-py3-')[0], basename(wheel).split('-py3-')[0], 'the README names another version')
-  const printed = await followFirstScreen(installInEnvironment(wheel, folder, python), folder)
-  report("the README's first screen gave the weights of the original script, on three machines of which one was killed")
-  if (values.record) writeFileSync(join(root, 'docs', 'recording.svg'), animate(printed))
+  const lab = new Lab(installInEnvironment(wheel, folder, python), folder)
+  try {
+    if (values.record) writeFileSync(join(root, 'docs', 'recording.svg'), animate(await followFirstScreen(lab)))
+    else await spendDay(lab, report)
+  } finally {
+    lab.network.close()
+  }
 }

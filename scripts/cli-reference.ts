@@ -66,7 +66,7 @@ function section(command: Command): (string | string[])[] {
   ]
 }
 
-function nameOf(command: Command): string {
+export function nameOf(command: Command): string {
   return command.parent === null ? command.name() : `${nameOf(command.parent)} ${command.name()}`
 }
 

@@ -16,10 +16,10 @@ jobs:
       - uses: ./.github/actions/setup
       - run: test "$GITHUB_REF_NAME" = "v$(jq --raw-output .version package.json)"
       # The step `wheel` compiles the prebuilt addon, which the npm package then includes.
-      - run: .ci/run wheel
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/run wheel
         env:
           GRADMESH_WHEELS: build/wheels
-      - run: .ci/run tarball
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/run tarball
       - run: npm pack
       - uses: actions/upload-artifact@v4
         with:

@@ -1,5 +1,5 @@
 // starts processes
-// `npm run test:wheel -- readme` runs the README's first screen.
+// `npm run test:wheel -- day` runs the README's first screen.
 import { execFile } from 'node:child_process'
 import { globSync } from 'node:fs'
 import { promisify } from 'node:util'

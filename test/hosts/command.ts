@@ -35,6 +35,12 @@ export class Command {
     return stripVTControlCharacters(this.#text)
   }
 
+  /** Ends the command as Ctrl-C would. */
+  interrupt(): Promise<Result> {
+    this.child.kill('SIGINT')
+    return this.ended
+  }
+
   /** Waits until the output matches. If the command ends first or the time runs out, the error holds the output. */
   async waitFor(pattern: RegExp, timeoutMs = TIMEOUT_MS): Promise<RegExpMatchArray> {
     const find = (): RegExpMatchArray | undefined => {

@@ -1,0 +1,54 @@
+// Follows the first screen of the README on three machines, and cuts the power of the first one during the job.
+import assert from 'node:assert/strict'
+import { COLUMNS, type Printed } from '../../scripts/release/recording.ts'
+import { blocksOf, commandsOf, patched } from '../docs/markdown.ts'
+import type { Lab } from './lab.ts'
+
+/** The 500 steps of the tutorial's script change its weights by about 1. */
+const ROUNDING = 1e-4
+
+/**
+ * Asserts that the job ends with the weights of the tutorial's script before its port.
+ *
+ * @returns what the terminal of `mesh train` showed
+ */
+export async function followFirstScreen(lab: Lab): Promise<Printed[]> {
+  const { node1, node2, node3 } = lab
+  const [, diff, commands] = blocksOf('README.md')
+  // The page says to leave this flag out on a machine without GPUs.
+  const [create, accept, train] = commandsOf(commands!).map(command => command.replace(' --gpus 4', '')) as [string, string, string]
+  const script = tutorialFile('train.py')
+  node3.write({ 'project/train.py': script, 'project/compare.py': tutorialFile('compare.py') })
+  const original = node3.output('python train.py && mv model.pt original.pt', { cwd: 'project' })
+  const [, token] = await lab.start(create, node1).waitFor(/--invite (\S+)\s/)
+  await Promise.all([original, ...[node2, node3].map(host => host.start(accept.replace('TOKEN', token!)).waitFor(/trains on/))])
+  node3.write({ 'project/train.py': patched(script, diff!) })
+
+  const printed = [now(`node3$ ${train}\r\n`)]
+  const job = lab.start(`script -qec 'stty cols ${COLUMNS} && exec ${train}' /dev/null`)
+  job.child.stdout.on('data', text => printed.push(now(text)))
+  await job.waitFor(/epoch 1: 12,000 samples committed/)
+  node1.powerOff()
+  printed.push({ ...now('node1, which created the mesh, loses power'), isRemark: true })
+  await job.waitFor(/epoch 5: 12,000 samples committed/)
+  const { code, text } = await job.ended
+  assert.equal(code, 0, text)
+  assert.match(text, /generation 1: 3 trainers.*generation 2: 2 trainers/s)
+  assert.equal(text.match(/epoch \d: 12,000 samples committed/g)?.length, 5, text)
+  await assertOriginalWeights(lab)
+  return printed
+}
+
+/** Asserts that the project's model.pt has the weights that the script gave without gradmesh. */
+export async function assertOriginalWeights(lab: Lab): Promise<void> {
+  const difference = Number.parseFloat(await lab.run('python compare.py 2>/dev/null', /^\d/))
+  assert.ok(difference < ROUNDING, `the weights differ from those of the original script by ${difference}`)
+}
+
+function tutorialFile(name: string): string {
+  return blocksOf('docs/start/tutorial.md').find(block => block.file === name)!.code
+}
+
+function now(text: string): Printed {
+  return { seconds: performance.now() / 1000, text }
+}
