@@ -20,7 +20,7 @@ jobs:
         env:
           GRADMESH_WHEELS: build/wheels
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run tarball
-      - run: npm pack
+      - run: sudo --preserve-env env "PATH=$PATH" npm pack
       - uses: actions/upload-artifact@v4
         with:
           name: wheels
