@@ -6,8 +6,8 @@ import { setImmediate } from 'node:timers/promises'
 import { createArenas, TAIL } from '../actors/training/engines/arenas.ts'
 import { availableTransports, createBulkEndpoint, type FabricChoice } from '../mesh/bulk/index.ts'
 import { joinRank } from '../test/actors/training/collectives/rank.ts'
+import type { Host } from '../test/hosts/index.ts'
 import { createTestHost } from '../test/mesh/bulk/hosts.ts'
-import type { LinkedHost } from './wan-run.ts'
 
 export interface RankTimes {
   /** The duration of each round in milliseconds. */
@@ -92,7 +92,7 @@ function answerOf<T>(child: ChildProcess): Promise<T> {
  *
  * @param over - `shm`, `stream`, `plain` or `segments`
  */
-export async function startRanks(ranks: number, over: string, hosts: LinkedHost[] = []): Promise<Ranks> {
+export async function startRanks(ranks: number, over: string, hosts: Host[] = []): Promise<Ranks> {
   const children = Array.from({ length: ranks }, (_, rank) => {
     const { enter = [], address = '127.0.0.1' } = hosts[rank] ?? {}
     const [program, ...args] = [...enter, process.execPath, ...process.execArgv, import.meta.filename, address, over]

@@ -18,9 +18,9 @@ import { availableParallelism, cpus, tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
 import { CIPHER_KEY_BYTES, createCipher, MAX_TEXT_BYTES, sealedBytes } from '../native/index.ts'
+import { type Host, withLink } from '../test/hosts/index.ts'
 import { findPython } from '../test/interop/programs.ts'
 import { startRanks } from './allreduce-run.ts'
-import { type LinkedHost, withLink } from './wan-run.ts'
 
 const { values } = parseArgs({
   options: {
@@ -79,7 +79,7 @@ function cipher(ranks: number): Row[] {
   })
 }
 
-async function own(ranks: number, over: string, hosts: LinkedHost[] = [], delayMs = 0): Promise<Row[]> {
+async function own(ranks: number, over: string, hosts: Host[] = [], delayMs = 0): Promise<Row[]> {
   const group = await startRanks(ranks, over, hosts)
   const rows: Row[] = []
   for (const bytes of numbers(values.sizes!)) {

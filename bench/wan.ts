@@ -16,9 +16,9 @@ import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { parseArgs, promisify } from 'node:util'
+import { type Host, withLink } from '../test/hosts/index.ts'
 import { findPython } from '../test/interop/programs.ts'
 import { startRanks } from './allreduce-run.ts'
-import { type LinkedHost, withLink } from './wan-run.ts'
 
 const { values } = parseArgs({
   options: {
@@ -61,19 +61,19 @@ process.on('exit', () => rmSync(scratch, { recursive: true, force: true }))
 
 const mean = (times: number[]): number => times.reduce((sum, time) => sum + time, 0) / times.length
 
-async function own(over: string, hosts: LinkedHost[], rounds: number, warm: number): Promise<number> {
+async function own(over: string, hosts: Host[], rounds: number, warm: number): Promise<number> {
   const group = await startRanks(ranks, over, hosts)
   const results = await group.measure(bytes, rounds, warm)
   await group.stop()
   return mean(results.flatMap(result => result.times))
 }
 
-async function gloo(path: string, hosts: LinkedHost[], rounds: number, warm: number): Promise<number> {
+async function gloo(path: string, hosts: Host[], rounds: number, warm: number): Promise<number> {
   const store = join(scratch, randomUUID())
-  const times = hosts.map(async ({ enter, device }, rank) => {
+  const times = hosts.map(async ({ enter }, rank) => {
     const script = [join(import.meta.dirname, 'wan-gloo.py'), rank, ranks, store, bytes, warm, rounds].map(String)
     const [program, ...args] = [...enter, path, ...script]
-    const { stdout } = await promisify(execFile)(program!, args, { env: { ...process.env, GLOO_SOCKET_IFNAME: device } })
+    const { stdout } = await promisify(execFile)(program!, args, { env: { ...process.env, GLOO_SOCKET_IFNAME: 'eth0' } })
     const result = /result (.+)/.exec(stdout)?.[1]
     if (result === undefined) throw new Error(`Gloo printed no result:\n${stdout}`)
     return result.split(' ').map(Number)

@@ -8,7 +8,7 @@ import { type KillOptions, runKills } from '../test/chaos/kills.ts'
 import { integer } from '../test/chaos/options.ts'
 import { runScale } from '../test/chaos/scale.ts'
 import { Testbed } from '../test/chaos/testbed.ts'
-import { networkUnavailable } from '../test/faults/network.ts'
+import { networkUnavailable } from '../test/hosts/index.ts'
 
 const RUNS = { faults: runFaults, kills: runKills, scale: runScale }
 
@@ -30,7 +30,9 @@ if (unavailable !== undefined) program.error(`cannot run: ${unavailable}`)
 
 const testbed = new Testbed(options.out === undefined ? mkdtempSync(join(tmpdir(), 'gradmesh-chaos-logs-')) : resolve(options.out))
 process.on('exit', () => testbed.close())
-for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP']) process.on(signal, () => testbed.fail(new Error(`interrupted by ${signal}`)))
+// The network would exit at once, before the diagnostics are saved.
+for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'])
+  process.removeAllListeners(signal).on(signal, () => testbed.fail(new Error(`interrupted by ${signal}`)))
 
 const run = RUNS[program.processedArgs[0] as keyof typeof RUNS]
 const violations = await Promise.race([run(testbed, options), testbed.failed]).catch(async (error: Error) => {

@@ -3,7 +3,7 @@ import type { ChildProcess } from 'node:child_process'
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import type { Testbed } from '../../test/chaos/testbed.ts'
-import type { Host } from '../../test/faults/network.ts'
+import type { Host } from '../../test/hosts/index.ts'
 
 interface Program {
   command: string[]
@@ -48,13 +48,13 @@ export class Hosts {
 
   async replace(index: number): Promise<void> {
     this.#phase = 'replacing'
-    this.#testbed.signal(this.#nodes[index]!, 'SIGKILL')
+    this.#nodes[index]!.signal('SIGKILL')
     this.#startNode(index)
   }
 
   async killFirstAndCoordinator(): Promise<void> {
     this.#phase = 'ending'
-    for (const host of [this.coordinator, this.#nodes[0]!]) this.#testbed.signal(host, 'SIGKILL')
+    for (const host of [this.coordinator, this.#nodes[0]!]) host.signal('SIGKILL')
   }
 
   /** A node that gives up after a kill is started again, as a cluster manager would do. */

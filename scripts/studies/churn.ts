@@ -2,7 +2,6 @@
 import { cpus } from 'node:os'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { isDivergence, isFinal } from '../../actors/training/service-types.ts'
-import { withLink } from '../../bench/wan-run.ts'
 import { percent } from '../../common/text/index.ts'
 import type { MetricLine } from '../../experiments/compare/metrics-file.ts'
 import { jobOf } from '../../experiments/compare/real-run.ts'
@@ -16,6 +15,7 @@ import { tunedRates } from '../../experiments/compare/tuning.ts'
 import type { Experiment, RunResult, RunSpec } from '../../experiments/compare/types.ts'
 import { machineHere } from '../../experiments/compare/versions.ts'
 import { parseNetwork } from '../../experiments/simulator/index.ts'
+import { withLink } from '../../test/hosts/index.ts'
 import { Cluster } from '../../test/processes/cluster.ts'
 
 /** The time from a run's first step to its first crash, and between two crashes. */

@@ -123,9 +123,9 @@ async function inject(testbed: Testbed, fleet: Fleet, fault: Fault, victims: Fle
       node.erase()
       return await node.start()
     case 'freeze':
-      testbed.signal(host, 'SIGSTOP')
+      host.signal('SIGSTOP')
       await duration
-      return testbed.signal(host, 'SIGCONT')
+      return host.signal('SIGCONT')
     case 'partition': {
       const others = `{ ${fleet.nodes.filter(other => !victims.includes(other)).map(other => other.host.address)} }`
       for (const victim of victims) for (const side of ['saddr', 'daddr']) network.drop(victim.host, `ip ${side} ${others}`)

@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { ControlClient } from '../../cli/control/client.ts'
 import { STATE_FILE } from '../../mesh/state/index.ts'
-import type { Host } from '../faults/network.ts'
+import type { Host } from '../hosts/index.ts'
 import { until } from '../processes/cluster.ts'
 import type { Testbed } from './testbed.ts'
 
@@ -74,7 +74,7 @@ export class FleetNode {
 
   /** Kills the node, its trainers and its actors' processes. */
   async kill(): Promise<void> {
-    await this.#end(() => this.#testbed.signal(this.host, 'SIGKILL'))
+    await this.#end(() => this.host.signal('SIGKILL'))
   }
 
   /** Kills the node, and starts one with a new identity in its place. */
@@ -95,11 +95,11 @@ export class FleetNode {
   /** Copies the state folder of the running node at one moment, and returns the copy. */
   copyFolder(): string {
     const copy = join(this.#testbed.scratch, `${this.host.name}-copy`)
-    this.#testbed.signal(this.host, 'SIGSTOP')
+    this.host.signal('SIGSTOP')
     try {
       execFileSync('cp', ['-a', this.stateDir, copy])
     } finally {
-      this.#testbed.signal(this.host, 'SIGCONT')
+      this.host.signal('SIGCONT')
     }
     return copy
   }

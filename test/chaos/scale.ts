@@ -1,8 +1,8 @@
 // Starts many nodes at once, measures how long they take to form a mesh, and trains one job on all of them.
 import { execFileSync } from 'node:child_process'
 import { join } from 'node:path'
-import type { Host } from '../faults/network.ts'
 import { oneHotJob, readApplied } from '../faults/one-hot.ts'
+import type { Host } from '../hosts/index.ts'
 import { checkSamples } from './checks.ts'
 import { Fleet } from './fleet.ts'
 import { JobMonitor } from './progress.ts'

@@ -4,7 +4,7 @@ import { appendFileSync, closeSync, mkdirSync, mkdtempSync, openSync, rmSync, wr
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { type Host, Network } from '../faults/network.ts'
+import { type Host, Network } from '../hosts/index.ts'
 
 export class Testbed {
   /** The folder for logs and results. */
@@ -25,20 +25,20 @@ export class Testbed {
     this.out = out
     mkdirSync(out, { recursive: true })
     this.teardown(() => rmSync(this.scratch, { recursive: true, force: true, maxRetries: 10 }))
-    this.network = new Network(this)
+    this.network = new Network(this, { sharedDisk: true })
   }
 
   addHost(name: string): Host {
     const host = this.network.addHost(name)
     deleteDefaultRoute(host)
-    this.teardown(() => this.signal(host, 'SIGKILL'))
+    this.teardown(() => host.signal('SIGKILL'))
     return host
   }
 
   /** Moves a host to its other address, which differs by 100 in the last part. */
   renumber(host: Host): void {
     const address = host.address.replace(/\d+$/, last => String((Number(last) + 100) % 200))
-    this.network.renumber(host, address)
+    host.renumber(address)
     deleteDefaultRoute(host)
   }
 
@@ -58,25 +58,6 @@ export class Testbed {
     const child = spawn(program!, args, { stdio: ['ignore', log, log], env: { ...process.env, NO_COLOR: '1', ...env } })
     closeSync(log)
     return child
-  }
-
-  /** Sends a signal to every process in a host's namespace, which only `spawn` puts processes into. */
-  signal(host: Host, signal: NodeJS.Signals): void {
-    const signalled = new Set<string>()
-    // A process may start a child between the listing and the signal.
-    for (;;) {
-      const listed = execFileSync('ip', ['netns', 'pids', host.namespace], { encoding: 'utf8' }).match(/\d+/g) ?? []
-      const pids = listed.filter(pid => !signalled.has(pid))
-      if (pids.length === 0) return
-      for (const pid of pids) {
-        signalled.add(pid)
-        try {
-          process.kill(Number(pid), signal)
-        } catch (error) {
-          if ((error as NodeJS.ErrnoException).code !== 'ESRCH') throw error
-        }
-      }
-    }
   }
 
   /** Returns the seconds since the run began. */

@@ -9,7 +9,7 @@ import { promisify } from 'node:util'
 import type { Test } from 'tap'
 import { invariant } from '../../common/index.ts'
 import { root } from '../../scripts/steps.ts'
-import { type Host, Network, networkUnavailable } from '../faults/network.ts'
+import { type Host, Network, networkUnavailable } from '../hosts/index.ts'
 import { ended, until } from '../processes/cluster.ts'
 
 export const NAMESPACE = 'training'
@@ -55,7 +55,7 @@ export class Kubernetes {
   #dns: ChildProcess | undefined
 
   constructor(t: Test) {
-    this.#network = new Network(t)
+    this.#network = new Network(t, { sharedDisk: true })
     this.#control = this.#network.addHost('control')
     t.teardown(async () => {
       for (const child of this.#children) child.kill('SIGKILL')

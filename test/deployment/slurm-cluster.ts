@@ -6,7 +6,7 @@ import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { promisify } from 'node:util'
 import type { Test } from 'tap'
-import { type Host, Network, networkUnavailable } from '../faults/network.ts'
+import { type Host, Network, networkUnavailable } from '../hosts/index.ts'
 import { ended, SLOW_DEVICE, until } from '../processes/cluster.ts'
 
 const PATH = `${dirname(process.execPath)}:${process.env['PATH']}:/usr/sbin`
@@ -37,7 +37,7 @@ export class SlurmCluster {
   /** Starts the daemons. The nodes n08, n09 and n10 have two CPUs and two GPUs each; Slurm does not check that they are real. */
   static async start(t: Test): Promise<SlurmCluster> {
     const cluster = new SlurmCluster()
-    const network = new Network(t)
+    const network = new Network(t, { sharedDisk: true })
     // Teardown hooks run in reverse order, so the jobs end while the network still exists.
     t.teardown(() => cluster.#close())
     cluster.#hosts.push(...['n08', 'n09', 'n10'].map(name => network.addHost(name)))
@@ -145,16 +145,7 @@ export class SlurmCluster {
 
   async #close(): Promise<void> {
     // slurmstepd detaches from slurmd, so it and its tasks are found through the test's own namespaces.
-    for (const { namespace } of this.#hosts) {
-      const { stdout } = await promisify(execFile)('ip', ['netns', 'pids', namespace])
-      for (const pid of stdout.split('\n').filter(Boolean)) {
-        try {
-          process.kill(Number(pid), 'SIGKILL')
-        } catch {
-          // The process has ended since it was listed.
-        }
-      }
-    }
+    for (const host of this.#hosts) host.signal('SIGKILL')
     await Promise.all(this.#daemons.map(ended))
     rmSync(this.home, { recursive: true, force: true, maxRetries: 10 })
   }

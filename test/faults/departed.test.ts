@@ -1,7 +1,7 @@
 // starts processes
 import t from 'tap'
+import { networkUnavailable } from '../hosts/index.ts'
 import { counter, Hosts, jobReaches, longJob, terminate } from './departures.ts'
-import { networkUnavailable } from './network.ts'
 
 t.test(
   'three nodes create actors and share devices after as many others were stopped or killed',

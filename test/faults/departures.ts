@@ -3,8 +3,8 @@ import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Test } from 'tap'
 import type { JobSpec, JobStatus } from '../../actors/training/index.ts'
+import { type Host, Network } from '../hosts/index.ts'
 import { BACKGROUND_BATCH_TIME_MS, Cluster, type ClusterNode, ended, spec, until } from '../processes/cluster.ts'
-import { type Host, Network } from './network.ts'
 
 const COUNTER = `
 import { actor } from 'gradmesh'
@@ -28,7 +28,7 @@ export class Hosts {
   }
 
   static async create(t: Test): Promise<Hosts> {
-    return new Hosts(await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS }), new Network(t))
+    return new Hosts(await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS }), new Network(t, { sharedDisk: true }))
   }
 
   host(name: string): Host {

@@ -5,8 +5,8 @@ import { join } from 'node:path'
 import t from 'tap'
 import { ControlClient } from '../../cli/control/client.ts'
 import { writeKeyFile } from '../../mesh/index.ts'
+import { type Host, Network, networkUnavailable } from '../hosts/index.ts'
 import { Cluster, until } from '../processes/cluster.ts'
-import { type Host, Network, networkUnavailable } from './network.ts'
 
 t.setTimeout(360_000)
 
@@ -19,7 +19,7 @@ function countQueries({ namespace }: Host): () => number {
 }
 
 t.test('members query rarely, yet a node that was cut off and a late joiner find them', { skip: networkUnavailable() }, async t => {
-  const network = new Network(t)
+  const network = new Network(t, { sharedDisk: true })
   const cluster = await Cluster.create(t)
   const key = join(cluster.folder, 'key')
   writeKeyFile(key)

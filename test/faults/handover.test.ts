@@ -1,8 +1,8 @@
 // starts processes
 import t from 'tap'
+import { networkUnavailable } from '../hosts/index.ts'
 import { until, Watch } from '../processes/cluster.ts'
 import { counter, Hosts, jobReaches, longJob, terminate, trainsOn } from './departures.ts'
-import { networkUnavailable } from './network.ts'
 
 const skip = networkUnavailable()
 

@@ -2,8 +2,8 @@
 import t from 'tap'
 import type { JobEvent } from '../../actors/training/index.ts'
 import { createView, observe } from '../../cli/terminal/job-view.ts'
+import { Network, networkUnavailable } from '../hosts/index.ts'
 import { BACKGROUND_BATCH_TIME_MS, Cluster, spec, until, Watch } from '../processes/cluster.ts'
-import { Network, networkUnavailable } from './network.ts'
 
 /** Returns the state that `mesh train` shows after these events. */
 function shownState(events: JobEvent[]): string {
@@ -15,7 +15,7 @@ function shownState(events: JobEvent[]): string {
 t.setTimeout(400_000)
 
 t.test('after a partition heals, every node shows the job as running', { skip: networkUnavailable() ?? false }, async t => {
-  const network = new Network(t)
+  const network = new Network(t, { sharedDisk: true })
   const cluster = await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS })
   const hosts = ['a', 'b', 'c'].map(name => network.addHost(name))
   await cluster.join('a', [], hosts[0])

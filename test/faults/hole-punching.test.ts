@@ -2,9 +2,9 @@
 // Trains between homes behind NAT, and reads from the kernel's counters which way the gradients take.
 import t, { type Test } from 'tap'
 import { scaledByLoad } from '../../mesh/index.ts'
+import { type Host, Network, networkUnavailable } from '../hosts/index.ts'
 import { Cluster, type ClusterNode, spec, until, Watch } from '../processes/cluster.ts'
 import { machineOfRelease, releasesUnavailable } from '../upgrade/released-nodes.ts'
-import { type Host, Network, networkUnavailable } from './network.ts'
 
 t.setTimeout(900_000)
 const options = { skip: networkUnavailable(), timeout: 300_000 }
@@ -33,7 +33,7 @@ async function channelsOf(node: ClusterNode): Promise<Record<string, number>> {
 }
 
 t.test('the relay carries under 1 % of the gradients between two ordinary NATs', options, async t => {
-  const network = new Network(t)
+  const network = new Network(t, { sharedDisk: true })
   const cluster = await Cluster.create(t)
   const relay = network.addHost('east')
   const homes = [network.addHome('ann', '192.168.1'), network.addHome('bob', '192.168.2')]
@@ -43,10 +43,10 @@ t.test('the relay carries under 1 % of the gradients between two ordinary NATs',
 
   // In each step, each of two ranks sends as many bytes as the gradient has. The relay's count is everything since its start.
   const gradients = 2 * steps * GRADIENT_BYTES
-  const { received, sent } = network.traffic(relay)
+  const { received, sent } = relay.traffic()
   t.comment(`the relay has received ${received} and sent ${sent} bytes during ${gradients} bytes of gradients`)
   t.ok(Math.max(received, sent) < 0.01 * gradients, 'the relay has forwarded under 1 %')
-  for (const home of homes) t.ok(network.traffic(home).sent > gradients / 2, `${home.name} has sent its gradients`)
+  for (const home of homes) t.ok(home.traffic().sent > gradients / 2, `${home.name} has sent its gradients`)
   for (const node of nodes) {
     t.same(await channelsOf(node), { stream: 1 })
     t.match(node.output(), /the channel to trainer .* is direct, by hole punching/)
@@ -56,7 +56,7 @@ t.test('the relay carries under 1 % of the gradients between two ordinary NATs',
 })
 
 t.test('a job between NATs with random ports falls back to the relay within seconds', options, async t => {
-  const network = new Network(t)
+  const network = new Network(t, { sharedDisk: true })
   const cluster = await Cluster.create(t)
   const relay = network.addHost('east')
   const homes = [network.addHome('ann', '192.168.1', { randomPorts: true }), network.addHome('bob', '192.168.2', { randomPorts: true })]
@@ -70,7 +70,7 @@ t.test('a job between NATs with random ports falls back to the relay within seco
 
   const steps = 5
   await until(`${steps} steps`, () => watch.step() >= steps)
-  t.ok(network.traffic(relay).received > 2 * (steps - 1) * GRADIENT_BYTES, 'the counters show the gradients at the relay')
+  t.ok(relay.traffic().received > 2 * (steps - 1) * GRADIENT_BYTES, 'the counters show the gradients at the relay')
   for (const node of nodes) {
     t.same(await channelsOf(node), { relay: 1 })
     t.match(node.output(), /the channel to trainer .* runs through a relay/)
@@ -82,7 +82,7 @@ t.test('a job between NATs with random ports falls back to the relay within seco
 
 const mixed = 'a node of 0.3.0 introduces two homes although one router refuses connections, and relays for a home that runs 0.3.0'
 t.test(mixed, { ...options, skip: options.skip ?? releasesUnavailable }, async t => {
-  const network = new Network(t)
+  const network = new Network(t, { sharedDisk: true })
   const cluster = await Cluster.create(t, { batchMs: 100 })
   const { launcher, env } = machineOfRelease(cluster, '0.3.0')
   const relay = { ...network.addHost('east'), launcher, env }

@@ -2,13 +2,13 @@
 // What the commands print when a host dies during a job.
 import { once } from 'node:events'
 import t from 'tap'
+import { Network, networkUnavailable } from '../hosts/index.ts'
 import { BACKGROUND_BATCH_TIME_MS, Cluster, jsonLines, spec, until, Watch } from '../processes/cluster.ts'
-import { Network, networkUnavailable } from './network.ts'
 
 t.setTimeout(240_000)
 
 t.test('a dead host is named by hostname and address, and can be revoked by that name', { skip: networkUnavailable() }, async t => {
-  const network = new Network(t)
+  const network = new Network(t, { sharedDisk: true })
   const cluster = await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS })
   const a = await cluster.join('a', [], network.addHost('alpha'))
   const b = await cluster.join('b', [], network.addHost('beta'))

@@ -4,8 +4,8 @@ import { execFileSync } from 'node:child_process'
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
+import { type Host, Network, networkUnavailable } from '../hosts/index.ts'
 import { Cluster, ended, jsonLines } from '../processes/cluster.ts'
-import { type Host, Network, networkUnavailable } from './network.ts'
 
 const MBPS = 20
 
@@ -14,7 +14,7 @@ function on(host: Host, command: string): void {
 }
 
 t.test('a mesh with a slow link', { skip: networkUnavailable(), timeout: 300_000 }, async t => {
-  const network = new Network(t)
+  const network = new Network(t, { sharedDisk: true })
   const cluster = await Cluster.create(t)
   const [near, far] = [network.addHost('near'), network.addHost('far')]
   on(far, `tc qdisc add dev eth0 root tbf rate ${MBPS}mbit burst 32kb latency 100ms`)

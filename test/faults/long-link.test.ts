@@ -3,15 +3,14 @@ import { execFileSync, spawnSync } from 'node:child_process'
 import { existsSync } from 'node:fs'
 import t from 'tap'
 import { startRanks } from '../../bench/allreduce-run.ts'
-import { type LinkedHost, withLink } from '../../bench/wan-run.ts'
 import { tcpAllreduceAvailable } from '../../native/index.ts'
-import { networkUnavailable } from './network.ts'
+import { type Host, networkUnavailable, withLink } from '../hosts/index.ts'
 
 const canEmulate = existsSync('/dev/net/tun') && spawnSync('cc', ['--version']).status === 0
 const skip = networkUnavailable() ?? (!(canEmulate && tcpAllreduceAvailable) && 'this test needs TUN devices, a C compiler and the addon')
 
 /** Counts the TCP connections that these hosts have opened so far, and those that are open now. */
-function connections(hosts: LinkedHost[]): { opened: number; open: number } {
+function connections(hosts: Host[]): { opened: number; open: number } {
   const counters = hosts.map(({ enter: [program, ...args] }) => {
     const table = execFileSync(program, [...args, 'grep', '^Tcp:', '/proc/net/snmp'], { encoding: 'utf8' })
     const [names, values] = table.split('\n').map(line => line.split(' '))

@@ -2,8 +2,8 @@
 import { join } from 'node:path'
 import t from 'tap'
 import type { JobStatus } from '../../actors/training/index.ts'
+import { type Host, Network, networkUnavailable } from '../hosts/index.ts'
 import { BACKGROUND_BATCH_TIME_MS, Cluster, type ClusterNode, ended, spec, until, Watch } from '../processes/cluster.ts'
-import { type Host, Network, networkUnavailable } from './network.ts'
 
 t.setTimeout(800_000)
 
@@ -12,7 +12,7 @@ const deaths = { allreduce: 'is killed', gossip: 'loses power' }
 for (const [strategy, death] of Object.entries(deaths)) {
   const title = `${strategy}: two hosts behind NAT train with two public ones, also after their relay ${death}`
   t.test(title, { skip: networkUnavailable(), timeout: 400_000 }, async t => {
-    const network = new Network(t)
+    const network = new Network(t, { sharedDisk: true })
     const cluster = await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS })
     const publicHosts = [network.addHost('east'), network.addHost('west')]
     // Random ports defeat hole punching, so the two homes depend on a relay.

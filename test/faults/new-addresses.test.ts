@@ -4,13 +4,13 @@ import t from 'tap'
 import { ControlClient } from '../../cli/control/client.ts'
 import { writeKeyFile } from '../../mesh/index.ts'
 import { prometheusMetrics } from '../../web/prometheus.ts'
+import { type Host, Network, networkUnavailable } from '../hosts/index.ts'
 import { Cluster, ended, until } from '../processes/cluster.ts'
-import { type Host, Network, networkUnavailable } from './network.ts'
 
 t.setTimeout(360_000)
 
 t.test('nodes with new addresses find each other by mDNS, and list the one that stays down', { skip: networkUnavailable() }, async t => {
-  const network = new Network(t)
+  const network = new Network(t, { sharedDisk: true })
   const cluster = await Cluster.create(t)
   const key = join(cluster.folder, 'key')
   writeKeyFile(key)
@@ -30,7 +30,7 @@ t.test('nodes with new addresses find each other by mDNS, and list the one that 
   for (const { child } of first) child.kill('SIGKILL')
   await Promise.all(first.map(({ child }) => ended(child)))
 
-  for (const [i, host] of hosts.entries()) network.renumber(host, `10.77.0.${101 + i}`)
+  for (const [i, host] of hosts.entries()) host.renumber(`10.77.0.${101 + i}`)
   await joined(hosts.slice(0, 2).map(start))
   await lists('a (10.77.0.101) alive, b (10.77.0.102) alive, c (10.77.0.3) dead')
   const { text } = await prometheusMetrics(await client.status())

@@ -2,9 +2,9 @@
 import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import t from 'tap'
+import { networkUnavailable } from '../hosts/index.ts'
 import { jsonLines, until, Watch } from '../processes/cluster.ts'
 import { Hosts, jobReaches, longJob, trainsOn } from './departures.ts'
-import { networkUnavailable } from './network.ts'
 
 const skip = networkUnavailable()
 

@@ -3,8 +3,8 @@ import { execFileSync } from 'node:child_process'
 import t, { type Test } from 'tap'
 import { placementOrder } from '../../actors/runtime/placement/placement.ts'
 import type { JobStatus } from '../../actors/training/index.ts'
+import { Network, networkUnavailable } from '../hosts/index.ts'
 import { BACKGROUND_BATCH_TIME_MS, Cluster, spec, until, Watch } from '../processes/cluster.ts'
-import { Network, networkUnavailable } from './network.ts'
 
 const options = { skip: networkUnavailable(), timeout: 400_000 }
 const LARGE = 'meta length > 1400'
@@ -13,7 +13,7 @@ t.setTimeout(1_200_000)
 
 /** Starts a job on three hosts. The victim is the host that runs its coordinator, and the job is watched from another one. */
 async function train(t: Test, strategy: string, model = 'mlp?hidden=16') {
-  const network = new Network(t)
+  const network = new Network(t, { sharedDisk: true })
   const cluster = await Cluster.create(t, { batchMs: BACKGROUND_BATCH_TIME_MS })
   const hosts = ['alpha', 'beta', 'gamma'].map(name => network.addHost(name))
   for (const host of hosts) await cluster.join(host.name, ['--fabric', 'stream'], host)

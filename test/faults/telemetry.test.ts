@@ -7,7 +7,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import t, { type Test } from 'tap'
 import { arenasAvailable } from '../../native/index.ts'
-import { networkUnavailable } from './network.ts'
+import { networkUnavailable } from '../hosts/index.ts'
 
 t.setTimeout(600_000)
 const skip = networkUnavailable()

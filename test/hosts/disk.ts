@@ -26,13 +26,12 @@ export class Disk {
   readonly #sharedMemory: string
   readonly #mounts: string[] = []
 
-  /** @param shared - without it, the host has only its own ids and shared memory */
+  /** @param shared - without it, the host has only its own boot id and shared memory */
   constructor(folder: string, sharedMemory: string, shared?: SharedFiles) {
     this.folder = folder
     this.fstab = join(folder, 'fstab')
     this.#sharedMemory = sharedMemory
     this.#replaceFile(BOOT_ID, '')
-    this.#replaceFile('/etc/machine-id', `${randomUUID().replaceAll('-', '')}\n`)
     this.#mount(sharedMemory, '/dev/shm')
     if (shared !== undefined) this.#separate(shared)
     writeFileSync(this.fstab, this.#mounts.join(''))
@@ -47,6 +46,7 @@ export class Disk {
   }
 
   #separate({ paths, hostsFile }: SharedFiles): void {
+    this.#replaceFile('/etc/machine-id', `${randomUUID().replaceAll('-', '')}\n`)
     this.#replaceFile('/etc/passwd', `root:x:0:0::/root:/bin/sh\nuser:x:${USER_ID}:${USER_ID}::${HOME}:/bin/sh\n`)
     this.#replaceFile('/etc/group', `root:x:0:\nuser:x:${USER_ID}:\n`)
     // With no name server, a query fails at once.

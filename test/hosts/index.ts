@@ -17,5 +17,6 @@
 export type { Command, Result } from './command.ts'
 export { HOME } from './disk.ts'
 export type { CommandOptions, Host } from './host.ts'
+export { withLink } from './long-link.ts'
 export { Network, networkUnavailable } from './network.ts'
 export { type HostNode, startMesh, startNode } from './nodes.ts'

@@ -3,7 +3,7 @@ import { readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import t, { type Test } from 'tap'
-import { Network, networkUnavailable } from '../faults/network.ts'
+import { Network, networkUnavailable } from '../hosts/index.ts'
 import { Cluster, type ClusterNode, until, Watch } from '../processes/cluster.ts'
 import { distance, mesh, runAlone, script } from './attach/helpers.ts'
 import { emulateGpus } from './emulated-gpus.ts'
@@ -19,7 +19,7 @@ t.setTimeout(12 * TIMEOUT_MS)
 
 async function createMesh(t: Test) {
   t.setTimeout(4 * TIMEOUT_MS)
-  const network = new Network(t)
+  const network = new Network(t, { sharedDisk: true })
   const cluster = await Cluster.create(t, { fullSpeed: true })
   const start = async (name: string, flags: string[], env: Record<string, string> = {}) => {
     const host = network.addHost(name)

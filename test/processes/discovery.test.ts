@@ -1,51 +1,23 @@
 // starts processes
 // Tests mDNS discovery with two network namespaces, which stand for two machines on one network. Each has a private address, which is the
 // only kind that mDNS announces, and a public one, which libp2p would not announce by itself.
-import { execFileSync } from 'node:child_process'
 import { join } from 'node:path'
 import t from 'tap'
 import { ControlClient } from '../../cli/control/client.ts'
 import { createIdentity, keyAuthority, readKeyFile, writeKeyFile } from '../../mesh/index.ts'
+import { type Host, Network, networkUnavailable } from '../hosts/index.ts'
+import { ip } from '../hosts/ip.ts'
 import { Cluster, until } from './cluster.ts'
 
-const here = `gm-${process.pid}-a`
-const there = `gm-${process.pid}-b`
-
-/** Connects two namespaces with a virtual cable. Returns the reason if that is impossible here. */
-function connect(): string | undefined {
-  if (process.getuid?.() !== 0) return 'only root may make network namespaces'
-  const ip = (...words: string[]) => execFileSync('ip', words, { stdio: ['ignore', 'ignore', 'pipe'] })
-  try {
-    for (const namespace of [here, there]) ip('netns', 'add', namespace)
-    ip('link', 'add', 'lan', 'netns', here, 'type', 'veth', 'peer', 'name', 'lan', 'netns', there)
-    for (const [i, namespace] of [here, there].entries()) {
-      for (const network of ['10.77.0', '11.77.0']) ip('-n', namespace, 'address', 'add', `${network}.${i + 1}/24`, 'dev', 'lan')
-      for (const device of ['lo', 'lan']) ip('-n', namespace, 'link', 'set', device, 'up')
-      ip('-n', namespace, 'route', 'add', 'default', 'dev', 'lan')
-    }
-    return undefined
-  } catch (error) {
-    return `no network namespaces here: ${(error as Error).message.trim().split('\n').at(-1)}`
-  }
-}
-
-const skip = connect()
-t.teardown(() => {
-  for (const namespace of [here, there]) {
-    try {
-      execFileSync('ip', ['netns', 'delete', namespace], { stdio: 'ignore' })
-    } catch {
-      // It was never created.
-    }
-  }
-})
-
-t.test('nodes of one network find each other without an address', { skip }, async t => {
+t.test('nodes of one network find each other without an address', { skip: networkUnavailable() }, async t => {
+  const network = new Network(t, { sharedDisk: true })
+  const [here, there] = [network.addHost('here'), network.addHost('there')]
+  for (const [i, host] of [here, there].entries()) ip(`-n ${host.namespace} address add 11.77.0.${i + 1}/24 dev eth0`)
   const cluster = await Cluster.create(t)
-  const start = (namespace: string, name: string, ...flags: string[]) => {
+  const start = (host: Host, name: string, ...flags: string[]) => {
     const stateDir = join(cluster.folder, name)
     const args = ['join', '--state-dir', stateDir, '--cpus', '1', '--listen', '/ip4/0.0.0.0/tcp/0', ...flags]
-    const { output } = cluster.command(args, {}, ['ip', 'netns', 'exec', namespace])
+    const { output } = cluster.command(args, {}, host.enter)
     return { output, client: new ControlClient(join(stateDir, 'control.sock')) }
   }
   const key = join(cluster.folder, 'key')

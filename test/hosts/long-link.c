@@ -94,7 +94,7 @@ static void deliver(struct link* link) {
 
 int main(int count, char** args) {
   if (count != 4 || (hosts = atoi(args[1])) < 2 || hosts > MAX_HOSTS) {
-    fprintf(stderr, "usage: wan-link HOSTS MBIT_PER_SECOND DELAY_MS, with 2 to %d hosts\n", MAX_HOSTS);
+    fprintf(stderr, "usage: long-link HOSTS MBIT_PER_SECOND DELAY_MS, with 2 to %d hosts\n", MAX_HOSTS);
     return 2;
   }
   bytesPerSecond = atof(args[2]) * 1e6 / 8;
