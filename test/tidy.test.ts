@@ -175,7 +175,8 @@ t.test('a file that is started by its path is found in the built package too', a
 
 t.test('no file names a folder of one machine', async t => {
   const texts = [...sources, ...list('**/*.{md,json,sh,cc,h,proto}'), ...list('.ci/*')]
-  const wrong = texts.filter(path => /(?<![\w.:-])\/(?:work|home|root|Users)\/\w/.test(read(path)))
+  // Every host of test/hosts has /home/user.
+  const wrong = texts.filter(path => /(?<![\w.:-])\/(?!home\/user\b)(?:work|home|root|Users)\/\w/.test(read(path)))
   t.same(wrong, [])
 })
 
