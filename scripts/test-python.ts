@@ -8,7 +8,7 @@ export const PYTHON_TESTS = 'python/tests'
 
 function findPythonWithPytest(): Program {
   try {
-    return findPython('torch', 'pytest')
+    return findPython('torch', 'numpy', 'pytest')
   } catch (error) {
     // GRADMESH_PYTHON may have been set for the other suites, which need no pytest.
     return { path: '', skip: (error as Error).message }

@@ -3,6 +3,7 @@ import { globSync } from 'node:fs'
 import { relative, resolve } from 'node:path'
 import { dieWithRelauncher } from '../cli/relaunch.mjs'
 import { biome, fail, parseCommandLine, root, step, tsc } from './steps.ts'
+import { isolateEnvironment } from './test-environment.ts'
 import { isUnitTest } from './test-files.ts'
 import { PYTHON_TESTS, runPytest } from './test-python.ts'
 import { PROCESS_TIMEOUT_MINUTES, runTests } from './test-runner.ts'
@@ -11,7 +12,7 @@ const USAGE = `usage: npm run SUITE -- [--jobs N] [--minutes M] [--retry] [--no-
   PREFIX      run only the files whose path starts with this, such as test/mesh
   --jobs N    the number of test processes that run at the same time
   --minutes M the time after which a test process is killed; the default is ${PROCESS_TIMEOUT_MINUTES}
-  --retry     give a TypeScript file that failed one more attempt at the end, and name it in the summary
+  --retry     give a failed TypeScript file that uses processes or sockets one more attempt with the same seed
   --no-skips  count a skipped test as a failure
   --except F  leave out this test file or folder; may be repeated`
 
@@ -59,6 +60,7 @@ if (name === 'default' && paths.length === 0) {
   step(biome, ['check', '--error-on-warnings', '.'])
   for (const project of ['tsconfig.json', 'web/dashboard/app/tsconfig.json']) step(tsc, ['--noEmit', '-p', project])
 }
+isolateEnvironment()
 const options = { jobs, minutes, retry: values.retry, allowSkips: !values['no-skips'] }
 const pythonFiles = files.filter(isPython)
 const nodeFiles = files.filter(file => !isPython(file))

@@ -1,6 +1,7 @@
 """Lightning's callbacks, loggers and options give the stock results, also when trainers join, die and resume."""
 
 import csv
+import importlib.util
 import os
 import shutil
 from pathlib import Path
@@ -48,7 +49,7 @@ class Classifier(lightning.LightningModule):
 
 
 def fit(folder, is_stock, make_options, module_class=Classifier, count=37):
-    """An epoch has 5 batches. The result has the weights, and what the checkpoints and the CSV files in the folder hold."""
+    """An epoch has 5 batches. The result has the weights, and what the checkpoints and the logs in the folder hold."""
     folder.mkdir(exist_ok=True)
     os.chdir(folder)
     torch.manual_seed(0)
@@ -58,16 +59,19 @@ def fit(folder, is_stock, make_options, module_class=Classifier, count=37):
     trainer = lightning.Trainer(strategy=strategy, accelerator="cpu", **quiet | {"max_epochs": 4} | make_options())
     loader = DataLoader(TensorDataset(*samples(count)), 8, shuffle=True, generator=torch.Generator().manual_seed(3))
     trainer.fit(module, loader, DataLoader(TensorDataset(*samples(21)), 4))
-    files = sorted(path for path in Path().rglob("*") if path.is_file())
+    # The default logger is TensorBoard's if that is installed. Each process begins an event file, whose name has the time and its id.
+    events = sorted(Path().rglob("events.out.tfevents.*"))
+    files = sorted(path for path in Path().rglob("*") if path.is_file() and path not in events)
     best = trainer.checkpoint_callback.best_model_path
     return {
-        "names": [os.path.relpath(best), *map(str, files)],
+        "names": [os.path.relpath(best), *map(str, files), *sorted({str(path.parent) for path in events})],
         "validated": len(module.validated),
         "weights": module.state_dict(),
         "values": {
             "counters": [trainer.global_step, trainer.current_epoch],
             "checkpoints": [torch.load(path)["state_dict"] for path in (best, *files) if str(path).endswith(".ckpt")],
             "logs": [rows_of(path) for path in files if path.suffix == ".csv"],
+            "events": scalars_of(events),
         },
     }
 
@@ -75,6 +79,16 @@ def fit(folder, is_stock, make_options, module_class=Classifier, count=37):
 def rows_of(path):
     with open(path, newline="") as file:
         return [{name: float(value) for name, value in row.items() if value} for row in csv.DictReader(file)]
+
+
+def scalars_of(event_files):
+    """Returns the values by their names and steps. Lightning can also write them with tensorboardX, which has no reader."""
+    if not event_files or importlib.util.find_spec("tensorboard") is None:
+        return {}
+    from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
+
+    events = [event for path in event_files for event in LegacyEventFileLoader(str(path)).Load()]
+    return {f"{value.tag} at {event.step}": value.simple_value for event in events for value in event.summary.value}
 
 
 def assert_like_stock(result, expected):
