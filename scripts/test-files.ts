@@ -21,11 +21,16 @@ const NETWORKS = [
   /\/(runtime\/fenced|storage\/shared|collectives\/contract|native\/tcp-allreduce)\.test/
 ]
 
+/** Returns whether a busy machine can make a file fail, because it runs processes or sockets against real timeouts. */
+export function dependsOnTiming(file: string): boolean {
+  return startsProcesses(file) || NETWORKS.some(pattern => pattern.test(file))
+}
+
 /**
  * Returns whether a file belongs to `npm run test:unit`, which should stay fast enough to run after every change. Any other file that takes
  * more than about three CPU seconds begins with the comment `// runs long`.
  */
 export function isUnitTest(file: string): boolean {
-  if (startsProcesses(file) || [...LONG_RUNS, ...NETWORKS].some(pattern => pattern.test(file))) return false
+  if (dependsOnTiming(file) || LONG_RUNS.some(pattern => pattern.test(file))) return false
   return !readFileSync(join(root, file), 'utf8').startsWith('// runs long\n')
 }

@@ -6,15 +6,16 @@ import { mkdirSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
+import { testSeed } from '../test/seed.ts'
 import { root } from './steps.ts'
-import { startsProcesses } from './test-files.ts'
+import { dependsOnTiming, startsProcesses } from './test-files.ts'
 
 export interface RunOptions {
   /** The number of processes that run at the same time. */
   jobs: number
   /** The time after which a process is killed. */
   minutes: number
-  /** Whether a file that failed runs once more, by itself, after all others. */
+  /** Whether a failed file that depends on timing runs once more, by itself and with the same seed, after all others. */
   retry: boolean
   allowSkips: boolean
 }
@@ -48,6 +49,8 @@ const SHARING_HINT = 'Unit test files share processes. If one passes by itself, 
  * once. The assignment depends only on the list of files, so running the same command repeats it.
  */
 export async function runTests(files: string[], { jobs, minutes, retry, allowSkips }: RunOptions): Promise<boolean> {
+  const seed = testSeed()
+  process.env['GRADMESH_TEST_SEED'] = String(seed)
   const results = new Map<string, Result>()
   const record = (result: Result): void => {
     const judged = { ...result, ok: result.ok && (allowSkips || skipsIn(result.output).length === 0) }
@@ -66,7 +69,7 @@ export async function runTests(files: string[], { jobs, minutes, retry, allowSki
   ]
   await pLimit(jobs).map(groups, group => (group.length === 1 ? runAlone(group[0], minutes, record) : runTogether(group, minutes, record)))
 
-  const retried = retry ? failures() : []
+  const retried = retry ? failures().filter(({ file }) => dependsOnTiming(file)) : []
   for (const failure of retried) {
     printFailure(failure)
     console.log(`\nrunning ${failure.file} once more`)
@@ -77,7 +80,7 @@ export async function runTests(files: string[], { jobs, minutes, retry, allowSki
   for (const { file } of retried) if (results.get(file)?.ok) console.log(`passed at the second attempt: ${file}`)
   for (const { file } of failures()) console.log(`failed: ${file}`)
   if (failures().some(({ file }) => groups.some(group => group.length > 1 && group.includes(file)))) console.log(SHARING_HINT)
-  console.log(`files: ${results.size - failures().length} passed, ${failures().length} failed`)
+  console.log(`files: ${results.size - failures().length} passed, ${failures().length} failed, with GRADMESH_TEST_SEED=${seed}`)
   return failures().length === 0
 }
 

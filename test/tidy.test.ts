@@ -180,6 +180,11 @@ t.test('no file names a folder of one machine', async t => {
   t.same(wrong, [])
 })
 
+t.test('tests draw their seeds with testSeed(), so that a second attempt repeats them', async t => {
+  const wrong = list('test/**/*.ts').filter(path => /\bseed = .*(Date\.now|Math\.random|randomInt|randomUUID)\(/i.test(read(path)))
+  t.same(wrong, [])
+})
+
 t.test('no test runs alone', async t => {
   const wrong = list('test/**/*.ts').filter(path => /\b(?:t|tap|test)\.only\(/.test(read(path)))
   t.same(wrong, [])

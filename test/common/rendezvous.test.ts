@@ -1,8 +1,9 @@
 import fc from 'fast-check'
 import t from 'tap'
 import { rendezvousOrder, rendezvousOwner } from '../../common/index.ts'
+import { testSeed } from '../seed.ts'
 
-const seed = Number(process.env['SEED'] ?? Date.now() % 1_000_000)
+const seed = testSeed()
 t.comment('seed', seed)
 
 t.test('the owner is first in the order, with or without weights, and also when scores tie', async t => {

@@ -4,10 +4,11 @@ import fc from 'fast-check'
 import t from 'tap'
 import { AbortedError, MalformedError } from '../../common/index.ts'
 import { COLOUR_SCALE, openDataset } from '../../datasets/index.ts'
+import { testSeed } from '../seed.ts'
 import { writeCifarFolder } from './fixtures.ts'
 import { pickledBatch } from './image-fixtures.ts'
 
-const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 
 t.test('every record is read, with the channel means subtracted', async t => {

@@ -5,9 +5,10 @@ import t from 'tap'
 import { type Dataset, openDataset } from '../../datasets/index.ts'
 import type { SampleWriter } from '../../datasets/splits.ts'
 import { digitGenerator } from '../../datasets/synthetic/digits.ts'
+import { testSeed } from '../seed.ts'
 import { linearAccuracy } from './linear.ts'
 
-const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 
 const SIZE = 28 * 28

@@ -9,9 +9,10 @@ import { storedSource } from '../../datasets/formats/byte-source.ts'
 import { readIdx } from '../../datasets/formats/idx.ts'
 import { openDataset } from '../../datasets/index.ts'
 import { LocalStorage } from '../../datasets/storage/local.ts'
+import { testSeed } from '../seed.ts'
 import { idxBytes, writeIdxFolder } from './fixtures.ts'
 
-const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 
 const folder = t.testdir()

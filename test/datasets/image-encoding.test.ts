@@ -14,9 +14,10 @@ import { decodeNetpbm } from '../../datasets/images/netpbm.ts'
 import { decodeSmallPng, readPng } from '../../datasets/images/png.ts'
 import { UriOptions } from '../../datasets/options.ts'
 import { FILTER_UNIT, type Filter, referenceResample, resample } from '../../native/image.ts'
+import { testSeed } from '../seed.ts'
 import { bmp, drawImage, floatTiff, pickledBatch, planEncoding } from './image-fixtures.ts'
 
-const seed = Number(process.env['GRADMESH_TEST_SEED'] ?? Math.floor(Math.random() * 2 ** 31))
+const seed = testSeed()
 t.comment('seed', seed)
 
 const range = (n: number) => Array.from({ length: n }, (_, i) => i)

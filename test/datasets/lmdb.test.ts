@@ -8,9 +8,10 @@ import t, { type Test } from 'tap'
 import { createRng, GradmeshError } from '../../common/index.ts'
 import { readDatum } from '../../datasets/formats/datum.ts'
 import { openDataset } from '../../datasets/index.ts'
+import { testSeed } from '../seed.ts'
 import { leafDatabase } from './fixtures.ts'
 
-const seed = Number(process.env['GRADMESH_TEST_SEED'] ?? Math.floor(Math.random() * 2 ** 31))
+const seed = testSeed()
 t.comment('seed', seed)
 
 const database = async (name: string) => gunzipSync(await readFile(new URL(`lmdb/${name}.mdb.gz`, import.meta.url)))

@@ -10,8 +10,9 @@ import { BlockOrder, orderOf } from '../../datasets/block-order.ts'
 import { openDataset, openInBackground, openLoader, sampleOrder } from '../../datasets/index.ts'
 import { RecordSource } from '../../datasets/records/record-source.ts'
 import { holdOut, selectedBefore, sourceId, without } from '../../datasets/selection.ts'
+import { testSeed } from '../seed.ts'
 
-const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 const folder = mkdtempSync(join(tmpdir(), 'gradmesh-loader-'))
 t.teardown(() => rmSync(folder, { recursive: true, force: true }))

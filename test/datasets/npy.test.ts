@@ -7,9 +7,10 @@ import { npyFormat } from '../../datasets/formats/npy.ts'
 import { openDataset } from '../../datasets/index.ts'
 import { UriOptions } from '../../datasets/options.ts'
 import { createStorage } from '../../datasets/storage/index.ts'
+import { testSeed } from '../seed.ts'
 import { npy } from './fixtures.ts'
 
-const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 
 type Files = Record<string, Buffer>

@@ -3,8 +3,9 @@ import fc from 'fast-check'
 import t from 'tap'
 import { InvalidParametersError } from '../../common/index.ts'
 import { sampleOrder, stepSlice, stepsPerEpoch } from '../../datasets/index.ts'
+import { testSeed } from '../seed.ts'
 
-const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 
 t.test('an order is a permutation that depends on count, seed and epoch', async t => {

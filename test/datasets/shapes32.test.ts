@@ -3,9 +3,10 @@ import { createHash } from 'node:crypto'
 import t from 'tap'
 import { openDataset, shapes32Classes } from '../../datasets/index.ts'
 import { shapeGenerator } from '../../datasets/synthetic/shapes32.ts'
+import { testSeed } from '../seed.ts'
 import { linearAccuracy } from './linear.ts'
 
-const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 
 const SIZE = 3 * 32 * 32

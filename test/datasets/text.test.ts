@@ -8,9 +8,10 @@ import fc from 'fast-check'
 import t from 'tap'
 import { type Dataset, openDataset } from '../../datasets/index.ts'
 import { FABLES_ALPHABET, fable } from '../../datasets/synthetic/fables.ts'
+import { testSeed } from '../seed.ts'
 import { npy } from './fixtures.ts'
 
-const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 
 const base = mkdtempSync(path.join(tmpdir(), 'gradmesh-text-'))

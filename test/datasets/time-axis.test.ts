@@ -9,6 +9,7 @@ import { baselineColumns, measure, TestTally } from '../../actors/inference/metr
 import { interpret, predictionsOf } from '../../actors/inference/scores.ts'
 import { reportLines } from '../../cli/terminal/test-report.ts'
 import { type Dataset, describeDataset, openDataset, parseDescription, withRulesOf } from '../../datasets/index.ts'
+import { testSeed } from '../seed.ts'
 import { day, opener, RAW, range, SPELLINGS, windowsOf } from './series-fixtures.ts'
 
 const notesOf = ({ notes }: Dataset) => notes!.join('\n')
@@ -265,7 +266,7 @@ t.test(
       spelling: fc.constantFrom(...SPELLINGS),
       constant: fc.integer({ min: -100_000, max: 100_000 })
     })
-    const seed = Date.now()
+    const seed = testSeed()
     t.comment(`seed ${seed}`)
     const property = fc.asyncProperty(variation, async ({ values, order, spelling, constant }) => {
       const rowsWith = (time: (i: number) => string, added: number) =>

@@ -2,8 +2,9 @@ import fc from 'fast-check'
 import t from 'tap'
 import { GradmeshError } from '../../common/index.ts'
 import { datasetNames, joinUri, openDataset, parseUri, withOptions } from '../../datasets/index.ts'
+import { testSeed } from '../seed.ts'
 
-const seed = Number(process.env['TEST_SEED'] ?? Date.now() % 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 
 t.test('a URI is split into its prefix, location and options', async t => {

@@ -3,13 +3,14 @@ import t from 'tap'
 import { createRng } from '../../common/index.ts'
 import { checkStrategy } from '../../experiments/conformance/index.ts'
 import { World } from '../actors/training/strategies/harness.ts'
+import { testSeed } from '../seed.ts'
 
 // In a clone, `gradmesh` resolves only after a build.
 const api = new URL('../../actors/training/toolkit/api.ts', import.meta.url)
 const folder = t.testdir({ 'relay.mts': readFileSync('examples/relay.ts', 'utf8').replace("'gradmesh'", `'${api}'`) })
 const { default: relay } = await import(`${folder}/relay.mts`)
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 t.comment('seed', seed)
 
 const names = (n: number) => Array.from({ length: n }, (_, i) => `t${i}`)

@@ -5,9 +5,10 @@ import { fileURLToPath } from 'node:url'
 import t from 'tap'
 import { createOptimizer, type OptimizerSpec } from '../../actors/training/optimizers/index.ts'
 import { createRng } from '../../common/index.ts'
+import { testSeed } from '../seed.ts'
 import { findPython } from './programs.ts'
 
-const seed = process.env['SEED'] ?? String(Math.floor(Math.random() * 2 ** 32))
+const seed = String(testSeed())
 t.comment('seed', seed)
 
 const cases: [spec: OptimizerSpec, optimizer: string, options: object][] = [

@@ -15,8 +15,9 @@ import {
   printYaml
 } from '../../models/index.ts'
 import { encodeGraph } from '../../models/onnx/encode.ts'
+import { testSeed } from '../seed.ts'
 
-const seed = Number(process.env['SEED'] ?? Date.now() % 1e9)
+const seed = testSeed()
 t.comment('seed', seed)
 
 const bytes = (model: Model) => Buffer.from(encodeGraph(buildDescription(model)))

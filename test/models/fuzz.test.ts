@@ -7,8 +7,9 @@ import { createRng, GradmeshError, type Rng } from '../../common/index.ts'
 import { differentiable } from '../../models/gradients/table.ts'
 import { buildModel, exportModel, type Graph, layers, loadOnnx, parameterLayout, trainingGraph } from '../../models/index.ts'
 import { type GraphProto, ModelProtoSchema } from '../../models/onnx/pb/onnx_pb.ts'
+import { testSeed } from '../seed.ts'
 
-const seed = process.env['GRADMESH_TEST_SEED'] ?? String(Math.floor(Math.random() * 2 ** 31))
+const seed = String(testSeed())
 const runs = Number(process.env['GRADMESH_FUZZ_RUNS'] ?? 150)
 t.comment('seed', seed)
 

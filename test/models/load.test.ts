@@ -28,6 +28,7 @@ import {
   ValueInfoProtoSchema
 } from '../../models/onnx/pb/onnx_pb.ts'
 import { trainingParts } from '../../models/training.ts'
+import { testSeed } from '../seed.ts'
 import { assertClose, normal, runOrt } from './reference/check.ts'
 import { ref } from './reference/tensor.ts'
 
@@ -328,7 +329,7 @@ t.test('each invalid model gives a one-line error with the file name and the loc
 })
 
 t.test('mutated bytes are either loaded or rejected', async t => {
-  const seed = Number(process.env['GRADMESH_TEST_SEED'] ?? Math.floor(Math.random() * 2 ** 31))
+  const seed = testSeed()
   t.comment('seed', seed)
   const { bytes } = exported()
   fc.assert(

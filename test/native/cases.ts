@@ -1,4 +1,5 @@
 import { createRng, type Rng } from '../../common/index.ts'
+import { testSeed } from '../seed.ts'
 
 const bits = new Uint32Array(1)
 const float = new Float32Array(bits.buffer)
@@ -66,6 +67,6 @@ export function twin<T extends Float32Array | Uint32Array | Uint8Array>(view: T)
 
 /** The seed, which the environment can set. */
 export function seeded(): { seed: number; rng: Rng } {
-  const seed = Number(process.env['SEED'] ?? Math.floor(Math.random() * 2 ** 32))
+  const seed = testSeed()
   return { seed, rng: createRng(seed) }
 }

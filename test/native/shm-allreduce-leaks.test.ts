@@ -7,8 +7,9 @@ import { sumOrder } from '../../actors/training/collectives/shared-memory-core.t
 import { createRng } from '../../common/index.ts'
 import { createArena, createShmAllreduce, liveMappings, shmAllreduceAvailable } from '../../native/index.ts'
 import { until } from '../processes/cluster.ts'
+import { testSeed } from '../seed.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 const skip = !shmAllreduceAvailable && 'no native layer'
 
 t.comment('seed', seed)

@@ -5,8 +5,9 @@ import { sharedMemorySums, sumOrder } from '../../actors/training/collectives/sh
 import { createRng } from '../../common/index.ts'
 import { ADD, createArena, createShmAllreduce, type ShmAllreduce, type ShmSlice, shmAllreduceAvailable } from '../../native/index.ts'
 import { addUp } from '../actors/training/strategies/add-up.ts'
+import { testSeed } from '../seed.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 const skip = !shmAllreduceAvailable && 'no native layer'
 
 t.comment('seed', seed)

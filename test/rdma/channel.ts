@@ -9,10 +9,11 @@ import { runInNewContext } from 'node:vm'
 import t from 'tap'
 import { createRdmaTransport } from '../../mesh/bulk/transports/rdma/rdma.ts'
 import { pattern } from '../mesh/bulk/hosts.ts'
+import { testSeed } from '../seed.ts'
 import { generations, overVerbs, settings } from './end.ts'
 import { boarded, exchange, far, open, until } from './near.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 t.comment('seed', seed)
 
 t.test('a channel between two processes upgrades to RDMA, and transfers of all sizes arrive', async t => {

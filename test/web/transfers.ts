@@ -1,10 +1,11 @@
 // The claims about HTTP that must hold with and without a proxy. transfers.test.ts and test/interop/nginx.test.ts run them.
-import { createHash, randomUUID } from 'node:crypto'
+import { createHash } from 'node:crypto'
 import { buffer } from 'node:stream/consumers'
 import type { Test } from 'tap'
 import { ControlClient } from '../../cli/control/client.ts'
 import { createRng } from '../../common/index.ts'
 import { goodRun } from '../cli/fake-node.ts'
+import { testSeed } from '../seed.ts'
 import { call } from './client.ts'
 import { CuttingRelay } from './cutting-relay.ts'
 import { serveWithTokens } from './people.ts'
@@ -42,7 +43,7 @@ async function all<T>(items: AsyncIterable<T>): Promise<T[]> {
 }
 
 export function testTransfers(t: Test, front: Front, skip: string | false = false): void {
-  const seed = process.env['SEED'] ?? randomUUID()
+  const seed = String(testSeed())
   t.comment(`SEED=${seed}`)
 
   t.test('an answer that is cut at any point is an error, and never a shorter answer', { skip }, async t => {

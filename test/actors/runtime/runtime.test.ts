@@ -16,6 +16,7 @@ import {
   TooLargeError,
   UnreachableError
 } from '../../../common/index.ts'
+import { testSeed } from '../../seed.ts'
 import { Echo, type EchoCalls, Relay } from './echo.ts'
 import { keyOn, Meshes, until } from './meshes.ts'
 
@@ -337,6 +338,8 @@ t.test('an actor in a process of its own is called like any other, calls others,
 t.test('any malformed call is refused as malformed', async t => {
   const meshes = await Meshes.of(t, ['a', 'b'])
   const { mesh } = meshes.node('b')
+  const seed = testSeed()
+  t.comment('seed', seed)
   await fc.assert(
     fc.asyncProperty(fc.uint8Array({ maxLength: 60 }), async bytes => {
       const error = await mesh.request('a', ACTOR_PROTOCOL, bytes).then(
@@ -344,7 +347,8 @@ t.test('any malformed call is refused as malformed', async t => {
         e => e
       )
       t.ok(error instanceof MalformedError || error instanceof InvalidParametersError || error instanceof NotFoundError, String(error))
-    })
+    }),
+    { seed }
   )
 })
 

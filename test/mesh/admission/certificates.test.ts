@@ -4,6 +4,7 @@ import t from 'tap'
 import { issueCertificate, MAX_CHAIN, MAX_CHAIN_BYTES, meshName, verifyChain } from '../../../mesh/admission/certificate.ts'
 import { createAuthority, createMesh, keyAuthority, parseInvite, savedAuthority } from '../../../mesh/admission/index.ts'
 import { createIdentity } from '../../../mesh/identity/index.ts'
+import { testSeed } from '../../seed.ts'
 import { admittedBy, newAuthority } from '../fixtures.ts'
 
 const DAY = 86_400_000
@@ -170,7 +171,7 @@ t.test('every damaged chain is refused with AdmissionError', async t => {
     }
     return false
   }
-  const seed = Date.now() % 2 ** 31
+  const seed = testSeed()
   t.comment('seed', seed)
   fc.assert(
     fc.property(fc.nat(good.byteLength - 1), fc.integer({ min: 1, max: 255 }), (at, flip) => {

@@ -5,6 +5,7 @@ import t from 'tap'
 import { newKey, parseInvite, readKeyFile, writeKeyFile } from '../../../mesh/admission/index.ts'
 import { claimInvite, createInvite, verifyClaim } from '../../../mesh/admission/invite.ts'
 import { createIdentity } from '../../../mesh/identity/index.ts'
+import { testSeed } from '../../seed.ts'
 import { admittedBy, folder, newAuthority } from '../fixtures.ts'
 
 const HOUR = 3_600_000
@@ -103,7 +104,7 @@ t.test('every malformed token gets one line that says what to do', async t => {
   ]) {
     t.ok(refuses(text), JSON.stringify(text.slice(0, 20)))
   }
-  const seed = Date.now() % 2 ** 31
+  const seed = testSeed()
   t.comment('seed', seed)
   fc.assert(
     fc.property(fc.string({ maxLength: 200 }), text => refuses(`gm1${text}`)),
@@ -119,7 +120,7 @@ t.test('no damaged claim is admitted', async t => {
   const founder = newAuthority()
   const joiner = createIdentity()
   const { grant, proof } = claimInvite(parseInvite(founder.invite([]), Date.now()), joiner.peer)
-  const seed = Date.now() % 2 ** 31
+  const seed = testSeed()
   t.comment('seed', seed)
   fc.assert(
     fc.property(fc.nat(grant.byteLength - 1), fc.integer({ min: 1, max: 255 }), (at, flip) => {

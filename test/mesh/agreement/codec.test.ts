@@ -6,8 +6,9 @@ import { decodeAgreement, decodeRegister, encodeAgreement, encodeRegister } from
 import { MAX_AGREEMENT_MESSAGE, MAX_REPORT_BYTES, MAX_VALUE_BYTES } from '../../../mesh/agreement/limits.ts'
 import { StoredRegister, AgreementMessage as Wire } from '../../../mesh/agreement/messages.ts'
 import type { AgreementMessage, Register } from '../../../mesh/agreement/state.ts'
+import { testSeed } from '../../seed.ts'
 
-const seed = Math.floor(Math.random() * 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 
 const name = fc.string({ unit: 'grapheme-ascii', minLength: 1, maxLength: 30 })

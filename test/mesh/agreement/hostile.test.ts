@@ -4,8 +4,9 @@ import { createRng } from '../../../common/index.ts'
 import { type Ballot, compareBallots } from '../../../mesh/agreement/ballot.ts'
 import { agreementStep, createAgreementState } from '../../../mesh/agreement/core.ts'
 import { type AgreementEvent, groupOf, heldBy } from '../../../mesh/agreement/state.ts'
+import { testSeed } from '../../seed.ts'
 
-const seed = Math.floor(Math.random() * 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 
 const peer = fc.constantFrom('self', 'a', 'b', 'c')

@@ -2,10 +2,11 @@ import t from 'tap'
 import { createRng, shuffle } from '../../../common/index.ts'
 import { FrameType } from '../../../mesh/bulk/channel/frames.ts'
 import { CHUNK_BYTES, MAX_QUEUED_MESSAGES, MAX_REGIONS } from '../../../mesh/bulk/limits.ts'
+import { testSeed } from '../../seed.ts'
 import { pattern, until } from './hosts.ts'
 import { allSteps, channelPair, hostilePair, type Step } from './memory-pipe.ts'
 
-const seed = Number(process.env.SEED ?? Date.now() % 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 
 const settled = (promise: Promise<unknown>) =>

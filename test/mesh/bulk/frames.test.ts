@@ -3,8 +3,9 @@ import t from 'tap'
 import { MalformedError } from '../../../common/index.ts'
 import { decodeId, encodeFrame, encodeId, FrameParser, type FrameSink, FrameType, writeHeader } from '../../../mesh/bulk/channel/frames.ts'
 import { HEADER_BYTES, MAX_CHUNK_BYTES, MAX_ID_BYTES, MAX_MESSAGE_BYTES } from '../../../mesh/bulk/limits.ts'
+import { testSeed } from '../../seed.ts'
 
-const seed = Number(process.env.SEED ?? Date.now() % 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 const settings = { seed, numRuns: 300 }
 

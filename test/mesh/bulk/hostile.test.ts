@@ -2,10 +2,11 @@ import t from 'tap'
 import { createRng } from '../../../common/index.ts'
 import { encodeFrame, FrameType } from '../../../mesh/bulk/channel/frames.ts'
 import { HEADER_BYTES, MAX_QUEUED_CONTROL_BYTES, MAX_REGIONS } from '../../../mesh/bulk/limits.ts'
+import { testSeed } from '../../seed.ts'
 import { until } from './hosts.ts'
 import { hostilePair } from './memory-pipe.ts'
 
-const seed = Number(process.env.SEED ?? Date.now() % 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 
 const settled = (promise: Promise<unknown>) =>

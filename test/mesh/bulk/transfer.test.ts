@@ -5,9 +5,10 @@ import t, { type Test } from 'tap'
 import { createRng, shuffle } from '../../../common/index.ts'
 import { BULK_PROTOCOL } from '../../../mesh/bulk/index.ts'
 import { MAX_CHUNK_BYTES } from '../../../mesh/bulk/limits.ts'
+import { testSeed } from '../../seed.ts'
 import { createPair, createTrainer, pattern, until } from './hosts.ts'
 
-const seed = Number(process.env.SEED ?? Date.now() % 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 
 const sha = (bytes: Uint8Array) => createHash('sha256').update(bytes).digest('hex')

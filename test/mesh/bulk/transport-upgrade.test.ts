@@ -5,6 +5,7 @@ import { allowedFabrics, availableTransports, type FabricChoice } from '../../..
 import type { RingEvents, RingLink } from '../../../mesh/bulk/transports/ring-link.ts'
 import { createShmTransport } from '../../../mesh/bulk/transports/shm.ts'
 import type { Fabric } from '../../../mesh/capabilities/index.ts'
+import { testSeed } from '../../seed.ts'
 import { boarded, createPair, pattern, until } from './hosts.ts'
 import { channelPair } from './memory-pipe.ts'
 
@@ -168,7 +169,7 @@ t.test('trainers on different hosts stay on the stream, as do those configured t
 })
 
 t.test('wherever shared memory breaks, a transfer continues on the stream from the first unconsumed frame', { skip }, async t => {
-  const seed = Number(process.env['SEED'] ?? Math.floor(Math.random() * 2 ** 31))
+  const seed = testSeed()
   t.comment('seed', seed)
   const rng = createRng(seed)
   for (const call of ['complete', 'before publish', 'after publish', 'consume']) {
@@ -231,7 +232,7 @@ async function renewable(broken: (made: number) => boolean = () => false) {
 }
 
 t.test('either or both sides can recreate links at any point of a transfer without losing data', { skip }, async t => {
-  const seed = Number(process.env['SEED'] ?? Math.floor(Math.random() * 2 ** 31))
+  const seed = testSeed()
   t.comment('seed', seed)
   const rng = createRng(seed)
   const { pair, links, fails } = await renewable()

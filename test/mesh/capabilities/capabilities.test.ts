@@ -15,6 +15,7 @@ import {
   usable
 } from '../../../mesh/capabilities/index.ts'
 import { availableCores } from '../../../native/index.ts'
+import { testSeed } from '../../seed.ts'
 import { folder, recorder } from '../fixtures.ts'
 
 // The stand-in cards are numbered as nvidia-smi lists them. nvidia.test.ts covers CUDA's own order.
@@ -66,7 +67,7 @@ t.test('lines in another format are skipped', async t => {
     parseNvidiaSmi(lines.join('\r\n')).map(d => d.id),
     ['gpu:0']
   )
-  const seed = Date.now() % 2 ** 31
+  const seed = testSeed()
   t.comment('seed', seed)
   fc.assert(
     fc.property(fc.string({ maxLength: 400 }), text => Array.isArray(parseNvidiaSmi(text))),

@@ -2,6 +2,7 @@ import { streamPair } from '@libp2p/utils'
 import fc from 'fast-check'
 import t from 'tap'
 import { Channel } from '../../../mesh/control/channel.ts'
+import { testSeed } from '../../seed.ts'
 import { until } from '../fixtures.ts'
 
 /** Returns a raw stream whose other end is a channel, with the frames that the channel has received and the error that it ends with. */
@@ -14,7 +15,7 @@ async function receiver(maxFrame: number) {
 }
 
 t.test('a frame is a varint length followed by the message, however the bytes are split', async t => {
-  const seed = Date.now() % 2 ** 31
+  const seed = testSeed()
   t.comment('seed', seed)
   const long = Array.from({ length: 300 }, (_, i) => i % 251)
   const bytes = Uint8Array.of(2, 7, 8, 0, 0xac, 0x02, ...long)

@@ -4,8 +4,9 @@ import { Broadcasts } from '../../../mesh/membership/broadcasts.ts'
 import { type MemberRecord, noBytes } from '../../../mesh/membership/record.ts'
 import { resolveSettings } from '../../../mesh/membership/settings.ts'
 import { retransmitLimit, suspicionTimeout } from '../../../mesh/membership/suspicion.ts'
+import { testSeed } from '../../seed.ts'
 
-const seed = Math.floor(Math.random() * 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 
 const record = (peer: string, incarnation = 0): MemberRecord => ({

@@ -5,8 +5,9 @@ import { decodeMembership, encodeMembership } from '../../../mesh/membership/cod
 import { MembershipMessage as Wire } from '../../../mesh/membership/messages.ts'
 import { MAX_EPOCH, MAX_MEMBERSHIP_MESSAGE, type MemberRecord, noBytes } from '../../../mesh/membership/record.ts'
 import type { MembershipMessage } from '../../../mesh/membership/state.ts'
+import { testSeed } from '../../seed.ts'
 
-const seed = Math.floor(Math.random() * 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 
 const name = fc.string({ unit: 'grapheme-ascii', minLength: 1, maxLength: 100 })

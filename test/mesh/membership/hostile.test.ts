@@ -5,8 +5,9 @@ import { membershipStep } from '../../../mesh/membership/core.ts'
 import { MAX_EPOCH, MAX_INCARNATION, type MemberRecord } from '../../../mesh/membership/record.ts'
 import { resolveSettings } from '../../../mesh/membership/settings.ts'
 import { createMembershipState, isLive, type MembershipEvent, type MembershipState, memberHash } from '../../../mesh/membership/state.ts'
+import { testSeed } from '../../seed.ts'
 
-const seed = Math.floor(Math.random() * 2 ** 31)
+const seed = testSeed()
 t.comment('seed', seed)
 
 const peer = fc.constantFrom('self', 'a', 'b', 'c', 'd', 'e')

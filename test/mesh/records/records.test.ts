@@ -5,6 +5,7 @@ import type { Host } from '../../../mesh/host.ts'
 import { Records, type RecordsInit } from '../../../mesh/records/index.ts'
 import { Records as Message, type Record as Wire } from '../../../mesh/records/messages.ts'
 import { type KeyValue, openState } from '../../../mesh/state/index.ts'
+import { testSeed } from '../../seed.ts'
 import { admittedBy, failure, folder, host, newAuthority, pair, recorder, until } from '../fixtures.ts'
 
 const text = (value: string) => new TextEncoder().encode(value)
@@ -19,7 +20,7 @@ interface Side {
 
 /** Creates fully connected hosts of one mesh, each with a record service. */
 async function sides(t: { teardown(callback: () => unknown): void; comment(...args: unknown[]): void }, n: number): Promise<Side[]> {
-  const seed = `records/${Date.now()}`
+  const seed = String(testSeed())
   t.comment('seed', seed)
   const founder = newAuthority()
   const hosts = await Promise.all(Array.from({ length: n }, (_, i) => host(t, i === 0 ? founder : admittedBy(founder))))

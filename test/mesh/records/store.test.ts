@@ -9,6 +9,7 @@ import { CertificateCache, MAX_TTL_MS, type SignedRecord, signRecord, verifyReco
 import type { Records } from '../../../mesh/records/records.ts'
 import { type KindRule, type Ownership, RecordStore } from '../../../mesh/records/store.ts'
 import { createRevocations } from '../../../mesh/revocation.ts'
+import { testSeed } from '../../seed.ts'
 import { admittedBy, newAuthority } from '../fixtures.ts'
 
 const now = 1_000_000
@@ -19,7 +20,7 @@ function record(part: Partial<SignedRecord>): SignedRecord {
 }
 
 t.test('all stores converge, in whatever order the records arrive', async t => {
-  const seed = Date.now() % 2 ** 31
+  const seed = testSeed()
   t.comment('seed', seed)
   const some = fc.array(
     fc.record({ key: fc.constantFrom('a', 'b', 'c'), author: fc.constantFrom('a', 'b', 'c'), sequence: fc.integer({ min: 1, max: 4 }) }),

@@ -1,14 +1,15 @@
 import fc from 'fast-check'
 import type { Test } from 'tap'
 import { createRng, type Rng } from '../../../common/index.ts'
+import { testSeed } from '../../seed.ts'
 
 /**
- * Tests a property on random cases. `fn` gets a generator that depends only on the case. The seed is printed, and GRADMESH_TEST_SEED
+ * Tests a property on random cases. `fn` gets a generator that depends only on the case. The seed is printed, and SEED
  * repeats a run.
  */
 export function property(t: Test, claim: string, runs: number, fn: (rng: Rng, seed: number) => Promise<void>): void {
   t.test(claim, async t => {
-    const seed = Number(process.env['GRADMESH_TEST_SEED'] ?? Math.floor(Math.random() * 2 ** 31))
+    const seed = testSeed()
     t.comment('seed', seed)
     const details = await fc.check(
       fc.asyncProperty(fc.nat(2 ** 30), s => fn(createRng(s), s)),

@@ -16,8 +16,9 @@ import {
 } from '../../../../actors/jobs/ledger/index.ts'
 import { createRng, type Rng } from '../../../../common/index.ts'
 import { MAX_MESSAGE_BYTES } from '../../../../mesh/bulk/index.ts'
+import { testSeed } from '../../../seed.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 t.comment('seed', seed)
 
 interface Trainer {

@@ -14,8 +14,9 @@ import {
   sampleCounts
 } from '../../../../actors/jobs/ledger/index.ts'
 import { createRng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 
-const seed = Number(process.env['SEED'] ?? Date.now() % 1_000_000)
+const seed = testSeed()
 t.comment('seed', seed)
 
 const spec = { job: 'j', samples: 47, rangeSize: 5, epochs: 3 }

@@ -3,8 +3,9 @@ import { multiply } from '../../../../actors/training/exchange/matrices.ts'
 import { packBits, quantize, unpackBits } from '../../../../actors/training/methods/quantization.ts'
 import { createOptimizer, needsHost, parseOptimizer } from '../../../../actors/training/optimizers/index.ts'
 import { createRng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 t.comment('seed', seed)
 const rng = createRng(seed)
 const random = (length: number) => Float32Array.from({ length }, () => rng.normal())

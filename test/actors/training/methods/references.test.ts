@@ -3,10 +3,11 @@ import t from 'tap'
 import { createOptimizer, type OptimizerSpec } from '../../../../actors/training/optimizers/index.ts'
 import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 import { World } from '../strategies/harness.ts'
 import { fixture, gradient, initial, maxDifference, names, problem, RATE, rankOf, SIZE, tensors, train } from './problem.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 t.comment('seed', seed)
 
 type Options = Record<string, number | string>

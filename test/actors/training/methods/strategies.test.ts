@@ -2,10 +2,11 @@
 import t from 'tap'
 import { strategyNamed, view } from '../../../../actors/training/strategies/index.ts'
 import { createRng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 import type { TestTrainer } from '../strategies/harness.ts'
 import { initial, maxDifference, names, problem, rankOf, SIZE, train } from './problem.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 t.comment('seed', seed)
 
 const methods: Record<string, Record<string, unknown>> = {

@@ -8,9 +8,10 @@ import {
   optimizerNames
 } from '../../../../actors/training/optimizers/index.ts'
 import { createRng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 import { reference } from './references.ts'
 
-const seed = process.env['SEED'] ?? String(Math.floor(Math.random() * 2 ** 32))
+const seed = String(testSeed())
 t.comment('seed', seed)
 
 /** Three tensors with different multipliers. The last one is a bias. */

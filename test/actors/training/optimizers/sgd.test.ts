@@ -1,8 +1,9 @@
 import t from 'tap'
 import { createOptimizer, type OptimizerLayout, type OptimizerSpec } from '../../../../actors/training/optimizers/index.ts'
 import { createRng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 t.comment('seed', seed)
 
 const one: OptimizerLayout = { total: 1, parameters: [{ offset: 0, size: 1, lrMult: 1, decayMult: 1 }] }

@@ -2,8 +2,9 @@ import t from 'tap'
 import { multiply } from '../../../../actors/training/exchange/matrices.ts'
 import { matmul, setMatmulThreads } from '../../../../actors/training/toolkit/matmul.ts'
 import { createRng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 t.comment('seed', seed)
 t.teardown(() => setMatmulThreads(1))
 const rng = createRng(seed)

@@ -4,9 +4,10 @@ import { defaultSegmentSize } from '../../../../actors/training/collectives/chan
 import { algorithmNamed } from '../../../../actors/training/collectives/schedules.ts'
 import { strategies, strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng, type Rng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 import { World } from './harness.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 const allreduce = strategies.get('allreduce')!
 
 const names = (p: number) => Array.from({ length: p }, (_, i) => `t${String(i).padStart(2, '0')}`)

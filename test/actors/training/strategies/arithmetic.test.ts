@@ -8,8 +8,9 @@ import {
   view
 } from '../../../../actors/training/strategies/index.ts'
 import { createRng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 t.comment('seed', seed)
 
 const range = (arena: Range['arena'], offset: number, length: number): Range => ({ arena, offset, length })

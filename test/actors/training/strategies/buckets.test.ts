@@ -3,9 +3,10 @@ import assert from 'node:assert/strict'
 import t from 'tap'
 import { overChannels, strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 import { World, type WorldInit } from './harness.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 const allreduce = strategyNamed('allreduce')
 const names = (p: number) => Array.from({ length: p }, (_, i) => `t${i}`)
 const nodeOf = (name: string) => `n${Number(name.slice(1)) % 2}`

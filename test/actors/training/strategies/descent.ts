@@ -1,8 +1,9 @@
 import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 import { World } from './harness.ts'
 
-export const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+export const seed = String(testSeed())
 
 export const names = (p: number) => Array.from({ length: p }, (_, i) => `t${String(i).padStart(2, '0')}`)
 export const SIZE = 600

@@ -3,9 +3,10 @@ import t from 'tap'
 import type { GossipState } from '../../../../actors/training/strategies/gossip/push-sum.ts'
 import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng, type Rng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 import { type TestTrainer, World } from './harness.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 const gossip = strategyNamed('gossip')
 const env = { now: 0, random: createRng(seed) }
 

@@ -10,9 +10,10 @@ import {
 import { BatchSlices } from '../../../../actors/training/trainer/loops/batch-slices.ts'
 import { shareOf } from '../../../../actors/training/trainer/loops/workers/link.ts'
 import { createRng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 import { type TestTrainer, World } from './harness.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 t.comment('seed', seed)
 
 const SIZE = 24

@@ -2,9 +2,10 @@ import t from 'tap'
 import type { GossipState } from '../../../../actors/training/strategies/gossip/push-sum.ts'
 import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 import { type TestTrainer, World } from './harness.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 t.comment('seed', seed)
 
 const names = (p: number) => Array.from({ length: p }, (_, i) => `t${String(i).padStart(2, '0')}`)

@@ -2,9 +2,10 @@
 import t from 'tap'
 import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { createRng, type Rng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 import { World, type WorldInit } from './harness.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 t.comment('seed', seed)
 
 const RATE = 0.05

@@ -3,8 +3,9 @@ import fc from 'fast-check'
 import t from 'tap'
 import type { StrategyEffect } from '../../../../actors/training/exchange/strategy.ts'
 import { decodeShard, type ShardMessage, sendShardMessage } from '../../../../actors/training/strategies/sharded/shard-messages.ts'
+import { testSeed } from '../../../seed.ts'
 
-const seed = Number(process.env['SEED'] ?? Date.now() % 2 ** 31)
+const seed = testSeed()
 t.comment(`SEED=${seed}`)
 
 const message = fc.record({

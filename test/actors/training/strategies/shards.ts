@@ -1,10 +1,11 @@
 import { strategyNamed } from '../../../../actors/training/strategies/index.ts'
 import { ownerOf, type ShardsState } from '../../../../actors/training/strategies/sharded/shard-state.ts'
 import { createRng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 import { type TestTrainer, World, type WorldInit } from './harness.ts'
 
 /** The seed of all random values in these tests. */
-export const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+export const seed = String(testSeed())
 
 export const names = (p: number) => Array.from({ length: p }, (_, i) => `t${String(i).padStart(2, '0')}`)
 export const stateOf = (x: TestTrainer): ShardsState => x.state

@@ -4,8 +4,9 @@ import t from 'tap'
 import { type Progress, parseProgress, samplesOf } from '../../../../actors/jobs/records.ts'
 import { BatchSlices } from '../../../../actors/training/trainer/loops/batch-slices.ts'
 import { createRng } from '../../../../common/index.ts'
+import { testSeed } from '../../../seed.ts'
 
-const seed = process.env['SEED'] ?? String(Date.now() % 1_000_000)
+const seed = String(testSeed())
 t.comment('seed', seed)
 
 t.test('every sample of an epoch counts once, whichever ranks are excluded and however the group changes', async t => {
