@@ -43,6 +43,6 @@ def pytest_runtest_makereport():
 def skip_for_missing_package(report: pytest.CollectReport | pytest.TestReport) -> None:
     """Skips a test that has failed because it, or a program that it runs, imports an optional package that is not installed."""
     for name in MISSING_PACKAGES:
-        if report.failed and re.search(rf"(No module named '|needs the package ){name}\b", report.longreprtext):
+        if report.failed and re.search(rf"(No module named '|needs the package ){name}\b", report.longreprtext + report.capstderr):
             report.outcome = "skipped"
             report.longrepr = (report.fspath, 0, f"Skipped: {name} is not installed")
