@@ -21,6 +21,7 @@ const FIXED = [
   'slice',
   'time-limit',
   'wait',
+  'share',
   'share-data',
   'allow-plugins'
 ]

@@ -1,5 +1,5 @@
 import { createHash } from 'node:crypto'
-import { lstat, readdir } from 'node:fs/promises'
+import { lstat, readdir, statfs } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 
@@ -32,4 +32,10 @@ export async function diskUsage(...folders: string[]): Promise<number> {
  */
 export function temporaryFolderOf(folder: string): string {
   return join(tmpdir(), `gradmesh-${createHash('sha256').update(folder).digest('hex').slice(0, 12)}`)
+}
+
+/** Returns the free space of the disk that has this path, or undefined if its file system does not report that. */
+export async function freeBytesOf(path: string): Promise<number | undefined> {
+  const disk = await statfs(path).catch(() => undefined)
+  return disk === undefined || disk.blocks === 0 ? undefined : disk.bavail * disk.bsize
 }

@@ -30,7 +30,7 @@ export interface JobTask {
   label: string
   spec: JobSpec | OtherJobSpec
   /** Checks the node's answer to the submission. If it throws an InvalidParametersError, the job is stopped and counts as refused. */
-  check?(submitted: Awaited<ReturnType<NodeService['submit']>>): void
+  check?(submitted: Awaited<ReturnType<NodeService['submit']>>): void | Promise<void>
   /** @param adopted - whether an earlier process submitted the job */
   onStart?(job: string, adopted: boolean): void
   /** Follows the job and stores its outcome. When this returns, the job is stopped if it still runs, and the mesh may delete it. */
@@ -211,7 +211,7 @@ export class JobRunner {
       const submitted = await service.submit({ ...task.spec, name }, { signal })
       job = submitted.job
       this.#remember(task.key, { ...pending, job })
-      task.check?.(submitted)
+      await task.check?.(submitted)
       for (const warning of submitted.warnings) this.#warn(warning)
       return job
     } catch (error) {

@@ -127,6 +127,9 @@ async function resumedRun(context: RunContext, flags: RunFlags, resume: string):
   if (settings.weights !== undefined)
     settings.weights = copyOr(settings.weights, stored.engine === PYTORCH_ENGINE ? WEIGHTS_FILE : weightsFileName(settings.weights))
   if (settings.requirements !== undefined) settings.requirements = copyOr(settings.requirements, REQUIREMENTS_FILE)
+  // Without --share, the run continues on the copies that the nodes have kept. Its folder alone never makes a node read a path.
+  if (flags.share?.length) delete settings.shareOf
+  else if (settings.share !== undefined) settings.shareOf = String(config.job)
   return { settings, checkpoint, path: inPlace ? path : undefined }
 }
 

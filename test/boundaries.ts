@@ -29,15 +29,17 @@ export const modules: Record<string, Module> = {
   },
   'mesh/simulation': { imports: ['common', 'native', 'mesh'] },
   'actors/runtime': { imports: ['common', 'common/protobuf', 'native', 'mesh'], light: ['client.ts', 'deploy/bundle.ts'] },
+  'actors/sharing': { imports: ['common', 'common/text', 'datasets'], light: ['paths.ts', 'placement.ts', 'advice.ts'] },
   'actors/jobs': {
-    imports: ['common/options', 'common', 'common/text', 'native', 'mesh', 'actors/runtime'],
+    imports: ['actors/sharing', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors/runtime'],
     entries: ['worker-process/index.ts'],
     light: ['types.ts', 'version.ts', 'records.ts', 'actors.ts', 'coordinator/parts.ts', 'ledger/index.ts']
   },
-  'actors/projects': { imports: ['common', 'common/options', 'common/text', 'native'], light: ['options.ts'] },
+  'actors/projects': { imports: ['actors/sharing', 'common', 'common/options', 'common/text', 'native'], light: ['options.ts'] },
   'actors/snapshots': { imports: ['common', 'common/text', 'actors/jobs', 'actors/projects'], light: ['logs.ts'] },
   'actors/training': {
     imports: [
+      'actors/sharing',
       'actors/snapshots',
       'actors/projects',
       'common/options',
@@ -72,6 +74,7 @@ export const modules: Record<string, Module> = {
   },
   'actors/torchrun': {
     imports: [
+      'actors/sharing',
       'actors/snapshots',
       'actors/projects',
       'common/options',
@@ -118,6 +121,7 @@ export const modules: Record<string, Module> = {
   },
   library: {
     imports: [
+      'actors/sharing',
       'actors/snapshots',
       'actors/projects',
       'common/options',
@@ -143,6 +147,7 @@ export const modules: Record<string, Module> = {
   },
   cli: {
     imports: [
+      'actors/sharing',
       'actors/snapshots',
       'actors/projects',
       'actors/torchrun',

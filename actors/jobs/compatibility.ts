@@ -17,6 +17,9 @@ export const OWNERS_FEATURE = 'owners'
 /** The feature of the nodes whose plans respect the turns of jobs and the drains of nodes, and that enforce time limits. */
 export const TURNS_FEATURE = 'turns'
 
+/** The feature of the nodes that copy the files of `--share`. */
+export const SHARE_FEATURE = 'share'
+
 /** A message names at most this many hosts. */
 const MAX_NAMED_HOSTS = 3
 
@@ -41,7 +44,9 @@ export function kindFeatures({ name }: JobKind): string[] {
 
 /** Returns the features that a node with these kinds of jobs publishes. */
 export function featuresOf(kinds: readonly JobKind[]): string[] {
-  return [...new Set([...kinds.flatMap(kind => [...kindFeatures(kind), ...(kind.features ?? [])]), OWNERS_FEATURE, TURNS_FEATURE])]
+  return [
+    ...new Set([...kinds.flatMap(kind => [...kindFeatures(kind), ...(kind.features ?? [])]), OWNERS_FEATURE, TURNS_FEATURE, SHARE_FEATURE])
+  ]
 }
 
 /** @throws InvalidParametersError if no kind has this name */

@@ -1,5 +1,6 @@
 import type { Device } from '../../mesh/index.ts'
 import type { ActorType } from '../runtime/index.ts'
+import type { ShareSpec } from '../sharing/paths.ts'
 import type { NodeLayout, ReplicaLayout, Saving } from './queue/types.ts'
 import type { AnyJobRecord, Block, Codec, jobRecordFields, Start } from './records.ts'
 import type { WorkerCalls } from './worker.ts'
@@ -34,6 +35,8 @@ export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
    * they have uploaded, and cannot submit a kind that lacks this method.
    */
   filesOf?(spec: R['spec']): (string | undefined)[]
+  /** Set it if jobs can share files, which each node then copies before it starts a worker. `project` must not be among them. */
+  sharing?(spec: R['spec']): ShareSpec & { project?: string }
   /** Set it if a job needs whole nodes. Its `trainers` must allow for every number of devices that the layout does. */
   nodeLayout?(spec: R['spec']): NodeLayout
   /**

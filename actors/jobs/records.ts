@@ -4,6 +4,7 @@ import { decode } from 'cborg'
 import { z } from 'zod'
 import { checkFormatVersion, InvalidParametersError, MAX_TRAINERS, MalformedError } from '../../common/index.ts'
 import { specShape } from '../../common/options/index.ts'
+import { isRelativeName, MAX_SHARED_PATHS } from '../sharing/paths.ts'
 import { CHECKPOINT_NAME } from './checkpoint-names.ts'
 import { queueOptions } from './options.ts'
 import { progressSchema } from './progress.ts'
@@ -61,6 +62,23 @@ export const blockSchema = z.object({ name, cid: name, bytes: count })
 /** A file's name, content id and size. */
 export type Block = z.infer<typeof blockSchema>
 
+const sharedPathSchema = z.object({
+  /** The absolute path on the user's machine. */
+  path: z
+    .string()
+    .max(4096)
+    .refine(path => path.startsWith('/') && isRelativeName(path.slice(1))),
+  files: count,
+  bytes: count,
+  /** The list of the files. Its content id names the folder of their copy on every node. */
+  manifest: z.object({ cid: z.string().regex(/^\w{1,128}$/), bytes: count.max(2 ** 30) }),
+  /** For a model of the Hugging Face Hub: the branches and tags that lead to its revision. */
+  refs: z.array(name.refine(isRelativeName)).max(256).optional()
+})
+
+/** A path of `--share`, as it was when its job was submitted. */
+export type SharedPath = z.infer<typeof sharedPathSchema>
+
 const featuresSchema = z.array(z.string().max(64)).max(256)
 
 /** The kind of a job whose record names none. The record of a training job has no field for it. */
@@ -80,6 +98,8 @@ export const jobRecordFields = {
   confined: z.literal(true).optional(),
   /** The folder on the submitting node that holds what the owner has uploaded, and the size of that. */
   upload: z.object({ folder: z.string().max(4096), bytes: count }).optional(),
+  /** What a node copies before it starts a worker. */
+  shared: z.array(sharedPathSchema).min(1).max(MAX_SHARED_PATHS).optional(),
   /** The nodes that vote on generation 1. */
   voters: z.array(name).min(1).max(MAX_TRAINERS),
   /** The features that a node must support to run the job (see compatibility.ts). It is absent if every release can run it. */

@@ -262,7 +262,31 @@ export interface RetentionStatus extends RetentionSettings {
   jobs: { job: string; name?: string; since: number; bytes: number; kept: readonly KeepReason[] }[]
   /** The jobs that have not ended and have files on this node. Releases up to 0.3.0 do not list them. */
   unfinished?: { job: string; name?: string; bytes: number }[]
+  /** This node's copies of shared paths, the most recently used one first. It is absent if there are none. */
+  shared?: SharedCopyStatus[]
   warnings: string[]
+}
+
+/** A node's copy of one version of a path that jobs have shared. */
+export interface SharedCopyStatus {
+  /** The path on the machine of the person who shared it. */
+  path: string
+  owner?: string | undefined
+  bytes: number
+  /** When a job last needed it, in milliseconds since 1970. */
+  used: number
+  /** The ids of the jobs that share it. */
+  jobs: string[]
+  /** Why no rule may delete it. */
+  kept?: 'in use' | 'pinned' | undefined
+}
+
+/** How far a node has got with a shared path of a job that is being submitted. */
+export interface SharingProgress {
+  path: string
+  stage: 'listing' | 'reading' | 'copying'
+  bytes: number
+  totalBytes: number
 }
 
 /** The result of a forced recovery of a job. */

@@ -49,7 +49,7 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
   }
 
   async status(): Promise<NodeStatus> {
-    const { mesh, delay, node, retention } = this.#init
+    const { mesh, delay, node, retention, shareSubmitter } = this.#init
     const self = mesh.capabilities(mesh.peer)
     return {
       node,
@@ -64,6 +64,7 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
       eventLoopDelay: delay.read(),
       jobs: await this.jobs(),
       usage: this.#init.usage.people(),
+      ...(shareSubmitter.progress.size > 0 && { sharing: [...shareSubmitter.progress] }),
       waiting: mesh.isWaiting(),
       problems: [...mesh.problems(), ...(await retention.warnings())]
     }

@@ -27,7 +27,6 @@ import { Model } from '../inference/model-actor-type.ts'
 import {
   type AgentInit,
   featuresOf,
-  type JobKind,
   NodeAgent,
   OUTPUT_FEATURE,
   RESOURCES_FEATURE,
@@ -98,7 +97,12 @@ export async function startEmbedded(options: StartEmbeddedOptions): Promise<Embe
     const devices = await embeddedDevices(options, offered => findDevices({ ...offered, ...probing(options) }))
     // Virtual environments outlive this node, except in a folder that other users can write to.
     const cache = base === stateBase() ? base : stateDir
-    const node = await run(alone(state), devices, { ...options, listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, invite: '' }, cache)
+    const node = await run(
+      alone(state),
+      devices,
+      { ...options, listen: ['/ip4/127.0.0.1/tcp/0'], mdns: false, invite: '', isEmbedded: true },
+      cache
+    )
     // The caller has copied what it needs out of the folder before it closes the node.
     // If the folder cannot be removed now, a later embedded mesh removes it.
     const forget = () => rm(stateDir, { recursive: true, force: true }).catch(() => {})
@@ -184,7 +188,7 @@ function alone(state: State): FirstFree {
 async function run(
   { state, taken, foreign }: FirstFree,
   devices: Device[],
-  options: StartNodeOptions,
+  options: StartNodeOptions & { isEmbedded?: boolean },
   cache = state.directory
 ): Promise<RunningNode> {
   const logger: Logger = options.logger ?? silentLogger
@@ -232,7 +236,8 @@ async function run(
       ...(options.stateDir === undefined && { neighbour: async () => options.neighbour?.(taken.length > 0) }),
       // The actors and protocols must be registered before the node accepts connections.
       prepare: mesh => {
-        prepared = prepare(mesh, state, logger, kinds, { announce, filePorts: bulkPorts?.files })
+        const { dataRoots, isEmbedded } = options
+        prepared = prepare(mesh, state, logger, { kinds, announce, filePorts: bulkPorts?.files, dataRoots, isEmbedded })
         shared.start(prepared.agent.components)
         // It is registered after the nodes' own actors, because deployed actors may call it.
         const eligible = (_: string, peer: string) => mesh.capabilities(peer)?.features?.includes(MODEL_FEATURE) === true
@@ -309,11 +314,16 @@ function nativeWarnings(): string[] {
   return problem === undefined ? [] : [`training is slower without the native layer: ${problem}`]
 }
 
-function prepare(mesh: Mesh, state: State, plainLogger: Logger, kinds: JobKind[], network: Pick<AgentInit, 'announce' | 'filePorts'>) {
+function prepare(
+  mesh: Mesh,
+  state: State,
+  plainLogger: Logger,
+  settings: Pick<AgentInit, 'kinds' | 'announce' | 'filePorts' | 'dataRoots' | 'isEmbedded'>
+) {
   const logger = rewritingLogger(plainLogger, mesh.withHostNames)
   const deployments = new Deployments({ mesh, logger, clock: systemClock, folder: join(state.directory, 'code') })
   const runtime = new Runtime({ mesh, logger, store: state.kv(`actors/${mesh.name}`), hold: holdDeviceNow, deployed: deployments })
-  const agent = new NodeAgent({ mesh, runtime, clock: systemClock, logger, kinds, folder: join(state.directory, 'jobs'), ...network })
+  const agent = new NodeAgent({ mesh, runtime, clock: systemClock, logger, folder: join(state.directory, 'jobs'), ...settings })
   agent.start()
   deployments.attach(runtime)
   const access = new Access({ ...agent.components, kv: state.kv(`tokens/${mesh.name}`), stateDir: state.directory })

@@ -1,9 +1,10 @@
 // Receives the files that a client on another machine uploads with a job, and deletes them when the job has ended.
-import { mkdir, readdir, rm, statfs } from 'node:fs/promises'
+import { mkdir, readdir, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import pLimit, { type LimitFunction } from 'p-limit'
 import { GradmeshError, InvalidParametersError, OverloadedError, repeat, TooLargeError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
+import { freeBytesOf } from '../../disk/index.ts'
 import {
   localCaller,
   type NodeAgent,
@@ -72,9 +73,7 @@ export class Uploads {
     this.#pending.set(job, pending)
     const receive = async (): Promise<number> => {
       await mkdir(folder, { recursive: true, mode: 0o700 })
-      const disk = await statfs(folder)
-      // Some file systems do not report their space.
-      const freeBytes = disk.blocks === 0 ? Number.POSITIVE_INFINITY : disk.bavail * disk.bsize
+      const freeBytes = (await freeBytesOf(folder)) ?? Number.POSITIVE_INFINITY
       const check = (entries: Entry[]) => {
         pending.bytes = this.#admit(entries, caller.name, freeBytes)
       }

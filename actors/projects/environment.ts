@@ -5,6 +5,7 @@ import { mkdir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { checkFormatVersion, InvalidParametersError } from '../../common/index.ts'
 import { writeAtomically } from '../../disk/index.ts'
+import { hubVariables } from '../sharing/placement.ts'
 import { type JobPython, listPackages, withRequirements } from './interpreter.ts'
 import { unreadable } from './listing.ts'
 import { type EnvironmentSpec, REQUIREMENTS_FILE } from './options.ts'
@@ -84,7 +85,7 @@ export async function openEnvironment(
   { folder, subfolder = '', ...options }: EnvironmentFolder & { log?: Log; signal?: AbortSignal | undefined }
 ): Promise<JobPython> {
   const env = spec.env === undefined ? {} : await readValues(join(folder, VARIABLES_FILE))
-  const base = { python: node.python, env, folder, memory: spec.memory }
+  const base = { python: node.python, env: { ...hubVariables(folder), ...env }, folder, memory: spec.memory }
   const cache = environmentsFor(spec, node)
   return cache === undefined ? base : await withRequirements(base, join(folder, subfolder, REQUIREMENTS_FILE), cache, options)
 }

@@ -2,6 +2,7 @@
 import { dirname, relative, resolve } from 'node:path'
 import { InvalidParametersError } from '../../common/index.ts'
 import { group, listOf, size, string, type Zod } from '../../common/options/index.ts'
+import { MAX_SHARED_PATHS, resolveShared, type ShareSpec } from '../sharing/paths.ts'
 
 /** The names under which a job stores its project and its requirements. */
 export const PROJECT_FILE = 'project.safetensors'
@@ -14,6 +15,12 @@ export const projectOptions = group('Python projects', {
     defaultHelp: "the working directory if the script is in it, and otherwise the script's folder",
     appliesTo: ['script'],
     help: 'the folder that travels with a script (docs/train/projects.md)'
+  },
+  share: {
+    type: listOf(string(1, 4096)),
+    value: '<path>',
+    appliesTo: ['script'],
+    help: 'copy a file, a folder, or a model in your Hugging Face cache to each node; may be repeated (docs/train/share.md)'
   },
   env: {
     type: listOf(string()),
@@ -45,7 +52,7 @@ export const boundaryOptions = group('Python projects', {
 })
 
 /** The fields of a specification that describe the environment of a job's Python code. */
-export interface EnvironmentSpec {
+export interface EnvironmentSpec extends ShareSpec {
   /** Further environment variables. The job's record and status have only their names, with empty values. */
   env?: Record<string, string>
   /** The absolute path of a pip requirements file. Only nodes that were started with `allowRequirements` take part in the job. */
@@ -59,7 +66,9 @@ export function environmentShape(z: Zod) {
   const value = z.string().refine(text => !text.includes('\0'), 'it must not contain a null character')
   return {
     env: z.record(z.string().regex(/^[A-Za-z_]\w{0,127}$/), value).optional(),
-    requirements: z.string().min(1).max(4096).optional()
+    requirements: z.string().min(1).max(4096).optional(),
+    share: z.array(value.min(1).max(4096)).min(1).max(MAX_SHARED_PATHS).optional(),
+    shareOf: z.string().min(1).max(64).optional()
   }
 }
 
@@ -70,14 +79,15 @@ export function projectFolder(cwd: string, script: string, given?: string): stri
   return relative(cwd, path).startsWith('../') ? dirname(path) : cwd
 }
 
-/** Resolves `--env` and `--requirements`. @throws InvalidParametersError if a variable has no value */
+/** Resolves `--env`, `--requirements` and `--share`. @throws InvalidParametersError if a variable has no value, or a path no file */
 export function environmentSpec(
-  { env, requirements }: { env?: string[]; requirements?: string },
+  { env, requirements, share }: { env?: string[]; requirements?: string; share?: string[] },
   world: { cwd: string; env: NodeJS.ProcessEnv }
 ): EnvironmentSpec {
   const spec: EnvironmentSpec = {}
   if (env?.length) spec.env = Object.fromEntries(env.map(text => variableOf(text, world.env)))
   if (requirements !== undefined) spec.requirements = resolve(world.cwd, requirements)
+  if (share?.length) spec.share = [share].flat().map(given => resolveShared(given, world))
   return spec
 }
 

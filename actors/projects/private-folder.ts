@@ -54,12 +54,14 @@ export interface PrivateFolder {
 /** Makes the private folder, unless another process has. */
 export async function openPrivateFolder(init: PrivateFolderInit): Promise<PrivateFolder> {
   const { origin, upload, name = WORK_FOLDER } = init
-  const isUploaded = upload !== undefined && origin.startsWith(upload)
+  // The project of a resumed run was in the upload of an earlier job, whose folder had the same name.
+  const inUpload = upload === undefined ? undefined : origin.split(`/${basename(upload)}/`)[1]
+  const isUploaded = inUpload !== undefined
   const list = join(init.folder, 'shared.json')
   const shared: SharedPath[] = existsSync(list) ? JSON.parse(await readFile(list, 'utf8')) : []
   await mkdir(init.folder, { recursive: true })
   const work = join(await realpath(init.folder), name)
-  const folder = privateFolderAt(work, isUploaded ? origin.slice(upload.length) : origin)
+  const folder = privateFolderAt(work, inUpload ?? origin)
   if (!existsSync(work)) {
     await createFolderAtomically(work, async scratch => {
       const records: string[] = []

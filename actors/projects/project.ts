@@ -90,8 +90,8 @@ export async function checkScriptTravels(project: string, script: string, entrie
 }
 
 /** Returns the paths of the Python files that travel with a project, in a fixed order. */
-export async function listPythonFiles(project: string): Promise<string[]> {
-  return (await listProject(project))
+export async function listPythonFiles(project: string, options?: ProjectOptions): Promise<string[]> {
+  return (await listProject(project, options))
     .flatMap(({ type, path }) => (type === 'file' && path.endsWith('.py') ? join(project, path) : []))
     .sort()
 }

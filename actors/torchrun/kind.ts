@@ -74,7 +74,8 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
       ...(memory === undefined ? [] : [MEMORY_FEATURE]),
       PRIVATE_FOLDER_FEATURE
     ],
-    filesOf: ({ project, resume, requirements }) => [project, resume, requirements],
+    filesOf: ({ project, resume, requirements, share = [] }) => [project, resume, requirements, ...share],
+    sharing: spec => spec,
     nodeLayout: ({ nnodes, nprocPerNode }) => ({ ...nnodes, devices: nprocPerNode === 'auto' ? 'all' : nprocPerNode }),
     prepare: (spec, submission) => prepareJob(spec, submission, interpreter(spec)),
     describe: ({ inputs }) => ({

@@ -25,7 +25,7 @@ type Spec = ScriptRecord['spec']
 /** Packs the project and the other inputs of a job. @throws InvalidParametersError or TooLargeError that names the path */
 export async function prepareJob(spec: Spec, submission: Submission, node: NodePython): Promise<Pick<ScriptRecord, 'spec' | 'inputs'>> {
   const { folder, details, signal } = submission
-  const { entries, summary } = await surveyProject(spec.project)
+  const { entries, summary } = await surveyProject(spec.project, { shared: spec.share })
   if (spec.module) checkModuleName(spec.script)
   else await checkScriptTravels(spec.project, spec.script, entries)
   await mkdir(folder, { recursive: true })

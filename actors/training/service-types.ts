@@ -23,6 +23,7 @@ import type {
   PersonUsage,
   RetentionSettings,
   RetentionStatus,
+  SharingProgress,
   StopOptions,
   SubmitOptions,
   TrainerStatus
@@ -125,6 +126,8 @@ export interface NodeStatus {
   version: string
   addresses: string[]
   members: MemberStatus[]
+  /** The shared paths that the node is reading for submissions, if there are any. */
+  sharing?: SharingProgress[]
   devices: DeviceStatus[]
   fabrics: FabricStatus[]
   /** The trainers of this node. */

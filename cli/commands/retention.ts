@@ -1,4 +1,5 @@
 import type { Command } from 'commander'
+import { displayName } from '../../actors/sharing/paths.ts'
 import type { KeepReason, RetentionStatus } from '../../actors/training/service-types.ts'
 import { duration, integer, size } from '../../common/options/index.ts'
 import { bytes, plain, table, time } from '../../common/text/index.ts'
@@ -37,12 +38,18 @@ function retentionLines(status: RetentionStatus, now: number, columns: number): 
     bytes(job.bytes),
     job.kept.map(reason => REASONS[reason]).join(', ') || `for at most ${time(job.since + status.maxAgeMs - now)}`
   ])
+  const shared = (status.shared ?? []).map(copy => [
+    plain(displayName(copy.path)),
+    bytes(copy.bytes),
+    copy.kept ?? `for at most ${time(copy.used + status.maxAgeMs - now)}`
+  ])
   return [
     `maximum age: ${time(status.maxAgeMs)}`,
     `maximum size: ${bytes(status.maxBytes)} on each node (this node: ${bytes(status.bytes)} used${free})`,
     `maximum number of jobs: ${status.maxJobs}`,
     '',
     ...(rows.length + unfinished.length === 0 ? [] : table(['JOB', 'NAME', 'SIZE HERE', 'KEPT'], [...rows, ...unfinished], { columns })),
-    ...(rows.length === 0 ? ['no ended jobs'] : [])
+    ...(rows.length === 0 ? ['no ended jobs'] : []),
+    ...(shared.length === 0 ? [] : ['', ...table(['SHARED', 'SIZE', 'KEPT'], shared, { columns })])
   ]
 }

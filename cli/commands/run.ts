@@ -23,6 +23,7 @@ import { withNode } from '../inference-run.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, atNode, checkEmbedded, nodeCommand } from '../options.ts'
 import { ALL_TRAINERS_FLAG, noteOn, ScriptView } from '../terminal/script-view.ts'
+import { showSharing } from '../terminal/sharing.ts'
 
 const { module: moduleOption, ...ownOptions } = scriptOptions
 const runOptions = {
@@ -87,7 +88,7 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
   const submitAndFollow = async (service: NodeService, embedded: LocalMesh | undefined, signal: AbortSignal): Promise<void> => {
     if (spec.requirements !== undefined) output.line(`preparing an environment for ${spec.requirements}`)
     const destination = destinationOf(spec, { cwd, isNamed: true })
-    const { job, warnings, model = [] } = await service.submit(spec as never, { signal })
+    const { job, warnings, model = [] } = await showSharing(service, output, spec, service.submit(spec as never, { signal }))
     output.lines(model)
     for (const warning of warnings) output.warn(warning)
     const out = resolve(cwd, flags.out ?? `runs/${basename(spec.script, '.py')}-${job}`)

@@ -2,6 +2,7 @@ import { existsSync } from 'node:fs'
 import { join, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { envFlags } from '../../actors/projects/options.ts'
+import { shareFlags } from '../../actors/sharing/paths.ts'
 import { type Destination, describeProjectFiles, destinationOf } from '../../actors/snapshots/index.ts'
 import { ownPython, PYTORCH_ENGINE } from '../../actors/training/engines/pytorch/names.ts'
 import {
@@ -31,6 +32,7 @@ import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import { copyLines, type JobView } from '../terminal/job-view.ts'
 import { ALL_TRAINERS_FLAG, noteOn, ScriptView } from '../terminal/script-view.ts'
+import { showSharing } from '../terminal/sharing.ts'
 
 export interface TrainFlags extends RunFlags {
   allTrainers?: boolean
@@ -93,7 +95,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
           if (spec.requirements !== undefined) context.output.line(`preparing an environment for ${spec.requirements}`)
           const destination = destinationOf(spec, { cwd: context.cwd, isNamed: flags.scriptArgs !== undefined })
           const script = new ScriptView(context.output, flags.allTrainers)
-          let submission = target.service.submit(spec, { signal })
+          let submission = showSharing(target.service, context.output, spec, target.service.submit(spec, { signal }))
           if (target.embedded && spec.scriptArgs && context.output.live)
             submission = showDuringCheck(target.service, context.output, script, submission)
           const { job, warnings, data, model = [], settings } = await submission
@@ -222,7 +224,7 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
     model,
     dataWaitMs: view.dataWaitMs
   })
-  const resume = `${resumeCommand(context, flags, out)}${envFlags(spec)}${pluginsOf(spec).length > 0 ? ' --allow-plugins' : ''}`
+  const resume = `${resumeCommand(context, flags, out)}${envFlags(spec)}${shareFlags(flags.share)}${pluginsOf(spec).length > 0 ? ' --allow-plugins' : ''}`
   output.lines(describeProjectFiles(folder.projectFiles, out))
   if (state === 'failed') {
     if (folder.model !== undefined) output.line(`the script failed after its last epoch; its model is ${remote.show(folder.model)}`)

@@ -70,11 +70,12 @@ export class ControlClient implements NodeService {
     if (!this.isRemote || upload !== undefined) return await this.#submit(spec, upload, signal)
     const { withUpload } = await import('../upload/job.ts')
     const packed = await withUpload(spec as JobSpec, signal)
-    return await this.#submit(packed.spec, packed.upload, signal).catch(error => {
+    const submitted = await this.#submit(packed.spec, packed.upload, signal).catch(error => {
       const isAboutData = error instanceof GradmeshError && /outside this node's data roots|there is no file or folder/.test(error.message)
       if (isAboutData && !spec.shareData) error.message += '; to upload data from this machine, pass --share-data'
       throw error
     })
+    return { ...submitted, warnings: [...(packed.warnings ?? []), ...submitted.warnings] }
   }
 
   jobs: NodeService['jobs'] = async options => (await this.#get<JobStatus[]>('/jobs', options)).map(restoreNaN)

@@ -12,12 +12,16 @@ import type { JobSpec } from '../../actors/training/service-types.ts'
 import { UploadArchive, uploaded } from './archive.ts'
 import { addData } from './data.ts'
 import { addFiles, addModel, addTrainedModel, dataOfRun } from './model.ts'
+import { addShared } from './shared.ts'
 
 /** The kinds of jobs name their files with the same fields. */
 type Spec = Partial<JobSpec> & { kind?: string }
 
 /** Returns the specification that the node gets, and the archive of the files that it names, if there are any. */
-export async function withUpload(given: Spec, signal?: AbortSignal): Promise<{ spec: Spec; upload?: AsyncIterable<Uint8Array> }> {
+export async function withUpload(
+  given: Spec,
+  signal?: AbortSignal
+): Promise<{ spec: Spec; upload?: AsyncIterable<Uint8Array>; warnings?: string[] }> {
   const archive = new UploadArchive()
   const { kind, model, weights, resume, requirements, shareData } = given
   const spec = withPluginPaths({ ...given }, uploaded)
@@ -26,7 +30,14 @@ export async function withUpload(given: Spec, signal?: AbortSignal): Promise<{ s
   const isScript = given.scriptArgs !== undefined && model !== undefined && parseModuleName(model) !== undefined
   const project = isScript ? (given.project ?? dirname(model)) : kind === SCRIPT_KIND ? given.project : undefined
   if (project !== undefined) {
-    archive.addFolder(project, await listProject(project))
+    const { share: shared = [] } = given
+    // A folder on the way to a shared path may be a link here, but is a real one in the upload.
+    const isAboveShared = (path: string) => shared.some(inner => inner.startsWith(`${join(project, path)}/`))
+    const entries = await listProject(project, { shared })
+    archive.addFolder(
+      project,
+      entries.filter(({ path }) => !isAboveShared(path))
+    )
     spec.project = uploaded(project)
   } else if (given.project !== undefined) {
     // A resumed script has its project in the run folder.
@@ -57,5 +68,10 @@ export async function withUpload(given: Spec, signal?: AbortSignal): Promise<{ s
   }
   const data = given.data ?? (shareData && model !== undefined ? await dataOfRun(model) : undefined)
   if (shareData && data !== undefined) spec.data = await addData(archive, data)
-  return archive.isEmpty ? { spec } : { spec, upload: archive.bytes() }
+  const warnings: string[] = []
+  if (given.share !== undefined) {
+    if (given.shareOf === undefined) for (const path of given.share) warnings.push(...(await addShared(archive, path, signal)))
+    spec.share = given.share.map(uploaded)
+  }
+  return archive.isEmpty ? { spec } : { spec, upload: archive.bytes(), warnings }
 }

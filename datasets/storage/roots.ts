@@ -88,7 +88,7 @@ export class DataRoots {
 }
 
 /** Whether a folder has a node's keys, the token of a control socket, or the tokens that `mesh login` has stored. */
-function holdsSecrets(folder: string): boolean {
+export function holdsSecrets(folder: string): boolean {
   const has = (name: string): boolean => existsSync(path.join(folder, name))
   return has('control.token') || has('mesh-logins.json') || (has('state.sqlite') && has('machine'))
 }

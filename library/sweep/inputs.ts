@@ -2,6 +2,7 @@ import { createHash } from 'node:crypto'
 import { createReadStream, readdirSync, statSync } from 'node:fs'
 import { isAbsolute, join } from 'node:path'
 import { listPythonFiles } from '../../actors/projects/index.ts'
+import { listShared, versionOfFiles } from '../../actors/sharing/index.ts'
 import { bundlePlugin } from '../../actors/training/plugins/bundle.ts'
 import { type PluginReference, pluginsOf } from '../../actors/training/plugins/references.ts'
 import { type JobSpec, parseModelReference } from '../../actors/training/service-types.ts'
@@ -13,6 +14,8 @@ export class InputFiles {
   readonly #code = new Map<string | undefined, string[]>()
   /** The digest of each plug-in with its imports, by reference. */
   readonly #plugins = new Map<string, string>()
+  /** The version of each shared path. Its files may be too large to read here, so only their sizes and times count. */
+  readonly #shared = new Map<string, string>()
 
   /** Returns the digests of a job's files. Each file is read once. */
   async digestsOf(spec: JobSpec, signal: AbortSignal): Promise<string[]> {
@@ -33,20 +36,29 @@ export class InputFiles {
       if (!this.#plugins.has(plugin.reference)) this.#plugins.set(plugin.reference, digestOf(plugin))
       digests.push(this.#plugins.get(plugin.reference)!)
     }
+    for (const path of spec.share ?? []) {
+      if (!this.#shared.has(path)) this.#shared.set(path, await versionOfShared(path, signal))
+      digests.push(this.#shared.get(path)!)
+    }
     return digests
   }
 
   /** Returns one of a job's files that has been modified since it was read. */
-  changed(spec: JobSpec): string | undefined {
+  async changed(spec: JobSpec): Promise<string | undefined> {
+    for (const path of spec.share ?? []) if ((await versionOfShared(path)) !== this.#shared.get(path)) return path
     const file = [...filesOf(spec), ...(this.#code.get(spec.project) ?? [])].find(file => versionOf(file) !== this.#seen.get(file)?.version)
     return file ?? pluginsOf(spec).find(plugin => digestOf(plugin) !== this.#plugins.get(plugin.reference))?.reference
   }
 
   async #filesOf(spec: JobSpec): Promise<string[]> {
     const { project } = spec
-    if (project !== undefined && !this.#code.has(project)) this.#code.set(project, await listPythonFiles(project))
+    if (project !== undefined && !this.#code.has(project)) this.#code.set(project, await listPythonFiles(project, { shared: spec.share }))
     return [...filesOf(spec), ...(this.#code.get(project) ?? [])]
   }
+}
+
+async function versionOfShared(path: string, signal?: AbortSignal): Promise<string> {
+  return versionOfFiles((await listShared(path, { signal })).files)
 }
 
 function digestOf(plugin: PluginReference): string {

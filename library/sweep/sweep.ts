@@ -151,8 +151,8 @@ class Sweep {
       key: keys[round],
       label: `${name.slice(0, 32)} trial ${trial}${rounds.length > 1 ? ` round ${round + 1}` : ''}`,
       spec,
-      check: ({ data }) => {
-        const changed = this.#inputs.changed(spec)
+      check: async ({ data }) => {
+        const changed = await this.#inputs.changed(spec)
         if (changed !== undefined)
           problem = `${changed} has changed during the sweep; repeat the command to run its trials with the new file`
         if (data?.samples.test === 0 && spec.scriptArgs === undefined)

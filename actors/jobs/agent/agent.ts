@@ -11,6 +11,9 @@ import { Drains } from '../queue/drains.ts'
 import { JobQueue } from '../queue/job-queue.ts'
 import { Resources } from '../resources.ts'
 import { Retention } from '../retention/retention.ts'
+import { Copies } from '../shared/copies.ts'
+import { SharedFiles } from '../shared/shared-files.ts'
+import { ShareSubmitter, type SharingSettings } from '../shared/submission.ts'
 import { ContentStore } from '../store/content-store.ts'
 import { UsageByPerson } from '../usage/usage.ts'
 import { JobCompletion } from './completion.ts'
@@ -26,7 +29,7 @@ import { JobVoters } from './voters.ts'
 
 const DRAINS_INTERVAL_MS = 10_000
 
-export interface AgentInit extends Omit<AgentContext, 'jobs' | 'stopping' | 'closed'> {
+export interface AgentInit extends Omit<AgentContext, 'jobs' | 'stopping' | 'closed'>, SharingSettings {
   /** The multiaddrs at which other nodes reach this machine. */
   announce?: string[]
   /** The first and last port on which to accept the data connections of files. @default any free port */
@@ -37,6 +40,8 @@ export interface AgentComponents extends AgentContext {
   store: ContentStore
   files: Files
   deliveries: Deliveries
+  sharedFiles: SharedFiles
+  shareSubmitter: ShareSubmitter
   workers: LocalWorkers
   completion: JobCompletion
   voters: JobVoters
@@ -59,14 +64,32 @@ export class NodeAgent {
     const store = new ContentStore({ ...context, folder: join(dirname(init.folder), 'partial'), ports: init.filePorts })
     const files = new Files({ ...context, store })
     const deliveries = new Deliveries({ ...context, files })
-    const workers = new LocalWorkers({ ...context, deliveries, files })
     const completion = new JobCompletion(context)
-    const voters = new JobVoters({ ...context, files, workers })
     const drains = new Drains(context)
     const queue = new JobQueue({ ...context, completion, drains })
-    const [usage, retention] = [new UsageByPerson(context), new Retention({ ...context, files })]
+    const copies = new Copies({ ...context, store })
+    const sharing = { ...context, store, copies, queue }
+    const [sharedFiles, shareSubmitter] = [new SharedFiles(sharing), new ShareSubmitter(sharing)]
+    const workers = new LocalWorkers({ ...context, deliveries, files, sharedFiles })
+    const voters = new JobVoters({ ...context, files, workers })
+    const [usage, retention] = [new UsageByPerson(context), new Retention({ ...context, files, copies })]
     const resources = new Resources(context)
-    this.components = { ...context, resources, store, files, deliveries, workers, completion, voters, queue, drains, usage, retention }
+    this.components = {
+      ...context,
+      resources,
+      store,
+      files,
+      deliveries,
+      sharedFiles,
+      shareSubmitter,
+      workers,
+      completion,
+      voters,
+      queue,
+      drains,
+      usage,
+      retention
+    }
   }
 
   /** Registers the actors and protocols. Call it before the node accepts connections. */
@@ -90,6 +113,7 @@ export class NodeAgent {
       node.retention.start(),
       ...node.deliveries.start(),
       node.resources.start(),
+      node.sharedFiles.start(),
       ...node.voters.start(),
       ...node.store.start(),
       ...node.files.start(),

@@ -92,9 +92,11 @@ export async function awaitCheck(
   const job = node.jobs.get(id)
   if (job === undefined) return undefined
   const isPending = () => job.kind.check?.isPending(job.record) === true && !node.stopping.aborted
+  // Other nodes must first copy the job's shared files, whose progress only the job's log shows.
+  const waitsForFiles = () => job.record.shared !== undefined && node.queue.share(job).slots.every(slot => slot.node !== node.mesh.peer)
   let hadDevicesAt = node.clock.now()
   while (isPending() && job.result === undefined && !signal?.aborted) {
-    if (node.queue.waits(job) === undefined) hadDevicesAt = node.clock.now()
+    if (node.queue.waits(job) === undefined && !waitsForFiles()) hadDevicesAt = node.clock.now()
     else if (node.clock.now() - hadDevicesAt > QUEUED_AFTER_MS) {
       // The pause rejects when the node closes.
       logLater(node, job, isPending).catch(() => {})

@@ -9,13 +9,21 @@ import type { Files } from '../files/file-exchange.ts'
 import type { JobQueue } from '../queue/job-queue.ts'
 import { CHECK_FINDING, checkRecord, decodeOrUndefined, type JobResult, jobResultSchema, parseGenerationKey } from '../records.ts'
 import type { Retention } from '../retention/retention.ts'
+import type { SharedFiles } from '../shared/shared-files.ts'
 import type { UsageByPerson } from '../usage/usage.ts'
 import { learnCheck } from './findings.ts'
 import { type AgentContext, LocalJob } from './local-job.ts'
 import type { LocalWorkers } from './local-workers.ts'
 import { isExpiring } from './record-expiry.ts'
 
-type JobDirectoryInit = AgentContext & { files: Files; queue: JobQueue; workers: LocalWorkers; retention: Retention; usage: UsageByPerson }
+type JobDirectoryInit = AgentContext & {
+  files: Files
+  sharedFiles: SharedFiles
+  queue: JobQueue
+  workers: LocalWorkers
+  retention: Retention
+  usage: UsageByPerson
+}
 
 /** Keeps this node's table of jobs in step with the mesh's records. It adds new jobs, and cleans up after ended ones. */
 export class JobDirectory {
@@ -122,6 +130,7 @@ export class JobDirectory {
     job.coordinator = undefined
     await this.#init.runtime.deactivate(Coordinator, job.record.job)
     await Promise.all([...job.workers.keys()].map(slot => this.#init.workers.dismiss(job, slot)))
+    await this.#init.sharedFiles.finish(job)
     await job.journal.close()
     await this.#init.files.removeSecrets(job)
     // The job's last process deletes this folder, unless the process that supervised it was killed.

@@ -1,4 +1,4 @@
-import { DeadlineError, NotFoundError } from '../../../common/index.ts'
+import { DeadlineError, NotFoundError, orAborted, TooLargeError } from '../../../common/index.ts'
 import { type Device, scaledByLoad, threadsOf } from '../../../mesh/index.ts'
 import { availableCores } from '../../../native/index.ts'
 import { Coordinator } from '../actors.ts'
@@ -6,6 +6,7 @@ import { slotName } from '../coordinator/members.ts'
 import type { Files } from '../files/file-exchange.ts'
 import { holderOf } from '../queue/types.ts'
 import type { VoterReport } from '../records.ts'
+import type { SharedFiles } from '../shared/shared-files.ts'
 import type { FrozenState, WorkerInit } from '../worker.ts'
 import type { Deliveries } from './deliveries.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
@@ -18,6 +19,7 @@ export const LEAVE_TIMEOUT_MS = 15_000
 export interface LocalWorkersInit extends AgentContext {
   deliveries: Deliveries
   files: Files
+  sharedFiles: SharedFiles
   /** The multiaddrs at which other nodes reach this machine. */
   announce?: string[]
 }
@@ -25,6 +27,8 @@ export interface LocalWorkersInit extends AgentContext {
 /** Starts, freezes and stops this node's worker processes. Each one leases a device, which no other worker or actor can then use. */
 export class LocalWorkers {
   readonly #init: LocalWorkersInit
+  /** The starts that wait for shared files, by job and slot. */
+  readonly #waiting = new Map<string, AbortController>()
 
   constructor(init: LocalWorkersInit) {
     this.#init = init
@@ -44,6 +48,7 @@ export class LocalWorkers {
     const devices = mesh.capabilities(mesh.peer)?.devices ?? []
     const found = devices.find(d => d.id === device)
     if (found === undefined || slotName({ node: mesh.peer, device }) !== slot) throw new NotFoundError(`this node has no device ${device}`)
+    if (record.shared !== undefined && job.result === undefined && !(await this.#awaitSharedFiles(job, slot))) return
     const lease = runtime.leases.lease(device, holderOf(id), { itself: true })
     try {
       await files.fetchInputs(job)
@@ -71,6 +76,7 @@ export class LocalWorkers {
    * @param leaves - the job continues without this worker, so it first hands over the state that no other worker holds
    */
   async dismiss(job: LocalJob, slot: string, leaves = false): Promise<void> {
+    this.#waiting.get(`${job.record.job}/${slot}`)?.abort()
     const local = job.workers.get(slot)
     // If the handover fails, the worker is stopped anyway and the job recovers as it does after a crash.
     if (leaves && local?.host.ready)
@@ -101,6 +107,32 @@ export class LocalWorkers {
       })
     )
     return { trainers: reports.filter(r => r !== undefined) }
+  }
+
+  /**
+   * Waits until this node has a job's shared files. That may take hours, so the device stays free meanwhile, and a dismissal or another
+   * start of the slot ends the wait, but not the transfer.
+   *
+   * @returns false if the node cannot store them, which the job's coordinator has then been told
+   */
+  async #awaitSharedFiles(job: LocalJob, slot: string): Promise<boolean> {
+    const { sharedFiles, runtime, stopping } = this.#init
+    const key = `${job.record.job}/${slot}`
+    const wait = new AbortController()
+    this.#waiting.get(key)?.abort()
+    this.#waiting.set(key, wait)
+    try {
+      await orAborted(sharedFiles.provide(job), 'the wait for shared files', wait.signal)
+      return true
+    } catch (error) {
+      if (wait.signal.aborted || stopping.aborted || job.result !== undefined) throw error
+      const report = { slot, reason: (error as Error).message, certain: error instanceof TooLargeError }
+      sharedFiles.warn(job, report.reason)
+      await runtime.at(Coordinator, job.record.job).call('unfit', report)
+      return false
+    } finally {
+      if (this.#waiting.get(key) === wait) this.#waiting.delete(key)
+    }
   }
 
   /** Returns the number of threads that a job asks for, as far as this node has the cores, or else the device's own number. */

@@ -2,7 +2,16 @@ import { randomBytes } from 'node:crypto'
 import { join } from 'node:path'
 import { AbortedError, InvalidParametersError, markAlsoInvalid, NotFoundError, OverloadedError } from '../../../common/index.ts'
 import { Job } from '../actors.ts'
-import { describeOutdated, kindFeatures, kindNamed, OWNERS_FEATURE, releaseOf, supports, TURNS_FEATURE } from '../compatibility.ts'
+import {
+  describeOutdated,
+  kindFeatures,
+  kindNamed,
+  OWNERS_FEATURE,
+  releaseOf,
+  SHARE_FEATURE,
+  supports,
+  TURNS_FEATURE
+} from '../compatibility.ts'
 import { oneLossPauses, votersOf } from '../coordinator/group.ts'
 import { uploadFolderOf } from '../files/upload-folder.ts'
 import type { EligibleDevice, JobKind } from '../kind.ts'
@@ -11,6 +20,7 @@ import { type Demand, demandOf } from '../queue/job-queue.ts'
 import { capacity, describeLayout, describeReplicas, nodesFor, serves } from '../queue/plan-core.ts'
 import type { QueueSlot } from '../queue/types.ts'
 import { type AnyJobRecord, DEFAULT_KIND, RECORD_TTL_MS, type Scheduling, TRUSTED_NETWORK_FEATURE } from '../records.ts'
+import { changesSince, describeShared } from '../shared/submission.ts'
 import type { Caller } from '../types.ts'
 import { version } from '../version.ts'
 import type { AgentComponents } from './agent.ts'
@@ -53,6 +63,9 @@ export async function submitJob(
   if (spec.after !== undefined) spec.after = resolveAfter(spec.after, node.jobs, caller.name)
   const requires = [...kindFeatures(kind), ...(kind.requiredFeatures?.(spec) ?? [])]
   if (spec.timeLimit !== undefined) requires.push(TURNS_FEATURE)
+  const sharing = kind.sharing?.(spec) ?? {}
+  const shares = (sharing.share ?? sharing.shareOf) !== undefined
+  if (shares) requires.push(SHARE_FEATURE)
   const folder = join(node.folder, job)
   const confined = caller.role !== 'admin'
   if (confined) {
@@ -68,7 +81,8 @@ export async function submitJob(
   const workers = Math.max(scheduling.min, place(node, scheduling, requires, { wait: spec.wait }).length)
 
   const warnings: string[] = []
-  const details = {}
+  const details: { model?: string[] } = {}
+  let shared: AnyJobRecord['shared']
   let bytes: Uint8Array
   try {
     const addInputs = (names: string[]) => files.adopt(job, names)
@@ -82,6 +96,7 @@ export async function submitJob(
     const nodesWithout = (feature: string) => devices.flatMap(({ node }) => (supports(mesh, node, [feature]) ? [] : mesh.hostName(node)))
     const borrowGpu = () => leaseGpu(node, eligible, `the check of job ${job}`)
     const submission = { folder, workers, devices, borrowGpu, nodesWithout, warnings, requires, details, signal, addInputs, ...access }
+    if (shares) shared = await node.shareSubmitter.prepare(sharing, submission, caller)
     const prepared = await kind.prepare(spec, submission)
     if (signal?.aborted) throw new AbortedError('the submission of the job was cancelled')
     // The nodes that will probably host the first workers vote on the first generation. Preparing may have added features or taken long.
@@ -94,6 +109,11 @@ export async function submitJob(
     const record: AnyJobRecord = { ...prepared, job, submitted: Date.now(), submitter: mesh.peer, owner: caller.name, voters }
     if (confined) record.confined = true
     if (upload !== undefined) record.upload = upload
+    if (shared !== undefined) {
+      record.shared = shared
+      const resumed = node.jobs.get(kind.describe(record).resumes?.job ?? '')
+      warnings.push(...changesSince(resumed?.record.shared ?? [], shared), ...node.retention.warningsAboutShared(job, shared))
+    }
     if (kind.name !== DEFAULT_KIND) record.kind = kind.name
     if (requires.length > 0) record.requires = requires
     if (kind.describe(record).generations && spec.onSplit !== 'continue' && voters.length > 1 && oneLossPauses(voters.length)) {
@@ -109,6 +129,8 @@ export async function submitJob(
     // Programs may also catch a job with an unknown dataset as an InvalidParametersError.
     if (error instanceof NotFoundError) markAlsoInvalid(error)
     throw error
+  } finally {
+    node.shareSubmitter.release(folder)
   }
 
   try {
@@ -118,6 +140,7 @@ export async function submitJob(
   }
   const checked = await awaitCheck(node, job, signal)
   Object.assign(details, checked?.details)
+  if (shared !== undefined) details.model = [...shared.map(describeShared), ...(details.model ?? [])]
   warnings.push(...(checked?.warnings ?? []), ...(await node.retention.warnings()))
   if (signal?.aborted !== true)
     return { ...details, job, warnings: [...warnings.map(warning => mesh.withHostNames(warning)), ...mesh.problems()] }

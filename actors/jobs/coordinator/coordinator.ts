@@ -1,4 +1,13 @@
-import { type Clock, createRng, type Env, GradmeshError, type Logger, NoQuorumError, type Rng } from '../../../common/index.ts'
+import {
+  type Clock,
+  createRng,
+  DeadlineError,
+  type Env,
+  GradmeshError,
+  type Logger,
+  NoQuorumError,
+  type Rng
+} from '../../../common/index.ts'
 import { counted, time } from '../../../common/text/index.ts'
 import { type CoordinatorStatus, type CoordinatorUsage, type HeartbeatReply, Node } from '../actors.ts'
 import type { JobCompletion } from '../agent/completion.ts'
@@ -318,6 +327,9 @@ export class JobCoordinator implements LocalCoordinator {
           .then(
             () => this.#step({ type: 'started', slot: effect.slot }),
             error => {
+              // A copy of shared files has no time limit.
+              const mayBeCopying = error instanceof DeadlineError && this.#job.record.shared !== undefined
+              if (mayBeCopying && this.#state.starting.has(effect.slot) && !this.#ended.signal.aborted) return this.#carryOut(effect)
               this.#logger.debug(`cannot start a worker in ${effect.slot}: ${error.message}`)
               this.#step({ type: 'refused', slot: effect.slot, reason: error.message, ineligible: false })
             }

@@ -5,10 +5,10 @@
  * the jobs that they select as deleted. Every node then deletes its own copy, also one that was down and learns of the mark later. A node
  * that knows of a protection ignores a deletion by rule, so a pin wins against a node that has not heard of it.
  */
-import { statfs } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { InUseError, InvalidParametersError, OverloadedError, repeat } from '../../../common/index.ts'
 import { bytes } from '../../../common/text/index.ts'
+import { freeBytesOf } from '../../../disk/index.ts'
 import { Job } from '../actors.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'
 import { allForgetTogether, expireJobRecords, RETENTION_FEATURE } from '../agent/record-expiry.ts'
@@ -16,11 +16,15 @@ import { checkpointFiles } from '../checkpoint-names.ts'
 import { releaseOf, supports } from '../compatibility.ts'
 import type { Files } from '../files/file-exchange.ts'
 import { completeCheckpoints } from '../files/offers.ts'
+import type { SharedPath } from '../records.ts'
 import { diskBytesOf } from '../resources.ts'
+import type { Copies } from '../shared/copies.ts'
+import type { Copy } from '../shared/copy.ts'
 import { snapshotChain, snapshotOf } from '../snapshot-names.ts'
-import type { KeepReason, RetentionSettings, RetentionStatus } from '../types.ts'
+import type { KeepReason, RetentionSettings, RetentionStatus, SharedCopyStatus } from '../types.ts'
 import { RetentionRecords } from './records.ts'
 import { type EndedJob, HOW_TO_MAKE_ROOM, MAX_KEPT_JOBS, planDeletions, spaceWarnings, totalBytes } from './rules.ts'
+import { planCopyDeletions } from './shared-copies.ts'
 
 /** How often the rules are applied. The first time is this long after the start, when the node has caught up with the mesh's records. */
 const SWEEP_INTERVAL_MS = 60_000
@@ -37,7 +41,7 @@ const PROTECTIONS: Partial<Record<KeepReason, string>> = {
 
 export class Retention {
   readonly marks: RetentionRecords
-  readonly #init: AgentContext & { files: Files }
+  readonly #init: AgentContext & { files: Files; copies: Copies }
   /** The content ids of the files that clients have downloaded through this node, until the job counts as fetched. */
   readonly #downloads = new WeakMap<LocalJob, Set<string>>()
   readonly #deleting = new WeakMap<LocalJob, Promise<void>>()
@@ -50,7 +54,7 @@ export class Retention {
   readonly #measured = new WeakMap<LocalJob, number>()
   #logged = new Set<string>()
 
-  constructor(init: AgentContext & { files: Files }) {
+  constructor(init: AgentContext & { files: Files; copies: Copies }) {
     this.#init = init
     this.marks = new RetentionRecords(init.mesh)
   }
@@ -141,7 +145,8 @@ export class Retention {
     const [jobs, settings, freeBytes] = [this.#endedJobs(), this.marks.settings(), await this.#freeBytes()]
     const warnings = [...spaceWarnings(jobs, settings, freeBytes, unfinished).values(), ...this.#olderNodes()]
     const named = jobs.map(job => ({ ...job, name: this.#init.jobs.get(job.job)?.record.spec.name }))
-    return { ...settings, bytes: totalBytes(jobs), freeBytes, jobs: named, unfinished, warnings }
+    const shared = this.#init.copies.list().map(copy => this.#statusOfCopy(copy))
+    return { ...settings, bytes: totalBytes(jobs), freeBytes, jobs: named, unfinished, ...(shared.length > 0 && { shared }), warnings }
   }
 
   /** Returns warnings about the limits that this node or the mesh is about to reach. */
@@ -152,6 +157,16 @@ export class Retention {
     } catch (error) {
       return [`this node deletes no ended jobs: ${(error as Error).message}`]
     }
+  }
+
+  /** Returns a warning if the rules would delete a new job's shared files as soon as it has ended. */
+  warningsAboutShared(job: string, shared: readonly SharedPath[]): string[] {
+    const { maxBytes } = this.marks.settings()
+    if (totalBytes(shared) + totalBytes(this.#endedJobs()) <= maxBytes) return []
+    return [
+      `the ${bytes(totalBytes(shared))} of --share do not fit into the ${bytes(maxBytes)} that a node keeps of ended jobs; ` +
+        `to keep them for the next job, raise mesh retention --max-size, or run mesh pin ${job}`
+    ]
   }
 
   /** @throws OverloadedError if the mesh cannot keep the results of another job */
@@ -188,6 +203,7 @@ export class Retention {
         const job = jobs.get(id)
         if (job !== undefined && this.reasonsToKeep(job).length === 0) await this.#markDeleted(job, reason, false)
       }
+      await this.#sweepCopies()
     }
     this.#tidyRecords()
     this.#eraseActors()
@@ -357,10 +373,24 @@ export class Retention {
     }
   }
 
-  async #freeBytes(): Promise<number | undefined> {
-    // Some file systems do not report their space.
-    const disk = await statfs(dirname(this.#init.folder)).catch(() => undefined)
-    return disk === undefined || disk.blocks === 0 ? undefined : disk.bavail * disk.bsize
+  async #sweepCopies(): Promise<void> {
+    const { copies } = this.#init
+    const all = copies.list().map(source => ({ ...this.#statusOfCopy(source), isComplete: source.about.isComplete === true, source }))
+    for (const { copy, reason } of planCopyDeletions(all, this.marks.settings(), totalBytes(this.#endedJobs()), Date.now()))
+      await copies.delete(copy.source, reason)
+  }
+
+  #statusOfCopy(copy: Copy): SharedCopyStatus {
+    const { copies } = this.#init
+    const { path, owner, bytes, used } = copy.about
+    const jobs = copies.jobsOf(copy).map(job => job.record.job)
+    const status = { path, owner, bytes, used, jobs }
+    if (copies.isNeeded(copy)) return { ...status, kept: 'in use' }
+    return jobs.some(id => this.marks.get(id, 'pin')?.pinned) ? { ...status, kept: 'pinned' } : status
+  }
+
+  #freeBytes(): Promise<number | undefined> {
+    return freeBytesOf(dirname(this.#init.folder))
   }
 
   #olderNodes(): string[] {

@@ -6,7 +6,7 @@ export const DEFAULT_RETENTION: RetentionSettings = { maxAgeMs: 30 * 86_400_000,
 /** The mesh refuses new jobs while it must keep this many ended ones. Each takes about six of the mesh's 10,000 records. */
 export const MAX_KEPT_JOBS = 1000
 /** The limits on size and number spare a job for this long, because the client that fetched it may still be reading its events. */
-const GRACE_PERIOD_MS = 60_000
+export const GRACE_PERIOD_MS = 60_000
 
 export interface EndedJob {
   job: string

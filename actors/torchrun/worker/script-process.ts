@@ -1,5 +1,6 @@
 import type { ScriptOutput } from '../../jobs/worker-process/index.ts'
 import { JobProcess, type JobProcessInit } from '../../projects/index.ts'
+import { withSharingAdvice } from '../../sharing/advice.ts'
 import { PythonOutput, RANK_PREFIX, TRACEBACK } from '../../training/engines/pytorch/index.ts'
 import type { Exit } from './calls.ts'
 
@@ -50,7 +51,7 @@ export class ScriptProcess {
     const time = Date.now() - tracebackAt < TEARDOWN_MS ? tracebackAt : Date.now()
     output.flush()
     const { overLimit } = child
-    return { code, signal, time, lastError: causeIn(errors), ...(overLimit !== undefined && { overLimit }) }
+    return { code, signal, time, lastError: withSharingAdvice(causeIn(errors)), ...(overLimit !== undefined && { overLimit }) }
   }
 }
 

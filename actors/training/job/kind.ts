@@ -80,8 +80,17 @@ export function trainingKind(
     filesOf(spec) {
       const isBuiltIn = spec.engine === undefined && sourceOf(spec.model) === undefined
       const plugins = pluginsOf(spec).map(({ reference }) => reference)
-      return [isBuiltIn ? undefined : spec.model, spec.weights, spec.resume, spec.project, spec.requirements, ...plugins]
+      return [
+        isBuiltIn ? undefined : spec.model,
+        spec.weights,
+        spec.resume,
+        spec.project,
+        spec.requirements,
+        ...(spec.share ?? []),
+        ...plugins
+      ]
     },
+    sharing: spec => (spec.scriptArgs === undefined ? {} : spec),
     replicaLayout,
     checkpoints: {
       readStart: async path => resumePointOf(await readManifest(path)),

@@ -5,6 +5,7 @@ import { CrashedError, InvalidParametersError, MalformedError } from '../../../c
 import { findDataChange } from '../../../datasets/index.ts'
 import type { Remedy } from '../../jobs/index.ts'
 import { CHECK_FINDING } from '../../jobs/records.ts'
+import { isAboutMissingData } from '../../sharing/advice.ts'
 import type { SavedRun } from '../checkpoint/saved-run.ts'
 import { ownDataset } from '../engines/pytorch/own-data.ts'
 import { checkSignature } from '../engines/pytorch/signature.ts'
@@ -69,7 +70,8 @@ async function load({ job: { spec }, engine, part }: TrainingRun, initialState: 
 /** Returns what may help a trainer that has failed to load. A mistake that the check of a script finds fails the whole job. */
 export async function remedyAfterLoading(error: unknown, record: JobRecord, node: NodeClient): Promise<Remedy> {
   if (!record.script?.isUnchecked || !(error instanceof InvalidParametersError || error instanceof CrashedError)) return 'elsewhere'
-  if (LOCAL_ERROR.test(error.message) && node.peer !== record.submitter) return 'elsewhere'
+  const isLocal = LOCAL_ERROR.test(error.message) || isAboutMissingData(error.message)
+  if (isLocal && node.peer !== record.submitter) return 'elsewhere'
   // If this call fails, so will the report of the failure.
   const { value } = await node.agree(CHECK_FINDING, null).catch(() => ({ value: null }))
   return value === null ? 'nothing' : 'elsewhere'

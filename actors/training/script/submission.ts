@@ -30,12 +30,12 @@ except SyntaxError as error:
  * @throws InvalidParametersError, TooLargeError
  */
 export async function packUncheckedScript(
-  { model, project }: ResolvedSpec,
+  { model, project, share }: ResolvedSpec,
   folder: string,
   { python }: { python: string },
   signal?: AbortSignal
 ): Promise<string[]> {
-  const files = await packScript(model, project)
+  const files = await packScript(model, project, share)
   // A resumed run has its code packed already.
   if (parseModuleName(model) !== undefined) {
     const { stdout } = await promisify(execFile)(python, ['-I', '-S', '-W', 'ignore', '-c', SYNTAX_CHECK, model], { signal })

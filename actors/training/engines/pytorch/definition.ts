@@ -36,10 +36,12 @@ export function pytorchEngine(python: string): EngineDefinition {
   return {
     name: PYTORCH_ENGINE,
     async collect(spec) {
-      const { model, loss, scriptArgs, project } = spec as JobSpec
+      const { model, loss, scriptArgs, project, share } = spec as JobSpec
       if (loss !== undefined) parseLoss(loss)
       if (isKerasFile(model)) return []
-      return scriptArgs === undefined ? [{ name: codeFileName(model), content: await packSource(model) }] : await packScript(model, project)
+      return scriptArgs === undefined
+        ? [{ name: codeFileName(model), content: await packSource(model) }]
+        : await packScript(model, project, share)
     },
     async copyFiles({ model, weights }, folder) {
       const names = isKerasFile(model) ? [codeFileName(model)] : []

@@ -16,6 +16,7 @@ import {
 } from '../../../../common/index.ts'
 import { type Message, Peer } from '../../../../ipc/index.ts'
 import { JobProcess, type JobPython } from '../../../projects/index.ts'
+import { withSharingAdvice } from '../../../sharing/advice.ts'
 import { outOfMemoryMessage } from '../../failure-message.ts'
 import type { EngineContext, StepOptions } from '../engine.ts'
 import type { ReplicaLink } from '../parts.ts'
@@ -76,6 +77,7 @@ export class PythonProcess {
   onResize: ((floats: number, moving: number) => Place | undefined) | undefined
   readonly #child: JobProcess
   readonly #socket: Duplex
+  readonly #runsScript: boolean
   readonly #output: PythonOutput
   readonly #script: EngineContext['output']
   readonly #peer: Peer<PythonSide, StepSide>
@@ -102,6 +104,7 @@ export class PythonProcess {
     const args = [join(root, 'python/gradmesh_engine/__main__.py')]
     this.#child = new JobProcess({ python, env, folder, memory, args, cwd, defaults, hasChannel: true })
     this.#socket = this.#child.channel
+    this.#runsScript = folders !== undefined
     this.#output = new PythonOutput([this.#child.stdout, this.#child.stderr], {
       log,
       script: output,
@@ -299,7 +302,7 @@ export class PythonProcess {
     if (kind === 'lost') return new CrashedError(message)
     // A trainer usually recovers from this, so the traceback stays out of the log.
     if (isDeviceFull) return new CrashedError(outOfMemoryMessage(`when Python raised ${message}`))
-    const explained = this.#output.explain(`Python raised ${message}`, traceback)
+    const explained = this.#output.explain(`Python raised ${this.#runsScript ? withSharingAdvice(message) : message}`, traceback)
     return kind === 'resource' ? new CrashedError(explained) : new InvalidParametersError(explained)
   }
 

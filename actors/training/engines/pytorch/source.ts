@@ -116,14 +116,18 @@ export async function packSource(model: string): Promise<Uint8Array> {
  * @param script - the path of the script, or of code that an earlier run has packed
  * @throws InvalidParametersError or TooLargeError that names the file
  */
-export async function packScript(script: string, project = dirname(resolve(script))): Promise<{ name: string; content: Uint8Array }[]> {
+export async function packScript(
+  script: string,
+  project = dirname(resolve(script)),
+  shared?: string[]
+): Promise<{ name: string; content: Uint8Array }[]> {
   const files = (code: Uint8Array, archive: Uint8Array) => [
     { name: codeFileName(script), content: code },
     { name: PROJECT_FILE, content: archive }
   ]
   if (parseModuleName(script) === undefined) return files(await packSource(script), await read(join(dirname(script), PROJECT_FILE)))
   const file = relative(project, script)
-  const { entries, summary } = await surveyProject(project)
+  const { entries, summary } = await surveyProject(project, { shared })
   await checkScriptTravels(project, file, entries)
   const code = { version: SOURCE_VERSION, file, builder: '', origin: project, project: summary, files: [] }
   return files(Buffer.from(JSON.stringify(code)), await buffer(archiveOfFolder(project, entries)).catch(forbidden))

@@ -1,0 +1,20 @@
+const MISSING_MODEL =
+  /\b(LocalEntryNotFoundError|OfflineModeIsEnabled)\b|couldn't connect to .* to load|Couldn't reach .* on the Hub|offline mode is enabled/i
+/** The last two are what `from_pretrained` says about a folder that does not exist. */
+const MISSING_FILE = /\bFileNotFoundError\b|No such file or directory|Repo id must |is not a local folder/
+
+export function isAboutMissingData(exception: string): boolean {
+  return MISSING_MODEL.test(exception) || MISSING_FILE.test(exception)
+}
+
+/** Adds the remedy to the text of a script's exception if that is about missing data. */
+export function withSharingAdvice(exception: string): string {
+  const cause = exception.replace(/\.$/, '')
+  if (MISSING_MODEL.test(exception)) {
+    return (
+      `${cause}; to send a model from your Hugging Face cache to the nodes, pass --share NAME ` +
+      '(a job that shares one downloads nothing else without --env HF_HUB_OFFLINE=0)'
+    )
+  }
+  return MISSING_FILE.test(exception) ? `${cause}; to send data from your machine to the nodes, pass --share PATH` : exception
+}
