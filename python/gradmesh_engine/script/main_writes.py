@@ -11,7 +11,7 @@ from .step import Step
 class MainWrites:
     """Only the main trainer writes a framework's files, but the state of all trainers names them.
 
-    The files reach the other nodes before the next step is committed. Until then the weights stay as they are, so a trainer that becomes
+    Small files reach the other nodes before the next step is committed. Until then the weights stay as they are, so a trainer that becomes
     the main one meanwhile can write the same files. Each write must therefore be safe to repeat.
     """
 
