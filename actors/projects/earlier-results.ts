@@ -10,7 +10,8 @@ import { isOpaqueFolder, isPrivateName, PROJECT_FILES } from './never-sent.ts'
  * of that name.
  */
 const RESULT_WORD = /(?<![a-z])(run|exp|experiment|trial|version|result|output|out|log|metric|score|history)s?(?![a-z])/i
-const TABLE = /\.(csv|tsv|jsonl)$/i
+/** A table with a number in its name may be one of many parts, of which a script must not find only the small ones. */
+const TABLE = /^\D+\.(csv|tsv|jsonl)$/i
 /** The name of a folder into which scripts download. */
 export const DOWNLOADS = /^\.?(data|datasets?|caches?|downloads?)$/i
 const MAX_TABLE_BYTES = 1e6
@@ -32,12 +33,13 @@ export async function outlineOfResults(project: string, behind: readonly Entry[]
     const { path, type, bytes } = entry
     if (outline.size >= MAX_ENTRIES) break
     if (path.split('/').some(name => DOWNLOADS.test(name) || isPrivateName(name)) || !mayName(entry)) continue
+    const name = basename(path)
     const isResult = RESULT_WORD.test(path)
-    const isTable = type === 'file' && TABLE.test(path) && bytes <= MAX_TABLE_BYTES && parents.length < 2
+    const isTable = type === 'file' && TABLE.test(name) && RESULT_WORD.test(name) && bytes <= MAX_TABLE_BYTES && parents.length < 2
     if (isResult && (type === 'folder' || isTable)) for (const own of [...parents, entry]) outline.set(own.path, own)
     const folder = join(project, path)
     if (type !== 'folder' || parents.length >= (isResult ? MAX_DEPTH : 1)) continue
-    if (basename(path) === PROJECT_FILES || isOpaqueFolder(folder)) continue
+    if (name === PROJECT_FILES || isOpaqueFolder(folder)) continue
     for (const child of await childrenOf(folder, isResult ? MAX_ENTRIES : MAX_OTHER_ENTRIES)) {
       const isCandidate = child.isDirectory() || (isResult && TABLE.test(child.name))
       const inner = isCandidate ? entryAt(project, join(path, child.name)) : undefined

@@ -6,18 +6,7 @@
  * name, and so that native code fails instead of reading an outdated version. A text that exists stays, because it may be an open log.
  */
 import { createHash } from 'node:crypto'
-import {
-  existsSync,
-  mkdirSync,
-  readdirSync,
-  readFileSync,
-  renameSync,
-  rmdirSync,
-  rmSync,
-  symlinkSync,
-  utimesSync,
-  writeFileSync
-} from 'node:fs'
+import { existsSync, mkdirSync, readdirSync, readFileSync, renameSync, rmSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { writeAtomicallySync } from '../../disk/index.ts'
 import { borrow, type Entry } from '../projects/index.ts'
@@ -33,7 +22,7 @@ export interface Awaited {
 
 /** All of its state is on disk, because the trainers of a node share it, and a restart must find it. */
 export class AwaitedFiles {
-  /** It has a description of each awaited file, and exists only while there are any. */
+  /** It has a description of each awaited file. */
   readonly #awaited: string
   readonly #markers: string
 
@@ -80,11 +69,6 @@ export class AwaitedFiles {
     // The script may have resolved the link, and may open the marker's path at any later time.
     if (entryOf(marker) !== undefined) replace(marker, temporary => symlinkSync(file, temporary))
     for (const path of [`${marker}.before`, join(this.#awaited, nameOf(file))]) rmSync(path, { force: true })
-    try {
-      rmdirSync(this.#awaited)
-    } catch {
-      // Other files are still awaited.
-    }
   }
 
   #read(name: string): Awaited | undefined {

@@ -15,8 +15,9 @@ STARTUP = Path(writes.__file__).parents[1] / "startup"
 
 def journal_of(code, folder, *arguments):
     """Runs code as `mesh run` does, and returns its output and the journal's kinds, with paths relative to `folder`."""
-    project, journal = folder / "project", folder / "journal"
+    project, journal = folder / "project", folder / "job/work/journal"
     project.mkdir(exist_ok=True)
+    journal.parent.mkdir(parents=True, exist_ok=True)
     journal.touch()
     variables = {
         "PYTHONPATH": os.pathsep.join([str(STARTUP), str(folder)]),
@@ -93,8 +94,8 @@ print(sorted(map(str, pathlib.Path("data").rglob("*"))))
 
 
 def test_a_script_waits_only_for_the_awaited_file_that_it_opens(tmp_path):
-    (tmp_path / "awaited").mkdir()
-    awaited = tmp_path / "awaited" / hashlib.sha256(bytes(tmp_path.resolve() / "project/best.json")).hexdigest()
+    (tmp_path / "job/work/awaited").mkdir(parents=True)
+    awaited = tmp_path / "job/work/awaited" / hashlib.sha256(bytes(tmp_path.resolve() / "project/best.json")).hexdigest()
     awaited.touch()
     code = """
 import os, sys, threading

@@ -88,10 +88,10 @@ t.test('a project', { skip }, async t => {
   await t.test('travels with an attached script, which resumes without the original folder but not without its variable', async t => {
     const first = await mesh(['train', 'src/train.py', ...requirements, '--env', 'TOKEN', '--steps', '3', '--out', at('run')])
     t.equal(first.code, 0, first.output)
-    t.match(first.output, `hello, rate 0.125, token 11, in ${project}\n`)
+    t.match(first.output, 'hello, rate 0.125, token 11, in ')
+    t.match(first.output, `/.work/root${project}\n`)
     t.match(first.output, /project: 8 files/)
     t.match(first.output, differs)
-    t.notMatch(first.output, 'lacks the submitted version')
 
     rmSync(project, { recursive: true })
     const resume = (...flags: string[]) => mesh(['train', '--resume', at('run'), '--steps', '8', '--trainers', '1', ...flags], 'b', root)

@@ -27,7 +27,7 @@ t.test("without a node, a script's files are in its project and in --out, from w
   await run('--out', 'runs/b', '--resume', 'runs/a')
   for (const folder of ['.', 'runs/b/project-files'])
     t.equal(readFileSync(join(project, folder, 'result.txt'), 'utf8'), '[0, 1, 2, 3], resumed: True')
-  t.same(readdirSync(join(project, 'runs/b')).sort(), ['project-files', 'rank-0'])
+  t.same(readdirSync(join(project, 'runs/b')).sort(), ['project-files', 'rank-0', 'replaced-files'])
 })
 
 t.test('on nodes that share no folder, for a user with a token', { skip }, async t => {

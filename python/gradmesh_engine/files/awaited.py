@@ -1,6 +1,8 @@
 """Makes a script wait for a file that another trainer has saved, if that is still on its way. See actors/snapshots/awaited-files.ts."""
 
+import contextlib
 import hashlib
+import json
 import os
 import time
 
@@ -16,7 +18,7 @@ class AwaitedFiles:
 
     def wait_for(self, path: str) -> None:
         # This is all that an ordinary read costs.
-        if not os.access(self._awaited, os.F_OK):
+        if not self._names():
             return
         real = os.path.realpath(path)
         folder, name = os.path.split(real)
@@ -24,8 +26,18 @@ class AwaitedFiles:
             name = hashlib.sha256(os.fsencode(real)).hexdigest()
         _wait_until_gone(os.path.join(self._awaited, name))
 
-    def wait_for_all(self) -> None:
-        _wait_until_gone(self._awaited)
+    def wait_for_all(self, folders: tuple[str, ...]) -> None:
+        """Waits for the files in these folders. Those in another trainer's `output_dir` may never come."""
+        for name in self._names():
+            path = os.path.join(self._awaited, name)
+            with contextlib.suppress(FileNotFoundError), open(path, "rb") as description:
+                if json.load(description)["file"].startswith(folders):
+                    _wait_until_gone(path)
+
+    def _names(self) -> list[str]:
+        if not os.access(self._awaited, os.F_OK):
+            return []
+        return [name for name in os.listdir(self._awaited) if not name.endswith(".part")]
 
 
 def _wait_until_gone(path: str) -> None:

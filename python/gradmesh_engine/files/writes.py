@@ -102,7 +102,7 @@ class Writes:
     def _dispatch(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event in _STARTING_EVENTS:
             self.has_started_program = True
-            return self._awaited.wait_for_all()
+            return self._awaited.wait_for_all(self._folders)
         index, descriptor, effect = _CHANGING_EVENTS.get(event, (0, None, "changes"))
         path = _path_of(arguments[index])
         # A path that counts from a folder's descriptor comes from `shutil.rmtree`, which has an event of its own.
@@ -169,7 +169,9 @@ class Writes:
         named = [folder[:-1] for folder in self._named if os.path.join(path, "").startswith(folder)]
         is_checkpoint = _CHECKPOINT.search(path) is not None and _CACHE.search(path) is None
         is_near_project = path.startswith((self._journal.root, *self._originals)) and _CACHE.search(path) is None
-        is_temporary = path.startswith(self._temporary)
+        # The engine writes the job's model next to the private folder.
+        is_ours = path.startswith(os.path.dirname(self._journal.folder) + os.sep) and not path.startswith(self._journal.root)
+        is_temporary = is_ours or path.startswith(self._temporary)
         if path.startswith("/dev/") and not is_checkpoint:
             return
         if named:
