@@ -80,11 +80,11 @@ t.test('a job between NATs with random ports falls back to the relay within seco
   t.same(watch.generations(), [2])
 })
 
-const mixed = 'a node of 0.3.0 introduces two homes although one router refuses connections, and relays for a home that runs 0.3.0'
+const mixed = 'a node of 0.4.0 introduces two homes although one router refuses connections, and a home that runs 0.4.0'
 t.test(mixed, { ...options, skip: options.skip ?? releasesUnavailable }, async t => {
   const network = new Network(t, { sharedDisk: true })
   const cluster = await Cluster.create(t, { batchMs: 100 })
-  const { launcher, env } = machineOfRelease(cluster, '0.3.0')
+  const { launcher, env } = machineOfRelease(cluster, '0.4.0')
   const relay = { ...network.addHost('east'), launcher, env }
   const homes = [
     network.addHome('ann', '192.168.1'),
@@ -96,5 +96,5 @@ t.test(mixed, { ...options, skip: options.skip ?? releasesUnavailable }, async t
   await until('all channels', async () => (await channels()).every(({ stream = 0, relay = 0 }) => stream + relay === 2))
   const step = watch.step()
   await until('further steps', () => watch.step() >= step + 10)
-  t.same(await channels(), [{ stream: 1, relay: 1 }, { stream: 1, relay: 1 }, { relay: 2 }])
+  t.same(await channels(), [{ stream: 2 }, { stream: 2 }, { stream: 2 }])
 })
