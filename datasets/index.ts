@@ -35,7 +35,7 @@ export { type Loader, type LoaderOptions, openInBackground, openLoader } from '.
 export type { BatchRange } from './loader/messages.ts'
 export { datasetNames, openDataset } from './open.ts'
 export { MAX_SAMPLES, sampleOrder } from './order.ts'
-export { namesPreset, withPreset } from './presets/preset.ts'
+export { withPreset } from './presets/preset.ts'
 export { previewImages } from './preview.ts'
 export { cleaningOf } from './records/plan-cleaning.ts'
 export { tableRulesOf, withRulesOf } from './records/table-rules.ts'

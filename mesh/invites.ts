@@ -84,11 +84,10 @@ export class Invites {
     if (found === undefined)
       throw new NotFoundError(`no invite has the id '${invite.slice(0, 40)}'; give an id from mesh invite list, or the whole token`)
     records.put(WITHDRAWAL, found.id, new Uint8Array(0), { ttl: this.#lifetime(found) })
-    const { tooOld, silent } = await survey(signal)
-    const warnings = [
-      ...tooOld.map(peer => `${peer} runs an earlier release and accepts the invite until it expires; upgrade that node`),
-      ...silent.map(peer => `${peer} is not reachable, and accepts the invite until it meets another member while running this release`)
-    ]
+    const { silent } = await survey(signal)
+    const warnings = silent.map(
+      peer => `${peer} is not reachable, and accepts the invite until it meets another member while running this release`
+    )
     return { id: found.id, warnings: found.once ? [] : warnings }
   }
 

@@ -1,7 +1,7 @@
 import { createHash } from 'node:crypto'
 import { encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
-import { checkFormatVersion, InvalidParametersError, type Logger, TooLargeError, VersionError } from '../common/index.ts'
+import { checkFormatVersion, InvalidParametersError, type Logger, TooLargeError } from '../common/index.ts'
 import { type Authority, hasRetiredKey } from './admission/index.ts'
 import { decodeChecked } from './decode-checked.ts'
 import type { Host } from './host.ts'
@@ -57,15 +57,12 @@ export class KeyRotation {
    *
    * @param key - the peer id of the new key, whose secret stays with the caller
    * @param options.signers - further nodes whose signatures must stay valid
-   * @throws VersionError if a running member would go on accepting the old key
    */
   async rotate(key: string, options: { signers?: string[]; signal?: AbortSignal } = {}): Promise<RotatedKey> {
     const { authority, records, survey } = this.#init
     const { signers = [], signal } = options
     publicKeyOf(key)
-    const { known, tooOld } = await survey(signal)
-    if (tooOld.length > 0)
-      throw new VersionError(`the key cannot be rotated while ${tooOld.join(', ')} would still accept the old one; upgrade all nodes first`)
+    const { known } = await survey(signal)
     // The author of a record may have left before any of today's members joined.
     const nodes = new Set([authority.identity.peer, ...known, ...records.authors(), ...signers])
     const keys = [authority.chain()!.links[0]!.issuer, ...this.#keys]

@@ -1,6 +1,5 @@
 import { encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
-import { NotFoundError } from '../common/index.ts'
 import type { Control } from './control/index.ts'
 import { decodeChecked } from './decode-checked.ts'
 import type { Records } from './records/index.ts'
@@ -23,8 +22,6 @@ export interface SurveyInit {
 export interface Survey {
   /** The nodes that this node or any answering member has seen as members. */
   known: Set<string>
-  /** The members whose release knows neither withdrawn invites nor replaced keys. */
-  tooOld: string[]
   /** The members that are down or did not answer. */
   silent: string[]
 }
@@ -36,14 +33,14 @@ export function serveSurveys({ control, records, others, knownNodes }: SurveyIni
     return encode(knownNodes())
   })
   return async signal => {
-    const survey: Survey = { known: new Set(knownNodes()), tooOld: [], silent: [] }
+    const survey: Survey = { known: new Set(knownNodes()), silent: [] }
     const ask = async (peer: string): Promise<void> => {
       try {
         const reply = await control.request(peer, SURVEY_PROTOCOL, new Uint8Array(0), { signal, deadline: TIMEOUT_MS })
         for (const node of decodeChecked(replySchema, reply, `${peer} sent a malformed list of nodes`)) survey.known.add(node)
       } catch (error) {
         if (signal?.aborted) throw error
-        survey[error instanceof NotFoundError ? 'tooOld' : 'silent'].push(peer)
+        survey.silent.push(peer)
       }
     }
     await Promise.all(others().map(({ peer, isAlive }) => (isAlive ? ask(peer) : survey.silent.push(peer))))

@@ -29,8 +29,6 @@ export interface TableLookup {
 
 /** The name of the file with the weights of a model that is too large for one file. */
 export const DATA_FILE = 'model.onnx.data'
-/** The feature of a job whose model has that file. */
-export const DATA_FILE_FEATURE = 'inference:onnx-data'
 
 /** An ONNX file as inference sees it. Unlike a model that is trained, it may use any operator and version that ONNX Runtime supports. */
 export class OnnxModel {

@@ -7,15 +7,10 @@
  */
 import { InvalidParametersError, MalformedError } from '../../common/index.ts'
 import type { Mesh } from '../../mesh/index.ts'
+import { RETIRED_FEATURES } from './earlier-releases.ts'
 import type { JobKind } from './kind.ts'
 import { type AnyJobRecord, anyJobRecord, DEFAULT_KIND, requirementsOf, TRUSTED_NETWORK_FEATURE } from './records.ts'
 import { version } from './version.ts'
-
-/** The feature of the nodes that know the owners of jobs, and that confine the jobs of people who are no admins. */
-export const OWNERS_FEATURE = 'owners'
-
-/** The feature of the nodes whose plans respect the turns of jobs and the drains of nodes, and that enforce time limits. */
-export const TURNS_FEATURE = 'turns'
 
 /** The feature of the nodes that copy the files of `--share`. */
 export const SHARE_FEATURE = 'share'
@@ -44,9 +39,7 @@ export function kindFeatures({ name }: JobKind): string[] {
 
 /** Returns the features that a node with these kinds of jobs publishes. */
 export function featuresOf(kinds: readonly JobKind[]): string[] {
-  return [
-    ...new Set([...kinds.flatMap(kind => [...kindFeatures(kind), ...(kind.features ?? [])]), OWNERS_FEATURE, TURNS_FEATURE, SHARE_FEATURE])
-  ]
+  return [...new Set([...kinds.flatMap(kind => [...kindFeatures(kind), ...(kind.features ?? [])]), ...RETIRED_FEATURES, SHARE_FEATURE])]
 }
 
 /** @throws InvalidParametersError if no kind has this name */
@@ -64,11 +57,6 @@ export function releaseOf(mesh: Pick<Mesh, 'capabilities'>, peer: string): strin
 /** Whether a node supports all of these features. Only such a node may run, coordinate or vote for a job that needs them. */
 export function supports(mesh: Pick<Mesh, 'capabilities'>, peer: string, features: readonly string[] = []): boolean {
   return features.every(feature => mesh.capabilities(peer)?.features?.includes(feature) === true)
-}
-
-/** Whether every live node supports a feature, as far as it has published its capabilities. */
-export function allSupport(mesh: Pick<Mesh, 'capabilities' | 'alive'>, feature: string): boolean {
-  return mesh.alive().every(peer => mesh.capabilities(peer) === undefined || supports(mesh, peer, [feature]))
 }
 
 /** Returns the features that a job needs according to the mesh's record of it, even if this node cannot run the job. */

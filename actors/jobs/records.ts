@@ -54,7 +54,7 @@ export function schedulingOf(spec: CommonSpec): Scheduling {
   return { ...trainersOf(spec), priority, slice, where, after }
 }
 
-/** The largest file that is accepted from a peer. It fits the result of the largest split model. Release 0.2.0 accepts 64 GiB. */
+/** The largest file that is accepted from a peer. It fits the result of the largest split model. */
 export const MAX_FILE_BYTES = 4 * 2 ** 40
 
 export const blockSchema = z.object({ name, cid: name, bytes: count })
@@ -92,7 +92,7 @@ export const jobRecordFields = {
   /** Milliseconds since 1970 by the submitter's clock. */
   submitted: count,
   submitter: name,
-  /** The person who submitted the job. Releases up to 0.2.0 neither write nor read it, nor the next two fields. */
+  /** The person who submitted the job. */
   owner: name.optional(),
   /** Set if the owner is no admin. Even a node without data roots then keeps the job from reading its files. */
   confined: z.literal(true).optional(),
@@ -138,7 +138,7 @@ export const jobResultSchema = z.object({
   /** The name of the checkpoint from which a stopped or failed job can be resumed. */
   checkpoint: z.string().max(256).optional(),
   stoppedBy: name.optional(),
-  /** The device time that the job has used, and how often it was preempted. Releases up to 0.3.0 drop both. */
+  /** The device time that the job has used, and how often it was preempted. */
   deviceMs: z.number().nonnegative().optional(),
   preempted: count.optional(),
   /** Milliseconds since 1970. */
@@ -350,7 +350,7 @@ export const heartbeatSchema = z.object({
   version: z.string().max(64).optional(),
   work: workSchema.optional(),
   score: scoreSchema.optional(),
-  /** The latest test loss. It is not part of `score`, in which release 0.2.0 requires an accuracy. */
+  /** The latest test loss. */
   tested: z.object({ step: count, loss: metric }).optional(),
   scriptScore: scriptScoreSchema.optional()
 })

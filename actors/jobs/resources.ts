@@ -6,12 +6,8 @@ import { type GpuUse, measureGpus } from '../../mesh/index.ts'
 import { ProcessTable, proportionalBytes } from '../../native/index.ts'
 import { Node } from './actors.ts'
 import type { AgentContext, LocalJob } from './agent/local-job.ts'
-import { supports } from './compatibility.ts'
 import { slotName } from './coordinator/members.ts'
 import type { JobResources } from './types.ts'
-
-/** The feature of a node that answers the call `resources`. */
-export const RESOURCES_FEATURE = 'resources'
 
 const SAMPLE_INTERVAL_MS = 5000
 /** A measurement takes at most this share of the time, so that jobs with much memory or many files are measured less often. */
@@ -68,7 +64,7 @@ export class Resources {
   async #samplesOf(peer: string): Promise<ResourceSamples> {
     const { mesh, runtime, clock } = this.#init
     if (peer === mesh.peer) return this.local
-    if (!mesh.alive().includes(peer) || !supports(mesh, peer, [RESOURCES_FEATURE])) return {}
+    if (!mesh.alive().includes(peer)) return {}
     for (const [other, { at }] of this.#answers) if (clock.now() - at > ANSWER_TTL_MS) this.#answers.delete(other)
     if (!this.#answers.has(peer)) {
       const call = runtime.at(Node, peer, { node: peer }).call('resources', null, { deadline: ANSWER_TIMEOUT_MS, idempotent: true })

@@ -260,7 +260,7 @@ export interface RetentionStatus extends RetentionSettings {
   freeBytes?: number
   /** The ended jobs, oldest first. A job's age counts from `since`, in milliseconds since 1970, and `bytes` is its size on this node. */
   jobs: { job: string; name?: string; since: number; bytes: number; kept: readonly KeepReason[] }[]
-  /** The jobs that have not ended and have files on this node. Releases up to 0.3.0 do not list them. */
+  /** The jobs that have not ended and have files on this node. */
   unfinished?: { job: string; name?: string; bytes: number }[]
   /** This node's copies of shared paths, the most recently used one first. It is absent if there are none. */
   shared?: SharedCopyStatus[]

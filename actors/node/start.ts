@@ -24,16 +24,7 @@ import {
 import { nativeReport } from '../../native/index.ts'
 import { inferenceKind, modelActor, servingKind } from '../inference/hosting.ts'
 import { Model } from '../inference/model-actor-type.ts'
-import {
-  type AgentInit,
-  featuresOf,
-  NodeAgent,
-  OUTPUT_FEATURE,
-  RESOURCES_FEATURE,
-  RETENTION_FEATURE,
-  STORE_FEATURE,
-  version
-} from '../jobs/index.ts'
+import { type AgentInit, featuresOf, NodeAgent, STORE_FEATURE, version } from '../jobs/index.ts'
 import { RecentDelay } from '../jobs/worker-process/index.ts'
 import {
   Actors,
@@ -219,7 +210,7 @@ async function run(
     {
       state,
       release: version,
-      features: [...featuresOf(kinds), MODEL_FEATURE, RETENTION_FEATURE, RESOURCES_FEATURE, OUTPUT_FEATURE, STORE_FEATURE],
+      features: [...featuresOf(kinds), MODEL_FEATURE, STORE_FEATURE],
       devices,
       fabrics,
       logger,

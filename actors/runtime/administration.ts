@@ -79,8 +79,7 @@ export class Administration {
 
   /** Deletes an actor's state and timers, wherever it lives, without activating it. @returns false if it had neither */
   async erase(target: Address): Promise<boolean> {
-    // A node of 0.2.0 returns nothing.
-    return (await this.#init.router.call(target, ERASE, null, { idempotent: true, deadline: TIMEOUT_MS })) !== false
+    return (await this.#init.router.call(target, ERASE, null, { idempotent: true, deadline: TIMEOUT_MS })) === true
   }
 
   async getState(target: Address, { signal }: { signal?: AbortSignal | undefined } = {}): Promise<StoredState> {

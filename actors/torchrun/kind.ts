@@ -20,8 +20,6 @@ import { type ScriptInit, ScriptWorker } from './worker/calls.ts'
 
 /** The feature of a node that was started with `--python`. */
 export const PYTHON_FEATURE = 'python'
-/** The feature of a node that applies `--memory` to a script, which release 0.3.0 does not. */
-const MEMORY_FEATURE = 'script:memory'
 
 /**
  * Returns the kind of job that runs a Python script as torchrun does.
@@ -48,13 +46,7 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
     features:
       python === undefined
         ? []
-        : [
-            PYTHON_FEATURE,
-            MEMORY_FEATURE,
-            FILES_FEATURE,
-            PRIVATE_FOLDER_FEATURE,
-            ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])
-          ],
+        : [PYTHON_FEATURE, FILES_FEATURE, PRIVATE_FOLDER_FEATURE, ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])],
     checkpoints: {
       readStart: async () => FRESH_START,
       failureMessage: ({ job }, cause) => `${cause}; to get what it has saved, run: mesh fetch ${job} --out DIR`
@@ -68,10 +60,9 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
       const [min, max] = [nnodes.min * least, nnodes.max * most].map(count => Math.min(count, MAX_TRAINERS)) as [number, number]
       return { ...spec, trainers: min === max ? min : min === 1 && max === MAX_TRAINERS ? 'all' : { min, max } }
     },
-    requiredFeatures: ({ requirements, memory }) => [
+    requiredFeatures: ({ requirements }) => [
       PYTHON_FEATURE,
       ...(requirements === undefined ? [] : [REQUIREMENTS_FEATURE]),
-      ...(memory === undefined ? [] : [MEMORY_FEATURE]),
       PRIVATE_FOLDER_FEATURE
     ],
     filesOf: ({ project, resume, requirements, share = [] }) => [project, resume, requirements, ...share],

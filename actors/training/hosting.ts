@@ -2,14 +2,6 @@
 export { pinnedTo, workingProviders } from './engines/probe.ts'
 export { findRocmGpus } from './engines/pytorch/gpus.ts'
 export { checkEngineModules } from './engines/registry.ts'
-export {
-  ARCHITECTURE_FEATURE,
-  DATA_PRESET_FEATURE,
-  DATA_RULES_FEATURE,
-  KERAS_FEATURE,
-  NEW_TABLES_FEATURE,
-  storageFeatures
-} from './job/features.ts'
 export { integerInputOptions } from './job/integer-inputs.ts'
 export { trainingKind } from './job/kind.ts'
 export { SharedData } from './shared-data/shared-data.ts'

@@ -134,7 +134,7 @@ export interface NodeStatus {
   trainers: TrainerStatus[]
   eventLoopDelay: EventLoopDelay
   jobs: JobStatus[]
-  /** The device time of each person, the highest first. Releases up to 0.3.0 leave it out. */
+  /** The device time of each person, the highest first. */
   usage?: PersonUsage[]
   /** Whether the node expects other members, because it has a shared key or remembers some, but is connected to none. */
   waiting?: boolean
@@ -269,7 +269,6 @@ export interface NodeService {
    *
    * @param key - the peer id of the new key
    * @returns the key's certificate in base64
-   * @throws VersionError if a running member has an earlier release
    */
   rotateKey(key: string, options?: CallOptions): Promise<{ certificate: string; warnings: string[] }>
   /**
@@ -309,7 +308,7 @@ export interface NodeService {
   /**
    * Yields the parts that `mesh backup` writes to its file. They are a backup only if the iteration ends without an error.
    *
-   * @throws NoQuorumError if too many nodes are down, or VersionError if a member runs release 0.2.0 or earlier
+   * @throws NoQuorumError if too many nodes are down
    */
   backup(options?: BackupOptions): AsyncIterable<BackupItem>
   /** Applies the bytes of one part. Apply all parts of a backup in their order, and start again from the first after a failure. */

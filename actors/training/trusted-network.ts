@@ -13,17 +13,9 @@ export interface NodeNetwork {
   hasInfiniBand?: boolean | undefined
 }
 
-/** The answer of release 0.3.0, whose trainers share only words. */
-const OLD_ANSWER = 'yes'
-
 /** Returns a trainer's answer to the question whether it has device groups. */
 export function answerOf({ trustedAddress, hasInfiniBand }: NodeNetwork): string {
   return JSON.stringify({ trustedAddress, hasInfiniBand })
-}
-
-/** Returns the networks of these trainers, or undefined if one of them runs release 0.3.0. */
-export function networksIn(answers: readonly string[]): NodeNetwork[] | undefined {
-  return answers.includes(OLD_ANSWER) ? undefined : answers.map(answer => JSON.parse(answer))
 }
 
 export interface TrustedNetwork {

@@ -84,7 +84,7 @@ async function sampleSounds(field: string, records: TrainingRecords, { signal, u
   for (const i of sampleOrder(ids.length, 'audio sample', 0)) {
     try {
       const sound = openSound(columns[field][i])
-      // Runs of release 0.3.0 skipped such clips.
+      // Table rules 1 and 2 skip such clips.
       if (sound.wrongLength === undefined || useNewTableRule?.(3) !== false) sounds.push(sound)
     } catch (error) {
       // Bad records are reported when they are checked or encoded.

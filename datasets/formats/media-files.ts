@@ -48,7 +48,7 @@ export const imagesFormat: Format<MediaDetails> = {
 }
 
 /**
- * Sound files, in the same layouts as images. Release 0.2.0 did not know them, so a table or a folder that it could train on is read as
+ * Sound files, in the same layouts as images. Table rules 1 do not know them, so a table or a folder that those can read is read as
  * sound only if the user or the model asks for that.
  */
 export const audioFormat: Format<MediaDetails> = {

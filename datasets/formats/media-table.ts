@@ -165,7 +165,7 @@ export async function readMetadata(
 /** Returns the column of the metadata that is the label by its name. */
 function labelAmong(fields: Field[], { modelColumns, useNewTableRule = () => true }: IndexContext): Field | undefined {
   const [label] = LABEL_NAMES.flatMap(name => fields.filter(field => field.name.toLowerCase() === name))
-  // Release 0.3.0 preferred the folders to these two names, and so does a model that was trained on folders.
+  // Table rules 1 and 2 prefer the folders to these two names, and so does a model that was trained on folders.
   if (label === undefined || !/^(y|cls)$/i.test(label.name)) return label
   return (modelColumns?.includes(label.name) ?? useNewTableRule(3)) ? label : undefined
 }
@@ -225,7 +225,7 @@ export async function isFeatureTable(file: FileEntry, column: MediaColumn, conte
   const columns = [...(await firstCells(file, column.medium, storage))]
   const others = columns.filter(([name]) => taken.every(other => other.toLowerCase() !== name.toLowerCase()))
   if (others.some(([name, cells]) => !describesRecording(name) && cells.some(cell => /^-?\d*[.,]\d+(e[-+]?\d+)?$/i.test(cell)))) return true
-  // Release 0.3.0 took any other column for a feature.
+  // Table rules 1 and 2 take any other column for a feature.
   return others.length > 0 && context.useNewTableRule?.(3) === false
 }
 

@@ -49,7 +49,7 @@ export function splitFiles(
     'of another format',
     context
   )
-  // Release 0.2.0 took any partition's key or value for a split, and its runs keep their samples.
+  // Table rules 1 take any partition's key or value for a split.
   const asWords = ({ name }: FileEntry) => name.replaceAll('=', '-')
   const isAsReleased = files.some(file => splitOf(asWords(file)) !== splitOf(file.name)) && context.useNewTableRule?.() === false
   const splits = divideBySplit(files, isAsReleased ? asWords : file => file.name, context)

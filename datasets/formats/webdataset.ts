@@ -154,7 +154,7 @@ async function* groupMembers(cursor: Cursor, layout: TarLayout, observer?: Obser
   const divide = (run: Member[]): Group[] => {
     const paths = run.map(member => member.path)
     const couldBeDotted = !folders && layout.keys === 'mixed' && paths.some(middleOf) && hasDottedKeys(paths)
-    // A run that release 0.2.0 started keeps its samples.
+    // A run with table rules 1 keeps its samples.
     if (couldBeDotted && context?.useNewTableRule?.() === false) layout.keys = 'first-dot'
     const isDotted = couldBeDotted && layout.keys === 'mixed'
     const groups: Group[] = []

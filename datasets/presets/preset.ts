@@ -54,7 +54,7 @@ export function presetOf(uri: UriParts, isShared: boolean): Preset {
   return given
 }
 
-export function namesPreset(uri: string): boolean {
+function namesPreset(uri: string): boolean {
   return parseUri(uri).options.some(([name]) => name === 'preset')
 }
 

@@ -54,14 +54,14 @@ export function chooseFields(fields: Field[], source: string, context: IndexCont
   const candidates = others.filter(field => !dropped.includes(field))
   const choose = (some: Field[]) => defaultInputs(some, options.has('tokenizer'))
   let chosen = choose(candidates)
-  // Release 0.3.0 took any column of numbers for a feature.
+  // Table rules 1 and 2 take any column of numbers for a feature.
   const sound = candidates.find(field => field.type === 'audio')
   const isFeature = ({ type, elements, name }: Field) =>
     type !== 'string' && (type !== 'number' || (elements === 'float' && !describesRecording(name)))
   const isTable =
     !options.has('tokenizer') && chosen[0].fields.every(field => field.role === undefined && !holdsBytes(field) && !isFeature(field))
   if (sound !== undefined && isTable && context.useNewTableRule?.(3) !== false) chosen = choose([sound])
-  // Release 0.2.0 left out a column of sounds, and its runs keep their inputs.
+  // Table rules 1 leave out a column of sounds.
   const isSoundColumn = chosen[0].fields.some(field => field.type === 'audio' && field.role === undefined)
   if (isSoundColumn && context.useNewTableRule?.() === false) chosen = choose(candidates.filter(field => field.type !== 'audio'))
   // A forecast takes the past of its labels as input.

@@ -59,7 +59,7 @@ export async function noteCutClips(
   note(`${which} cut to the first ${seconds(samples)} (${example}); ${advice}`)
 }
 
-/** Returns the clips that a run of release 0.3.0 has skipped because they state a wrong length, so that it keeps its samples. */
+/** Returns the clips that a run with table rules 2 has skipped because they state a wrong length, so that it keeps its samples. */
 export function findFormerlyBadClips(inputs: AudioSettings[], columns: Columns, { useNewTableRule }: IndexContext): BadRecord[] {
   return inputs.flatMap(({ field }) =>
     Array.from(columns[field]).flatMap((value, index) => {

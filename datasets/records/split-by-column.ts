@@ -144,7 +144,7 @@ export async function timeKeys(
     const problem = timeOf(sample[0], { form: 'date', dateOrder: given })
     throw new InvalidParametersError(`${option} needs a column of numbers or dates, but ${quote(name)} has ${problem}`)
   }
-  // Release 0.3.0 took all numbers as they are and dropped fractions of a second, and its runs keep their samples.
+  // Table rules 1 and 2 take all numbers as they are and drop fractions of a second.
   const isPlain = (value: Value) => /^\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d(\.0+)?)?Z?)?$/.test(String(value))
   const isCurrent = (found.form === 'number' && found.decimal === undefined) || sample.every(isPlain) || useNewTableRule(3)
   const spelling = isCurrent || found.form === 'date' ? found : { form: 'number' }

@@ -73,7 +73,7 @@ export function pretrainedTargetScaling(names: string[], columns: TableColumn[])
   return { centers: found.map(({ mean }) => mean), scales: found.map(({ std }) => DEVIATIONS_PER_UNIT * std) }
 }
 
-/** Returns the scale that the forecasts of release 0.3.0 have: the root mean square of the targets, with one digit. */
+/** Returns the scale of a forecast under table rules 2: the root mean square of the targets, with one digit. */
 export async function fitTargetScale(fields: Field[], records: SelectedRecords): Promise<number> {
   return Number((await measureTargets(fields, fields.length, records)).typical.toPrecision(1)) || 1
 }

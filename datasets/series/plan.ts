@@ -80,7 +80,7 @@ export class SeriesPlanner {
 
   /** Without labels, the targets are the inputs that hold their past. */
   #targetsAmong({ inputs, labels }: ChosenFields): Field[] {
-    // Runs of release 0.3.0 skipped the rows without a target as bad ones, and divided the data with them.
+    // Table rules 2 skip the rows without a target as bad ones, and divide the data with them.
     if (labels.length > 0 || this.#model === undefined) return this.#context.useNewTableRule?.(3) === false ? [] : labels
     const { preprocessing } = this.#model
     const fields = inputs.flatMap(input => input.fields)

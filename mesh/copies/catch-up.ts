@@ -2,7 +2,7 @@ import { readdirSync } from 'node:fs'
 import { join } from 'node:path'
 import { decode, encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
-import { type Clock, type Logger, NotFoundError, pause, repeat } from '../../common/index.ts'
+import { type Clock, type Logger, pause, repeat } from '../../common/index.ts'
 import { isTemporary } from '../../disk/index.ts'
 import { type Agreement, MAX_KEY_BYTES } from '../agreement/index.ts'
 import { type CapabilityBoard, MAX_TEXT_LENGTH } from '../capabilities/index.ts'
@@ -189,40 +189,36 @@ export class CatchUpService implements CatchUp {
   /** Catches up if enough members answer. Otherwise it returns whom the node waits for. */
   async #attempt(signal: AbortSignal): Promise<string | undefined> {
     const { state, records } = this.#init
-    const { sources, tooOld } = await this.#findSources(signal)
-    const answered = [...sources, ...tooOld.map(peer => ({ peer, isCurrent: false }))]
-    if (answered.length === 0 && state.history.behind === 'outdated') return 'any other member'
+    const sources = await this.#findSources(signal)
+    if (sources.length === 0 && state.history.behind === 'outdated') return 'any other member'
     // Each step may reveal further groups, and the first two are cheap enough to repeat while the node waits.
-    await Promise.all(answered.map(({ peer }) => records.compare(peer, { signal })))
+    await Promise.all(sources.map(({ peer }) => records.compare(peer, { signal })))
     const steps = [() => this.#copyRegisters(sources, signal), () => this.#copyParts(sources, signal)]
     for (const step of steps) {
-      const awaited = this.#awaited(answered)
+      const awaited = this.#awaited(sources)
       if (awaited !== undefined) return awaited
       await step()
     }
-    const awaited = this.#awaited(answered)
+    const awaited = this.#awaited(sources)
     if (awaited !== undefined) return awaited
     signal.throwIfAborted()
     state.history.catchUp()
-    for (const peer of tooOld) this.#init.logger.warn(`${peer} runs an earlier release, so the changes that only it has were not copied`)
     return undefined
   }
 
-  async #findSources(signal: AbortSignal): Promise<{ sources: Source[]; tooOld: string[] }> {
+  async #findSources(signal: AbortSignal): Promise<Source[]> {
     const { control, reachable, logger } = this.#init
     const sources: Source[] = []
-    const tooOld: string[] = []
     const ask = async (peer: string): Promise<void> => {
       try {
         const reply = await control.request(peer, STANDING_PROTOCOL, new Uint8Array(0), { signal, deadline: STANDING_TIMEOUT_MS })
         sources.push({ peer, isCurrent: decode(reply) === false })
       } catch (error) {
-        if (error instanceof NotFoundError) tooOld.push(peer)
-        else logger.debug(`cannot catch up with ${peer}: ${(error as Error).message}`)
+        logger.debug(`cannot catch up with ${peer}: ${(error as Error).message}`)
       }
     }
     await Promise.all(reachable().map(ask))
-    return { sources, tooOld }
+    return sources
   }
 
   #awaited(answered: Source[]): string | undefined {

@@ -158,7 +158,6 @@ function closeWhenIdle(connection: Connection): void {
 }
 
 function reasonOf(error: Error): string {
-  if (error.name === 'UnsupportedProtocolError') return 'its release cannot do that; upgrade its node'
   if (error.name === 'StreamResetError') return 'the other side gave up'
   return error instanceof AbortedError || ['AbortError', 'TimeoutError'].includes(error.name) ? 'no answer' : error.message
 }

@@ -1,6 +1,5 @@
 import t from 'tap'
 import { scalingWarnings, withCompiledSettings } from '../../actors/training/engines/pytorch/keras.ts'
-import { requiredFeatures } from '../../actors/training/job/features.ts'
 import { checkSpec } from '../../actors/training/job/records.ts'
 import { type JobFlags, jobSpec } from '../../library/job-spec.ts'
 import { withModelDefaults } from '../../library/prepare-run.ts'
@@ -27,11 +26,6 @@ t.test('flags that cannot apply to a Keras model are refused', async t => {
   t.throws(() => specOf({ data: undefined }), /--data is missing/)
   t.throws(() => withCompiledSettings(specOf({ optimizer: 'adam' }), { ...file, lr: null }), /schedule .* needs its own optimizer/)
   t.throws(() => checkSpec(specOf({ shard: 2 })), /--shard does not apply to a Keras model/)
-})
-
-t.test('a Keras job needs a feature that release 0.2.0 lacks, even if it takes nothing from compile()', async t => {
-  t.ok(requiredFeatures({ ...specOf(), compiled: undefined }).includes('model:keras'))
-  t.notOk(requiredFeatures(specOf({ model: 'net.py' })).includes('model:keras'))
 })
 
 t.test('a model that scales its inputs gets a warning unless the data is raw', async t => {

@@ -1,8 +1,8 @@
 import * as dagCbor from '@ipld/dag-cbor'
 import t from 'tap'
-import { readJobRecord } from '../../actors/jobs/compatibility.ts'
+import { featuresOf, readJobRecord } from '../../actors/jobs/compatibility.ts'
 import { requirementsOf } from '../../actors/jobs/records.ts'
-import { requiredFeatures, supportedFeatures } from '../../actors/training/job/features.ts'
+import { requiredFeatures } from '../../actors/training/job/features.ts'
 import { trainingKind } from '../../actors/training/job/kind.ts'
 import { jobRecord } from '../../actors/training/job/records.ts'
 import { defaults } from '../processes/defaults.ts'
@@ -22,15 +22,14 @@ t.test('a job needs only the features beyond the baseline', async t => {
   )
 })
 
-t.test('a job needs newer nodes for hdfs://, but not for webhdfs://', async t => {
-  for (const data of ['hdfs:///a', 'lmdb:hdfs://lab/a', '/a?test-data=hdfs:///b'])
-    t.same(requiredFeatures({ ...spec, data }), ['storage:hdfs'])
-  t.same(requiredFeatures({ ...spec, data: 'webhdfs://host/a' }), [])
-  t.ok(supportedFeatures().includes('storage:hdfs'))
+t.test('a stored record is read although it requires features that every node now has', async t => {
+  const stored = { ...record, requires: ['owners', 'script:2', 'storage:hdfs', 'tables:3'] }
+  t.same(readJobRecord('abc', jobRecord.encode(stored), [trainingKind({ data: {} })]), stored)
 })
 
 t.test('the features of this release fit into its capabilities', async t => {
-  t.ok(supportedFeatures().length <= 256 && supportedFeatures().every(feature => feature.length <= 64))
+  const features = featuresOf([trainingKind({ data: {} })])
+  t.ok(features.length <= 256 && features.every(feature => feature.length <= 64))
 })
 
 t.test('a stored specification gets the defaults that it does not state', async t => {

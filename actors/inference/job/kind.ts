@@ -4,7 +4,6 @@ import { moduleUrl, processActor } from '../../runtime/index.ts'
 import type { SharedData } from '../../training/hosting.ts'
 import { pinnedTo } from '../../training/hosting.ts'
 import { jobOfModelFolder } from '../job-model-folder.ts'
-import { DATA_FILE_FEATURE } from '../onnx-model.ts'
 import type { InferenceInit } from './messages.ts'
 import { type InferenceRecord, inferenceRecord, specSchema } from './records.ts'
 import { prepareJob } from './submission.ts'
@@ -28,7 +27,6 @@ export function inferenceKind(data: Pick<SharedData, 'forSubmission' | 'forTrain
     worker: InferenceWorker,
     resultFiles: /^parts\/\d{3}$/,
     otherFiles: /^model\/(model\.(onnx|onnx\.data|safetensors)|code\.json|plan\.json)$/,
-    features: [DATA_FILE_FEATURE],
     parseSpec(input) {
       const spec = parseSpec(specSchema, input)
       const { task, layers = [] } = spec

@@ -7,11 +7,8 @@ import {
   type DataFolders,
   type Dataset,
   type ModelDescription,
-  namesPreset,
   openInBackground,
-  readsSound,
   sampleSize,
-  tableRulesOf,
   withPreset
 } from '../../../datasets/index.ts'
 import { linkOrCopy } from '../../../disk/index.ts'
@@ -19,11 +16,8 @@ import { MAX_PARTS } from '../../jobs/coordinator/parts.ts'
 import type { Submission } from '../../jobs/index.ts'
 import { startOf } from '../../runtime/index.ts'
 import { checkOwnDataOptions } from '../../training/engines/pytorch/index.ts'
-import { isOwnData } from '../../training/engines/pytorch/names.ts'
-import { DATA_PRESET_FEATURE, DATA_RULES_FEATURE, NEW_TABLES_FEATURE, storageFeatures } from '../../training/hosting.ts'
+import { isOwnData, PYTORCH_ENGINE } from '../../training/engines/pytorch/names.ts'
 import { feedsOf } from '../feeds.ts'
-import { DATA_FILE_FEATURE } from '../onnx-model.ts'
-import { featuresOf } from '../pytorch-features.ts'
 import { findPytorchRun, PytorchModel, type PytorchRun, type PytorchSettings } from '../pytorch-model.ts'
 import { interpret, keptColumns, type ScoresInfo } from '../scores.ts'
 import { isCaffeNet, openTrainedModel, openUndescribed, recoverDescription, undescribedWarning } from '../trained-model.ts'
@@ -56,7 +50,7 @@ interface Opened {
   close(): Promise<void>
 }
 
-async function openOnnx(given: Spec, { folder, signal, warnings, requires }: Submission, folders: DataFolders): Promise<Opened> {
+async function openOnnx(given: Spec, { folder, signal, warnings }: Submission, folders: DataFolders): Promise<Opened> {
   const open = (input?: Dataset) => openTrainedModel(given.model, { weights: given.weights, signal, input })
   // A Caffe net is converted for the shape and the scaling of the data.
   const trained = isCaffeNet(given.model) ? undefined : await open()
@@ -75,7 +69,6 @@ async function openOnnx(given: Spec, { folder, signal, warnings, requires }: Sub
   const { dataset, uri: data } = isUndescribed ? await openUndescribed(trained.onnx, uri, openData) : { dataset: await openData(uri), uri }
   try {
     const { onnx } = trained ?? (await open(dataset))
-    if (onnx.data !== undefined) requires.push(DATA_FILE_FEATURE)
     for (const layer of given.layers ?? []) onnx.layerValue(layer)
     return {
       ...{ dataset, data, loss, description, isUndescribed },
@@ -104,7 +97,7 @@ async function openPytorch(given: Spec, submission: Submission, folders: DataFol
   try {
     const dataset =
       model.dataset ?? (await openInBackground(data, { ...folders, ...dataOptions(description, spec), signal, locate: startOf }))
-    submission.requires.push(...featuresOf(run.settings))
+    submission.requires.push(`engine:${PYTORCH_ENGINE}`)
     return {
       ...{ dataset, data, loss, description, isUndescribed: description === undefined, pytorch: run.settings },
       check: async batch => ({ scores: Object.values((await model.run(batch)).outputs)[0]! }),
@@ -126,7 +119,7 @@ async function openPytorch(given: Spec, submission: Submission, folders: DataFol
  * @param python - the node's interpreter for PyTorch models, if it has one
  */
 export async function prepareJob(submitted: Spec, submission: Submission, folders: DataFolders, python?: string) {
-  // These two reach the workers through the plan, because release 0.2.0 cannot read a record that has them.
+  // These two reach the workers through the plan.
   const { shard: _shard, pipeline: _pipeline, ...given } = submitted
   const { folder, signal, warnings, workers } = submission
   await mkdir(join(folder, 'model'), { recursive: true })
@@ -146,11 +139,8 @@ export async function prepareJob(submitted: Spec, submission: Submission, folder
       warnings.push(...checkTestedData(description, dataset, given.task === 'test' && given.split === undefined))
     }
     const info = await model.check(first)
-    const isReadDifferently = dataset.preprocessing?.cleaning !== undefined || (description?.version ?? 1) > 1 || readsSound(dataset)
-    if (keptColumns(first, given.keep).length > 0 || isReadDifferently) submission.requires.push(NEW_TABLES_FEATURE)
-    if ([dataset.uri, description?.data].some(uri => uri && tableRulesOf(uri) === 3)) submission.requires.push(DATA_RULES_FEATURE)
-    if (namesPreset(data) || (description !== undefined && namesPreset(description.data))) submission.requires.push(DATA_PRESET_FEATURE)
-    submission.requires.push(...storageFeatures(data))
+    // This throws if the columns cannot be kept.
+    keptColumns(first, given.keep)
     warnings.push(...(dataset.notes ?? []))
     if (given.task !== 'test' && given.split === undefined && split === 'test') {
       warnings.push(`this uses the test split, ${samples} of ${samples + dataset.train.count} samples; --split train selects the others`)

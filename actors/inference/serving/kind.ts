@@ -3,11 +3,10 @@ import { join } from 'node:path'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { type JobKind, parseSpec, type Submission, type WorkerCalls } from '../../jobs/index.ts'
 import { moduleUrl, processActor } from '../../runtime/index.ts'
-import { DATA_RULES_FEATURE, NEW_TABLES_FEATURE, pinnedTo } from '../../training/hosting.ts'
+import { PYTORCH_ENGINE } from '../../training/engines/pytorch/names.ts'
+import { pinnedTo } from '../../training/hosting.ts'
 import { CODE_FILE, WEIGHTS_FILE } from '../job/plan.ts'
 import { jobOfModelFolder } from '../job-model-folder.ts'
-import { DATA_FILE_FEATURE } from '../onnx-model.ts'
-import { featuresOf } from '../pytorch-features.ts'
 import { findPytorchRun, type PytorchRun } from '../pytorch-model.ts'
 import { interpret } from '../scores.ts'
 import { openTrainedModel } from '../trained-model.ts'
@@ -15,9 +14,6 @@ import { ServedModule } from './pytorch.ts'
 import { type ServingRecord, servingRecord, specSchema } from './records.ts'
 import { isElementType } from './tensors.ts'
 import { MODEL_FILE, REPLICA_ACTOR, SIGNATURE_FILE, SIGNATURE_VERSION, type Signature } from './types.ts'
-
-/** The feature of a job that serves a PyTorch module, which release 0.2.0 cannot do even if it trains them. */
-const PYTORCH_SERVING_FEATURE = 'serving:pytorch'
 
 const Replica = processActor<WorkerCalls>(REPLICA_ACTOR, {
   process: moduleUrl(import.meta.url, './replica'),
@@ -44,17 +40,13 @@ export function servingKind(python?: string): JobKind<ServingRecord> {
     worker: Replica,
     resultFiles: /(?!)/,
     otherFiles: /^model\/(model\.(onnx|onnx\.data|safetensors)|code\.json|signature\.json)$/,
-    features: [DATA_FILE_FEATURE, PYTORCH_SERVING_FEATURE],
     parseSpec: input => parseSpec(specSchema, input),
     filesOf: ({ model, weights }) => [model, weights],
     async prepare(spec, submission) {
-      const { folder, requires, addInputs } = submission
+      const { folder, addInputs } = submission
       const run = await findPytorchRun(spec.model, spec)
       await mkdir(join(folder, 'model'), { recursive: true })
       const { signature, files } = await (run === undefined ? storeOnnx(spec, submission) : storePytorch(spec, submission, run, python))
-      // An entry point of release 0.2.0 would apply a newer description without checking its version.
-      if ((signature.description?.version ?? 1) > 1) requires.push(NEW_TABLES_FEATURE)
-      if ((signature.description?.version ?? 1) > 2) requires.push(DATA_RULES_FEATURE)
       await writeFile(join(folder, SIGNATURE_FILE), JSON.stringify(signature))
       return { spec, inputs: await addInputs([...files, SIGNATURE_FILE]) }
     },
@@ -72,7 +64,7 @@ export function servingKind(python?: string): JobKind<ServingRecord> {
   }
 }
 
-async function storeOnnx(spec: Spec, { folder, signal, warnings, requires }: Submission): Promise<Stored> {
+async function storeOnnx(spec: Spec, { folder, signal, warnings }: Submission): Promise<Stored> {
   const { onnx, description, loss } = await openTrainedModel(spec.model, { weights: spec.weights, signal })
   const unsupported = [...onnx.inputs, onnx.scores].find(({ type }) => !isElementType(type))
   if (unsupported !== undefined) {
@@ -83,7 +75,6 @@ async function storeOnnx(spec: Spec, { folder, signal, warnings, requires }: Sub
   for (const { name, type } of onnx.outputs) if (!isElementType(type)) warnings.push(`the ${type} output '${name}' is not served`)
   const interpretation = interpret(onnx, description ?? {}, loss)
   const { inputs, scores } = onnx
-  if (onnx.data !== undefined) requires.push(DATA_FILE_FEATURE)
   return {
     signature: { version: SIGNATURE_VERSION, inputs, outputs, scores: scores.name, interpretation, description },
     files: await onnx.write(folder, MODEL_FILE)
@@ -93,7 +84,7 @@ async function storeOnnx(spec: Spec, { folder, signal, warnings, requires }: Sub
 async function storePytorch(spec: Spec, { folder, signal, requires }: Submission, run: PytorchRun, python?: string): Promise<Stored> {
   const device = { provider: 'cpu', threads: 1, scratch: join(folder, 'model') }
   const signature = await ServedModule.inspect({ python, run, ...device, signal }, spec.model, run.loss)
-  requires.push(...featuresOf(run.settings), PYTORCH_SERVING_FEATURE)
+  requires.push(`engine:${PYTORCH_ENGINE}`)
   await copyFile(run.code, join(folder, CODE_FILE))
   // A hard link would let a rewritten run change a model that is being served.
   await copyFile(run.weights, join(folder, WEIGHTS_FILE), constants.COPYFILE_FICLONE)

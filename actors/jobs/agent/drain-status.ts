@@ -2,7 +2,7 @@
 import { counted } from '../../../common/text/index.ts'
 import { DRAINING } from '../../runtime/index.ts'
 import { checkpointFiles } from '../checkpoint-names.ts'
-import { allSupport, nodesSupporting, TURNS_FEATURE } from '../compatibility.ts'
+import { nodesSupporting } from '../compatibility.ts'
 import { majority } from '../coordinator/group.ts'
 import { completeCheckpoints, offersOf } from '../files/offers.ts'
 import type { Drain } from '../queue/drains.ts'
@@ -17,8 +17,7 @@ export function drainStatus(view: View, peer: string, drain: Drain): DrainStatus
   const { mesh } = view
   if (!mesh.alive().includes(peer)) return { ...drain, waits: [], warnings: [] }
   const { waits, warnings } = missingMembers(view, peer)
-  if (allSupport(mesh, TURNS_FEATURE)) waits.push(...runningJobs(view, peer, drain), ...uncopiedFiles(view, peer))
-  else warnings.push('some nodes run an earlier release, so jobs stay on the node until it stops; a script then loses its unsaved work')
+  waits.push(...runningJobs(view, peer, drain), ...uncopiedFiles(view, peer))
   const others = Object.values(mesh.capabilities(peer)?.held ?? {}).filter(holder => !holder.startsWith(HOLDER_PREFIX))
   if (others.length > 0) warnings.push(`actors or programs hold ${counted(others.length, 'device')} of the node until it stops`)
   return { ...drain, waits, warnings }

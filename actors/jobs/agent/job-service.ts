@@ -2,6 +2,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import { NotFoundError, UnreachableError } from '../../../common/index.ts'
 import { Coordinator } from '../actors.ts'
 import { readJobRecord } from '../compatibility.ts'
+import { testLossOf } from '../earlier-releases.ts'
 import { absentHistoryWarning } from '../events/absent-history.ts'
 import { follow } from '../events/follow.ts'
 import { eventWithHostNames } from '../events/host-names.ts'
@@ -213,8 +214,7 @@ export class JobService<Status extends AnyJobStatus> {
     if (result !== undefined) {
       if (result.message !== '') status.message = mesh.withHostNames(result.message)
       if (result.loss !== undefined) status.loss = result.loss
-      // Results of release 0.2.0 have no `testLoss`, but the loss of a job that is done is one if it has an accuracy.
-      const testLoss = result.testLoss ?? (result.state === 'done' && result.accuracy !== undefined ? result.loss : undefined)
+      const testLoss = testLossOf(result)
       if (testLoss !== undefined) status.testLoss = testLoss
       if (result.accuracy !== undefined) status.accuracy = result.accuracy
       if (result.score !== undefined) status.score = result.score

@@ -2,16 +2,7 @@ import { randomBytes } from 'node:crypto'
 import { join } from 'node:path'
 import { AbortedError, InvalidParametersError, markAlsoInvalid, NotFoundError, OverloadedError } from '../../../common/index.ts'
 import { Job } from '../actors.ts'
-import {
-  describeOutdated,
-  kindFeatures,
-  kindNamed,
-  OWNERS_FEATURE,
-  releaseOf,
-  SHARE_FEATURE,
-  supports,
-  TURNS_FEATURE
-} from '../compatibility.ts'
+import { describeOutdated, kindFeatures, kindNamed, releaseOf, SHARE_FEATURE, supports } from '../compatibility.ts'
 import { oneLossPauses, votersOf } from '../coordinator/group.ts'
 import { uploadFolderOf } from '../files/upload-folder.ts'
 import type { EligibleDevice, JobKind } from '../kind.ts'
@@ -62,7 +53,6 @@ export async function submitJob(
   node.retention.checkRoom()
   if (spec.after !== undefined) spec.after = resolveAfter(spec.after, node.jobs, caller.name)
   const requires = [...kindFeatures(kind), ...(kind.requiredFeatures?.(spec) ?? [])]
-  if (spec.timeLimit !== undefined) requires.push(TURNS_FEATURE)
   const sharing = kind.sharing?.(spec) ?? {}
   const shares = (sharing.share ?? sharing.shareOf) !== undefined
   if (shares) requires.push(SHARE_FEATURE)
@@ -71,7 +61,6 @@ export async function submitJob(
   if (confined) {
     checkConfinedJob(spec, caller.name, node.jobs)
     checkConfinedFiles(kind, spec, uploadFolderOf(folder))
-    requires.push(OWNERS_FEATURE)
   }
   const demandFor = (given: typeof spec): Demand => {
     if (needsTrustedNetwork(node, kind, given, requires)) requires.push(TRUSTED_NETWORK_FEATURE)

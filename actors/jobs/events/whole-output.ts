@@ -9,8 +9,6 @@ import { absentNodes } from './absent-history.ts'
 import { readOutputFiles } from './output-files.ts'
 
 const OUTPUT_PROTOCOL = '/gradmesh/output/1.0.0'
-/** The feature of a node that keeps and serves the output of scripts, which release 0.3.0 does not. */
-export const OUTPUT_FEATURE = 'script-output'
 const requestSchema = z.object({ job: z.string().max(256) })
 const pieceSchema = z.object({ device: z.string().max(256), text: z.string() })
 
@@ -32,10 +30,6 @@ export async function* wholeOutput(mesh: Mesh, job: LocalJob, signal?: AbortSign
   })
   for (const peer of absentNodes(mesh, job)) yield warning(peer, 'that node is not running')
   for (const peer of mesh.alive().toSorted((a, b) => mesh.hostName(a).localeCompare(mesh.hostName(b)))) {
-    if (peer !== mesh.peer && !mesh.capabilities(peer)?.features?.includes(OUTPUT_FEATURE)) {
-      yield warning(peer, "that node's release keeps only the job's log")
-      continue
-    }
     try {
       for await (const { device, text } of peer === mesh.peer ? readOutputFiles(job.folder) : outputOn(mesh, peer, job, signal))
         yield { type: 'output', trainer: trainerName(mesh.hostName(peer), device), text }

@@ -1,8 +1,7 @@
-// The replicated records that keep jobs off nodes under maintenance. Release 0.3.0 passes them on, but neither stores nor obeys them.
+// The replicated records that keep jobs off nodes under maintenance.
 import { encode } from 'cborg'
 import { z } from 'zod'
 import type { AgentContext } from '../agent/local-job.ts'
-import { allSupport, TURNS_FEATURE } from '../compatibility.ts'
 import { checkRecord, decodeOrUndefined, RECORD_FORMAT } from '../records.ts'
 
 /** The key of a record is the node's peer id. */
@@ -57,11 +56,6 @@ export class Drains {
       if (hasLeft || mesh.host.authority.revoked(peer) !== undefined) this.set(peer, undefined)
       else if (mesh.records.get(KIND, peer) === undefined) this.set(peer, drain)
     }
-  }
-
-  /** Returns the drains that the plan obeys. All nodes must compute the same plan, so there are none while one of them knows none. */
-  inEffect(): ReadonlyMap<string, Drain> {
-    return this.#drains.size === 0 || allSupport(this.#init.mesh, TURNS_FEATURE) ? this.#drains : new Map()
   }
 
   #learn(peer: string, payload: Uint8Array): void {

@@ -7,7 +7,7 @@ import { DRAINING } from '../../runtime/index.ts'
 import { Job, type JobSummary } from '../actors.ts'
 import type { JobCompletion } from '../agent/completion.ts'
 import type { AgentContext, LocalCoordinator, LocalJob } from '../agent/local-job.ts'
-import { allSupport, describeOutdated, OWNERS_FEATURE, TURNS_FEATURE } from '../compatibility.ts'
+import { describeOutdated } from '../compatibility.ts'
 import type { Share } from '../coordinator/state.ts'
 import type { JobKind } from '../kind.ts'
 import { checkRecord, decodeOrUndefined, RECORD_FORMAT, RECORD_TTL_MS, type Scheduling, schedulingOf } from '../records.ts'
@@ -96,11 +96,9 @@ export class JobQueue {
       // A coordinator that has just moved here does not yet know which trainers are running.
       return coordinator?.trainers === undefined || requested.get(slot) === job ? job : ''
     }
-    const drains = this.#init.drains.inEffect()
-    const hasTurns = allSupport(mesh, TURNS_FEATURE)
     return mesh.alive().flatMap(node => {
       const { devices = [], labels = {}, held = {}, features = [], storageFault } = mesh.capabilities(node) ?? {}
-      const drain = drains.get(node)
+      const drain = this.#init.drains.get(node)
       if (labels[DRAINING] !== undefined) return []
       return usable(devices).map(({ id, providers, memory }): QueueSlot => {
         const name = `${node}/${id}`
@@ -115,7 +113,7 @@ export class JobQueue {
           ...(memory !== undefined && { memory }),
           ...(isPytorchOnly({ providers }) && { pytorchOnly: true }),
           ...(job !== undefined && { holder: job }),
-          ...(hasTurns && storageFault !== undefined && { unwritable: true }),
+          ...(storageFault !== undefined && { unwritable: true }),
           ...(drain !== undefined && { drained: Date.now() < (drain.deadline ?? Number.POSITIVE_INFINITY) ? 'when saved' : 'now' }),
           ...(holder?.startsWith(HOLDER_PREFIX) === false && { aside: true }),
           ...(holder?.startsWith(HOLDER_PREFIX) && job === '' && this.#lastUsed.has(name) && { releasing: true })
@@ -200,12 +198,11 @@ export class JobQueue {
     const waits = new Map<string, string>()
     const jobs: QueuedJob[] = []
     const owners = this.#owners()
-    const hasTurns = allSupport(this.#init.mesh, TURNS_FEATURE)
     for (const job of this.#init.jobs.values()) {
       if (job.result !== undefined) continue
       const readiness = this.#readiness(job)
       if (readiness.state === 'blocked') waits.set(job.record.job, readiness.waits)
-      jobs.push({ ...queued(job, readiness), owner: owners.get(job.record.owner), saving: hasTurns ? job.saving : undefined })
+      jobs.push({ ...queued(job, readiness), owner: owners.get(job.record.owner), saving: job.saving })
     }
     this.#view = {
       at: now,
@@ -217,13 +214,11 @@ export class JobQueue {
     return this.#view
   }
 
-  /** Returns each person's recent usage. All nodes must compute the same plan, so owners are ignored while one of them knows none. */
+  /** Returns each person's recent usage. */
   #owners(): Map<string | undefined, QueuedJob['owner']> {
-    const { mesh, jobs } = this.#init
     const owners = new Map<string | undefined, QueuedJob['owner']>()
-    if (!allSupport(mesh, OWNERS_FEATURE)) return owners
     const now = Date.now()
-    for (const { record, usage } of jobs.values()) {
+    for (const { record, usage } of this.#init.jobs.values()) {
       const before = owners.get(record.owner)?.usage ?? 0
       owners.set(record.owner, { name: record.owner ?? '', usage: before + recentUsage(usage?.account ?? {}, now) })
     }

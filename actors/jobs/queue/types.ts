@@ -49,7 +49,7 @@ export const accountSchema = z.object({
   tag: time,
   /** The total device-milliseconds that the job has used. */
   used: time,
-  /** The device-milliseconds used, fading with a half-life, as of the time `at`. Releases up to 0.2.0 drop it. */
+  /** The device-milliseconds used, fading with a half-life, as of the time `at`. */
   recent: z.object({ used: time, at: time }).optional(),
   /** How often the job was given devices. */
   turns: time,
@@ -59,7 +59,7 @@ export const accountSchema = z.object({
   begun: z.boolean(),
   /** The slots that are ineligible for the job, because their data or device is unsuitable. `unfit` is the stored name. */
   unfit: z.array(z.string().max(256)).max(MAX_TRAINERS),
-  /** The number of devices that the job holds. Releases up to 0.3.0 drop this field and the following ones. */
+  /** The number of devices that the job holds. */
   devices: time.optional(),
   /** The milliseconds for which the job has held any devices. */
   ran: time.optional(),

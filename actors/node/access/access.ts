@@ -8,8 +8,6 @@ import {
   type AuditEntry,
   type CallOptions,
   localCaller,
-  nodesSupporting,
-  OWNERS_FEATURE,
   type TokenInfo,
   type TokenOptions
 } from '../../jobs/index.ts'
@@ -99,7 +97,7 @@ export class Access implements AccessService {
     const request = Buffer.from(String(checkLimit(limit)))
     const missing = this.#down()
     const replies = await Promise.all(
-      nodesSupporting(mesh, [OWNERS_FEATURE]).map(async peer => {
+      mesh.alive().map(async peer => {
         try {
           const reply = await mesh.request(peer, AUDIT_PROTOCOL, request, { deadline: REQUEST_TIMEOUT_MS, signal })
           return auditReplySchema.parse(JSON.parse(new TextDecoder().decode(reply)))
@@ -112,10 +110,8 @@ export class Access implements AccessService {
       })
     )
     const skipped = replies.reduce((sum, reply) => sum + reply.skipped, 0)
-    const older = mesh.alive().filter(peer => !nodesSupporting(mesh, [OWNERS_FEATURE]).includes(peer))
     const warnings = [
       ...this.#about(missing, hosts => `the actions on ${hosts} are missing, because no answer came from there`),
-      ...this.#about(older, hosts => `the release on ${hosts} logs no actions; upgrade it`),
       ...(skipped === 0 ? [] : [`${skipped} of the lines cannot be read and are left out`])
     ]
     const entries = replies.flatMap(reply => reply.entries).sort((a, b) => a.time - b.time)
@@ -136,10 +132,10 @@ export class Access implements AccessService {
     return describeInvite(token, this.#init.mesh.host.authority.now())
   }
 
-  /** Returns the members that may lack a record. The releases that know no named tokens are left out. */
+  /** Returns the members that may lack a record. */
   async #unconfirmed(key: string, signal: AbortSignal | undefined): Promise<string[]> {
     const { mesh } = this.#init
-    const others = nodesSupporting(mesh, [OWNERS_FEATURE]).filter(peer => peer !== mesh.peer)
+    const others = mesh.alive().filter(peer => peer !== mesh.peer)
     const options = { deadline: REQUEST_TIMEOUT_MS, signal }
     const replies = await Promise.allSettled(others.map(peer => mesh.request(peer, CONFIRM_PROTOCOL, Buffer.from(key), options)))
     const confirmed = replies.map(reply => reply.status === 'fulfilled' && reply.value[0] === 1)

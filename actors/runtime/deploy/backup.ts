@@ -3,7 +3,7 @@ import { decode, encode } from '@ipld/dag-cbor'
 import type { Mesh } from '../../../mesh/index.ts'
 import type { CodeStore } from './code-store.ts'
 import type { Delivery } from './delivery.ts'
-import { checkReleases, mergeEnvironment, withoutSecrets } from './environment.ts'
+import { mergeEnvironment, withoutSecrets } from './environment.ts'
 import { checkCode, openManifest, resignManifest } from './manifest.ts'
 import type { Deployment, Names } from './names.ts'
 import { type Policy, policySequence, readPolicy, writePolicy } from './policy.ts'
@@ -60,7 +60,6 @@ export class DeploymentBackup {
     if (own !== undefined) return Buffer.compare(own, encoded) === 0
     const { records } = this.#init.mesh
     const saved = decode<Policy>(encoded)
-    if (saved.env !== undefined) checkReleases(this.#init.mesh)
     writePolicy(records, { ...saved, ...(saved.env && { env: mergeEnvironment(readPolicy(records).env, saved.env) }) })
     await this.#init.spreadPolicy()
     return true

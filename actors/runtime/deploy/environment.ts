@@ -1,7 +1,5 @@
 /** The environment variables of deployed actors. They are a part of the policy. */
 import { z } from 'zod'
-import { VersionError } from '../../../common/index.ts'
-import type { Mesh } from '../../../mesh/index.ts'
 
 /** An environment variable of the deployed actors of one name. */
 export interface ActorVariable {
@@ -56,12 +54,6 @@ export function mergeEnvironment(current: ActorVariable[] = [], changes: ActorVa
   }
   const keyOf = ({ name, variable }: ActorVariable): string => `${name}/${variable}`
   return merged.toSorted((a, b) => (keyOf(a) < keyOf(b) ? -1 : 1))
-}
-
-/** A node of release 0.2.0 runs no deployed actors if the policy has variables. @throws VersionError if such a node is running */
-export function checkReleases(mesh: Pick<Mesh, 'alive' | 'capabilities' | 'hostName'>): void {
-  const old = mesh.alive().find(node => /^0\.[12]\./.test(mesh.capabilities(node)?.release ?? '0.1.0'))
-  if (old !== undefined) throw new VersionError(`${mesh.hostName(old)} runs a release without environment variables for actors; upgrade it`)
 }
 
 /** Leaves out the values of the secrets. */

@@ -16,7 +16,7 @@ const KEY = 'mesh'
  */
 const HISTORY = 'actor-policy-history'
 const LASTING = { ttl: 10 * 365 * 86_400_000, durable: true }
-/** The format of a policy that has environment variables. One without them keeps version 1, which release 0.2.0 can read. */
+/** The format of a policy that has environment variables. One without them keeps version 1. */
 const FORMAT_WITH_ENV = 2
 const MiB = 1024 * 1024
 /** A process already uses 50 to 80 MiB once it has loaded its code. */

@@ -136,7 +136,7 @@ export interface ActorService {
   /**
    * Lists a page of the mesh's actors, whether they are active or passivated.
    *
-   * @throws NoQuorumError if too many nodes are down for a complete list, or VersionError if a member runs release 0.2.0 or earlier
+   * @throws NoQuorumError if too many nodes are down for a complete list
    */
   list(options?: ListOptions): Promise<ActorPage>
   /**

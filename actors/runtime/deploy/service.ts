@@ -16,7 +16,7 @@ import {
 import type { Runtime } from '../runtime.ts'
 import { type Line, logNamesOf } from './actor-logs.ts'
 import type { Deployments, DeploymentsMesh } from './deployments.ts'
-import { checkReleases, mergeEnvironment, visiblePolicy } from './environment.ts'
+import { mergeEnvironment, visiblePolicy } from './environment.ts'
 import { type Policy, readPolicy, writePolicy } from './policy.ts'
 import type {
   ActorCallOptions,
@@ -239,7 +239,6 @@ export class Actors implements ActorService {
     try {
       const { env: changes, ...settings } = change
       const env = changes === undefined ? undefined : mergeEnvironment(readPolicy(records).env, changes)
-      if (env?.length) checkReleases(this.#mesh)
       const policy = writePolicy(records, { ...settings, ...(env && { env }) })
       await orAborted(this.#deployments.spreadPolicy(), 'sending the policy to the other members', signal)
       return visiblePolicy(policy)

@@ -6,11 +6,9 @@ import {
   type DataFolders,
   type Dataset,
   findDataChange,
-  namesPreset,
   openInBackground,
   parseUri,
   preprocessingDigests,
-  readsSound,
   resplitWarning,
   summarize,
   tableRulesOf,
@@ -30,7 +28,6 @@ import { describeData, sourceOf } from '../model/index.ts'
 import { preprocessingWarnings, pretrainedInputsOf } from '../model/pretrained-inputs.ts'
 import { withScriptLoop } from '../script/spec.ts'
 import type { StrategyTraits } from '../strategies/index.ts'
-import { DATA_PRESET_FEATURE, DATA_RULES_FEATURE, NEW_DATA_FEATURE, NEW_TABLES_FEATURE } from './features.ts'
 import { checkWholeNumbers, integerInputOptions, type ModelInput, scaledKind } from './integer-inputs.ts'
 import { planTrial } from './prepare/trial.ts'
 import type { ResolvedSpec } from './spec.ts'
@@ -42,10 +39,6 @@ const NO_TEST_DATASET = "the model's file has no test_dataset(), so the model is
 /** Whether the job trains on the `Dataset` in its model's file. */
 export function usesOwnData({ engine, data }: ResolvedSpec): boolean {
   return engine === PYTORCH_ENGINE && isOwnData(data)
-}
-
-function isNewTableOption([name, value]: [string, string]): boolean {
-  return ['table-rules', 'dates', 'split-by', 'split-after'].includes(name) || (name === 'task' && value === 'multi-label')
 }
 
 /**
@@ -80,7 +73,7 @@ export async function inspectData(
   const open = (uri: string) => openInBackground(uri, { ...folders, ...opening, readsFewSamples: true })
   let dataset = own === undefined ? await open(uri) : ownDataset(own)
   try {
-    // A run of release 0.3.0 keeps the values that it was trained on.
+    // A run with earlier table rules keeps the values that it was trained on.
     const isCurrent = resumed === undefined || tableRulesOf(uri) === 3
     const unscaling = isCurrent ? integerInputOptions(inputs, dataset, isOnnx) : []
     if (unscaling.length > 0) {
@@ -100,10 +93,6 @@ export async function inspectData(
     submission.warnings.push(...(dataset.notes ?? []))
     if (resumed === undefined) submission.warnings.push(...preprocessingWarnings(pretrainedInputs, dataset))
     if (dataset.test.count === 0 && spec.scriptArgs === undefined) submission.warnings.push(ownData ? NO_TEST_DATASET : NO_TEST_SPLIT)
-    if (!dataset.portable) submission.requires.push(NEW_DATA_FEATURE)
-    if (parseUri(dataset.uri).options.some(isNewTableOption) || readsSound(dataset)) submission.requires.push(NEW_TABLES_FEATURE)
-    if (tableRulesOf(dataset.uri) === 3) submission.requires.push(DATA_RULES_FEATURE)
-    if (namesPreset(uri)) submission.requires.push(DATA_PRESET_FEATURE)
     const change = resumed && (await findDataChange(resumed, dataset))
     if (change !== undefined) submission.warnings.push(change.description, ...checkPreprocessing(resumed?.preprocessing, dataset, change))
     const isResplit = change?.isResplit ?? resumed?.contents?.isResplit ?? false

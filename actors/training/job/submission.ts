@@ -14,8 +14,6 @@ import { isKerasFile, PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import { checkOwnDataOptions, ownDataset, UNCHECKED_DATA, UNKNOWN_DATA } from '../engines/pytorch/own-data.ts'
 import { SIGNATURE_FILE } from '../engines/pytorch/signature.ts'
 import { modelFileName, sourceOf } from '../model/index.ts'
-import { FIXED_BATCH_MARKER } from '../model/onnx-batch.ts'
-import { READER_MARKER } from '../model/onnx-reader.ts'
 import { bundleFileName, pluginsOf, withPluginPaths } from '../plugins/references.ts'
 import { packUncheckedScript, SCRIPT_FORMAT } from '../script/submission.ts'
 import { type StrategyTraits, traitsOf } from '../strategies/index.ts'
@@ -23,7 +21,6 @@ import type { TrainerInit } from '../trainer/definition.ts'
 import { checkFieldsApply, kindOf, withoutIgnored } from './applicable.ts'
 import { inspectData, usesOwnData } from './data.ts'
 import { foundSettings, seedSetting } from './effective-settings.ts'
-import { FIXED_BATCH_FEATURE, NEW_ONNX_FEATURE, PYTORCH_FINDINGS_FEATURE, SPLIT_CHECKPOINT_FEATURE } from './features.ts'
 import { prepareToFit, resolveShards } from './fit-model.ts'
 import { checkBatch, withEpochs, zeroLrWarning } from './length.ts'
 import { inspectPlugins } from './prepare/inspect.ts'
@@ -219,11 +216,8 @@ async function latestCheckpoint(path: string): Promise<string> {
   throw new InvalidParametersError(`${path}: no checkpoint to resume from; it holds neither manifest.json nor checkpoints/`)
 }
 
-/** Adds the model's files to the job's inputs, and requires the features that they stand for. A built-in model may have no files. */
+/** Adds the model's files to the job's inputs. A built-in model may have no files. */
 async function addModel({ engine }: ResolvedSpec, names: string[], submission: Submission): Promise<Block[] | undefined> {
-  if (names.includes(READER_MARKER.name)) submission.requires.push(NEW_ONNX_FEATURE)
-  if (names.includes(FIXED_BATCH_MARKER.name)) submission.requires.push(FIXED_BATCH_FEATURE)
-  if (engine === PYTORCH_ENGINE) submission.requires.push(PYTORCH_FINDINGS_FEATURE)
   const all = engine === PYTORCH_ENGINE ? [...names, SIGNATURE_FILE] : names
   const blocks = await submission.addInputs(all.map(name => `model/${name}`))
   return blocks.length === 0 ? undefined : blocks
@@ -237,7 +231,6 @@ async function addModel({ engine }: ResolvedSpec, names: string[], submission: S
 async function addCheckpoint(source: string, saved: SavedRun, submission: Submission, restartEpoch = false): Promise<Block[]> {
   const folder = join(submission.folder, 'resume')
   const names = [...stateFiles(saved.parts), MANIFEST_FILE]
-  if (saved.parts !== undefined) submission.requires.push(SPLIT_CHECKPOINT_FEATURE)
   await mkdir(folder, { recursive: true })
   await Promise.all(names.map(name => copyFile(join(source, name), join(folder, name))))
   const manifest = join(folder, 'manifest.json')

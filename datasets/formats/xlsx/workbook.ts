@@ -71,7 +71,6 @@ export async function openSheet(
     if (isTable(contents)) break
   }
   if (filled.length === 0) throw refuse(wanted === undefined ? 'no visible sheet has values' : `the sheet ${quote(wanted)} has no values`)
-  // Release 0.3.0 lacked the three rules that are asked for here, and its runs keep their values.
   const first = filled.find(({ rows }) => rows > 1) ?? filled[0]
   const table = filled.find(isTable) ?? first
   const { sheet, width, zeroFormulas, ...contents } = table !== first && useNewTableRule(3) ? table : first

@@ -45,7 +45,6 @@ export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonl
   let group: TcpGroup | undefined
   try {
     const offers = await offer(init, partners, [0], over.signal)
-    announceStriping(init, others, over.signal)
     const able = await vote('able', offers ? 1 : 0)
     const limit = usefulStripes(init.array.length / members.length, MAX_STRIPES)
     if (!able || !offers) return undefined
@@ -70,12 +69,6 @@ export async function joinTcpAllreduce(init: TcpAllreduceInit, partners: readonl
     over.abort()
     if (!group) sum?.close()
   }
-}
-
-/** A rank of 0.2.0 asks for stripes only if all others have sent this transfer before their first vote. */
-function announceStriping(init: NegotiationInit, others: readonly number[], over: AbortSignal): void {
-  // If a channel breaks, the vote reports it.
-  allToAll({ ...init, signal: AbortSignal.any([init.signal, over]) }, 'stripes', others, () => Uint8Array.of(1)).catch(() => {})
 }
 
 /** A data connection that has been offered to a partner. */

@@ -61,8 +61,8 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   const { seed, lr, optimizer, loss, freeze, ignoreLabel, labelSmoothing, syncBatchNorm, deterministic, weights } = spec
   const { exchange, recompute } = spec
   const { part, script, agree, output, folders } = context
-  // Until the job has a main trainer, the output of the first one to start is shown. A job of release 0.3.0 cannot agree on that.
-  if (output && agree && script && script.format > 1) output.isMain = (await agree(`output${part?.index ?? ''}`, true)).isFirst
+  // Until the job has a main trainer, the output of the first one to start is shown.
+  if (output && agree && script) output.isMain = (await agree(`output${part?.index ?? ''}`, true)).isFirst
   const split = context.plan?.measures ? { split: 'shard' as const, count: 1 } : splitOf(spec)
   const ownData = isOwnData(spec.data)
   const code = join(folder, codeFileName(spec.model))

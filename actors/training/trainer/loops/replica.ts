@@ -97,7 +97,7 @@ export class Replica {
   /** Whether the time for a checkpoint has come on any part. All parts must ask at each step, and get the same answer. */
   async isCheckpointOverdue(): Promise<boolean> {
     const { run, reporter } = this.#init
-    // Any other job may have parts of release 0.3.0, which would not answer.
+    // In any other job, a part of release 0.4.0 would not answer.
     if (run.job.script === undefined && run.job.spec.checkpointInterval === undefined) return false
     return (await this.#sum(Number(reporter.isCheckpointOverdue))) > 0
   }

@@ -3,7 +3,7 @@ import type { SessionInit } from '../session/session.ts'
 
 /** How long a trainer that stops or leaves may take to finish its range. */
 export const FINISH_RANGE_TIMEOUT_MS = 5000
-/** A trainer that has not answered by then is left out. One of release 0.2.0 or earlier never answers. */
+/** A trainer that has not answered by then is left out. */
 const ANSWER_TIMEOUT_MS = FINISH_RANGE_TIMEOUT_MS + 3000
 const REQUEST_INTERVAL_MS = 500
 const POLL_INTERVAL_MS = 10

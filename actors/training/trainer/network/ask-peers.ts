@@ -8,9 +8,6 @@ const MAX_ANSWER_BYTES = 1024
 /** Resolves to the answer of each of `trainers`, which must be connected. It rejects if a trainer does not respond. */
 export type AskPeers = (trainers: readonly string[], signal: AbortSignal) => Promise<string[]>
 
-/** Whether {@link AskPeers} has rejected because a trainer's release does not have that question. */
-export const isUnknownQuestion = (error: unknown): boolean => (error as Error).name === 'UnsupportedProtocolError'
-
 /** Answers one question of other trainers, and returns a function that asks them. Each question is a libp2p protocol of its own. */
 export async function offerAnswer({ libp2p }: Pick<Host, 'libp2p'>, protocol: string, answer: Promise<string>): Promise<AskPeers> {
   await libp2p.handle(protocol, async stream => {
@@ -25,7 +22,6 @@ export async function offerAnswer({ libp2p }: Pick<Host, 'libp2p'>, protocol: st
         return await readAnswer(await connection.newStream(protocol, { signal }), signal)
       } catch (error) {
         signal.throwIfAborted()
-        if (isUnknownQuestion(error)) throw error
         cause = error
       }
     }

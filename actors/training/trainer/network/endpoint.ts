@@ -40,8 +40,6 @@ export async function openEndpoint(init: TrainerInit, identity: ReturnType<typeo
     },
     ...(bulkPorts && { ports: bulkPorts.lanes })
   })
-  // A trainer of 0.2.0 sends sample counts with its averaging rounds only if all others accept this protocol. This one always sends them.
-  await offerAnswer(host, '/gradmesh/round-counts/1.0.0', Promise.resolve('yes'))
   return {
     endpoint,
     sharesMemory: transports.some(({ kind }) => kind === 'shm'),

@@ -67,8 +67,7 @@ export type TrainerMessage =
   | SnapshotMessage
 
 /**
- * The first byte of a message is an index into this list. `stop` and `stopped` are sent as `state` with a body, which an asynchronous
- * trainer of 0.2.0 ignores. An unknown kind would make it close the channel.
+ * The first byte of a message is an index into this list. `stop` and `stopped` are sent as `state` with a body.
  */
 const kinds = [
   'strategy',

@@ -8,7 +8,7 @@ import { freshAccount, holderOf } from '../../../../actors/jobs/queue/types.ts'
 import { silentLogger } from '../../../../common/index.ts'
 import { jobOf, localJob, tableOf } from '../../training/job/jobs.ts'
 
-const drains = { inEffect: () => new Map() } as unknown as Drains
+const drains = new Map() as unknown as Drains
 
 t.test('a job whose actor knows that it has ended is not trained again, and its result is published again', async t => {
   const job = localJob(jobOf(), t.testdir())

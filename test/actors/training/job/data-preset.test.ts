@@ -3,7 +3,6 @@ import { readFileSync } from 'node:fs'
 import t from 'tap'
 import type { Submission } from '../../../../actors/jobs/index.ts'
 import { inspectData } from '../../../../actors/training/job/data.ts'
-import { DATA_PRESET_FEATURE, supportedFeatures } from '../../../../actors/training/job/features.ts'
 import { resolveSpec } from '../../../../actors/training/job/spec.ts'
 import { traitsOf } from '../../../../actors/training/strategies/index.ts'
 import { defaults } from '../../../processes/defaults.ts'
@@ -15,11 +14,10 @@ t.test('a job stores its preset where an option would change it, and a resumed r
     const given = resolveSpec({ ...defaults, model: 'mlp', batch: 1, data })
     const submission: Submission = { folder, workers: 1, warnings: [], requires: [], details: {}, addInputs: async () => [] }
     const { spec, fingerprint } = await inspectData(given, traitsOf(given), submission, {}, resumed)
-    return [spec.data, fingerprint.shape, submission.requires.includes(DATA_PRESET_FEATURE)]
+    return [spec.data, fingerprint.shape]
   }
   const [plain, skipping] = [`images:${folder}`, `images:${folder}?skip-bad=1`]
-  t.strictSame(await inspect(plain), [plain, [3, 8, 8], false])
-  t.strictSame(await inspect(skipping), [`${skipping}&preset=classic`, [3, 8, 8], true])
-  t.strictSame(await inspect(skipping, { dataUri: skipping }), [skipping, [1, 8, 8], false], 'a run of 0.2.0')
-  t.ok(supportedFeatures().includes(DATA_PRESET_FEATURE))
+  t.strictSame(await inspect(plain), [plain, [3, 8, 8]])
+  t.strictSame(await inspect(skipping), [`${skipping}&preset=classic`, [3, 8, 8]])
+  t.strictSame(await inspect(skipping, { dataUri: skipping }), [skipping, [1, 8, 8]], 'a run of 0.2.0')
 })

@@ -8,7 +8,6 @@ import type { OnnxModel } from '../../../../actors/inference/onnx-model.ts'
 import { openUndescribed } from '../../../../actors/inference/trained-model.ts'
 import type { Submission } from '../../../../actors/jobs/index.ts'
 import { inspectData } from '../../../../actors/training/job/data.ts'
-import { DATA_RULES_FEATURE } from '../../../../actors/training/job/features.ts'
 import type { ModelInput } from '../../../../actors/training/job/integer-inputs.ts'
 import { resolveSpec } from '../../../../actors/training/job/spec.ts'
 import { trainable } from '../../../../actors/training/model/trainable.ts'
@@ -51,7 +50,6 @@ t.test('an integer input gets its columns as they are, and the other inputs get 
   const joined = await inspect(model, 'a.csv')
   t.same(joined.values, [[-1, 0, 1, 7]])
   t.match(joined.warnings, [/takes integers.*--data-option unscaled=item/])
-  t.ok(joined.requires.includes(DATA_RULES_FEATURE))
   t.same((await inspect(model, 'a.csv?input=item=item&input=price=price')).values, [
     [0, 7],
     [-1, 1]

@@ -6,22 +6,18 @@ import { agreeOnBuckets } from '../../../../actors/training/trainer/loops/bucket
 import { offerBuckets } from '../../../../actors/training/trainer/network/ask-peers.ts'
 import { createTrainer, until } from '../../../mesh/bulk/hosts.ts'
 
-type Rank = Parameters<typeof agreeOnBuckets>[0] | 'release 0.2.0'
+type Rank = Parameters<typeof agreeOnBuckets>[0] | 'silent'
 
 /** Returns the buckets that each rank of this release uses. */
 async function agree(t: Test, ranks: Rank[]): Promise<number[][]> {
   const trainers = await Promise.all(ranks.map(() => createTrainer()))
   t.teardown(() => Promise.all(trainers.map(({ stop }) => stop())))
-  const answers = await Promise.all(
-    trainers.map(({ host }, i) => (ranks[i] === 'release 0.2.0' ? undefined : offerBuckets({ libp2p: host })))
-  )
+  const answers = await Promise.all(trainers.map(({ host }, i) => (ranks[i] === 'silent' ? undefined : offerBuckets({ libp2p: host }))))
   for (const [i, { host }] of trainers.entries()) for (const other of trainers.slice(i + 1)) await host.dial(other.host.getMultiaddrs())
   for (const { host } of trainers) await until(() => host.getConnections().length >= ranks.length - 1)
   const others = (i: number) => trainers.toSpliced(i, 1).map(({ peer }) => peer)
   const signal = AbortSignal.timeout(60_000)
-  return await Promise.all(
-    ranks.flatMap((rank, i) => (rank === 'release 0.2.0' ? [] : agreeOnBuckets(rank, answers[i], others(i), signal)))
-  )
+  return await Promise.all(ranks.flatMap((rank, i) => (rank === 'silent' ? [] : agreeOnBuckets(rank, answers[i], others(i), signal))))
 }
 
 const gpu = { buckets: [20, 0], choseBuckets: true }
@@ -30,11 +26,10 @@ t.test('buckets that the engines have chosen are used only if every rank has the
   t.same(await agree(t, [gpu, gpu]), [gpu.buckets, gpu.buckets])
   t.same(await agree(t, [gpu, gpu, {}]), [[0], [0], [0]], 'beside a CPU')
   t.same(await agree(t, [gpu, { ...gpu, buckets: [30, 0] }]), [[0], [0]], 'beside a GPU with other buckets')
-  t.same(await agree(t, [gpu, 'release 0.2.0']), [[0]], 'beside an older trainer')
 })
 
 t.test('buckets that the job has asked for need no agreement', async t => {
-  t.same(await agree(t, [{ buckets: [20, 0] }, 'release 0.2.0']), [[20, 0]])
+  t.same(await agree(t, [{ buckets: [20, 0] }, 'silent']), [[20, 0]])
 })
 
 t.test('an engine may choose buckets only for a plain allreduce without --stages', async t => {

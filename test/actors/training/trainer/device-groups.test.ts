@@ -48,7 +48,7 @@ async function until(condition: () => boolean): Promise<void> {
 /** The network of each kind of GPU slot. No machine has the address of `lost`. */
 const NETWORKS = { trusted: { trustedAddress: '127.0.0.1' }, lost: { trustedAddress: '192.0.2.1' }, ib: { hasInfiniBand: true } }
 
-/** @param slot - such as `a/gpu`, `a/cpu` or `a/trusted`; `a/0.3.0` is a GPU of that release, and `a/old` one without device groups */
+/** @param slot - such as `a/gpu`, `a/cpu` or `a/trusted` */
 async function openTrainer(t: Test, given: Spec, slot: string, mesh: number, lanes: boolean) {
   const [node, kind] = slot.split('/')
   const spec = resolveSpec({ ...defaults, ...base, ...given })
@@ -76,8 +76,8 @@ async function openTrainer(t: Test, given: Spec, slot: string, mesh: number, lan
   const coordinator = { reportFault: ({ message }: Error) => void reported.push(message), reportUnreachable() {} }
   const common = { run, peers, reporter, coordinator, logger }
   const network = NETWORKS[kind] ?? {}
-  const offer = () => offerAnswer({ libp2p: host }, '/device-groups', Promise.resolve(kind === '0.3.0' ? 'yes' : answerOf(network)))
-  const groups = kind === 'old' ? undefined : new DeviceGroups({ ...common, clock, network, askOfDeviceGroups: await offer() })
+  const offer = () => offerAnswer({ libp2p: host }, '/device-groups', Promise.resolve(answerOf(network)))
+  const groups = new DeviceGroups({ ...common, clock, network, askOfDeviceGroups: await offer() })
   const init: SynchronousInit = {
     ...{ ...common, clock: systemClock, random: createRng(peer), sharesMemory: false, deviceGroups: groups },
     initialState: { load: async () => run.fromSeed(), refreshBest: async () => {}, wrote() {} }
@@ -144,7 +144,7 @@ async function train(t: Test, trainers: Trainer[], spec: Spec = {}): Promise<voi
   t.ok(difference < 1e-5, `the difference from one trainer is ${difference}`)
 }
 
-const pathsOf = (trainers: Trainer[]) => trainers.map(({ groups }) => groups?.path ?? 'host').join(' ')
+const pathsOf = (trainers: Trainer[]) => trainers.map(({ groups }) => groups.path ?? 'host').join(' ')
 const never = () => new Promise<never>(() => {})
 
 t.test('the trainers of one node copy no gradient to the host', async t => {
@@ -179,7 +179,7 @@ for (const lanes of [false, true]) {
 const inBuckets: Spec = { strategyOptions: { stages: 4 } }
 const passesOf = ({ run }: Trainer) => passes.get(run.engine.device.copied!)!
 
-for (const slots of ['a/gpu a/gpu a/gpu', 'a/trusted b/trusted a/trusted', 'a/0.3.0 b/0.3.0 a/0.3.0 b/0.3.0 a/0.3.0 c/0.3.0']) {
+for (const slots of ['a/gpu a/gpu a/gpu', 'a/trusted b/trusted a/trusted', 'a/gpu b/gpu a/gpu b/gpu a/gpu c/gpu']) {
   t.test(`${slots} sum buckets during the pass, also with empty slices, micro-batches and buckets that are taken back`, async t => {
     const spec = { ...inBuckets, accumulate: 2 }
     const trainers = await openTrainers(t, slots, spec)
@@ -277,11 +277,11 @@ t.test('the survivors of a group that spans nodes abort its collective, and cont
   const { allreduce } = dying.devices
   dying.devices.allreduce = contribution => (dying.run.progress.step < 2 ? allreduce(contribution) : never())
   await begin(trainers)
-  await until(() => trainers.every(({ run, groups }) => run.progress.step === 2 && groups!.busy) && waiting.size > 0)
+  await until(() => trainers.every(({ run, groups }) => run.progress.step === 2 && groups.busy) && waiting.size > 0)
   await dying.stop()
   await until(() => survivors.every(({ init }) => init.peers.channel(dying.member.trainer) === undefined))
   for (const { clock } of survivors) await clock.advance(ABORT_GRACE_MS)
-  await until(() => survivors.every(({ groups }) => !groups!.busy))
+  await until(() => survivors.every(({ groups }) => !groups.busy))
   for (const { run, session } of survivors) {
     t.equal(run.progress.step, 2)
     session!.generation.end()
@@ -298,7 +298,7 @@ t.test('no member applies a sum unless all have finished it, because an aborted 
     if (second.run.progress.step === 1 && second.reported.length === 0) throw new Error('the group was aborted')
   }
   await begin(trainers)
-  await until(() => second.reported.length > 0 && !first.groups!.busy)
+  await until(() => second.reported.length > 0 && !first.groups.busy)
   for (const { session } of trainers) session!.generation.end()
   await Promise.all(trainers.map(({ run }) => run.hash()))
   t.same([first.run.progress.step, second.run.progress.step], [1, 1])
@@ -311,7 +311,7 @@ t.test('a member of a group that spans nodes restarts if its collective cannot b
   const [stuck] = trainers
   Object.assign(stuck.devices, { allreduce: never, abort() {} })
   await begin(trainers)
-  await until(() => waiting.size > 0 && stuck.groups!.busy && stuck.groups!.path === 'nccl')
+  await until(() => waiting.size > 0 && stuck.groups.busy && stuck.groups.path === 'nccl')
   stuck.session!.generation.end()
   await stuck.clock.advance(ABORT_GRACE_MS + ABORT_TIMEOUT_MS)
   t.match(stuck.restarts, [{ message: /still summing gradients after its group was aborted/ }])
@@ -378,7 +378,6 @@ t.test('a node whose devices fail their test exchanges on the host and says why,
 for (const [name, slots, spec, log] of [
   ['a deterministic job', 'a/gpu a/gpu', { deterministic: true }, []],
   ['a job that asks for it', 'a/gpu a/gpu', { exchange: 'host' }, []],
-  ['a job with an older trainer', 'a/gpu a/gpu b/old', {}, [/a trainer of the job runs an older release/]],
   ['an engine without groups', 'a/cpu a/cpu', { exchange: 'device' }, [/^warn: .* this engine cannot sum them/]]
 ] satisfies [string, string, Spec, RegExp[]][]) {
   t.test(`${name} exchanges on the host`, async t => {
@@ -394,7 +393,7 @@ t.test('all members restart when a collective hangs', async t => {
   const trainers = await openTrainers(t, 'a/gpu a/gpu', { stepTimeout: 600_000 })
   trainers[1].devices.allreduce = never
   await begin(trainers)
-  await until(() => waiting.size > 0 && trainers.every(({ groups }) => groups!.busy && groups!.path === 'nccl'))
+  await until(() => waiting.size > 0 && trainers.every(({ groups }) => groups.busy && groups.path === 'nccl'))
   for (const { clock, restarts } of trainers) {
     await clock.advance(599_000)
     t.same(restarts, [])

@@ -8,8 +8,8 @@ import { deviceGroupsOf } from '../../../collectives/two-level-core.ts'
 import { TAIL } from '../../../engines/arenas.ts'
 import type { Bucket } from '../../../engines/device-exchange.ts'
 import { deviceExchangeConflictOf } from '../../../job/checks.ts'
-import { type NodeNetwork, networksIn } from '../../../trusted-network.ts'
-import { type AskPeers, isUnknownQuestion } from '../../network/ask-peers.ts'
+import type { NodeNetwork } from '../../../trusted-network.ts'
+import type { AskPeers } from '../../network/ask-peers.ts'
 import type { SessionInit } from '../../session/session.ts'
 import type { Generation } from '../generations-core.ts'
 import { openBeacon, problemReaching } from './beacon.ts'
@@ -56,8 +56,8 @@ export class DeviceGroups {
   #group: DeviceGroup | undefined
   #isProbing = false
   #reported = ''
-  /** The networks of the latest generation's ranks. It is undefined if one of them runs release 0.3.0. */
-  #networks: NodeNetwork[] | undefined
+  /** The networks of the latest generation's ranks. */
+  #networks: NodeNetwork[] = []
   /** Why no group that spans nodes is tried again, either with these trainers or, without `trainers`, with any. */
   #spanFailure: { reason: string; trainers?: string } | undefined
   #hasHinted = false
@@ -87,14 +87,7 @@ export class DeviceGroups {
     const hasMates = members.some(member => this.#matesOf(member, members).length > 1)
     if (!hasMates && !this.#couldSpan(members)) return false
     const others = members.flatMap(({ trainer }) => (trainer === peers.self ? [] : trainer))
-    try {
-      this.#networks = networksIn(await askOfDeviceGroups(others, signal))?.toSpliced(rank, 0, network)
-    } catch (error) {
-      if (!isUnknownQuestion(error)) throw error
-      const [first] = this.#matesOf(members[rank]!, members)
-      if (hasMates && first?.trainer === peers.self) this.#reportHost(generation, 'warn', 'a trainer of the job runs an older release')
-      return false
-    }
+    this.#networks = (await askOfDeviceGroups(others, signal)).map((answer): NodeNetwork => JSON.parse(answer)).toSpliced(rank, 0, network)
     if (this.#triesToSpan(members)) return true
     if (rank === 0 && this.#couldSpan(members)) this.#explainNoSpan(generation)
     return hasMates
@@ -219,7 +212,7 @@ export class DeviceGroups {
     }
     signal.throwIfAborted()
     if (groups.length === members.length) return undefined
-    if (groups.length === 1 || this.#networks === undefined) return { groups, own: this.#group }
+    if (groups.length === 1) return { groups, own: this.#group }
     const all = await offers.values('buckets', { buckets: this.#group && this.#init.run.engine.device.exchange!.buckets })
     const grouped = groups.filter(group => group.length > 1).flat()
     return { groups, own: this.#group, buckets: commonBuckets(grouped.map(member => all[member]!.buckets)) }
@@ -237,16 +230,16 @@ export class DeviceGroups {
   }
 
   #triesToSpan(members: readonly GroupMember[]): boolean {
-    return this.#couldSpan(members) && this.#networks?.every(({ trustedAddress }) => trustedAddress !== undefined) === true
+    return this.#couldSpan(members) && this.#networks.every(({ trustedAddress }) => trustedAddress !== undefined)
   }
 
   /** Tells the user, once, what a trusted network on all nodes would change. */
   #explainNoSpan(generation: Generation): void {
     const { members } = generation.record
-    const networks = this.#networks ?? []
+    const networks = this.#networks
     const untrusted = members.find((_, rank) => networks[rank]?.trustedAddress === undefined)!
     const isPartly = networks.some(({ trustedAddress }) => trustedAddress !== undefined)
-    if (this.#hasHinted || !(isPartly || (networks.length > 0 && networks.every(({ hasInfiniBand }) => hasInfiniBand)))) return
+    if (this.#hasHinted || !(isPartly || networks.every(({ hasInfiniBand }) => hasInfiniBand))) return
     this.#hasHinted = true
     const partly = `the nodes exchange their gradients over the mesh, because ${untrusted.node} was started without --trusted-network`
     this.#init.reporter.event({ type: 'log', level: 'info', message: isPartly ? partly : INFINIBAND_HINT, node: members[0]!.node })
