@@ -164,8 +164,12 @@ function projectSpec({ cwd, env = process.env }: RunContext, flags: RunFlags, ea
 }
 
 /** @throws GradmeshError if a finished run has less accuracy than `--min-accuracy` asks for, or has none */
-export function checkAccuracy({ accuracy = 0, score }: Pick<JobStatus, 'accuracy' | 'score'>, minAccuracy = 0, isScript = false): void {
-  if (isScript && minAccuracy > 0 && !score?.higherIsBetter)
+export function checkAccuracy(
+  { accuracy = 0, score }: Pick<JobStatus, 'accuracy' | 'score'>,
+  minAccuracy = 0,
+  { scoresModel = false } = {}
+): void {
+  if (scoresModel && minAccuracy > 0 && !score?.higherIsBetter)
     throw new GradmeshError('--min-accuracy needs a script that reports its accuracy with job.score(..., higher_is_better=True)')
   const [name, value] = score?.higherIsBetter ? [score.name, score.value] : ['test accuracy', accuracy]
   if (minAccuracy > 0 && value < minAccuracy)

@@ -1,6 +1,6 @@
 import pLimit from 'p-limit'
 import { ScriptResults } from '../actors/snapshots/index.ts'
-import type { EmbeddedNode, JobEvent } from '../actors/training/service-types.ts'
+import { type EmbeddedNode, type JobEvent, loopOf } from '../actors/training/service-types.ts'
 import { GradmeshError, UnreachableError } from '../common/index.ts'
 import type { JobSource } from './follow.ts'
 import { type RunFolder, readConfig, type SyncOptions } from './run-folder.ts'
@@ -54,7 +54,7 @@ export class RunRecorder {
   /** A script that had to wait for its devices was checked after its folder was written. */
   async #addScriptLoops(): Promise<void> {
     const config = readConfig(this.#folder.path)
-    if (config.spec.scriptArgs === undefined || config.spec.epochs !== undefined) return
+    if (!loopOf(config.spec).plansEpochs || config.spec.epochs !== undefined) return
     const { epochs, globalBatch } = (await this.#source.service.job(this.#job, this.#options)).spec
     this.#folder.writeConfig({ ...config, spec: { ...config.spec, epochs, globalBatch } })
     this.#mlflow?.addParameters({ epochs, globalBatch })

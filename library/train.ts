@@ -3,6 +3,7 @@ import { join, resolve } from 'node:path'
 import { destinationOf } from '../actors/snapshots/index.ts'
 import { causeOf, isFinal, type JobEvent, type JobStatus, type NodeService, usableTrainers } from '../actors/training/index.ts'
 import { pluginsOf } from '../actors/training/plugins/references.ts'
+import { loopOf } from '../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError } from '../common/index.ts'
 import { throwIfAborted } from '../datasets/pace.ts'
 import { type LayerBuilder, printYaml } from '../models/index.ts'
@@ -87,7 +88,7 @@ export async function train(options: TrainOptions & { detach?: boolean }): Promi
         recorder.close()
       )
       if (state === 'done') {
-        checkAccuracy({ accuracy, score }, options.minAccuracy, spec.scriptArgs !== undefined)
+        checkAccuracy({ accuracy, score }, options.minAccuracy, loopOf(spec))
         return {
           job,
           out: folder.path,

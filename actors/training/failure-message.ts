@@ -1,6 +1,7 @@
 /**
  * The message of a failed job: the cause, followed by advice on how to resume. Nodes write it and commands read it, so both sides are here.
  */
+import { loopOf } from './job/loop-owner.ts'
 
 const DIVERGED = 'training diverged'
 const OUT_OF_MEMORY = 'the device ran out of memory'
@@ -31,8 +32,8 @@ export function isOutOfMemory(error: unknown): error is Error {
 }
 
 /** The flags that resume a failed job. A job that diverged would diverge again at the same learning rate, which a script sets itself. */
-export function resumeFlags(cause: string | undefined, { lr, scriptArgs }: { lr: number; scriptArgs?: string[] }): string {
-  return isDivergence(cause) && scriptArgs === undefined ? ` --lr ${Number((lr / 10).toPrecision(6))}` : ''
+export function resumeFlags(cause: string | undefined, spec: { lr: number; scriptArgs?: string[] }): string {
+  return isDivergence(cause) && !loopOf(spec).callsOptimizer ? ` --lr ${Number((spec.lr / 10).toPrecision(6))}` : ''
 }
 
 /** Adds the name of a checkpoint, and the command that resumes from it, to the cause of a failure. */

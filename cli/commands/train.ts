@@ -9,6 +9,7 @@ import {
   causeOf,
   isDivergence,
   type JobSpec,
+  loopOf,
   pluginsOf,
   resumeFlags,
   usableTrainers,
@@ -201,7 +202,7 @@ async function followInto(
   if (view.state === 'failed' || view.step === 0) view.step = Math.max(view.step, step)
   Object.assign(view, { dataWaitMs, score, trainingLoss: evaluated ? undefined : loss })
   // The result is that of the exported model, which need not be the last one that was evaluated.
-  if (view.state === 'done' && submitted.scriptArgs === undefined && (submitted.keepBest ?? submitted.earlyStop) !== undefined)
+  if (view.state === 'done' && !loopOf(submitted).scoresModel && (submitted.keepBest ?? submitted.earlyStop) !== undefined)
     Object.assign(view, { accuracy, trainingLoss: undefined })
   await recorder.finish(view.state === 'done', target.embedded?.node)
   return view
@@ -244,7 +245,7 @@ function conclude(context: Context, flags: TrainFlags, spec: JobSpec, view: JobV
   output.line(`model ${model}`)
   for (const name of ['pretrained', 'output'])
     if (existsSync(join(folder.path, name))) output.line(`${name} ${remote.show(join(folder.path, name))}`)
-  checkAccuracy(view, flags.minAccuracy, spec.scriptArgs !== undefined)
+  checkAccuracy(view, flags.minAccuracy, loopOf(spec))
 }
 
 /** The command that resumes the run in `out` in the same place. The run folder does not store these flags. */

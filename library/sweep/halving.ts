@@ -2,7 +2,7 @@
  * Plans successive halving (Jamieson and Talwalkar 2016): all trials train briefly, and after each round only the best of them continue,
  * for longer. A round waits for all of its trials, so the outcome does not depend on the order in which jobs end.
  */
-import type { JobSpec } from '../../actors/training/service-types.ts'
+import { type JobSpec, loopOf } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 
 export interface Round {
@@ -22,11 +22,11 @@ export interface Round {
  */
 export function planRounds(trials: readonly Pick<JobSpec, 'epochs' | 'steps' | 'scriptArgs'>[], factor?: number, given?: number): Round[] {
   if (factor === undefined || trials.length === 1) return [{ trials: trials.length, budget: {} }]
-  const [{ epochs, steps, scriptArgs }] = trials
+  const [{ epochs, steps }] = trials
   const minBudget = given ?? 1
   if (trials.some(trial => trial.epochs !== epochs || trial.steps !== steps))
     throw new InvalidParametersError('--halving decides how long each trial trains, so all trials need the same --epochs and --steps')
-  if (scriptArgs !== undefined && steps === undefined) return openEndedRounds(trials.length, factor, given)
+  if (loopOf(trials[0]).plansEpochs && steps === undefined) return openEndedRounds(trials.length, factor, given)
   const unit = steps === undefined ? 'epochs' : 'steps'
   const full = steps ?? epochs
   const sizes = [trials.length]

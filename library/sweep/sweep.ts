@@ -3,7 +3,7 @@
  * sweep again resumes it.
  */
 import { join } from 'node:path'
-import type { JobSpec } from '../../actors/training/service-types.ts'
+import { type JobSpec, loopOf } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { JobRunner, type JobRunnerOptions, type JobTask } from '../../experiments/job-runner.ts'
 import { writeRunFile } from '../run-folder.ts'
@@ -155,7 +155,7 @@ class Sweep {
         const changed = await this.#inputs.changed(spec)
         if (changed !== undefined)
           problem = `${changed} has changed during the sweep; repeat the command to run its trials with the new file`
-        if (data?.samples.test === 0 && spec.scriptArgs === undefined)
+        if (data?.samples.test === 0 && !loopOf(spec).scoresModel)
           problem = 'a sweep compares trials on the test split, but the data has none; pass --test-data or --test-fraction'
         if (problem !== undefined) throw new InvalidParametersError(problem)
       },
@@ -171,7 +171,7 @@ class Sweep {
   #record(index: number, round: number, { state, job, model, message, checkpoint: _, ...measured }: TrialResult): TrialRow {
     const { flags, values, spec } = this.#trials[index]
     const { epochs, steps } = { ...spec, ...this.#options.rounds[round].budget }
-    const length = steps === undefined ? spec.scriptArgs === undefined && { epochs } : { steps }
+    const length = steps === undefined ? !loopOf(spec).plansEpochs && { epochs } : { steps }
     const folder = this.#store.folderOf(this.#keys[index][round])
     const files = { out: job && folder, model: model && join(folder, model) }
     this.#rows[index] = { trial: index + 1, state, flags, values, round: round + 1, ...length, ...measured, job, ...files, message }

@@ -1,7 +1,15 @@
 import { createHash } from 'node:crypto'
 import { existsSync, readFileSync, rmSync } from 'node:fs'
 import { join, relative } from 'node:path'
-import { causeOf, foundSettings, isDivergence, isFinal, type JobSpec, type NodeService } from '../../actors/training/service-types.ts'
+import {
+  causeOf,
+  foundSettings,
+  isDivergence,
+  isFinal,
+  type JobSpec,
+  loopOf,
+  type NodeService
+} from '../../actors/training/service-types.ts'
 import { checkFormatVersion, UnreachableError } from '../../common/index.ts'
 import { RunFolder, writeRunFile } from '../run-folder.ts'
 
@@ -102,7 +110,7 @@ export class TrialStore {
         await folder.finish(service, job, true, options)
         const [model, checkpoint] = [folder.model, folder.checkpoint].map(file => file && relative(path, file))
         result = { state: 'done', job, loss, accuracy, model, checkpoint }
-        if (spec.scriptArgs !== undefined) result.logged = Object.fromEntries(logged)
+        if (loopOf(spec).scoresModel) result.logged = Object.fromEntries(logged)
         if (score !== undefined) result.reported = { name: score.name, higherIsBetter: score.higherIsBetter }
       }
       writeRunFile(join(path, RESULT), [`${JSON.stringify({ formatVersion: FORMAT_VERSION, ...result })}\n`])

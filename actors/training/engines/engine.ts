@@ -4,11 +4,11 @@ import type { DataBatch, DatasetInfo } from '../../../datasets/index.ts'
 import type { Score } from '../../jobs/records.ts'
 import type { ScriptOutput } from '../../jobs/worker-process/index.ts'
 import type { OptimizerTensor } from '../checkpoint/named-state.ts'
+import type { LoopOwner } from '../job/loop-owner.ts'
 import type { ModelContext, ModelFile, OpenedModel } from '../model/source.ts'
 import type { Optimizer, SchedulePosition } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import type { DeviceExchange } from './device-exchange.ts'
-import type { LoopOwner } from './loop-owner.ts'
 import type { ModelSizes, Part, ReplicaEngine } from './parts.ts'
 
 /** A batch of named tensors. An engine may transfer their buffers to another thread, so a batch is used only once. */

@@ -1,11 +1,11 @@
 /** The released interface for the engines of other packages, and its adapter. The package exports the types without `Plugin`. */
 import { fromWireError, GradmeshError } from '../../../common/index.ts'
 import type { OptimizerTensor } from '../checkpoint/named-state.ts'
+import { SCRIPT_LOOP, TRAINER_LOOP } from '../job/loop-owner.ts'
 import type { OpenedModel } from '../model/source.ts'
 import type { Optimizer, SchedulePosition } from '../optimizers/index.ts'
 import type { DeviceExchange } from './device-exchange.ts'
 import type { Engine, EngineContext, EngineDefinition, ModelRunner, ResidentState, ScriptControl } from './engine.ts'
-import { SCRIPT_LOOP, TRAINER_LOOP } from './loop-owner.ts'
 import type { ModelSizes, ReplicaEngine } from './parts.ts'
 
 /**

@@ -29,6 +29,7 @@ import { preprocessingWarnings, pretrainedInputsOf } from '../model/pretrained-i
 import { withScriptLoop } from '../script/spec.ts'
 import type { StrategyTraits } from '../strategies/index.ts'
 import { checkWholeNumbers, integerInputOptions, type ModelInput, scaledKind } from './integer-inputs.ts'
+import { loopOf } from './loop-owner.ts'
 import { planTrial } from './prepare/trial.ts'
 import type { ResolvedSpec } from './spec.ts'
 import { replicasOf } from './split.ts'
@@ -87,12 +88,13 @@ export async function inspectData(
     if (unscaling.length > 0 || (!builtIn && parseUri(dataset.uri).options.length > options.length)) spec.data = dataset.uri
     if (dataset.targets && spec.engine === undefined && !spec.model.endsWith('.prototxt'))
       spec.loss ??= dataset.classNames === undefined ? 'mse' : 'bce'
-    checkBestModel(spec, dataset)
+    const { scoresModel, plansEpochs } = loopOf(spec)
+    if (!scoresModel) checkBestModel(spec, dataset)
     // A script's batches may hold anything.
-    if (spec.scriptArgs === undefined) submission.details.data = summarize(dataset)
+    if (!plansEpochs) submission.details.data = summarize(dataset)
     submission.warnings.push(...(dataset.notes ?? []))
     if (resumed === undefined) submission.warnings.push(...preprocessingWarnings(pretrainedInputs, dataset))
-    if (dataset.test.count === 0 && spec.scriptArgs === undefined) submission.warnings.push(ownData ? NO_TEST_DATASET : NO_TEST_SPLIT)
+    if (dataset.test.count === 0 && !scoresModel) submission.warnings.push(ownData ? NO_TEST_DATASET : NO_TEST_SPLIT)
     const change = resumed && (await findDataChange(resumed, dataset))
     if (change !== undefined) submission.warnings.push(change.description, ...checkPreprocessing(resumed?.preprocessing, dataset, change))
     const isResplit = change?.isResplit ?? resumed?.contents?.isResplit ?? false
@@ -149,8 +151,7 @@ export function checkPreprocessing(saved: SavedRun['preprocessing'], dataset: Da
 }
 
 /** @throws InvalidParametersError if the job should keep its best model, but cannot measure which one that is */
-function checkBestModel({ keepBest, earlyStop, loss, scriptArgs }: ResolvedSpec, { test, targets }: Dataset): void {
-  if (scriptArgs !== undefined) return
+function checkBestModel({ keepBest, earlyStop, loss }: ResolvedSpec, { test, targets }: Dataset): void {
   if (keepBest === 'score') throw new InvalidParametersError('only a script reports a score; pass --keep-best loss or --keep-best accuracy')
   if (keepBest !== undefined && test.count === 0) {
     const flag = earlyStop === undefined ? '--keep-best' : '--early-stop'

@@ -1,4 +1,6 @@
-// The dashboard imports this file, so it imports only types.
+// The dashboard imports this file, so it loads nothing heavy.
+
+import { loopOf } from './loop-owner.ts'
 import type { JobSpec } from './spec.ts'
 
 /** The settings that a job trains with. Those that its script or its model's file decides are absent. */
@@ -11,7 +13,7 @@ export type FoundSettings = Partial<Pick<JobSpec, 'epochs' | 'globalBatch' | 'se
 /** Removes the fields that every specification has, but whose values this job does not use. */
 export function effectiveSettings(spec: EffectiveSettings): EffectiveSettings {
   const settings = { ...spec }
-  if (spec.scriptArgs !== undefined) {
+  if (loopOf(spec).callsOptimizer) {
     for (const name of ['batch', 'lr', 'scaleLr', 'optimizer', 'schedule'] as const) delete settings[name]
     if (spec.ownSeed) delete settings.seed
   }
@@ -27,7 +29,7 @@ export function seedSetting({ seed, ownSeed }: JobSpec): FoundSettings {
 }
 
 export function foundSettings(spec: JobSpec): FoundSettings {
-  const { scriptArgs, epochs, globalBatch, compiled } = spec
-  if (scriptArgs !== undefined) return { epochs, globalBatch, ...seedSetting(spec) }
+  const { epochs, globalBatch, compiled } = spec
+  if (loopOf(spec).plansEpochs) return { epochs, globalBatch, ...seedSetting(spec) }
   return compiled === undefined ? {} : { compiled }
 }

@@ -20,6 +20,7 @@ import { Trainer, type TrainerInit } from '../trainer/definition.ts'
 import type { TrustedNetwork } from '../trusted-network.ts'
 import { checkStrategy } from './checks.ts'
 import { requiredFeatures, supportedFeatures } from './features.ts'
+import { loopOf } from './loop-owner.ts'
 import { checkSpec, type JobRecord, jobRecord } from './records.ts'
 import { splitOf } from './split.ts'
 import { prepareJob } from './submission.ts'
@@ -121,7 +122,7 @@ export function trainingKind(
       inputs: [...model, ...resume, ...environment, ...(plugins?.files ?? [])],
       initialManifest: resume.find(block => block.name === 'resume/manifest.json'),
       resumes,
-      runsScript: spec.scriptArgs !== undefined,
+      runsScript: loopOf(spec).writesFiles,
       mayDeadlock: isPlugin(spec.strategy) ? `the strategy ${spec.strategy}` : undefined,
       // With `scaleLr`, the learning rate depends on the initial world size.
       generations: (plugins ?? strategyNamed(spec.strategy)).synchronous

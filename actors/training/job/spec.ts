@@ -7,6 +7,7 @@ import { type SpecDefaults, type SpecFields, specDefaults, withoutImplied } from
 import type { EnvironmentSpec } from '../../projects/options.ts'
 import type { Schedule } from '../optimizers/schedules.ts'
 import type { OptimizerSpec } from '../optimizers/settings.ts'
+import { loopOf } from './loop-owner.ts'
 import { jobOptions } from './options/index.ts'
 
 /** The fields that a {@link JobSpec} always has, although they have defaults. */
@@ -69,7 +70,7 @@ export function resolveSpec(given: PartialSpec): ResolvedSpec {
     throw new InvalidParametersError('give exactly one of batch (per trainer) and globalBatch (all trainers together)')
   }
   const spec = { ...specDefaults(jobOptions), strategyOptions: {}, ...withoutImplied(jobOptions, given) } as ResolvedSpec
-  if (spec.earlyStop !== undefined) spec.keepBest ??= spec.scriptArgs === undefined ? 'loss' : 'score'
+  if (spec.earlyStop !== undefined) spec.keepBest ??= loopOf(spec).scoresModel ? 'score' : 'loss'
   if (spec.lora !== undefined) spec.loraAlpha ??= spec.lora
   return spec
 }

@@ -23,6 +23,7 @@ import { inspectData, usesOwnData } from './data.ts'
 import { foundSettings, seedSetting } from './effective-settings.ts'
 import { prepareToFit, resolveShards } from './fit-model.ts'
 import { checkBatch, withEpochs, zeroLrWarning } from './length.ts'
+import { loopOf } from './loop-owner.ts'
 import { inspectPlugins } from './prepare/inspect.ts'
 import { type PrepareData, type PrepareOptions, prepareModel } from './prepare/prepare.ts'
 import { isSnapshot } from './prepare/restore.ts'
@@ -78,15 +79,16 @@ export async function prepareJob(
     return record
   }
   warnings.push(...checkFieldsApply(submitted))
+  const loop = loopOf(given)
   // The metrics would otherwise report the script's learning rate multiplied by the job's schedule.
-  if (given.scriptArgs !== undefined) given = { ...given, schedule: { policy: 'fixed' } }
+  if (loop.callsOptimizer) given = { ...given, schedule: { policy: 'fixed' } }
   // A checkpoint continues in the order of the seed with which it was trained.
   if (given.ownSeed && manifest?.seed !== undefined && !manifest.usesOwnSeed) {
     delete given.ownSeed
     given.seed = manifest.seed
   }
   // A run's checkpoints are in its folder, next to the files of its script.
-  if (given.scriptArgs !== undefined && checkpoint !== undefined && basename(dirname(checkpoint)) === 'checkpoints')
+  if (loop.writesFiles && checkpoint !== undefined && basename(dirname(checkpoint)) === 'checkpoints')
     await submission.addInputs(await packSnapshot(dirname(dirname(checkpoint)), folder, ['project', 'output']))
   let ownOptimizer: boolean | undefined
   const script = given.scriptArgs && { format: manifest === undefined ? SCRIPT_FORMAT : (manifest.scriptFormat ?? 1) }
@@ -104,7 +106,7 @@ export async function prepareJob(
         ...(!context.plan?.measures && { checkpoint: resumed, ...options })
       }).finally(() => gpu?.release())
     }
-    const buildsModule = given.engine === PYTORCH_ENGINE && given.scriptArgs === undefined
+    const buildsModule = ['module', 'keras'].includes(kindOf(given))
     const prepared = await (buildsModule ? prepareToFit(given, context, submission, read) : read(context))
     warnings.push(...prepared.notes)
     if (kindOf(given) === 'module') ownOptimizer = prepared.usesOwnOptimizer
@@ -149,7 +151,7 @@ export async function prepareJob(
   checkBatch(data.spec, workers, count, strategy)
   const warning = zeroLrWarning(data.spec, samples, count, from)
   if (warning !== undefined) warnings.push(warning)
-  const spec = given.scriptArgs === undefined ? withEpochs(data.spec, samples, count, from, strategy) : data.spec
+  const spec = loop.plansEpochs ? data.spec : withEpochs(data.spec, samples, count, from, strategy)
 
   // A snapshot of another framework is converted into a checkpoint while the model is prepared.
   const converted = join(folder, 'snapshot')

@@ -1,10 +1,10 @@
 import { MAX_SCORE_NAME, type Score } from '../../jobs/records.ts'
 import type { Batch, Outcome, ScriptControl, StepOptions, UpdateRule } from '../engines/engine.ts'
-import { SCRIPT_LOOP } from '../engines/loop-owner.ts'
 import { type ExportArguments, type OpenedFile, PytorchEngine } from '../engines/pytorch/engine.ts'
 import { RESULT_FILE } from '../engines/pytorch/names.ts'
 import type { BatchSpec, Group, LoopDescription, Request, ScriptShare, SentScore, Status } from '../engines/pytorch/schema.ts'
 import { placeOf } from '../engines/pytorch/shared-memory.ts'
+import { SCRIPT_LOOP } from '../job/loop-owner.ts'
 import { scriptOptimizer, withoutInterruptions } from './description.ts'
 
 /** The trainer's side of an attached script. python/gradmesh_engine/script/mesh_trainer.py answers its requests. */

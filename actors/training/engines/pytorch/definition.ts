@@ -6,6 +6,7 @@ import { basename, join } from 'node:path'
 import { InvalidParametersError, TooLargeError } from '../../../../common/index.ts'
 import { createAtomically } from '../../../../disk/index.ts'
 import { parseLoss } from '../../../../models/index.ts'
+import { loopOf } from '../../job/loop-owner.ts'
 import { splitOf } from '../../job/split.ts'
 import type { OptimizerSpec } from '../../optimizers/index.ts'
 import type { CheckedScript } from '../../script/description.ts'
@@ -60,6 +61,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   const spec = context.spec as JobSpec
   const { seed, lr, optimizer, loss, freeze, ignoreLabel, labelSmoothing, syncBatchNorm, deterministic, weights } = spec
   const { exchange, recompute } = spec
+  const loop = loopOf(spec)
   const { part, script, agree, output, folders } = context
   // Until the job has a main trainer, the output of the first one to start is shown.
   if (output && agree && script) output.isMain = (await agree(`output${part?.index ?? ''}`, true)).isFirst
@@ -118,10 +120,10 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
     const signature = { layout: layout.digest('hex'), frozenSum: Number(frozenSum), frozenValues, data: description.data, findings }
     if (mode === 'check') await writeSignature(folder, signature)
     // A script compares its samples itself, once it has reached its loader.
-    else if (submitted !== undefined) checkSignature(file, submitted, spec.scriptArgs ? { ...signature, data: submitted.data } : signature)
-    if (optimizerSize !== null && spec.scriptArgs === undefined) checkOwnOptimizer(spec, file)
+    else if (submitted !== undefined) checkSignature(file, submitted, loop.plansEpochs ? { ...signature, data: submitted.data } : signature)
+    if (optimizerSize !== null && !loop.callsOptimizer) checkOwnOptimizer(spec, file)
     description.notes.push(...updateWarnings(description, spec, file))
-    const couldBeResident = !volatile || (localUpdates && spec.scriptArgs === undefined)
+    const couldBeResident = !volatile || (localUpdates && !loop.callsOptimizer)
     if (deviceOf(provider, exchange) !== undefined && couldBeResident && !resident) {
       log?.('warn', [
         'only sgd, adam and adamw without groups run on the device, so each step copies all parameters; define optimizer() to avoid that'
@@ -149,7 +151,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
         measured: sizes && { sizes, isResident: optimizerSize !== null || hasDeviceRule(optimizer) }
       }
     }
-    const engine = spec.scriptArgs === undefined ? new ModuleEngine(opened) : new ScriptEngine(opened, checked)
+    const engine = loop.name === 'script' ? new ScriptEngine(opened, checked) : new ModuleEngine(opened)
     const { pythonRule } = strategyNamed(spec.strategy)
     if (pythonRule !== undefined && mode === 'train') {
       const init = { python: context.python?.python ?? interpreter, env: context.python?.env, cwd: folder, threads, log }

@@ -1,6 +1,6 @@
+import { TRAINER_LOOP } from '../../job/loop-owner.ts'
 import { createOptimizer, type Optimizer, type SchedulePosition } from '../../optimizers/index.ts'
 import type { Batch, UpdateRule } from '../engine.ts'
-import { TRAINER_LOOP } from '../loop-owner.ts'
 import { type ExportArguments, type OpenedFile, PytorchEngine } from './engine.ts'
 import { deviceOf } from './launch.ts'
 import { type OwnDataInfo, type SampleRequest, samplesOf } from './own-data.ts'

@@ -16,12 +16,10 @@ import {
   type Split,
   sampleOrder
 } from '../../../../datasets/index.ts'
+import { loopOf } from '../../job/loop-owner.ts'
 import { OWN_DATA } from './names.ts'
 import type { OwnDataInfo, ScriptShare } from './schema.ts'
 
-const PREFETCH_BATCHES = 8
-/** A script's loader may have two batches in progress for each of many workers. */
-const SCRIPT_PREFETCH_BATCHES = 64
 /** A job record describes samples of at most this many dimensions. */
 const MAX_DIMENSIONS = 8
 
@@ -101,7 +99,7 @@ export class OwnDataLoader implements Loader {
 
   /** @param job.accumulate - the number of micro-batches, which are read one by one */
   constructor(info: OwnDataInfo, job: { seed: number; epochs: number; accumulate: number; scriptArgs?: string[] | undefined }) {
-    this.depth = job.scriptArgs === undefined ? PREFETCH_BATCHES : SCRIPT_PREFETCH_BATCHES
+    this.depth = loopOf(job).batchesAhead
     this.#orders = info.hasSampler ? undefined : new EpochOrders({ count: info.count, seed: job.seed, epochs: job.epochs })
     const requestsOf = (range: BatchRange & { pieces?: number }): SampleRequest[] => {
       const ids = Array.from(this.#idsOf(range))

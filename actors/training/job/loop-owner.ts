@@ -1,6 +1,14 @@
-/** What follows for a trainer from who owns the training loop. The hooks of the two protocols are in trainer/loops/owners.ts. */
+// Commands and the dashboard import this file, so it imports nothing.
+
+/** What follows from who owns a job's training loop. The hooks of the two protocols are in trainer/loops/owners.ts. */
 export interface LoopOwner {
   readonly name: 'trainer' | 'script'
+  /** Whether the loop has its own loader and limits, which decide the samples, the batch size and the epochs. */
+  readonly plansEpochs: boolean
+  /** Whether the loop writes files of its own, which travel with the job. */
+  readonly writesFiles: boolean
+  /** How many batches of a PyTorch `Dataset` the trainer announces ahead. */
+  readonly batchesAhead: number
   /** What a trainer is doing while it waits for an update, for the message about a step that hangs. */
   readonly updateActivity: string
   /** Whether a batch that has failed, for example for lack of memory, can be computed again. An exception ends a script's loop. */
@@ -25,6 +33,9 @@ export interface LoopOwner {
 /** The trainer calls the model, as for an ONNX graph or a file with `build()`. */
 export const TRAINER_LOOP: LoopOwner = {
   name: 'trainer',
+  plansEpochs: false,
+  writesFiles: false,
+  batchesAhead: 8,
   updateActivity: 'waiting for its device',
   canRepeatBatch: true,
   cutsBatches: false,
@@ -39,6 +50,10 @@ export const TRAINER_LOOP: LoopOwner = {
 /** A script runs its own loop, which waits for the trainer in each step. */
 export const SCRIPT_LOOP: LoopOwner = {
   name: 'script',
+  plansEpochs: true,
+  writesFiles: true,
+  // Its loader may have two batches in progress for each of many workers.
+  batchesAhead: 64,
   updateActivity: "running the script's code between two steps",
   canRepeatBatch: false,
   cutsBatches: true,
@@ -49,3 +64,7 @@ export const SCRIPT_LOOP: LoopOwner = {
   // A mistake in a script can make its replicas differ quickly.
   checksDrift: (step, isLast) => step === 10 || step % 100 === 0 || isLast
 }
+
+/** Returns the owner of a job's loop. The specification of a script has its arguments, even if that list is empty. */
+export const loopOf = ({ scriptArgs }: { scriptArgs?: string[] | undefined }): LoopOwner =>
+  scriptArgs === undefined ? TRAINER_LOOP : SCRIPT_LOOP
