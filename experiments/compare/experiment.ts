@@ -21,54 +21,12 @@ import {
   parseVary,
   withVaried
 } from './settings.ts'
+import { experimentDefaults, type Subject, scriptKeys, subjectOf } from './subject.ts'
 import type { Experiment, ExperimentSettings, Target, Variant } from './types.ts'
 
 const variantKeys = ['strategy', 'label', 'options', 'trainers', 'batch', 'samples', 'lr', 'optimizer', 'args', 'vary']
 const MAX_BATCH = 1_000_000
 const MAX_SAMPLES = 1_000_000_000
-
-/** The value of each setting that neither the file nor a flag specifies. */
-const experimentDefaults = {
-  name: 'comparison',
-  title: '',
-  question: '',
-  mode: 'simulated',
-  model: 'mlp?hidden=64',
-  data: 'digits?train=4000&test=1000',
-  trainers: 8,
-  batch: 16,
-  samples: 12_000,
-  delays: ['constant'],
-  seeds: 5,
-  lr: 0.02,
-  optimizer: { name: 'sgd', momentum: 0.9 },
-  metric: 'time',
-  tune: false,
-  grid: [0.005, 0.01, 0.02, 0.05, 0.1],
-  // A single seed could select a learning rate that does poorly on other seeds.
-  tuneSeeds: [1001, 1002, 1003],
-  network: '10gbe',
-  computeMs: 10,
-  target: { accuracy: 0.8 },
-  evaluations: 30
-} as const
-
-/** A script decides these itself. Its experiment has these values, which a profile of the script completes. */
-const decidedByScript = {
-  model: '',
-  data: '',
-  batch: 1,
-  samples: 1,
-  lr: 0,
-  optimizer: experimentDefaults.optimizer,
-  grid: [],
-  target: experimentDefaults.target,
-  testSamples: undefined
-}
-
-/** A script's runs take long, and need a process for each trainer. */
-const scriptDefaults = { ...decidedByScript, trainers: 4, seeds: 3, metric: 'score', tuneSeeds: [1001], computeMs: 0 }
-const scriptKeys = ['script', 'args', 'project', 'score']
 
 /** The keys of an experiment file. {@link Experiment} and docs/reference/comparisons.md describe them. */
 const experimentKeys = [
@@ -79,8 +37,7 @@ const experimentKeys = [
 
 /** Returns the contents of an experiment file from which {@link experimentOf} makes the same experiment. */
 export function settingsOf(experiment: Experiment): object {
-  if (experiment.script === undefined) return experiment
-  return Object.fromEntries(Object.entries(experiment).filter(([key]) => !(key in decidedByScript)))
+  return Object.fromEntries(Object.entries(experiment).filter(([key]) => !(key in subjectOf(experiment).decided)))
 }
 
 /**
@@ -140,13 +97,13 @@ export function parseExperimentFile(text: string, name: string): Record<string, 
 export function experimentOf(settings: Record<string, unknown>, name: string): Experiment {
   checkKeys(settings, experimentKeys, name)
   const given = defined(settings)
-  const isScript = given['script'] !== undefined
-  checkKeysApply(given, isScript, name)
+  const subject = subjectOf(given)
+  checkKeysApply(given, subject, name)
   const conditions = given['conditions'] === undefined ? undefined : parseConditions(given['conditions'], name)
   const s: Record<string, unknown> = {
     ...experimentDefaults,
-    ...(isScript && {
-      ...scriptDefaults,
+    ...subject.defaults,
+    ...(given['script'] !== undefined && {
       name: basename(String(given['script']), '.py')
         .replace(/[^\w.-]/g, '_')
         .slice(0, 60)
@@ -179,8 +136,7 @@ export function experimentOf(settings: Record<string, unknown>, name: string): E
   const mode = s['mode']
   if (mode !== 'simulated' && mode !== 'real') throw invalid('mode', 'simulated or real')
   const metric = s['metric'] as Experiment['metric']
-  if (!(isScript ? ['score', 'time'] : ['time', 'accuracy', 'loss']).includes(metric))
-    throw invalid('metric', isScript ? 'score or time' : 'time, accuracy or loss')
+  if (!subject.metrics.includes(metric)) throw invalid('metric', `${subject.metrics.slice(0, -1).join(', ')} or ${subject.metrics.at(-1)}`)
   const seeds =
     typeof s['seeds'] === 'number'
       ? Array.from({ length: integer('seeds', 1, 1000) }, (_, i) => i + 1)
@@ -196,28 +152,28 @@ export function experimentOf(settings: Record<string, unknown>, name: string): E
     mode,
     model: text('model'),
     // Simulated runs read the data as the jobs of real runs do.
-    data: isScript ? '' : withPreset(text('data')),
+    data: subject.readsData ? withPreset(text('data')) : '',
     trainers: integer('trainers', 1, MAX_TRAINERS),
     batch: integer('batch', 1, MAX_BATCH),
     samples: integer('samples', 1, MAX_SAMPLES),
-    strategies: withVaried(variants(s['strategies'], isScript, name), parseVary(s['vary'] ?? {}, name), isScript, name),
+    strategies: withVaried(variants(s['strategies'], subject, name), parseVary(s['vary'] ?? {}, name), subject, name),
     delays: [...new Set(delays.map(String))],
     seeds,
-    lr: isScript ? 0 : positive('lr'),
+    lr: subject.takesRate ? positive('lr') : 0,
     optimizer: optimizer(s['optimizer'], name),
     metric,
     tune: s['tune'] === true,
     grid: numbers('grid', 'learning rates above 0', x => x > 0 && Number.isFinite(x)).sort((a, b) => a - b),
     tuneSeeds: numbers('tuneSeeds', 'non-negative integers', x => Number.isSafeInteger(x) && x >= 0),
     network: text('network'),
-    computeMs: isScript && s['computeMs'] === 0 ? 0 : positive('computeMs'),
+    computeMs: 'computeMs' in subject.defaults && s['computeMs'] === 0 ? 0 : positive('computeMs'),
     target: target(s['target'], name),
     evaluations: integer('evaluations', 2, 1000)
   }
   if (typeof s['tune'] !== 'boolean') throw invalid('tune', 'true or false')
   const varies = experiment.strategies.some(variant => variant.vary !== undefined)
   experiment.tune ||= varies
-  if (isScript) {
+  if (given['script'] !== undefined) {
     Object.assign(experiment, { script: text('script', 4096), args: parseArguments(s['args'] ?? [], name) })
     if (s['project'] !== undefined) experiment.project = text('project', 4096)
     if (s['score'] !== undefined) experiment.score = parseScore(s['score'], name)
@@ -251,11 +207,11 @@ export function experimentOf(settings: Record<string, unknown>, name: string): E
   return experiment
 }
 
-function checkKeysApply(given: Record<string, unknown>, isScript: boolean, name: string): void {
-  const misplaced = scriptKeys.find(key => key in given)
-  if (!isScript && misplaced !== undefined) throw new InvalidParametersError(`${name}: '${misplaced}' applies only to a script`)
-  const [decided] = Object.entries(decidedByScript).find(([key, value]) => key in given && !isDeepStrictEqual(given[key], value)) ?? []
-  if (!isScript || decided === undefined) return
+function checkKeysApply(given: Record<string, unknown>, subject: Subject, name: string): void {
+  const misplaced = subject.refused.find(key => key in given)
+  if (misplaced !== undefined) throw new InvalidParametersError(`${name}: '${misplaced}' applies only to a script`)
+  const [decided] = Object.entries(subject.decided).find(([key, value]) => key in given && !isDeepStrictEqual(given[key], value)) ?? []
+  if (decided === undefined) return
   const advice = decided === 'target' ? 'give its score a target, as with --target' : 'remove it, and give the script an argument after --'
   throw new InvalidParametersError(`${name}: '${decided}' does not apply to a script; ${advice}`)
 }
@@ -272,14 +228,14 @@ function checkDelays(experiment: Experiment, name: string): void {
     throw new InvalidParametersError(`${name}: real runs use the network that they find, so a condition cannot have 'network'`)
 }
 
-function variants(value: unknown, isScript: boolean, name: string): Variant[] {
+function variants(value: unknown, subject: Subject, name: string): Variant[] {
   if (!Array.isArray(value) || value.length === 0 || value.length > 40) {
     throw new InvalidParametersError(`${name}: 'strategies' must be a list of 1 to 40 strategies, such as [allreduce, gossip]`)
   }
   const list = value.map((entry): Variant => {
     const record: Record<string, unknown> = typeof entry === 'string' ? { strategy: entry } : isRecord(entry) ? entry : {}
     checkKeys(record, variantKeys, `${name}, strategies`)
-    checkKeysApply(defined(record), isScript, `${name}, strategies`)
+    checkKeysApply(defined(record), subject, `${name}, strategies`)
     const { strategy, label, options = {}, trainers, batch, samples, lr, args, vary } = record
     if (typeof strategy !== 'string')
       throw new InvalidParametersError(`${name}: each entry of 'strategies' must be a name or { strategy: NAME, … }`)
@@ -288,7 +244,7 @@ function variants(value: unknown, isScript: boolean, name: string): Variant[] {
     }
     loadPlugins({ strategy, options })
     strategyNamed(strategy).create(options)
-    if (strategyNamed(strategy).pythonRule !== undefined && !isScript) throw new InvalidParametersError(needsPytorch(strategy))
+    if (strategyNamed(strategy).pythonRule !== undefined && !subject.needsPytorch) throw new InvalidParametersError(needsPytorch(strategy))
     for (const [key, max] of Object.entries({ trainers: MAX_TRAINERS, batch: MAX_BATCH, samples: MAX_SAMPLES })) {
       const size = record[key]
       if (size !== undefined && !(Number.isInteger(size) && (size as number) >= 1 && (size as number) <= max))

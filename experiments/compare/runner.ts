@@ -9,6 +9,7 @@ import { reportedRuns } from './runs.ts'
 import { withScores } from './scores.ts'
 import { Store } from './store.ts'
 import { failuresOf, type Study } from './study.ts'
+import { subjectOf } from './subject.ts'
 import type { Cell } from './summary.ts'
 import { tune, tunedRates } from './tuning.ts'
 import type { Experiment, RunFailure, RunResult, RunSpec, Runs } from './types.ts'
@@ -80,7 +81,7 @@ export async function runComparison(init: CompareInit): Promise<Comparison> {
   const { experiment, runs: reported } = withScores(init.experiment, await execute(init, store, specs, 'running'))
   const validation = init.besideReal ? await runValidation(init, store) : undefined
   const { commands, notes, assumptions = assumptionsOf(experiment), versions, machine, signal } = init
-  const chance = experiment.script === undefined ? await chanceAccuracy(experiment, signal) : undefined
+  const chance = subjectOf(experiment).readsData ? await chanceAccuracy(experiment, signal) : undefined
   const study: Study = { experiment, tuning, reported, validation, chance, commands, notes, assumptions, versions, machine }
   const runs = [...tuning.results, ...reported.results]
   const failures = failuresOf(study)

@@ -1,6 +1,7 @@
 import { createHash } from 'node:crypto'
 import { withArgument } from '../script-arguments.ts'
 import { parseDelay } from '../simulator/index.ts'
+import { subjectOf } from './subject.ts'
 import type { Choice, Experiment, RunSpec, TunedRate, Variant } from './types.ts'
 
 /** The start of a varied setting's name if it is an option of the strategy. */
@@ -27,7 +28,7 @@ export function reportedRuns(experiment: Experiment, tuned: ReadonlyMap<string, 
       for (const variant of experiment.strategies) {
         const given = variant.lr ?? experiment.lr
         const { lr, choice } = tuned.get(variant.label) ?? {}
-        if (lr === undefined || experiment.script === undefined)
+        if (lr === undefined || subjectOf(experiment).takesRate)
           runs.push(runOf(experiment, variant, { purpose: 'run', rate: 'given', delay, seed, lr: given }))
         if (lr !== undefined) runs.push(runOf(experiment, variant, { purpose: 'run', rate: 'tuned', delay, seed, lr, choice }))
       }

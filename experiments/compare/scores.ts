@@ -1,6 +1,7 @@
 /** Turns the values that a script has logged into the score by which its runs are compared. No run depends on that choice. */
 import { InvalidParametersError, nearest } from '../../common/index.ts'
 import { TRAINING_LOSS } from '../simulator/index.ts'
+import { subjectOf } from './subject.ts'
 import { isComparable } from './summary.ts'
 import { reaches, timeToTarget } from './target.ts'
 import type { Experiment, LoggedPoint, Point, RunResult, Runs, ScoreTarget } from './types.ts'
@@ -39,7 +40,7 @@ function averaged(points: LoggedPoint[], intervals: number): LoggedPoint[] {
  * @throws InvalidParametersError if the script does not log the score that the experiment names
  */
 export function withScores(experiment: Experiment, runs: Runs): { experiment: Experiment; runs: Runs } {
-  if (experiment.script === undefined) return { experiment, runs }
+  if (!subjectOf(experiment).logsScore) return { experiment, runs }
   const measure = measureOf(experiment, runs.results)
   const results = runs.results.map(run => withScore(run, measure.name))
   const finals = results.flatMap(run => (isComparable(run) ? (run.score ?? []) : []))

@@ -3,6 +3,7 @@ import { strategyNamed } from '../../actors/training/strategies/index.ts'
 import { InvalidParametersError, nearest } from '../../common/index.ts'
 import { parseDelay, parseNetwork } from '../simulator/index.ts'
 import { STRATEGY_OPTION } from './runs.ts'
+import type { Subject } from './subject.ts'
 import { isRate } from './tuning.ts'
 import type { Churn, Condition, Experiment, Value, Variant } from './types.ts'
 
@@ -86,7 +87,7 @@ export function parseVary(value: unknown, name: string): Record<string, Value[]>
  *
  * @throws InvalidParametersError if a setting applies to no variant, or a strategy refuses one of its values
  */
-export function withVaried(variants: Variant[], shared: Record<string, Value[]>, isScript: boolean, name: string): Variant[] {
+export function withVaried(variants: Variant[], shared: Record<string, Value[]>, subject: Subject, name: string): Variant[] {
   const refusalOf = ({ strategy, options }: Variant, key: string, value: Value): unknown => {
     try {
       if (key.startsWith(STRATEGY_OPTION)) strategyNamed(strategy).create({ ...options, [key.slice(STRATEGY_OPTION.length)]: value })
@@ -110,7 +111,7 @@ export function withVaried(variants: Variant[], shared: Record<string, Value[]>,
     const vary = { ...Object.fromEntries(Object.entries(shared).filter(entry => applies(variant, entry))), ...variant.vary }
     for (const [key, values] of Object.entries(vary)) {
       const isModelRate = key === 'lr' && values.every(value => typeof value === 'number' && value > 0)
-      if (!isScript && !isModelRate && !key.startsWith(STRATEGY_OPTION))
+      if (subject.takesRate && !isModelRate && !key.startsWith(STRATEGY_OPTION))
         throw new InvalidParametersError(
           `${name}: without a script, vary lr with numbers above 0, or ${STRATEGY_OPTION}NAME, and not '${key}'`
         )

@@ -2,6 +2,7 @@ import { bestFirst, metricOf } from './metrics.ts'
 import { runOf } from './runs.ts'
 import { withScores } from './scores.ts'
 import { interval } from './statistics.ts'
+import { subjectOf } from './subject.ts'
 import { isComparable } from './summary.ts'
 import { measureOf, reaches } from './target.ts'
 import type { Choice, Experiment, RunSpec, Runs, TunedRate, Value, Variant } from './types.ts'
@@ -42,7 +43,7 @@ export function tuningRuns(experiment: Experiment, done: Runs = { results: [], f
   if (!experiment.tune) return []
   // Tuning on the test set would bias the reported results.
   const heldOut = `${experiment.data}${experiment.data.includes('?') ? '&' : '?'}validation=${HOLD_OUT_EVERY}`
-  const settings = experiment.script === undefined ? { ...experiment, data: heldOut } : experiment
+  const settings = subjectOf(experiment).readsData ? { ...experiment, data: heldOut } : experiment
   const common = { purpose: 'tune', rate: 'given', delay: experiment.delays[0]! } as const
   return experiment.strategies.flatMap(variant =>
     nextChoices(experiment, variant, done).flatMap(choice =>
@@ -54,7 +55,7 @@ export function tuningRuns(experiment: Experiment, done: Runs = { results: [], f
 /** A model's learning rate is always tuned. A variant with a rate of its own gets the grid in proportion. */
 export function dimensionsOf(experiment: Experiment, { lr = experiment.lr, vary }: Variant): Dimension[] {
   const grid = experiment.grid.map(rate => (lr === experiment.lr ? rate : rounded((rate * lr) / experiment.lr)))
-  return Object.entries({ ...(experiment.script === undefined && { lr: grid }), ...vary }).map(([name, values]) => ({ name, values }))
+  return Object.entries({ ...(subjectOf(experiment).takesRate && { lr: grid }), ...vary }).map(([name, values]) => ({ name, values }))
 }
 
 /** Returns the middle value of each setting that is varied. */

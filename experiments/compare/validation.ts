@@ -1,5 +1,6 @@
 import { openDataset } from '../../datasets/index.ts'
 import { environmentOf, reportedRuns } from './runs.ts'
+import { subjectOf } from './subject.ts'
 import type { Experiment, RunResult, RunSpec } from './types.ts'
 
 /** The size of the real runs against which a simulated comparison is validated. */
@@ -22,8 +23,9 @@ export interface ValidationRow {
  */
 export async function realPart(experiment: Experiment, signal: AbortSignal): Promise<Experiment> {
   // A script decides its own length.
-  const samples =
-    experiment.script === undefined ? EPOCHS * (await openDataset(experiment.data, { signal })).train.count : experiment.samples
+  const samples = subjectOf(experiment).readsData
+    ? EPOCHS * (await openDataset(experiment.data, { signal })).train.count
+    : experiment.samples
   const { churn: _, arithmetic: __, links: ___, conditions: ____, ...rest } = experiment
   const delays = experiment.delays.map(name => environmentOf(experiment, name).delay)
   const ends = [experiment.strategies[0]!, experiment.strategies.at(-1)!]

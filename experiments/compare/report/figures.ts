@@ -2,6 +2,7 @@ import { addHistograms, summariseHistogram } from '../../simulator/index.ts'
 import { type Axis, curve } from '../curves.ts'
 import { metrics } from '../metrics.ts'
 import type { Interval } from '../statistics.ts'
+import { subjectOf } from '../subject.ts'
 import { type Cell, isComparable, primaryCells } from '../summary.ts'
 import { targetText } from '../target.ts'
 import type { Experiment, Point, Runs } from '../types.ts'
@@ -21,7 +22,7 @@ export function mainFigure(experiment: Experiment, figures: readonly Figure[]): 
 export function figuresOf(experiment: Experiment, all: readonly Cell[], tuning: Runs = { results: [], failures: [] }): Figure[] {
   const cells = primaryCells(all)
   const clock = experiment.mode === 'simulated' ? 'virtual time' : 'time'
-  const curveFigures = experiment.script === undefined ? [errorFigure, lossFigure] : [scoreFigure]
+  const curveFigures = subjectOf(experiment).logsScore ? [scoreFigure] : [errorFigure, lossFigure]
   const axes: XAxis[] = [
     { axis: 'samples', title: 'samples', log: false },
     { axis: 'updates', title: 'model updates', log: true },
@@ -174,7 +175,7 @@ function traffic(experiment: Experiment, cells: readonly Cell[]): Figure | undef
   }))
   return {
     name: 'traffic',
-    ...(experiment.script === undefined
+    ...(!subjectOf(experiment).logsScore
       ? {
           title: 'Traffic and accuracy',
           caption: 'Data that all trainers send in one run, on a log scale, and the final test accuracy. Both are means over seeds.'

@@ -4,6 +4,7 @@ import { baselinesOf } from '../contrasts.ts'
 import { metricOf } from '../metrics.ts'
 import { loggedNames } from '../scores.ts'
 import { failuresOf, type Study } from '../study.ts'
+import { subjectOf } from '../subject.ts'
 import { type Cell, classifies, isComparable, primaryCells } from '../summary.ts'
 import { reaches } from '../target.ts'
 import type { Experiment } from '../types.ts'
@@ -36,7 +37,7 @@ export function findingsOf(study: Study, all: readonly Cell[]): Finding[] {
     topic: capitalised(metricName(experiment, by)) + under(delay),
     text: paragraph([ranking(experiment, cells, by, delay), by === 'time' ? '' : unequalSamples(experiment), more])
   })
-  const quality = experiment.script !== undefined ? 'score' : classifies(study.reported.results) ? 'accuracy' : 'loss'
+  const quality = subjectOf(experiment).logsScore ? 'score' : classifies(study.reported.results) ? 'accuracy' : 'loss'
   const second = metric === 'time' ? quality : 'time'
   const speedups = scaling(experiment, cells, first)
   const bytes = { topic: `Traffic${under(first)}`, text: traffic(experiment, cells, first, quality) }
@@ -85,7 +86,7 @@ function notLearned({ experiment, chance }: Study, all: readonly Cell[]): string
     })
   const compared = describe(primaryCells(all))
   // A script runs only with its tuned settings.
-  const hasBoth = experiment.tune && experiment.script === undefined
+  const hasBoth = experiment.tune && subjectOf(experiment).takesRate
   const configured = hasBoth ? describe(all.filter(cell => cell.rate === 'given')) : []
   if (compared.length + configured.length === 0) return ''
   const outcome = (items: string[]) => (items.length === 0 ? 'every run learned' : `${shortList(items)} did not learn`)
@@ -116,7 +117,7 @@ export function scopeOf(study: Study, all: readonly Cell[]): string {
   const diverged = tuning.results.filter(run => run.diverged).length
   const learned = runs.length > 0 && all.every(cell => cell.diverged + cell.nearChance === 0)
   return paragraph([
-    experiment.script === undefined ? `Each run trains ${model} on ${range} samples of ${data}${tested}.` : scriptScope(study),
+    subjectOf(experiment).readsData ? `Each run trains ${model} on ${range} samples of ${data}${tested}.` : scriptScope(study),
     `Times are ${mode === 'simulated' ? 'virtual (simulated, not measured)' : 'measured'}.`,
     mode === 'simulated' && experiment.arithmetic === undefined && comparesCodecs(experiment) ? 'Encoding and decoding take no time.' : '',
     seeds.length < 2
@@ -125,7 +126,7 @@ export function scopeOf(study: Study, all: readonly Cell[]): string {
     seeds.length > 1 && strategies.length * delays.length > 4 ? 'The intervals are not corrected for multiple comparisons.' : '',
     tuning.results.length === 0
       ? ''
-      : `Tuning took ${counted(tuning.results.length, 'run')} with ${counted(tuneSeeds.length, 'other seed')} and ${experiment.script === undefined ? 'held-out samples' : "the script's own score"}${delays.length > 1 ? ` (${delays[0]})` : ''}${diverged > 0 ? `, of which ${diverged} diverged` : ''}.`,
+      : `Tuning took ${counted(tuning.results.length, 'run')} with ${counted(tuneSeeds.length, 'other seed')} and ${subjectOf(experiment).readsData ? 'held-out samples' : "the script's own score"}${delays.length > 1 ? ` (${delays[0]})` : ''}${diverged > 0 ? `, of which ${diverged} diverged` : ''}.`,
     learned ? `No reported run diverged${study.chance !== undefined && classifies(runs) ? ' or ended near chance' : ''}.` : '',
     early > 0 ? `${counted(early, 'run')} met the target at the first evaluation, so the true time to the target may be shorter.` : '',
     unfinished.length > 0 ? `Unfinished runs are excluded for ${list(unfinished)}.` : '',

@@ -1,6 +1,7 @@
 import { stringify } from 'yaml'
 import { settingsOf } from '../experiment.ts'
 import { failuresOf, type Study } from '../study.ts'
+import { subjectOf } from '../subject.ts'
 import { type Cell, primaryCells } from '../summary.ts'
 import { targetText } from '../target.ts'
 import type { Experiment } from '../types.ts'
@@ -114,7 +115,7 @@ function provenance({ experiment, versions, machine, tuning, reported }: Study):
   const runs = new Map([...tuning.results, ...reported.results].map(run => [run.spec.id, run.wall]))
   return [
     `gradmesh ${versions.gradmesh} (code ${versions.code})`,
-    ...(experiment.script === undefined ? [`ONNX Runtime ${versions.onnxruntime}`] : []),
+    ...(subjectOf(experiment).needsPytorch ? [] : [`ONNX Runtime ${versions.onnxruntime}`]),
     `Node ${versions.node}`,
     `on ${machine}`,
     `seeds ${experiment.seeds.join(', ')}`,

@@ -5,6 +5,7 @@ import { formatRatio, type Metric, metricOf, metrics } from '../metrics.ts'
 import { choiceText } from '../runs.ts'
 import { seriesOf } from '../series.ts'
 import type { Interval } from '../statistics.ts'
+import { subjectOf } from '../subject.ts'
 import { type Cell, cellOf, classifies } from '../summary.ts'
 import type { Experiment } from '../types.ts'
 import type { ValidationRow } from '../validation.ts'
@@ -21,7 +22,7 @@ export interface Table {
 export function learningTable(experiment: Experiment, cells: readonly Cell[]): Table {
   const baselines = baselinesOf(experiment)
   const byLoss = experiment.metric === 'loss' || !classifies(cells.flatMap(cell => [...cell.runs.values()]))
-  const isScript = experiment.script !== undefined
+  const { takesRate, logsScore } = subjectOf(experiment)
   const against = (metric: Metric, cell: Cell) => {
     const base = cellOf(cells, baselines.get(cell.label)!, cell.delay)
     if (base === cell) return 'baseline'
@@ -31,18 +32,18 @@ export function learningTable(experiment: Experiment, cells: readonly Cell[]): T
     return `${change} (${low} to ${high})`
   }
   return tableOf(cells, {
-    [isScript ? 'tuned values' : 'learning rate']: cell => `${isScript ? '' : cell.lr} ${choiceText(cell.choice)}`.trim(),
+    [takesRate ? 'learning rate' : 'tuned values']: cell => `${takesRate ? cell.lr : ''} ${choiceText(cell.choice)}`.trim(),
     'time to target (s)': ({ time, reached, runs, timeToTarget }) => {
       if (reached === 0) return time.n === 0 ? '' : 'never'
       return `${formatInterval(timeToTarget, 1e-3)}${reached < runs.size ? ` (${reached} of ${runs.size})` : ''}`
     },
     'ratio to baseline': cell => against(metrics.time, cell),
-    ...(isScript
+    ...(logsScore
       ? { [metricName(experiment, 'score')]: (cell: Cell) => formatInterval(cell.score, 1) }
       : byLoss
         ? { 'final loss': (cell: Cell) => formatInterval(cell.loss, 1, 3) }
         : { 'final accuracy (%)': (cell: Cell) => formatInterval(cell.accuracy, 100, 1) }),
-    'difference from baseline': cell => against(metricOf(experiment, isScript ? 'score' : byLoss ? 'loss' : 'accuracy'), cell),
+    'difference from baseline': cell => against(metricOf(experiment, logsScore ? 'score' : byLoss ? 'loss' : 'accuracy'), cell),
     problems: ({ diverged, nearChance, unfinished, failed }) =>
       Object.entries({ diverged, 'near chance': nearChance, unfinished, failed })
         .flatMap(([kind, n]) => (n === 0 ? [] : [`${n} ${kind}`]))

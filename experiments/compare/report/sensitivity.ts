@@ -1,6 +1,7 @@
 import { baselinesOf, contrastOf, isComplete } from '../contrasts.ts'
 import { bestFirst, type Metric, metricOf, metrics } from '../metrics.ts'
 import type { Study } from '../study.ts'
+import { subjectOf } from '../subject.ts'
 import { type Cell, cellOf, primaryCells } from '../summary.ts'
 import { dimensionsOf, trialsOf, tunedRates } from '../tuning.ts'
 import type { Experiment } from '../types.ts'
@@ -15,7 +16,7 @@ import { list, metricName, paragraph, shortList } from './wording.ts'
  */
 export function sensitivity(study: Study, all: readonly Cell[]): string {
   const { experiment, tuning } = study
-  const flag = experiment.script === undefined ? '--tune' : '--vary'
+  const flag = subjectOf(experiment).takesRate ? '--tune' : '--vary'
   if (!experiment.tune)
     return `The rates were not tuned. Another rate may suit a strategy better and change these findings; ${flag} checks that.`
   const rates = tunedRates(experiment, tuning)
