@@ -92,6 +92,6 @@ export interface ScriptSpec extends Omit<CommonSpec, 'trainers'>, EnvironmentSpe
   args?: string[]
 }
 
-export function isScriptJob<Status extends AnyJobStatus>(status: Status): status is Status & { spec: ScriptSpec } {
+export function isTorchrunJob<Status extends AnyJobStatus>(status: Status): status is Status & { spec: ScriptSpec } {
   return status.kind === SCRIPT_KIND
 }

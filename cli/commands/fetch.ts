@@ -2,7 +2,7 @@ import { resolve } from 'node:path'
 import type { Command } from 'commander'
 import { type InferenceSpec, isInferenceJob } from '../../actors/inference/types.ts'
 import { describeProjectFiles, destinationOf, ScriptResults } from '../../actors/snapshots/index.ts'
-import { isScriptJob } from '../../actors/torchrun/types.ts'
+import { isTorchrunJob } from '../../actors/torchrun/types.ts'
 import { causeOf } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { bytes } from '../../common/text/index.ts'
@@ -31,7 +31,7 @@ export function fetchCommand(context: Context): Command {
       const { client } = await context.node(node, { job: name })
       const status = await client.job(name)
       if (isInferenceJob(status)) return await abortable(context, signal => fetchResults(context, client, status, out, signal))
-      if (isScriptJob(status)) {
+      if (isTorchrunJob(status)) {
         const destination = destinationOf(status.spec, { cwd: context.cwd, since: status.submitted })
         const folder = resolve(context.cwd, out)
         const options = { destination, warn: context.output.warn, note: noteOn(context.output) }

@@ -1,6 +1,6 @@
 import type { Command } from 'commander'
 import { isInferenceJob } from '../../actors/inference/types.ts'
-import { isScriptJob } from '../../actors/torchrun/types.ts'
+import { isTorchrunJob } from '../../actors/torchrun/types.ts'
 import { DEFAULT_PRIORITY, type JobSpec, type JobStatus } from '../../actors/training/service-types.ts'
 import { count, percent, perSecond, plain, significant, table } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
@@ -53,7 +53,7 @@ export function jobTable(jobs: JobStatus[], columns: number): string[] {
 function defaultName(job: JobStatus): string {
   const { model, data } = job.spec
   if (isInferenceJob(job)) return `${job.spec.task} ${model} on ${data}`
-  if (isScriptJob(job)) return [job.spec.script, ...(job.spec.args ?? [])].join(' ').slice(0, 64)
+  if (isTorchrunJob(job)) return [job.spec.script, ...(job.spec.args ?? [])].join(' ').slice(0, 64)
   return job.kind === undefined ? `${model} on ${data}` : `${job.kind} ${model ?? ''}`.trim()
 }
 

@@ -63,7 +63,7 @@ export function taskOf({ kind, spec }: JobStatus): string {
 }
 
 /** Whether a job is one of `mesh run`, whose script reports no steps, samples or metrics. */
-export function isScript(job: JobStatus): boolean {
+export function isTorchrunJob(job: JobStatus): boolean {
   return job.kind === 'script'
 }
 

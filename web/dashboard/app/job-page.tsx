@@ -12,7 +12,7 @@ import {
   elapsedOf,
   type HostName,
   isFinished,
-  isScript,
+  isTorchrunJob,
   jobName,
   number,
   percent,
@@ -50,7 +50,7 @@ export function JobPage({ job, jobs, tab, query, hasNode, hostName, mayStop }: P
   const tabs = [
     ...(training ? ['Charts', 'Trainers'] : []),
     ...(taskOf(job) === 'test' || summary.value?.test !== undefined ? ['Results'] : []),
-    ...(isScript(job) ? ['Logs', 'Timeline'] : ['Timeline', 'Logs']),
+    ...(isTorchrunJob(job) ? ['Logs', 'Timeline'] : ['Timeline', 'Logs']),
     ...['Files', 'Settings']
   ]
   const current = tabs.find(name => name.toLowerCase() === tab) ?? tabs[0]
@@ -70,7 +70,7 @@ export function JobPage({ job, jobs, tab, query, hasNode, hostName, mayStop }: P
     if (current === 'Charts') return <MetricCharts {...{ query, poll, trainers }} jobs={[job.job]} timeline={summary.timeline} />
     if (current === 'Trainers') return <Trainers {...{ summary, trainers, live, query }} />
     if (current === 'Results') return <TestResults report={summary.test} query={query} />
-    if (current === 'Timeline') return <Timeline {...{ summary, trainers, query }} lastStep={isScript(job) ? undefined : job.step} />
+    if (current === 'Timeline') return <Timeline {...{ summary, trainers, query }} lastStep={isTorchrunJob(job) ? undefined : job.step} />
     if (current === 'Logs') return <Logs {...{ job, poll, query, hostName, hasNode }} />
     if (current === 'Files') return <Files job={job} />
     return (
@@ -99,7 +99,7 @@ export function JobPage({ job, jobs, tab, query, hasNode, hostName, mayStop }: P
           </small>
         </div>
         <span class="end" />
-        {live && !isScript(job) && (
+        {live && !isTorchrunJob(job) && (
           <span class="progress">
             <Progress value={progressOf(job)} /> <small>{Math.floor((progressOf(job) ?? 0) * 100)}%</small>
           </span>
@@ -135,7 +135,7 @@ function Headline({ job, hasNode }: { job: JobStatus; hasNode: boolean }): VNode
     ['GPU memory', gpuMemoryBytes !== undefined && bytes(gpuMemoryBytes)],
     ['Disk', diskBytes !== undefined && bytes(diskBytes)]
   ]
-  if (isScript(job)) {
+  if (isTorchrunJob(job)) {
     const hasRanks = job.members.length > 0
     const nodes = new Set(job.members.map(member => member.peer))
     return (
@@ -164,7 +164,7 @@ function Headline({ job, hasNode }: { job: JobStatus; hasNode: boolean }): VNode
 
 function effectOfStopping(job: JobStatus): string {
   if (job.state === 'waiting') return 'The job is removed from the queue.'
-  if (isScript(job))
+  if (isTorchrunJob(job))
     return 'The script is stopped, and the job releases its devices. It keeps what the script has saved in its checkpoint folder.'
   if (taskOf(job) === 'train') return 'The job writes a checkpoint and releases its devices. You can resume it later from that checkpoint.'
   return 'The job releases its devices, and its results remain incomplete.'
@@ -254,7 +254,7 @@ function Files({ job }: { job: JobStatus }): VNode {
         ) : (
           <Card title="Files" aside={<small>{bytes(files.reduce((sum, file) => sum + file.bytes, 0))}</small>}>
             {failure !== undefined && <Notice tone="bad">{failure}</Notice>}
-            {isScript(job) && files.some(({ name }) => name.startsWith('checkpoints/')) && (
+            {isTorchrunJob(job) && files.some(({ name }) => name.startsWith('checkpoints/')) && (
               <Notice tone="neutral">
                 Each checkpoint is an archive of the script's files. To unpack the newest one, run{' '}
                 <code>mesh fetch {job.job} --out DIR</code>.

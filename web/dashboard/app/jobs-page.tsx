@@ -10,7 +10,7 @@ import {
   duration,
   elapsedOf,
   isFinished,
-  isScript,
+  isTorchrunJob,
   jobName,
   number,
   percent,
@@ -27,7 +27,7 @@ const MAX_LISTED_TESTS = 30
 /** Summarizes what a job does. Paths are reduced to their last part. */
 export function describeJob(job: JobStatus): string {
   const { model, data, strategy } = job.spec
-  if (isScript(job)) return `script · ${(job.spec as { script?: string }).script}`
+  if (isTorchrunJob(job)) return `script · ${(job.spec as { script?: string }).script}`
   const short = (uri?: string) => uri?.split('?')[0].split('/').findLast(Boolean)
   return [taskOf(job) === 'train' ? undefined : taskOf(job), short(model), short(data), strategy].filter(Boolean).join(' · ')
 }
@@ -144,10 +144,10 @@ export function JobsPage({ jobs, query, hasNode }: { jobs: JobStatus[]; query: U
       )}
       {jobs.length > 0 && found.length === 0 && <Empty title="Nothing matches the filter" />}
       {section(hasNode ? 'Running' : 'Unfinished', running, [
-        { title: 'Progress', class: 'minor', sort: progressOf, cell: job => !isScript(job) && <Progress value={progressOf(job)} /> },
+        { title: 'Progress', class: 'minor', sort: progressOf, cell: job => !isTorchrunJob(job) && <Progress value={progressOf(job)} /> },
         numberColumn('Remaining', remainingOf, duration, 'minor'),
         ...results,
-        numberColumn('Samples/s', job => (isScript(job) ? undefined : job.samplesPerSecond), count, 'minor'),
+        numberColumn('Samples/s', job => (isTorchrunJob(job) ? undefined : job.samplesPerSecond), count, 'minor'),
         numberColumn('Trainers', job => job.members.length, count, 'minor'),
         ...resources,
         submitted
