@@ -38,10 +38,10 @@ async function run(path) {
 
 /** Returns the bundle to run, building it on the first start of new code. If that fails, returns the module. */
 async function startOf(path) {
-  const folder = join(fromSource ? join(here, '..') : dist, 'actors', 'runtime', 'program')
-  const program = await import(pathToFileURL(join(folder, 'program.mjs')).href)
+  const folder = fromSource ? join(here, '..') : dist
+  const program = await import(pathToFileURL(join(folder, 'actors/runtime/program/program.mjs')).href)
   const bundles = program.programFolder()
-  if (bundles !== null && !existsSync(bundles)) spawnSync(process.execPath, [join(folder, 'bundle.mjs')], { stdio: 'ignore' })
+  if (bundles !== null && !existsSync(bundles)) spawnSync(process.execPath, [join(folder, 'cli/bundle.mjs')], { stdio: 'ignore' })
   return program.startOf(pathToFileURL(path))
 }
 

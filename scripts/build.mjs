@@ -20,7 +20,7 @@ if (status !== 0) process.exit(status ?? 1)
 
 // The compiler skips plain JavaScript, which the compiled files import.
 for (const file of [
-  'actors/runtime/program/bundle.mjs',
+  'cli/bundle.mjs',
   'actors/runtime/program/load.cjs',
   'actors/runtime/program/program.d.mts',
   'actors/runtime/program/program.mjs',

@@ -102,7 +102,7 @@ function build(): void {
   for (const [command, ...args] of [
     [process.execPath, join(root, 'native/build.mjs')],
     [compiler.command, ...flags, driver, ...sources, '-ldl', '-o', join(cache, 'driver')],
-    [process.execPath, join(root, 'actors/runtime/program/bundle.mjs'), programs, ...bundle]
+    [process.execPath, join(root, 'cli/bundle.mjs'), programs, ...bundle]
   ] as [string, ...string[]][]) {
     const built = run(command, args)
     if (built instanceof Error) fail(`${args.at(-1)} cannot be built: ${built.message}`)

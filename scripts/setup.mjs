@@ -27,7 +27,7 @@ export function setup() {
   const node = nodeOf()
   if (node === undefined) fail('npm ran no install scripts (ignore-scripts in .npmrc?): run npm rebuild node --ignore-scripts=false')
   // Building once here saves the concurrent processes of a test from each doing it.
-  if (!existsSync(programFolder())) spawnSync(node, [join(root, 'actors', 'runtime', 'program', 'bundle.mjs')], { stdio: ['ignore', 2, 2] })
+  if (!existsSync(programFolder())) spawnSync(node, [join(root, 'cli', 'bundle.mjs')], { stdio: ['ignore', 2, 2] })
   return node
 }
 

@@ -28,8 +28,11 @@ export const modules: Record<string, Module> = {
     light: ['admission/index.ts', 'bulk/index.ts', 'state/index.ts']
   },
   'mesh/simulation': { imports: ['common', 'native', 'mesh'] },
-  'actors/runtime': { imports: ['common', 'common/protobuf', 'native', 'mesh'], light: ['client.ts', 'deploy/bundle.ts'] },
   'actors/sharing': { imports: ['common', 'common/text', 'datasets'], light: ['paths.ts', 'placement.ts', 'advice.ts'] },
+  'actors/runtime': {
+    imports: ['common', 'common/protobuf', 'native', 'mesh'],
+    light: ['client.ts', 'deploy/bundle.ts', 'program/program.mjs', 'program/user-cache.cjs']
+  },
   'actors/jobs': {
     imports: ['actors/sharing', 'common/options', 'common', 'common/text', 'native', 'mesh', 'actors/runtime'],
     entries: ['worker-process/index.ts'],

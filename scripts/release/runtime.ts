@@ -28,7 +28,7 @@ if (!addon.some(path => /\/core-\w+\.node$/.test(path)))
 const bundles = join(root, 'build', `wheel-program-${process.pid}`)
 try {
   runNode([join(root, 'scripts', 'build.mjs')])
-  runNode([join(root, 'dist', 'actors', 'runtime', 'program', 'bundle.mjs'), bundles])
+  runNode([join(root, 'dist', 'cli', 'bundle.mjs'), bundles])
   const code = [
     { source: join(root, 'dist'), path: 'dist' },
     { source: bundles, path: 'build/packed' }

@@ -12,7 +12,7 @@ const root = fileURLToPath(new URL('../../../../', import.meta.url))
 
 t.test('every process that this package starts runs from a bundle', async t => {
   // This builds any missing bundles.
-  spawnSync(process.execPath, [join(root, 'actors', 'runtime', 'program', 'bundle.mjs')], { stdio: 'inherit' })
+  spawnSync(process.execPath, [join(root, 'cli', 'bundle.mjs')], { stdio: 'inherit' })
   const started: URL[] = []
   for (const path of globSync('{actors,cli,experiments}/**/*.ts', { cwd: root })) {
     const text = await readFile(join(root, path), 'utf8')

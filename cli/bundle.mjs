@@ -6,11 +6,10 @@ import { readFile } from 'node:fs/promises'
 import { basename, dirname, join, relative, resolve, sep } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { build } from 'esbuild'
-import { programFolder } from './program.mjs'
-import { keepNewest } from './user-cache.cjs'
+import { programFolder } from '../actors/runtime/program/program.mjs'
+import { keepNewest } from '../actors/runtime/program/user-cache.cjs'
 
-const here = dirname(fileURLToPath(import.meta.url))
-const modules = join(here, '..', '..', '..')
+const modules = join(dirname(fileURLToPath(import.meta.url)), '..')
 const ending = existsSync(join(modules, 'cli', 'main.ts')) ? '.ts' : '.js'
 const [given, ...named] = process.argv.slice(2)
 const folder = given === undefined ? programFolder() : resolve(given)
@@ -116,7 +115,7 @@ async function bundleEntries(outdir) {
     const hash = createHash('sha256').update(contents).digest('hex').slice(0, 16)
     const use = name === 'cli-main' ? ', /^[a-z]{1,20}$/.exec(process.argv[2] ?? "")?.[0]' : ''
     const start = [
-      `const { load } = require(${JSON.stringify(fromBundles(join(here, 'load.cjs')))})`,
+      `const { load } = require(${JSON.stringify(fromBundles(join(modules, 'actors/runtime/program/load.cjs')))})`,
       `module.exports = load(__filename.replace(/cjs$/, 'bundle.js'), '${hash}'${use})`
     ]
     writeFileSync(join(outdir, `${name}.bundle.js`), contents)
