@@ -9,7 +9,7 @@ export const RETIRED_FEATURES: readonly string[] = [
   ...['owners', 'turns', 'retention', 'resources', 'script-output'],
   ...['data:2', 'data:preset', 'tables:2', 'tables:3', 'storage:hdfs'],
   ...['onnx:2', 'onnx:fixed-batch', 'pytorch:2', 'model:keras', 'model:architecture', 'weights:safetensors'],
-  ...['script:2', 'script:memory', 'checkpoint:split', 'best:split', 'strategy-option:max-staleness'],
+  ...['script:2', 'script:files', 'script:memory', 'checkpoint:split', 'best:split', 'strategy-option:max-staleness'],
   ...['inference:onnx-data', 'serving:pytorch']
 ]
 

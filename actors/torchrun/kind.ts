@@ -15,7 +15,7 @@ import { deliveryOf } from '../snapshots/index.ts'
 import { pythonIsMissing } from '../training/engines/pytorch/index.ts'
 import { type ScriptRecord, scriptRecord, submittedSchema } from './records.ts'
 import { prepareJob } from './submission.ts'
-import { FILES_FEATURE, SCRIPT_KIND, scriptOptions } from './types.ts'
+import { SCRIPT_KIND, scriptOptions } from './types.ts'
 import { type ScriptInit, ScriptWorker } from './worker/calls.ts'
 
 /** The feature of a node that was started with `--python`. */
@@ -44,9 +44,7 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
     otherFiles: /^((project|resume|requirements)\.safetensors|(environment|packages)\.json)$/,
     secretFiles: [VARIABLES_FILE],
     features:
-      python === undefined
-        ? []
-        : [PYTHON_FEATURE, FILES_FEATURE, PRIVATE_FOLDER_FEATURE, ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])],
+      python === undefined ? [] : [PYTHON_FEATURE, PRIVATE_FOLDER_FEATURE, ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])],
     checkpoints: {
       readStart: async () => FRESH_START,
       failureMessage: ({ job }, cause) => `${cause}; to get what it has saved, run: mesh fetch ${job} --out DIR`

@@ -15,9 +15,6 @@ export const NOT_REPLICABLE = `${CHECKPOINT_VARIABLE} cannot be replicated`
 /** How it begins if what the script has written in its project cannot be saved. */
 export const FILES_NOT_SAVED = "the script's files cannot be saved"
 
-/** Stored jobs require this feature, which every node with Python has. */
-export const FILES_FEATURE = 'script:files'
-
 /** A range of nodes, which a flag gives as `N` or `MIN:MAX`. */
 const nodeRange = valueType<{ min: number; max: number }>(
   (flag, text) => {
