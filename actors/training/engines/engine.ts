@@ -365,13 +365,17 @@ export interface EngineContext {
   signal?: AbortSignal
 }
 
-/** An engine as a node registers it. A job selects it by its name. */
-export interface EngineDefinition {
+/** What the submitting node needs of an engine before it opens it. */
+export interface ModelCollector {
   name: string
   /** Reads the model's files on the submitting node, so that they travel with the job. `name` is the name to give the main file. */
   collect?(spec: EngineContext['spec'], name: string): Promise<ModelFile[]>
   /** Copies further files into the existing `folder`, which are too large for {@link collect}. It returns their names. */
   copyFiles?(spec: EngineContext['spec'], folder: string): Promise<string[]>
+}
+
+/** An engine as a node registers it. A job selects it by its name. */
+export interface EngineDefinition extends ModelCollector {
   /** @throws InvalidParametersError if the model does not fit the job's data or loss */
   open(context: EngineContext): Engine | Promise<Engine>
 }

@@ -5,7 +5,7 @@ import { SCRIPT_LOOP, TRAINER_LOOP } from '../job/loop-owner.ts'
 import type { OpenedModel } from '../model/source.ts'
 import type { Optimizer, SchedulePosition } from '../optimizers/index.ts'
 import type { DeviceExchange } from './device-exchange.ts'
-import type { Engine, EngineContext, EngineDefinition, ModelRunner, ResidentState, ScriptControl } from './engine.ts'
+import type { Engine, EngineContext, EngineDefinition, ModelCollector, ModelRunner, ResidentState, ScriptControl } from './engine.ts'
 import type { ModelSizes, ReplicaEngine } from './parts.ts'
 
 /**
@@ -67,7 +67,7 @@ export interface PluginEngine extends ModelRunner, Pick<OpenedModel, 'snapshot' 
 }
 
 /** An engine as a node registers it. A job selects it by its name. */
-export interface PluginEngineDefinition extends Omit<EngineDefinition, 'open'> {
+export interface PluginEngineDefinition extends ModelCollector {
   /** @throws InvalidParametersError if the model does not fit the job's data or loss */
   open(context: EngineContext): PluginEngine | Promise<PluginEngine>
 }
