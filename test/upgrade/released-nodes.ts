@@ -1,5 +1,6 @@
 // Installs the releases of gradmesh from the git history, so that tests can run their nodes beside those of this one.
-import { spawnSync } from 'node:child_process'
+import { execFileSync, spawnSync } from 'node:child_process'
+import { cpSync } from 'node:fs'
 import { join } from 'node:path'
 import type { Cluster, Machine } from '../processes/cluster.ts'
 import { checkOut } from './releases.ts'
@@ -20,4 +21,13 @@ export function machineWith(launcher: string): Machine {
 /** Installs a release in the cluster's folder. It has no native addon and uses the TypeScript kernels. */
 export function machineOfRelease(cluster: Cluster, release: keyof typeof COMMITS): Machine {
   return machineWith(checkOut(COMMITS[release], join(cluster.folder, release)))
+}
+
+/** Like {@link machineOfRelease}, with the addon that PyTorch jobs need. It is compiled only if its sources have changed since. */
+export function machineWithAddon(cluster: Cluster, release: keyof typeof COMMITS): Machine {
+  const machine = machineOfRelease(cluster, release)
+  const folder = join(cluster.folder, release)
+  cpSync(join(import.meta.dirname, '../../build/native'), join(folder, 'build/native'), { recursive: true })
+  execFileSync(process.execPath, [join(folder, 'native/build.mjs')])
+  return machine
 }
