@@ -5,7 +5,16 @@ import { SCRIPT_LOOP, TRAINER_LOOP } from '../job/loop-owner.ts'
 import type { OpenedModel } from '../model/source.ts'
 import type { Optimizer, SchedulePosition } from '../optimizers/index.ts'
 import type { DeviceExchange } from './device-exchange.ts'
-import type { Engine, EngineContext, EngineDefinition, ModelCollector, ModelRunner, ResidentState, ScriptControl } from './engine.ts'
+import type {
+  Engine,
+  EngineContext,
+  EngineDefinition,
+  ModelCollector,
+  ModelRunner,
+  ResidentState,
+  ScriptControl,
+  ScriptDecisions
+} from './engine.ts'
 import type { ModelSizes, ReplicaEngine } from './parts.ts'
 
 /**
@@ -53,7 +62,7 @@ export interface PluginEngine extends ModelRunner, Pick<OpenedModel, 'snapshot' 
    */
   readonly ownsLoop?: boolean
   /** With `ownsLoop`: lets the loop make its own state and end epochs. The length of the `optimizer` arena then varies. */
-  readonly script?: ScriptControl
+  readonly script?: PluginScript
   /** Writes the optimizer's state to its arena, for a `volatile` engine that keeps that state elsewhere. It may overlap a computation. */
   storeOptimizer?(): Promise<void>
   /** Set this if the engine sums the gradients of micro-batches itself. See {@link StepOptions.microBatch}. */
@@ -64,6 +73,11 @@ export interface PluginEngine extends ModelRunner, Pick<OpenedModel, 'snapshot' 
   readonly stageWaitMs?: number
   /** With `check`, for a split model: its sizes, and whether a GPU would hold the optimizer's state. */
   readonly measured?: { sizes: ModelSizes; isResident: boolean } | undefined
+}
+
+/** The released form of {@link ScriptControl}. */
+export interface PluginScript extends Omit<ScriptControl, 'decisions'> {
+  readonly course: Omit<ScriptDecisions, 'askedForMain'> | undefined
 }
 
 /** An engine as a node registers it. A job selects it by its name. */
@@ -89,7 +103,7 @@ export function withRoles(plugin: PluginEngine): Engine {
     export: (...args) => plugin.export(...args),
     close: () => plugin.close(),
     loop: plugin.ownsLoop ? SCRIPT_LOOP : TRAINER_LOOP,
-    script: plugin.script,
+    script: plugin.script && controlOf(plugin.script),
     get classifies() {
       return plugin.classifies
     },
@@ -117,6 +131,19 @@ export function withRoles(plugin: PluginEngine): Engine {
     }
   }
 }
+
+const controlOf = (script: PluginScript): ScriptControl => ({
+  get decisions() {
+    return script.course && { ...script.course, askedForMain: false }
+  },
+  get finalScore() {
+    return script.finalScore
+  },
+  locate: () => script.locate(),
+  check: () => script.check(),
+  store: () => script.store(),
+  invalidate: () => script.invalidate()
+})
 
 /**
  * Converts the errors that an object's methods throw to the classes of the same name in this process. The process runs from a bundle, so a

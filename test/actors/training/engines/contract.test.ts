@@ -5,7 +5,7 @@ import t, { type Test } from 'tap'
 import { createArenas, initializeParameters, sharedCopy, tensorsOf } from '../../../../actors/training/engines/arenas.ts'
 import type { Engine, EngineDefinition } from '../../../../actors/training/engines/engine.ts'
 import { onnxEngine } from '../../../../actors/training/engines/onnx.ts'
-import { adaptPlugin } from '../../../../actors/training/engines/plugin.ts'
+import { adaptPlugin, type PluginScript } from '../../../../actors/training/engines/plugin.ts'
 import { checkEngineModules, engineNamed } from '../../../../actors/training/engines/registry.ts'
 import { describeData } from '../../../../actors/training/model/index.ts'
 import { InvalidParametersError } from '../../../../common/index.ts'
@@ -93,6 +93,21 @@ for (const definition of [onnxEngine, adaptPlugin(softmax)]) {
     t.ok(final!.loss < 0.9 * before.loss, `the loss fell from ${before.loss} to ${final!.loss}`)
   })
 }
+
+t.test('the adapter sees what a plug-in sets after it was opened, and calls its methods on it', async t => {
+  const plugin = {
+    ...(await softmax.open(context)),
+    ownsLoop: true,
+    script: { course: undefined } as PluginScript,
+    start() {
+      Object.assign(this, { copied: { toDevice: 4, fromDevice: 0 }, buckets: [8, 0], classifies: false })
+      Object.assign(this.script, { course: { step: 3, hasStopped: true } })
+    }
+  }
+  const { engine } = await started(t, adaptPlugin({ name: 'late', open: () => plugin }))
+  t.same([engine.device.copied?.toDevice, engine.gradients.buckets, engine.classifies], [4, [8, 0], false])
+  t.same([engine.loop.name, engine.script?.decisions], ['script', { step: 3, hasStopped: true, askedForMain: false }])
+})
 
 t.test('engine modules are found by name, and a bad one is named', async t => {
   const folder = t.testdir({
