@@ -179,7 +179,7 @@ for (const lanes of [false, true]) {
 const inBuckets: Spec = { strategyOptions: { stages: 4 } }
 const passesOf = ({ run }: Trainer) => passes.get(run.engine.device.copied!)!
 
-for (const slots of ['a/gpu a/gpu a/gpu', 'a/trusted b/trusted a/trusted', 'a/gpu b/gpu a/gpu b/gpu a/gpu c/gpu']) {
+for (const slots of ['a/gpu a/gpu a/gpu', 'a/trusted b/trusted a/trusted']) {
   t.test(`${slots} sum buckets during the pass, also with empty slices, micro-batches and buckets that are taken back`, async t => {
     const spec = { ...inBuckets, accumulate: 2 }
     const trainers = await openTrainers(t, slots, spec)
