@@ -61,6 +61,7 @@ export class WorkingFolder {
   readonly #awaited: AwaitedFiles
   readonly #leftOut: LeftOut
   readonly #inTurn = pLimit(1)
+  readonly #offers = pLimit(1)
   readonly #openedAt = Date.now()
   #snapshot = Snapshot.EMPTY
   /** What each local file was like when it last equalled a snapshot. A file system may round the times that it is given. */
@@ -171,6 +172,7 @@ export class WorkingFolder {
   /** Waits until another node has a copy of the latest snapshot. */
   async replicate(): Promise<void> {
     const last = this.#snapshot.archives.at(-1)
+    await this.#offers(() => {})
     if (last !== undefined) await this.#init.store.offer(last.name)
   }
 
@@ -206,12 +208,15 @@ export class WorkingFolder {
   }
 
   async #write(generation: number, taken: { changed: Change[]; removed: string[] }): Promise<Difference> {
-    const { folder, store } = this.#init
+    const { folder, store, node, log } = this.#init
     const { snapshot, name } = await this.#snapshot.write({ folder, generation }, taken, async () => {
       const moving = taken.changed.find(change => !isIntact(change))
       if (moving !== undefined) throw new MalformedError(`${moving.file} changed while it was copied`)
     })
-    await store.offer(name, { waits: false })
+    // The node first hashes the archive, for which the script need not wait.
+    this.#offers(() => store.offer(name, { waits: false })).catch(error => {
+      log('warn', [`the script's latest files cannot leave ${node}: ${error.message}`])
+    })
     const after = this.#snapshot.id
     this.#snapshot = snapshot
     for (const path of taken.removed) this.#synced.delete(this.#placeOf(path).file)

@@ -4,7 +4,7 @@ import { FencedError, NotFoundError, UnreachableError } from '../../../common/in
 import type { ScriptOutput } from '../../jobs/worker-process/index.ts'
 import type { Entry } from '../../projects/index.ts'
 import { RESUME_FILE, type ScriptRecord } from '../records.ts'
-import type { Counts, Exit, LeaderCalls, Prepared, ScriptInit, Start } from './calls.ts'
+import type { Counts, Exit, LeaderCalls, Prepared, Request, ScriptInit, Start } from './calls.ts'
 import { CheckpointFolder } from './checkpoint-folder.ts'
 import { commandOf, type Project } from './launch.ts'
 import type { RankFiles } from './rank-files.ts'
@@ -99,8 +99,8 @@ export class Attempt {
     return { ...(exit && { exit }), ...(await this.#init.files.poll()), folder: await this.#folder.scan() }
   }
 
-  saveFiles(after: string, isSettled: boolean): Promise<string | null> {
-    return this.files.save({ after, isSettled, generation: this.generation })
+  saveFiles(request: Request<'saveFiles'>): Promise<string | null> {
+    return this.files.save(request, this.generation)
   }
 
   async merge(snapshot: string, listing: Entry[]): Promise<Entry[]> {

@@ -84,9 +84,9 @@ export type LeaderCalls = {
   /** See `CheckpointFolder.merge`. */
   merge(request: Addressed & { snapshot: string; listing: Entry[] }): Entry[]
   /** Brings the node's working folder up to a snapshot, or else to the newest. With `discards`, it also drops what no snapshot has. */
-  updateFiles(request: Addressed & { id?: string; discards: boolean }): Restored
+  updateFiles(request: Addressed & { id?: string; discards: boolean; inBackground?: boolean }): Restored
   /** Adds the changes in the node's working folder to the snapshot `after`, and returns the new id if there are any. */
-  saveFiles(request: Addressed & { after: string; isSettled: boolean }): string | null
+  saveFiles(request: Addressed & { after: string; isSettled: boolean; inBackground?: boolean }): string | null
   /** Lets the ranks at these barriers continue. */
   release(request: Addressed & { barriers: string[] }): void
   read(request: Addressed & { path: string; offset: number; length: number }): Uint8Array

@@ -282,7 +282,12 @@ export class Leader {
     const isBusy = writing.includes('busy')
     const isDue = this.#working.isDue(writing) || (isLast && !isBusy && writing.some(state => state !== 'nothing'))
     // Only a script that is told to resume is known to continue from the files in its project.
-    if (isDue && (await this.#saveWorking(false)) && writing.includes('done') && this.#init.record.spec.restartArgs !== undefined) {
+    if (
+      isDue &&
+      (await this.#saveWorking(false, !isLast)) &&
+      writing.includes('done') &&
+      this.#init.record.spec.restartArgs !== undefined
+    ) {
       this.#savedAt = performance.now()
       this.#init.onSaved()
     }
@@ -290,9 +295,9 @@ export class Leader {
   }
 
   /** Takes a snapshot of the working folders, and returns whether that has succeeded. */
-  async #saveWorking(isSettled: boolean): Promise<boolean> {
+  async #saveWorking(isSettled: boolean, isRegular = false): Promise<boolean> {
     const before = this.#workingError
-    this.#workingError = (await this.#working.save(isSettled).catch((error: Error) => error)) ?? undefined
+    this.#workingError = (await this.#working.save(isSettled, isRegular).catch((error: Error) => error)) ?? undefined
     if (this.#workingError !== undefined && before === undefined)
       this.#init.log('warn', `the script's latest files in its project are not saved: ${this.#workingError.message}`)
     return this.#workingError === undefined

@@ -2,7 +2,7 @@ import { mkdir, readdir, rm } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { isLog, openForWriting, type WorkingFolder } from '../../snapshots/index.ts'
-import type { Restored, Writing } from './calls.ts'
+import type { Request, Restored, Writing } from './calls.ts'
 
 /** A search is followed by a pause of this many times its duration, so that a large project costs little. */
 const PAUSE_PER_SEARCH = 20
@@ -25,8 +25,9 @@ export class RankFiles {
     this.barriers = join(jobFolder, '.barriers')
   }
 
-  /** @param discards - whether the script has been stopped, so that what no snapshot has may be incomplete */
-  async update(id: string | undefined, discards: boolean): Promise<Restored> {
+  /** With `discards`, the script has been stopped, so that what no snapshot has may be incomplete. */
+  async update({ id, discards, inBackground }: Request<'updateFiles'>): Promise<Restored> {
+    if (inBackground) await this.working.receive(id)
     await (discards ? this.working.restore(id) : this.working.update(id))
     if (discards) {
       await rm(this.barriers, { recursive: true, force: true })
@@ -36,9 +37,11 @@ export class RankFiles {
     return { id: this.working.snapshot.id, hasFiles }
   }
 
-  async save(options: { after: string | undefined; generation: number; isSettled: boolean }): Promise<string | null> {
+  async save({ after, isSettled, inBackground }: Request<'saveFiles'>, generation: number): Promise<string | null> {
     await this.#search
-    const id = await this.working.save(options)
+    if (inBackground) await this.working.receive(after)
+    const options = { after, isSettled, generation }
+    const id = inBackground ? (await this.working.take(options))?.id : await this.working.save(options)
     this.#writing = 'nothing'
     return id ?? null
   }

@@ -44,13 +44,16 @@ export class WorkingFolders {
    * Lets each node add its changes, and then gives all nodes the result.
    *
    * @param isSettled - whether files that are still open count as complete
+   * @param isRegular - whether no rank waits for it, so that the copies can give way to the ranks' own traffic
    */
-  async save(isSettled: boolean): Promise<void> {
+  async save(isSettled: boolean, isRegular = false): Promise<void> {
+    const inBackground = isRegular && this.#nodes.length > 1
     const before = this.#id
     try {
-      for (const node of this.#nodes) this.#id = (await this.#call(node, 'saveFiles', { after: this.#id, isSettled })) ?? this.#id
+      for (const node of this.#nodes)
+        this.#id = (await this.#call(node, 'saveFiles', { after: this.#id, isSettled, inBackground })) ?? this.#id
       if (this.#id !== before)
-        await Promise.all(this.#nodes.map(node => this.#call(node, 'updateFiles', { id: this.#id, discards: false })))
+        await Promise.all(this.#nodes.map(node => this.#call(node, 'updateFiles', { id: this.#id, discards: false, inBackground })))
     } finally {
       this.#savedAt = performance.now()
     }

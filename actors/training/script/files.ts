@@ -43,9 +43,10 @@ export class ScriptFiles implements ScriptFolders {
   #unconfirmed = { id: '', trainers: new Set<string>() }
   readonly #saves = pLimit(1)
   readonly #messages = pLimit(1)
-  /** The copies that nobody waits for, and the newest snapshot that they are to bring or to send. */
+  /** The copies that nobody waits for, and the newest snapshot that they are to bring. */
   readonly #background = pLimit(1)
   #expected = ''
+  #mayBeUncopied = false
   #wake = () => {}
   #problem = ''
 
@@ -92,10 +93,10 @@ export class ScriptFiles implements ScriptFolders {
       const { id, archives } = this.#working.snapshot
       if (difference === undefined && (!waits || id === '')) return
       const mayGoOn = !waits && this.#init.record.requires?.includes(PRIVATE_FOLDER_FEATURE) === true
-      const isLarge = mayGoOn && (this.#isCopying || archives.at(-1)!.bytes > MAX_AWAITED_BYTES)
-      const replicate = () => this.#working.replicate().catch(this.#warnOfUnsaved)
-      if (isLarge) this.#inBackground(id, replicate)
-      else await replicate()
+      const isLarge = mayGoOn && archives.at(-1)!.bytes > MAX_AWAITED_BYTES
+      // A small snapshot builds on the large ones before it, and waiting for its copy would put those ahead of the gradients.
+      this.#mayBeUncopied = mayGoOn && archives.some(({ bytes }) => bytes > MAX_AWAITED_BYTES)
+      if (!this.#mayBeUncopied) await this.#working.replicate().catch(this.#warnOfUnsaved)
       await this.#announce({
         type: 'snapshot',
         id,
@@ -149,14 +150,11 @@ export class ScriptFiles implements ScriptFolders {
     const isNext = contents !== undefined && (contents.after <= this.#working.snapshot.id || contents.after === this.#expected)
     if (!isNext || !(contents.isLarge || this.#isCopying)) return await this.#catchUp(id)
     await this.#working.expect({ ...contents, id }).catch(this.#warnOfMissing)
-    // The files that do not arrive are named in any case.
-    this.#inBackground(id, () => this.#working.receive(id).catch(error => error instanceof NotFoundError || this.#warnOfMissing(error)))
-  }
-
-  /** A copy is skipped if a later snapshot has come before its turn. */
-  #inBackground(id: string, copy: () => Promise<unknown>): void {
     this.#expected = id
-    void this.#background(() => id === this.#expected && copy())
+    // A copy is skipped if a later snapshot has come before its turn. The files that do not arrive are named in any case.
+    this.#background(() => (id === this.#expected ? this.#working.receive(id) : undefined)).catch(error => {
+      if (!(error instanceof NotFoundError)) this.#warnOfMissing(error)
+    })
   }
 
   async #catchUp(id?: string): Promise<void> {
@@ -188,7 +186,7 @@ export class ScriptFiles implements ScriptFolders {
   }
 
   async #saveAndReplicate(options?: { isSettled: boolean; omit: string[] }): Promise<void> {
-    if ((await this.#take(options)) !== undefined || this.#isCopying) await this.#working.replicate()
+    if ((await this.#take(options)) !== undefined || this.#mayBeUncopied) await this.#working.replicate()
   }
 
   readonly #warnOfMissing = (error: Error) => this.#warn(`the script's latest files are missing on ${this.#init.node.peer}`, error)
