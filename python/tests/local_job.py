@@ -229,6 +229,11 @@ class LocalJob:
         progress = (self.step, self.epoch, self.position)
         return {"parameters": first.parameters.values.clone(), "optimizer": first.optimizer.values.clone(), "progress": progress}
 
+    def return_to(self, checkpoint):
+        self.step, self.epoch, self.position = checkpoint["progress"]
+        for trainer in self.trainers:
+            trainer.load(checkpoint)
+
     def have_equal_states(self):
         self._store(self.trainers)
         states = [torch.cat([trainer.parameters.values, trainer.optimizer.values]) for trainer in self.trainers]

@@ -189,3 +189,12 @@ def test_attach_refuses_the_accumulation_of_the_stock_accelerator():
     problem.accumulation = 2
     with pytest.raises(ScriptError, match=r"use gradmesh\.accelerate"):
         train(problem.script)
+
+
+def test_a_job_that_returns_to_a_checkpoint_replaces_its_own_later_saves():
+    expected = Run(accelerate.Accelerator).stock()
+    with LocalJob(lambda: Run(gradmesh.accelerate.Accelerator).script()) as job:
+        checkpoint = job.run(9).checkpoint()
+        job.run().return_to(checkpoint)
+        assert_same(job.finish(), expected)
+        assert job.restarts == 1
