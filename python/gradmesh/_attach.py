@@ -16,6 +16,10 @@ def build(function: Callable[[], _Module]) -> _Module:
 
     Load, convert and initialize the parameters inside the function. A later change counts too, but each trainer then holds the changed
     parameters whole until `attach` gives it its share.
+
+    Example::
+
+        model = gradmesh.build(lambda: AutoModelForCausalLM.from_pretrained(name))
     """
     from gradmesh_engine.parts import building
 

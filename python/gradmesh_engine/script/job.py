@@ -85,6 +85,12 @@ class Job:
 
         Raises:
             UsageError: If it is called twice, or an epoch does not call `steps`.
+
+        Example::
+
+            for epoch in job.epochs(10):
+                train_one_epoch(job)
+                scheduler.step()
         """
         if self._limits is not None:
             raise UsageError("job.epochs() is called twice; a job has one loop over its epochs")
@@ -295,6 +301,13 @@ class Job:
         Args:
             value: A number or a tensor. The result is of the same kind.
             weight: This trainer's weight. The default is its number of samples in the current micro-batch, or else in the latest step.
+
+        Example::
+
+            for inputs, labels in step:
+                scores = model(inputs)
+                accuracy = job.mean((scores.argmax(1) == labels).float().mean())
+                loss_fn(scores, labels).backward()
         """
         computing = self.runner.computing
         if computing is not None and self.ranks is not None:
@@ -313,6 +326,13 @@ class Job:
 
         Raises:
             UsageError: Outside the inner loop, and if a trainer has several micro-batches.
+
+        Example::
+
+            for queries, passages in step:
+                scores = model(queries) @ job.all_gather(model(passages)).T
+                labels = step.offset + torch.arange(len(queries), device=scores.device)
+                functional.cross_entropy(scores, labels).backward()
         """
         computing = self.runner.computing
         if computing is None:
@@ -341,6 +361,11 @@ class Job:
 
         Args:
             values: Numbers or tensors with one element, by name.
+
+        Example::
+
+            norm = torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            job.log({"gradient_norm": norm})
         """
         computing = self.runner.computing
         if not isinstance(values, Mapping):
