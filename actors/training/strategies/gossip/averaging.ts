@@ -24,8 +24,9 @@ export interface AveragingVariant<O> {
   begin?(size: number): StrategyEffect[]
   /**
    * Uses the weighted mean, which by default replaces the parameters. The last `statistics` of the `size` floats are running statistics.
+   * `hasTrained` is false if this trainer has taken no step since its last round.
    */
-  update?(options: O, mean: Range, size: number, statistics: number): StrategyEffect[]
+  update?(options: O, mean: Range, size: number, statistics: number, hasTrained: boolean): StrategyEffect[]
 }
 
 /** One trainer in an exchange. */
@@ -68,6 +69,8 @@ export class AveragingState<O = unknown> {
   phase: 'new' | 'joining' | 'training' | 'left' | 'frozen' = 'new'
   /** The number of local steps applied. */
   step = 0
+  /** Whether a step has been applied since the last round. */
+  hasTrained = false
   /** The number of the current or next round. */
   round = 0
   /** The other live trainers, sorted, and the trainers that are known to participate. */
@@ -196,13 +199,17 @@ function proceed(state: AveragingState, effects: StrategyEffect[]): void {
 }
 
 function apply(state: AveragingState, effects: StrategyEffect[]): void {
-  if (state.ready === 'gradients') effects.push({ type: 'apply', step: ++state.step })
+  if (state.ready === 'gradients') {
+    effects.push({ type: 'apply', step: ++state.step })
+    state.hasTrained = true
+  }
   state.ready = undefined
 }
 
 function finishExchange(state: AveragingState, effects: StrategyEffect[]): void {
-  const { size, statistics, variant, options, exchange } = state
+  const { size, statistics, variant, options, exchange, hasTrained } = state
   invariant(exchange, 'an exchange starts before it finishes')
+  state.hasTrained = false
   state.exchange = undefined
   // A trainer that was behind skips to the round that the others are in.
   state.round = Math.max(state.round + 1, exchange.ahead)
@@ -211,7 +218,9 @@ function finishExchange(state: AveragingState, effects: StrategyEffect[]): void 
   // The weight of the missing peers goes to this trainer's own copy.
   if (exchange.missingWeight !== 0)
     effects.push({ type: 'combine', into: mean, from: copyOf(size), alpha: 1, beta: exchange.missingWeight })
-  effects.push(...(variant.update?.(options, mean, size, statistics) ?? [{ type: 'copy', into: parametersOf(size), from: mean }]))
+  effects.push(
+    ...(variant.update?.(options, mean, size, statistics, hasTrained) ?? [{ type: 'copy', into: parametersOf(size), from: mean }])
+  )
 }
 
 function handleMessage(state: AveragingState, from: string, body: Uint8Array, effects: StrategyEffect[]): void {

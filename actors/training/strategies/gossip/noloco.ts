@@ -1,5 +1,5 @@
 import { integerOption, numberOption } from '../../exchange/options.ts'
-import type { Range } from '../../exchange/strategy.ts'
+import type { Range, StrategyEffect } from '../../exchange/strategy.ts'
 import { neighbourAveraging } from './averaging.ts'
 import { partnerOf } from './topology.ts'
 
@@ -33,14 +33,19 @@ export const noloco = neighbourAveraging<{ h: number; momentum: number; lr: numb
     return new Map(partner === undefined ? [] : [[partner, 0.5]])
   },
   begin: size => [{ type: 'copy', into: slow(size), from: { arena: 'parameters', offset: 0, length: size } }],
-  update({ momentum, lr }, mean, size, statistics) {
+  update({ momentum, lr }, mean, size, statistics, hasTrained) {
     const weights = size - statistics
     const phi = slow(weights)
     const m: Range = { arena: 'state', offset: size, length: weights }
-    return [
+    const outerStep: StrategyEffect[] = [
       { type: 'combine', into: m, from: { ...mean, length: weights }, alpha: momentum, beta: lr },
       { type: 'combine', into: m, from: phi, alpha: 1, beta: -lr },
-      { type: 'reduce', into: phi, from: m },
+      { type: 'reduce', into: phi, from: m }
+    ]
+    // A trainer without samples enters many rounds, in which its momentum would carry the model on without any gradient.
+    const approach: StrategyEffect = { type: 'combine', into: phi, from: { ...mean, length: weights }, alpha: 1 - lr, beta: lr }
+    return [
+      ...(hasTrained ? outerStep : [approach]),
       // Running statistics take the plain mean.
       { type: 'copy', into: { arena: 'parameters', offset: 0, length: size }, from: mean },
       { type: 'copy', into: { arena: 'parameters', offset: 0, length: weights }, from: phi }
