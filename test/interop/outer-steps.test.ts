@@ -47,9 +47,13 @@ function differenceFromNumpy(actual: number[], settings: object): number {
   return Math.max(...expected.map((value, i) => Math.abs(value - actual[i])))
 }
 
-t.test('async-diloco is the delayed Nesterov update', { skip }, async t => {
+t.test('async-diloco without a grace period is the delayed Nesterov update', { skip }, async t => {
   const arrivals: number[] = []
-  const actual = train('async-diloco', { h: 4, shards: 2 }, trainer => trainer.applied % 4 === 0 && arrivals.push(indexOf(trainer)))
+  const actual = train(
+    'async-diloco',
+    { h: 4, shards: 2, grace: 0 },
+    trainer => trainer.applied % 4 === 0 && arrivals.push(indexOf(trainer))
+  )
   t.equal(arrivals.length, 25 + 14 + 5)
   const difference = differenceFromNumpy(actual, { strategy: 'async-diloco', h: 4, arrivals })
   t.ok(difference < 1e-12, `the difference is ${difference}`)

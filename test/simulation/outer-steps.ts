@@ -23,7 +23,7 @@ export function outerSteps(strategy: 'async-diloco' | 'decoupled-diloco', option
     const isLossy = random.float() < 0.25
     const own =
       strategy === 'async-diloco'
-        ? { shards, buffer: 1, dynamic: random.float() < 0.5 }
+        ? { shards, buffer: 1, dynamic: random.float() < 0.5, grace: ['auto', 0, random.int(200), 5000][random.int(4)] }
         : { fragments: shards, quorum: 1 + random.int(4), grace: random.int(200), patience: 500 }
     const paces = Array.from({ length: MAX_TRAINERS }, () => 10 * 4 ** random.float())
     const indexOf = (trainer: TestTrainer) => Number(trainer.name.slice(1))
@@ -48,6 +48,9 @@ export function outerSteps(strategy: 'async-diloco' | 'decoupled-diloco', option
         world.at(10 * random.float(), () => world.give(name, { type: 'peers', alive: world.alive.map(other => other.name), dead }))
       }
     }
+    // An owner of release 0.4.0 has no grace period.
+    const isMixed = strategy === 'async-diloco' && random.float() < 0.3
+    const add = (name: string) => world.add(name, isMixed && random.float() < 0.5 ? { grace: 0 } : {})
     const remove = ({ name }: TestTrainer) => {
       world.kill(name)
       announce([name])
@@ -67,13 +70,13 @@ export function outerSteps(strategy: 'async-diloco' | 'decoupled-diloco', option
     }
 
     try {
-      for (const name of founders) world.add(name)
+      for (const name of founders) add(name)
       world.group(1, founders, () => 0)
       for (advance(1000 * random.float()); world.time < FAULTS_UNTIL_MS; advance(1000 * random.float())) {
         const holders = world.alive.filter(({ state }) => state.phase === 'training')
         const [victim, choice] = [holders[random.int(holders.length)], random.float()]
         if (choice < 0.4 && world.trainers.size < MAX_TRAINERS) {
-          const { name } = world.add(`t${world.trainers.size}`)
+          const { name } = add(`t${world.trainers.size}`)
           note(`${name} joins`)
           world.group(1, [name], () => 0, founders)
           announce([])

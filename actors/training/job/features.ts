@@ -47,10 +47,14 @@ function beyondBaseline(features: readonly string[]): string[] {
   return [...new Set(features)].filter(feature => !BASELINE.has(feature)).sort()
 }
 
+/** The feature of a job that sets the grace period of `async-diloco`, which release 0.4.0 refuses. */
+const GRACE_FEATURE = 'strategy:async-diloco.grace'
+
 /** Returns the features that this release supports and release 0.1.0 does not. */
 export function supportedFeatures(): string[] {
   return beyondBaseline([
     PRIVATE_FOLDER_FEATURE,
+    GRACE_FEATURE,
     ...Object.keys(jobSpecSchema.shape).map(field => `field:${field}`),
     ...[...strategies.keys()].map(name => `strategy:${name}`),
     ...optimizerNames.flatMap(name => withSettings(`optimizer:${name}`, settingsOf(name))),
@@ -64,6 +68,7 @@ export function requiredFeatures(spec: JobSpec): string[] {
   return beyondBaseline([
     ...givenKeys(storedSpec(spec)).map(field => `field:${field}`),
     ...(isPlugin(spec.strategy) ? [] : [`strategy:${spec.strategy}`]),
+    ...(spec.strategy === 'async-diloco' && spec.strategyOptions?.['grace'] !== undefined ? [GRACE_FEATURE] : []),
     ...(pluginsOf(spec).length > 0 ? [PLUGINS_FEATURE] : []),
     ...(spec.engine === undefined ? [] : [`engine:${spec.engine}`]),
     ...(spec.scriptArgs === undefined ? [] : [PRIVATE_FOLDER_FEATURE]),

@@ -1,5 +1,6 @@
 import { booleanOption, integerOption, numberOption } from '../../exchange/options.ts'
 import type { StrategyEffect } from '../../exchange/strategy.ts'
+import type { Grace } from './grace-period.ts'
 import type { PacedTrainer, Pacer, Push } from './pacer.ts'
 import { type ShardMessage, sendShardMessage } from './shard-messages.ts'
 import { shards } from './shards.ts'
@@ -15,6 +16,7 @@ interface Options {
   /** The number of outer gradients between two updates of the momentum, or 0 for the number of trainers. */
   buffer: number
   dynamic: boolean
+  grace: Grace
 }
 
 /**
@@ -24,27 +26,31 @@ interface Options {
  *     u ← u + g/N;  θ ← θ − lr·g/N;  and with every Nth gradient:  θ ← θ − lr·μ·u;  u ← μ·u
  *
  * This is the paper's rule with c = 0. The array u stands for μ·m + Δ/N there, so that one array has to survive an owner's failure. If N
- * trainers push from the same parameters, the result is DiLoCo's outer step.
+ * trainers push from the same parameters, the result is DiLoCo's outer step. The owner holds its replies for a grace period, so that
+ * equally fast trainers all continue from that result.
  *
- * Options: `h`; `outer-lr`; `outer-momentum` μ; `buffer` N; `dynamic`, which gives each trainer local steps in proportion to its speed.
+ * Options: `h`; `outer-lr`; `outer-momentum` μ; `buffer` N; `dynamic`, which gives each trainer local steps in proportion to its speed;
+ * `grace`, in ms or `auto`.
  *
  * @see Liu et al. 2024, arXiv 2401.09135
  */
 export const asyncDiloco = shards<Options>({
   name: NAME,
-  known: ['h', 'outer-lr', 'outer-momentum', 'buffer', 'dynamic'],
+  known: ['h', 'outer-lr', 'outer-momentum', 'buffer', 'dynamic', 'grace'],
   options: options => ({
     h: integerOption(NAME, options, 'h', 50, 1, 1_000_000),
     lr: numberOption(NAME, options, 'outer-lr', 0.4, { above: 0, to: 10 }),
     momentum: numberOption(NAME, options, 'outer-momentum', 0.9, { from: 0, below: 1 }),
     buffer: integerOption(NAME, options, 'buffer', 0, 0, 4096),
-    dynamic: booleanOption(NAME, options, 'dynamic', false)
+    dynamic: booleanOption(NAME, options, 'dynamic', false),
+    grace: (options['grace'] ?? 'auto') === 'auto' ? 'auto' : integerOption(NAME, options, 'grace', 0, 0, 3_600_000)
   }),
   aux: 1,
   mirrored: true,
   optimizer: true,
   every: ({ h }) => ({ push: h, fetch: h }),
   pacer: ({ h, dynamic }) => new LocalSteps(h, dynamic),
+  grace: ({ grace }) => grace,
   pushed: (_, { parameters, fetched, outgoing: [g] }) => [
     { type: 'copy', into: g, from: fetched },
     { type: 'combine', into: g, from: parameters, alpha: 1, beta: -1 }

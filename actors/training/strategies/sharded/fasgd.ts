@@ -7,7 +7,7 @@ import { shards } from './shards.ts'
  *
  *     n ← γn + (1−γ)g²;  b ← γb + (1−γ)g;  v ← βv + (1−β)·√(n − b² + ε);  θ ← θ − α/(v·max(1, τ))·g
  *
- * The paper's formula averages 1/std and divides by that. This follows its prose and code, which divide by std. v starts as the first std.
+ * The paper's formula averages 1/std and divides by that. This follows its prose, which divides by std. v starts as the first std.
  *
  * Options: `gamma` γ; `beta` β; `epsilon` ε; `shards`; `slots`.
  *

@@ -1,4 +1,5 @@
 import type { Range, StrategyEffect } from '../../exchange/strategy.ts'
+import { GracePeriod } from './grace-period.ts'
 import { piecesOfPush, receiveBuffersOf } from './shard-coding.ts'
 import { type ShardCounters, type ShardMessage, sendShardMessage } from './shard-messages.ts'
 import { advanceRound, awaitsMerge, markUpdated, mergeSum } from './shard-rounds.ts'
@@ -28,9 +29,12 @@ const GIVE_TRIES = 30
 const emptyCounters = (): ShardCounters => ({ updates: 0, count: 0, last: new Map() })
 
 /** @param initialMembers - the trainers that start together and therefore wait for one another from the first step on */
-export function freshOwned(clock: number, initialMembers: Iterable<string> = []): Owned {
+export function freshOwned(state: ShardsState, shard: number, clock: number, initialMembers: Iterable<string> = []): Owned {
   const progress = new Map(Array.from(initialMembers, name => [name, 0]))
-  return { clock, ...emptyCounters(), weight: 0, progress, answered: new Map(), held: [] }
+  const owned: Owned = { clock, ...emptyCounters(), weight: 0, progress, answered: new Map(), held: [] }
+  const grace = state.variant.grace?.(state.options) ?? 0
+  if (grace !== 0) owned.grace = new GracePeriod(grace, `grace ${shard}`, state.now)
+  return owned
 }
 
 /** Queues a push or a fetch from a peer or from this trainer itself. */
@@ -60,7 +64,7 @@ export function request(state: ShardsState, from: string, message: ShardMessage,
   }
   owned.held = owned.held.filter(i => i.from !== from)
   if (state.incoming.length >= MAX_INCOMING) return
-  state.incoming.push({ ...message, from, slot: undefined, missing: new Set(), received: false })
+  state.incoming.push({ ...message, from, beganAt: state.now, slot: undefined, missing: new Set(), received: false })
 }
 
 /** Whether a request needs no transfer: it is a fetch, it is local, or this or the previous owner has already applied its gradient. */
@@ -131,16 +135,7 @@ export function serveRequests(state: ShardsState, effects: StrategyEffect[]): vo
     if (free < 0) break
     if (owned.held.length > 0) release(state, shard, owned, free, effects)
   }
-  for (const i of state.incoming) {
-    const owned = state.owned.get(i.shard)
-    if (owned === undefined || owned.rebuilding !== undefined || i.slot !== undefined || needsNoTransfer(state, owned, i)) continue
-    if (state.freeReceiveSlots.length === 0) break
-    i.slot = state.freeReceiveSlots.shift()!
-    for (const [id, into] of receiveBuffersOf(state, i, i.slot)) {
-      i.missing.add(id)
-      effects.push({ type: 'receive', id, from: i.from, into })
-    }
-  }
+  postReceives(state, effects)
   for (const incoming of [...state.incoming]) {
     const owned = state.owned.get(incoming.shard)
     if (owned === undefined) drop(state, incoming, effects)
@@ -152,6 +147,21 @@ export function serveRequests(state: ShardsState, effects: StrategyEffect[]): vo
       const free = freeReply(state)
       if (free < 0) return
       handle(state, owned, incoming, free, effects)
+      // A held reply causes no further event, and it may wait for a push that needs the slot that has just become free.
+      if (owned.held.includes(incoming)) postReceives(state, effects)
+    }
+  }
+}
+
+function postReceives(state: ShardsState, effects: StrategyEffect[]): void {
+  for (const i of state.incoming) {
+    const owned = state.owned.get(i.shard)
+    if (owned === undefined || owned.rebuilding !== undefined || i.slot !== undefined || needsNoTransfer(state, owned, i)) continue
+    if (state.freeReceiveSlots.length === 0) break
+    i.slot = state.freeReceiveSlots.shift()!
+    for (const [id, into] of receiveBuffersOf(state, i, i.slot)) {
+      i.missing.add(id)
+      effects.push({ type: 'receive', id, from: i.from, into })
     }
   }
 }
@@ -180,6 +190,7 @@ function handle(state: ShardsState, owned: Owned, incoming: Incoming, free: numb
   if (incoming.slot !== undefined) state.freeReceiveSlots.push(incoming.slot)
   state.incoming.splice(state.incoming.indexOf(incoming), 1)
   if (variant.before || !waits) return
+  if (fresh) owned.grace?.pushed(from, incoming.beganAt)
   owned.held.push(incoming)
   release(state, shard, owned, free, effects)
 }
@@ -210,15 +221,27 @@ const freeReply = ({ replies }: ShardsState) => replies.findIndex(r => r.sending
 
 const boundOf = ({ variant, options }: ShardsState) => variant.bound?.(options) ?? Number.POSITIVE_INFINITY
 
-/** Replies, from a single snapshot, to all held requests that are within the staleness bound of the slowest trainer. */
+/** Replies, from a single snapshot, to all held requests that do not wait for a round, a grace period or the slowest trainer. */
 function release(state: ShardsState, shard: number, owned: Owned, free: number, effects: StrategyEffect[]): void {
   const { progress } = owned
   const hasRounds = state.variant.quorum !== undefined
   advanceRound(state, shard, owned, effects)
+  advanceGrace(state, shard, owned, effects)
   const most = Math.min(...progress.values()) + boundOf(state)
-  const ready = owned.held.filter(i => (hasRounds ? !awaitsMerge(owned, i) : i.type === 'fetch' || (progress.get(i.from) ?? 0) <= most))
+  const ready = owned.held.filter(i => {
+    if (i.type === 'fetch') return true
+    if (hasRounds) return !awaitsMerge(owned, i)
+    return !owned.grace?.holds(i.from) && (progress.get(i.from) ?? 0) <= most
+  })
   owned.held = owned.held.filter(i => !ready.includes(i))
   if (ready.length > 0) answer(state, owned, ready, free, effects)
+}
+
+function advanceGrace(state: ShardsState, shard: number, { grace }: Owned, effects: StrategyEffect[]): void {
+  if (grace === undefined) return
+  const trainers = state.ending === 'no' ? [...state.participants] : []
+  const arriving = state.incoming.filter(i => i.shard === shard && i.type === 'exchange')
+  grace.advance(trainers, new Map(arriving.map(i => [i.from, i.beganAt])), state.now, effects)
 }
 
 function answer(state: ShardsState, owned: Owned, to: Incoming[], free: number, effects: StrategyEffect[]): void {
@@ -228,6 +251,7 @@ function answer(state: ShardsState, owned: Owned, to: Incoming[], free: number, 
   if (to.some(i => i.from !== state.self)) effects.push({ type: 'copy', into: range, from: master })
   if (to.some(i => i.wantsMirror)) effects.push({ type: 'copy', into: mirrorAfter(range), from: auxOf(state, shard)[0]! })
   for (const { from, seq, attempt, wantsMirror } of to) {
+    owned.grace?.answered(from, state.now)
     if (from === state.self) {
       effects.push({ type: 'copy', into: landingOf(state, shard), from: master })
       const request = state.requests.find(r => r.shard === shard && r.attempt === attempt)
@@ -250,7 +274,7 @@ const handoverId = (piece: number, shard: number, from: string, to: string) => `
 export function takeOver(state: ShardsState, effects: StrategyEffect[]): void {
   for (let shard = 0; shard < state.shards; shard++) {
     if (ownerOf(state, shard) !== state.self || (state.owned.has(shard) && !isStale(state, shard))) continue
-    const owned = freshOwned(0)
+    const owned = freshOwned(state, shard, 0)
     const asked = new Set([...state.participants, ...state.leavers].filter(name => name !== state.self))
     owned.rebuilding = { asked, best: { from: state.self, ...newestCopy(state, shard) }, again: 0 }
     if (answered(state) > 0) owned.progress.set(state.self, answered(state))

@@ -3,6 +3,7 @@ import { sliceBounds } from '../../collectives/schedules.ts'
 import { type Coding, codingBy, codingOptions, maxPayloadSize } from '../../compression/coding.ts'
 import { checkOptionNames, integerOption } from '../../exchange/options.ts'
 import type { Range, StrategyEffect, StrategyOptions } from '../../exchange/strategy.ts'
+import type { Grace, GracePeriod } from './grace-period.ts'
 import type { Pacer, Push } from './pacer.ts'
 import type { ShardCounters, ShardMessage } from './shard-messages.ts'
 
@@ -59,6 +60,8 @@ export interface ShardVariant<O> {
   pacer?(options: O, shards: number): Pacer
   /** Makes the owners gather pushes in rounds, which `finish` merges. */
   quorum?(options: O): Quorum
+  /** Makes the owners hold their replies for a grace period, unless it is 0. */
+  grace?(options: O): Grace
   /** Writes the push before the local step. The default writes the mean gradient. */
   payload?(options: O, parts: LocalParts): StrategyEffect[]
   /** Writes the push after the local step. */
@@ -134,6 +137,8 @@ export class Request {
 /** A request that an owner has received. */
 export interface Incoming extends ShardMessage {
   from: string
+  /** When its message arrived. */
+  beganAt: number
   slot: number | undefined
   /** The transfers of its gradient that have not arrived yet, and whether all have. */
   missing: Set<string>
@@ -150,12 +155,13 @@ export interface Owned extends ShardCounters {
   progress: Map<string, number>
   /** The transfer id of the last delivered reply, by trainer. */
   answered: Map<string, string>
-  /** Requests whose reply waits for the slowest trainer. */
+  /** Requests whose reply waits for other trainers. */
   held: Incoming[]
   /** The sum of the weights of the `count` gradients. */
   weight: number
   /** With a quorum: whether the open round waits for it, for the rest of the trainers, or no longer. */
   round?: 'open' | 'grace' | 'due' | undefined
+  grace?: GracePeriod
   /** The learning rate of the last gradient. It is absent before the first one. */
   rate?: number
   /** Present during a takeover. `asked` lists the trainers that have not answered the query yet. */
@@ -182,6 +188,8 @@ export class ShardsState<O = unknown> {
   computing: { since: number | undefined } | undefined
   /** The shards whose first array of the rule this trainer has from their owner's latest reply. */
   mirrors = new Set<number>()
+  /** The time of the event that is being handled. */
+  now = 0
   self = ''
   job = ''
   /** The number of floats in the model without and with its running statistics. */

@@ -64,14 +64,15 @@ export function shards<O>(variant: ShardVariant<O>): ExchangeStrategy<ShardsStat
 
     step(state, event, { now }) {
       const s = state as ShardsState
+      s.now = now
       const effects: StrategyEffect[] = []
       if (event.type === 'group') begin(s, event.group, event.step, effects)
       else if (event.type === 'peers') peers(s, event.alive, effects)
-      else if (s.phase !== 'new' && s.phase !== 'frozen' && s.phase !== 'left') handleEvent(s, event, now, effects)
+      else if (s.phase !== 'new' && s.phase !== 'frozen' && s.phase !== 'left') handleEvent(s, event, effects)
       if (s.phase !== 'new' && s.phase !== 'frozen' && s.phase !== 'left') {
         // Requests to this trainer's own shards are answered within the same call.
         do owner.serveRequests(s, effects)
-        while (advance(s, now, effects))
+        while (advance(s, effects))
       }
       return effects
     },
@@ -113,7 +114,7 @@ function begin(state: ShardsState, group: Group, step: number, effects: Strategy
   }
   // The initial members start with equal parameters, so no takeover is needed.
   for (let shard = 0; shard < state.shards; shard++)
-    if (ownerOf(state, shard) === self) state.owned.set(shard, owner.freshOwned(clock, state.participants))
+    if (ownerOf(state, shard) === self) state.owned.set(shard, owner.freshOwned(state, shard, clock, state.participants))
   compute(state, undefined, effects)
 }
 
@@ -122,13 +123,13 @@ function compute(state: ShardsState, now: number | undefined, effects: StrategyE
   effects.push({ type: 'compute', generation: state.generation, step: state.step + 1 })
 }
 
-function handleEvent(state: ShardsState, event: StrategyEvent, now: number, effects: StrategyEffect[]): void {
+function handleEvent(state: ShardsState, event: StrategyEvent, effects: StrategyEffect[]): void {
   switch (event.type) {
     case 'gradients':
       if (state.phase !== 'training' || event.generation !== state.generation || event.step !== state.step + 1) return
       if (state.computing === undefined || state.ending !== 'no') return
       if (state.pacer === undefined) gradients(state, event.rate, effects)
-      else pacedStep(state, state.pacer, event.samples, now, effects)
+      else pacedStep(state, state.pacer, event.samples, effects)
       break
     case 'idle':
       if (state.computing !== undefined) state.computing.since = undefined
@@ -160,6 +161,7 @@ function handleEvent(state: ShardsState, event: StrategyEvent, now: number, effe
       else if (event.id === 'leave') announceLeave(state, effects)
       else if (event.id.startsWith('give ')) owner.cancelHandovers(state, i => `give ${i.slot}` === event.id, effects)
       else if (event.id.startsWith('merge ')) onRoundTimer(state, Number(event.id.slice(6)))
+      else if (event.id.startsWith('grace ')) state.owned.get(Number(event.id.slice(6)))?.grace?.onTimer()
       else if (event.id.startsWith('rebuild ')) owner.retryTakeover(state, Number(event.id.slice(8)), effects)
       break
     case 'freeze':
@@ -202,28 +204,27 @@ function pushShards(state: ShardsState, kind: 'push' | 'exchange', pushes: Push[
 }
 
 /** Takes a local step with the job's optimizer. {@link advancePaced} does the rest. */
-function pacedStep(state: ShardsState, pacer: Pacer, samples: number, now: number, effects: StrategyEffect[]): void {
+function pacedStep(state: ShardsState, pacer: Pacer, samples: number, effects: StrategyEffect[]): void {
   const since = state.computing?.since
   state.computing = undefined
   effects.push({ type: 'apply', step: ++state.step, scale: 1 })
-  pacer.stepped(state, { samples, ms: since === undefined ? undefined : now - since }, effects)
+  pacer.stepped(state, { samples, ms: since === undefined ? undefined : state.now - since }, effects)
 }
 
 /** Begins the exchange that is due, and the next step unless that has to wait. @returns whether it sent a new request */
-function advancePaced(state: ShardsState, pacer: Pacer, now: number, effects: StrategyEffect[]): boolean {
+function advancePaced(state: ShardsState, pacer: Pacer, effects: StrategyEffect[]): boolean {
   const mayExchange = state.requests.length === 0 && (pacer.overlaps || state.computing === undefined)
   const pushes = mayExchange ? pacer.due(state, effects) : []
   if (pushes.length > 0) pushShards(state, 'exchange', pushes, effects)
-  if (state.computing === undefined && (pacer.overlaps || state.requests.length === 0)) compute(state, now, effects)
+  if (state.computing === undefined && (pacer.overlaps || state.requests.length === 0)) compute(state, state.now, effects)
   return pushes.length > 0
 }
 
 /** Starts the next step once all requests are complete. @returns whether it sent a new request */
-function advance(state: ShardsState, now: number, effects: StrategyEffect[]): boolean {
+function advance(state: ShardsState, effects: StrategyEffect[]): boolean {
   const isAnswered = client.complete(state)
   if (isAnswered) client.applyFetched(state, effects)
-  if (state.pacer !== undefined && state.phase === 'training' && state.ending === 'no')
-    return advancePaced(state, state.pacer, now, effects)
+  if (state.pacer !== undefined && state.phase === 'training' && state.ending === 'no') return advancePaced(state, state.pacer, effects)
   if (state.requests.length > 0 || !(isAnswered || state.ending !== 'no')) return false
   if (state.ending === 'fetching') {
     state.ending = 'over'
@@ -353,7 +354,8 @@ function peers(state: ShardsState, alive: string[], effects: StrategyEffect[]): 
   const gone = (name: string) => name !== state.self && !state.neighbours.includes(name)
   for (const name of state.awaited) if (gone(name)) state.awaited.delete(name)
   for (const those of [state.participants, state.leavers]) for (const name of those) if (gone(name)) lost = those.delete(name)
-  for (const { progress, answered } of state.owned.values()) {
+  for (const { progress, answered, grace } of state.owned.values()) {
+    grace?.forget(gone)
     for (const by of [progress, answered]) for (const name of by.keys()) if (gone(name)) by.delete(name)
   }
   owner.cancelHandovers(state, i => gone(i.to), effects)

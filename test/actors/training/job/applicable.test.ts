@@ -126,6 +126,15 @@ t.test("--ranks and a script's own seed keep older nodes out", async t => {
   for (const feature of ['field:ranks', 'field:ownSeed']) t.ok(required.includes(feature) && supportedFeatures().includes(feature), feature)
 })
 
+t.test('async-diloco keeps older nodes out only if the job sets its grace period', async t => {
+  const feature = 'strategy:async-diloco.grace'
+  const needsIt = (flags: RunFlags) => requiredFeatures(checkSpec(specOf('onnx', flags))).includes(feature)
+  t.ok(supportedFeatures().includes(feature))
+  t.ok(needsIt({ strategy: 'async-diloco', strategyOption: { grace: 0 } }))
+  t.notOk(needsIt({ strategy: 'async-diloco' }))
+  t.notOk(needsIt({ strategy: 'decoupled-diloco', strategyOption: { grace: 0 } }))
+})
+
 t.test('the help says which kinds of jobs an option applies to', async t => {
   const help = (flag: string) => trainCommand({} as Context).options.find(option => option.long === flag)?.description
   t.equal(help('--lr'), 'learning rate; not for scripts (default: 0.01)')

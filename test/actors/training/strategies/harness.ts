@@ -70,8 +70,9 @@ export class World {
     this.init = { ...init, strategy: overChannels(init.strategy) }
   }
 
-  add(name: string): TestTrainer {
-    const trainer = new TestTrainer(name, this.init.strategy.create(this.init.options ?? {}), this.init.rng.fork(name))
+  /** @param options - replaces some of the strategy's options for this trainer */
+  add(name: string, options: WorldInit['options'] = {}): TestTrainer {
+    const trainer = new TestTrainer(name, this.init.strategy.create({ ...this.init.options, ...options }), this.init.rng.fork(name))
     this.trainers.set(name, trainer)
     return trainer
   }
