@@ -14,7 +14,7 @@ strategies:
   - { strategy: diloco, label: DiLoCo, options: { h: 20 } }
   - { strategy: streaming-diloco, label: Streaming DiLoCo, options: { h: 20, fragments: 4, delay: 3 } }
   - gossip
-  - { strategy: async-diloco, label: async DiLoCo, options: { h: 20 } }
+  - { strategy: async-diloco, label: async DiLoCo, options: { h: 20, grace: 0 } }
   - { strategy: decoupled-diloco, label: decoupled DiLoCo, options: { h: 20, fragments: 4 } }
 vary:
   lr: [0.005, 0.01, 0.02]
