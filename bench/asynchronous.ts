@@ -28,7 +28,7 @@ const MS_PER_SAMPLE = 20
 /** The steps of the runs that are simulated, and of those with churn, which take about two minutes. */
 const [SHORT_STEPS, LONG_STEPS] = [32, 520]
 const [FIRST_KILL_MS, KILL_INTERVAL_MS] = [15_000, 60_000]
-const ASYNCHRONOUS = [
+const ASYNCHRONOUS: ExperimentSettings['strategies'] = [
   { strategy: 'async-diloco', options: { h: 16, grace: 0 } },
   { strategy: 'decoupled-diloco', options: { h: 16 } }
 ]

@@ -128,7 +128,7 @@ export class GracePeriod {
   }
 }
 
-/** When a trainer's next push is expected. The shorter round counts, because the other may have included a pause. */
+/** The earliest time at which a trainer's next push is expected. It takes two rounds to tell, because one may include a pause. */
 function expectedAt({ answeredAt, roundsMs }: Timing): number {
-  return roundsMs.length === 0 ? answeredAt : answeredAt + Math.min(...roundsMs)
+  return roundsMs.length < 2 ? answeredAt : answeredAt + Math.min(...roundsMs)
 }
