@@ -1,6 +1,7 @@
 // Drives the PyTorch engines of a replica's parts in this process, as their trainers would, without a mesh.
 import { mkdtempSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
+import { WORK_FOLDER } from '../../actors/projects/index.ts'
 import { createArenas, initializeParameters, resizeOptimizer, type TrainerArenas, tensorsOf } from '../../actors/training/engines/arenas.ts'
 import type { Batch, Engine, EngineContext, Outcome } from '../../actors/training/engines/engine.ts'
 import type { ReplicaLink } from '../../actors/training/engines/parts.ts'
@@ -177,7 +178,7 @@ export class Replica {
 
   /** Returns the path of a file in the first part's `job.output_dir`. */
   outputFile(name: string): string {
-    return join(this.#folder, 'output-0', name)
+    return join(this.#folder, `${WORK_FOLDER}-check`, 'output-0', name)
   }
 
   async #member(index: number): Promise<Member> {
