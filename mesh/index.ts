@@ -28,6 +28,7 @@ export {
 export * from './agreement/index.ts'
 export * from './bulk/index.ts'
 export type { Priority } from './bulk/reads/pacing-core.ts'
+export { allocatePiece, recyclePiece } from './bulk/reads/piece-buffers.ts'
 export { BulkReads, MAX_PIECE_BYTES } from './bulk/reads/reads.ts'
 export * from './capabilities/index.ts'
 export {

@@ -1,5 +1,6 @@
 import { createHash, type Hash } from 'node:crypto'
-import { createReadStream } from 'node:fs'
+import { open } from 'node:fs/promises'
+import { allocatePiece, MAX_PIECE_BYTES, recyclePiece } from '../../../mesh/index.ts'
 import { digestId } from '../../runtime/index.ts'
 
 /** Identifies the bytes of a file by their number and their content id (CIDv1, raw, sha2-256). */
@@ -19,7 +20,18 @@ export async function contentOf(path: string, signal?: AbortSignal): Promise<Con
 /** Returns the unfinished hash of a file, and its size. */
 export async function hashFile(path: string, signal?: AbortSignal): Promise<{ hash: Hash; bytes: number }> {
   const hash = createHash('sha256')
-  const stream = createReadStream(path, { highWaterMark: 2 ** 20, signal })
-  for await (const chunk of stream) hash.update(chunk)
-  return { hash, bytes: stream.bytesRead }
+  const file = await open(path)
+  const buffer = allocatePiece(MAX_PIECE_BYTES)
+  try {
+    for (let bytes = 0; ; ) {
+      signal?.throwIfAborted()
+      const { bytesRead } = await file.read(buffer)
+      if (bytesRead === 0) return { hash, bytes }
+      hash.update(buffer.subarray(0, bytesRead))
+      bytes += bytesRead
+    }
+  } finally {
+    recyclePiece(buffer)
+    await file.close()
+  }
 }

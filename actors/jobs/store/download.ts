@@ -1,6 +1,6 @@
 import { setMaxListeners } from 'node:events'
 import { MalformedError } from '../../../common/index.ts'
-import type { BulkReads, Priority } from '../../../mesh/index.ts'
+import { type BulkReads, type Priority, recyclePiece } from '../../../mesh/index.ts'
 import type { Content } from './content.ts'
 import type { Holders } from './holders.ts'
 import type { PartialFile } from './partial-file.ts'
@@ -31,7 +31,7 @@ export async function downloadRest({ content, file, reads, holders, priority, on
     for (let peer = first; ; peer = await holders.next(signal)) {
       try {
         const what = { cid: content.cid, offset, length }
-        const piece = await reads.read(peer, PIECE_PROTOCOL, what, { bytes: length, priority: priority(), signal })
+        const piece = await reads.read(peer, PIECE_PROTOCOL, what, { bytes: length, priority: priority(), signal, isRecycled: true })
         if (piece.length !== length) throw new MalformedError(`${peer} has sent ${piece.length} bytes of a file instead of ${length}`)
         holders.delivered(peer)
         return piece
@@ -65,7 +65,9 @@ export async function downloadRest({ content, file, reads, holders, priority, on
       fillWindows()
       // If other downloads fill the windows, this one queues a piece behind theirs.
       if (pieces.length === 0) request(await holders.next(signal))
-      await file.append(await pieces.shift()!)
+      const piece = await pieces.shift()!
+      await file.append(piece)
+      recyclePiece(piece)
       onProgress(file.bytes)
     }
   } finally {

@@ -3,6 +3,7 @@ import { copyFile, link, mkdir, open, stat } from 'node:fs/promises'
 import { dirname, sep } from 'node:path'
 import { NotFoundError } from '../../../common/index.ts'
 import { createAtomically } from '../../../disk/index.ts'
+import { allocatePiece } from '../../../mesh/index.ts'
 import type { Content, ReadRange } from './content.ts'
 
 /** Smaller files are copied and not linked. A link would save little, and each of a job's secrets stays a file of its own. */
@@ -143,7 +144,7 @@ async function checkVersion(path: string, version: string): Promise<void> {
 async function readCopy({ cid, path, version }: Copy, offset: number, length: number): Promise<Uint8Array> {
   const file = await open(path)
   try {
-    const { buffer, bytesRead } = await file.read(Buffer.allocUnsafeSlow(length), 0, length, offset)
+    const { buffer, bytesRead } = await file.read(allocatePiece(length), 0, length, offset)
     if (bytesRead < length || versionOf(await file.stat()) !== version) throw new NotFoundError(`this node no longer has ${cid}`)
     return buffer
   } finally {

@@ -35,9 +35,11 @@ export class PartialFile {
   }
 
   async append(piece: Uint8Array): Promise<void> {
-    const writing = this.#file.appendFile(piece)
+    const writing = this.#file.write(piece)
     this.#hash.update(piece)
-    await writing
+    const { bytesWritten } = await writing
+    // A write is short if the disk has filled up. The next one then reports that.
+    if (bytesWritten < piece.length) await this.#file.appendFile(piece.subarray(bytesWritten))
     this.bytes += piece.length
     this.#unflushed += piece.length
     if (this.#unflushed < FLUSH_BYTES) return

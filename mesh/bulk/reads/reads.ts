@@ -7,6 +7,7 @@ import type { Host } from '../../host.ts'
 import { MAX_CHUNK_BYTES } from '../limits.ts'
 import { NodeLinks } from './node-links.ts'
 import type { Priority } from './pacing-core.ts'
+import { allocatePiece, recyclePiece } from './piece-buffers.ts'
 import { ReadWindow } from './window.ts'
 
 /** The most that one read returns. */
@@ -40,6 +41,8 @@ export interface ReadPieceOptions {
   signal: AbortSignal
   /** @default the peer's own window */
   window?: ReadWindow
+  /** Set it if the caller passes the piece to `recyclePiece` afterwards. */
+  isRecycled?: boolean
 }
 
 /**
@@ -100,6 +103,7 @@ export class BulkReads {
         .finally(() => {
           this.#unsent.set(from, this.#unsent.get(from)! - piece.length)
           sent?.()
+          recyclePiece(piece)
         })
       return encode({ id, bytes: piece.length })
     })
@@ -109,14 +113,14 @@ export class BulkReads {
     await this.#links?.close()
   }
 
-  async #request(peer: string, protocol: string, what: unknown, { priority, signal }: ReadPieceOptions): Promise<Uint8Array> {
+  async #request(peer: string, protocol: string, what: unknown, { priority, signal, isRecycled }: ReadPieceOptions): Promise<Uint8Array> {
     const channel = this.#links?.channel(peer)
     const request = encode({ what, priority, hasChannel: channel !== undefined })
     const answer = await this.#init.mesh.request(peer, protocol, request, { signal, deadline: PIECE_TIMEOUT_MS })
     const reply = decodeChecked(replySchema, answer, `${peer} has sent a malformed piece of a file`)
     if (reply instanceof Uint8Array) return reply
     if (channel === undefined) throw new MalformedError(`${peer} has sent a piece of a file on a channel that does not exist`)
-    const piece = Buffer.allocUnsafeSlow(reply.bytes)
+    const piece = isRecycled ? allocatePiece(reply.bytes) : Buffer.allocUnsafeSlow(reply.bytes)
     await withinTimeout(signal => channel.receive(reply.id, piece, { signal }), peer)
     return piece
   }

@@ -6,7 +6,7 @@ const MAX_WINDOW_BYTES = 16 * 2 ** 20
 /** A smaller piece counts as this large, which bounds the number of requests. */
 const MIN_COUNTED_BYTES = 32 * 1024
 /** How much longer than twice the fastest piece another may take before the window shrinks. */
-const TARGET_DELAY_MS = 60
+const TARGET_DELAY_MS = 25
 
 /**
  * Limits the bytes that have been requested from one peer and have not arrived. The limit follows the delay of the pieces, as in LEDBAT
@@ -15,6 +15,8 @@ const TARGET_DELAY_MS = 60
 export class ReadWindow {
   #limit = MIN_WINDOW_BYTES
   #inFlight = 0
+  /** The bytes that have arrived late since the last piece that was in time. */
+  #lateBytes = 0
   #fastestMs = Number.POSITIVE_INFINITY
   readonly #waiting: { bytes: number; start(): void }[] = []
 
@@ -48,8 +50,11 @@ export class ReadWindow {
 
   #adapt(bytes: number, elapsedMs: number): void {
     this.#fastestMs = Math.min(this.#fastestMs, elapsedMs)
-    if (elapsedMs > 2 * this.#fastestMs + TARGET_DELAY_MS) this.#limit = Math.max(MIN_WINDOW_BYTES, this.#limit - bytes / 2)
-    else if (2 * this.#inFlight >= this.#limit) this.#limit = Math.min(MAX_WINDOW_BYTES, this.#limit + bytes / 2)
+    const isLate = elapsedMs > 2 * this.#fastestMs + TARGET_DELAY_MS
+    this.#lateBytes = isLate ? this.#lateBytes + bytes : 0
+    // A pause of either process delays one window of pieces. Only a delay that outlasts it is a queue.
+    if (this.#lateBytes > this.#limit) this.#limit = Math.max(MIN_WINDOW_BYTES, this.#limit - bytes / 2)
+    else if (!isLate && 2 * this.#inFlight >= this.#limit) this.#limit = Math.min(MAX_WINDOW_BYTES, this.#limit + bytes / 2)
   }
 
   #startNext(): void {
