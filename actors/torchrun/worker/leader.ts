@@ -24,7 +24,7 @@ const POLL_INTERVAL_MS = 500
 const RETRY_DELAY_MS = 200
 const CALL_TIMEOUT_MS = 5000
 /** Preparing and restoring may have to wait for the transfer of a large snapshot. */
-const TRANSFER_TIMEOUT_MS = 3_600_000
+const TRANSFER_TIMEOUT_MS = 12 * 3_600_000
 /** How long a script that is about to be stopped may take to complete the checkpoint that it is saving. */
 const SETTLE_TIMEOUT_MS = 30_000
 /** The user is warned when changes, or an error, have kept the job from making progress for this long. */
@@ -127,6 +127,7 @@ export class Leader {
         const snapshots = await this.#start(prepared, counts)
         blockedSince = undefined
         outcome = await this.#supervise(snapshots)
+        await snapshots.copied()
       } catch (error) {
         if (error instanceof InvalidParametersError) return await this.#fail(error.message)
         outcome = undefined
@@ -164,7 +165,7 @@ export class Leader {
         list: () => Promise.all(this.#nodes.map(list)),
         read: (node, part) => this.#call(this.#nodes[node]!, 'read', part, 60_000),
         merge: (node, request) => this.#transfer(node, 'merge', request),
-        offer: names => notify({ type: 'files', names })
+        offer: (names, waits) => notify({ type: 'files', names, waits })
       },
       restored
     )

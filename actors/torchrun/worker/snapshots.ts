@@ -10,6 +10,8 @@ import { byPath, changedPaths, type Holders, isUnchanged, mergeChanges } from '.
 
 /** The number of chunks of a file that are requested at once. */
 const CHUNKS_IN_FLIGHT = 16
+/** A larger snapshot is copied in the background, because waiting for it would take bandwidth from the script and delay the next poll. */
+const MAX_AWAITED_BYTES = 2 ** 20
 
 export interface SnapshotsInit {
   /** The job's folder on this node. */
@@ -21,8 +23,8 @@ export interface SnapshotsInit {
   read(node: number, part: { path: string; offset: number; length: number }): Promise<Uint8Array>
   /** Adds to a node's folder what the others have contributed to a snapshot, and returns its listing with that. */
   merge(node: number, request: { snapshot: string; listing: Entry[] }): Promise<Entry[]>
-  /** Announces files of the job, and waits until another node has a copy. */
-  offer(names: string[]): Promise<void>
+  /** Announces files of the job. With `waits`, it waits until another node has a copy. */
+  offer(names: string[], waits: boolean): Promise<void>
 }
 
 /** Takes the snapshots of one attempt. */
@@ -33,6 +35,8 @@ export class Snapshots {
   #holders: Holders
   /** The last snapshot, unless all nodes have its files. */
   #unshared: string | undefined
+  /** The files of the last snapshot, if they are copied in the background. */
+  #copying: string[] | undefined
 
   /** @param restored - each node's listing before the script started */
   constructor(init: SnapshotsInit, restored: Entry[][]) {
@@ -77,11 +81,19 @@ export class Snapshots {
       await rm(folder, { recursive: true, force: true })
       throw error
     }
-    await this.#init.offer([`${name}/state.safetensors`, `${name}/manifest.json`])
+    const files = [`${name}/state.safetensors`, `${name}/manifest.json`]
+    const waits = size <= MAX_AWAITED_BYTES
+    await this.#init.offer(files, waits)
+    this.#copying = waits ? undefined : files
     this.#listings = listings
     this.#holders = holders
     this.#unshared = snapshot
     return entries
+  }
+
+  /** Waits until another node has a copy of the last snapshot. */
+  async copied(): Promise<void> {
+    if (this.#copying !== undefined) await this.#init.offer(this.#copying, true)
   }
 
   /** Gives every node the files of the last snapshot. */

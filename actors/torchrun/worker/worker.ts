@@ -27,7 +27,7 @@ const SUSPEND_POLL_MS = 1000
 const SUSPEND_TIMEOUT_MS = 5000
 /** A worker that has been asked to leave exits after this long, in case its node does not stop it. */
 const LEAVE_TIMEOUT_MS = 60_000
-const FETCH_TIMEOUT_MS = 3_600_000
+const FETCH_TIMEOUT_MS = 12 * 3_600_000
 
 /** Holds one device for a script job. It follows the job's generations, leads those in which it has rank 0, and answers their leaders. */
 export class Worker extends Notices {
