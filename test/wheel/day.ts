@@ -48,6 +48,8 @@ async function trainAgain(lab: Lab): Promise<void> {
   await lab.start('mesh join --python', node1).waitFor(/trains on/)
   await lab.repeat('mesh status', /^node1 .* alive .* cpu/m)
 
+  // The folder of the first run has a copy of its model, so only a changed one shows that the second run keeps what it replaces.
+  await node3.output('echo changed >> project/model.pt')
   const first = readFileSync(node3.path('project/model.pt'))
   // Release 0.3.0 accepted the last two flags for a script.
   const second = 'mesh train train.py --name second --out runs/second --share-data --warm-up 5 -- --epochs 2'
