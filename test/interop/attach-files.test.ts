@@ -1,12 +1,14 @@
-import { cpSync, existsSync, globSync, mkdirSync, readFileSync, rmSync, statSync, writeFileSync } from 'node:fs'
+import { cpSync, existsSync, globSync, mkdirSync, readFileSync, rmSync, statSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
+import { HOME, networkUnavailable } from '../hosts/index.ts'
 import { Cluster, ended } from '../processes/cluster.ts'
 import { runAlone, script } from './attach/helpers.ts'
 import { findPython } from './programs.ts'
-import { separateNodes } from './separate-nodes.ts'
+import { PAUSE_FILE, remoteUser } from './remote-user.ts'
 
 const { path: python, skip } = findPython('torch')
+const onHosts = { skip: skip || networkUnavailable() }
 t.setTimeout(900_000)
 
 /** Returns a folder's texts, and the names of its other files and its folders. */
@@ -53,17 +55,16 @@ t.test('without a node, a script that is resumed and then fails leaves its model
   t.same({ project: contentOf(project), output: contentOf(join(project, 'runs/a/output')) }, await reference(join(cluster.folder, 'alone')))
 })
 
-t.test("a script's files survive the main trainer's node, and return to a user with a token", { skip }, async t => {
+t.test("a script's files survive the main trainer's node, and return to a user with a token", onHosts, async t => {
   const files = { 'train.py': script('writes_files.py') }
-  const { cluster, project, start, destroy } = await separateNodes(t, { python, files })
-  const pause = join(cluster.folder, 'pause')
-  writeFileSync(pause, '')
-  writeFileSync(join(project, 'scores.txt'), 'of an earlier run')
-  const job = await start('train', 'train.py', '--out', 'runs/a', '--', `--output_dir=${project}/out`, '--pause-while', pause)
-  await destroy(await job.nodeThatPrinted(/the main trainer pauses/))
-  writeFileSync(join(project, 'unclosed.txt'), "the user's own")
-  rmSync(pause)
-  const expected = await reference(join(cluster.folder, 'alone'))
+  const { laptop, project, start, resume } = await remoteUser(t, { python, files })
+  laptop.write({ 'project/scores.txt': 'of an earlier run' })
+  const job = await start('train', 'train.py', '--out', 'runs/a', '--', `--output_dir=${HOME}/project/out`, '--pause-while', PAUSE_FILE)
+  const main = await job.hostThatPrinted(/the main trainer pauses/)
+  main.powerOff()
+  laptop.write({ 'project/unclosed.txt': "the user's own" })
+  resume()
+  const expected = await reference(join(t.testdir(), 'alone'))
   const { code, text } = await job.ended
   t.equal(code, 0, text)
   t.same(contentOf(project), { ...expected.project, 'unclosed.txt': "the user's own" })

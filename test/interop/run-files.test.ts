@@ -1,9 +1,10 @@
-import { cpSync, existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { cpSync, existsSync, mkdirSync, readdirSync, readFileSync, rmSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
+import { networkUnavailable } from '../hosts/index.ts'
 import { Cluster, ended } from '../processes/cluster.ts'
 import { findPython } from './programs.ts'
-import { separateNodes } from './separate-nodes.ts'
+import { PAUSE_FILE, remoteUser } from './remote-user.ts'
 
 const { path: python, skip } = findPython('torch', 'transformers', 'accelerate')
 const script = (name: string) => new URL(`scripts/${name}`, import.meta.url)
@@ -30,15 +31,15 @@ t.test("without a node, a script's files are in its project and in --out, from w
   t.same(readdirSync(join(project, 'runs/b')).sort(), ['project-files', 'rank-0', 'replaced-files'])
 })
 
-t.test('on nodes that share no folder, for a user with a token', { skip }, async t => {
+t.test('on nodes that share no folder, for a user with a token', { skip: skip || networkUnavailable() }, async t => {
   t.setTimeout(800_000)
   const files = { 'best_model.py': script('best_model.py'), 'train.py': script('resumes_with_flag.py') }
-  const { cluster, project, mesh, start, destroy } = await separateNodes(t, { python, files })
+  const { laptop, project, mesh, start } = await remoteUser(t, { python, files })
 
   await t.test('what a script without PyTorch saves in its working directory returns, and what cannot return is named', async t => {
     const writes = ['model.pt', 'cache/data.bin', '../outside.txt'].map(name => `open("${name}", "w").write("weights")\n`)
-    writeFileSync(join(project, 'plain.py'), `import os\nos.mkdir("cache")\n${writes.join('')}`)
-    writeFileSync(join(project, '.meshignore'), 'cache/\n')
+    laptop.write({ 'project/plain.py': `import os\nos.mkdir("cache")\n${writes.join('')}` })
+    laptop.write({ 'project/.meshignore': 'cache/\n' })
     const { code, text } = await mesh('run', 'plain.py', '--nnodes', '1', '--out', 'runs/plain')
     t.equal(code, 0, text)
     for (const folder of ['.', 'runs/plain/project-files']) t.equal(readFileSync(join(project, folder, 'model.pt'), 'utf8'), 'weights')
@@ -61,10 +62,9 @@ t.test('on nodes that share no folder, for a user with a token', { skip }, async
   }
 
   await t.test('a script continues from its relative path after the node of rank 0 is lost', async t => {
-    const pause = join(cluster.folder, 'pause')
-    writeFileSync(pause, '')
-    const job = await start('run', 'train.py', '--nnodes', '2', '--restart-arg=--resume', '--', '--pause-while', pause)
-    await destroy(await job.nodeThatPrinted(/epoch 1 is done/))
+    const job = await start('run', 'train.py', '--nnodes', '2', '--restart-arg=--resume', '--', '--pause-while', PAUSE_FILE)
+    const main = await job.hostThatPrinted(/epoch 1 is done/)
+    main.powerOff()
     const { code, text } = await job.ended
     t.equal(code, 0, text)
     t.equal(readFileSync(join(project, 'result.txt'), 'utf8'), '[0, 1, 2, 3], resumed: True')
