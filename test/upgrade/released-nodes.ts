@@ -19,12 +19,12 @@ export function machineWith(launcher: string): Machine {
 }
 
 /** Installs a release in the cluster's folder. It has no native addon and uses the TypeScript kernels. */
-export function machineOfRelease(cluster: Cluster, release: keyof typeof COMMITS): Machine {
+export function machineOfRelease(cluster: Pick<Cluster, 'folder'>, release: keyof typeof COMMITS): Machine {
   return machineWith(checkOut(COMMITS[release], join(cluster.folder, release)))
 }
 
 /** Like {@link machineOfRelease}, with the addon that PyTorch jobs need. It is compiled only if its sources have changed since. */
-export function machineWithAddon(cluster: Cluster, release: keyof typeof COMMITS): Machine {
+export function machineWithAddon(cluster: Pick<Cluster, 'folder'>, release: keyof typeof COMMITS): Machine {
   const machine = machineOfRelease(cluster, release)
   const folder = join(cluster.folder, release)
   cpSync(join(import.meta.dirname, '../../build/native'), join(folder, 'build/native'), { recursive: true })
