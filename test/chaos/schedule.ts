@@ -30,11 +30,13 @@ export function faultSchedule(seed: string, rounds: number, hostCount: number): 
   const rng = createRng(`${seed}/added`)
   // A restored node waits for the other voters of its actors, so none of those may have left for good just before.
   const isSafe = (round: number) => ![round - 1, round].some(i => schedule[i]?.some(fault => fault.kind === 'terminate'))
+  // Two nodes that forget their writes at once may have had the only copies of them.
+  const hasRestore = (round: number) => schedule[round]!.some(fault => fault.kind === 'restore')
   for (let first = 0; first < rounds; first += MAIN_KINDS.length) {
     const block = shuffle([...schedule.keys()].slice(first, first + MAIN_KINDS.length), rng)
     for (const kind of ADDED_KINDS) {
       const [round] = block
-        .filter(i => kind === 'renumber' || kind === 'streams' || isSafe(i))
+        .filter(i => kind === 'renumber' || kind === 'streams' || (isSafe(i) && !hasRestore(i)))
         .sort((a, b) => schedule[a]!.length - schedule[b]!.length)
       if (round === undefined) continue
       const faults = schedule[round]!
