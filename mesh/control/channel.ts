@@ -56,6 +56,12 @@ export class Channel {
       this.#pump()
     })
     if (stream.status !== 'open') queueMicrotask(closed)
+    if (stream.readableEnded) {
+      // The event `end` has passed. The negotiation of the protocol may have put data back since then, which is still delivered.
+      const endIfRead = () => stream.readBufferLength === 0 && void messages.return?.()
+      stream.addEventListener('message', endIfRead)
+      endIfRead()
+    }
   }
 
   get open(): boolean {

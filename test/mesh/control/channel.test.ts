@@ -68,3 +68,19 @@ t.test('frames that arrive while reading is paused are delivered even if the pee
   t.same([await closed, frames], [undefined, [[9]]])
   await closing
 })
+
+for (const data of ['none', 'unread', 'put back']) {
+  t.test(`a channel closes if the peer had closed its side before the channel was made (data: ${data})`, async t => {
+    const [raw, stream] = await streamPair()
+    if (data === 'unread') raw.send(Uint8Array.of(1, 9))
+    await raw.close()
+    await until(() => stream.remoteWriteStatus === 'closed', 'the peer has closed')
+    if (data === 'put back') stream.unshift(Uint8Array.of(1, 9))
+    const frames: number[][] = []
+    const endings: unknown[] = []
+    const onFrame = (frame: Uint8Array) => frames.push([...frame])
+    const channel = new Channel(stream, { maxFrame: 10, maxQueue: 0, onFrame, onClose: error => endings.push(error) })
+    await until(() => endings.length > 0, 'the channel has closed')
+    t.strictSame([channel.open, endings, frames], [false, [undefined], data === 'none' ? [] : [[9]]])
+  })
+}
