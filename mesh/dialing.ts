@@ -73,6 +73,14 @@ export async function refusesTcp(addresses: Multiaddr[], timeoutMs: number, sign
   return results.length > 0 && results.every(({ error }) => (error as NodeJS.ErrnoException | undefined)?.code === 'ECONNREFUSED')
 }
 
+/** Whether a dial failed as it does when a firewall drops or prohibits the connection. A machine that is off looks the same. */
+export function mayBeFirewall(error: unknown): boolean {
+  if (!(error instanceof Error)) return false
+  if (error instanceof AggregateError) return error.errors.some(mayBeFirewall)
+  const { name, code = '', cause } = error as NodeJS.ErrnoException
+  return ['TimeoutError', 'AbortError'].includes(name) || ['ETIMEDOUT', 'EHOSTUNREACH', 'EACCES'].includes(code) || mayBeFirewall(cause)
+}
+
 interface ProbeResult {
   address: Multiaddr
   error?: Error

@@ -2,6 +2,7 @@ import { AbortedError, AdmissionError, GradmeshError, orAborted, orTimeout, Unre
 import { ClockSkewError, otherMesh } from './admission/index.ts'
 import { peerOf } from './connections.ts'
 import type { Credentials } from './credentials.ts'
+import { mayBeFirewall } from './dialing.ts'
 import type { Host } from './host.ts'
 import { resolveAddress } from './named-peers.ts'
 
@@ -29,13 +30,16 @@ export async function joinByInvite(host: Host, credentials: Credentials, peers: 
   const failures: Error[] = []
   /** Returns a refusal from a member of the invite's mesh. The other members would refuse too. */
   const refusal = () => failures.find(error => error instanceof AdmissionError && otherMesh(error) === undefined)
+  const blocked: string[] = []
   const discovered: { peer: string; addresses: string[] }[] = []
   const stopListening = host.onDiscovered((peer, addresses) => discovered.push({ peer, addresses }))
   try {
     for (let round = 0; round < ROUNDS && refusal() === undefined; round++) {
       if (round > 0) await new Promise(resolve => setTimeout(resolve, ROUND_DELAY_MS))
       for (const [peer, addresses] of await groupByPeer([...peers, ...credentials.addresses], host)) {
+        const earlier = failures.length
         if (await attempt(peer, addresses)) return
+        if (mayBeFirewall(failures[earlier])) blocked.push(...addresses)
       }
       for (const found of discovered.splice(0)) if (await attempt(found.peer, found.addresses)) return
     }
@@ -51,9 +55,7 @@ export async function joinByInvite(host: Host, credentials: Credentials, peers: 
   const refused = refusal() ?? failures.find(error => error instanceof AdmissionError)
   if (refused !== undefined) throw refused
   const tried = credentials.addresses.map(address => address.split('/p2p/')[0]).join(', ') || 'none'
-  throw new UnreachableError(`no member answers at the invite's addresses (${tried}); name one that runs with --peer`, {
-    cause: failures.at(-1)
-  })
+  throw new UnreachableError(`no member answers at the invite's addresses (${tried}); ${advice(blocked)}`, { cause: failures.at(-1) })
 
   async function attempt(peer: string | undefined, addresses: string[]): Promise<boolean> {
     if (signal?.aborted) throw new AbortedError('joining was aborted')
@@ -66,6 +68,17 @@ export async function joinByInvite(host: Host, credentials: Credentials, peers: 
     }
     return host.authority.chain() !== undefined
   }
+}
+
+/** Says what to do when no member answers. @param blocked - the addresses of the members that a firewall may hide */
+function advice(blocked: string[]): string {
+  const ports = new Set(blocked.flatMap(address => /\/tcp\/(\d+)/.exec(address)?.[1] ?? []))
+  if (ports.size === 0) return 'name one that runs with --peer'
+  return (
+    `if the member is running, a firewall probably blocks TCP port ${[...ports].join(' or ')}. Trainers need ports too, so start every ` +
+    'node with --listen /ip4/0.0.0.0/tcp/4001 --bulk-ports 7000-7015, open those ports on each machine, and use a new invite ' +
+    '(docs/deploy/deployment.md). If the member is down, name one that runs with --peer'
+  )
 }
 
 /** Presents an invite that has expired according to the local clock, which may be wrong. Returns whether a member accepted it. */

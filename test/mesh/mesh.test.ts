@@ -289,7 +289,7 @@ t.test('a joiner lists the addresses that did not answer, and a peer address alo
   await a.end()
   t.match(await failure(node(t, { invite })), {
     name: 'UnreachableError',
-    message: new RegExp(`no member answers at the invite's addresses .*${address.split('/p2p/')[0]}`)
+    message: new RegExp(`no member answers at the invite's addresses .*${address.split('/p2p/')[0]}[^;]*; name one that runs`)
   })
   t.match(await failure(node(t, { peers: [address] })), { name: 'AdmissionError', message: /join it with --invite/ })
 })
