@@ -22,6 +22,10 @@ export interface World {
   date(): Date
   /** Calls `handler` each time a signal asks this process to stop. @returns a function that removes the handler */
   onInterrupt(handler: (signal: NodeJS.Signals) => void): () => void
+  /** The program and the arguments that would start this process again. */
+  commandLine?: string[]
+  /** Tells the waiting `mesh join --detach` that the node runs. Only the background process has it. */
+  reportReady?(stateDir: string): void
   startNode(options: StartNodeOptions): Promise<LocalNode>
   startEmbedded(options: StartEmbeddedOptions): Promise<LocalMesh>
 }

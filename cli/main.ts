@@ -1,5 +1,6 @@
 import { isatty } from 'node:tty'
 import type { World } from './context.ts'
+import { detachedWorld } from './detach.ts'
 import { INTERRUPTED } from './interrupt.ts'
 import { run } from './program.ts'
 import { isRelaunched } from './relaunch.mjs'
@@ -23,7 +24,7 @@ export async function main(args: string[]): Promise<void> {
   handleStdoutErrors(process)
   // An error on stderr cannot be reported anywhere.
   process.stderr.on('error', () => {})
-  const code = await run(args, world())
+  const code = await run(args, { ...world(), ...detachedWorld() })
   process.exitCode = code
   // After an interrupt, the command deliberately does not wait for whatever is still open.
   if (code === INTERRUPTED) process.exit()
@@ -40,6 +41,7 @@ function world(): World {
     now: () => performance.now(),
     date: () => new Date(),
     onInterrupt,
+    commandLine: [process.execPath, ...process.execArgv, ...process.argv.slice(1)],
     // Commands that only talk to a node start without loading the network and the engine.
     async startNode(options) {
       const { startNode } = await import('../actors/node/index.ts')

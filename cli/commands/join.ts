@@ -1,4 +1,4 @@
-import { basename, resolve } from 'node:path'
+import { basename, dirname, resolve } from 'node:path'
 import { setTimeout } from 'node:timers/promises'
 import type { Command } from 'commander'
 import { ownPython } from '../../actors/training/engines/pytorch/names.ts'
@@ -12,6 +12,7 @@ import { applyConfiguration } from '../configuration.ts'
 import type { Context, LocalNode } from '../context.ts'
 import { runningNodes } from '../control/discover.ts'
 import { serveControl } from '../control/server.ts'
+import { startDetached } from '../detach.ts'
 import {
   addTlsOptions,
   allowHostOption,
@@ -27,6 +28,7 @@ import { subcommand, text } from '../options.ts'
 import { fabrics, multiaddr, portRange } from '../parse.ts'
 import { peerAddress } from '../peer-address.ts'
 import { type PythonFlag, pythonOfNode } from '../python.ts'
+import { stopNode } from '../stop-node.ts'
 import { hostOf } from '../terminal/hosts.ts'
 import { type Level, nodeLogger } from '../terminal/logger.ts'
 
@@ -41,6 +43,8 @@ type StartFlags = Pick<StartNodeOptions, 'gpus' | 'cpus' | 'threads' | 'allowPlu
   Pick<StartNodeOptions, 'invite' | 'listen' | 'announce' | 'behindNat' | 'bulkPorts' | 'mdns' | 'trustState' | 'trustedNetwork'>
 
 interface JoinFlags extends StartFlags, TlsFlags {
+  detach?: boolean
+  stop?: string | boolean
   python?: PythonFlag
   maxUpload?: number
   key?: string
@@ -72,6 +76,8 @@ export function joinCommand(context: Context): Command {
       'read flags from this YAML file; --foo-bar can also be set as GRADMESH_FOO_BAR (docs/deploy/deployment.md)',
       text
     )
+    .option('--detach', 'run the node in the background, with its log in the state folder (docs/deploy/mesh.md)')
+    .option('--stop [node]', "instead, stop this machine's node, or the one with this name or state folder; it remains a member")
     .flag('--gpus <n>', 'train on n GPUs (default: all)', integer(0, 1024))
     .flag('--cpus <n>', 'train on n CPU slots instead of GPUs (default without a GPU: enough slots to use all cores)', integer(0, 1024))
     .flag('--threads <n>', 'CPU threads per trainer (default: all cores on a machine without a GPU, or 1 with --cpus)', integer(1, 1024))
@@ -132,8 +138,23 @@ export function joinCommand(context: Context): Command {
     .action(async (_, command: Command) => {
       await applyConfiguration(command, context, ['gpus', 'cpus'])
       if (command.getOptionValue('json')) context.output.useJson()
-      await join(context, command.opts())
+      const flags = command.opts<JoinFlags>()
+      const stateDir = flags.stateDir === undefined ? undefined : resolve(context.cwd, flags.stateDir)
+      if (typeof flags.stop === 'string') await stopNode(context, flags.stop)
+      else if (flags.stop) await stopNode(context, stateDir)
+      else if (flags.detach && context.reportReady === undefined) await detach(context, stateDir)
+      else await join(context, flags)
     })
+}
+
+async function detach(context: Context, stateDir: string | undefined): Promise<void> {
+  const { output, mesh, stateBase } = context
+  const node = await startDetached(context, stateDir ?? stateBase)
+  if (node === undefined) return
+  const name = dirname(node.stateDir) === stateBase ? basename(node.stateDir) : node.stateDir
+  output.record({ type: 'node-detached', ...node })
+  output.line(`the node runs in the background, and its log is ${plain(node.log)}`)
+  output.line(`to stop it: ${mesh} join --stop ${quote(name)}`)
 }
 
 function slurmJobId(flag: string, text: string): string {
@@ -193,6 +214,7 @@ async function join(context: Context, flags: JoinFlags): Promise<void> {
         http = await startHttp(context, node, flags)
         const { waiting } = await announce(context, node, flags)
         if (http !== undefined) announceHttp(context, http)
+        context.reportReady?.(node.stateDir)
         if (waiting) {
           announceJoining(context, node, closing.signal).catch(error => {
             if (!closing.signal.aborted) context.output.warn(`cannot tell whether this node has joined: ${(error as Error).message}`)

@@ -330,3 +330,19 @@ t.test('a node that creates a mesh in a folder of its own says how to join anoth
     await done
   }
 })
+
+t.test('--stop signals no process unless it is certain which one is meant', async t => {
+  const { world } = joining(t)
+  const refuses = async (message: RegExp, ...args: string[]) => {
+    t.equal(await world.mesh('join', '--stop', ...args), 2)
+    t.match(world.stderr.lines.at(-1), message)
+  }
+  await refuses(/no node runs on this machine/)
+  await world.node('node')
+  await world.node('node-1')
+  await refuses(/several nodes run on this machine \(node, node-1\)/)
+  await refuses(/no node called 'other'/, 'other')
+  await refuses(/takes the name of a node/, '')
+  // Like a node in a container, this one reports the id of a process that does not hold its state folder.
+  if (process.platform === 'linux') await refuses(/runs in another container/, 'node-1')
+})

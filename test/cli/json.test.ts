@@ -86,6 +86,8 @@ t.test('records have the keys that the documentation promises', async t => {
   const elsewhere = [
     'joined',
     'connected',
+    'node-detached',
+    'node-stopped',
     'job-recovered',
     'paused',
     'resumed',
