@@ -114,6 +114,7 @@ async function check(): Promise<void> {
     assert.match(doctor, /addon: kernels/)
     assert.ok(doctor.includes(`Node ${await run('node', '--print', 'process.versions.node')}`), "mesh does not use the image's Node.js")
     await run('python', '-c', 'from gradmesh import connect')
+    await run('grep', '--quiet', '^onnxruntime-node ', '/opt/gradmesh/share/gradmesh/THIRD-PARTY-NOTICES.txt')
     report("the image has an unprivileged user, the addon and the Python package, and uses the image's Node.js")
 
     await run('mesh', 'key', 'new', '/run/keys/mesh.key')

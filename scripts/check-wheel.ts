@@ -198,6 +198,7 @@ async function checkX64(folder: string): Promise<void> {
   await run('tar', '-xzf', '../gradmesh.tar.gz', '--one-top-level=../unpacked')
   assert.match(await run('../unpacked/bin/mesh', 'doctor'), /addon: kernels/)
   assert.ok(existsSync(join(folder, 'unpacked/bin/LICENSE')), 'the archive lacks the licence of Node.js')
+  await run('grep', '--quiet', '| cairo ', '../unpacked/THIRD-PARTY-NOTICES.txt')
   await withNode({ ...user, mesh: join(folder, 'unpacked/bin/mesh') }, [], requestDashboard)
   const addon = globSync('build/prebuilt/*/*.node', { cwd: join(packages, RUNTIME) })
   assert.equal(addon.length, Object.keys(parts).length)

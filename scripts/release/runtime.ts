@@ -6,6 +6,7 @@ import { dirname, join } from 'node:path'
 import { pathToFileURL } from 'node:url'
 import { isElf, isForeign } from '../../cli/pack/binaries.ts'
 import { packageFiles } from '../../cli/pack/contents.ts'
+import { NOTICES_FILE, thirdPartyNotices } from '../../cli/pack/notices.ts'
 import { builtParts } from '../../native/index.ts'
 import { fail, root } from '../steps.ts'
 import { buildPrebuiltAddon } from './addon.ts'
@@ -33,10 +34,12 @@ try {
     { source: join(root, 'dist'), path: 'dist' },
     { source: bundles, path: 'build/packed' }
   ]
-  const binaries = copy(packageFiles({ root, code, addon, installed: arch === process.arch ? root : installPackages() }))
+  const files = packageFiles({ root, code, addon, installed: arch === process.arch ? root : installPackages() })
+  const binaries = copy(files)
   writeSandboxAssets()
   for (const name of SHARED)
     cpSync(join(root, name), join(folder, 'share', name), { recursive: true, filter: path => !NOT_SHARED.test(path) })
+  writeNotices(files)
   const { machine } = PROCESSORS[arch]
   console.log(isLocal ? `linux_${machine}` : manylinuxTag(binaries, machine))
 } finally {
@@ -71,6 +74,12 @@ function copy(files: Map<string, string>): Map<string, Buffer> {
     writeFileSync(join(runtime, path), content, { mode: statSync(source).mode })
   }
   return binaries
+}
+
+function writeNotices(files: Map<string, string>): void {
+  const { text, unlicensed } = thirdPartyNotices(root, files)
+  if (unlicensed.length > 0) throw new Error(`no license text was found for ${unlicensed.join(', ')}; see licenses/README.md`)
+  writeFileSync(join(folder, 'share', NOTICES_FILE), text)
 }
 
 /** A node would otherwise add this file to the installation. pip would not know it, and so would keep it through an upgrade. */
