@@ -9,3 +9,6 @@ runs:
     - uses: mamba-org/setup-micromamba@v2
       with:
         init-shell: none
+    # Ubuntu's chromium is a snap, which cannot see the tests' temporary files. The runners come with Chrome.
+    - run: echo "GRADMESH_CHROMIUM=/usr/bin/google-chrome" >>"$GITHUB_ENV"
+      shell: bash
