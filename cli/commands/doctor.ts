@@ -35,7 +35,7 @@ export function doctorCommand(context: Context): Command {
     )
     .option(
       '--python [path]',
-      'with --gpu, also train with the PyTorch that mesh join --python uses, and compare with DistributedDataParallel'
+      'the interpreter to check (default: that of mesh join --python); with --gpu, also train with its PyTorch, and compare with DistributedDataParallel'
     )
     .option(
       '--mesh',
@@ -45,12 +45,11 @@ export function doctorCommand(context: Context): Command {
     .action(async ({ gpu, mesh, node, python, report }: DoctorFlags) => {
       if (report !== undefined && !gpu) throw new InvalidParametersError('--report applies only to --gpu; add --gpu, or omit --report')
       if (python !== undefined && mesh) throw new InvalidParametersError('with --mesh, each node uses its own Python; omit --python')
-      if (python !== undefined && !gpu) throw new InvalidParametersError('--python applies only to --gpu; add --gpu, or omit --python')
       if (mesh && !gpu) return await checkMesh(context, node)
       if (gpu && !mesh && node !== undefined) throw new InvalidParametersError('--gpu tests this machine and not a node; omit --node')
       const { checks, stateFolderNamed, thisMachine } = await import('../doctor/index.ts')
       const stateDir = node === undefined || mesh ? undefined : stateFolderNamed(node, context.stateBase, context.cwd)
-      const machine = { ...(await thisMachine(context.stateBase)), stateDir, python: pythonOfNode(context, python) }
+      const machine = { ...(await thisMachine(context.stateBase)), stateDir, python: pythonOfNode(context, python ?? !gpu) }
       if (gpu)
         await withReport(context, report, show =>
           mesh ? checkGpusOfMesh(context, machine, node, show) : checkGpus(context, machine, show)

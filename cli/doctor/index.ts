@@ -18,6 +18,7 @@ import type { Finding, Machine } from './finding.ts'
 import { checkLimits } from './limits.ts'
 import { checkNode } from './node.ts'
 import { checkPorts } from './ports.ts'
+import { checkPytorch } from './pytorch.ts'
 import { checkState } from './state.ts'
 
 export type { Finding, Machine } from './finding.ts'
@@ -27,6 +28,7 @@ export { stateFolderNamed } from './state.ts'
 
 /** The checks, in the order in which they are printed. */
 export const checks: ((machine: Machine) => Promise<Finding[]>)[] = [
+  checkPytorch,
   checkNode,
   checkState,
   checkLimits,

@@ -7,6 +7,8 @@ import runpy
 import sys
 from typing import Any
 
+OLDEST_PYTHON = (3, 10)
+
 
 def read_build() -> dict[str, Any]:
     """Returns the variables of `torch.version` without importing torch, which takes seconds."""
@@ -32,20 +34,61 @@ def try_gpu() -> str:
     build = read_build()
     if not (build.get("cuda") or build.get("hip")):
         raise RuntimeError(f"PyTorch {build['__version__']} was built without CUDA or ROCm" if build else "this Python has no PyTorch")
+    check_gradient("cuda")
+    return str(build["__version__"])
+
+
+def check_gradient(device: str) -> None:
     import torch
 
-    weights = torch.ones(8, 8, device="cuda", requires_grad=True)
+    weights = torch.ones(8, 8, device=device, requires_grad=True)
     (gradient,) = torch.autograd.grad((weights @ weights).sum(), weights)
     if gradient.sum().item() != 2 * 8**3:
         raise RuntimeError("a gradient on the GPU is wrong")
-    return str(build["__version__"])
+
+
+def describe() -> dict[str, Any]:
+    """Describes this interpreter, its PyTorch and each visible GPU for `mesh doctor`."""
+    version = sys.version.split()[0]
+    if sys.version_info < OLDEST_PYTHON:
+        raise RuntimeError(f"Python {version} at {sys.executable} is too old")
+    report = {"python": version, "executable": sys.executable}
+    try:
+        import torch
+    except Exception as error:
+        return {**report, "problem": first_line(error)}
+
+    count = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    build = {"version": str(torch.__version__), "gpus": [describe_gpu(index) for index in range(count)]}
+    if torch.version.hip:
+        build["platform"] = f"ROCm {torch.version.hip}"
+    elif torch.version.cuda:
+        build["platform"] = f"CUDA {torch.version.cuda}"
+    return {**report, "torch": build}
+
+
+def describe_gpu(index: int) -> dict[str, Any]:
+    import torch
+
+    properties = torch.cuda.get_device_properties(index)
+    gpu = {"name": properties.name, "memory": properties.total_memory}
+    try:
+        check_gradient(f"cuda:{index}")
+    except Exception as error:
+        gpu["problem"] = first_line(error)
+    return gpu
+
+
+def first_line(error: Exception) -> str:
+    return (str(error).strip() or type(error).__name__).splitlines()[0]
 
 
 if __name__ == "__main__":
     # The names of this package's modules must not hide those that torch imports.
     sys.path[:] = [entry for entry in sys.path if os.path.realpath(entry) != os.path.dirname(os.path.realpath(__file__))]
+    questions = {"describe": describe, "list": list_rocm_gpus, "try": try_gpu}
     try:
-        answer: dict[str, Any] = {"result": list_rocm_gpus() if sys.argv[1] == "list" else try_gpu()}
+        answer: dict[str, Any] = {"result": questions[sys.argv[1]]()}
     except Exception as error:
-        answer = {"problem": (str(error).strip() or type(error).__name__).splitlines()[0]}
+        answer = {"problem": first_line(error)}
     print("\ngradmesh", json.dumps(answer), flush=True)

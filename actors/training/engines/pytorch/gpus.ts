@@ -20,6 +20,21 @@ export function tryPytorchGpu(python: string, env: Record<string, string>): Prom
   return ask(python, 'try', env)
 }
 
+export interface PytorchReport {
+  /** Python's version. */
+  python: string
+  executable: string
+  /** `platform` is CUDA or ROCm with its version, and a GPU's `problem` says why no gradient can be computed on it. */
+  torch?: { version: string; platform?: string; gpus: { name: string; memory: number; problem?: string }[] }
+  /** Why torch cannot be imported. */
+  problem?: string
+}
+
+/** Imports PyTorch in a process of its own, and tries each GPU that it sees. */
+export function describePytorch(python: string): Promise<Answer<PytorchReport>> {
+  return ask(python, 'describe', {})
+}
+
 /** Lists the AMD GPUs that PyTorch sees. It returns quickly, and without any, unless PyTorch was built for ROCm. */
 export async function findRocmGpus(python: string): Promise<GpuQuery> {
   const { result: gpus = [], problem } = await ask<{ name: string; memory: number; identity: string }[]>(python, 'list', {})
@@ -32,11 +47,12 @@ export async function findRocmGpus(python: string): Promise<GpuQuery> {
   return { devices, ...(problem !== undefined && { problem: `PyTorch cannot list its ROCm GPUs: ${problem}` }) }
 }
 
-function ask<Result>(python: string, question: 'list' | 'try', variables: Record<string, string>): Promise<Answer<Result>> {
+function ask<Result>(python: string, question: 'describe' | 'list' | 'try', variables: Record<string, string>): Promise<Answer<Result>> {
   const file = join(dirname(createRequire(import.meta.url).resolve('gradmesh/package.json')), 'python/gradmesh_engine/tools/gpus.py')
   const options = { env: { ...process.env, ...variables }, timeout: TIMEOUT_MS, killSignal: 'SIGKILL' as const }
   return new Promise(resolve => {
     execFile(python, [file, question], options, (error, stdout) => {
+      if (error?.code === 'ENOENT') return resolve({ problem: `${python} was not found` })
       const [, json] = /^gradmesh (\{.*\})$/m.exec(stdout) ?? []
       const ending = error?.killed
         ? `did not finish within ${TIMEOUT_MS / 1000} s`

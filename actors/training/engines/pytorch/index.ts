@@ -1,7 +1,8 @@
 /** Starts the PyTorch engine and exchanges tensors with it. */
 
 export { readSafetensorsMetadata } from '../../checkpoint/safetensors.ts'
-export { checkPython, pythonIsMissing } from './interpreter.ts'
+export { describePytorch, type PytorchReport } from './gpus.ts'
+export { checkPython, installCommand, pythonIsMissing } from './interpreter.ts'
 export { type LaunchInit, launch } from './launch.ts'
 export { type Log, PythonOutput, RANK_PREFIX, TRACEBACK } from './output.ts'
 export { checkOwnDataOptions, type OwnDataInfo, ownDataset, samplesOf } from './own-data.ts'

@@ -2,6 +2,7 @@ import { execFile } from 'node:child_process'
 import { resolve } from 'node:path'
 import { promisify } from 'node:util'
 import { InvalidParametersError } from '../../../../common/index.ts'
+import { quote } from '../../../../common/text/index.ts'
 import { arenasAvailable, nativeReport } from '../../../../native/index.ts'
 import { ownPython } from './names.ts'
 
@@ -32,11 +33,19 @@ export async function checkPython(given: string, forScripts = false): Promise<{ 
   if (problem === undefined || (forScripts && problem.endsWith('TensorFlow'))) return { python, hasTorch: problem === undefined }
   if (given === ownPython(process.env)) {
     throw new InvalidParametersError(
-      `${given} ${problem}; run ${given} -m pip install torch, or name another interpreter with --python PATH`
+      `${given} ${problem}; run ${await installCommand(given, 'torch')}, or name another interpreter with --python PATH`
     )
   }
   throw new InvalidParametersError(
     `--python ${given} ${problem}; give the interpreter of an environment with torch, such as .venv/bin/python`
+  )
+}
+
+/** Returns the command that installs a package for an interpreter. The environments that uv creates have no pip. */
+export function installCommand(python: string, name: string): Promise<string> {
+  return promisify(execFile)(python, ['-c', 'import pip'], { cwd: '/', timeout: CHECK_TIMEOUT_MS }).then(
+    () => `${quote(python)} -m pip install ${name}`,
+    () => `uv pip install --python ${quote(python)} ${name}`
   )
 }
 
