@@ -3,7 +3,7 @@ import { InvalidParametersError } from '../../common/index.ts'
 import { plain } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
 import type { ControlClient } from '../control/client.ts'
-import { otherNode } from '../control/discover.ts'
+import { knowsJob, otherNode } from '../control/discover.ts'
 import { showJob } from '../follow.ts'
 import { untilInterrupted } from '../interrupt.ts'
 import { nodeCommand, text } from '../options.ts'
@@ -12,17 +12,16 @@ import { ALL_TRAINERS_FLAG, ScriptView } from '../terminal/script-view.ts'
 
 export function logsCommand(context: Context): Command {
   return nodeCommand('logs', "follow a job's progress or an actor's log on any node; Ctrl-C does not stop the job")
-    .argument('<job|actor>', "a job's id, as listed by mesh jobs, or an actor's address, NAME/KEY, or NAME/ for all its keys")
+    .argument('<job|actor>', "a job's id, name or OWNER/NAME, or an actor's address, NAME/KEY, or NAME/ for all its keys")
     .option('--no-follow', 'print the log so far and exit')
     .option(...ALL_TRAINERS_FLAG)
     .option('--whole', "print all that a script has printed so far, from each trainer's file, and exit")
     .flag('--trainer <name>', 'like --whole, for one trainer, such as gpu1-gpu-0', text)
     .action(async (job, { node, follow, allTrainers, whole, trainer }) => {
-      // An actor's address always contains a slash, and a job id never does.
-      const isActor = job.includes('/')
+      const { client } = await context.node(node, { job })
+      const isActor = await namesActor(client, job)
       if (isActor && (allTrainers || whole || trainer !== undefined))
         throw new InvalidParametersError('--all-trainers, --whole and --trainer apply to jobs, not to actors')
-      const { client } = await context.node(node, isActor ? {} : { job })
       await untilInterrupted(context, async signal => {
         if (isActor) return await showActor(context, client, job, { live: follow, signal })
         if (whole || trainer !== undefined) return await showWholeOutput(context, client, job, trainer, signal)
@@ -37,6 +36,14 @@ export function logsCommand(context: Context): Command {
         })
       })
     })
+}
+
+/** Tells an actor's NAME/KEY from a job's OWNER/NAME. If both exist, the actor is meant, because the job also has an id. */
+async function namesActor(client: ControlClient, name: string): Promise<boolean> {
+  if (!name.includes('/')) return false
+  if (!(await knowsJob(client, name))) return true
+  const deployments = await client.actors.deployments()
+  return deployments.some(deployment => name.startsWith(`${deployment.name}/`))
 }
 
 /** Prints the files with a script's output, each below its trainer's name. @param only - the one trainer to print, without its name */

@@ -41,17 +41,17 @@ export async function findNode(options: DiscoverOptions): Promise<FoundNode | un
   const { node, job, signal } = options
   let first: FoundNode | undefined
   for await (const found of runningNodes(options)) {
-    if (node !== undefined || job === undefined || (await knows(found.client, job, signal))) return found
+    if (node !== undefined || job === undefined || (await knowsJob(found.client, job, signal))) return found
     first ??= found
   }
   const login = first === undefined ? readLogins(options.base)[0] : undefined
   return login === undefined ? first : await remote(login.url, options)
 }
 
-/** Returns whether a node has a job with this name or id prefix, matching it as the node itself would. */
-async function knows(client: ControlClient, name: string, signal?: AbortSignal): Promise<boolean> {
+/** Returns whether a node has a job with this name, OWNER/NAME or id prefix, matching it as the node itself would. */
+export async function knowsJob(client: ControlClient, name: string, signal?: AbortSignal): Promise<boolean> {
   const jobs = await client.jobs({ signal }).catch(() => [])
-  return jobs.some(({ job, spec }) => job.startsWith(name) || spec.name === name)
+  return jobs.some(({ job, spec, owner }) => job.startsWith(name) || spec.name === name || `${owner}/${spec.name}` === name)
 }
 
 /**

@@ -211,6 +211,19 @@ t.test('jobs lists what there is', async t => {
   t.equal(idle.stdout.text, 'no jobs; submit one with npx mesh train\n')
 })
 
+t.test("logs take OWNER/NAME on the node that knows the job, unless that is a deployed actor's address", async t => {
+  const w = world(t)
+  await w.node('node')
+  const node = await w.node('node-1', { job: 'alice/exp', events: goodRun() })
+  await node.submit(jobSpec({ model: 'lenet', data: 'digits', name: 'exp' }, '/'))
+  const status = await node.job('alice/exp')
+  node.jobs = async () => ['alice', 'counter'].map((owner, index) => ({ ...status, job: `job-${index}`, owner }))
+  t.equal(await w.mesh('logs', 'alice/exp', '--json'), 0)
+  t.same(w.stdout.records, goodRun())
+  t.equal(await w.mesh('logs', 'counter/exp', '--no-follow'), 0)
+  t.match(w.stdout.text, 'counter/exp says so')
+})
+
 t.test('logs follow a job to its end, as lines or as JSON', async t => {
   const { w } = await working(t)
   t.equal(await w.mesh('logs', 'job-1'), 0)
@@ -350,6 +363,7 @@ t.test('doctor names what it looked at, and fails only for what nothing works wi
   w.env['XDG_STATE_HOME'] = join(w.folder, 'x'.repeat(120))
   t.equal(await w.mesh('doctor', '--json'), 1)
   const records = w.stdout.records
+  t.equal(records[0].check, 'python')
   for (const record of records) {
     t.match(record, { type: 'check', check: String, standing: /^(ok|lacks|broken)$/, message: String })
     t.notMatch(record.message, /\n/)
