@@ -1,7 +1,6 @@
 /** Starts the PyTorch engine and exchanges tensors with it. */
 
 export { readSafetensorsMetadata } from '../../checkpoint/safetensors.ts'
-export { describePytorch, type PytorchReport } from './gpus.ts'
 export { checkPython, installCommand, pythonIsMissing } from './interpreter.ts'
 export { type LaunchInit, launch } from './launch.ts'
 export { type Log, PythonOutput, RANK_PREFIX, TRACEBACK } from './output.ts'
