@@ -10,6 +10,9 @@ import { isOpaqueFolder, isPrivateName, PROJECT_FILES } from './never-sent.ts'
  * of that name.
  */
 const RESULT_WORD = /(?<![a-z])(run|exp|experiment|trial|version|result|output|out|log|metric|score|history)s?(?![a-z])/i
+/** Other folders among results count if they may belong to a series. An empty checkpoint would make a script try to resume from it. */
+const OTHER_RUN = /^(train|val|predict)$|^\d|\d$/
+const CHECKPOINT = /checkpoint|ckpt|epoch|step/i
 /** A table with a number in its name may be one of many parts, of which a script must not find only the small ones. */
 const TABLE = /^\D+\.(csv|tsv|jsonl)$/i
 /** The name of a folder into which scripts download. */
@@ -36,7 +39,8 @@ export async function outlineOfResults(project: string, behind: readonly Entry[]
     const name = basename(path)
     const isResult = RESULT_WORD.test(path)
     const isTable = type === 'file' && TABLE.test(name) && RESULT_WORD.test(name) && bytes <= MAX_TABLE_BYTES && parents.length < 2
-    if (isResult && (type === 'folder' || isTable)) for (const own of [...parents, entry]) outline.set(own.path, own)
+    const isRun = type === 'folder' && (RESULT_WORD.test(name) || OTHER_RUN.test(name)) && !CHECKPOINT.test(name)
+    if (isResult && (isRun || isTable)) for (const own of [...parents, entry]) outline.set(own.path, own)
     const folder = join(project, path)
     if (type !== 'folder' || parents.length >= (isResult ? MAX_DEPTH : 1)) continue
     if (name === PROJECT_FILES || isOpaqueFolder(folder)) continue

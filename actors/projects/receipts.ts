@@ -25,6 +25,8 @@ export interface Receipt {
   isFinal: boolean
   files: Map<string, Delivered>
   replaced: { path: string; keptIn: string }[]
+  /** The numbered folders that another job had taken, each with the path that this job got instead. */
+  renumbered: [string, string][]
 }
 
 export async function readReceipt(project: string, name: string): Promise<Receipt> {
@@ -33,7 +35,7 @@ export async function readReceipt(project: string, name: string): Promise<Receip
   const stored = await readFile(path, 'utf8')
     .then(JSON.parse)
     .catch(() => undefined)
-  if (!Array.isArray(stored?.files)) return { submitted: 0, snapshot: '', isFinal: false, files: new Map(), replaced: [] }
+  if (!Array.isArray(stored?.files)) return { submitted: 0, snapshot: '', isFinal: false, files: new Map(), replaced: [], renumbered: [] }
   checkFormatVersion(path, stored.version, RECEIPT_VERSION)
   return { ...stored, files: new Map(stored.files) }
 }

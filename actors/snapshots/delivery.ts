@@ -20,6 +20,7 @@ import {
   readReceipt,
   writeReceipt
 } from '../projects/index.ts'
+import { withFreeNumbers } from './numbered-folders.ts'
 import { makeFolders, placeFile } from './place.ts'
 import { readStored, type Snapshot, type Stored } from './snapshot.ts'
 import { entryOf } from './written-files.ts'
@@ -43,7 +44,7 @@ export interface DeliveryInit extends Destination {
   /** Is told where those files are. */
   note?: ((message: string) => void) | undefined
   /** Makes a file at a temporary path, in place of reading it from its snapshot. */
-  copy?(path: string, temporary: string): Promise<void>
+  copy?(stored: Stored, temporary: string): Promise<void>
 }
 
 export interface Outcome {
@@ -64,7 +65,8 @@ export async function deliver(source: Snapshot | Map<string, Stored>, init: Deli
   const [files, snapshot] = source instanceof Map ? [source, ''] : [source.below('project'), source.id]
   // The nodes that have the job's latest files may be down.
   if (snapshot < receipt.snapshot || files.size + receipt.files.size === 0) return { delivered: [], problems: [] }
-  return await new Delivery(init, { ...receipt, snapshot, submitted: init.since }, isFinal).run(files)
+  const numbered = source instanceof Map ? files : await withFreeNumbers(files, receipt, init)
+  return await new Delivery(init, { ...receipt, snapshot, submitted: init.since }, isFinal).run(numbered)
 }
 
 class Delivery {
@@ -147,7 +149,7 @@ class Delivery {
       if (now !== undefined && !isSameVersion(now, local)) throw new InvalidParametersError(CHANGED)
       if (now !== undefined && (!isOwn || (before?.added !== undefined && before.added.at !== 0))) await this.#keep(path)
     }
-    await placeFile(project, path, stored, { copy: copy && (temporary => copy(path, temporary)), makeRoom })
+    await placeFile(project, path, stored, { copy: copy && (temporary => copy(stored, temporary)), makeRoom })
     const { at } = entry.appended ?? {}
     await this.#record(
       path,

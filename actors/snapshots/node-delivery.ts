@@ -1,7 +1,7 @@
 /** What a node puts into its machine's folder of a project: the results of a job that no command follows, and the script's downloads. */
 import { existsSync } from 'node:fs'
 import { realpath } from 'node:fs/promises'
-import { basename, join, relative } from 'node:path'
+import { basename, dirname, join, relative } from 'node:path'
 import { linkOrCopy } from '../../disk/index.ts'
 import type { JobDelivery } from '../jobs/index.ts'
 import { snapshotOf } from '../jobs/records.ts'
@@ -50,12 +50,21 @@ async function keepLocalFiles(init: DeliveryInit, job: JobDelivery): Promise<voi
     const { file, entry } = stored
     const path = relative(cwd, file)
     const [top = ''] = path.split('/')
-    if (top !== '..' && top !== '' && written.isLocal(file, { ...entry, path })) local.set(path, stored)
-    else if ((top === '..' || (DOWNLOADS.test(top) && !job.isSubmitter)) && entry.type === 'file' && !entryOf(`/${entry.path}`))
-      await placeFile('/', entry.path, stored, { copy: temporary => linkOrCopy(file, temporary, 0) })
+    if (top === '..') await placeOutside(stored, job)
+    else if (top !== '' && (written.isLocal(file, { ...entry, path }) || (DOWNLOADS.test(top) && !job.isSubmitter))) local.set(path, stored)
   }
-  const copy = (path: string, temporary: string) => linkOrCopy(join(cwd, path), temporary, 0)
+  const copy = ({ file }: Stored, temporary: string) => linkOrCopy(file, temporary, 0)
   if (local.size > 0) await deliverIfFree(async () => local, { ...init, copy }, job)
+}
+
+async function placeOutside(stored: Stored, job: JobDelivery): Promise<void> {
+  const { file, entry } = stored
+  try {
+    if (entry.type === 'file' && entryOf(`/${entry.path}`) === undefined)
+      await placeFile('/', entry.path, stored, { copy: temporary => linkOrCopy(file, temporary, 0) })
+  } catch (error) {
+    job.log('warn', `the files in ${dirname(file)} cannot be moved to /${dirname(entry.path)}: ${(error as NodeJS.ErrnoException).code}`)
+  }
 }
 
 /** Returns false if another process is delivering these files. */

@@ -1,7 +1,7 @@
 /** Returns a script's files to its user, and gives them to a job that resumes the run. */
 import { constants, existsSync } from 'node:fs'
 import { copyFile, mkdir, mkdtemp, readdir, rm } from 'node:fs/promises'
-import { basename, join } from 'node:path'
+import { basename, join, relative } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { NotFoundError } from '../../common/index.ts'
 import { writeAtomically } from '../../disk/index.ts'
@@ -101,7 +101,8 @@ export class ScriptResults {
       const files = snapshot.below('project')
       const written = [...files].flatMap(([path, { entry }]) => (entry.type === 'folder' ? [] : path))
       if (destination === undefined) return { written, delivered: [] }
-      const copy = (path: string, temporary: string) => copyFile(join(copies, path), temporary, constants.COPYFILE_FICLONE)
+      const copy = ({ entry }: Stored, temporary: string) =>
+        copyFile(join(copies, relative('project', entry.path)), temporary, constants.COPYFILE_FICLONE)
       const { delivered, problems } = await this.#deliverWhenFree(snapshot, { ...this.#deliveryTo(destination), copy })
       for (const problem of problems) warn?.(`${problem}; see ${copies}`)
       return { written, delivered }

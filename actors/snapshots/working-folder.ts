@@ -251,7 +251,9 @@ export class WorkingFolder {
   /** Marks a version if the job has done nothing but append to its file, on this node and on others. */
   #withAppended({ entry, file }: Stored, saved: Version | undefined): Version {
     const at = this.#journal.appended.get(file)
-    const isRewritten = this.#journal.rewritten.has(file) || (saved !== undefined && !saved.appended && !saved.isResumed)
+    // The script may have removed a whole folder first.
+    const isCleared = (path: string): boolean => path !== '/' && (this.#journal.rewritten.has(path) || isCleared(dirname(path)))
+    const isRewritten = isCleared(file) || (saved !== undefined && !saved.appended && !saved.isResumed)
     if (at === undefined || at > entry.bytes || isRewritten || entry.type !== 'file') return entry
     return { ...entry, appended: { at, isNew: saved?.appended?.isNew ?? at === 0 } }
   }
@@ -349,6 +351,7 @@ export class WorkingFolder {
       if (!isExtended && !discards && !this.#mayReplace(file, local, entry)) return
       if (!isExtended && !(await this.#replace(stored, local))) return
     }
+    if (entry.isResumed && entry.type === 'folder') this.#journal.add('given', file)
     if (entry.appended && !this.#journal.appended.has(file)) this.#journal.add('appended', file, entry.appended.at)
     this.#synced.set(file, entryOf(file) ?? entry)
   }

@@ -13,9 +13,9 @@ from gradmesh_engine.files import writes
 STARTUP = Path(writes.__file__).parents[1] / "startup"
 
 
-def journal_of(code, folder, *arguments):
+def journal_of(code, folder, *arguments, project="project"):
     """Runs code as `mesh run` does, and returns its output and the journal's kinds, with paths relative to `folder`."""
-    project, journal = folder / "project", folder / "job/work/journal"
+    project, journal = folder / project, folder / "job/work/journal"
     project.mkdir(exist_ok=True)
     journal.parent.mkdir(parents=True, exist_ok=True)
     journal.touch()
@@ -93,6 +93,28 @@ print(sorted(map(str, pathlib.Path("data").rglob("*"))))
     assert content_of(tmp_path / "original") == before
 
 
+def test_native_writers_and_resolved_paths_leave_the_originals(tmp_path):
+    code = """
+import importlib.util, pathlib, torch
+torch.save(1, pathlib.Path("resolved.pt").resolve())
+torch.jit.trace(torch.nn.ReLU(), torch.ones(1)).save("traced.pt")
+assert torch.load("resolved.pt") == torch.jit.load("traced.pt")(torch.ones(1))
+if importlib.util.find_spec("h5py"):
+    import h5py
+    h5py.File("model.h5", "w").close()
+"""
+    original = tmp_path.resolve() / "original"
+    project = tmp_path / f"job/work/root{original}"
+    project.mkdir(parents=True)
+    original.mkdir()
+    before = dict.fromkeys(["resolved.pt", "traced.pt", "model.h5"], b"old")
+    for name, content in before.items():
+        (original / name).write_bytes(content)
+        os.symlink(f"/.{original}/{name}", project / name)
+    journal_of(code, tmp_path, project=project)
+    assert content_of(original) == before
+
+
 def test_a_script_waits_only_for_the_awaited_file_that_it_opens(tmp_path):
     (tmp_path / "job/work/awaited").mkdir(parents=True)
     awaited = tmp_path / "job/work/awaited" / hashlib.sha256(bytes(tmp_path.resolve() / "project/best.json")).hexdigest()
@@ -115,7 +137,7 @@ from gradmesh_engine.files.writes import Writes
 Writes("journal", ["."], [], unites_runs=True).install()
 folder = next(path for number in itertools.count() if not os.path.exists(path := f"runs/exp{number}"))
 os.makedirs(f"{folder}/weights")
-open(f"{folder}/log", "a").write(sys.argv[1])
+open(f"{folder}/log.txt", "a").write(sys.argv[1])
 os.mkdir(f"{folder}/samples")
 for number in range(2):
     os.makedirs(f"trial{number}", exist_ok=True)
@@ -124,9 +146,13 @@ for number in range(2):
     (tmp_path / "journal").write_text(f"given 0 {tmp_path.resolve()}/runs/exp0\0")
     for trainer in "abc":
         subprocess.check_call([sys.executable, "-c", code, trainer], cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(STARTUP.parents[1])})
-    assert (tmp_path / "runs/exp1/log").read_text() == "abc"
+    assert (tmp_path / "runs/exp1/log.txt").read_text() == "abc"
     assert sorted(path.name for path in tmp_path.glob("*/*") if not path.is_symlink()) == ["exp0", "exp1"]
     assert not (tmp_path / "trial1").is_symlink()
+
+    emptying = code.replace('"a"', '"w"').replace("os.mkdir", "str")
+    subprocess.check_call([sys.executable, "-c", emptying, "d"], cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(STARTUP.parents[1])})
+    assert [(tmp_path / f"runs/exp{number}/log.txt").read_text() for number in (1, 4)] == ["abc", "d"]
 
 
 def test_the_environment_keeps_its_own_sitecustomize(tmp_path):

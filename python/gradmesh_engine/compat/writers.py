@@ -13,6 +13,8 @@ NATIVE_WRITERS = [
     ("torch.serialization", "save", 1, "f"),
     ("torch", "save", 1, "f"),
     ("torch.jit", "save", 1, "f"),
+    ("torch.jit", "ScriptModule.save", 1, "f"),
+    ("torch.jit", "RecursiveScriptModule.save", 1, "f"),
     ("safetensors", "serialize_file", 1, "filename"),
     ("cv2", "imwrite", 0, "filename"),
     ("soundfile", "write", 0, "file"),
@@ -21,7 +23,12 @@ NATIVE_WRITERS = [
 NATIVE_READERS = [
     ("safetensors", "safe_open", 0, "filename"),
     ("torch.jit", "load", 0, "f"),
+    ("cv2", "imread", 0, "filename"),
+    ("soundfile", "read", 0, "file"),
+    ("pyarrow", "memory_map", 0, "path"),
+    ("pyarrow.parquet", "read_table", 0, "source"),
 ]
+_H5PY_FLAGS = {"r": os.O_RDONLY, "w": os.O_WRONLY | os.O_TRUNC}
 
 
 class _AfterImport:
@@ -67,7 +74,9 @@ def report_native_opens(report: Callable[[Any, int], None]) -> None:
     wrappers: dict[Callable[..., Any], Callable[..., Any]] = {}
 
     def patch(name: str, position: int, keyword: str, flags: int, module: ModuleType) -> None:
-        original = getattr(module, name, None)
+        class_name, _, name = name.rpartition(".")
+        owner = getattr(module, class_name, None) if class_name else module
+        original = getattr(owner, name, None)
         if original is None or original in wrappers.values():
             return
 
@@ -78,11 +87,36 @@ def report_native_opens(report: Callable[[Any, int], None]) -> None:
 
         # `safe_open` is a class, which libraries name in annotations such as `safe_open | None`.
         wrapper = _standing_for(original, reporting) if isinstance(original, type) else reporting
-        setattr(module, name, wrappers.setdefault(original, wrapper))
+        setattr(owner, name, wrappers.setdefault(original, wrapper))
 
     for functions, flags in [(NATIVE_WRITERS, os.O_WRONLY | os.O_TRUNC), (NATIVE_READERS, os.O_RDONLY)]:
         for module, name, position, keyword in functions:
             after_import(module, functools.partial(patch, name, position, keyword, flags))
+    after_import("h5py", functools.partial(_report_hdf5_files, report))
+
+
+def _report_hdf5_files(report: Callable[[Any, int], None], h5py: ModuleType) -> None:
+    original = h5py.File.__init__
+
+    @functools.wraps(original)
+    def initialize(self: object, name: object, mode: str = "r", *args: Any, **kwargs: Any) -> None:
+        report(name, _H5PY_FLAGS.get(mode, os.O_RDWR))
+        original(self, name, mode, *args, **kwargs)
+
+    h5py.File.__init__ = initialize
+
+
+def keep_resolved_paths_below(root: str, originals: tuple[str, ...]) -> None:
+    """Keeps `os.path.realpath` and `Path.resolve` from following a link from below `root` to the same path in an original folder."""
+    original = os.path.realpath
+
+    @functools.wraps(original)
+    def realpath(filename: Any, **kwargs: Any) -> Any:
+        real = original(filename, **kwargs)
+        has_left = isinstance(real, str) and real.startswith(originals) and os.path.abspath(filename).startswith(root)
+        return root + real if has_left and original(root + real) == real else real
+
+    os.path.realpath = realpath
 
 
 def _standing_for(original: type, create: Callable[..., Any]) -> type:

@@ -14,7 +14,7 @@ from .journal import Journal
 Effect = Literal["name", "replaces", "changes"]
 
 # The target of a borrowed link begins with this.
-_MARK = "/./"
+BORROWED = "/./"
 # The kernel follows no more links than this either.
 _MAX_LINKS = 40
 # `os.walk` and `Path.rglob` skip a link to a subfolder, so subfolders are real up to this size.
@@ -33,7 +33,7 @@ def take_over(path: str, effect: Effect, journal: Journal, links: int = 0) -> No
         target = _target_of(current)
         if target is None or links == _MAX_LINKS or (effect == "name" and not rest):
             continue
-        if not target.startswith(_MARK):
+        if not target.startswith(BORROWED):
             return take_over(os.path.join(os.path.dirname(current), target, *rest), effect, journal, links + 1)
         if not rest or os.path.isdir(current):
             _replace(current, target, effect, journal)
@@ -50,7 +50,7 @@ def _replace(link: str, target: str, effect: Effect, journal: Journal) -> None:
             return
         temporary = os.path.join(journal.folder, uuid.uuid4().hex)
         if os.path.isdir(link):
-            _expand(target, temporary, link, journal)
+            expand(target, temporary, link, journal)
             _swap(temporary, link)
         elif not os.path.exists(link):
             os.remove(link)
@@ -71,7 +71,7 @@ def _copy(original: str, copy: str, with_content: bool) -> None:
     os.utime(copy, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
-def _expand(original: str, folder: str, final_path: str, journal: Journal, is_counted: bool = False) -> None:
+def expand(original: str, folder: str, final_path: str, journal: Journal, is_counted: bool = False) -> None:
     """Makes a folder with a link for each file of the original."""
     os.mkdir(folder)
     journal.add("given", final_path)
@@ -81,7 +81,7 @@ def _expand(original: str, folder: str, final_path: str, journal: Journal, is_co
         inner = os.path.join(folder, entry.name)
         is_folder = entry.is_dir(follow_symlinks=False)
         if is_folder and (is_counted or _is_small(entry.path)):
-            _expand(entry.path, inner, os.path.join(final_path, entry.name), journal, is_counted=True)
+            expand(entry.path, inner, os.path.join(final_path, entry.name), journal, is_counted=True)
             continue
         os.symlink(entry.path, inner)
         if is_folder:

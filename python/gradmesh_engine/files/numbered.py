@@ -10,9 +10,11 @@ import os
 import re
 import shutil
 
+from .borrowed import BORROWED, expand
 from .journal import Journal
 
 _NUMBERED = re.compile(r"(.*(?:run|exp|experiment|trial|version|train))[-_]?(\d*)", re.IGNORECASE)
+_LOG_SUFFIXES = (".csv", ".tsv", ".jsonl", ".log", "log.txt", "results.txt")
 
 
 class NumberedFolders:
@@ -52,6 +54,14 @@ class NumberedFolders:
         if len(own) == 1:
             self._first[path] = own[0].path
             self._pending = path
+
+    def before_replacing(self, path: str) -> None:
+        """A script that would empty the first trainer's log gets a folder of its own after all, with links to the other files."""
+        if not path.endswith(_LOG_SUFFIXES) or not os.path.isfile(path) or os.path.getsize(path) == 0:
+            return
+        for folder in [folder for folder in self._first if path.startswith(folder + os.sep) and os.path.islink(folder)]:
+            os.remove(folder)
+            expand(BORROWED + self._first.pop(folder).lstrip(os.sep), folder, folder, self._journal)
 
     def settle(self) -> None:
         """Replaces the folder with its link. An audit event comes before its call, so this has to wait for the next one."""

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Sequence
 from typing import Any
 
-from ..compat.writers import report_native_opens
+from ..compat.writers import keep_resolved_paths_below, report_native_opens
 from .awaited import AwaitedFiles
 from .borrowed import Effect, take_over
 from .journal import Journal
@@ -75,6 +75,7 @@ class Writes:
                 self._audit(event, arguments)
 
         sys.addaudithook(on_event)
+        keep_resolved_paths_below(self._journal.root, self._originals)
         report_native_opens(lambda path, flags: self._audit("open", (path, None, flags)))
 
     def clear(self) -> None:
@@ -126,6 +127,8 @@ class Writes:
         elif flags & os.O_EXCL:
             self._before_write(path, "name")
         elif flags & os.O_TRUNC:
+            if self._numbered is not None:
+                self._numbered.before_replacing(os.path.abspath(path))
             self._before_write(path, "replaces")
         else:
             self._before_write(path, "changes", appends=bool(flags & os.O_APPEND))
@@ -141,7 +144,7 @@ class Writes:
             self._numbered.before_mkdir(os.path.abspath(given))
 
     def _before_write(self, given: str, effect: Effect, appends: bool = False) -> None:
-        path = self._take_over(given, effect, waits=not appends or os.path.islink(given))
+        path = self._take_over(given, effect)
         # A full disk fails the script's own call too, with a better message.
         with contextlib.suppress(OSError):
             if not self._is_saved(path):
@@ -153,9 +156,9 @@ class Writes:
                 self.paths.add(path)
                 self._journal.add("appended" if appends else "rewritten", path)
 
-    def _take_over(self, given: str, effect: Effect, waits: bool = True) -> str:
+    def _take_over(self, given: str, effect: Effect) -> str:
         """Returns the real path. An error fails the script's call, which would otherwise change one of the user's files."""
-        if effect == "changes" and waits:
+        if effect == "changes":
             self._awaited.wait_for(given)
         path = given if os.path.isabs(given) else os.path.join(os.getcwd(), given)
         path = path.rstrip(os.sep) or os.sep

@@ -2,7 +2,7 @@
 import { appendFileSync, existsSync, readdirSync, readFileSync, rmSync, truncateSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
-import { surveyProject } from '../../../actors/projects/index.ts'
+import { Journal, surveyProject } from '../../../actors/projects/index.ts'
 import { deliveryOf, packSnapshot } from '../../../actors/snapshots/index.ts'
 import { submit, submitAgain, textsIn, write } from './job.ts'
 
@@ -110,4 +110,27 @@ t.test('results stay behind if the project would be too large with them, but not
   t.match(summary, /without large results of earlier jobs, which --share would send: model$/)
   appendFileSync(join(project, 'model/weights.pt'), 'x')
   await t.rejects(surveyProject(project), /of which model has 101.*--share/)
+})
+
+t.test('jobs that were submitted together and take the same next free folder get one each', async t => {
+  const first = await submit(t, { runs: { exp0: { name: 'old' } } })
+  for (const [name, job] of Object.entries({ first, second: await submitAgain(first.root, 'second') })) {
+    const a = await job.node('a')
+    write(a.cwd, 'runs/exp1/name', name)
+    await a.working.save()
+    await job.fetch({ hasEnded: false })
+    await job.fetch()
+  }
+  t.same(textsIn(join(first.project, 'runs')), { 'exp0/name': 'old', 'exp1/name': 'first', 'exp2/name': 'second' })
+})
+
+t.test('a table that a script starts again in a folder that it has cleared replaces the earlier one', async t => {
+  const { project, node, fetch } = await submit(t, { out: { 'rows.csv': 'old\n' } })
+  const a = await node('a')
+  new Journal(a.journal).add('rewritten', join(a.cwd, 'out'))
+  rmSync(join(a.cwd, 'out/rows.csv'))
+  await a.append('out/rows.csv', 'new\n')
+  await a.working.save()
+  await fetch()
+  t.same(textsIn(join(project, 'out')), { 'rows.csv': 'new\n' })
 })

@@ -21,7 +21,7 @@ t.test('the names of earlier results and their small tables travel, and nothing 
     '.gitignore': '*.csv\ndata\nimages\nlightning_logs\ncheckpoints',
     '.meshignore': 'private-results.csv',
     ...{ 'results.csv': 'row', 'patients.csv': 'row', 'private-results.csv': 'row' },
-    runs: { exp0: { 'best.pt': 'weights' }, detect: { train2: {} } },
+    runs: { exp0: { 'best.pt': 'weights', 'checkpoint-500': {} }, tokenized: {}, detect: { train2: {} } },
     lightning_logs: { version_3: { 'metrics.csv': 'row' } },
     checkpoints: { run1: {}, bert: {} },
     data: { run1: {} },
@@ -31,7 +31,9 @@ t.test('the names of earlier results and their small tables travel, and nothing 
   t.same(textsIn(cwd), { 'train.py': 'code', 'results.csv': 'row' })
   const names = ['runs/exp0', 'runs/detect/train2', 'lightning_logs/version_3', 'checkpoints/run1']
   t.same(
-    [...names, 'data', 'images', 'checkpoints/bert'].filter(name => existsSync(join(cwd, name))),
+    [...names, 'data', 'images', 'checkpoints/bert', 'runs/tokenized', 'runs/exp0/checkpoint-500'].filter(name =>
+      existsSync(join(cwd, name))
+    ),
     names
   )
 })
