@@ -28,7 +28,9 @@ t.test('a script takes only the options that have an effect on it', async t => {
   const accepted =
     `model engine steps ranks accumulate strategy strategyOption worker codec stages exchange seed deterministic threads stepTimeout
     shard pipeline cut recompute checkpointEvery logEvery trainers priority slice timeLimit where after wait onSplit name project env requirements memory out
-    keepBest earlyStop minAccuracy checkpointInterval resume allowPlugins mlflow detach embedded python dataRoot engineModule`.split(/\s+/)
+    share keepBest earlyStop minAccuracy checkpointInterval resume allowPlugins mlflow detach embedded python dataRoot engineModule`.split(
+      /\s+/
+    )
   const ignored = ['solver', 'shareData', 'dataOption', 'optimizerOption', 'warmUp', 'warmUpFrom']
   const others = Object.keys(trainOptions).filter(name => !accepted.includes(name) && !ignored.includes(name))
   for (const name of others) t.throws(() => specOf('script', { [name]: 'given' }), refusal(name), name)
