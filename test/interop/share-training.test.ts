@@ -52,7 +52,7 @@ t.test('without a node, the script reads the files where they are', options, asy
   const host = new Network(t, { python, env: { PYTHONPATH: new URL('../../python', import.meta.url).pathname } }).addHost('alone')
   await writeProject(host)
   const call = `train(script="fit.py", args=[0.1], share=["../data", "lab/tiny"], trainers=1, out="runs/a")`
-  const program = `import gradmesh\nwith gradmesh.connect() as client: print("score", client.${call}.score)`
+  const program = `import gradmesh\nwith gradmesh.start(1, python="${python}") as client: print("score", client.${call}.score)`
   t.match(await host.output(['python', '-c', program], IN_PROJECT), /score 1/)
   t.match(await host.run('mesh train --resume runs/a --embedded', IN_PROJECT), { code: 2, text: /pass --share \/home\/user\/data --share/ })
 
