@@ -114,12 +114,14 @@ export class JobService<Status extends AnyJobStatus> {
 
   async pin(id: string): Promise<{ job: string; warnings: string[] }> {
     const job = await this.#find(id)
-    return { job: job.record.job, warnings: this.#node.retention.pin(job, true) }
+    this.#node.retention.pin(job, true)
+    return { job: job.record.job, warnings: [] }
   }
 
   async unpin(id: string): Promise<{ job: string; warnings: string[] }> {
     const job = await this.#find(id)
-    return { job: job.record.job, warnings: this.#node.retention.pin(job, false) }
+    this.#node.retention.pin(job, false)
+    return { job: job.record.job, warnings: [] }
   }
 
   async markFetched(id: string): Promise<{ job: string }> {
@@ -130,7 +132,8 @@ export class JobService<Status extends AnyJobStatus> {
 
   async removeJob(id: string, options: { force?: boolean } = {}): Promise<{ job: string; warnings: string[] }> {
     const job = await this.#find(id)
-    return { job: job.record.job, warnings: await this.#node.retention.remove(job, options.force === true) }
+    await this.#node.retention.remove(job, options.force === true)
+    return { job: job.record.job, warnings: [] }
   }
 
   async retention(change?: Partial<RetentionSettings>): Promise<RetentionStatus> {

@@ -1,8 +1,5 @@
 import type { Mesh, MeshRecord } from '../../../mesh/index.ts'
-import { supports } from '../compatibility.ts'
 
-/** The feature of the nodes that obey the records of retention/records.ts. */
-export const RETENTION_FEATURE = 'retention'
 /** The records of a forgotten job expire within this time, which makes room for the records of other jobs. */
 export const FORGOTTEN_RECORD_TTL_MS = 3_600_000
 /** This is time enough for every node that is up to receive a record, and to apply the retention rules once. */
@@ -11,16 +8,11 @@ const KINDS = ['job', 'job-control', 'job-account']
 
 const expiresSoon = ({ expiry }: MeshRecord) => expiry <= Date.now() + FORGOTTEN_RECORD_TTL_MS
 
-export type MemberView = Pick<Mesh, 'allMembersUp' | 'alive' | 'capabilities'>
-
-/** Whether every member learns at once that a job is forgotten. A node of release 0.2.0 keeps a job's records for an hour in any case. */
-export function allForgetTogether(mesh: MemberView): boolean {
-  return mesh.allMembersUp() && mesh.alive().every(peer => supports(mesh, peer, [RETENTION_FEATURE]))
-}
+export type MemberView = Pick<Mesh, 'allMembersUp'>
 
 /** Returns the lifetime of the last version of a forgotten job's record. It is longer if that may let a node that is down see it. */
 export function lastRecordTtl(mesh: MemberView): number {
-  return allForgetTogether(mesh) ? DELIVERY_TTL_MS : FORGOTTEN_RECORD_TTL_MS
+  return mesh.allMembersUp() ? DELIVERY_TTL_MS : FORGOTTEN_RECORD_TTL_MS
 }
 
 /** Shortens the lifetime of this node's records of an ended job. Each job has several records, and a mesh holds a limited number. */

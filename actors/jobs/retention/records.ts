@@ -1,4 +1,4 @@
-// The replicated records that decide how long ended jobs are kept. Release 0.2.0 passes them on, but neither stores nor obeys them.
+// The replicated records that decide how long ended jobs are kept.
 import { encode } from 'cborg'
 import { z } from 'zod'
 import { InvalidParametersError } from '../../../common/index.ts'

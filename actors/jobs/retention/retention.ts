@@ -11,9 +11,8 @@ import { bytes } from '../../../common/text/index.ts'
 import { freeBytesOf } from '../../../disk/index.ts'
 import { Job } from '../actors.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'
-import { allForgetTogether, expireJobRecords, RETENTION_FEATURE } from '../agent/record-expiry.ts'
+import { expireJobRecords } from '../agent/record-expiry.ts'
 import { checkpointFiles } from '../checkpoint-names.ts'
-import { releaseOf, supports } from '../compatibility.ts'
 import type { Files } from '../files/file-exchange.ts'
 import { completeCheckpoints } from '../files/offers.ts'
 import type { SharedPath } from '../records.ts'
@@ -28,7 +27,7 @@ import { planCopyDeletions } from './shared-copies.ts'
 
 /** How often the rules are applied. The first time is this long after the start, when the node has caught up with the mesh's records. */
 const SWEEP_INTERVAL_MS = 60_000
-/** Only this many of the newest ended jobs keep the records that release 0.2.0 reads, and their events in memory. */
+/** Only this many of the newest ended jobs keep all of their records, and their events in memory. */
 const RECENT_JOBS = 50
 /** Only the actor of a job this young is erased with it. An older job may be known to a node that has been down too long to be listed. */
 const MAX_ERASED_AGE_MS = 86_400_000
@@ -115,14 +114,12 @@ export class Retention {
     if (this.marks.get(record.job, 'loaded') === undefined) this.marks.set(record.job, 'loaded', {})
   }
 
-  /** Returns warnings for the user. */
-  pin({ record }: LocalJob, pinned: boolean): string[] {
+  pin({ record }: LocalJob, pinned: boolean): void {
     this.marks.set(record.job, 'pin', { pinned })
-    return pinned ? this.#olderNodes() : []
   }
 
   /** @throws InvalidParametersError if the job has not ended, or InUseError if it is protected */
-  async remove(job: LocalJob, force: boolean): Promise<string[]> {
+  async remove(job: LocalJob, force: boolean): Promise<void> {
     const id = job.record.job
     if (job.result === undefined) throw new InvalidParametersError(`job ${id} has not ended; stop it first with mesh stop ${id}`)
     const kept = this.reasonsToKeep(job)
@@ -130,7 +127,6 @@ export class Retention {
     const protection = kept.map(reason => PROTECTIONS[reason]).find(text => text !== undefined)
     if (protection !== undefined && !force) throw new InUseError(`job ${id} ${protection}; pass --force to delete it anyway`)
     await this.#markDeleted(job, `mesh rm was run on ${this.#init.mesh.hostName(this.#init.mesh.peer)}`, true)
-    return this.#olderNodes()
   }
 
   async changeSettings(change: Partial<RetentionSettings>): Promise<void> {
@@ -143,7 +139,7 @@ export class Retention {
     await this.#measure()
     const unfinished = this.#unfinishedJobs()
     const [jobs, settings, freeBytes] = [this.#endedJobs(), this.marks.settings(), await this.#freeBytes()]
-    const warnings = [...spaceWarnings(jobs, settings, freeBytes, unfinished).values(), ...this.#olderNodes()]
+    const warnings = [...spaceWarnings(jobs, settings, freeBytes, unfinished).values()]
     const named = jobs.map(job => ({ ...job, name: this.#init.jobs.get(job.job)?.record.spec.name }))
     const shared = this.#init.copies.list().map(copy => this.#statusOfCopy(copy))
     return { ...settings, bytes: totalBytes(jobs), freeBytes, jobs: named, unfinished, ...(shared.length > 0 && { shared }), warnings }
@@ -285,7 +281,7 @@ export class Retention {
   /** A job's actor keeps the result for two weeks, in case a node returns that takes the job for unfinished. Often there is none. */
   #eraseActors(): void {
     const { mesh, runtime, logger } = this.#init
-    const isSafe = allForgetTogether(mesh)
+    const isSafe = mesh.allMembersUp()
     for (const [id, submitted] of this.#actorsToErase) {
       const isYoung = Date.now() - submitted < MAX_ERASED_AGE_MS
       // A call could create the actor again from the job's record.
@@ -391,13 +387,5 @@ export class Retention {
 
   #freeBytes(): Promise<number | undefined> {
     return freeBytesOf(dirname(this.#init.folder))
-  }
-
-  #olderNodes(): string[] {
-    const { mesh } = this.#init
-    const older = mesh.alive().filter(peer => releaseOf(mesh, peer) !== undefined && !supports(mesh, peer, [RETENTION_FEATURE]))
-    if (older.length === 0) return []
-    const hosts = `${mesh.hostName(older[0]!)}${older.length > 1 ? ` and ${older.length - 1} more nodes` : ''}`
-    return [`the release on ${hosts} ignores pins and mesh rm, and keeps its own copies of the last 50 ended jobs; upgrade it`]
   }
 }

@@ -163,15 +163,14 @@ t.test('a fetched job is deleted by age and logged, unless another job waits for
   t.same(lasting.map(record => record.key).sort(), ['next/ended', 'settings'], 'the records of deleted jobs make room')
 })
 
-for (const obstacle of [undefined, 'is down', 'has release 0.2.0']) {
+for (const obstacle of [undefined, 'is down']) {
   t.test(`a deleted job leaves ${obstacle ? `its actor and its records while a node ${obstacle}` : 'nothing within minutes'}`, async t => {
     let now = Date.now()
     t.intercept(Date, 'now', { value: () => now })
     const { clock, retention, records, fakeMesh, runtime, end } = started(t, [])
     const erased: string[] = []
     Object.assign(runtime, { owner: () => 'a', administration: { erase: async ({ key }: { key: string }) => erased.push(key) } })
-    const features = obstacle === 'has release 0.2.0' ? [] : ['retention']
-    Object.assign(fakeMesh, { allMembersUp: () => obstacle !== 'is down', capabilities: () => ({ features, devices: [] }) })
+    Object.assign(fakeMesh, { allMembersUp: () => obstacle !== 'is down', capabilities: () => ({ devices: [] }) })
     for (const [i, job] of names(51).entries()) {
       records.put('job', job, jobRecord.encode({ ...jobOf(), job, submitted: now }))
       end(job, now + i)
