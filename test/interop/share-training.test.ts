@@ -5,8 +5,9 @@ import { findPython } from './programs.ts'
 import { IN_PROJECT } from './share/project.ts'
 
 const { path: python, skip: noPython } = findPython('torch', 'huggingface_hub', 'pandas')
-const options = { skip: noPython || networkUnavailable(), timeout: 900_000 }
-t.setTimeout(options.timeout)
+const skip = noPython || networkUnavailable()
+const timeout = 900_000
+t.setTimeout(timeout)
 
 const SHARE = '--share ../data --share lab/tiny'
 const MODEL = '.cache/huggingface/hub/models--lab--tiny'
@@ -24,7 +25,7 @@ async function writeProject(host: Host): Promise<void> {
   await host.output(`mkdir ${COMMIT} && ln -s ../../blobs/1 ${COMMIT}/config.json`, { cwd: `${MODEL}/snapshots` })
 }
 
-t.test('a resumed run keeps its data unless it is shared again', options, async t => {
+t.test('a resumed run keeps its data unless it is shared again', { skip, timeout }, async t => {
   const network = new Network(t, { python, env: { HF_HUB_OFFLINE: '1' } })
   const [laptop, server] = [network.addHost('laptop'), network.addHost('server')]
   const first = await startNode(laptop, ['--python', '--gpus', '0', '--cpus', '0'])
@@ -48,7 +49,7 @@ t.test('a resumed run keeps its data unless it is shared again', options, async 
   t.match(await train(`--resume runs/a --steps 6 ${SHARE}`), { code: 0, text: /data has changed since the run began[\s\S]*read 2 and/ })
 })
 
-t.test('without a node, the script reads the files where they are', options, async t => {
+t.test('without a node, the script reads the files where they are', { skip, timeout }, async t => {
   const host = new Network(t, { python, env: { PYTHONPATH: new URL('../../python', import.meta.url).pathname } }).addHost('alone')
   await writeProject(host)
   const call = `train(script="fit.py", args=[0.1], share=["../data", "lab/tiny"], trainers=1, out="runs/a")`
@@ -64,7 +65,7 @@ t.test('without a node, the script reads the files where they are', options, asy
   t.not(jobOf(await sweep()), job, 'other data is trained anew')
 })
 
-t.test('a person with a token uploads what they share', options, async t => {
+t.test('a person with a token uploads what they share', { skip, timeout }, async t => {
   const network = new Network(t, { python })
   const [server, laptop] = [network.addHost('server'), network.addHost('laptop')]
   const node = await startNode(server, ['--python', '--http', '8470', '--http-host', '0.0.0.0', '--tls'])
