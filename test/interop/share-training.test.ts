@@ -55,9 +55,13 @@ t.test('without a node, the script reads the files where they are', { skip, time
   const call = `train(script="fit.py", args=[0.1], share=["../data", "lab/tiny"], trainers=1, out="runs/a")`
   const program = `import gradmesh\nwith gradmesh.start(1, python="${python}") as client: print("score", client.${call}.score)`
   t.match(await host.output(['python', '-c', program], IN_PROJECT), /score 1/)
-  t.match(await host.run('mesh train --resume runs/a --embedded', IN_PROJECT), { code: 2, text: /pass --share \/home\/user\/data --share/ })
+  t.match(await host.run(`mesh train --resume runs/a --embedded --python ${python}`, IN_PROJECT), {
+    code: 2,
+    text: /pass --share \/home\/user\/data --share/
+  })
 
-  const sweep = () => host.output(`mesh sweep fit.py ${SHARE} --vary rate=0.1 --out runs/sweep --json -- {rate}`, IN_PROJECT)
+  const sweep = () =>
+    host.output(`mesh sweep fit.py --python ${python} ${SHARE} --vary rate=0.1 --out runs/sweep --json -- {rate}`, IN_PROJECT)
   const jobOf = (text: string) => /"job":"(\w+)"/.exec(text)![1]
   const job = jobOf(await sweep())
   t.equal(jobOf(await sweep()), job, 'a repeated sweep has its results already')
