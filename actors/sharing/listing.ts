@@ -7,7 +7,7 @@ import { count } from '../../common/text/index.ts'
 import { createPace, DataRoots, holdsSecrets } from '../../datasets/storage/shared/index.ts'
 import { MAX_SHARED_ENTRIES, type SharedFile } from './manifest.ts'
 
-const SECRET_NAME = /^(\.env(\..*)?|\.envrc|\.ssh|\.aws|\.netrc|\.git|\.git-credentials)$/
+const SECRET_NAME = /^(\.env(\..*)?|.+\.env|\.envrc|\.ssh|\.aws|\.netrc|\.git|\.git-credentials)$/
 
 export interface SourceFile extends SharedFile {
   /** See {@link versionOf}. */

@@ -2,7 +2,7 @@ import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Clock } from '../../../common/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
-import { checkpointFiles, checkpointOf, isSplitCheckpoint, MANIFEST_FILE, STATE_FILE } from '../checkpoint-names.ts'
+import { checkpointFiles, checkpointOf, isSplitCheckpoint, STATE_FILE } from '../checkpoint-names.ts'
 import { snapshotOf } from '../snapshot-names.ts'
 import type { ContentStore } from '../store/content-store.ts'
 import { cacheFileOf } from './file-store.ts'
@@ -47,11 +47,10 @@ export function isOld(job: Versions, name: string): boolean {
   const checkpoint = checkpointOf(name)
   if (checkpoint === undefined) return false
   if (isSplitCheckpoint(checkpoint)) return checkpoint < (job.oldestKept ?? '')
-  const newer = new Set([...job.files.keys()].map(checkpointOf).filter(other => other !== undefined && other > checkpoint))
-  const supersedes = (other = '') =>
-    job.files.has(`checkpoints/${other}/${MANIFEST_FILE}`) && isShortLived(job, `checkpoints/${other}/${STATE_FILE}`)
-  if ([...newer].some(supersedes)) return true
-  return newer.size >= (job.result === undefined ? OFFERED_CHECKPOINTS : OFFERED_CHECKPOINTS_ENDED)
+  // A manifest arrives long before its state, and must not displace the last checkpoint that can be used.
+  const newer = completeCheckpoints(job.files.keys()).filter(other => other > checkpoint)
+  if (newer.some(other => isShortLived(job, `checkpoints/${other}/${STATE_FILE}`))) return true
+  return newer.length >= (job.result === undefined ? OFFERED_CHECKPOINTS : OFFERED_CHECKPOINTS_ENDED)
 }
 
 /** Whether a local file is deleted within seconds once it is old. */

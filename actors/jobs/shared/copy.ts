@@ -113,8 +113,8 @@ export class Copy {
     const added = await this.tree.findAdded(await this.manifest())
     for (const name of added) {
       await mkdir(dirname(join(folder, name)), { recursive: true })
-      await rm(join(folder, name), { recursive: true, force: true })
-      await rename(this.tree.pathOf(name), join(folder, name))
+      const target = join(folder, name)
+      await rename(this.tree.pathOf(name), existsSync(target) ? `${target}.${Date.now()}` : target)
     }
     return added
   }

@@ -1,4 +1,5 @@
 /** Completes a copy, from earlier versions on the same node as far as possible. */
+import { diskUsage } from '../../../disk/index.ts'
 import { ENTRY_BYTES, type FileTree, isLarge, type Pack, type SharedFile, sumOfBytes } from '../../sharing/index.ts'
 import type { Copies } from './copies.ts'
 import type { Copy } from './copy.ts'
@@ -32,7 +33,8 @@ export async function fill(copies: Copies, copy: Copy, missing: Pack[], options:
     missing = await reuse(copies, copy, missing, earlier).finally(() => earlier.users--)
   }
   const reservation = { bytes: missing.reduce((sum, pack) => sum + diskBytesOf(pack.files), 0) }
-  await copies.checkRoom(path, reservation.bytes)
+  // What an interrupted transfer has received is on the disk already.
+  await copies.checkRoom(path, Math.max(0, reservation.bytes - (await diskUsage(copy.partialFolder))))
   copies.reservations.add(reservation)
   await obtainAll(copy, missing, reservation, options).finally(() => copies.reservations.delete(reservation))
   await copy.save({ isComplete: true })

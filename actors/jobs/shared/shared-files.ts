@@ -1,4 +1,4 @@
-import { NotFoundError, pause, rendezvousOrder, repeat } from '../../../common/index.ts'
+import { DeadlineError, NotFoundError, pause, rendezvousOrder, repeat, UnreachableError } from '../../../common/index.ts'
 import { displayName } from '../../sharing/index.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'
 import { nodesSupporting } from '../compatibility.ts'
@@ -108,7 +108,8 @@ export class SharedFiles {
           await receivePacks(copies, copy, await this.#inspect(job, copy), reception, log)
         })
       } catch (error) {
-        if (!(error instanceof NotFoundError)) throw error
+        // A node that has lost power counts as alive for some seconds.
+        if (signal.aborted || ![NotFoundError, UnreachableError, DeadlineError].some(type => error instanceof type)) throw error
         const remedy = `start one that had it, such as ${job.record.submitter}, or submit the job again with --share`
         this.warn(job, `waiting for ${displayName(shared.path)}, because no live node has all of it; ${remedy}`)
         await pause(clock, RETRY_DELAY_MS, signal)

@@ -24,7 +24,7 @@ export class Holders {
   #live: string[] = []
   #listedAt = Number.NEGATIVE_INFINITY
   #deliveredAt = performance.now()
-  #error: Error | undefined
+  #error: { peer: string; error: Error } | undefined
 
   constructor(init: HoldersInit) {
     this.#init = init
@@ -48,7 +48,7 @@ export class Holders {
       const [best] = this.available().sort((a, b) => failures(a) - failures(b))
       const isHopeless = this.#live.every(peer => failures(peer) >= MAX_FAILURES)
       if (isHopeless && performance.now() - this.#deliveredAt >= this.#init.patienceMs) {
-        if (this.#live.length > 0 && this.#error !== undefined) throw this.#error
+        if (this.#error !== undefined && this.#live.includes(this.#error.peer)) throw this.#error.error
         throw new NotFoundError(`no live node holds ${this.#init.name}; try again when its holder is back`)
       }
       if (best !== undefined) return best
@@ -72,6 +72,6 @@ export class Holders {
     const count = isMissing ? MAX_FAILURES : Math.min(MAX_FAILURES, earlier.count + 1)
     this.#failures.set(peer, { count, retryAt: now + RETRY_DELAY_MS * 2 ** (count - 1) })
     this.#listedAt = Number.NEGATIVE_INFINITY
-    if (!isMissing) this.#error = error
+    if (!isMissing) this.#error = { peer, error }
   }
 }

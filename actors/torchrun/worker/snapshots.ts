@@ -82,7 +82,8 @@ export class Snapshots {
       throw error
     }
     const files = [`${name}/state.safetensors`, `${name}/manifest.json`]
-    const waits = size <= MAX_AWAITED_BYTES
+    // Without an earlier snapshot on another node, the job would have to wait for this node if it is lost.
+    const waits = size <= MAX_AWAITED_BYTES || this.#holders.size === 0
     await this.#init.offer(files, waits)
     this.#copying = waits ? undefined : files
     this.#listings = listings

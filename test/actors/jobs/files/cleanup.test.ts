@@ -42,6 +42,8 @@ t.test('all but the newest four checkpoints are removed once they have not been 
   t.same(await left(), [3, 4, 5, 6], 'who follows the job copies them at its end')
   now = 180_000
   t.same(await left(), [6], 'of a job that has ended the newest is kept')
+  job.files.set('checkpoints/7/manifest.json', { name: 'checkpoints/7/manifest.json', cid: '', bytes: 0 })
+  t.notOk(isOld(job, 'checkpoints/6/state.safetensors'), 'the state of the next one may never arrive')
   await job.journal.flush()
 })
 
