@@ -12,6 +12,7 @@ const root = fileURLToPath(new URL('../actors/training', import.meta.url))
  * belongs to its parent.
  */
 const ORDER = [
+  'job/loop-owner.ts',
   'failure-message.ts',
   'plugins/references.ts',
   'load-onnx-runtime.ts',
@@ -62,6 +63,15 @@ const ORDER = [
   'index.ts'
 ]
 
+/** The folder `script` has a part of several layers. Each of its files may import what that layer may. */
+const SCRIPT_FILES = {
+  checkpoint: ['packed-state', 'state-passages'],
+  engines: ['description', 'engine'],
+  job: ['spec', 'submission'],
+  'trainer/loops': ['asynchronous', 'epoch-end', 'start', 'synchronous'],
+  trainer: ['check', 'files', 'simulated']
+}
+
 /** The imports that still point upwards. This list may only shrink. */
 const UPWARD_IMPORTS = ['trainer/definition.ts → trainer/network/bulk-ports.ts']
 
@@ -69,6 +79,7 @@ const files = globSync('**/*.ts', { cwd: root }).map(path => path.replaceAll('\\
 
 /** Returns the most specific entry of the order that contains a file. */
 function layerOf(path: string): string | undefined {
+  if (path.startsWith('script/')) return Object.entries(SCRIPT_FILES).find(([, names]) => names.includes(posix.basename(path, '.ts')))?.[0]
   return ORDER.filter(layer => path === layer || path.startsWith(`${layer}/`)).sort((a, b) => b.length - a.length)[0]
 }
 

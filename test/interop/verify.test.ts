@@ -63,7 +63,7 @@ os.remove("many/9")
 `
   writeFileSync(join(project, 'writes.py'), writes)
   const result = await verify('writes.py', '--', join(project, 'named.txt'))
-  t.match(result, { code: 0, isClean: true, output: /and 4 files/ }, result.output)
+  t.match(result, { code: 0, isClean: true, output: /and 5 files/ }, result.output)
   t.equal(readFileSync(join(project, '../beside.txt'), 'utf8'), 'old')
 })
 

@@ -26,6 +26,8 @@ from gradmesh_engine.model.tensors import Parameters
 from gradmesh_engine.model_file.inspection import Inspection
 from gradmesh_engine.model_file.optimizers import Update
 from gradmesh_engine.model_file.runner import Runner
+from gradmesh_engine.node.protocol import from_message
+from gradmesh_engine.node.settings import Settings
 
 KERAS_2 = Path(sys.argv.pop(1))
 FOLDER = tempfile.TemporaryDirectory()
@@ -55,7 +57,7 @@ class Job:
         loss = settings.pop("loss", None) or loss_kind(read_archive(path).loss)
         fixed = {"threads": 1, "seed": 1, "mode": "check", "ownData": False, "inputs": [], "mayBeTokens": False, "optimizer": {}}
         file = {"source": str(path.parent), "file": path.name, "builder": "", "isKeras": True, "compiled": compiled, "loss": loss}
-        self.runner = Runner(fixed | file | settings)
+        self.runner = Runner(from_message(Settings, fixed | file | settings))
         self.model = self.runner.model.keras_layer
         self.parameters = Parameters(self.runner.model)
         self.notes = []

@@ -82,7 +82,7 @@ t.test('a channel stays relayed if the peer cannot punch, or if the punch fails'
   const ours = endpointOn(t, a, await HolePuncher.start(a, log))
   // On the loopback interface, each attempt is refused before the other side can make its own.
   const others = [
-    { peer: older.peer, endpoint: endpointOn(t, older), reason: 'its release cannot do that' },
+    { peer: older.peer, endpoint: endpointOn(t, older), reason: 'Protocol selection failed' },
     { peer: b.peer, endpoint: endpointOn(t, b, await HolePuncher.start(b, silentLogger)), reason: 'no connection got through the NATs' }
   ]
   // A peer answers only once a dial of its own has failed.
