@@ -40,7 +40,7 @@ def attach(*objects: Any, ranks: int | None = None, check: bool = True) -> "Job"
         The job, whose `epochs` and `steps` replace the script's loops.
 
     Raises:
-        UsageError: If the trainers cannot share the objects. The message says why.
+        gradmesh_engine.errors.UsageError: If the trainers cannot share the objects. The message says why.
 
     Example::
 
