@@ -13,8 +13,9 @@ const RESULT_WORD = /(?<![a-z])(run|exp|experiment|trial|version|result|output|o
 /** Other folders among results count if they may belong to a series. An empty checkpoint would make a script try to resume from it. */
 const OTHER_RUN = /^(train|val|predict)$|^\d|\d$/
 const CHECKPOINT = /checkpoint|ckpt|epoch|step/i
-/** A table with a number in its name may be one of many parts, of which a script must not find only the small ones. */
-const TABLE = /^\D+\.(csv|tsv|jsonl)$/i
+const TABLE = /\.(csv|tsv|jsonl)$/i
+/** A numbered table in a subfolder may be one of many parts, of which a script must not find only the small ones. */
+const PART = /\/[^/]*\d[^/]*$/
 /** The name of a folder into which scripts download. */
 export const DOWNLOADS = /^\.?(data|datasets?|caches?|downloads?)$/i
 const MAX_TABLE_BYTES = 1e6
@@ -38,7 +39,8 @@ export async function outlineOfResults(project: string, behind: readonly Entry[]
     if (path.split('/').some(name => DOWNLOADS.test(name) || isPrivateName(name)) || !mayName(entry)) continue
     const name = basename(path)
     const isResult = RESULT_WORD.test(path)
-    const isTable = type === 'file' && TABLE.test(name) && RESULT_WORD.test(name) && bytes <= MAX_TABLE_BYTES && parents.length < 2
+    const isTable =
+      type === 'file' && TABLE.test(name) && !PART.test(path) && RESULT_WORD.test(name) && bytes <= MAX_TABLE_BYTES && parents.length < 2
     const isRun = type === 'folder' && (RESULT_WORD.test(name) || OTHER_RUN.test(name)) && !CHECKPOINT.test(name)
     if (isResult && (isRun || isTable)) for (const own of [...parents, entry]) outline.set(own.path, own)
     const folder = join(project, path)

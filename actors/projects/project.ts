@@ -57,8 +57,10 @@ export async function surveyProject(folder: string, { shared = [] }: ProjectOpti
     !shared.includes(join(folder, path)) && !ownRules.ignores(join(folder, path), type === 'folder')
   const entries = [...kept, ...(await outlineOfResults(folder, [...ignored, ...left], mayName))]
   const files = counted(entries.filter(({ type }) => type === 'file').length, 'file')
-  const note =
-    left.length === 0 ? '' : `, without large results of earlier jobs, which --share would send: ${named(left.map(({ path }) => path))}`
+  // A script that continues from its last checkpoint would start anew on the other machines.
+  const sent = new Set(entries.map(({ path }) => path))
+  const behind = [...left, ...ignored.filter(entry => isResult(entry) && !sent.has(entry.path))].map(({ path }) => path)
+  const note = behind.length === 0 ? '' : `, without these results of earlier jobs, which --share would send: ${named(behind)}`
   return { entries, summary: `project: ${files} (${bytes(totalBytes(entries))}) from ${folder}${note}` }
 }
 

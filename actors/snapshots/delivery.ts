@@ -28,6 +28,8 @@ import { entryOf } from './written-files.ts'
 const CHANGED = 'what is there has changed meanwhile'
 /** A line is looked for in this many bytes. */
 const MAX_LINE_BYTES = 2 ** 16
+/** A table may have this many lines above its header. */
+const MAX_TITLE_LINES = 5
 
 /** The user's project, into which a script's files are copied. */
 export interface Destination {
@@ -231,11 +233,15 @@ async function repeatedHeaderBytes(file: string, stored: Stored, at: number): Pr
   if (!/\.[ct]sv$/i.test(file)) return 0
   const own = await buffer(readStored(stored, at, Math.min(stored.entry.bytes, at + MAX_LINE_BYTES)))
   const bytes = own.indexOf('\n') + 1
-  // Trimming also removes the byte order mark and the carriage return of a table that a spreadsheet has saved.
-  const header = String(own.subarray(0, bytes)).trim()
-  const [first = ''] = String(await buffer(createReadStream(file, { end: MAX_LINE_BYTES }))).split('\n')
-  const hasNumber = header.split(/[,;\t]/).some(field => field.trim() !== '' && !Number.isNaN(Number(field)))
-  return header === first.trim() && !hasNumber ? bytes : 0
+  const header = fieldsOf(String(own.subarray(0, bytes)))
+  if (header.length === 0 || header.some(field => !Number.isNaN(Number(field)))) return 0
+  const lines = String(await buffer(createReadStream(file, { end: MAX_LINE_BYTES }))).split(/\r\n?|\n/, MAX_TITLE_LINES + 1)
+  return lines.some(line => fieldsOf(line).join() === header.join()) ? bytes : 0
+}
+
+/** A spreadsheet may have saved the user's table with a byte order mark, quotes or another separator. */
+function fieldsOf(line: string): string[] {
+  return line.split(/[,;\t]/).flatMap(field => field.replaceAll('"', '').trim().toLowerCase() || [])
 }
 
 async function hasContent(file: string, local: Entry, stored: Stored): Promise<boolean> {

@@ -31,7 +31,7 @@ export class LeftOut {
       if (reason === undefined) continue
       const isKept = keepsLocalFiles && [OUTSIDE_PROJECT, LISTED].includes(reason)
       const names = this.#newNames(reason, files, isKept)
-      if (names !== '') log('warn', [`${names} will stay on ${node} and not return with the job, because ${reason}`])
+      if (names !== '') log('warn', [`${names} will stay on ${node} ${isKept ? 'only' : 'and not return with the job'}, because ${reason}`])
     }
     const large = this.#newNames('large', [...journal.unexpanded.keys()], true)
     if (large !== '')

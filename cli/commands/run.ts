@@ -120,7 +120,10 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
       throw error
     })
     if ([NOT_REPLICABLE, FILES_NOT_SAVED].some(start => message.startsWith(start))) keepFiles()
-    if (state !== 'done' && hasSaved) output.line(`to continue from there, repeat the command with --resume ${quote(out)}`)
+    if (state !== 'done' && hasSaved)
+      output.line(
+        `to continue from there, repeat the command ${flags.out === undefined ? '' : 'with another --out and '}with --resume ${quote(out)}`
+      )
     if (state === 'failed') throw new GradmeshError(`job ${job} failed: ${message.replace(/; to get what it has saved, run: .*$/, '')}`)
     if (state !== 'done') context.exitCode ||= 1
   }
@@ -153,5 +156,6 @@ export async function showSaved(
   if (!hasSaved) output.line(`the script has saved nothing in ${CHECKPOINT_VARIABLE} or in its project`)
   if (saved !== undefined) output.line(`wrote ${counted(saved.files, 'file')} (${bytes(saved.bytes)}) to ${out}`)
   output.lines(describeProjectFiles(inProject, out))
+  if (finished === undefined) output.line(`job ${job} has not ended, so it may save more`)
   return hasSaved
 }

@@ -40,7 +40,7 @@ t.test("a script's deletions remove only what its own job has delivered", async 
 })
 
 t.test('two jobs and the user add to one table that has not travelled, from machines with and without it', async t => {
-  const first = await submit(t, { '.gitignore': '*.csv', 'table.csv': '\uFEFFname,loss\r\nold,1\r\n' })
+  const first = await submit(t, { '.gitignore': '*.csv', 'table.csv': '\uFEFFRuns\r\n"Name", "Loss",\r\nold,1\r\n' })
   const second = await submitAgain(first.root, 'second')
   const [away, home, other] = [await first.node('away'), await first.node('home', { hasOriginal: true }), await second.node('away')]
   await home.append('table.csv', '')
@@ -55,7 +55,7 @@ t.test('two jobs and the user add to one table that has not travelled, from mach
   await away.working.update(await home.working.save())
   t.equal(await away.working.save(), undefined)
   for (const job of [first, second, first]) await job.fetch()
-  t.equal(readFileSync(join(first.project, 'table.csv'), 'utf8'), '\uFEFFname,loss\r\nold,1\r\na,1\nb,1\nuser,1\na,2\n')
+  t.equal(readFileSync(join(first.project, 'table.csv'), 'utf8'), '\uFEFFRuns\r\n"Name", "Loss",\r\nold,1\r\na,1\nb,1\nuser,1\na,2\n')
   t.same([...first.lines, ...second.lines], [])
 })
 
@@ -107,7 +107,9 @@ t.test('results stay behind if the project would be too large with them, but not
     entries.map(({ path }) => path),
     ['score.txt', 'train.py']
   )
-  t.match(summary, /without large results of earlier jobs, which --share would send: model$/)
+  t.match(summary, /without these results of earlier jobs, which --share would send: model$/)
+  write(project, '.gitignore', 'score.txt')
+  t.match((await surveyProject(project)).summary, /would send: model, score.txt$/)
   appendFileSync(join(project, 'model/weights.pt'), 'x')
   await t.rejects(surveyProject(project), /of which model has 101.*--share/)
 })
