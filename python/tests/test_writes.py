@@ -97,8 +97,11 @@ def test_native_writers_and_resolved_paths_leave_the_originals(tmp_path):
     code = """
 import importlib.util, pathlib, torch
 torch.save(1, pathlib.Path("resolved.pt").resolve())
-torch.jit.trace(torch.nn.ReLU(), torch.ones(1)).save("traced.pt")
-assert torch.load("resolved.pt") == torch.jit.load("traced.pt")(torch.ones(1))
+assert torch.load("resolved.pt") == 1
+# The newest PyTorch has no TorchScript.
+if hasattr(torch.jit, "trace"):
+    torch.jit.trace(torch.nn.ReLU(), torch.ones(1)).save("traced.pt")
+    assert torch.jit.load("traced.pt")(torch.ones(1)) == 1
 if importlib.util.find_spec("h5py"):
     import h5py
     h5py.File("model.h5", "w").close()
