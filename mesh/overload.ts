@@ -11,12 +11,15 @@ const FALL_MS = 6000
 /** Up to this many runnable threads per core, a machine is merely busy, and the usual timeouts work. */
 const BUSY_LOAD = 10
 const MAX_FACTOR = 16
+/** Files and gradients together overflow the queue of a slow link, where TCP then needs seconds to repeat a lost probe. */
+const SLOW_LINK = { factor: 4, holdMs: 10_000 }
 
 /** Measures how overloaded a machine is. */
 export class OverloadMonitor {
   readonly #base: Clock
   readonly #sample: () => number
   #load: number | undefined
+  #slowLinkAt = Number.NEGATIVE_INFINITY
   #sampledAt = Number.NEGATIVE_INFINITY
 
   /** @param sample - returns the number of runnable threads per core */
@@ -35,7 +38,13 @@ export class OverloadMonitor {
       this.#load = sample + (before - sample) * Math.exp(-elapsed / (sample > before ? RISE_MS : FALL_MS))
       this.#sampledAt = now
     }
-    return Math.min(MAX_FACTOR, Math.max(1, this.#load - BUSY_LOAD + 1))
+    const least = now - this.#slowLinkAt < SLOW_LINK.holdMs ? SLOW_LINK.factor : 1
+    return Math.min(MAX_FACTOR, Math.max(least, this.#load - BUSY_LOAD + 1))
+  }
+
+  /** Reports that a file is filling a slow link, which raises the factor for some seconds. */
+  noteSlowLink(): void {
+    this.#slowLinkAt = this.#base.now()
   }
 
   /** Returns a clock that runs slower by that factor. */

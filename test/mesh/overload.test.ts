@@ -38,3 +38,13 @@ t.test('an overloaded machine slows the clock and its timers, up to a limit, unt
   pass(60_000, 1)
   t.equal(monitor.factor(), 1)
 })
+
+t.test('a file on a slow link stretches the timeouts of an idle machine, but not for long', async t => {
+  let now = 0
+  const monitor = new OverloadMonitor({ now: () => now, setTimer: () => () => {} }, () => 0)
+  monitor.noteSlowLink()
+  now = 9000
+  t.equal(monitor.factor(), 4)
+  now = 11_000
+  t.equal(monitor.factor(), 1)
+})

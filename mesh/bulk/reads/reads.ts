@@ -4,6 +4,7 @@ import { type Logger, MalformedError, UnreachableError } from '../../../common/i
 import type { Control } from '../../control/index.ts'
 import { decodeChecked } from '../../decode-checked.ts'
 import type { Host } from '../../host.ts'
+import { overload } from '../../overload.ts'
 import { MAX_CHUNK_BYTES } from '../limits.ts'
 import { NodeLinks } from './node-links.ts'
 import type { Priority } from './pacing-core.ts'
@@ -14,15 +15,25 @@ import { ReadWindow } from './window.ts'
 export const MAX_PIECE_BYTES = MAX_CHUNK_BYTES
 /** A smaller piece is part of the reply, and is not paced. It is usually a whole file, such as a manifest. */
 const MIN_BULK_BYTES = 32 * 1024
-/** A piece of this size shows that enough data is moving to repay the cost of a channel. */
+/**
+ * This much from one peer repays the cost of a channel. The pieces on a slow link stay small, so their sum counts. On the control
+ * connection they would delay the probes, until the peer is taken for dead.
+ */
 const OPENING_BYTES = 128 * 1024
+/** A link is slow once this many pieces in a row have arrived at less than this rate. */
+const SLOW_LINK = { pieces: 8, bytesPerMs: 500 }
 const PIECE_TIMEOUT_MS = 60_000
 /** Nothing acknowledges a reply, so the pacer counts it as in flight for this long. */
 const REPLY_FLIGHT_MS = 200
 /** The bytes that may wait for one reader. A correct reader's windows stay below this. */
 const MAX_UNSENT_BYTES = 64 * 2 ** 20
 
-const requestSchema = z.object({ what: z.unknown(), priority: z.enum(['awaited', 'background']), hasChannel: z.boolean() })
+const requestSchema = z.object({
+  what: z.unknown(),
+  priority: z.enum(['awaited', 'background']),
+  hasChannel: z.boolean(),
+  isSlow: z.boolean().optional()
+})
 /** A reply is the piece itself, or names the transfer that carries it on the channel. */
 const replySchema = z.union([z.instanceof(Uint8Array), z.object({ id: z.string(), bytes: z.int().positive().max(MAX_PIECE_BYTES) })])
 
@@ -56,6 +67,8 @@ export class BulkReads {
   readonly #links: NodeLinks | undefined
   readonly #windows = new Map<string, ReadWindow>()
   readonly #unsent = new Map<string, number>()
+  readonly #requested = new Map<string, number>()
+  readonly #slowPieces = new Map<string, number>()
   #lastTransfer = 0
 
   constructor(init: BulkReadsInit) {
@@ -74,10 +87,14 @@ export class BulkReads {
   read(peer: string, protocol: string, what: unknown, options: ReadPieceOptions): Promise<Uint8Array> {
     const { bytes, priority, signal, window = this.window(peer) } = options
     return window.run(bytes, async () => {
-      if (bytes >= OPENING_BYTES) this.#links?.open(peer)
+      if (bytes >= MIN_BULK_BYTES) this.#openIfWorthIt(peer, bytes)
       const pacer = bytes < MIN_BULK_BYTES ? undefined : await this.#links?.pacer(peer, 'received')
       const arrived = await pacer?.admit(bytes, priority, signal)
-      return await this.#request(peer, protocol, what, options).finally(arrived)
+      const started = performance.now()
+      const piece = await this.#request(peer, protocol, what, options).finally(arrived)
+      const isSlow = piece.length < SLOW_LINK.bytesPerMs * (performance.now() - started)
+      if (pacer !== undefined) this.#slowPieces.set(peer, isSlow ? (this.#slowPieces.get(peer) ?? 0) + 1 : 0)
+      return piece
     })
   }
 
@@ -85,7 +102,8 @@ export class BulkReads {
   serve<T>(protocol: string, schema: z.ZodType<T>, handler: (what: T, from: string) => Promise<Uint8Array>): () => void {
     const whole = requestSchema.extend({ what: schema })
     return this.#init.mesh.handle(protocol, async (request, { from, signal }) => {
-      const { what, priority, hasChannel } = decodeChecked(whole, request, `a request of ${protocol} is malformed`)
+      const { what, priority, hasChannel, isSlow } = decodeChecked(whole, request, `a request of ${protocol} is malformed`)
+      if (isSlow) overload.noteSlowLink()
       const piece = await handler(what, from)
       if (piece.length < MIN_BULK_BYTES) return encode(piece)
       const pacer = await this.#links?.pacer(from, 'sent')
@@ -113,9 +131,22 @@ export class BulkReads {
     await this.#links?.close()
   }
 
-  async #request(peer: string, protocol: string, what: unknown, { priority, signal, isRecycled }: ReadPieceOptions): Promise<Uint8Array> {
+  #openIfWorthIt(peer: string, bytes: number): void {
+    const total = (this.#requested.get(peer) ?? 0) + bytes
+    this.#requested.set(peer, total)
+    if (total >= OPENING_BYTES) this.#links?.open(peer)
+  }
+
+  async #request(
+    peer: string,
+    protocol: string,
+    what: unknown,
+    { bytes, priority, signal, isRecycled }: ReadPieceOptions
+  ): Promise<Uint8Array> {
     const channel = this.#links?.channel(peer)
-    const request = encode({ what, priority, hasChannel: channel !== undefined })
+    const isSlow = bytes >= MIN_BULK_BYTES && (this.#slowPieces.get(peer) ?? 0) >= SLOW_LINK.pieces
+    if (isSlow) overload.noteSlowLink()
+    const request = encode({ what, priority, hasChannel: channel !== undefined, isSlow })
     const answer = await this.#init.mesh.request(peer, protocol, request, { signal, deadline: PIECE_TIMEOUT_MS })
     const reply = decodeChecked(replySchema, answer, `${peer} has sent a malformed piece of a file`)
     if (reply instanceof Uint8Array) return reply
