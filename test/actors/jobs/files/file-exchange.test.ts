@@ -18,7 +18,7 @@ const name = 'checkpoints/00000001/manifest.json'
 
 t.test('only the newest checkpoint of an ended job is offered', async t => {
   const [reader, holder] = await readerAndHolder(t)
-  const names = [1, 2, 3].map(n => `checkpoints/${n}/manifest.json`)
+  const names = [1, 2, 3].flatMap(n => [`checkpoints/${n}/manifest.json`, `checkpoints/${n}/state.safetensors`])
   for (const name of names) {
     mkdirSync(join(holder.job.folder, name, '..'), { recursive: true })
     writeFileSync(join(holder.job.folder, name), name)
@@ -28,7 +28,7 @@ t.test('only the newest checkpoint of an ended job is offered', async t => {
   t.same(offered(), names)
   holder.job.result = { state: 'done', message: '', step: 3, samples: 3, finished: 0 }
   await holder.files.sweep()
-  t.same(offered(), names.slice(2))
+  t.same(offered(), names.slice(4))
 })
 
 t.test('a reader gets the new content of a file that its holder rewrites during the request', async t => {
