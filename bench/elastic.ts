@@ -1,83 +1,111 @@
-// `npm run bench -- elastic` runs ports of one training script on gradmesh, torchft, Hivemind, Ray Train and torchrun under the same kills.
-// docs/internals/chaos.md explains the method.
+// `npm run bench -- elastic` runs ports of one training script on gradmesh and its peers, with the same model, links and faults, and
+// compares each with one machine alone. docs/internals/chaos.md explains the method.
 import { mkdtempSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join, resolve } from 'node:path'
-import { Command, Option } from 'commander'
+import { Command, InvalidArgumentError, Option } from 'commander'
 import { integer } from '../test/chaos/options.ts'
 import { percent } from '../test/chaos/progress.ts'
 import { Testbed } from '../test/chaos/testbed.ts'
 import { networkUnavailable } from '../test/hosts/index.ts'
 import { findPython } from '../test/interop/programs.ts'
-import { linesChanged, type Measurement, measure, ORPHAN_SECONDS, type Schedule, versionsOf } from './elastic/measure.ts'
+import { type Conditions, describe, physicalLimit } from './elastic/conditions.ts'
+import { linesChanged, type Measurement, measure, measureAlone, type Schedule, versionsOf } from './elastic/measure.ts'
 import { SYSTEMS } from './elastic/systems.ts'
 
-const names = Object.keys(SYSTEMS)
+function atLeast(min: number): (text: string) => number {
+  return text => {
+    if (!/^\d+(\.\d+)?$/.test(text) || Number(text) < min) throw new InvalidArgumentError(`Give a number of at least ${min}.`)
+    return Number(text)
+  }
+}
+
+const list = (text: string): number[] => text.split(',').map(atLeast(0))
+const usualSystems = ['gradmesh', 'gradmesh-bf16', 'torchrun', 'torchft']
 const program = new Command('npm run bench -- elastic')
-  .description('train one script on several systems while nodes are killed and replaced (docs/internals/chaos.md)')
-  .addOption(new Option('--systems <name...>', 'the systems to run').choices(names).default(names))
+  .description('train one script on several systems, and compare their speed with one machine (docs/internals/chaos.md)')
+  .addOption(new Option('--systems <name...>', 'the systems to run').choices(Object.keys(SYSTEMS)).default(usualSystems))
   .option('--nodes <n>', 'the number of nodes that train', integer(3, 6), 3)
-  .option('--kills <n>', 'the number of kills for each system', integer(1, 1000), 2)
-  .option('--interval <seconds>', 'the time between two kills', integer(1, 3600), 60)
-  .option('--baseline <seconds>', 'how long to measure the undisturbed speed', integer(5, 3600), 15)
+  .option('--parameters <millions,...>', 'the sizes of the model; 0 is a tiny one', list, [120])
+  .option('--gigabits <rate,...>', 'the rates of the links; 0 is no limit', list, [1])
+  .option('--step-seconds <seconds>', 'the time that one machine needs for a step', atLeast(0.01), 15)
+  .option('--slowdown <factor>', 'make the last node this many times slower', atLeast(1), 1)
+  .option('--scale <factor>', 'divide the model and the links by this (default: down to 12M parameters and 100 Mbit/s)', atLeast(1))
+  .option('--time-scale <factor>', 'divide the model and the time of a step by this; it needs --kills 0', atLeast(1), 1)
+  .option('--kills <n>', 'the number of faults for each system', integer(0, 1000), 3)
+  .addOption(new Option('--fault <kind>', 'how a node is lost').choices(['power-cut', 'kill']).default('power-cut'))
+  .option('--interval <seconds>', 'the time between two faults', integer(10, 3600), 60)
+  .option('--baseline <seconds>', 'the least time for which the undisturbed speed is measured', integer(1, 3600), 15)
+  .option('--kill-coordinator', 'finally kill the first node and the coordinator, and see whether the others train on', false)
   .option('--out <dir>', 'the folder for logs and results (default: a temporary one)')
   .exitOverride(error => process.exit(error.exitCode === 0 ? 0 : 2))
   .parse()
-const options = program.opts<Schedule & { systems: string[]; out?: string }>()
+type Lists = { parameters: number[]; gigabits: number[]; systems: string[] }
+const options = program.opts<Schedule & Omit<Conditions, keyof Lists> & Lists & { out?: string }>()
+if (options.timeScale !== 1 && options.kills > 0) program.error('--time-scale needs --kills 0, because it cannot shorten a restart')
 const python = findPython('torch', 'numpy')
 const unavailable = networkUnavailable() ?? python.skip
 if (unavailable) program.error(`cannot run: ${unavailable}`)
 const out = options.out === undefined ? mkdtempSync(join(tmpdir(), 'gradmesh-elastic-')) : resolve(options.out)
 for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP']) process.on(signal, () => process.exit(1))
 
-const COLUMNS: Record<string, (measurement: Measurement) => string> = {
-  'Undisturbed samples/s': m => m.samplesPerSecond.toFixed(0),
-  Goodput: m => percent(m.goodput),
-  'Longest stall': m => `${m.longestStallSeconds.toFixed(1)} s`,
+/** `alone` is the number of samples per second of one machine. */
+const COLUMNS: Record<string, (measurement: Measurement, alone: number) => string> = {
+  Speed: (m, alone) => (m.samplesPerSecond / alone).toFixed(2),
+  'MB sent per node and step': m => (m.bytesPerStep / 1e6).toFixed(1),
+  ...(options.kills > 0 && {
+    'Speed with faults': (m, alone) => ((m.goodput * m.samplesPerSecond) / alone).toFixed(2),
+    Goodput: m => percent(m.goodput),
+    'Longest stall': m => `${m.longestStallSeconds.toFixed(1)} s`,
+    'Distance before the faults': m => m.beforeKills.distance.toExponential(1)
+  }),
+  Distance: m => m.distance.toExponential(1),
   'Samples lost': m => m.lost.toLocaleString('en-US'),
   'Samples repeated': m => m.repeated.toLocaleString('en-US'),
-  Distance: m => m.distance.toExponential(1),
-  'Distance before the kills': m => m.beforeKills.distance.toExponential(1),
-  'If it dies with the first node': m => (m.survivesCoordinator ? 'Training continues' : `Stopped for the ${ORPHAN_SECONDS} s observed`)
+  ...(options.killCoordinator && { 'If its coordinator dies': m => (m.survivesCoordinator ? 'Training continues' : 'Training stops') })
 }
+const failures: string[] = []
 
-async function run(name: string): Promise<Measurement> {
-  const testbed = new Testbed(join(out, name))
+async function withTestbed<T extends object>(folder: string, run: (testbed: Testbed) => Promise<T>): Promise<T> {
+  const testbed = new Testbed(folder)
   const close = () => testbed.close()
   process.on('exit', close)
   try {
-    const measurement = await Promise.race([measure(testbed, name, python.path, options), testbed.failed])
-    testbed.record({ ...measurement })
-    return measurement
+    const results = await Promise.race([run(testbed), testbed.failed])
+    testbed.record({ results })
+    return results
   } finally {
+    process.off('exit', close)
     close()
   }
 }
 
-const figures = Object.keys(COLUMNS)
-const header = ['System', 'Lines changed', ...figures.slice(0, -1), 'Coordinator kept alive', ...figures.slice(-1)]
-const rows = [header, header.map(() => '---')]
-const failures: string[] = []
-for (const name of options.systems) {
-  const { title, packages, coordinator } = SYSTEMS[name]!
-  console.log(`\n${title}`)
-  let cells = figures.map(() => 'Not run')
-  try {
-    console.log(
-      versionsOf(python.path, packages)
-        .map((version, i) => `${packages[i]} ${version}`)
-        .join(', ')
-    )
-    const measurement = await run(name)
-    cells = Object.values(COLUMNS).map(format => format(measurement))
-  } catch (error) {
-    failures.push(`${title} could not be run: ${(error as Error).message}`)
-    console.log(failures.at(-1))
+/** Runs every system under these conditions, and returns their table. */
+async function compare(conditions: Conditions): Promise<string> {
+  const folder = join(out, `${conditions.parameters}M-${conditions.gigabits}G`)
+  const alone = await withTestbed(join(folder, 'alone'), testbed => measureAlone(testbed, python.path, conditions))
+  const header = ['System', ...Object.keys(COLUMNS), 'Lines changed']
+  const rows = [header, header.map(() => '---'), ['One machine alone', '1.00']]
+  for (const bits of [32, 16]) rows.push([`The limit with ${bits}-bit gradients`, physicalLimit(conditions, bits / 8).toFixed(2)])
+  for (const name of options.systems) {
+    const system = SYSTEMS[name]!
+    try {
+      console.log(`\n${system.title} (${versionsOf(python.path, system.packages).join(', ')})`)
+      const measurement = await withTestbed(join(folder, name), testbed => measure(testbed, system, python.path, conditions, options))
+      const cells = Object.values(COLUMNS).map(format => format(measurement, alone.samplesPerSecond))
+      rows.push([system.title, ...cells, String(linesChanged(system))])
+    } catch (error) {
+      failures.push(`${system.title} could not be run: ${(error as Error).message}`)
+      rows.push([system.title, 'Not run'])
+    }
   }
-  rows.push([title, String(linesChanged(name)), ...cells.slice(0, -1), coordinator, ...cells.slice(-1)])
+  return ['', describe(conditions), '', ...rows.map(row => `| ${header.map((_, i) => row[i] ?? '').join(' | ')} |`)].join('\n')
 }
-console.log(`\n${options.nodes} nodes; kills: ${options.kills}, one every ${options.interval} s\n`)
-for (const row of rows) console.log(`| ${row.join(' | ')} |`)
+
+for (const parameters of options.parameters) {
+  for (const gigabits of options.gigabits) console.log(await compare({ ...options, parameters, gigabits }))
+}
+if (options.kills > 0) console.log(`\nFaults: ${options.kills} of the kind ${options.fault}, one every ${options.interval} s`)
 console.log(['', ...failures, `The logs and results are in ${out}`].join('\n'))
 // After a failure, that run's own waits are still pending.
 process.exit(failures.length === 0 ? 0 : 1)

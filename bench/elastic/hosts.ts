@@ -4,6 +4,7 @@ import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import type { Testbed } from '../../test/chaos/testbed.ts'
 import type { Host } from '../../test/hosts/index.ts'
+import type { TaskSettings } from './states.ts'
 
 interface Program {
   command: string[]
@@ -13,13 +14,14 @@ interface Program {
 export class Hosts {
   readonly coordinator: Host
   readonly #testbed: Testbed
-  readonly #nodes: Host[]
+  readonly hosts: Host[]
   #programs: Program[] = []
   #phase: 'starting' | 'replacing' | 'ending' = 'starting'
 
-  constructor(testbed: Testbed, nodes: number) {
+  constructor(testbed: Testbed, { nodes, megabits }: TaskSettings) {
     this.#testbed = testbed
-    this.#nodes = Array.from({ length: nodes }, (_, i) => testbed.addHost(`host${i + 1}`))
+    this.hosts = Array.from({ length: nodes }, (_, i) => testbed.addHost(`host${i + 1}`))
+    if (megabits !== undefined) for (const host of this.hosts) host.limit(megabits)
     this.coordinator = testbed.addHost('coordinator')
     testbed.teardown(() => {
       this.#phase = 'ending'
@@ -39,8 +41,8 @@ export class Hosts {
 
   /** Starts the nodes, and waits for `started` after each one if it is given. */
   async startNodes(program: (host: Host, index: number) => Program, started?: (host: Host) => Promise<unknown>): Promise<void> {
-    this.#programs = this.#nodes.map(program)
-    for (const [index, host] of this.#nodes.entries()) {
+    this.#programs = this.hosts.map(program)
+    for (const [index, host] of this.hosts.entries()) {
       this.#startNode(index)
       await started?.(host)
     }
@@ -48,18 +50,27 @@ export class Hosts {
 
   async replace(index: number): Promise<void> {
     this.#phase = 'replacing'
-    this.#nodes[index]!.signal('SIGKILL')
+    this.hosts[index]!.signal('SIGKILL')
+    this.#startNode(index)
+  }
+
+  async powerOff(index: number): Promise<void> {
+    this.#phase = 'replacing'
+    this.hosts[index]!.powerOff()
+  }
+
+  async restart(index: number): Promise<void> {
     this.#startNode(index)
   }
 
   async killFirstAndCoordinator(): Promise<void> {
     this.#phase = 'ending'
-    for (const host of [this.coordinator, this.#nodes[0]!]) host.signal('SIGKILL')
+    for (const host of [this.coordinator, this.hosts[0]!]) host.signal('SIGKILL')
   }
 
   /** A node that gives up after a kill is started again, as a cluster manager would do. */
   #startNode(index: number): void {
-    const host = this.#nodes[index]!
+    const host = this.hosts[index]!
     this.#spawn(host, this.#programs[index]!).once('exit', (code, signal) => {
       if (signal === 'SIGKILL' || this.#phase === 'ending') return
       const message = `the node on ${host.name} ended by itself with ${signal ?? code}`

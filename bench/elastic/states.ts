@@ -1,16 +1,20 @@
 // Reads the models that task.py publishes after each step, and compares them with those of the plain script.
 import { execFile } from 'node:child_process'
+import { EventEmitter, once } from 'node:events'
 import { mkdtempSync, readdirSync, readFileSync, renameSync } from 'node:fs'
 import { join } from 'node:path'
 import { promisify } from 'node:util'
 import { Progress } from '../../test/chaos/progress.ts'
 import type { Testbed } from '../../test/chaos/testbed.ts'
+import type { Scaled } from './conditions.ts'
 
-const POLL_INTERVAL_MS = 50
+const POLL_INTERVAL_MS = 20
 
 /** What task.py reads from the variable `ELASTIC_TASK`. */
-export interface TaskSettings {
+export interface TaskSettings extends Scaled {
   nodes: number
+  /** The last node's device is this many times slower. */
+  slowdown: number
   samples: number
   /** The samples of one step, on all nodes together. */
   batchSize: number
@@ -53,6 +57,7 @@ export class StateMonitor {
   readonly #testbed: Testbed
   readonly #settings: TaskSettings
   readonly #lastStepAt = new Map<string, number>()
+  readonly #events = new EventEmitter()
 
   constructor(testbed: Testbed, settings: TaskSettings) {
     this.#testbed = testbed
@@ -66,6 +71,12 @@ export class StateMonitor {
     return [...this.#lastStepAt.values()].filter(time => time > seconds).length
   }
 
+  async nextStep(timeoutMs: number): Promise<void> {
+    await once(this.#events, 'step', { signal: AbortSignal.timeout(timeoutMs) }).catch(() => {
+      throw new Error(`no step was made in ${timeoutMs / 1000} s`)
+    })
+  }
+
   #poll(): void {
     const { statesFolder, samples, batchSize } = this.#settings
     for (const file of readdirSync(statesFolder).filter(name => name.endsWith('.state'))) {
@@ -73,20 +84,29 @@ export class StateMonitor {
       renameSync(join(statesFolder, file), path)
       const state = readState(path, samples)
       const batches = Math.round(state.counts.reduce((sum, count) => sum + count, 0)) / batchSize
-      if (batches > this.progress.step) this.best = state
-      this.progress.add(this.#testbed.now(), batches)
       this.#lastStepAt.set(file, this.#testbed.now())
+      if (batches <= this.progress.step) continue
+      this.best = state
+      this.progress.add(this.#testbed.now(), batches)
+      this.#events.emit('step')
     }
   }
 }
 
-/** Compares each state with that of the plain script after as many steps. That runs in one process, without the device's delay. */
-export async function compareWithPlain(python: string, settings: TaskSettings, states: State[]): Promise<Difference[]> {
+/** Runs the plain script in one process, and returns the files of its states after these steps. */
+export async function runPlain(python: string, settings: TaskSettings, onlySteps: number[]): Promise<string[]> {
   const statesFolder = mkdtempSync(join(settings.sharedFolder, 'plain-'))
-  const alone: TaskSettings = { ...settings, statesFolder, sampleMs: 0, startsTogether: false, onlySteps: states.map(({ step }) => step) }
-  const env = { ...process.env, ELASTIC_TASK: JSON.stringify(alone) }
+  const alone: TaskSettings = { ...settings, statesFolder, slowdown: 1, startsTogether: false, onlySteps }
+  const env = { ...process.env, ELASTIC_TASK: JSON.stringify(alone), OMP_NUM_THREADS: '1' }
   await promisify(execFile)(python, [join(import.meta.dirname, 'plain.py')], { env })
-  return states.map(state => difference(state, readState(join(statesFolder, `${state.step}.state`), settings.samples)))
+  return onlySteps.map(step => join(statesFolder, `${step}.state`))
+}
+
+/** Compares each state with that of the plain script after as many steps. That runs without the device's delay and the ballast. */
+export async function compareWithPlain(python: string, settings: TaskSettings, states: State[]): Promise<Difference[]> {
+  const steps = states.map(({ step }) => step)
+  const files = await runPlain(python, { ...settings, sampleMs: 0, parameters: 0 }, steps)
+  return states.map((state, i) => difference(state, readState(files[i]!, settings.samples)))
 }
 
 function difference({ step, counts, weights }: State, plain: State): Difference {

@@ -19,6 +19,11 @@ export interface Launch {
 }
 
 export interface Deployment {
+  /** The hosts that train. */
+  hosts: Host[]
+  powerOff(index: number): Promise<void>
+  /** Starts the node of a host that has booted. */
+  restart(index: number): Promise<void>
   /** Kills all processes of a node, and starts a new one in its place. */
   replace(index: number): Promise<void>
   /** Kills the first node and the coordinator, and replaces neither. */
@@ -27,39 +32,56 @@ export interface Deployment {
 
 export interface System {
   title: string
-  /** The Python packages that it needs. The first one's version is reported. */
+  /** Its script is `with_PORT.py`. */
+  port: string
+  /** The Python packages that it needs. */
   packages: string[]
-  /** What runs on a host of its own, which the schedule spares. */
-  coordinator: string
   /** How many of the task's batches make one of its steps. */
   batchesPerStep?: number
   startsTogether?: boolean
+  /** Whether it gives slower nodes fewer samples. */
+  balances?: boolean
   start(launch: Launch): Promise<Deployment>
 }
 
 export const SYSTEMS: Record<string, System> = {
-  gradmesh: { title: 'gradmesh', packages: ['torch'], coordinator: 'None', start: startGradmesh },
+  gradmesh: gradmeshWith(),
+  'gradmesh-bf16': gradmeshWith('--codec', 'bf16'),
+  'gradmesh-balance': { ...gradmeshWith('--balance'), balances: true },
   // A group that starts late would lose samples before any kill.
-  torchft: { title: 'torchft', packages: ['torchft', 'torchdata'], coordinator: 'Lighthouse', startsTogether: true, start: startTorchft },
+  torchft: { title: 'torchft', packages: ['torchft', 'torchdata'], port: 'torchft', startsTogether: true, start: startTorchft },
   // Its peers need seconds to find each other for each step, so its documentation advises large batches.
-  hivemind: { title: 'Hivemind', packages: ['hivemind'], coordinator: 'Initial peer', batchesPerStep: 40, start: startHivemind },
-  ray: { title: 'Ray Train', packages: ['ray'], coordinator: 'Head node', start: startRay },
-  torchrun: { title: 'torchrun', packages: ['torch'], coordinator: 'Rendezvous store', start: startTorchrun }
+  hivemind: { title: 'Hivemind', packages: ['hivemind'], port: 'hivemind', batchesPerStep: 40, start: startHivemind },
+  ray: { title: 'Ray Train', packages: ['ray'], port: 'ray', start: startRay },
+  torchrun: { title: 'torchrun', packages: ['torch'], port: 'torchrun', start: startTorchrun }
 }
 
-async function startGradmesh({ testbed, python, script, settings }: Launch): Promise<Deployment> {
+function gradmeshWith(...options: string[]): System {
+  const title = ['gradmesh', ...options].join(' ')
+  return { title, packages: ['torch'], port: 'gradmesh', start: launch => startGradmesh(launch, options) }
+}
+
+async function startGradmesh({ testbed, python, script, settings }: Launch, options: string[]): Promise<Deployment> {
   const fleet = new Fleet(testbed, settings.nodes, 0)
-  await fleet.start(['--python', python])
+  const hosts = fleet.nodes.map(node => node.host)
+  if (settings.megabits !== undefined) for (const host of hosts) host.limit(settings.megabits)
+  await fleet.start(['--python', python, '--fabric', 'shm,rdma,stream'])
   await fleet.converged()
   const first = fleet.nodes[0]!
-  const flags = ['--detach', '--project', dirname(script), '--checkpoint-every', '1000000000', '--node', first.stateDir]
-  const [code] = await once(testbed.spawn(first.host, [process.execPath, LAUNCHER, 'train', script, ...flags]), 'exit')
+  const flags = ['--project', dirname(script), '--checkpoint-every', '1000000000', '--node', first.stateDir, ...options]
+  const [code] = await once(testbed.spawn(first.host, [process.execPath, LAUNCHER, 'train', script, '--detach', ...flags]), 'exit')
   if (code !== 0) throw new Error(`mesh train ended with ${code}`)
-  return { replace: index => fleet.nodes[index]!.replace(), killFirstAndCoordinator: () => first.kill() }
+  return {
+    hosts,
+    powerOff: index => fleet.nodes[index]!.powerOff(),
+    restart: index => fleet.nodes[index]!.start(),
+    replace: index => fleet.nodes[index]!.replace(),
+    killFirstAndCoordinator: () => first.kill()
+  }
 }
 
 async function startTorchft({ testbed, python, script, settings }: Launch): Promise<Deployment> {
-  const hosts = new Hosts(testbed, settings.nodes)
+  const hosts = new Hosts(testbed, settings)
   const lighthouse = join(dirname(python), 'torchft_lighthouse')
   // By default, a dead group is dropped after 5 s.
   const timeouts = ['--join_timeout_ms=10000', '--heartbeat_timeout_ms=1000']
@@ -72,7 +94,7 @@ async function startTorchft({ testbed, python, script, settings }: Launch): Prom
 }
 
 async function startHivemind({ testbed, python, script, settings }: Launch): Promise<Deployment> {
-  const hosts = new Hosts(testbed, settings.nodes)
+  const hosts = new Hosts(testbed, settings)
   const addressFile = join(settings.sharedFolder, 'initial-peer')
   const serve = [
     'import hivemind, pathlib, signal, sys',
@@ -87,7 +109,7 @@ async function startHivemind({ testbed, python, script, settings }: Launch): Pro
 }
 
 async function startRay({ testbed, python, script, settings }: Launch): Promise<Deployment> {
-  const hosts = new Hosts(testbed, settings.nodes)
+  const hosts = new Hosts(testbed, settings)
   const head = hosts.coordinator.address
   // Without this file in its home folder, Ray asks cloud metadata services where it runs, even with usage statistics off.
   writeFileSync(join(testbed.scratch, 'ray_bootstrap_config.yaml'), 'provider: { type: local }\n')
@@ -120,7 +142,7 @@ async function startRay({ testbed, python, script, settings }: Launch): Promise<
 }
 
 async function startTorchrun({ testbed, python, script, settings }: Launch): Promise<Deployment> {
-  const hosts = new Hosts(testbed, settings.nodes)
+  const hosts = new Hosts(testbed, settings)
   const store = hosts.coordinator.address
   const serve = `import signal, torch.distributed as d; s = d.TCPStore('${store}', ${COORDINATOR_PORT}, is_master=True); signal.pause()`
   hosts.startCoordinator([python, '-c', serve])

@@ -14,7 +14,7 @@ def train() -> None:
     dataset, step = task.dataset(), 0
     if checkpoint := ray.train.get_checkpoint():
         with checkpoint.as_directory() as folder:
-            model_state, optimizer_state, step = torch.load(f"{folder}/state.pt")
+            model_state, optimizer_state, step = task.load_checkpoint(f"{folder}/state.pt")
         model.load_state_dict(model_state)
         optimizer.load_state_dict(optimizer_state)
 
@@ -26,7 +26,7 @@ def train() -> None:
             task.loss(model(x), y).backward()
             optimizer.step()
             step += 1
-            if step % 10 == 0:
+            if step % task.CHECKPOINT_EVERY == 0:
                 with tempfile.TemporaryDirectory() as folder:
                     torch.save((model.state_dict(), optimizer.state_dict(), step), f"{folder}/state.pt")
                     ray.train.report({}, checkpoint=ray.train.Checkpoint.from_directory(folder) if rank == 0 else None)

@@ -4,12 +4,12 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader
 
-dist.init_process_group("gloo")
-model = torch.nn.parallel.DistributedDataParallel(task.Model())
+dist.init_process_group("gloo", timeout=task.TIMEOUT)
+model = torch.nn.parallel.DistributedDataParallel(task.Model(), bucket_cap_mb=task.BUCKET_MEGABYTES, init_sync=False)
 optimizer = task.SGD(model.parameters(), lr=0.02, momentum=0.9)
 dataset, step, checkpoint = task.dataset(), 0, task.SHARED_FOLDER / "checkpoint.pt"
 if checkpoint.exists():
-    model_state, optimizer_state, step = torch.load(checkpoint)
+    model_state, optimizer_state, step = task.load_checkpoint(checkpoint)
     model.load_state_dict(model_state)
     optimizer.load_state_dict(optimizer_state)
 
@@ -21,6 +21,6 @@ for _epoch in range(step * task.BATCH_SIZE // len(dataset), task.EPOCHS):
         task.loss(model(x), y).backward()
         optimizer.step()
         step += 1
-        if step % 10 == 0 and dist.get_rank() == 0:
+        if step % task.CHECKPOINT_EVERY == 0 and dist.get_rank() == 0:
             torch.save((model.state_dict(), optimizer.state_dict(), step), checkpoint.with_suffix(".partial"))
             checkpoint.with_suffix(".partial").replace(checkpoint)

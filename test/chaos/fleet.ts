@@ -77,6 +77,11 @@ export class FleetNode {
     await this.#end(() => this.host.signal('SIGKILL'))
   }
 
+  /** Cuts the power of the node's host. */
+  async powerOff(): Promise<void> {
+    await this.#end(() => this.host.powerOff())
+  }
+
   /** Kills the node, and starts one with a new identity in its place. */
   async replace(): Promise<void> {
     this.faulty = true

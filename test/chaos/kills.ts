@@ -31,7 +31,7 @@ interface KillResults {
 }
 
 /** Measures the undisturbed speed of a running job, then calls `replace` for each victim. It records the goodput after every kill. */
-export async function measureKills(
+async function measureKills(
   testbed: Testbed,
   { interval, baseline }: Pick<KillOptions, 'interval' | 'baseline'>,
   victims: number[],
