@@ -1,4 +1,5 @@
 import { type StrategyTraits, traitsOf } from '../strategies/index.ts'
+import { loopOf } from './loop-owner.ts'
 import { type BatchSize, type ResolvedSpec, rangeSizeOf, samplesPerStep, samplesPerTrainer } from './spec.ts'
 
 /** A trainer gets at least this many samples, so that its speed stays known and batch normalization has a variance to work with. */
@@ -15,8 +16,10 @@ export function evaluationBatchSize(spec: ResolvedSpec): number {
 }
 
 /** The most samples that a trainer of a balanced job computes at once. By default, it needs no more memory than with an even split. */
-export function microBatchLimit(spec: BatchSize & Pick<ResolvedSpec, 'maxBatch'>, trainers: number): number {
+export function microBatchLimit(spec: BatchSize & Pick<ResolvedSpec, 'maxBatch' | 'scriptArgs'>, trainers: number): number {
   const { maxBatch, accumulate } = spec
+  // A script sets its own limit, and `job.all_gather` needs a whole share at once.
+  if (loopOf(spec).cutsBatches && accumulate === 1) return samplesPerStep(spec, trainers)
   if (maxBatch !== undefined && accumulate === 1) return maxBatch
   return Math.min(maxBatch ?? Number.POSITIVE_INFINITY, Math.ceil(samplesPerStep(spec, trainers) / (trainers * accumulate)))
 }

@@ -6,6 +6,7 @@ import { PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import { needsPytorch } from '../plugins/python-rule.ts'
 import { checkScriptStrategy } from '../script/spec.ts'
 import { checkBackupWorkers, strategyNamed, traitsOf } from '../strategies/index.ts'
+import { loopOf } from './loop-owner.ts'
 import type { JobSpec } from './spec.ts'
 
 function hasBackups(spec: JobSpec): boolean {
@@ -90,7 +91,7 @@ export function checkBalance(spec: JobSpec): void {
       `--balance cannot be combined with ${conflict}; remove one of them, or pass --no-balance when resuming`
     )
   }
-  if (spec.globalBatch === undefined) {
+  if (spec.globalBatch === undefined && !loopOf(spec).plansEpochs) {
     throw new InvalidParametersError('--balance needs --global-batch N, the number of samples per step that it splits among the trainers')
   }
 }

@@ -54,6 +54,8 @@ class ScriptLoop(TypedDict):
     batchSize: int
     isStream: bool
     ranks: NotRequired[int]
+    # With `--balance`, a trainer's share of a step is a multiple of this many samples.
+    groupSize: NotRequired[int]
 
 
 class OwnDataInfo(TypedDict):

@@ -6,12 +6,13 @@ from typing import BinaryIO
 
 import torch
 
+from ..compat.torch import BatchNorm
 from ..compat.versions import PYTORCH
 from ..model.tensors import describe_layout, total_of, write_values
 from ..node.protocol import Message, encode_number
 from ..node.replies import LoopDescription, ModuleDescription, OwnDataInfo, ScriptLoop
 from ..node.settings import Settings
-from .samples import Samples
+from .samples import Samples, StepLayout
 from .split import Split
 from .stream import StreamSamples
 from .trainer import Limits
@@ -73,6 +74,9 @@ def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, su
     }
     if ranks is not None:
         script["ranks"] = ranks
+    group_size = _group_size(attached.model, samples.layout)
+    if group_size > 1:
+        script["groupSize"] = group_size
     data = OwnDataInfo(
         count=size.count, testCount=0, digest=samples.digest(), hasSampler=True, script=script, inputs=[], labels=None, classes=1
     )
@@ -93,6 +97,13 @@ def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, su
     lines += pretrained.summary("to add a tokenizer, pass it to attach(), or to the Trainer as processing_class")
     notes = [*PYTORCH.warnings(torch.__version__), *split.warnings(), *pretrained.warnings()]
     return {"data": data, "findings": json.dumps({"data": data, **found}), "summary": lines, "notes": notes}
+
+
+def _group_size(model: torch.nn.Module, layout: StepLayout) -> int:
+    """A share that is cut further could leave a single sample, which batch normalization refuses."""
+    is_cut = layout.batches > 1 or layout.micro_batch_size is not None
+    needs_pairs = is_cut and any(isinstance(module, BatchNorm) for module in model.modules())
+    return max(layout.group_size, 2 if needs_pairs else 1)
 
 
 def _counted(count: int, noun: str) -> str:

@@ -18,7 +18,7 @@ import {
 } from '../../../../datasets/index.ts'
 import { loopOf } from '../../job/loop-owner.ts'
 import { OWN_DATA } from './names.ts'
-import type { OwnDataInfo, ScriptShare } from './schema.ts'
+import type { OwnDataInfo, ScriptLoop, ScriptShare } from './schema.ts'
 
 /** A job record describes samples of at most this many dimensions. */
 const MAX_DIMENSIONS = 8
@@ -49,7 +49,12 @@ export function checkOwnDataOptions(uri: string): void {
   throw new InvalidParametersError(`the option ${name} does not apply to the Dataset of the model's file; remove it, or pass --data`)
 }
 
-export function ownDataset({ count, testCount, digest, classes, ...found }: OwnDataInfo): Dataset {
+type OwnDataset = Dataset & { script?: ScriptLoop | undefined }
+
+/** Returns what is known about a script's loops, if the data is that of its loader. */
+export const scriptLoopOf = (dataset: OwnDataset): ScriptLoop | undefined => dataset.script
+
+export function ownDataset({ count, testCount, digest, classes, ...found }: OwnDataInfo): OwnDataset {
   if (count > MAX_SAMPLES) throw new InvalidParametersError(`train_dataset has ${count} samples, but a job can have at most ${MAX_SAMPLES}`)
   const split = (count: number, isTest: boolean): Split => ({
     count,
@@ -67,6 +72,7 @@ export function ownDataset({ count, testCount, digest, classes, ...found }: OwnD
   return {
     ...layout,
     uri: OWN_DATA,
+    script: found.script,
     format: 'PyTorch Dataset',
     fingerprint: { ...layout, count, testCount, digest },
     inputs,

@@ -406,6 +406,8 @@ export interface ScriptLoop {
   batchSize: number
   isStream: boolean
   ranks?: number
+  /** With `--balance`, a trainer's share of a step is a multiple of this many samples. */
+  groupSize?: number
 }
 
 /** What the process has found in the datasets. The shapes are those of the first batch, if it has computed one. */

@@ -73,8 +73,7 @@ export const lengthOptions = group('Length and batches', {
     type: boolean,
     implied: false,
     to: 'spec',
-    appliesTo: NOT_SCRIPTS,
-    help: 'split --global-batch in proportion to the measured speed of the trainers (docs/train/balance.md)'
+    help: "split a script's steps, or --global-batch, in proportion to the measured speed of the trainers (docs/train/balance.md)"
   }
 })
 

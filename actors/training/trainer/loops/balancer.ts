@@ -1,21 +1,35 @@
 import { invariant } from '../../../../common/index.ts'
 import { transferName } from '../../collectives/collective.ts'
-import { MIN_SHARE } from '../../job/batch-sizes.ts'
+import { scriptLoopOf } from '../../engines/pytorch/own-data.ts'
+import { apportion, type StepUnits, samplesOfShares, stepUnits } from '../../job/step-units.ts'
 import type { SessionInit } from '../session/session.ts'
 import type { Generation } from './generations-core.ts'
-import { apportion, SplitPlanner, type Timing, timingOf } from './split-planner.ts'
+import { SplitPlanner, type Timing, timingOf } from './split-planner.ts'
 import { withChannel } from './with-channel.ts'
 
-/** The ranks report their times this many steps before a period ends, so that the next split arrives in time to read its data ahead. */
-const LEAD_STEPS = 2
-/** A period lasts about this long, within the limits on its steps. The shortest one has a first step, three measured steps and the lead. */
+/**
+ * The ranks report their times `leadSteps` before a period ends, so that the next split arrives in time to read its data ahead. The
+ * shortest period has a first step, some measured steps and the lead. A script's steps are long, and its loader reads further ahead than
+ * any lead. Other jobs may have trainers of release 0.4.0, which start each generation with an even split.
+ */
+const RULES = {
+  trainer: { leadSteps: 2, minSteps: 6, remembersSpeeds: false },
+  script: { leadSteps: 0, minSteps: 3, remembersSpeeds: true }
+}
+/** A period lasts about this long, within the limits on its steps. */
 const PERIOD_MS = 1000
-const MIN_PERIOD_STEPS = 4 + LEAD_STEPS
 const MAX_PERIOD_STEPS = 200
 /** A split is logged if a share differs from the last logged one by this fraction. */
 const LOGGED_CHANGE = 0.1
 /** The log names the shares of at most this many ranks. */
 const MAX_LOGGED_RANKS = 16
+/** A rank's speed at the start of a generation is that of this many steps. */
+const REMEMBERED_STEPS = 8
+
+type BalancerInit = Pick<SessionInit, 'run' | 'peers' | 'coordinator' | 'reporter'>
+
+/** Returns the next period's length, and its shares in units. */
+type ChoosePeriod = (timings: Timing[]) => { steps: number; shares: readonly number[] }
 
 /** The steps from `first` to `last`, in which rank r trains on `shares[r]` samples of each full step. */
 interface Period {
@@ -27,18 +41,23 @@ interface Period {
 /**
  * Splits the steps of one generation among its ranks in proportion to their speed.
  *
- * The steps are grouped into periods with one split each, and the first period has an even split. Near the end of a period, every rank
+ * The steps are grouped into periods with one split each. Near the end of a period, every rank
  * sends rank 0 how long its share took. Rank 0 chooses the next period's split and length and sends them to all ranks. No rank starts a step
  * before it has that step's split, so all ranks agree on it.
  *
  * The split decides only who trains on which of a step's samples. It is not part of the job's progress, so nothing has to be saved or
- * recovered: when a generation ends, the next one repeats the unfinished step with an even split and measures again.
+ * recovered: when a generation ends, the next one repeats the unfinished step with a split of its own.
  */
 export class Balancer {
-  readonly #init: Pick<SessionInit, 'peers' | 'coordinator' | 'reporter'>
+  readonly #init: BalancerInit
   readonly #generation: Generation
-  /** Only rank 0 uses the planner. */
-  readonly #planner: SplitPlanner
+  readonly #rules: (typeof RULES)['script']
+  readonly #total: number
+  readonly #units: StepUnits
+  /** Only rank 0 uses the planner. It counts in units. */
+  #planner: SplitPlanner
+  /** This rank's latest times for one sample, which may be from earlier generations. */
+  #sampleTimes: number[]
   #period: Period
   /** The next period, from the moment that it is known until it starts. */
   #next: Period | undefined
@@ -49,22 +68,48 @@ export class Balancer {
   /** Whether this rank is waiting for the next split. */
   waiting = false
 
-  /** @param total - the samples of a full step */
-  constructor(init: Pick<SessionInit, 'peers' | 'coordinator' | 'reporter'>, generation: Generation, total: number) {
+  /**
+   * @param total - the samples of a full step
+   * @param before - the object of the previous generation
+   */
+  constructor(init: BalancerInit, generation: Generation, total: number, before?: Balancer) {
     const { members, resume } = generation.record
-    const shares = apportion(total, new Array<number>(members.length).fill(1))
-    const fixed = members.length === 1 || total <= MIN_SHARE * members.length
+    const script = scriptLoopOf(init.run.dataset)
+    const units = stepUnits(total, script)
+    const even = apportion(units.count, new Array<number>(members.length).fill(1), units.least)
+    const shares = samplesOfShares(even, units, total)
+    const fixed = members.length === 1 || units.count <= units.least * members.length
     this.#init = init
     this.#generation = generation
-    this.#planner = new SplitPlanner(shares)
-    this.#period = { first: resume.step + 1, last: fixed ? Number.POSITIVE_INFINITY : resume.step + MIN_PERIOD_STEPS, shares }
+    this.#rules = RULES[init.run.engine.loop.name]
+    this.#total = total
+    this.#units = units
+    this.#planner = new SplitPlanner(even, units.least)
+    this.#sampleTimes = before === undefined ? [] : before.#sampleTimes
+    const evenSteps = this.#rules.remembersSpeeds ? 0 : this.#rules.minSteps
+    this.#period = { first: resume.step + 1, last: fixed ? Number.POSITIVE_INFINITY : resume.step + evenSteps, shares }
     this.#logged = shares
     if (fixed && members.length > 1 && generation.rank === 0) {
-      init.reporter.warn(
-        `--balance has no effect with ${members.length} trainers and --global-batch ${total}, because each trainer keeps at least ` +
-          `${MIN_SHARE} samples; raise --global-batch`
-      )
+      const kept = `${units.least * (script?.groupSize ?? 1)} of a step's ${total} samples`
+      const advice =
+        script?.ranks === undefined
+          ? `${kept}; raise ${script === undefined ? '--global-batch' : "the loader's batch size"}`
+          : `one of the ${script.ranks} ranks; raise --ranks and lower the loader's batch size`
+      init.reporter.warn(`--balance has no effect with ${members.length} trainers, because each trainer keeps at least ${advice}`)
     }
+  }
+
+  /** Starts to agree on a first split by the speeds that the ranks have had so far. Call it when they have connected. */
+  begin(): void {
+    if (this.#period.last >= this.#period.first) return
+    this.#startAgreeing(timingOf(this.#sampleTimes), timings => {
+      // A new trainer counts as the slowest, because too small a share costs less than too large a one.
+      const slowest = Math.max(...timings.map(({ mean }) => mean)) || 1
+      const speeds = timings.map(({ mean }) => 1 / (mean || slowest))
+      const shares = apportion(this.#units.count, speeds, this.#units.least)
+      this.#planner = new SplitPlanner(shares, this.#units.least)
+      return { steps: this.#rules.minSteps, shares }
+    })
   }
 
   /** Returns the ranks' shares of `step`. They are certain once {@link enter} has resolved for that step, and a guess before that. */
@@ -87,16 +132,26 @@ export class Balancer {
   /** Records how long this rank needed to read and compute its `samples` samples of `step`. Call it once for every step. */
   computed(step: number, samples: number, ms: number): void {
     const { first, last, shares } = this.#period
-    if (last === Number.POSITIVE_INFINITY) return
     // An engine may be slow on its first batch of a new size, and the last step of an epoch may be short.
-    if (step > first && samples === shares[this.#generation.rank]) this.#times.push(ms)
-    if (step !== last - LEAD_STEPS) return
-    this.#agreeing = this.#agree(timingOf(this.#times))
+    const isTypical = step > first && samples > 0 && samples === shares[this.#generation.rank]
+    if (isTypical) this.#sampleTimes = [...this.#sampleTimes, ms / samples].slice(-REMEMBERED_STEPS)
+    if (last === Number.POSITIVE_INFINITY) return
+    if (isTypical) this.#times.push(ms)
+    if (step !== last - this.#rules.leadSteps) return
+    this.#startAgreeing(timingOf(this.#times), timings => {
+      const longest = Math.max(...timings.map(({ mean }) => mean))
+      const steps = longest > 0 ? Math.round(PERIOD_MS / longest) : 0
+      return { steps: Math.min(MAX_PERIOD_STEPS, Math.max(this.#rules.minSteps, steps)), shares: this.#planner.next(timings) }
+    })
+  }
+
+  #startAgreeing(own: Timing, choose: ChoosePeriod): void {
+    this.#agreeing = this.#agree(own, choose)
     // `enter` throws the error if another step follows.
     this.#agreeing.catch(() => {})
   }
 
-  async #agree(own: Timing): Promise<void> {
+  async #agree(own: Timing, choose: ChoosePeriod): Promise<void> {
     const { record, rank } = this.#generation
     const first = this.#period.last + 1
     // The number of steps comes first, and the shares follow it.
@@ -108,9 +163,9 @@ export class Balancer {
       const others = record.members.slice(1).map(() => new Float64Array(2))
       await Promise.all(others.map((timing, i) => this.#transfer('receive', i + 1, `${first}/timing`, timing)))
       const timings = [own, ...others.map(([mean, standardError]) => ({ mean, standardError }))]
-      const steps = Math.round(PERIOD_MS / Math.max(...timings.map(({ mean }) => mean)))
-      const shares = this.#planner.next(timings)
-      plan.set([Math.min(MAX_PERIOD_STEPS, Math.max(MIN_PERIOD_STEPS, steps)), ...shares])
+      const chosen = choose(timings)
+      const shares = samplesOfShares(chosen.shares, this.#units, this.#total)
+      plan.set([chosen.steps, ...shares])
       await Promise.all(others.map((_, i) => this.#transfer('send', i + 1, `${first}/plan`, plan)))
       this.#log(first, shares)
     }

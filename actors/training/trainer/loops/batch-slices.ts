@@ -2,7 +2,7 @@ import { stepSlice } from '../../../../datasets/index.ts'
 import type { Progress } from '../../../jobs/records.ts'
 import { microBatchLimit } from '../../job/batch-sizes.ts'
 import { type BatchSize, type ResolvedSpec, samplesPerTrainer } from '../../job/spec.ts'
-import { apportion } from './split-planner.ts'
+import { apportion } from '../../job/step-units.ts'
 
 type Positions = [start: number, end: number]
 
@@ -20,7 +20,7 @@ export interface BatchSlice {
 }
 
 export interface BatchSlicesInit {
-  spec: BatchSize & Pick<ResolvedSpec, 'maxBatch' | 'syncBatchNorm'>
+  spec: BatchSize & Pick<ResolvedSpec, 'maxBatch' | 'syncBatchNorm' | 'scriptArgs'>
   /** The number of samples in an epoch. */
   count: number
   world: number

@@ -1,4 +1,5 @@
 import { MIN_SHARE } from '../../job/batch-sizes.ts'
+import { apportion } from '../../job/step-units.ts'
 
 /** A new split must shorten the step by at least this fraction. The threshold rises towards the maximum if changes undo each other. */
 const MIN_THRESHOLD = 0.03
@@ -26,25 +27,6 @@ export function timingOf(times: readonly number[]): Timing {
 }
 
 /**
- * Splits `total` samples in proportion to positive weights. It rounds so that the largest ratio of share to weight is as small as possible,
- * because that trainer determines the step time. Every share is at least {@link MIN_SHARE} if there are enough samples.
- */
-export function apportion(total: number, weights: readonly number[]): number[] {
-  const least = Math.min(MIN_SHARE, Math.floor(total / weights.length))
-  const all = sum(weights)
-  const shares = weights.map(weight => Math.max(least, Math.floor((total * weight) / all)))
-  for (let excess = sum(shares) - total; excess > 0; excess--) {
-    const times = shares.map((share, rank) => (share > least ? share / weights[rank] : 0))
-    shares[times.indexOf(Math.max(...times))]--
-  }
-  for (let missing = total - sum(shares); missing > 0; missing--) {
-    const times = shares.map((share, rank) => (share + 1) / weights[rank])
-    shares[times.indexOf(Math.min(...times))]++
-  }
-  return shares
-}
-
-/**
  * Chooses how many samples of a step each rank trains on, from the times that the ranks needed for their current shares.
  *
  * A rank's speed is its share divided by its time. A step also has a fixed cost, so a split in proportion to these speeds falls short of
@@ -56,6 +38,7 @@ export function apportion(total: number, weights: readonly number[]): number[] {
  */
 export class SplitPlanner {
   #shares: readonly number[]
+  readonly #minimum: number
   #threshold = MIN_THRESHOLD
   /** Whether the initial split has not been measured yet. */
   #first = true
@@ -64,7 +47,8 @@ export class SplitPlanner {
   /** The change that the previous period made or asked for. */
   #wanted: number[] | undefined
 
-  constructor(shares: readonly number[]) {
+  constructor(shares: readonly number[], minimum = MIN_SHARE) {
+    this.#minimum = minimum
     this.#shares = shares
   }
 
@@ -73,7 +57,7 @@ export class SplitPlanner {
     const shares = this.#shares
     const speeds = timings.map(({ mean }, rank) => shares[rank] / mean)
     if (!speeds.every(speed => speed > 0 && Number.isFinite(speed))) return shares
-    const target = apportion(sum(shares), speeds)
+    const target = apportion(sum(shares), speeds, this.#minimum)
     const slowest = timings.reduce((a, b) => (b.mean > a.mean ? b : a))
     const predicted = Math.max(...target.map((share, rank) => share / speeds[rank]))
     const gain = (slowest.mean - STANDARD_ERRORS * slowest.standardError - predicted) / slowest.mean
@@ -89,7 +73,7 @@ export class SplitPlanner {
     const reverses = alignment(this.#lastMove) < 0
     if (reverses) this.#threshold = Math.min(MAX_THRESHOLD, 2 * this.#threshold)
     const halfway = target.map((share, rank) => share + shares[rank])
-    this.#shares = reverses ? apportion(sum(shares), halfway) : target
+    this.#shares = reverses ? apportion(sum(shares), halfway, this.#minimum) : target
     this.#lastMove = move
     return this.#shares
   }

@@ -112,7 +112,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       device: run.device,
       loop: this
     })
-    if (spec.balance && spec.globalBatch !== undefined) this.#balancer = new Balancer(init, generation, spec.globalBatch)
+    if (spec.balance && spec.globalBatch !== undefined)
+      this.#balancer = new Balancer(init, generation, spec.globalBatch, before === undefined ? undefined : before.#balancer)
     const ranks = { world: members.length, rank: generation.rank, backups: this.#backups, workers: this.#worker?.workers }
     this.#slices = new BatchSlices({ spec, count, ...ranks, balancer: this.#balancer })
     this.#times = new StepTimes(init.clock, this.#rounds)
@@ -161,6 +162,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     })
     await this.#connect(whole.members.filter(m => m.trainer !== peers.self))
     if (rank < 0) return await this.#handOverState()
+    this.#balancer?.begin()
     await this.#drift?.begin()
     run.device.updateOnHost = this.#strategy.ownRules === true
     await this.#hooks.connected()

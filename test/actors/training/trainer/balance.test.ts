@@ -6,8 +6,9 @@ import { checkBalance } from '../../../../actors/training/job/checks.ts'
 import { requiredFeatures } from '../../../../actors/training/job/features.ts'
 import { planTrial, runTrial } from '../../../../actors/training/job/prepare/trial.ts'
 import { resolveSpec } from '../../../../actors/training/job/spec.ts'
+import { apportion, samplesOfShares, stepUnits } from '../../../../actors/training/job/step-units.ts'
 import { BatchSlices } from '../../../../actors/training/trainer/loops/batch-slices.ts'
-import { apportion, SplitPlanner, timingOf } from '../../../../actors/training/trainer/loops/split-planner.ts'
+import { SplitPlanner, timingOf } from '../../../../actors/training/trainer/loops/split-planner.ts'
 import { createRng, InvalidParametersError } from '../../../../common/index.ts'
 import { openDataset } from '../../../../datasets/index.ts'
 import { type JobFlags, jobSpec } from '../../../../library/job-spec.ts'
@@ -36,6 +37,17 @@ t.test('shares follow the weights, are rounded in favour of the step time, and k
   t.same(apportion(20, [1000, 1, 1]), [16, 2, 2])
   t.same(apportion(4, [9, 1, 1]), [2, 1, 1])
   t.same(apportion(10, [1, 1, 1, 1]), [3, 3, 2, 2])
+})
+
+t.test("a script's shares are whole ranks or groups", async t => {
+  const sharesOf = (samples: number, script: Parameters<typeof stepUnits>[1]) => {
+    const units = stepUnits(samples, script)
+    return samplesOfShares(apportion(units.count, [100, 1], units.least), units, samples)
+  }
+  t.same(sharesOf(24, { ranks: 4 }), [18, 6])
+  t.same(sharesOf(4, { ranks: 4 }), [3, 1])
+  t.same(sharesOf(12, { groupSize: 4 }), [8, 4])
+  t.same(sharesOf(12, {}), [10, 2])
 })
 
 t.test('the slices of all ranks cover each epoch once, in micro-batches within the limit, whatever the shares are', async t => {
