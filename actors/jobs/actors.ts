@@ -34,6 +34,8 @@ export type JobCalls = {
 export interface HeartbeatReply {
   /** The latest group record, encoded, if it is newer than the trainer's. */
   group?: Uint8Array
+  /** The members of this generation should pause between two steps, because the next one is due. */
+  pause?: number
   /** For an asynchronous job that has started: its initial trainers. */
   founders?: string[]
   /** For an asynchronous job: the checkpoint that the initial trainers restart from, if any. */

@@ -329,6 +329,10 @@ export const heartbeatSchema = z.object({
   fence: count.optional(),
   /** Whether a channel of this generation broke. Every heartbeat repeats it, because the coordinator that was notified may be gone. */
   broken: z.boolean().optional(),
+  /** Whether the trainer waits between two steps for the next generation. It is absent if the trainer cannot pause. */
+  paused: z.boolean().optional(),
+  /** Set while the trainer has yet to copy the state that its generation starts from. */
+  lacksState: z.boolean().optional(),
   progress: progressSchema,
   /** For a part of a split model: the generation that applied or loaded its step, if it has a state. */
   origin: positive.optional(),

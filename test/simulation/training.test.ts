@@ -4,13 +4,18 @@ import { coordinatorStep } from '../../actors/jobs/coordinator/core.ts'
 import { composeGroup } from '../../actors/jobs/coordinator/group.ts'
 import { StepsOnce } from './checkers/steps-once.ts'
 import { caught, passes } from './claims.ts'
-import { partsComeAndGo, startIsLost, trainersComeAndGo, votersHandOver } from './scenarios/training.ts'
+import { nodesJoin, partsComeAndGo, startIsLost, trainersComeAndGo, votersHandOver } from './scenarios/training.ts'
 
 const STEPS_ONCE = 'no step is committed twice or by two generations'
 const ALL_PARTS = 'a step is applied by all parts or by none'
 const PROGRESS = 'a job goes on once its voters are whole'
 
 t.test('trainers join a job and are replaced, and no step is committed twice', async t => void passes(t, trainersComeAndGo(), 50))
+
+t.test('nodes join between two steps, unless the trainers cannot pause', async t => {
+  passes(t, nodesJoin(), 8)
+  caught(t, nodesJoin({ cannotPause: true }), 2, 'a join interrupts no step')
+})
 
 t.test('voters give up their votes, and no step is committed twice', async t => void passes(t, votersHandOver(), 40))
 

@@ -150,7 +150,10 @@ export class JobVoters {
     this.#dueSince.set(job, since)
     if (clock.now() - since < REPLACE_AFTER_MS) return
     this.#dueSince.delete(job)
-    this.#change(job, { staying: this.staying(job.record.requires), forced: false, reason: 'new voters' }).catch(error =>
+    const staying = this.staying(job.record.requires)
+    // A further voter is not worth the step that a vote would interrupt.
+    if (voters.every(voter => staying.includes(voter)) && job.coordinator?.regroupBetweenSteps()) return
+    this.#change(job, { staying, forced: false, reason: 'new voters' }).catch(error =>
       logger.debug(`the voters of job ${job.record.job} were not replaced: ${error.message}`)
     )
   }

@@ -32,6 +32,7 @@ import {
   voterReport
 } from '../records.ts'
 import type { LastCheckpoint } from '../worker.ts'
+import { canPause } from './admission.ts'
 import { coordinatorStep, createCoordinator } from './core.ts'
 import { probeTargets } from './eviction.ts'
 import { composeGroup, quorumOf, votersOf } from './group.ts'
@@ -141,7 +142,8 @@ export class JobCoordinator implements LocalCoordinator {
     if (s.synchronous && request.generation > (s.group?.generation ?? 0)) void this.#readRegister()
     if (s.synchronous) {
       const { restarts } = this.#turns
-      const reply = restarts === undefined ? {} : { restarts }
+      const reply: HeartbeatReply = restarts === undefined ? {} : { restarts }
+      if (s.pausing === s.group?.generation) reply.pause = s.pausing
       if (s.group === undefined || s.group.generation <= request.generation) return reply
       if (this.#encoded?.of !== s.group) this.#encoded = { of: s.group, group: groupRecord.encode(s.group) }
       return { ...reply, group: this.#encoded.group }
@@ -176,6 +178,13 @@ export class JobCoordinator implements LocalCoordinator {
         if (this.#initialStart === begun) this.#initialStart = undefined
       }
     )
+  }
+
+  regroupBetweenSteps(): boolean {
+    const { group } = this.#state
+    if (group === undefined || !canPause(this.#state, group)) return false
+    this.#state.pausing = group.generation
+    return true
   }
 
   /** Returns the node that runs a trainer, if the trainer has sent a heartbeat. */

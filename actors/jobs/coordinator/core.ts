@@ -1,7 +1,8 @@
 import type { Env } from '../../../common/index.ts'
 import { capacity } from '../queue/plan-core.ts'
 import type { AnyJobRecord, GroupMember, GroupRecord } from '../records.ts'
-import { admits, dismiss, end, evict, stays } from './eviction.ts'
+import { awaitsPause, hasPaused } from './admission.ts'
+import { admits, dismiss, end, followReports, stays } from './eviction.ts'
 import {
   allDevicesFailed,
   crashMessage,
@@ -17,7 +18,6 @@ import { HEARTBEAT_TIMEOUT_MS, isListening, LISTEN_MS } from './heartbeats.ts'
 import {
   allReady,
   changeOfRanks,
-  evictionCandidates,
   type GroupChange,
   isAllocated,
   reportMembers,
@@ -29,6 +29,7 @@ import {
 import { changeOfReplicas, firstReplicas, partsFor, placeParts } from './replica-slots.ts'
 import { deadlockMessage, stallMessage } from './stall.ts'
 import { type CoordinatorEffect, type CoordinatorEvent, CoordinatorState, type TrainerRecord } from './state.ts'
+import { needsNewVoters } from './voter-change.ts'
 
 /** A trainer process that has started must send its first heartbeat within this time. */
 const START_TIMEOUT_MS = 30_000
@@ -74,6 +75,8 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
         origin: event.origin,
         ready,
         follows: event.follows,
+        paused: event.paused,
+        lacksState: event.lacksState,
         first: known?.first ?? env.now,
         seen: env.now,
         since: known?.ready === true ? known.since : env.now,
@@ -87,7 +90,8 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
       if (isNewest) s.reached = { origin, step: progress.step }
       if (event.broken && event.generation === s.group?.generation && s.peerFailure?.generation !== event.generation)
         s.peerFailure = { generation: event.generation, at: env.now }
-      return ready && known?.ready !== true ? reconcile(s, env) : []
+      const isNews = (ready && known?.ready !== true) || (event.paused && !known?.paused)
+      return isNews ? reconcile(s, env) : []
     }
     case 'gone': {
       const member = s.trainers.get(event.trainer)?.member
@@ -112,7 +116,8 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
       const current = event.generation === (s.synchronous ? s.group?.generation : 1)
       // A report that probes have confirmed holds in any generation, and the stall has often ended one while they ran.
       if (trainer !== undefined && unreachable.length > 0 && (current || reachable !== undefined)) {
-        return [...evict(s, evictionCandidates(s, trainer), { trainer, unreachable, reachable }, reason, env), ...reconcile(s, env)]
+        if (!s.reports.has(trainer)) s.reports.set(trainer, { trainer, unreachable, reachable, reason, at: env.now })
+        return reconcile(s, env)
       }
       if (!current) return reconcile(s, env)
       if (s.peerFailure?.generation !== event.generation) s.peerFailure = { generation: event.generation, at: env.now }
@@ -247,7 +252,7 @@ function reconcile(s: CoordinatorState, env: Env): CoordinatorEffect[] {
     s.requeueing = true
     return [...enter(s, 'waiting', waits, []), { type: 'requeue', waits }]
   }
-  const effects = reconcileSlots(s, env)
+  const effects = [...followReports(s, env), ...reconcileSlots(s, env)]
   if (s.share.slots.length === 0) return effects
   effects.push(...(s.synchronous ? regroup(s, env) : begin(s, env)))
   return effects
@@ -331,7 +336,8 @@ function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   const votersLeft = renewsVoters(group.voters, s.alive, s.left)
   const broken =
     frozen || votersLeft || (s.peerFailure?.generation === group.generation && env.now - s.peerFailure.at >= BROKEN_CHANNEL_DELAY_MS)
-  if (!changed && !broken) return keepRunning(s, group.members, env)
+  const isDue = broken || hasPaused(s, group) || (changed && !awaitsPause(s, group, change, env.now))
+  if (!isDue) return keepRunning(s, group.members, env)
   if (members.length === 0) {
     // A job that was preempted restarts in the same way as it first started.
     if (s.phase === 'waiting' || s.phase === 'starting') return []
@@ -345,7 +351,8 @@ function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
     lost.length > 0 ? `lost ${lost.length}` : '',
     released > 0 ? `released ${released}` : '',
     joined > 0 ? `joined ${joined}` : '',
-    !changed ? (frozen ? 'an earlier vote was not completed' : votersLeft ? 'a voter left' : 'a channel broke') : ''
+    !changed && broken ? (frozen ? 'an earlier vote was not completed' : votersLeft ? 'a voter left' : 'a channel broke') : '',
+    !changed && !broken ? (needsNewVoters(group.voters, s.alive) ? 'new voters' : 'a joining trainer was lost') : ''
   ]
   return propose(s, change, group.voters, reasons.filter(r => r !== '').join(', '))
 }

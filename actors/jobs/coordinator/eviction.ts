@@ -1,6 +1,6 @@
 import type { Env } from '../../../common/index.ts'
 import type { GroupMember } from '../records.ts'
-import { type EvictionCandidates, holders, training } from './members.ts'
+import { type EvictionCandidates, evictionCandidates, holders, training } from './members.ts'
 import type { CoordinatorEffect, CoordinatorState, Report, TrainerRecord } from './state.ts'
 
 /** The coordinator remembers at most this many stopped trainers. */
@@ -41,8 +41,22 @@ export function chooseEvicted({ members, resume }: EvictionCandidates, { trainer
   return reporter.node > missed[0]!.node ? nearSide : farSide
 }
 
+/**
+ * Acts on each report once all trainers have shown that they are still alive. To its peers, a host without power looks like one that drops
+ * packets. Until it is declared dead, it would count as evidence against a healthy host, and as a holder of the state.
+ */
+export function followReports(s: CoordinatorState, env: Env): CoordinatorEffect[] {
+  return [...s.reports.values()].flatMap(report => {
+    const candidates = evictionCandidates(s, report.trainer)
+    if (candidates.members.some(m => s.trainers.get(m.trainer)!.seen < report.at)) return []
+    s.reports.delete(report.trainer)
+    // A loss explains the report. If there is another fault, it is reported again.
+    return report.unreachable.every(trainer => s.trainers.has(trainer)) ? evict(s, candidates, report, report.reason, env) : []
+  })
+}
+
 /** Evicts one side of a broken connection, because the job would otherwise wait for it forever. */
-export function evict(s: CoordinatorState, group: EvictionCandidates, report: Report, reason: string, env: Env): CoordinatorEffect[] {
+function evict(s: CoordinatorState, group: EvictionCandidates, report: Report, reason: string, env: Env): CoordinatorEffect[] {
   const evicted = chooseEvicted(group, report)
   if (evicted.length === 0) return []
   const involved = group.members.filter(m => m.trainer === report.trainer || report.unreachable.includes(m.trainer))

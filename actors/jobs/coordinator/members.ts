@@ -1,6 +1,6 @@
 import type { Env } from '../../../common/index.ts'
 import type { GroupMember, GroupRecord } from '../records.ts'
-import type { CoordinatorEffect, CoordinatorState } from './state.ts'
+import type { CoordinatorEffect, CoordinatorState, TrainerRecord } from './state.ts'
 
 /** A job does not wait longer than this for a node that has not yet started its trainer. */
 const SLOW_START_MS = 5000
@@ -34,7 +34,14 @@ export function allReady(s: CoordinatorState, env: Env): boolean {
 /** Whether a member of a synchronous group has the state that the generation began with. A joining trainer must copy it first. */
 export function holdsState({ group, trainers }: CoordinatorState, { trainer }: GroupMember): boolean {
   if (group?.resume.from.includes(trainer)) return true
+  // A trainer whose own state is being overwritten still reports the step of that one.
+  if (trainers.get(trainer)?.lacksState) return false
   return (trainers.get(trainer)?.progress.step ?? 0) >= (group?.resume.step ?? 0)
+}
+
+/** Whether no further joiner is worth waiting for. None is once the members have been asked to pause. */
+export function haveSettled(s: CoordinatorState, joiners: readonly TrainerRecord[], env: Env): boolean {
+  return s.pausing === s.group?.generation || joiners.every(e => env.now - e.since >= SETTLE_MS)
 }
 
 /** The members that the next generation would have, and how they differ from the group's. */
@@ -57,7 +64,7 @@ export function changeOfRanks(s: CoordinatorState, group: GroupRecord, env: Env)
   const kept = given.some(m => holdsState(s, m)) ? given : group.members.filter(m => s.trainers.has(m.trainer))
   const released = group.members.length - lost.length - kept.length
   const fresh = [...s.trainers.values()].filter(e => e.ready && !current.has(e.member.trainer) && isAllocated(s, e.member.slot))
-  const settled = fresh.length > 0 && fresh.every(e => env.now - e.since >= SETTLE_MS)
+  const settled = fresh.length > 0 && haveSettled(s, fresh, env)
   const joining = kept.length > 0 ? settled : allReady(s, env)
   const members = [...kept, ...(joining ? fresh.map(e => e.member) : [])]
   const joined = members.length - kept.length

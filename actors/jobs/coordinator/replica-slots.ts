@@ -2,7 +2,7 @@
 import type { Env } from '../../../common/index.ts'
 import { domainOf, type ReplicaLayout } from '../queue/types.ts'
 import { type GroupMember, type GroupRecord, replicaMembers } from '../records.ts'
-import { allReady, type GroupChange, isAllocated, SETTLE_MS, slotName } from './members.ts'
+import { allReady, type GroupChange, haveSettled, isAllocated, slotName } from './members.ts'
 import { formReplicas } from './replicas.ts'
 import type { CoordinatorState, Slot, TrainerRecord } from './state.ts'
 
@@ -88,7 +88,7 @@ export function changeOfReplicas(s: CoordinatorState, layout: ReplicaLayout, gro
   const kept = placed.filter(e => trains(e.member.trainer))
   const fresh = placed.filter(e => e.ready && !trains(e.member.trainer))
   const canContinue = formReplicas(layout, membersOf(kept), group).length > 0
-  const settled = fresh.every(e => env.now - e.since >= SETTLE_MS)
+  const settled = haveSettled(s, fresh, env)
   const joining = canContinue ? settled : kept.length + fresh.length >= s.share.slots.length || allReady(s, env)
   const wanted = formReplicas(layout, membersOf(joining ? [...kept, ...fresh] : kept), group)
   // Trainers that have to release their devices go on until others can replace them.

@@ -37,6 +37,10 @@ export interface TrainerRecord {
   ready: boolean
   /** Whether it only computes for the leader of its node, and holds no state of an asynchronous job. */
   follows?: boolean | undefined
+  /** Whether it waits between two steps for the next generation. It is undefined if the trainer cannot pause. */
+  paused?: boolean | undefined
+  /** Whether it has yet to get the state that its generation starts from. */
+  lacksState?: boolean | undefined
   /** The time of its first heartbeat. */
   first: number
   /** The time of its last heartbeat. */
@@ -120,6 +124,10 @@ export class CoordinatorState {
   refusals = new Map<string, number>()
   /** The slots that were evicted because data did not get through. */
   evictions = new Map<string, Eviction>()
+  /** The reports that may lead to an eviction, by their senders. */
+  reports = new Map<string, Report & { reason: string; at: number }>()
+  /** The latest generation whose members are asked to pause between two steps. */
+  pausing = 0
   failures = createFailures()
   /** Stopped trainers, whose late heartbeats are ignored. */
   ended = new Set<string>()
@@ -151,7 +159,19 @@ export type CoordinatorEvent =
   /** A trainer has sent a heartbeat. */
   | ({ type: 'heartbeat' } & Pick<
       Heartbeat,
-      'member' | 'generation' | 'fence' | 'broken' | 'progress' | 'origin' | 'ready' | 'follows' | 'busy' | 'probed' | 'cannotSave'
+      | 'member'
+      | 'generation'
+      | 'fence'
+      | 'broken'
+      | 'progress'
+      | 'origin'
+      | 'ready'
+      | 'follows'
+      | 'busy'
+      | 'probed'
+      | 'cannotSave'
+      | 'paused'
+      | 'lacksState'
     >)
   /** A trainer has exited. `reason` is set if it exited by itself and is being restarted. */
   | { type: 'gone'; trainer: string; reason?: string | undefined }

@@ -223,6 +223,7 @@ export class Trainer implements CoordinatedTrainer {
     const origin = this.#loaded?.run.initialised ? this.#loaded.run.origin : undefined
     const overdue = this.#loaded?.run.watchdog.overdue
     const cannotSave = this.#loaded?.reporter.retries.problem
+    const paused = this.#synchronous?.paused
     const bytesReceived = this.#peers.payloadBytesReceived()
     return {
       generation: this.#asynchronous?.holdsState ? GENERATION : this.#strategy.synchronous ? (this.currentGroup()?.generation ?? 0) : 0,
@@ -230,6 +231,8 @@ export class Trainer implements CoordinatedTrainer {
       progress,
       ...(origin !== undefined && { origin }),
       ready: this.#loaded !== undefined && this.#phase !== 'failed',
+      ...(paused !== undefined && { paused }),
+      ...(this.#generations.current?.lacksState && { lacksState: true }),
       ...(this.#follower && { follows: true }),
       ...(overdue !== undefined && { overdue }),
       ...(cannotSave !== undefined && { cannotSave }),
@@ -240,6 +243,7 @@ export class Trainer implements CoordinatedTrainer {
 
   heartbeatAnswered(reply: HeartbeatReply): void {
     if (reply.group !== undefined) this.group(reply.group)
+    this.#synchronous?.announcePause(reply.pause)
     const initialMembers = reply.founders
     if (this.#strategy.synchronous || initialMembers === undefined || this.#loaded === undefined || this.#phase === 'stopped') return
     if (this.#follower !== undefined) {
@@ -355,6 +359,7 @@ export class Trainer implements CoordinatedTrainer {
       deviceGroups: new DeviceGroups({ ...network, run, peers, reporter, coordinator, network: init.network, clock: systemClock, logger }),
       initialState,
       coordinator,
+      onPaused: () => coordinator.heartbeats.sendSoon(),
       clock: systemClock,
       random: createRng(`${this.#record.spec.seed}/${peers.self}`),
       logger

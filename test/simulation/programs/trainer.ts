@@ -11,11 +11,14 @@ export interface TrainerOptions {
   reportsLatest?: boolean
   /** A broken variant, which applies a step of a split model as soon as its own part has the gradients. */
   appliesAlone?: boolean
+  /** A trainer of release 0.4.0, whose step a join interrupts. */
+  cannotPause?: boolean
 }
 
 export type TrainerMessage = { from: string; generation: number } & (
   | { kind: 'gradient'; step: number }
   | { kind: 'prepared'; step: number }
+  | { kind: 'pause'; step: number }
   | { kind: 'state request' }
   | { kind: 'state'; applied: number[] }
 )
@@ -98,6 +101,9 @@ export class SimulatedTrainer implements ReplicaState {
 
   /** Freezes the generations below `generation`, and returns the report for the node's vote. */
   freeze(generation: number) {
+    const session = this.#session
+    const isRunning = session !== undefined && !session.generation.signal.aborted && session.generation.record.generation < generation
+    if (isRunning && session.heard.get(this.name) === this.progress.step) this.#host.observe('interrupted', { trainer: this.name })
     if (!this.#options.unfrozen) this.generations.freeze(generation)
     const report = this.generations.report(this)
     if (this.#options.reportsLatest) report.generation = this.generations.latest?.generation ?? 0
@@ -109,11 +115,23 @@ export class SimulatedTrainer implements ReplicaState {
     this.#enter()
   }
 
+  get paused(): boolean | undefined {
+    const { current } = this.generations
+    return current === undefined || current.rank < 0 || this.#options.cannotPause ? undefined : current.pause.isReached
+  }
+
+  announcePause(requested: number | undefined): void {
+    const session = this.#session
+    const step = session?.generation.pause.announcement(requested === session.generation.record.generation)
+    if (step !== undefined) this.#broadcast(session!, { kind: 'pause', step })
+  }
+
   receive(message: TrainerMessage): void {
     const session = this.#session
     if (message.kind === 'state request') session?.generation.stateRequested(message.from, message.generation)
     if (session?.generation.record.generation !== message.generation || session.generation.signal.aborted) return
-    if (message.kind === 'gradient') {
+    if (message.kind === 'pause') session.generation.pause.step = message.step
+    else if (message.kind === 'gradient') {
       session.heard.set(message.from, Math.max(message.step, session.heard.get(message.from) ?? -1))
       this.#advance(session)
     } else if (message.kind === 'prepared') {
@@ -137,7 +155,9 @@ export class SimulatedTrainer implements ReplicaState {
     if (session.generation.rank < 0) return
     if (session.generation.started) this.#sendGradient(session)
     if (session.prepared !== undefined) this.#broadcast(session, { kind: 'prepared', step: session.prepared })
-    if (this.#host.now() - session.progressAt > STALL_TIMEOUT_MS) this.#ports.reportPeerFailure(session.generation.record.generation)
+    // A real trainer that has paused has no transfer that could stall.
+    if (!this.paused && this.#host.now() - session.progressAt > STALL_TIMEOUT_MS)
+      this.#ports.reportPeerFailure(session.generation.record.generation)
   }
 
   #hash(): string {
@@ -223,12 +243,14 @@ export class SimulatedTrainer implements ReplicaState {
   }
 
   #sendGradient(session: Session): void {
-    const { step } = this.progress
+    // A trainer that has paused only repeats its last gradient.
+    const step = this.progress.step - Number(session.generation.pause.holdsAt(this.progress.step))
+    session.generation.pause.contributed = step + 1
     session.heard.set(this.name, step)
     this.#broadcast(session, { kind: 'gradient', step })
   }
 
-  #broadcast(session: Session, body: { kind: 'gradient' | 'prepared'; step: number }): void {
+  #broadcast(session: Session, body: { kind: 'gradient' | 'prepared' | 'pause'; step: number }): void {
     for (const { trainer } of session.generation.whole.members) if (trainer !== this.name) this.#send(session, trainer, body)
   }
 

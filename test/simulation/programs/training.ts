@@ -41,6 +41,7 @@ interface HeartbeatMessage {
   ready: boolean
   /** The trainer's fence, if its generation is frozen. */
   fence?: number
+  paused?: boolean | undefined
 }
 
 /** A coordinator's proposal, with what it knew when it chose the members. */
@@ -53,6 +54,7 @@ type Message =
   | { kind: 'begun'; slot: string }
   | { kind: 'gone'; trainer: string }
   | { kind: 'peerFailure'; generation: number }
+  | { kind: 'pause'; generation: number }
   | { kind: 'group'; group: GroupRecord }
   | { kind: 'trainer'; to: string; message: TrainerMessage }
   | HeartbeatMessage
@@ -130,6 +132,8 @@ class TrainingNode {
       case 'group':
         this.#learn(message.group)
         return void this.#trainer?.adopt(message.group)
+      case 'pause':
+        return void this.#trainer?.announcePause(message.generation)
       case 'heartbeat':
         return void this.#onHeartbeat(from, message)
       case 'trainer':
@@ -313,14 +317,25 @@ class TrainingNode {
       ...(part !== undefined && { part })
     }
     const { latest, frozen, fence } = trainer.generations
-    const state = { generation: latest?.generation ?? 0, step: trainer.progress.step, ready: trainer.ready }
+    const state = { generation: latest?.generation ?? 0, step: trainer.progress.step, ready: trainer.ready, paused: trainer.paused }
+    trainer.announcePause(undefined)
     this.#tell(this.#watcher, { kind: 'heartbeat', member, ...state, ...(origin && { origin }), ...(frozen && { fence }) })
   }
 
-  #onHeartbeat(from: string, { member, generation, step, origin, ready, fence }: HeartbeatMessage): void {
+  #onHeartbeat(from: string, { member, generation, step, origin, ready, fence, paused }: HeartbeatMessage): void {
     const coordinator = this.#coordinator
     if (coordinator === undefined) return
-    this.#step({ type: 'heartbeat', member, generation, progress: { step, epoch: 0, position: 0 }, origin, ready, ...(fence && { fence }) })
+    this.#step({
+      type: 'heartbeat',
+      member,
+      generation,
+      progress: { step, epoch: 0, position: 0 },
+      origin,
+      ready,
+      paused,
+      ...(fence && { fence })
+    })
+    if (coordinator.pausing === coordinator.group?.generation) this.#tell(from, { kind: 'pause', generation: coordinator.pausing })
     if (!isAllocated(coordinator, member.slot)) this.#plan(coordinator)
     if (generation > (coordinator.group?.generation ?? 0)) this.#read()
     else if (coordinator.group !== undefined && coordinator.group.generation > generation)

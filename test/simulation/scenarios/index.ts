@@ -6,7 +6,7 @@ import { actorsThatSleep, forcedRecovery, ownersUnderFaults, partitionsThatMove,
 import { busyForLong, healing, oneGoes } from './membership.ts'
 import { actorsOnTheMove } from './placement.ts'
 import { processesThatEnd } from './supervision.ts'
-import { partsComeAndGo, startIsLost, trainersComeAndGo, votersHandOver } from './training.ts'
+import { nodesJoin, partsComeAndGo, startIsLost, trainersComeAndGo, votersHandOver } from './training.ts'
 
 /** Every scenario, with its share of the seeds of a run. */
 export const scenarios: { scenario: Scenario | OwnWorld; share: number }[] = [
@@ -22,6 +22,7 @@ export const scenarios: { scenario: Scenario | OwnWorld; share: number }[] = [
   { scenario: trainersComeAndGo(), share: 0.06 },
   { scenario: votersHandOver(), share: 0.04 },
   { scenario: partsComeAndGo(), share: 0.03 },
+  { scenario: nodesJoin(), share: 0.005 },
   { scenario: startIsLost(), share: 0.002 },
   { scenario: outerSteps('async-diloco'), share: 0.05 },
   { scenario: outerSteps('decoupled-diloco'), share: 0.05 },

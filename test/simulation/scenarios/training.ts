@@ -1,4 +1,5 @@
 import { AllPartsOrNone } from '../checkers/all-parts-or-none.ts'
+import { JoinsAreFree } from '../checkers/joins-are-free.ts'
 import { StepsOnce } from '../checkers/steps-once.ts'
 import { TrainingProgress } from '../checkers/training-progress.ts'
 import { type TrainingProgramOptions, trainingProgram } from '../programs/training.ts'
@@ -74,6 +75,26 @@ export function partsComeAndGo(options: TrainingProgramOptions = {}): Scenario {
       }
     },
     checkers: () => [new AllPartsOrNone(replica.parts), new TrainingProgress(until + 500)]
+  }
+}
+
+/** Nodes join a job at random moments, and nothing fails. The network is so fast that no step ends before a pause has been announced. */
+export function nodesJoin(options: TrainingProgramOptions = {}): Scenario {
+  return {
+    ...trainersComeAndGo(options),
+    name: 'nodes-join',
+    nodes: [6, 6],
+    network: { minDelay: 0.001, meanDelay: 0.002 },
+    troubles: {},
+    until: 12_000,
+    end: 16_000,
+    script(world, random, names) {
+      for (const node of names.slice(3)) {
+        world.at(1000, () => world.crash(node, false))
+        world.at(9000 + 3000 * random.float(), () => world.start(node))
+      }
+    },
+    checkers: () => [new StepsOnce(), new JoinsAreFree(9000), new TrainingProgress(15_000)]
   }
 }
 

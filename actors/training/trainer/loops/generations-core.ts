@@ -10,6 +10,7 @@
 import { AbortedError, invariant } from '../../../../common/index.ts'
 import { type GroupRecord, type Progress, parseProgress } from '../../../jobs/records.ts'
 import type { PreparedStep } from '../run/prepared-step.ts'
+import { StepPause } from './pause-core.ts'
 
 /** What the protocol knows of a trainer's copy of the model. */
 export interface ReplicaState {
@@ -149,6 +150,7 @@ export class Generation {
   readonly self: string
   /** Whether the replica has had this generation's starting state. */
   hasState = false
+  readonly pause: StepPause
   readonly #ended = new AbortController()
   readonly #stateRequests = new Set<string>()
   #sendState: ((to: string) => void) | undefined
@@ -159,6 +161,7 @@ export class Generation {
     this.record = part === undefined ? record : recordOfPart(record, part)
     this.rank = this.record.members.findIndex(m => m.trainer === self)
     this.self = self
+    this.pause = new StepPause(record.resume.step, record.members[0]?.trainer === self)
   }
 
   /** Aborted when the generation ends. A listener must stop the training loop before it returns, because a vote may follow at once. */
@@ -169,6 +172,11 @@ export class Generation {
   /** Whether this trainer has reached the starting state. */
   get started(): boolean {
     return this.#sendState !== undefined
+  }
+
+  /** Whether this trainer has yet to copy the starting state from another. */
+  get lacksState(): boolean {
+    return !this.hasState && this.record.resume.from.length > 0
   }
 
   end(): void {

@@ -40,6 +40,8 @@ export interface SynchronousInit extends DriftInit {
   chosenBuckets?: Announcements
   /** Without it, gradients are always exchanged on the host. */
   deviceGroups?: DeviceGroups
+  /** Called when the loop has paused between two steps. */
+  onPaused?(): void
 }
 
 /** The progress after a step or a round, and the epochs that it ends. */
@@ -146,6 +148,19 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     return (this.#executor.computing && !this.#balancer?.waiting && !this.#awaitsEnd) || this.#native?.transferring === true
   }
 
+  /** Whether the loop waits for the next generation. It is undefined unless this trainer takes every step together with all others. */
+  get paused(): boolean | undefined {
+    const { rank, pause } = this.generation
+    return this.#rounds || this.#backups > 0 || rank < 0 ? undefined : pause.isReached
+  }
+
+  /** @param requested - the generation that the coordinator wants to pause, if any */
+  announcePause(requested: number | undefined): void {
+    const { generation, members } = this.generation.whole
+    const step = this.generation.pause.announcement(requested === generation)
+    if (step !== undefined) for (const { trainer } of members.slice(1)) this.#init.peers.send(trainer, { type: 'pause', generation, step })
+  }
+
   /**
    * Connects to the other ranks, gets the starting state and starts the loop. Call it once, after the previous generation has ended. It
    * resolves when the loop has started, and rejects if the setup fails or the generation ends first.
@@ -220,6 +235,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     while ((await this.#executor.nextStep()) !== undefined) {
       this.#times.stepRequested()
       await this.#hooks.beforeStep()
+      // The next generation runs the tasks that are due at this step.
+      if (!run.finished && this.generation.pause.holdsAt(run.progress.step)) return this.#init.onPaused?.()
 
       // Checkpoint and evaluate. With backup workers, more steps can be applied meanwhile, so this repeats until it has caught up.
       for (let handled = -1; handled !== run.progress.step && !signal.aborted; ) {
@@ -242,6 +259,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       }
       const sizes = await this.#compute(step, slice)
       if (sizes === undefined) return
+      this.generation.pause.contributed = step.step
 
       // Exchange and update. Allreduce sums the gradients over the ranks, and then applies the sum. Periodic averaging applies the local
       // gradients, and every few steps it averages the replicas and commits.
@@ -390,6 +408,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   message(from: string, message: TrainerMessage): void {
     const { generation } = this
     if (message.type === 'state') generation.stateRequested(from, message.generation)
+    else if (message.type === 'pause' && message.generation === generation.record.generation) generation.pause.step = message.step
     else if (message.type === 'statistics') this.#hooks.statistics?.receive(from, message)
     else if (message.type === 'replica') this.#replica?.receive(from, message)
     else if (message.type === 'drift') this.#drift?.requested(from, message)

@@ -59,6 +59,8 @@ export type TrainerMessage =
   | { type: 'stopped'; step: number }
   /** Says that a script has stopped its asynchronous job. */
   | { type: 'finish' }
+  /** Names the step after which the ranks wait for the next generation. */
+  | { type: 'pause'; generation: number; step: number }
   | StatisticsMessage
   | DriftMessage
   | VoteMessage
@@ -81,13 +83,14 @@ const kinds = [
   'replica',
   'halt',
   'finish',
-  'snapshot'
+  'snapshot',
+  'pause'
 ] as const
 
 function bodyOf(message: TrainerMessage): Uint8Array {
   const float64s = (...values: number[]) => new Uint8Array(Float64Array.from(values).buffer)
   if (message.type === 'stop') return new Uint8Array(1)
-  if (message.type === 'stopped' || message.type === 'halt') return float64s(message.step)
+  if (message.type === 'stopped' || message.type === 'halt' || message.type === 'pause') return float64s(message.step)
   if (message.type === 'weight') return float64s(message.weight)
   if (message.type === 'statistics') return float64s(message.step, ...message.values)
   if (message.type === 'vote') return float64s(...message.values)
@@ -123,6 +126,7 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
     case 'state':
       return body.length === 0 ? { type, generation: number } : decodeStop(body)
     case 'halt':
+    case 'pause':
       return { type, generation: number, step: decodeStep(type, body) }
     case 'finish':
       return { type }

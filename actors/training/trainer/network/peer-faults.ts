@@ -26,6 +26,8 @@ export interface Diagnosis {
 export interface PeerFaultsInit {
   endpoint: Pick<BulkEndpoint, 'probe'>
   clock: Clock
+  /** Stretches a timeout on an overloaded machine, where healthy peers answer late. */
+  scaled?(timeoutMs: number): number
   /** This trainer's node. */
   node: string
   /** Returns the other trainers of the job. */
@@ -121,7 +123,7 @@ export class PeerFaults {
   async #answers({ trainer, endpoints }: PeerAddress): Promise<boolean> {
     const { endpoint, clock } = this.#init
     const timeout = new AbortController()
-    const cancel = clock.setTimer(PROBE_TIMEOUT_MS, () => timeout.abort())
+    const cancel = clock.setTimer(this.#init.scaled?.(PROBE_TIMEOUT_MS) ?? PROBE_TIMEOUT_MS, () => timeout.abort())
     const { signal } = timeout
     try {
       while (!signal.aborted) {

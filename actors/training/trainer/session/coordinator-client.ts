@@ -1,5 +1,6 @@
 import { FencedError, type Logger, systemClock } from '../../../../common/index.ts'
 import { STALL_TIMEOUT_MS, StalledError } from '../../../../mesh/bulk/index.ts'
+import { scaledByLoad } from '../../../../mesh/index.ts'
 import { Coordinator, type CoordinatorCalls, type HeartbeatReply } from '../../../jobs/actors.ts'
 import { MAX_ENDPOINTS, MAX_REASON } from '../../../jobs/records.ts'
 import { Heartbeats } from '../../../jobs/worker-process/index.ts'
@@ -40,6 +41,7 @@ export class CoordinatorClient {
     this.#faults = new PeerFaults({
       endpoint: peers.endpoint,
       clock: systemClock,
+      scaled: scaledByLoad,
       node: context.self,
       peers: () => this.#otherTrainers(),
       requestEviction: diagnosis => this.#sendFaultReport(diagnosis)

@@ -116,7 +116,7 @@ t.test('a broken channel starts a generation with the same members, but an outda
 t.test('a trainer that others cannot reach is left out for a while, or until its node restarts', async t => {
   const world = running(['a', 'b', 'c'])
   const missed = { type: 'peerFailure', generation: 1, trainer: 't-c', unreachable: ['t-a', 't-b'], reason: 'set the clocks' } as const
-  const effects = world.step(missed)
+  const effects = world.report(missed)
   t.match(effects[0], { type: 'warn', message: /^evicted c: .* the other hosts \(set the clocks\).*--bulk-ports/ })
   t.match(effects[1], { type: 'dismiss', trainer: 't-c' })
   const [proposal] = proposals(effects)

@@ -98,7 +98,7 @@ t.test('an asynchronous job continues without a trainer that can reach no other'
   world.heartbeat('c')
   world.pass(500)
   const report = { type: 'peerFailure', generation: 1, trainer: 't-c', unreachable: ['t-a', 't-b'], reason: 'timed out' } as const
-  const effects = world.step(report)
+  const effects = world.report(report)
   t.match(effects, [
     { type: 'warn', message: /^evicted c: .*\(timed out\)/ },
     { type: 'dismiss', node: 'c' }

@@ -52,6 +52,8 @@ export class World {
       step?: number
       busy?: boolean
       probed?: boolean
+      paused?: boolean
+      lacksState?: boolean
     } = {}
   ): CoordinatorEffect[] {
     return this.step({
@@ -62,6 +64,8 @@ export class World {
       broken: options.broken,
       busy: options.busy,
       probed: options.probed,
+      paused: options.paused,
+      lacksState: options.lacksState,
       progress: { ...begin, step: options.step ?? 0 },
       ready: options.ready ?? true
     })
@@ -73,11 +77,17 @@ export class World {
     for (const end = this.now + ms; this.now < end; this.now += 100) {
       for (const node of nodes) {
         const known = this.state.trainers.get(`t-${node}`)
-        if (known !== undefined) effects.push(...this.heartbeat(node, { generation: known.generation }))
+        if (known !== undefined) effects.push(...this.heartbeat(node, { generation: known.generation, paused: known.paused }))
       }
       effects.push(...this.step({ type: 'tick' }))
     }
     return effects
+  }
+
+  /** Delivers a report of a fault, after which all trainers are heard from. */
+  report(event: CoordinatorEvent): CoordinatorEffect[] {
+    for (const trainer of this.state.trainers.values()) trainer.seen = this.now
+    return this.step(event)
   }
 
   decide(effect: CoordinatorEffect | undefined): void {

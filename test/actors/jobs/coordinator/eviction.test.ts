@@ -68,7 +68,7 @@ t.test('an evicted host is tried again within seconds, and joins only when its p
   const evict = (trainer: string) => {
     const report = { trainer: 't-c', unreachable: [trainer], reachable: ['t-b'], reason: 'stalled' }
     // The generation has usually changed by the time the probes are over.
-    const effects = world.step({ type: 'peerFailure', generation: 0, ...report })
+    const effects = world.report({ type: 'peerFailure', generation: 0, ...report })
     t.match(effects[0], { type: 'warn', message: /^evicted a: it cannot exchange gradients with the other hosts \(stalled\)/ })
     world.decide(proposals(effects)[0])
   }
@@ -89,6 +89,23 @@ t.test('an evicted host is tried again within seconds, and joins only when its p
 })
 
 t.test('between two hosts, the message says that either may be at fault', async t => {
-  const effects = running(['a', 'b']).step({ type: 'peerFailure', generation: 1, trainer: 't-a', unreachable: ['t-b'], reachable: [] })
+  const effects = running(['a', 'b']).report({ type: 'peerFailure', generation: 1, trainer: 't-a', unreachable: ['t-b'], reachable: [] })
   t.match(effects[0], { message: /^evicted b: it cannot exchange gradients with a, and either host may be at fault/ })
+})
+
+t.test('a power cut that is detected late evicts no healthy host', async t => {
+  const world = running(['a', 'b', 'c'])
+  // On an overloaded machine, the probe of a healthy host fails too.
+  world.step({ type: 'peerFailure', generation: 1, trainer: 't-b', unreachable: ['t-a', 't-c'], reachable: [] })
+  world.step({ type: 'peerFailure', generation: 1, trainer: 't-c', unreachable: ['t-a'], reachable: [] })
+  t.match(proposals(world.pass(7000, ['b', 'c'])), [{ members: [{ node: 'b' }, { node: 'c' }], reason: 'lost 1' }])
+  t.notOk(world.effects.some(({ type }) => type === 'warn' || type === 'dismiss'))
+})
+
+t.test('a trainer whose state is being overwritten does not count as a holder', async t => {
+  const world = running(['a', 'b'])
+  Object.assign(world.state.group!.resume, { step: 7, from: ['t-b'] })
+  world.heartbeat('a', { generation: 1, step: 7, lacksState: true })
+  const effects = world.report({ type: 'peerFailure', generation: 1, trainer: 't-a', unreachable: ['t-b'], reachable: [] })
+  t.match(effects[0], { message: /^evicted a/ })
 })

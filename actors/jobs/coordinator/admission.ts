@@ -1,0 +1,27 @@
+// A vote interrupts the step in progress. A change that can wait therefore has the trainers pause between two steps first.
+import type { GroupRecord } from '../records.ts'
+import { type GroupChange, isAllocated } from './members.ts'
+import type { CoordinatorState } from './state.ts'
+
+/** A trainer that is ready waits at most this long for those that are still loading, so that one generation admits all of them. */
+const GATHER_MS = 3000
+
+/** Whether all members can pause. Those of release 0.4.0 and of some strategies cannot, and one that must release its device may not. */
+export function canPause(s: CoordinatorState, { members }: GroupRecord): boolean {
+  return members.every(({ trainer, slot }) => s.trainers.get(trainer)?.paused !== undefined && isAllocated(s, slot))
+}
+
+/** Whether all members wait between two steps. Only a new generation ends that, even if the reason for it has gone. */
+export function hasPaused({ trainers }: CoordinatorState, { members, generation }: GroupRecord): boolean {
+  return members.every(({ trainer }) => trainers.get(trainer)?.paused === true && trainers.get(trainer)?.generation === generation)
+}
+
+/** Returns whether the vote on a change has to wait. If it does, the members are asked to pause once the joiners have gathered. */
+export function awaitsPause(s: CoordinatorState, group: GroupRecord, { lost, released, joined }: GroupChange, now: number): boolean {
+  if (joined === 0 || lost.length + released > 0 || !canPause(s, group)) return false
+  const members = new Set(group.members.map(m => m.trainer))
+  const joiners = [...s.trainers.values()].filter(e => !members.has(e.member.trainer) && isAllocated(s, e.member.slot))
+  const areAllReady = s.starting.size === 0 && joiners.every(e => e.ready)
+  if (areAllReady || joiners.some(e => e.ready && now - e.since >= GATHER_MS)) s.pausing = group.generation
+  return true
+}
