@@ -144,6 +144,8 @@ export interface ScriptFolders {
   readonly journal: string
   /** Adds the files that other trainers have saved. Without `waits`, large ones may still be on their way. */
   update(options?: { waits?: boolean }): Promise<void>
+  /** Tells a joining trainer of the large files that it may have missed, so that its `update` need not wait for them. */
+  repeatAnnouncements?(trainer: string): void
   /** Gives the other trainers what the script has written. Without `waits`, large files follow in the background. */
   save(options?: { waits?: boolean }): Promise<void>
   /** Saves the files of a script that has ended, and returns the names of those that it has put into the job's folder. */

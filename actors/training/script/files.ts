@@ -20,6 +20,8 @@ import { OUTPUT_FILE } from './description.ts'
 const MAX_LISTED_FILES = 48
 /** A larger snapshot travels while the trainers go on. */
 const MAX_AWAITED_BYTES = 2 ** 20
+/** A joining trainer is told of this many snapshots. If it has missed more since it became ready, it waits for its files. */
+const REPEATED_ANNOUNCEMENTS = 32
 
 export interface ScriptFilesInit {
   record: JobRecord
@@ -46,6 +48,8 @@ export class ScriptFiles implements ScriptFolders {
   /** The copies that nobody waits for, and the newest snapshot that they are to bring. */
   readonly #background = pLimit(1)
   #expected = ''
+  /** The latest announcements of any trainer. */
+  #announced: SnapshotMessage[] = []
   #mayBeUncopied = false
   #wake = () => {}
   #problem = ''
@@ -83,7 +87,14 @@ export class ScriptFiles implements ScriptFolders {
   }
 
   async update({ waits = false } = {}): Promise<void> {
+    await this.#messages(() => {})
     if (waits || !this.#isCopying) await this.#catchUp()
+  }
+
+  repeatAnnouncements(trainer: string): void {
+    if (!this.#announced.some(({ contents }) => contents?.isLarge)) return
+    // Fetching a small snapshot would also fetch the large ones after it.
+    for (const message of this.#announced) this.#init.peers.send(trainer, { ...message, contents: { ...message.contents!, isLarge: true } })
   }
 
   /** A failure is only a warning. */
@@ -134,11 +145,17 @@ export class ScriptFiles implements ScriptFolders {
   async received(from: string, message: SnapshotMessage): Promise<void> {
     const { id, isApplied } = message
     if (!isApplied) {
+      this.#remember(message)
       await this.#messages(() => this.#accept(message))
       return this.#init.peers.send(from, { type: 'snapshot', id, isApplied: true })
     }
     if (id === this.#unconfirmed.id) this.#unconfirmed.trainers.delete(from)
     this.#wake()
+  }
+
+  #remember(message: SnapshotMessage): void {
+    const isNew = message.contents !== undefined && message.id > (this.#announced.at(-1)?.id ?? '')
+    if (isNew) this.#announced = [...this.#announced, message].slice(-REPEATED_ANNOUNCEMENTS)
   }
 
   get #isCopying(): boolean {
@@ -147,6 +164,7 @@ export class ScriptFiles implements ScriptFolders {
 
   /** Resolves when the script can no longer read a version from before a snapshot. */
   async #accept({ id, contents }: SnapshotMessage): Promise<void> {
+    if (contents !== undefined && (id <= this.#working.snapshot.id || id <= this.#expected)) return
     const isNext = contents !== undefined && (contents.after <= this.#working.snapshot.id || contents.after === this.#expected)
     if (!isNext || !(contents.isLarge || this.#isCopying)) return await this.#catchUp(id)
     await this.#working.expect({ ...contents, id }).catch(this.#warnOfMissing)
@@ -166,6 +184,7 @@ export class ScriptFiles implements ScriptFolders {
   async #announce(message: SnapshotMessage): Promise<void> {
     const { peers } = this.#init
     const trainers = new Set(Object.keys(peers.transports()))
+    this.#remember(message)
     this.#unconfirmed = { id: message.id, trainers }
     for (const trainer of trainers) peers.send(trainer, message)
     const generation = this.#init.generation()

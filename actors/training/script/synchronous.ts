@@ -34,6 +34,7 @@ export class SynchronousScript implements SynchronousHooks {
     const { device, part } = this.#init.run
     const { evaluates } = this.#host.boundaries
     checkSkippedCode(this.#init, this.#host.generation.whole)
+    this.#tellJoinersOfFiles()
     await this.statistics?.begin()
     // All members have finished the code after their last step by now.
     skippedCode.delete(this.#init.run)
@@ -78,6 +79,14 @@ export class SynchronousScript implements SynchronousHooks {
   /** A script need not ask for any sum. */
   computed(step: number): void {
     this.statistics?.finish(step, 0)
+  }
+
+  /** It runs before the ranks wait for each other, so the messages arrive before a joiner updates its folders. */
+  #tellJoinersOfFiles(): void {
+    const { whole, self } = this.#host.generation
+    const holders = new Set(whole.resume.from)
+    if (whole.resume.from[0] !== self) return
+    for (const { trainer } of whole.members) if (!holders.has(trainer)) this.#init.run.folders?.repeatAnnouncements?.(trainer)
   }
 
   /** Takes over the script's score, and ends the epoch if the script has. */
