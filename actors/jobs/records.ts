@@ -163,6 +163,8 @@ const memberSchema = z.object({
   node: name,
   slot: name,
   endpoints: z.array(z.string().max(512)).max(16),
+  /** Whether the trainer can send its state in pieces. One of release 0.4.0 cannot, and a node of that release drops this field. */
+  sendsPieces: z.boolean().optional(),
   /** If the model is split: the index of the part that the trainer holds. */
   part: count.optional(),
   /** In a group with a split model: the index of the trainer's replica. A member without one only hands over its state. */

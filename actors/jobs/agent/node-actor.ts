@@ -1,4 +1,5 @@
 import { NotFoundError, orTimeout, UnreachableError } from '../../../common/index.ts'
+import { overload } from '../../../mesh/index.ts'
 import { type ActorType, actor, type Handlers } from '../../runtime/index.ts'
 import { Coordinator, Node, type NodeCalls } from '../actors.ts'
 import type { Files } from '../files/file-exchange.ts'
@@ -114,6 +115,8 @@ async function handleNotice(init: NodeActorInit, job: LocalJob, slot: string, no
     case 'events':
       for (const event of notice.events) job.add(event)
       return
+    case 'slowLink':
+      return overload.noteSlowLink()
     case 'files':
       return await init.files.offer(job, notice.names, notice)
     case 'finished': {

@@ -349,6 +349,8 @@ export class Trainer implements CoordinatedTrainer {
     if (this.#record.script?.isUnchecked) await checkScript(run, initialState, this.#node)
     this.#record = run.job
     const [peers, coordinator] = [this.#peers, this.#coordinator]
+    // The job may have saved more files while the script was starting.
+    await this.#scriptFiles?.update()
     const reporter = new Reporter(run, peers, this.#node, logger)
     const follows = spec.worker === 'node' && !this.#strategy.synchronous && (await this.#node.leader()) !== peers.self
     this.#loaded = {
@@ -359,6 +361,7 @@ export class Trainer implements CoordinatedTrainer {
       deviceGroups: new DeviceGroups({ ...network, run, peers, reporter, coordinator, network: init.network, clock: systemClock, logger }),
       initialState,
       coordinator,
+      onSlowLink: () => this.#node.noteSlowLink(),
       onPaused: () => coordinator.heartbeats.sendSoon(),
       clock: systemClock,
       random: createRng(`${this.#record.spec.seed}/${peers.self}`),

@@ -7,8 +7,11 @@ import { strategyNamed } from '../../strategies/index.ts'
 import { claimArenas } from '../run/state-readers.ts'
 import type { SessionInit } from '../session/session.ts'
 import type { Generation } from './generations-core.ts'
+import { fetchPieces, StateDonor } from './joining/state-pieces.ts'
 
 const REQUEST_INTERVAL_MS = 500
+/** The receiver's link is the limit, so more donors would only add connections that can be slow. */
+const MAX_DONORS = 4
 
 /** Brings the run to the generation's starting state. @param donor - see {@link Generation.acquireState} */
 export async function acquireState(init: SessionInit, generation: Generation, donor?: string): Promise<void> {
@@ -23,7 +26,8 @@ export async function acquireState(init: SessionInit, generation: Generation, do
       if (task.type === 'load') await initialState.load(task.checkpoint, generation.signal)
       if (task.type === 'fetch') {
         initialState.isPreloaded = false
-        await fetchState(init, generation, task.donor)
+        const donors = donorsOf(generation, task.donor)
+        await (donors.length > 0 ? fetchPieces(init, generation, donors) : fetchState(init, generation, task.donor))
       }
     } finally {
       if (task.type === 'load' || task.type === 'fetch') run.device.changed()
@@ -32,6 +36,29 @@ export async function acquireState(init: SessionInit, generation: Generation, do
   }
 }
 
+/** Returns the members that can send pieces of the state of `chosen`. If some are on this trainer's node, the network is not needed. */
+function donorsOf({ whole, record, self }: Generation, chosen: string): string[] {
+  const { from, origin } = record.resume
+  // Only a hash of the whole state shows that the pieces of several members fit together.
+  const areEqual = origin === undefined && !strategyNamed(record.algorithm).rounds
+  const first = from.indexOf(chosen)
+  const members = new Map(whole.members.map(member => [member.trainer, member]))
+  const holders = areEqual ? [...from.slice(first), ...from.slice(0, first)] : [chosen]
+  const donors = holders.filter(trainer => members.get(trainer)?.sendsPieces)
+  const near = donors.filter(trainer => members.get(trainer)!.node === members.get(self)!.node)
+  return (near.length > 0 ? near : donors).slice(0, MAX_DONORS)
+}
+
+/** Offers the starting state to the other members. Pass their requests for pieces to the result, which is undefined if none can come. */
+export function offerState(init: SessionInit, generation: Generation, arenas: StateArenas): StateDonor | undefined {
+  const { members, resume } = generation.record
+  generation.shareState(to => sendState(init, generation, to, arenas))
+  const holders = new Set(resume.from)
+  const isNeeded = holders.has(generation.self) && members.some(({ trainer }) => !holders.has(trainer))
+  return isNeeded ? new StateDonor(init, generation, arenas) : undefined
+}
+
+/** Copies the state from a trainer of release 0.4.0. */
 async function fetchState({ run, peers, coordinator, clock, logger }: SessionInit, generation: Generation, donor: string): Promise<void> {
   const { record, signal } = generation
   logger.debug(`fetching the state of step ${record.resume.step} from ${donor}`)
@@ -55,8 +82,8 @@ async function fetchState({ run, peers, coordinator, clock, logger }: SessionIni
   }
 }
 
-/** Sends the starting state to a member. The arenas need no copy, because no step is committed until the receiver takes part. */
-export function sendState({ run, peers, coordinator }: SessionInit, generation: Generation, to: string, arenas: StateArenas): void {
+/** Answers {@link fetchState}. The arenas need no copy, because no step is committed until the receiver takes part. */
+function sendState({ run, peers, coordinator }: SessionInit, generation: Generation, to: string, arenas: StateArenas): void {
   const { signal } = generation
   const channel = peers.channel(to)
   if (channel === undefined) return

@@ -20,10 +20,11 @@ import { DriftCheck, type DriftInit } from './drift.ts'
 import { EpochAnnouncements } from './epoch-announcements.ts'
 import type { Generation } from './generations-core.ts'
 import type { SynchronousHooks, SynchronousHost } from './hooks.ts'
+import type { StateDonor } from './joining/state-pieces.ts'
 import { synchronousHooks } from './owners.ts'
 import { Replica } from './replica.ts'
 import { type EpochCount, SampleCounter } from './sample-counter.ts'
-import { acquireState, sendState } from './state-transfer.ts'
+import { acquireState, offerState } from './state-transfer.ts'
 import { StepTimes } from './step-times.ts'
 import { NodeWorker, strategyOptionsOf } from './workers/node-worker.ts'
 
@@ -80,6 +81,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   readonly #counter: SampleCounter
   readonly #committed: CommittedState
   readonly #epochs: EpochAnnouncements
+  #donor: StateDonor | undefined
   /** It is absent with averaging rounds, which leave all replicas equal, and with backup workers, which update on the host. */
   readonly #drift: DriftCheck | undefined
   /** It is present if the job splits its steps by the speed of the ranks. */
@@ -198,7 +200,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#catchUp()
     this.#hooks.starting()
     if (this.#rounds) this.#committed.commit()
-    this.generation.shareState(to => sendState(this.#init, this.generation, to, this.#committed.arenas ?? run.arenas))
+    this.#donor = offerState(this.#init, this.generation, this.#committed.arenas ?? run.arenas)
     // The engine's process may restart to reach the starting state, so the devices form their groups only now.
     if (this.#worker !== undefined) {
       await this.#worker.begin(group, triesDevices ? deviceGroups : undefined)
@@ -212,7 +214,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   /** A member that belongs to no replica only sends its part to the trainers that lack it. */
   async #handOverState(): Promise<void> {
     await acquireState(this.#init, this.generation)
-    if (this.generation.hasState) this.generation.shareState(to => sendState(this.#init, this.generation, to, this.#init.run.arenas))
+    if (this.generation.hasState) this.#donor = offerState(this.#init, this.generation, this.#init.run.arenas)
   }
 
   /** An engine notices a lost part before the generation ends. After any other error it cannot join another generation. */
@@ -409,6 +411,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const { generation } = this
     if (message.type === 'state') generation.stateRequested(from, message.generation)
     else if (message.type === 'pause' && message.generation === generation.record.generation) generation.pause.step = message.step
+    else if (message.type === 'piece') this.#donor?.requested(from, message)
     else if (message.type === 'statistics') this.#hooks.statistics?.receive(from, message)
     else if (message.type === 'replica') this.#replica?.receive(from, message)
     else if (message.type === 'drift') this.#drift?.requested(from, message)

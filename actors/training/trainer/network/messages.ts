@@ -15,6 +15,9 @@ export type VoteMessage = { type: 'vote'; generation: number; values: Float32Arr
 /** Says that a part of a split model has stopped for good at `step`, and asks the other parts of its replica to do the same. */
 export type HaltMessage = { type: 'halt'; generation: number; step: number }
 
+/** Requests a piece of the state that this generation starts from. */
+export type PieceMessage = { type: 'piece'; generation: number; index: number }
+
 const entrySchema = z.object({
   path: z.string(),
   type: z.enum(['file', 'folder', 'link']),
@@ -66,6 +69,7 @@ export type TrainerMessage =
   | VoteMessage
   | ReplicaMessage
   | HaltMessage
+  | PieceMessage
   | SnapshotMessage
 
 /**
@@ -84,13 +88,15 @@ const kinds = [
   'halt',
   'finish',
   'snapshot',
-  'pause'
+  'pause',
+  'piece'
 ] as const
 
 function bodyOf(message: TrainerMessage): Uint8Array {
   const float64s = (...values: number[]) => new Uint8Array(Float64Array.from(values).buffer)
   if (message.type === 'stop') return new Uint8Array(1)
   if (message.type === 'stopped' || message.type === 'halt' || message.type === 'pause') return float64s(message.step)
+  if (message.type === 'piece') return float64s(message.index)
   if (message.type === 'weight') return float64s(message.weight)
   if (message.type === 'statistics') return float64s(message.step, ...message.values)
   if (message.type === 'vote') return float64s(...message.values)
@@ -128,6 +134,8 @@ export function decodeMessage(bytes: Uint8Array): TrainerMessage {
     case 'halt':
     case 'pause':
       return { type, generation: number, step: decodeStep(type, body) }
+    case 'piece':
+      return { type, generation: number, index: decodeStep(type, body) }
     case 'finish':
       return { type }
     case 'snapshot':

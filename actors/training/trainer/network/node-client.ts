@@ -1,5 +1,6 @@
 import { AdmissionError, type Logger, UnreachableError } from '../../../../common/index.ts'
 import type { CertificateChain } from '../../../../mesh/admission/index.ts'
+import { overload } from '../../../../mesh/index.ts'
 import type { Remedy, WorkerNotice } from '../../../jobs/index.ts'
 import { Notices } from '../../../jobs/worker-process/index.ts'
 import type { ProcessContext } from '../../../runtime/index.ts'
@@ -69,6 +70,12 @@ export class NodeClient extends Notices {
     const text = value === null ? null : JSON.stringify(value)
     const finding = await this.node.call('agree', { job, slot, name, text }, { deadline: Number.POSITIVE_INFINITY })
     return { value: finding === null ? null : JSON.parse(finding.text), isFirst: finding?.slot === slot }
+  }
+
+  /** Stretches the timeouts of this trainer and its node for some seconds. */
+  noteSlowLink(): void {
+    overload.noteSlowLink()
+    this.notify({ type: 'slowLink' }).catch(error => this.#logger.debug(`the node was not told of a slow link: ${error.message}`))
   }
 
   override async notify(notice: WorkerNotice): Promise<void> {

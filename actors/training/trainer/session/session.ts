@@ -36,6 +36,8 @@ export interface SessionInit {
   reporter: Reporter
   initialState: Pick<InitialState, 'load' | 'refreshBest' | 'wrote'> & Partial<Pick<InitialState, 'saved' | 'isPreloaded'>>
   coordinator: Pick<CoordinatorClient, 'reportFault' | 'reportUnreachable'>
+  /** Called repeatedly while a transfer fills a slow link. */
+  onSlowLink?: (() => void) | undefined
   clock: Clock
   random: Rng
   logger: Logger

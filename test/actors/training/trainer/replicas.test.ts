@@ -81,7 +81,13 @@ type Trainer = Awaited<ReturnType<typeof openTrainer>>
 const openTrainers = (t: Test, spec: Spec, providers: string[]) => Promise.all(providers.map(provider => openTrainer(t, spec, provider)))
 
 function groupOf(trainers: Trainer[], generation: number, resume: GroupRecord['resume']): GroupRecord {
-  const members = trainers.map(({ peer, endpoint }, i) => ({ trainer: peer, node: `n${i}`, slot: '0', endpoints: endpoint.endpoints() }))
+  const members = trainers.map(({ peer, endpoint }, i) => ({
+    trainer: peer,
+    node: `n${i}`,
+    slot: '0',
+    sendsPieces: true,
+    endpoints: endpoint.endpoints()
+  }))
   return { job: '0123456789', generation, algorithm: 'allreduce', founders: 2, voters: ['n'], forced: false, reason: '', members, resume }
 }
 

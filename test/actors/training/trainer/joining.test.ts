@@ -1,0 +1,89 @@
+import { setTimeout } from 'node:timers/promises'
+import fc from 'fast-check'
+import t, { type Test } from 'tap'
+import type { GroupRecord } from '../../../../actors/jobs/records.ts'
+import { bytesOf } from '../../../../actors/training/engines/arenas.ts'
+import { Generation } from '../../../../actors/training/trainer/loops/generations-core.ts'
+import { packFloats, unpackFloats } from '../../../../actors/training/trainer/loops/joining/float-packing.ts'
+import { SlowLinkWatch } from '../../../../actors/training/trainer/loops/joining/slow-link.ts'
+import { fetchPieces, StateDonor } from '../../../../actors/training/trainer/loops/joining/state-pieces.ts'
+import { Peers } from '../../../../actors/training/trainer/network/peers.ts'
+import type { SessionInit } from '../../../../actors/training/trainer/session/session.ts'
+import { createRng, silentLogger, systemClock } from '../../../../common/index.ts'
+import { createTrainer } from '../../../mesh/bulk/hosts.ts'
+
+const random = createRng(1)
+const weights = (length: number) => new Float32Array(length).map(() => random.float() - random.float())
+const areEqual = (a: Float32Array, b: Float32Array) => Buffer.compare(bytesOf(a), bytesOf(b)) === 0
+
+t.test('packing keeps every bit, and saves a sixth of float32 and two thirds of bfloat16', async t => {
+  await fc.assert(
+    fc.asyncProperty(fc.uint32Array({ minLength: 1 }), fc.constantFrom(0xffff0000, 0xffffffff), async (bits, mask) => {
+      const [values, copy] = [new Float32Array(bits.map(value => value & mask).buffer), weights(bits.length)]
+      await unpackFloats(await packFloats(values), copy)
+      return areEqual(values, copy)
+    })
+  )
+  const values = weights(50_000)
+  const packed = await packFloats(values)
+  t.ok(packed.length < 0.84 * values.byteLength)
+  const rounded = new Float32Array(new Uint32Array(values.buffer).map(value => value & 0xffff0000).buffer)
+  t.ok((await packFloats(rounded)).length < 0.34 * values.byteLength)
+  await t.rejects(unpackFloats(packed.subarray(0, -9), values), { name: 'MalformedError' })
+})
+
+const common = { parameters: weights(1_000_001), optimizer: weights(2_000_003) }
+
+/** Returns two donors, whose strategies have different states, and a joiner. They are connected over loopback. */
+async function connect(t: Test) {
+  const hosts = await Promise.all([0, 1, 2].map(() => createTrainer()))
+  const members = hosts.map(({ peer, endpoint }) => ({ trainer: peer, node: peer, slot: '0', endpoints: endpoint.endpoints() }))
+  const from = members.slice(0, 2).map(member => member.trainer)
+  const record = { generation: 2, members, resume: { step: 1, from } } as GroupRecord
+  const [first, second, joiner] = hosts.map(({ peer, endpoint, stop }, rank) => {
+    const blank = { parameters: new Float32Array(common.parameters.length), optimizer: new Float32Array(0) }
+    const arenas = { ...(rank < 2 ? common : blank), state: new Float32Array(600_000).fill(rank + 1) }
+    const [peers, generation] = [new Peers(endpoint, peer, silentLogger), new Generation(record, peer)]
+    const blamed = new Set<string>()
+    const reportFault = (_: Error, trainer: string) => {
+      blamed.add(trainer)
+      generation.end()
+    }
+    const run = { arenas, engine: { state: { isResizable: true } } }
+    const init = { run, peers, clock: systemClock, coordinator: { reportFault } } as unknown as SessionInit
+    const serve = (donor = new StateDonor(init, generation, arenas)) =>
+      peers.on('message', (from, message) => message.type === 'piece' && donor.requested(from, message))
+    t.teardown(() => Promise.all([generation.end(), stop()]))
+    return { arenas, peers, blamed, serve, fetch: () => fetchPieces(init, generation, from) }
+  })
+  await joiner.peers.connect(members.slice(0, 2), AbortSignal.timeout(60_000))
+  return { first, second, joiner }
+}
+
+t.test('a joiner copies from two donors that are ready only later', async t => {
+  const { first, second, joiner } = await connect(t)
+  const fetching = joiner.fetch()
+  await setTimeout(100)
+  for (const donor of [first, second]) donor.serve()
+  await fetching
+  for (const name of ['parameters', 'optimizer', 'state'] as const) t.ok(areEqual(joiner.arenas[name], first.arenas[name]), name)
+  for (const { peers } of [first, second]) t.ok(joiner.peers.channel(peers.self)!.statistics.payloadBytesReceived > 2e6)
+})
+
+t.test('a donor that is lost during the copy is reported', async t => {
+  const { first, second, joiner } = await connect(t)
+  for (const donor of [first, second]) donor.serve()
+  second.peers.on('message', (from, message) => message.type === 'piece' && message.index < 100 && second.peers.channel(from)?.close())
+  await t.rejects(joiner.fetch())
+  t.same([...joiner.blamed], [second.peers.self])
+})
+
+t.test('only a link that has moved little since the copy began counts as slow', async t => {
+  const isSlow = async (bytes: number) => {
+    let notices = 0
+    const watch = new SlowLinkWatch({ clock: systemClock, onSlowLink: () => notices++ })
+    await Promise.all([watch.during(Promise.resolve(bytes)), watch.during(setTimeout(900, 1))])
+    return notices > 0
+  }
+  t.same(await Promise.all([1e5, 1e9].map(isSlow)), [true, false])
+})
