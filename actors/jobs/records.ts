@@ -339,6 +339,8 @@ export const heartbeatSchema = z.object({
   /** For a part of a split model: the generation that applied or loaded its step, if it has a state. */
   origin: positive.optional(),
   ready: z.boolean(),
+  /** With local steps: whether the trainer has ended its round and paused, so that a change of the group would undo nothing. */
+  round: z.enum(['open', 'closed']).optional(),
   /** Set while a trainer of an asynchronous job only computes for the leader of its node. */
   follows: z.boolean().optional(),
   /** Whether the trainer is computing, evaluating, writing a checkpoint or transferring data. */

@@ -54,6 +54,8 @@ export interface CheckpointRequest {
   unlessBlocked?: boolean
   /** Whether all workers of the job are stopping, so that this one may stop the others and save their work too. */
   stopsAll?: boolean
+  /** How long the worker may wait for the others before it starts to write. */
+  waitMs?: number
 }
 
 /** The calls that a worker accepts from its node. `checkpoint` is called only if the job's kind has checkpoints. */

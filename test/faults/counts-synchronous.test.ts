@@ -16,11 +16,12 @@ const synchronous: Record<string, Partial<JobSpec>> = {
   'a codec': { ...unevenSteps, strategyOptions: { codec: 'fp16' } },
   'robust aggregation': { ...unevenSteps, strategyOptions: { aggregate: 'trimmed-mean:0' } },
   'backup workers': { ...unevenSteps, strategyOptions: { 'backup-workers': 1 } },
-  'local SGD': { ...evenSteps, strategy: 'local-sgd', strategyOptions: { h: 7 } },
+  'local SGD': { ...evenSteps, strategy: 'local-sgd', repeatRounds: true, strategyOptions: { h: 7 } },
   // BMUF and SlowMo differ from it only in the outer update. An epoch has 60 steps.
   'DiLoCo, with rounds longer than an epoch': {
     ...evenSteps,
     strategy: 'diloco',
+    repeatRounds: true,
     strategyOptions: { h: 130, 'outer-lr': 1, 'outer-momentum': 0 }
   }
 }

@@ -57,7 +57,8 @@ t.test('a node of the previous release works with one of this release', { skip }
   t.same([version, members.map(member => member.release).sort()], ['0.4.0', ['0.4.0', (await current.client.status()).version]])
 
   for (const strategy of ['allreduce', 'local-sgd', 'gossip']) {
-    for (const { client, name } of [old, current]) {
+    // A new job with local steps needs upgraded nodes.
+    for (const { client, name } of strategy === 'local-sgd' ? [old] : [old, current]) {
       await t.test(`both train with ${strategy} in a job that the ${name} node submits`, async t => {
         const { job } = await client.submit(spec({ ...small, strategy, trainers: 2 }))
         const watch = new Watch(current.client, job)

@@ -4,7 +4,7 @@
 // error against a target that is never reached, so that gradient is always -1. With a suitable learning rate each application adds 1.
 import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { type JobSpec, type NodeService, readSafetensors } from '../../actors/training/index.ts'
+import { type JobEvent, type JobSpec, type NodeService, readSafetensors } from '../../actors/training/index.ts'
 import { RunFolder } from '../../library/run-folder.ts'
 import { npy } from '../datasets/fixtures.ts'
 import { spec, until } from '../processes/cluster.ts'
@@ -60,6 +60,12 @@ export async function readCheckpoint(checkpoint: string): Promise<Applied & { po
   const { epoch, position } = JSON.parse(await readFile(join(checkpoint, 'manifest.json'), 'utf8'))
   const { tensors } = await readSafetensors(join(checkpoint, 'state.safetensors'))
   return { checkpoint, epochs: epoch, position, weights: [...tensors].find(([name]) => name.startsWith('counts'))![1].data }
+}
+
+/** Returns how often a trainer has reported a step that it had reported before. */
+export function repeatedSteps(events: JobEvent[]): number {
+  const steps = events.flatMap(e => (e.type === 'metrics' ? `${e.trainer} ${e.step}` : []))
+  return steps.length - new Set(steps).size
 }
 
 /** Returns how many samples were applied how often, such as `{ 3: 1190, 4: 10 }`. Weights that are not whole keep two decimals. */

@@ -1,5 +1,6 @@
 import type { Test } from 'tap'
 import type { JobSpec } from '../../actors/training/index.ts'
+import { strategyNamed } from '../../actors/training/strategies/index.ts'
 import { Cluster, spec, until, Watch } from '../processes/cluster.ts'
 
 /** The counts-*.test.ts files kill a node under these strategies, and check the weights sample by sample. */
@@ -36,7 +37,8 @@ export async function testKillAndJoin(t: Test, strategies: string[]): Promise<vo
     t.test(`${strategy}: the job keeps learning and loses no sample when a node is killed and another joins`, async t => {
       await cluster.members(3)
       const base = { model: 'mlp?hidden=32', data: `digits?train=${SAMPLES}&test=200`, batch: 32, lr: 0.02, epochs: 1000 }
-      const { job } = await client.submit(spec({ ...base, strategy, ...settings[strategy] }))
+      const repeats = strategyNamed(strategy).rounds && ({ repeatRounds: true } as const)
+      const { job } = await client.submit(spec({ ...base, strategy, ...repeats, ...settings[strategy] }))
       // A job that a failed test leaves behind would take the devices of the next test.
       t.teardown(async () => t.passing() || (await client.stop(job)))
       const watch = new Watch(client, job)

@@ -48,18 +48,19 @@ t.test('a script with its own loop', { skip }, async t => {
     t.match(await train(plain, '--strategy', 'demo'), { code: 2, output: /cannot use --strategy demo/ })
   })
 
-  await t.test('a join rolls DiLoCo back to its last round, which restarts the scripts', async t => {
+  await t.test('a join ends a round of DiLoCo early, and restarts no script', async t => {
     writeFileSync(at('slow'), '')
     const flags = ['--json', '--detach', '--log-every', '1', '--strategy', 'diloco', '--strategy-option', 'h=1000']
     const { output } = await train(plain, ...flags, '--', '--epochs', '12', '--slow-while', at('slow'))
     const watch = new Watch(first.client, /"job":"(\w+)"/.exec(output)![1]!)
     await until('local steps', () => watch.step() > 1, 120_000)
     await cluster.join('c', ['--python', python])
-    await until('a restart', () => watch.events.some(e => e.type === 'log' && /^restarting the script/.test(e.message)), 120_000)
+    await until('the join', () => watch.generations().length > 1, 120_000)
     rmSync(at('slow'))
     await watch.over
     const ending = watch.events.findLast(e => e.type === 'state')
     t.equal(ending?.state, 'done', ending?.message)
+    t.notOk(watch.events.some(e => e.type === 'log' && /^restarting the script/.test(e.message)))
     t.same([...watch.epochs().values()], Array(12).fill({ committed: 97, duplicated: 0 }))
   })
 })

@@ -123,7 +123,7 @@ export class JobCompletion {
       const deadline = Math.min(CHECKPOINT_TIMEOUT_MS, until - performance.now())
       if (deadline <= 0) break
       try {
-        const request = { job: id, slot, unlessBlocked, stopsAll }
+        const request = { job: id, slot, unlessBlocked, stopsAll, waitMs: deadline / 2 }
         const written = await this.#init.runtime.at(Node, node, { node }).call('checkpoint', request, { deadline })
         if (written !== null) return written
         if (unlessBlocked) attempts.push({ trainer, unlessBlocked: false })

@@ -26,6 +26,7 @@ import {
   training,
   whyUnsaved
 } from './members.ts'
+import { afterRound } from './open-rounds.ts'
 import { changeOfReplicas, firstReplicas, partsFor, placeParts } from './replica-slots.ts'
 import { deadlockMessage, stallMessage } from './stall.ts'
 import { type CoordinatorEffect, type CoordinatorEvent, CoordinatorState, type TrainerRecord } from './state.ts'
@@ -83,6 +84,7 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
         steppedAt: unchanged ? known.steppedAt : env.now,
         activeAt: unchanged && event.busy === false ? known.activeAt : env.now,
         cannotSave: event.cannotSave,
+        round: event.round,
         leaves: known?.leaves ?? false
       })
       const { origin = 0, progress } = event
@@ -329,7 +331,7 @@ function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
     const members = replica === undefined ? ready.map(e => e.member) : firstReplicas(s, replica)
     return replica !== undefined && members.length === 0 ? [] : propose(s, { members }, s.record.voters, 'start')
   }
-  const change = replica === undefined ? changeOfRanks(s, group, env) : changeOfReplicas(s, replica, group, env)
+  const change = replica === undefined ? afterRound(s, group, changeOfRanks(s, group, env)) : changeOfReplicas(s, replica, group, env)
   const { members, lost, released, joined, changed } = change
   // A vote for a generation that was never decided leaves its trainers frozen.
   const frozen = group.members.some(m => (s.trainers.get(m.trainer)?.fence ?? 0) > group.generation)

@@ -53,6 +53,7 @@ export interface TrainerRecord {
   activeAt: number
   /** Why it could not write a checkpoint now, if it could not. */
   cannotSave?: string | undefined
+  round?: Heartbeat['round']
   /** Whether it has been asked to stop. */
   leaves: boolean
 }
@@ -172,6 +173,7 @@ export type CoordinatorEvent =
       | 'cannotSave'
       | 'paused'
       | 'lacksState'
+      | 'round'
     >)
   /** A trainer has exited. `reason` is set if it exited by itself and is being restarted. */
   | { type: 'gone'; trainer: string; reason?: string | undefined }

@@ -90,6 +90,7 @@ export interface AllreduceSpec {
  *   - `count` is the number of samples in the batch if that differs from `samples`, as it does when a sample has many labels or none.
  *   - `rate` is the learning rate that `apply` will use.
  *   - `last` marks the final step of a synchronous job, and is equal on all ranks.
+ *   - `endsRound` asks a strategy with `endsRounds` to make all replicas equal and commit after this step. It is equal on all ranks.
  *   - `sharers` is the number of ranks that have samples in this step. It is given to strategies with `backups`.
  * - `ready`: the requested gradients from offset `from` on, including the tail, are in arena `gradients`, and the next bucket is being
  *   computed. A `gradients` event always follows. Only synchronous strategies that ask for `stages` receive this event.
@@ -109,7 +110,17 @@ export interface AllreduceSpec {
  */
 export type StrategyEvent =
   | { type: 'group'; group: Group; step: number }
-  | { type: 'gradients'; generation: number; step: number; samples: number; count?: number; rate: number; last?: boolean; sharers?: number }
+  | {
+      type: 'gradients'
+      generation: number
+      step: number
+      samples: number
+      count?: number
+      rate: number
+      last?: boolean
+      endsRound?: boolean
+      sharers?: number
+    }
   | { type: 'ready'; generation: number; step: number; from: number }
   | { type: 'idle'; generation: number; step: number }
   | { type: 'landed'; id: string }
@@ -254,6 +265,11 @@ export interface ExchangeStrategy<S = unknown> {
    * commit, and votes compare only the parameters, because the optimizer states differ. Otherwise every `apply` commits.
    */
   readonly rounds?: boolean
+  /**
+   * With `rounds`: whether the strategy follows `endsRound`, so that a freeze need not roll back. The next generation may then start at the
+   * last commit and repeat the `gradients` events since, with the parameters after the last of them and without running their `apply`.
+   */
+  readonly endsRounds?: boolean
   /**
    * The number of arrays at the start of arena `state` that have the layout of the parameters. A run that resumes with its model split in
    * another way keeps them, and the rest of the arena starts as zeros. @default 0

@@ -31,6 +31,11 @@ export function checkStrategy(spec: JobSpec): void {
       '--backup-workers cannot be combined with --global-batch, because a step uses only the batches of the fastest trainers; give --batch instead'
     )
   }
+  if (spec.repeatRounds && !strategyNamed(strategy).synchronous) {
+    throw new InvalidParametersError(
+      `--repeat-rounds requires a synchronous strategy, but ${strategy} is asynchronous; remove the flag, or pass --no-repeat-rounds when resuming`
+    )
+  }
   checkDeterministic(spec)
   checkSyncBatchNorm(spec)
   checkDeviceExchange(spec)

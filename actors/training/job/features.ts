@@ -6,9 +6,10 @@
 import { PRIVATE_FOLDER_FEATURE, REQUIREMENTS_FEATURE } from '../../projects/index.ts'
 import { type OptimizerSpec, optimizerNames, schedulePolicies, scheduleSettings, settingsOf } from '../optimizers/index.ts'
 import { isPlugin, PLUGINS_FEATURE, pluginsOf } from '../plugins/references.ts'
-import { strategies } from '../strategies/index.ts'
-import { jobSpecSchema, storedSpec } from './records.ts'
+import { strategies, strategyNamed } from '../strategies/index.ts'
+import { type JobRecord, jobSpecSchema, storedSpec } from './records.ts'
 import type { JobSpec } from './spec.ts'
+import { splitOf } from './split.ts'
 
 const named = (kind: string, names: string): string[] => names.split(' ').map(name => `${kind}:${name}`)
 const withSettings = (name: string, settings: readonly string[]): string[] => [name, ...settings.map(setting => `${name}.${setting}`)]
@@ -50,11 +51,24 @@ function beyondBaseline(features: readonly string[]): string[] {
 /** The feature of a job that sets the grace period of `async-diloco`, which release 0.4.0 refuses. */
 const GRACE_FEATURE = 'strategy:async-diloco.grace'
 
+/** The feature of a job whose trainers keep their local steps when the group changes. Those of release 0.4.0 undo them. */
+const LOCAL_STEPS_FEATURE = 'rounds:kept'
+
+/** The submitting node does not load a plug-in, so it assumes that it has rounds. */
+function mayKeepLocalSteps(spec: JobSpec): boolean {
+  return splitOf(spec) === undefined && (isPlugin(spec.strategy) || strategies.get(spec.strategy)?.endsRounds === true)
+}
+
+export function keepsLocalSteps({ spec, requires }: JobRecord): boolean {
+  return requires?.includes(LOCAL_STEPS_FEATURE) === true && strategyNamed(spec.strategy).endsRounds === true
+}
+
 /** Returns the features that this release supports and release 0.1.0 does not. */
 export function supportedFeatures(): string[] {
   return beyondBaseline([
     PRIVATE_FOLDER_FEATURE,
     GRACE_FEATURE,
+    LOCAL_STEPS_FEATURE,
     ...Object.keys(jobSpecSchema.shape).map(field => `field:${field}`),
     ...[...strategies.keys()].map(name => `strategy:${name}`),
     ...optimizerNames.flatMap(name => withSettings(`optimizer:${name}`, settingsOf(name))),
@@ -69,6 +83,7 @@ export function requiredFeatures(spec: JobSpec): string[] {
     ...givenKeys(storedSpec(spec)).map(field => `field:${field}`),
     ...(isPlugin(spec.strategy) ? [] : [`strategy:${spec.strategy}`]),
     ...(spec.strategy === 'async-diloco' && spec.strategyOptions?.['grace'] !== undefined ? [GRACE_FEATURE] : []),
+    ...(mayKeepLocalSteps(spec) ? [LOCAL_STEPS_FEATURE] : []),
     ...(pluginsOf(spec).length > 0 ? [PLUGINS_FEATURE] : []),
     ...(spec.engine === undefined ? [] : [`engine:${spec.engine}`]),
     ...(spec.scriptArgs === undefined ? [] : [PRIVATE_FOLDER_FEATURE]),

@@ -40,7 +40,7 @@ interface Session {
  *
  *     e ← βe + (W − θ);  e ← e − q;  W ← W − lr·mean q
  *
- * Arena `state` holds W and then e. A freeze rolls both back to the last commit, together with the local steps.
+ * Arena `state` holds W and then e.
  *
  * @see Sarfi, Thérien, Lidin & Belilovsky 2025, arXiv 2508.15706
  */
@@ -48,6 +48,7 @@ export const sparseloco: ExchangeStrategy<{ options: Options; session?: Session 
   name: NAME,
   synchronous: true,
   rounds: true,
+  endsRounds: true,
   localSteps: ({ options }) => options.h,
   privateState: true,
   needsShapes: true,
@@ -75,7 +76,7 @@ export const sparseloco: ExchangeStrategy<{ options: Options; session?: Session 
       session.samples += event.samples
       session.counts.push(event.count ?? event.samples)
       effects.push({ type: 'apply', step: ++session.step })
-      if (session.counts.length === options.h || event.last) send(options, session, effects)
+      if (session.counts.length === options.h || event.last || event.endsRound) send(options, session, effects)
       else effects.push(compute(session))
     }
     if (state.session?.gather.complete) update(options, state.session, effects)
@@ -144,7 +145,7 @@ function send({ beta }: Options, session: Session, effects: StrategyEffect[]): v
     { type: 'copy', into: statistics.delta, from: statistics.local },
     { type: 'combine', into: statistics.delta, from: statistics.anchor, alpha: samples, beta: -samples }
   )
-  // The last round of a job may have fewer than `h` steps.
+  // A round may end early.
   if (group.counts) effects.push({ type: 'kernel', into: countsRange, inputs: [], run: into => into.fill(0).set(counts) })
   gather.send(error, samples, effects)
 }

@@ -42,8 +42,10 @@ interface Session {
   /** For each fragment, the samples that this rank has trained since it last sent that fragment. */
   samples: number[]
   computing: boolean
-  /** The number of fragments that have been merged after the job's last step. It is undefined before that step. */
-  flushed?: number
+  /** The number of fragments that have been merged after a step that merges all of them. It is undefined in other steps. */
+  flushed?: number | undefined
+  /** Whether those merges take the plain mean instead of an outer step. */
+  takesMean?: boolean
 }
 
 /**
@@ -53,7 +55,8 @@ interface Session {
  *
  *     m ← μm + d;  W ← W − lr·(d + μm);  θ ← αθ + (1 − α)W
  *
- * The replicas therefore differ at every commit but the last. After the job's last step, all fragments are merged with α = 0.
+ * The replicas therefore differ at every commit but the last. After the job's last step, all fragments are merged with α = 0. Before
+ * the group changes, they all take the plain mean.
  *
  * Arena `state` holds W, then m, then a flag that says whether W has been initialized. Arena `outgoing` starts with the array that is
  * summed: the deltas of a fragment and of the running statistics, both multiplied by the rank's samples, and then that sample count.
@@ -64,6 +67,7 @@ export const streamingDiloco: ExchangeStrategy<{ options: Options; session?: Ses
   name: NAME,
   synchronous: true,
   rounds: true,
+  endsRounds: true,
   privateState: true,
 
   create: options => ({ options: parseOptions(options) }),
@@ -88,7 +92,8 @@ export const streamingDiloco: ExchangeStrategy<{ options: Options; session?: Ses
     } else if (event.type === 'gradients' && event.generation === session.group.generation && event.step === session.step + 1) {
       session.computing = false
       session.samples = session.samples.map(samples => samples + event.samples)
-      if (event.last) session.flushed = 0
+      session.flushed = event.last || event.endsRound ? 0 : undefined
+      session.takesMean = event.endsRound === true && !event.last
       effects.push({ type: 'apply', step: ++session.step })
       advance(options, session, effects)
     }
@@ -214,12 +219,16 @@ function merge(options: Options, session: Session, fragment: number, effects: St
   const { weights, statistics, deltas, samples } = rangesOf(options, session.group, fragment)
   const { lr, momentum } = options
   const alpha = session.flushed === undefined ? options.alpha : 0
-  effects.push(
-    { type: 'divide', into: deltas, from: deltas, by: samples },
+  const outerStep: StrategyEffect[] = [
     // The mean delta is −d.
     { type: 'combine', into: weights.momentum, from: weights.delta, alpha: momentum, beta: -1 },
     { type: 'combine', into: weights.global, from: weights.delta, alpha: 1, beta: lr },
-    { type: 'combine', into: weights.global, from: weights.momentum, alpha: 1, beta: -lr * momentum },
+    { type: 'combine', into: weights.global, from: weights.momentum, alpha: 1, beta: -lr * momentum }
+  ]
+  const plainMean: StrategyEffect = { type: 'reduce', into: weights.global, from: weights.delta }
+  effects.push(
+    { type: 'divide', into: deltas, from: deltas, by: samples },
+    ...(session.takesMean ? [plainMean] : outerStep),
     { type: 'combine', into: weights.local, from: weights.global, alpha, beta: 1 - alpha },
     // Running statistics take the plain mean, because a momentum could make a variance negative.
     { type: 'reduce', into: statistics.global, from: statistics.delta },

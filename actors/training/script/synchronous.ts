@@ -109,10 +109,13 @@ export class SynchronousScript implements SynchronousHooks {
     return {
       ranks: hasRounds ? nodeMembers() && this.statistics!.after(step, nodeMembers()) : ranks,
       finish: async () => {
-        const exporter = await compareDecisions(decisionOf(run.decisions, run.progress.epoch), { ...ranks, step, rank, evaluator })
+        const decision = decisionOf(run.decisions, run.progress.epoch)
+        // The ranks that are ahead have ended this epoch already, and do not vote again.
+        const vote = decision === ENDS_EPOCH && this.#host.isCatchingUp(step) ? GOES_ON : decision
+        const exporter = await compareDecisions(vote, { ...ranks, step, rank, evaluator })
         boundaries.evaluates ||= exporter === rank
         finish()
-        // With local steps, the loss of a trainer repeats the round, and so the code between its steps.
+        // With local steps, the main trainer may be at any other step of the round.
         if (!hasRounds && step > record.resume.step) this.#noteEndOfEpoch(step, record.members[evaluator]!.trainer)
       }
     }

@@ -80,9 +80,8 @@ export class RoundsState<O> {
  *   says how many samples it applied in each.
  * - State: arena `state` holds the anchor and any outer momentum. Both are equal on all ranks and are checkpointed. Each rank keeps its own
  *   optimizer state, unless that is averaged too.
- * - A failure, leave or join freezes the generation. Local steps since the last commit are undone, and their samples are trained again in
- *   the next generation. The outer momentum is kept. A joining trainer copies the parameters, the optimizer state and arena `state` from a
- *   rank that holds the commit.
+ * - A failure, leave, join or stop ends the round early, with the plain mean in the place of the outer update, whose momentum is sized for
+ *   whole rounds. A joining trainer copies the parameters, the optimizer state and arena `state` from a rank that holds the commit.
  */
 export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
   const stateArrays = 1 + Number(outer.momentum)
@@ -122,7 +121,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     effects.push({ type: 'fill', into: samples, value: state.samples }, { type: 'multiply', into: whole, from: whole, by: samples })
     const counts = countsOf(state)
     if (counts !== undefined) {
-      // The last round of a run may be short.
+      // A round may end early.
       effects.push({ type: 'fill', into: counts, value: 0 })
       for (const [i, value] of state.counts!.entries())
         effects.push({ type: 'fill', into: { ...counts, offset: counts.offset + i, length: 1 }, value })
@@ -156,7 +155,8 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
         effects.push({ type: 'combine', into: statistics(round.anchor), from: statistics(mean), alpha: 1, beta: 1 })
         effects.push({ type: 'fill', into: statistics(mean), value: 0 })
       }
-      effects.push(...outer.update(state.options, round))
+      const isCutShort = !last && state.step - state.committed < state.h
+      effects.push(...(isCutShort ? plainMean(round) : outer.update(state.options, round)))
       effects.push({ type: 'copy', into: anchorOf(state), from: parametersOf(state) }, { type: 'commit', step: state.step })
       state.committed = state.step
       state.samples = 0
@@ -172,6 +172,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
     name: outer.name,
     synchronous: true,
     rounds: true,
+    endsRounds: true,
     stateArrays,
     counts: countsOf,
     localSteps: ({ h }) => h,
@@ -213,7 +214,7 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
         state.rate = event.rate
         state.last = event.last ?? false
         effects.push({ type: 'apply', step: state.step })
-        if (state.step - state.committed >= state.h || state.last) contributeDelta(state, reducer, effects)
+        if (state.step - state.committed >= state.h || state.last || event.endsRound) contributeDelta(state, reducer, effects)
         else effects.push({ type: 'compute', generation: state.generation, step: state.step + 1 })
       }
       return effects
@@ -226,6 +227,14 @@ export function rounds<O>(outer: Outer<O>): ExchangeStrategy<RoundsState<O>> {
       return this.create(options)
     }
   }
+}
+
+/** W ← W + G */
+export function plainMean({ anchor, mean, parameters }: Round): StrategyEffect[] {
+  return [
+    { type: 'copy', into: parameters, from: anchor },
+    { type: 'reduce', into: parameters, from: mean }
+  ]
 }
 
 const parametersOf = ({ size }: { size: number }): Range => ({ arena: 'parameters', offset: 0, length: size })

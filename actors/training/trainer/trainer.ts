@@ -9,6 +9,7 @@ import { RecentDelay, ScriptOutput } from '../../jobs/worker-process/index.ts'
 import { openEnvironment, warnOfOtherPackages } from '../../projects/index.ts'
 import type { ProcessContext } from '../../runtime/index.ts'
 import { readSavedRun, synchronousManifestFields } from '../checkpoint/saved-run.ts'
+import { stateHash } from '../engines/arenas.ts'
 import type { Part } from '../engines/parts.ts'
 import { PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
 import { type JobRecord, jobRecord } from '../job/records.ts'
@@ -24,6 +25,7 @@ import { AsynchronousSession } from './loops/asynchronous.ts'
 import { DeviceGroups } from './loops/devices/device-groups.ts'
 import { Generations } from './loops/generations-core.ts'
 import { PartStop } from './loops/part-stop.ts'
+import { endRound } from './loops/rounds/round-end.ts'
 import { type SynchronousInit, SynchronousSession } from './loops/synchronous.ts'
 import { Follower } from './loops/workers/follower.ts'
 import { openEndpoint } from './network/endpoint.ts'
@@ -42,6 +44,8 @@ import { StopTimeout } from './stop-timeout.ts'
 /** How long a request to stop a split model waits for a generation that is beginning, and how often it looks. */
 const BEGIN_TIMEOUT_MS = 20_000
 const BEGIN_POLL_MS = 50
+/** How long a trainer that stops waits for the end of an averaging round, if its node names no limit. */
+const END_ROUND_TIMEOUT_MS = 14_000
 
 type Network = Awaited<ReturnType<typeof openEndpoint>>
 /** The parts of a trainer that exist once the data and the model have loaded. */
@@ -130,8 +134,8 @@ export class Trainer implements CoordinatedTrainer {
   /**
    * Permanently stops all generations below `generation`. The node must call it, and wait for it, before it votes on `generation`.
    *
-   * When it returns, no step of those generations is applied any more, their transfers are cancelled, and local steps that no averaging
-   * round has committed are rolled back. It is idempotent and synchronous, and it does not affect an asynchronous job.
+   * When it returns, no step of those generations is applied any more, and their transfers are cancelled.
+   * It is idempotent and synchronous, and it does not affect an asynchronous job.
    */
   freeze(generation: number): void {
     if (this.#generations.freeze(generation) && this.#phase !== 'stopped') this.#phase = 'frozen'
@@ -146,10 +150,15 @@ export class Trainer implements CoordinatedTrainer {
   async frozen(): Promise<FrozenState> {
     const run = this.#loaded?.run
     const { fence } = this.#generations
-    const report = this.#generations.report(run?.part ? run : { initialised: run?.initialised ?? false, progress: this.#progress() })
+    // Local steps differ between the ranks, so the vote is about the commit that they started from.
+    const local = this.#synchronous?.localSteps
+    const committed = local?.uncommitted ? local.committed : undefined
+    const progress = committed?.progress ?? this.#progress()
+    const report = this.#generations.report(run?.part ? run : { initialised: run?.initialised ?? false, progress })
     if (!run?.initialised || run.part !== undefined) return { ...report, hash: '' }
     // A caller that times out and retries waits for the same computation.
-    if (this.#hash?.fence !== fence) this.#hash = { fence, value: run.hash(this.#strategy.rounds) }
+    if (this.#hash?.fence !== fence)
+      this.#hash = { fence, value: committed ? stateHash(committed.arenas!.parameters) : run.hash(this.#strategy.rounds) }
     return { ...report, hash: await this.#hash.value }
   }
 
@@ -160,10 +169,11 @@ export class Trainer implements CoordinatedTrainer {
    * @returns null if it declines because it seems to hang, in which case it is not stopped
    * @throws GradmeshError if the trainer has no state yet, in which case it is not stopped, or if the run has diverged
    */
-  async checkpoint({ unlessBlocked, stopsAll }: CheckpointRequest): Promise<LastCheckpoint | null> {
+  async checkpoint({ unlessBlocked, stopsAll, waitMs }: CheckpointRequest): Promise<LastCheckpoint | null> {
     if (unlessBlocked && (await this.#loaded?.run.watchdog.isBlocked())) return null
     if (this.#loaded?.run.initialised !== true) throw new GradmeshError('this trainer has no state to write yet')
     const { run, reporter, initialState } = this.#loaded
+    await this.#endRound(waitMs)
     await this.#saveScriptFiles()
     if (run.part !== undefined) {
       await this.#generationBegun()
@@ -173,6 +183,10 @@ export class Trainer implements CoordinatedTrainer {
     const session = this.#asynchronous
     if (stopsAll && session !== undefined) await this.#stopTimeout.after(() => session.stopAll())
     this.#generations.freeze(Number.MAX_SAFE_INTEGER)
+    const local = this.#synchronous?.localSteps
+    if (local?.uncommitted)
+      reporter.warn(`the trainers could not end their round, so the checkpoint lacks ${local.uncommitted} local steps`)
+    local?.undo()
     this.#asynchronous?.end()
     this.#phase = 'stopped'
     const record = this.#generations.latest
@@ -185,8 +199,9 @@ export class Trainer implements CoordinatedTrainer {
     return { ...written, samples: (this.#asynchronous ?? run).samples }
   }
 
-  /** Hands over what only this trainer holds. Call it before a planned shutdown. In a synchronous job, every rank has the same state. */
+  /** Hands over what only this trainer holds. Call it before a planned shutdown. */
   async leave(): Promise<void> {
+    await this.#endRound()
     await this.#saveScriptFiles()
     await this.#asynchronous?.leave()
   }
@@ -224,6 +239,7 @@ export class Trainer implements CoordinatedTrainer {
     const overdue = this.#loaded?.run.watchdog.overdue
     const cannotSave = this.#loaded?.reporter.retries.problem
     const paused = this.#synchronous?.paused
+    const roundEnd = this.#synchronous?.localSteps?.end
     const bytesReceived = this.#peers.payloadBytesReceived()
     return {
       generation: this.#asynchronous?.holdsState ? GENERATION : this.#strategy.synchronous ? (this.currentGroup()?.generation ?? 0) : 0,
@@ -236,6 +252,7 @@ export class Trainer implements CoordinatedTrainer {
       ...(this.#follower && { follows: true }),
       ...(overdue !== undefined && { overdue }),
       ...(cannotSave !== undefined && { cannotSave }),
+      ...(roundEnd && { round: roundEnd.isClosed ? 'closed' : 'open' }),
       ...latest,
       ...this.#activity.report(systemClock.now(), { step: progress.step, working, bytesReceived, ...latest })
     }
@@ -244,6 +261,7 @@ export class Trainer implements CoordinatedTrainer {
   heartbeatAnswered(reply: HeartbeatReply): void {
     if (reply.group !== undefined) this.group(reply.group)
     this.#synchronous?.announcePause(reply.pause)
+    if (reply.pause === this.#generations.current?.record.generation) this.#synchronous?.localSteps?.end.request()
     const initialMembers = reply.founders
     if (this.#strategy.synchronous || initialMembers === undefined || this.#loaded === undefined || this.#phase === 'stopped') return
     if (this.#follower !== undefined) {
@@ -269,10 +287,16 @@ export class Trainer implements CoordinatedTrainer {
       this.#asynchronous?.forward(message)
       void this.#scriptFiles?.received(from, message)
     } else if (message.type !== 'halt') session?.message(from, message)
+    else if (this.#part === undefined) this.#synchronous?.localSteps?.end.received(from, message)
     else if (this.#partStop?.received(from, message) && this.#lastPartCheckpoint === undefined) {
       // The part that was asked reports a failure.
       this.#stopWithReplica(this.#loaded!.run).catch(error => logger.debug(`the last checkpoint was not written: ${error.message}`))
     }
+  }
+
+  async #endRound(timeoutMs = END_ROUND_TIMEOUT_MS): Promise<void> {
+    const canTrain = () => this.#phase === 'training' || this.#phase === 'frozen'
+    await endRound({ clock: systemClock }, () => (canTrain() ? this.#synchronous?.localSteps?.end : undefined), timeoutMs)
   }
 
   /** Waits for a limited time while this trainer's replica is still connecting or copying its state, because it cannot stop before. */
@@ -391,8 +415,10 @@ export class Trainer implements CoordinatedTrainer {
     if (this.#loaded === undefined || !this.#generations.enter()) return
     const generation = this.#generations.current
     this.#phase = generation === undefined ? 'ready' : 'training'
+    if (generation === undefined) this.#synchronous?.localSteps?.undo()
     this.#partStop = generation && this.#part && new PartStop(this.#loaded, generation)
     this.#synchronous = generation && new SynchronousSession(this.#loaded, generation, this.#synchronous)
+    if (this.#synchronous?.localSteps) this.#synchronous.localSteps.end.onClosed = () => this.#coordinator.heartbeats.sendSoon()
     this.#synchronous?.begin().catch(error => generation?.signal.aborted || this.#coordinator.reportFault(error))
   }
 

@@ -135,6 +135,12 @@ export const strategyOptions = group('Exchange between trainers', {
     to: 'spec',
     help: 'what the strategy treats as one worker: each trainer, or each node, whose trainers then sum their gradients in every step'
   },
+  repeatRounds: {
+    type: boolean,
+    implied: false,
+    to: 'spec',
+    help: 'with synchronous local steps, repeat the round in which a trainer is lost, so that its samples are trained too'
+  },
   codec: {
     type: string(),
     value: '<name|file>',

@@ -1,5 +1,5 @@
 import { booleanOption } from '../../exchange/options.ts'
-import { rounds } from '../../toolkit/rounds.ts'
+import { plainMean, rounds } from '../../toolkit/rounds.ts'
 
 /**
  * Local SGD, or parameter averaging: the ranks take `h` local steps and then average, W ← W + G. With h = 1 and plain SGD it equals
@@ -16,8 +16,5 @@ export const localSgd = rounds<{ averageOptimizer: boolean }>({
   options: options => ({ averageOptimizer: booleanOption('local-sgd', options, 'average-optimizer', false) }),
   momentum: false,
   averagesOptimizer: ({ averageOptimizer }) => averageOptimizer,
-  update: (_, { anchor, mean, parameters }) => [
-    { type: 'copy', into: parameters, from: anchor },
-    { type: 'reduce', into: parameters, from: mean }
-  ]
+  update: (_, round) => plainMean(round)
 })

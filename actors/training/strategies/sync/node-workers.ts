@@ -212,6 +212,11 @@ export function withNodeWorkers(strategy: ExchangeStrategy<any>): ExchangeStrate
   }
 }
 
+/** Whether a follower's arenas are being overwritten with its leader's. */
+export function isCopyingFromLeader({ session }: NodeWorkersState): boolean {
+  return session !== undefined && session.leader !== session.group.self && session.transfers.size > 0
+}
+
 const isCopied = (arena: Arena): arena is Copied => (COPIED as readonly Arena[]).includes(arena)
 const emptyResult = (): StepResult => ({ scale: 1, commits: false, counts: 0, arenas: [] })
 const whole = ({ lengths }: Session, arena: Copied): Range => ({ arena, offset: 0, length: lengths[arena] })

@@ -29,6 +29,8 @@ export interface BatchSlicesInit {
   backups: number
   /** The ranks of each node, if a node is one worker. */
   workers?: readonly number[][] | undefined
+  /** The ranks that are left, if some have been lost. Those of a worker then divide its samples among themselves. */
+  present?: readonly number[]
   /** Gives the ranks' shares of each full step, if the job balances its steps. */
   balancer?: { sharesAt(step: number): readonly number[] }
 }
@@ -111,9 +113,9 @@ export class BatchSlices {
   }
 
   #slice(position: number) {
-    const { spec, count, world, rank, workers } = this.#init
+    const { spec, count, world, rank, workers, present } = this.#init
     const slice = stepSlice({ count, position, world, rank, batch: samplesPerTrainer(spec, world), globalBatch: spec.globalBatch })
-    return workers === undefined ? slice : { ...slice, ...sliceInWorker(workers, rank, position, slice.total) }
+    return workers === undefined ? slice : { ...slice, ...sliceInWorker(workers, rank, position, slice.total, present) }
   }
 
   /** Assigns one batch per rank, returned batches first. `assigned[i]` belongs to rank `order[i]`. */
@@ -132,13 +134,17 @@ export class BatchSlices {
 }
 
 /** Gives a node's ranks consecutive slices. Samples that are left over go to the nodes in turn, so equal nodes divide a step as ranks do. */
-function sliceInWorker(workers: readonly number[][], rank: number, position: number, total: number) {
+function sliceInWorker(workers: readonly number[][], rank: number, position: number, total: number, present?: readonly number[]) {
   const ranks = workers.flatMap(worker => worker.map((own, turn) => ({ own, turn })))
   const larger = new Set(ranks.toSorted((a, b) => a.turn - b.turn).slice(0, total % ranks.length))
   const sizes = ranks.map(entry => Math.floor(total / ranks.length) + Number(larger.has(entry)))
   const startOf = (index: number) => sizes.slice(0, index).reduce((sum, size) => sum + size, position)
   const index = ranks.findIndex(({ own }) => own === rank)
   const first = index - ranks[index].turn
-  const ofNode: Positions = [startOf(first), startOf(first + workers.find(worker => worker.includes(rank))!.length)]
-  return { start: startOf(index), end: startOf(index + 1), ofNode }
+  const worker = workers.find(own => own.includes(rank))!
+  const ofNode: Positions = [startOf(first), startOf(first + worker.length)]
+  const left = worker.filter(own => present?.includes(own) ?? true)
+  if (left.length === worker.length) return { start: startOf(index), end: startOf(index + 1), ofNode }
+  const edge = (turn: number) => ofNode[0] + Math.ceil(((ofNode[1] - ofNode[0]) * turn) / left.length)
+  return { start: edge(left.indexOf(rank)), end: edge(left.indexOf(rank) + 1), ofNode }
 }

@@ -45,6 +45,11 @@ export class CommittedState {
     for (const name of STATE_ARENAS) this.#copy[name].set(arenas[name])
   }
 
+  /** Drops the copy, because the run is about to get a state from elsewhere. */
+  forget(): void {
+    this.#copy = undefined
+  }
+
   /** Undoes the local steps since the last commit, which no other rank shares. */
   rollBack(): void {
     const copy = this.#copy

@@ -13,6 +13,8 @@ export interface SynchronousHost {
   readonly boundaries: { readonly evaluator: string; evaluates: boolean }
   /** With local steps: the trainers that have this one's weights, if there are several. */
   nodeMembers(): GroupMember[] | undefined
+  /** Whether other ranks may have taken this local step in an earlier generation. */
+  isCatchingUp(step: number): boolean
   /** Ends the epoch without training its remaining samples. */
   skipRestOfEpoch(): void
 }

@@ -40,6 +40,11 @@ export class SampleCounter {
     return { progress, epochs: [] }
   }
 
+  /** Forgets the steps since the last commit. */
+  discard(): void {
+    this.#steps = []
+  }
+
   /** Returns the samples that were assigned to the ranks in each step since the last commit. */
   assigned(): number[] {
     return this.#steps.map(step => step.assigned)

@@ -6,7 +6,9 @@ import { arenaSizes } from '../../collectives/runner.ts'
 import { TwoLevelBackend } from '../../collectives/two-level.ts'
 import { partsOf } from '../../collectives/two-level-core.ts'
 import { resizeArenas } from '../../engines/arenas.ts'
+import { keepsLocalSteps } from '../../job/features.ts'
 import { type ExchangeStrategy, type Group, strategyNamed, view, withNodeWorkers } from '../../strategies/index.ts'
+import { isCopyingFromLeader, type NodeWorkersState } from '../../strategies/sync/node-workers.ts'
 import type { Announcements } from '../network/ask-peers.ts'
 import type { TrainerMessage } from '../network/messages.ts'
 import { type Apply, StrategyExecutor, type TrainingLoop, type Update } from '../session/strategy-executor.ts'
@@ -23,6 +25,7 @@ import type { SynchronousHooks, SynchronousHost } from './hooks.ts'
 import type { StateDonor } from './joining/state-pieces.ts'
 import { synchronousHooks } from './owners.ts'
 import { Replica } from './replica.ts'
+import { LocalSteps } from './rounds/local-steps.ts'
 import { type EpochCount, SampleCounter } from './sample-counter.ts'
 import { acquireState, offerState } from './state-transfer.ts'
 import { StepTimes } from './step-times.ts'
@@ -60,6 +63,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   readonly generation: Generation
   /** The state of the strategy's state machine. */
   readonly strategyState: unknown
+  /** It is present if local steps survive a change of the group. */
+  readonly localSteps: LocalSteps | undefined
   readonly #init: SynchronousInit
   readonly #strategy: ExchangeStrategy<any>
   readonly #rounds: boolean
@@ -76,7 +81,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   /** With a split model: the norm of all its gradients in the current step, if they are clipped. */
   #gradientNorm: number | undefined
   readonly #executor: StrategyExecutor
-  readonly #slices: BatchSlices
+  readonly #ownSlices: BatchSlices
   readonly #times: StepTimes
   readonly #counter: SampleCounter
   readonly #committed: CommittedState
@@ -119,10 +124,11 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     if (spec.balance && spec.globalBatch !== undefined)
       this.#balancer = new Balancer(init, generation, spec.globalBatch, before === undefined ? undefined : before.#balancer)
     const ranks = { world: members.length, rank: generation.rank, backups: this.#backups, workers: this.#worker?.workers }
-    this.#slices = new BatchSlices({ spec, count, ...ranks, balancer: this.#balancer })
+    this.#ownSlices = new BatchSlices({ spec, count, ...ranks, balancer: this.#balancer })
     this.#times = new StepTimes(init.clock, this.#rounds)
-    this.#counter = new SampleCounter(count)
-    this.#committed = new CommittedState(run)
+    if (keepsLocalSteps(run.job)) this.localSteps = new LocalSteps(init, generation, { spec, count, ...ranks }, before?.localSteps)
+    this.#counter = this.localSteps?.counter ?? new SampleCounter(count)
+    this.#committed = this.localSteps?.committed ?? new CommittedState(run)
     this.#epochs = before === undefined ? new EpochAnnouncements(init) : before.#epochs
     if (!this.#rounds && this.#backups === 0)
       this.#drift = new DriftCheck(init, generation, before === undefined ? undefined : before.#drift)
@@ -136,12 +142,17 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       hasRounds: this.#rounds,
       boundaries: this.#boundaries,
       nodeMembers: () => (this.#rounds && this.#worker && this.#worker.members.length > 1 ? this.#worker.members : undefined),
+      isCatchingUp: step => step <= (this.localSteps?.continuesUntil ?? -1),
       skipRestOfEpoch: () => this.#advance(this.#counter.skipRestOfEpoch(run.progress))
     }
     this.#hooks = synchronousHooks(init, host, before === undefined ? undefined : before.#hooks)
     if (before !== undefined) before.#native?.close()
     if (before !== undefined) before.#worker?.close()
     generation.signal.addEventListener('abort', () => this.#stop())
+  }
+
+  get #slices(): BatchSlices {
+    return this.localSteps?.slices ?? this.#ownSlices
   }
 
   /** Whether this trainer is computing, evaluating, writing a checkpoint, or moving data in a native allreduce. */
@@ -183,13 +194,14 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     await this.#drift?.begin()
     run.device.updateOnHost = this.#strategy.ownRules === true
     await this.#hooks.connected()
+    const isInRound = (await this.localSteps?.takeOver()) ?? false
     const others = members.map(m => m.trainer).toSpliced(rank, 1)
     const buckets = run.part || this.#worker ? [0] : await agreeOnBuckets(run.engine.gradients, this.#init.chosenBuckets, others, signal)
     this.#hasBuckets = buckets.length > 1
     const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, buckets, counts: this.#rounds }
     const triesDevices = deviceGroups !== undefined && run.part === undefined && (await deviceGroups.applies(this.generation))
     if (!triesDevices || this.#worker !== undefined) await this.#chooseBackend(group)
-    await acquireState(this.#init, this.generation, this.#worker?.donorAmong(record.resume))
+    if (!isInRound) await acquireState(this.#init, this.generation, this.#worker?.donorAmong(record.resume))
     await this.#hooks.stateAcquired()
     // A loop that has ended may answer no further call.
     if (deviceGroups !== undefined && !run.finished) await deviceGroups.leave()
@@ -199,15 +211,18 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     run.memory.replicas = members.length
     this.#catchUp()
     this.#hooks.starting()
-    if (this.#rounds) this.#committed.commit()
+    if (isInRound) this.#boundaries.lastStep = record.resume.step
+    else if (this.#rounds) this.#committed.commit()
     this.#donor = offerState(this.#init, this.generation, this.#committed.arenas ?? run.arenas)
     // The engine's process may restart to reach the starting state, so the devices form their groups only now.
     if (this.#worker !== undefined) {
-      await this.#worker.begin(group, triesDevices ? deviceGroups : undefined)
+      await this.#worker.begin(group, triesDevices ? deviceGroups : undefined, isInRound)
       run.device.localGradients = this.#rounds && !this.#worker.sumsOnHost
     } else if (triesDevices) await this.#chooseDevices(deviceGroups, group)
     signal.throwIfAborted()
-    this.#executor.start(group, run.progress.step, this.#twoLevel ?? this.#native)
+    const start = (step: number) => this.#executor.start(group, step, this.#twoLevel ?? this.#native)
+    if (this.localSteps === undefined) start(run.progress.step)
+    else this.localSteps.start(start)
     this.#train().catch(error => this.#failed(error))
   }
 
@@ -233,6 +248,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     await this.#replica?.join()
     await this.#boundaries.begin()
     await this.#hooks.beforeFirstStep()
+    await this.localSteps?.replay(this.#executor, () => this.commit())
     // The strategy asks for a step once the previous one has been applied and no peer reads the gradients any more.
     while ((await this.#executor.nextStep()) !== undefined) {
       this.#times.stepRequested()
@@ -247,7 +263,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
         if (this.#boundaries.stoppedEarly) return
       }
       this.#awaitsEnd = run.finished && (!this.#boundaries.evaluates || this.#boundaries.lastStep !== run.progress.step)
-      if (signal.aborted || run.finished) return
+      if (this.localSteps?.end.closeIfDue() || signal.aborted || run.finished) return
       const last = run.isLast(this.#slices.after(run.progress).epoch !== run.progress.epoch)
       if (this.#drift?.isDue(last)) await this.#compareReplicas(this.#drift)
       if (this.#balancer !== undefined) await this.#balancer.enter(run.progress.step + 1)
@@ -266,7 +282,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       // Exchange and update. Allreduce sums the gradients over the ranks, and then applies the sum. Periodic averaging applies the local
       // gradients, and every few steps it averages the replicas and commits.
       const rate = run.rate() * this.#lrScale()
-      for await (const updates of this.#executor.exchange({ type: 'gradients', ...step, ...sizes, rate, last, sharers })) {
+      const gradients = { type: 'gradients', ...step, ...sizes, rate, last, sharers } as const
+      for await (const updates of this.#executor.exchange(this.localSteps ? await this.localSteps.complete(gradients) : gradients)) {
         for (const update of updates) {
           if (update.type === 'apply') this.apply(update)
           else this.commit()
@@ -358,7 +375,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   #countRound(): Counted {
     const { run } = this.#init
     const counts = this.#strategy.counts?.(this.strategyState)
-    return this.#counter.commit(run.progress, counts ? view(run.arenas, counts) : this.#counter.assigned())
+    return this.#counter.commit(run.progress, counts ? view(run.arenas, counts) : (this.localSteps?.assigned() ?? this.#counter.assigned()))
   }
 
   /** Takes the optimizer step and reports it. */
@@ -372,6 +389,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const { lossSum, denominator, samples } = run.tail(gradients)
     run.progress = counted.progress
     this.#drift?.applied()
+    this.localSteps?.applied(before)
     const updateMs = this.#times.updateFinished()
     // A step without samples has no loss to report.
     if (samples === 0 && (this.#rounds || run.engine.loop.callsOptimizer)) {
@@ -397,6 +415,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
   /** All ranks have averaged their local steps, so these can no longer be undone. */
   #commitRound({ progress, epochs }: Counted): void {
+    this.localSteps?.nextRound((progress.missing ?? 0) - (this.#init.run.progress.missing ?? 0))
     this.#init.run.progress = progress
     this.#committed.commit()
     this.#endEpochs(epochs)
@@ -442,13 +461,15 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   /**
    * Runs when the generation ends, which can happen anywhere except within {@link apply}. Afterwards no step is applied, the transfers are
    * cancelled, and the run is at its last committed step. A backward pass in progress may finish, but its gradients are discarded.
-   * A step of a split model that is already prepared stays so, until the next generation settles it.
+   * A step of a split model that is already prepared stays so, until the next generation settles it, and so do {@link localSteps}.
    */
   #stop(): void {
+    const isTorn = this.#worker !== undefined && isCopyingFromLeader(this.strategyState as NodeWorkersState)
     this.#executor.freeze()
     this.#native?.stop()
     this.#worker?.stop()
-    if (this.#init.run.prepared === undefined) this.#committed.rollBack()
+    if (isTorn) this.localSteps?.undo()
+    if (this.#init.run.prepared === undefined && this.localSteps === undefined) this.#committed.rollBack()
     this.#init.peers.endGeneration(this.generation.record.generation)
   }
 

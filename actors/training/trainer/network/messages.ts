@@ -12,7 +12,10 @@ export type DriftMessage = { type: 'drift'; generation: number; step: number; ha
 /** Votes for a device group's next collective, with two numbers and the step statistics. Without values, it says that no vote follows. */
 export type VoteMessage = { type: 'vote'; generation: number; values: Float32Array }
 
-/** Says that a part of a split model has stopped for good at `step`, and asks the other parts of its replica to do the same. */
+/**
+ * Says that a part of a split model has stopped for good at `step`, and asks the other parts of its replica to do the same. From a rank
+ * with the whole model, it offers to end the averaging round at `step`.
+ */
 export type HaltMessage = { type: 'halt'; generation: number; step: number }
 
 /** Requests a piece of the state that this generation starts from. */

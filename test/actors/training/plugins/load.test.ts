@@ -76,7 +76,7 @@ t.test('a job names its plug-ins by absolute path, and keeps their options when 
   const stored = { ...spec, strategy: `/run/model/${bundleFileName(spec.strategy, 'strategy')}` }
   t.match(jobSpec({ strategy: './mine.ts' }, '/project', stored), { strategy: '/project/mine.ts', strategyOptions: { h: 2 } })
   t.equal(jobSpec({ strategy: './other.ts' }, '/project', stored).strategyOptions, undefined)
-  t.same(requiredFeatures(spec), ['plugins'])
+  t.same(requiredFeatures(spec), ['plugins', 'rounds:kept'])
 })
 
 t.test('a node without permission refuses a plug-in, also in a record that does not admit to needing one', async t => {

@@ -75,13 +75,14 @@ export class NodeWorker {
    * Sets up the sum together with the other trainers, once this one has the generation's starting state.
    *
    * @param deviceGroups - it is given if the generation tries to form groups
+   * @param isInRound - whether the ranks continue an earlier generation's round, in which they may be at different steps
    */
-  async begin(group: Group, deviceGroups: DeviceGroups | undefined): Promise<void> {
+  async begin(group: Group, deviceGroups: DeviceGroups | undefined, isInRound = false): Promise<void> {
     const { run, peers, clock, logger, sharesMemory: allowed } = this.#init
     const { signal } = this.#generation
     const { members } = this
     // All ranks must decide alike, although only some of their scripts may have stopped the job.
-    const isOver = run.progress.epoch >= run.job.spec.epochs
+    const isOver = !isInRound && run.progress.epoch >= run.job.spec.epochs
     if (run.finished && !isOver) await deviceGroups?.leave()
     const grouping = isOver ? undefined : await deviceGroups?.form(this.#generation)
     if (members.length === 1) return
