@@ -1,6 +1,6 @@
 """Plays the trainers of a script's job in one process, without a mesh.
 
-Each script is a function in a fork of this process, which has imported PyTorch already, so a job starts in milliseconds. The scripts run
+Each script runs in a fork of this process, which has imported PyTorch already, so a job starts in milliseconds. The scripts run
 the engine's real code, over its real channel and shared memory. This file stands for the TypeScript side: it divides the steps, sums the
 gradients, and copies the state to a trainer that joins.
 """
@@ -8,8 +8,9 @@ gradients, and copies the state to a trainer that joins.
 import atexit
 import gc
 import json
+import math
 import os
-import select
+import selectors
 import signal
 import socket
 import struct
@@ -18,6 +19,7 @@ import tempfile
 import time
 import traceback
 import uuid
+from collections import defaultdict, deque
 from pathlib import Path
 
 import torch
@@ -59,6 +61,9 @@ class Trainer:
         self._socket, self._other_end = socket.socketpair()
         self._pid = None
         self.stale = ["parameters", "optimizer"]
+        # For a split model: this trainer's index in its replica, all trainers of that, and the messages from each.
+        self.part, self.replica, self.inbox = settings.get("part", {"index": 0})["index"], [self], defaultdict(deque)
+        self._awaited_part = None
         self._fork([])
         self.send("open", **job.settings | settings)
 
@@ -69,6 +74,7 @@ class Trainer:
         self.send("start", parameters=self.parameters.place, gradients=self.gradients.place, optimizer=self.optimizer.place)
 
     def load(self, state):
+        state = state["other_parts"][self.part - 1] if self.part > 0 else state
         self.parameters.values.copy_(state["parameters"])
         self.optimizer, self.stale = Arena.holding(state["optimizer"]), ["parameters", "optimizer"]
 
@@ -82,28 +88,48 @@ class Trainer:
     def answer(self, payload):
         self._write({"type": "reply", "id": 0, "value": None}, payload)
 
+    def fileno(self):
+        return self._socket.fileno()
+
     def next_event(self):
-        """Returns the reply as a dictionary, or the vector of an allreduce."""
-        while True:
-            message, payload = self._read()
-            method, argument = message.get("method"), message.get("argument")
-            if message["type"] == "reply":
-                return message["value"]
-            if message["type"] == "failed":
-                raise ScriptError("\n".join([message["error"]["message"], message["error"].get("traceback", "")]).strip())
-            if method == "allreduce":
-                return torch.frombuffer(bytearray(payload), dtype=torch.float64)
-            if method == "resize":
-                self.optimizer = Arena(argument["floats"])
-                self.answer(json.dumps(self.optimizer.place).encode())
-            elif method == "agree":
-                self.answer(json.dumps(self._job.agree(**argument)).encode())
-            elif method == "restart":
-                self._job.restarts += 1
-                self.kill()
-                self._fork(argument)
-            else:
-                self._job.notices.append((method, argument))
+        """Handles one message. Returns the reply as a dictionary, the vector of an allreduce, or None for anything else."""
+        message, payload = self._read()
+        method, argument = message.get("method"), message.get("argument")
+        if message["type"] == "reply":
+            return message["value"]
+        if message["type"] == "failed":
+            raise ScriptError("\n".join([message["error"]["message"], message["error"].get("traceback", "")]).strip())
+        if method == "allreduce":
+            return torch.frombuffer(bytearray(payload), dtype=torch.float64)
+        if method == "resize":
+            self.optimizer = Arena(argument["floats"])
+            self.answer(json.dumps(self.optimizer.place).encode())
+        elif method == "agree":
+            self.answer(json.dumps(self._job.agree(**argument)).encode())
+        elif method == "restart":
+            self._job.restarts += 1
+            self.kill()
+            self._fork(argument)
+        elif method == "send":
+            receiver = self.replica[argument["part"]]
+            receiver.inbox[self.part].append(payload)
+            receiver.deliver()
+            self.answer(b"")
+        elif method == "receive":
+            self._awaited_part = argument["part"]
+            self.deliver()
+        else:
+            self._job.notices.append((method, argument))
+        return None
+
+    def deliver(self):
+        """Hands the script the message of another part that it is waiting for, if that has arrived."""
+        if self.inbox[self._awaited_part]:
+            self.answer(self.inbox[self._awaited_part].popleft())
+            self._awaited_part = None
+
+    def is_alive(self):
+        return os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
 
     def kill(self):
         if self._pid is not None:
@@ -126,6 +152,8 @@ class Trainer:
     def _run_script(self, received):
         global script
         script = self._job.script
+        # The script ends when the other end closes, also if this test is killed.
+        self._socket.close()
         # The engine looks through all objects that are not frozen, which would copy the memory of this process.
         gc.freeze()
         gc.freeze = gc.unfreeze = lambda: None
@@ -141,7 +169,7 @@ class Trainer:
             time.sleep(_LIMIT_SECONDS)
 
         os.execve = restart
-        os.chdir(self._job.folder)
+        os.chdir(self._job.cwd)
         main.run_script(channel, received or [channel.receive_request()])
 
     def _write(self, message, payload=b""):
@@ -149,10 +177,6 @@ class Trainer:
         self._socket.sendall(struct.pack("<II", len(text), len(payload)) + text + payload)
 
     def _read(self):
-        deadline = time.monotonic() + _LIMIT_SECONDS
-        while not select.select([self._socket], [], [], 0.2)[0]:
-            assert os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None, "the script's process has died"
-            assert time.monotonic() < deadline, "the script hangs"
         lengths = struct.unpack("<II", self._socket.recv(8, socket.MSG_WAITALL))
         text, payload = (self._socket.recv(length, socket.MSG_WAITALL) if length else b"" for length in lengths)
         return json.loads(text), payload
@@ -162,21 +186,27 @@ class LocalJob:
     """A synchronous job. Use it in a `with` statement.
 
     Args:
-        script: A function that calls `gradmesh.attach`. `finish` returns its result.
+        script: A function that calls `gradmesh.attach`, whose result `finish` returns, or the text of a script.
+        trainers: The number of replicas. With the setting `split`, each has several trainers.
         checkpoint: The result of `checkpoint`, to resume from.
+        cwd: The working directory of all trainers.
         settings: Fields of the request `open`, such as `ranks`.
     """
 
     # Whether the sums between two steps fail, as they do when the group changes.
     interrupts_sums = False
+    # Whether later trainers get larger shares of a step, as faster ones do.
+    has_unequal_shares = False
 
-    def __init__(self, script, trainers=1, checkpoint=None, **settings):
+    def __init__(self, script, trainers=1, checkpoint=None, cwd=None, **settings):
         self._temporary = tempfile.TemporaryDirectory()
         self.script, self.folder = script, Path(self._temporary.name)
+        self.cwd = cwd or self.folder
+        self._split = settings.get("split", {"split": None, "count": 1})
         source = self.folder / "model/source"
         source.mkdir(parents=True)
         saving = f"torch.save(local_job.script(), {str(self.folder / 'result.pt')!r})"
-        (source / "train.py").write_text(f"import torch, local_job\n{saving}\n")
+        (source / "train.py").write_text(script if isinstance(script, str) else f"import torch, local_job\n{saving}\n")
         self.settings = dict(source=str(source), file="train.py", scriptArgs=[], logEvery=1) | settings
         self.notices, self.restarts, self.losses, self._findings = [], 0, [], {}
         self.step, self.epoch, self.position = (0, 0, 0) if checkpoint is None else checkpoint["progress"]
@@ -201,6 +231,10 @@ class LocalJob:
         return [*self.loop["notes"], *(text for method, text in self.notices if method == "warn")]
 
     @property
+    def replicas(self):
+        return [trainer.replica for trainer in self.trainers if trainer.part == 0]
+
+    @property
     def is_finished(self):
         limits = self.loop["data"]["script"]
         steps = self.step - self.decisions["emptySteps"]
@@ -215,19 +249,23 @@ class LocalJob:
     def join(self):
         """Adds a trainer, which gets the state of the first one."""
         state = self.checkpoint()
-        (trainer,) = self._open(1, findings=self.loop["findings"])
-        trainer.load(state)
+        for trainer in self._open(1, findings=self.loop["findings"]):
+            trainer.load(state)
+        self._connect_parts()
 
     def kill(self, index=0):
         """Ends a trainer in the middle of a step, which the others then compute again."""
         self._compute()
-        self.trainers.pop(index).kill()
+        for trainer in self.replicas[index]:
+            self.trainers.remove(trainer)
+            trainer.kill()
+        self._connect_parts()
 
     def checkpoint(self):
-        first = self.trainers[0]
-        self._store([first])
-        progress = (self.step, self.epoch, self.position)
-        return {"parameters": first.parameters.values.clone(), "optimizer": first.optimizer.values.clone(), "progress": progress}
+        replica = self.replicas[0]
+        self._store(replica)
+        first, *others = ({"parameters": part.parameters.values.clone(), "optimizer": part.optimizer.values.clone()} for part in replica)
+        return first | {"other_parts": others, "progress": (self.step, self.epoch, self.position)}
 
     def return_to(self, checkpoint):
         self.step, self.epoch, self.position = checkpoint["progress"]
@@ -237,7 +275,7 @@ class LocalJob:
     def have_equal_states(self):
         self._store(self.trainers)
         states = [torch.cat([trainer.parameters.values, trainer.optimizer.values]) for trainer in self.trainers]
-        return all(torch.equal(state, states[0]) for state in states)
+        return all(torch.equal(state, states[trainer.part]) for trainer, state in zip(self.trainers, states, strict=True))
 
     def run(self, steps=None):
         """Takes some steps, or all that remain."""
@@ -250,27 +288,46 @@ class LocalJob:
     def finish(self):
         """Takes the remaining steps, and returns what the script returns on the first trainer."""
         self.run()
-        first = self.trainers[0]
-        self._store([first])
-        first.request("export", path=str(self.folder / "model.safetensors"), metadata={}, parameters=first.parameters.place)
-        _replies([first])
-        return torch.load(self.folder / "result.pt", weights_only=False)
+        replica = self.replicas[0]
+        self._store(replica)
+        for part in replica:
+            part.request("export", path=str(self.folder / "model.safetensors"), metadata={}, parameters=part.parameters.place)
+        _replies(replica)
+        return None if isinstance(self.script, str) else torch.load(self.folder / "result.pt", weights_only=False)
 
     def _check(self, count, checkpoint):
-        trainers = self._open(count)
+        planned = self._plan_stages() if self._split["split"] == "pipeline" else None
+        trainers = self._open(count) if planned is None else self._open(count, findings=planned["findings"])
         for trainer in trainers:
             if checkpoint is not None:
                 trainer.load(checkpoint)
-            trainer.request("describe")
-        self.loop = _replies(trainers)[0]
+            if planned is None:
+                trainer.request("describe")
+        self.loop = planned or _replies(trainers)[0]
         self._store(trainers)
         if not self.have_equal_states():
             state = self.checkpoint()
-            for trainer in trainers[1:]:
+            for trainer in trainers[self._split["count"] :]:
                 trainer.load(state)
+        self._connect_parts()
         for trainer in trainers:
             trainer.request("locate")
         self._follow(_replies(trainers)[0]["decisions"])
+
+    def _plan_stages(self):
+        planner = Trainer(self, mode="check")
+        try:
+            return _replies([planner])[0]
+        finally:
+            planner.kill()
+
+    def _connect_parts(self):
+        """Starts a generation for the parts of a split model."""
+        if self._split["split"] is None:
+            return
+        for trainer in self.trainers:
+            trainer.send("join", folder=str(self.folder), generationFile=str(self.folder))
+        _replies(self.trainers)
 
     def _follow(self, decisions):
         self.decisions = decisions
@@ -278,7 +335,13 @@ class LocalJob:
             self.epoch, self.position = decisions["epoch"], 0
 
     def _open(self, count, **settings):
-        trainers = [Trainer(self, **settings) for _ in range(count)]
+        parts = [{"part": self._split | {"index": index}} for index in range(self._split["count"])] if self._split["split"] else [{}]
+        trainers = []
+        for _ in range(count):
+            replica = [Trainer(self, **settings, **part) for part in parts]
+            for trainer in replica:
+                trainer.replica = replica
+            trainers += replica
         self.trainers += trainers
         for trainer, description in zip(trainers, _replies(trainers), strict=True):
             trainer.start(description)
@@ -293,30 +356,46 @@ class LocalJob:
 
     def _share(self, position, rank):
         size = min(self.loop["data"]["script"]["batchSize"], self.loop["data"]["count"] - position)
-        return [position + size * edge // len(self.trainers) for edge in (rank, rank + 1)]
+        power = 2 if self.has_unequal_shares else 1
+        return [position + size * edge**power // len(self.replicas) ** power for edge in (rank, rank + 1)]
 
     def _compute(self):
         working, data = [], self.loop["data"]
-        for rank, trainer in enumerate(self.trainers):
+        for trainer in self.trainers:
+            rank = self.replicas.index(trainer.replica)
             first, *later = (self._share(start, rank) for start in range(self.position, data["count"], data["script"]["batchSize"]))
             if first[0] == first[1]:
                 trainer.gradients.values.zero_()
                 continue
             upcoming = [[self.epoch, start, end, int(start < end)] for start, end in later]
             batch = dict(epoch=self.epoch, start=first[0], end=first[1], upcomingShares=upcoming)
-            trainer.request("step", batch=batch, index=0, pieces=1, allreduce=True, isMain=rank == 0, keepGradients=len(self.trainers) == 1)
+            trainer.request("step", batch=batch, index=0, pieces=1, allreduce=True, isMain=rank == 0, keepGradients=len(self.replicas) == 1)
             working.append(trainer)
         _replies(working)
 
+    def _gradient_norm(self, place):
+        """The stages of a pipeline need it to clip their gradients."""
+        if self._split["split"] != "pipeline":
+            return None
+        for trainer in self.trainers:
+            trainer.send("squares", gradients=place)
+        norm = math.sqrt(sum(float(reply["squares"]) for reply in _replies(self.trainers)[: self._split["count"]]))
+        return norm if math.isfinite(norm) else None
+
     def _update(self):
-        total = torch.stack([trainer.gradients.values for trainer in self.trainers]).sum(0)
+        replicas = self.replicas
+        for trainers in zip(*replicas, strict=True):
+            total = torch.stack([trainer.gradients.values for trainer in trainers]).sum(0)
+            for trainer in trainers:
+                trainer.gradients.values.copy_(total)
         loss_sum, weight = total[-4:-2].tolist()
         self.losses.append(loss_sum / weight if weight else None)
-        progress, place = {"step": self.step, "epoch": self.epoch}, "host" if len(self.trainers) > 1 else "device"
-        for rank, trainer in enumerate(self.trainers):
-            trainer.gradients.values.copy_(total)
-            fields = dict(rate=0, denominator=weight, gradients=place, progress=progress, ranks=len(self.trainers), isMain=rank == 0)
-            trainer.request("update", rank=rank, **fields)
+        progress, place = {"step": self.step, "epoch": self.epoch}, "host" if len(replicas) > 1 else "device"
+        norm = self._gradient_norm(place) if weight else 0
+        for trainer in self.trainers:
+            rank = replicas.index(trainer.replica)
+            fields = dict(rate=0, denominator=weight, gradients=place, progress=progress, ranks=len(replicas), isMain=rank == 0)
+            trainer.request("update", rank=rank, gradientNorm=norm, **fields)
         reply, *_ = _replies(self.trainers, self.interrupts_sums)
         self.step, self.position = self.step + 1, self.position + self.loop["data"]["script"]["batchSize"]
         if self.position >= self.loop["data"]["count"]:
@@ -326,15 +405,30 @@ class LocalJob:
 
 def _replies(trainers, interrupts_sums=False):
     """Waits for the reply of each trainer, and sums the vectors that they ask for meanwhile."""
-    replies = {}
+    replies, vectors = {}, {}
     while len(replies) < len(trainers):
-        events = {trainer: trainer.next_event() for trainer in trainers if trainer not in replies}
-        vectors = {trainer: event for trainer, event in events.items() if isinstance(event, torch.Tensor)}
-        replies |= {trainer: event for trainer, event in events.items() if trainer not in vectors}
-        for trainer in vectors:
-            total = sum(vectors.values())
-            trainer.answer((total.fill_(torch.nan) if interrupts_sums else total).numpy().tobytes())
+        sender = _next_sender([trainer for trainer in trainers if trainer not in replies])
+        event = sender.next_event()
+        if event is not None:
+            (vectors if isinstance(event, torch.Tensor) else replies)[sender] = event
+        group = [trainer for trainer in trainers if trainer.part == sender.part and trainer not in replies]
+        if all(trainer in vectors for trainer in group):
+            total = sum(vectors.pop(trainer) for trainer in group)
+            for trainer in group:
+                trainer.answer((total.fill_(torch.nan) if interrupts_sums else total).numpy().tobytes())
     return [replies[trainer] for trainer in trainers]
+
+
+def _next_sender(trainers):
+    """Waits until one of the trainers has sent a message, and returns it."""
+    deadline = time.monotonic() + _LIMIT_SECONDS
+    with selectors.PollSelector() as selector:
+        for trainer in trainers:
+            selector.register(trainer, selectors.EVENT_READ)
+        while not (ready := selector.select(0.2)):
+            assert all(trainer.is_alive() for trainer in trainers), "the script's process has died"
+            assert time.monotonic() < deadline, "the script hangs"
+    return ready[0][0].fileobj
 
 
 def train(script, trainers=1, **settings):
