@@ -1,0 +1,72 @@
+"""Runs the scripts of a range of seeds, and prints how many were right."""
+
+import argparse
+import json
+import math
+import os
+import sys
+import time
+from collections import Counter
+from pathlib import Path
+
+from .cases import Case, draw, shrink
+from .runner import Outcome, Schedule
+from .traits import TRAITS
+from .warm_up import warm_up
+
+_MIN_RIGHT = 0.9
+# The schedule of `--traits`. The trainer that joins writes the results.
+_CHURN = Schedule(1, ((1, "resume"), (2, "join"), (6, "replace"), (7, "kill")))
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser("python -m generated", description=__doc__)
+    parser.add_argument("--count", type=int, default=200, help="run the seeds below this number")
+    parser.add_argument("--seeds", type=int, nargs="+", help="run these seeds instead")
+    parser.add_argument("--traits", nargs="*", help="run each of these traits by itself instead, or all; join several with +")
+    parser.add_argument("--journal", type=Path, help="append each outcome to this file, and skip the scripts that it has")
+    parser.add_argument("--seconds", type=float, default=math.inf, help="start no script after this time")
+    parser.add_argument("--no-shrink", action="store_true", help="print a failure as it was drawn")
+    parser.add_argument("--show", action="store_true", help="print the port of each failure")
+    return parser.parse_args()
+
+
+def report_failure(key: int | str, case: Case, outcome: Outcome, arguments: argparse.Namespace) -> None:
+    if not arguments.no_shrink:
+        kind = outcome.kind
+        case = shrink(case, lambda smaller: smaller.run().kind == kind)
+        outcome = case.run()
+    print(f"{key}: {outcome.kind}: {case}\n  {outcome.detail}", flush=True)
+    if arguments.show:
+        print(case.script(is_port=True))
+
+
+def main() -> int:
+    arguments = parse_arguments()
+    keys = arguments.seeds or range(arguments.count)
+    if arguments.traits is not None:
+        keys = arguments.traits or list(TRAITS)
+    warm_up()
+    deadline, cpu_seconds = time.monotonic() + arguments.seconds, sum(os.times()[:4])
+    with open(arguments.journal or os.devnull, "a+", buffering=1) as journal:
+        journal.seek(0)
+        kinds = {entry["key"]: entry["kind"] for entry in map(json.loads, journal)}
+        for key in keys:
+            if key in kinds or time.monotonic() > deadline:
+                continue
+            case = draw(key) if isinstance(key, int) else Case(tuple(key.split("+")), schedule=_CHURN)
+            outcome = case.run()
+            kinds[key] = outcome.kind
+            journal.write(json.dumps({"key": key, "traits": case.names, **vars(outcome)}) + "\n")
+            if not outcome.is_acceptable:
+                report_failure(key, case, outcome, arguments)
+    counts = Counter(kinds.values())
+    listed = ", ".join(f"{count} {kind}" for kind, count in counts.most_common())
+    print(f"{len(kinds)} of {len(keys)} scripts: {listed}; this run took {sum(os.times()[:4]) - cpu_seconds:.0f} CPU seconds")
+    if isinstance(keys, range) and counts["right"] < _MIN_RIGHT * len(kinds):
+        print(f"fewer than {_MIN_RIGHT:.0%} are right")
+        return 1
+    return 0 if all(Outcome(kind).is_acceptable for kind in counts) else 1
+
+
+sys.exit(main())

@@ -1,0 +1,137 @@
+"""Runs a script under stock PyTorch and as a job, each in forks of this process, and judges the job."""
+
+import contextlib
+import gc
+import os
+import re
+import runpy
+import signal
+import sys
+import tempfile
+import traceback
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from local_job import LocalJob, ScriptError
+
+from .results import TOLERANCE, first_difference
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """What happens to a job.
+
+    Attributes:
+        events: Each is a number of steps and what follows them. `kill` ends the main trainer in the middle of a step, after another one
+            has joined if it is alone. `join` adds a trainer, `replace` does both, and `resume` restarts the job from a checkpoint.
+        split: `shard` or `pipeline`, with two parts. `trainers` then counts replicas.
+    """
+
+    trainers: int = 2
+    events: tuple[tuple[int, str], ...] = ()
+    split: str | None = None
+    has_unequal_shares: bool = False
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """A job is `right` if it has stock's files and no warning, and `warned` or `refused` if it has named a true cause.
+
+    The other kinds are failures: a `silent` difference, a `misleading` warning, any other error, and an `invalid` stock script.
+    """
+
+    kind: Literal["right", "warned", "refused", "silent", "misleading", "failed", "invalid"]
+    detail: str = ""
+
+    @property
+    def is_acceptable(self) -> bool:
+        return self.kind in ("right", "warned", "refused")
+
+
+def compare(
+    stock: str, port: str, schedule: Schedule, causes: Sequence[str] = (), ignored: str | None = None, tolerance: float = TOLERANCE
+) -> Outcome:
+    """Compares all files that two scripts write to their working directories.
+
+    Args:
+        causes: Patterns for the warnings and errors that are true of the script.
+        ignored: A pattern for the paths of files, and of values in them, that are not compared.
+    """
+
+    def is_true(message: str) -> bool:
+        return any(re.search(cause, message.partition("\n")[0]) for cause in causes)
+
+    with tempfile.TemporaryDirectory() as temporary:
+        expected, actual = Path(temporary, "stock"), Path(temporary, "job")
+        error = run_alone(stock, expected)
+        if error is not None:
+            return Outcome("invalid", error)
+        try:
+            warnings = run_job(port, schedule, actual)
+        except (ScriptError, AssertionError) as failure:
+            return Outcome("refused" if is_true(str(failure)) else "failed", str(failure))
+        difference = first_difference(expected, actual, tolerance, ignored)
+    for warning in warnings:
+        if not is_true(warning):
+            return Outcome("misleading", f"{warning} ({difference or 'the result is right'})")
+    if warnings:
+        return Outcome("warned", warnings[0])
+    return Outcome("right") if difference is None else Outcome("silent", difference)
+
+
+def run_alone(script: str, folder: Path) -> str | None:
+    """Runs a script in a new folder as `python` would. Returns its traceback if it fails."""
+    folder.mkdir()
+    path, errors = folder.with_suffix(".py"), folder.with_suffix(".errors")
+    path.write_text(script)
+    errors.write_text("the process has died")
+    sys.stdout.flush()
+    pid = os.fork()
+    if pid > 0:
+        status = os.waitpid(pid, 0)[1]
+        with contextlib.suppress(ProcessLookupError):
+            # A loader's persistent workers are still running.
+            os.killpg(pid, signal.SIGKILL)
+        return None if status == 0 else errors.read_text()
+    try:
+        os.setpgid(0, 0)
+        gc.freeze()
+        os.chdir(folder)
+        sys.argv = [str(path)]
+        runpy.run_path(str(path), run_name="__main__")
+        os._exit(0)
+    except BaseException:
+        errors.write_text(traceback.format_exc())
+    finally:
+        os._exit(1)
+
+
+def run_job(script: str, schedule: Schedule, folder: Path) -> list[str]:
+    """Runs a job in a new folder, and returns its warnings."""
+    folder.mkdir()
+    settings = {} if schedule.split is None else {"split": {"split": schedule.split, "count": 2}}
+    events, checkpoint, warnings = iter(schedule.events), None, []
+    while True:
+        with LocalJob(script, schedule.trainers, checkpoint, cwd=folder, **settings) as job:
+            job.has_unequal_shares = schedule.has_unequal_shares
+            checkpoint = _run_until_stopped(job, events)
+            warnings += job.warnings
+        if checkpoint is None:
+            return warnings
+
+
+def _run_until_stopped(job: LocalJob, events: Iterator[tuple[int, str]]) -> dict | None:
+    """Returns the checkpoint to resume from, or None if the job has ended."""
+    for step, event in events:
+        if job.run(step - job.step).is_finished:
+            break
+        if event == "resume":
+            return job.checkpoint()
+        if event != "kill" or len(job.replicas) == 1:
+            job.join()
+        if event != "join":
+            job.kill()
+    job.finish()
+    return None
