@@ -12,8 +12,12 @@ export function canPause(s: CoordinatorState, { members }: GroupRecord): boolean
 }
 
 /** Whether all members wait between two steps. Only a new generation ends that, even if the reason for it has gone. */
-export function hasPaused({ trainers }: CoordinatorState, { members, generation }: GroupRecord): boolean {
-  return members.every(({ trainer }) => trainers.get(trainer)?.paused === true && trainers.get(trainer)?.generation === generation)
+export function hasPaused({ trainers, pausing }: CoordinatorState, { members, generation }: GroupRecord): boolean {
+  return members.every(({ trainer }) => {
+    const e = trainers.get(trainer)
+    // Trainers with local steps also close their round by themselves, when they stop or finish.
+    return e?.generation === generation && (e.paused === true || (e.round === 'closed' && pausing === generation))
+  })
 }
 
 /** Returns whether the vote on a change has to wait. If it does, the members are asked to pause once the joiners have gathered. */

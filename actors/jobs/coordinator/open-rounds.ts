@@ -9,8 +9,7 @@ import type { CoordinatorState } from './state.ts'
 export function afterRound(s: CoordinatorState, group: GroupRecord, change: GroupChange): GroupChange {
   const live = group.members.flatMap(member => s.trainers.get(member.trainer) ?? [])
   const isOpen = live.some(({ round, generation }) => round === 'open' || (round === 'closed' && generation < group.generation))
-  // The members have paused, so they need a new generation even if the trainer that wanted to join is gone.
-  if (!isOpen) return { ...change, changed: change.changed || s.pausing === group.generation }
+  if (!isOpen) return change
   if (change.joined + change.released > 0) s.pausing = group.generation
   const members = group.members.filter(member => !change.lost.includes(member))
   return { members, lost: change.lost, released: 0, joined: 0, changed: change.lost.length > 0 }

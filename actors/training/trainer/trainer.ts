@@ -261,7 +261,6 @@ export class Trainer implements CoordinatedTrainer {
   heartbeatAnswered(reply: HeartbeatReply): void {
     if (reply.group !== undefined) this.group(reply.group)
     this.#synchronous?.announcePause(reply.pause)
-    if (reply.pause === this.#generations.current?.record.generation) this.#synchronous?.localSteps?.end.request()
     const initialMembers = reply.founders
     if (this.#strategy.synchronous || initialMembers === undefined || this.#loaded === undefined || this.#phase === 'stopped') return
     if (this.#follower !== undefined) {

@@ -170,7 +170,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   /** @param requested - the generation that the coordinator wants to pause, if any */
   announcePause(requested: number | undefined): void {
     const { generation, members } = this.generation.whole
-    const step = this.generation.pause.announcement(requested === generation)
+    if (requested === generation) this.localSteps?.end.request()
+    const step = this.generation.pause.announcement(requested === generation && !this.#rounds)
     if (step !== undefined) for (const { trainer } of members.slice(1)) this.#init.peers.send(trainer, { type: 'pause', generation, step })
   }
 

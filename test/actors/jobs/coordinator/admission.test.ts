@@ -46,3 +46,22 @@ t.test('a loss does not wait for the pause, and a pause ends although its joiner
   second.step({ type: 'gone', trainer: 't-d' })
   t.match(pause(second, 'a', 'b', 'c'), [{ reason: 'a joining trainer was lost' }])
 })
+
+t.test('with local steps, a loss is voted on at once, but a join waits until all members have ended their round', async t => {
+  const [joined, lost, gone] = [withJoiner(), withJoiner(), withJoiner()]
+  const report = (world: World, round: 'open' | 'closed', ...nodes: string[]) =>
+    proposals([
+      ...nodes.flatMap(node => world.heartbeat(node, { generation: 1, paused: undefined, round })),
+      ...world.step({ type: 'tick' })
+    ])
+  for (const world of [joined, lost, gone]) {
+    world.pass(500)
+    world.state.pausing = 0
+    t.same([report(world, 'open', 'a', 'b', 'c'), world.state.pausing], [[], 1])
+  }
+  t.same(report(joined, 'closed', 'a', 'b'), [])
+  t.match(report(joined, 'closed', 'c'), [{ reason: 'joined 1' }])
+  t.match(proposals(lost.step({ type: 'gone', trainer: 't-a' })), [{ reason: /^lost 1$/ }])
+  gone.step({ type: 'gone', trainer: 't-d' })
+  t.match(report(gone, 'closed', 'a', 'b', 'c'), [{ reason: 'a joining trainer was lost' }])
+})
