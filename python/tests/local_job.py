@@ -23,6 +23,7 @@ from collections import defaultdict, deque
 from pathlib import Path
 
 import torch
+from receiver import BUCKETS, Receiver
 
 from gradmesh_engine.errors import log_to_node
 from gradmesh_engine.node.channel import Channel, shared_tensor
@@ -82,6 +83,10 @@ class Trainer:
         stale, self.stale = self.stale, []
         self.send(method, stale=stale, optimizer=self.optimizer.place, **fields)
 
+    def request_gradients(self, method, **fields):
+        self.receiver = Receiver(self.gradients.values, self.description["parameters"])
+        self.request(method, **fields)
+
     def send(self, method, **fields):
         self._write({"type": "call", "id": 1, "method": method, "argument": fields})
 
@@ -106,6 +111,8 @@ class Trainer:
             self.answer(json.dumps(self.optimizer.place).encode())
         elif method == "agree":
             self.answer(json.dumps(self._job.agree(**argument)).encode())
+        elif method in ("deliver", "withdraw"):
+            getattr(self.receiver, method)(argument)
         elif method == "restart":
             self._job.restarts += 1
             self.kill()
@@ -195,6 +202,8 @@ class LocalJob:
 
     # Whether the sums between two steps fail, as they do when the group changes.
     interrupts_sums = False
+    # The number of steps whose gradients had to be delivered again.
+    withdrawals = 0
     # Whether later trainers get larger shares of a step, as faster ones do.
     has_unequal_shares = False
 
@@ -360,6 +369,7 @@ class LocalJob:
         return [position + size * edge**power // len(self.replicas) ** power for edge in (rank, rank + 1)]
 
     def _compute(self):
+        by_tensor = len(self.replicas) > 1 and self._split["split"] is None
         working, data = [], self.loop["data"]
         for trainer in self.trainers:
             rank = self.replicas.index(trainer.replica)
@@ -369,9 +379,21 @@ class LocalJob:
                 continue
             upcoming = [[self.epoch, start, end, int(start < end)] for start, end in later]
             batch = dict(epoch=self.epoch, start=first[0], end=first[1], upcomingShares=upcoming)
-            trainer.request("step", batch=batch, index=0, pieces=1, allreduce=True, isMain=rank == 0, keepGradients=len(self.replicas) == 1)
+            fields = {"byTensor": BUCKETS} if by_tensor else {"keepGradients": len(self.replicas) == 1}
+            trainer.request_gradients("step", batch=batch, index=0, pieces=1, allreduce=True, isMain=rank == 0, **fields)
             working.append(trainer)
         _replies(working)
+        if by_tensor:
+            self._complete_deliveries(working)
+
+    def _complete_deliveries(self, working):
+        if any(trainer.receiver.is_withdrawn for trainer in working):
+            self.withdrawals += 1
+            for trainer in working:
+                trainer.request_gradients("redeliver")
+            _replies(working)
+        for trainer in working:
+            trainer.receiver.write_dense()
 
     def _gradient_norm(self, place):
         """The stages of a pipeline need it to clip their gradients."""

@@ -6,9 +6,10 @@ import re
 import pytest
 import torch
 from emulated_cuda import machine_or_skip
-from local_job import train, train_through_churn
+from local_job import LocalJob, train, train_through_churn
 from problems import assert_same, distance, samples
 from processes import under_torchrun
+from receiver import counting_early_deliveries
 from test_accelerate import Run
 from torch import nn
 from torch.nn import functional
@@ -138,6 +139,20 @@ def test_lightning_ends_like_the_stock_one(options):
     result, warnings = train_through_churn(lambda: run_lightning(gradmesh.lightning.Strategy("cpu"), **options))
     assert_same(result, expected)
     assert warnings == []
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        lambda: language_model(gradmesh.hf.Trainer, max_steps=3),
+        lambda: run_lightning(gradmesh.lightning.Strategy("cpu"), max_steps=3),
+        lambda: Run(gradmesh.accelerate.Accelerator).script(),
+    ],
+)
+def test_an_adapter_delivers_gradients_during_each_backward_pass(script):
+    with LocalJob(counting_early_deliveries(script), 2) as job:
+        _, early_steps = job.finish()
+        assert (early_steps, job.withdrawals) == (job.step, 0)
 
 
 def test_lightning_with_ranks_ends_like_its_ddp_strategy():

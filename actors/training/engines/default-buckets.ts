@@ -4,6 +4,9 @@ export const MIN_BUCKET_FLOATS = (25 * 2 ** 20) / 4
 /** The most buckets that each built-in engine chooses. An ONNX model needs a session for each, and waits for the GPU at the end of it. */
 export const MAX_DEFAULT_BUCKETS = { onnx: 4, pytorch: 16 }
 
+/** Buckets that are summed tensor by tensor can be small, because those that wait for the network are summed together. */
+export const TENSOR_BUCKETS = { count: 32, minFloats: 2 ** 18 }
+
 /** Returns how many buckets an engine chooses for this many parameters. */
 export function defaultBucketCount(engine: keyof typeof MAX_DEFAULT_BUCKETS, floats: number): number {
   return Math.min(MAX_DEFAULT_BUCKETS[engine], Math.floor(floats / MIN_BUCKET_FLOATS) || 1)

@@ -4,6 +4,7 @@ import type { DataBatch, DatasetInfo } from '../../../datasets/index.ts'
 import type { Score } from '../../jobs/records.ts'
 import type { ScriptOutput } from '../../jobs/worker-process/index.ts'
 import type { OptimizerTensor } from '../checkpoint/named-state.ts'
+import type { GradientReceiver } from '../collectives/tensors/exchange.ts'
 import type { LoopOwner } from '../job/loop-owner.ts'
 import type { ModelContext, ModelFile, OpenedModel } from '../model/source.ts'
 import type { Optimizer, SchedulePosition } from '../optimizers/index.ts'
@@ -36,6 +37,8 @@ export interface Outcome {
 export interface StepOptions {
   /** To be called for each bucket but the last, when the `gradients` arena is final from index `from` to its end. */
   onReady?(from: number): void
+  /** For a script: takes its gradients one by one. The ranges of the other parameters stay undefined. */
+  receiver?: GradientReceiver | undefined
   /** Multiplies the loss in a 16-bit backward pass. The gradients are divided by it again, and are not finite after an overflow. */
   lossScale?: number
   /** Sums values over all ranks in place, for synchronized batch normalization. If it rejects, the step must reject too. */
@@ -124,6 +127,8 @@ export interface ScriptControl {
   readonly finalScore: Score | undefined
   /** Brings `decisions` up to date with a state that the host has written to the arenas. */
   locate(): Promise<void>
+  /** Delivers the gradients of the latest step again. Only an engine that has this gets a {@link StepOptions.receiver}. */
+  redeliver?(receiver: GradientReceiver): Promise<void>
   /** Lets the script run up to its first step, from the state in the arenas, and returns what it has found there as JSON. */
   check(): Promise<object>
   /** Writes the script's state to the arenas. If the `optimizer` arena is empty, that is the state which the script itself starts from. */

@@ -63,10 +63,15 @@ export interface Group {
   tensors?: readonly { name: string; shape: readonly number[]; offset: number; size: number }[]
   /** Whether a strategy with `rounds` sums the `count` of each local step along with the round. Equal on all ranks. @default false */
   counts?: boolean
+  /** Whether the allreduce of the gradients applies the job's codec by itself. Equal on all ranks. @default false */
+  encodes?: boolean
 }
 
 /** The part of a {@link Group} that is equal on all ranks and determines the sizes of a strategy's buffers. */
-export type GroupLayout = Pick<Group, 'size' | 'tail' | 'optimizer' | 'members' | 'statistics' | 'matrices' | 'tensors' | 'counts'>
+export type GroupLayout = Pick<
+  Group,
+  'size' | 'tail' | 'optimizer' | 'members' | 'statistics' | 'matrices' | 'tensors' | 'counts' | 'encodes'
+>
 
 /** An in-place sum of one range over all ranks, which a strategy repeats every round. It must be equal on all ranks. */
 export interface AllreduceSpec {

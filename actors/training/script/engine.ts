@@ -1,4 +1,5 @@
 import { MAX_SCORE_NAME, type Score } from '../../jobs/records.ts'
+import type { GradientReceiver } from '../collectives/tensors/exchange.ts'
 import type { Batch, Outcome, ScriptControl, StepOptions, UpdateRule } from '../engines/engine.ts'
 import { type ExportArguments, type OpenedFile, PytorchEngine } from '../engines/pytorch/engine.ts'
 import { RESULT_FILE } from '../engines/pytorch/names.ts'
@@ -55,6 +56,10 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
 
   async locate(): Promise<void> {
     if (this.decisions === undefined || this.stale.has('optimizer')) await this.withState('locate', {})
+  }
+
+  async redeliver(receiver: GradientReceiver): Promise<void> {
+    await this.call('redeliver', {}, { receiver })
   }
 
   async check(): Promise<object> {

@@ -16,9 +16,6 @@ export function checkScript(spec: ResolvedSpec): void {
   if ('average-optimizer' in spec.strategyOptions) {
     throw new InvalidParametersError('the option average-optimizer does not apply to a script, whose optimizer is its own; remove it')
   }
-  if ('stages' in spec.strategyOptions && spec.exchange !== 'device') {
-    throw new InvalidParametersError('a script sums buckets only on the devices; add --exchange device, or remove --stages')
-  }
 }
 
 /** @throws InvalidParametersError if the job is a script, and a trait of its strategy rules that out */

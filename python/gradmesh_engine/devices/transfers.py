@@ -140,6 +140,14 @@ class Transfers:
         self.copied["fromDevice"] += 4 * source.numel()
         self._start([(target, source)], then)
 
+    def download_temporary(self, target: torch.Tensor, source: torch.Tensor) -> None:
+        """Like `download`, for a tensor on any device that the caller may drop at once."""
+        if source.device == self.device:
+            held = [source]
+            self.download(target, source, held.clear)
+        else:
+            self.copy(target, source, "fromDevice")
+
     def after_kernels(self, then: Callable[[], None]) -> None:
         """Like `download`, but copies nothing."""
         self._start([], then)

@@ -36,6 +36,13 @@ class Place(TypedDict):
     length: int
 
 
+class BucketLimits(TypedDict):
+    """A script delivers its gradients in about `count` buckets, unless those would be smaller than `minFloats`."""
+
+    count: int
+    minFloats: int
+
+
 class Progress(TypedDict):
     """The steps and the whole epochs before a step."""
 
@@ -148,6 +155,8 @@ class Step(Request):
     summed_positions: tuple[int, int] | None = None
     # Whether an asynchronous script sums its gradients with those of its node's other trainers before its optimizer's step.
     sums_gradients: bool = False
+    # If it is given, a script names its gradients in notices `deliver`, and leaves the ranges of the other parameters undefined.
+    by_tensor: BucketLimits | None = None
     loss_scale: float | None = None
     is_main: bool = False
 
@@ -158,6 +167,11 @@ class Step(Request):
     @property
     def is_last(self) -> bool:
         return self.index == self.pieces - 1
+
+
+@dataclass(kw_only=True)
+class Redeliver(Request):
+    """Asks a script for the gradients of its step again, after any trainer's notice `withdraw`."""
 
 
 @dataclass(kw_only=True)

@@ -255,6 +255,7 @@ class Replies(TypedDict):
     start: Empty
     describe: LoopDescription
     locate: Status
+    redeliver: Empty
     step: StepReply
     update: Status
     apply: Empty
@@ -316,9 +317,20 @@ class LogValues(TypedDict):
     values: dict[str, Number]
 
 
+class DeliveredGradient(TypedDict):
+    """See `DeliveredGradient` in actors/training/collectives/tensors/offers-core.ts."""
+
+    index: int
+    type: Literal["float32", "bfloat16", "float16"]
+    rows: NotRequired[int]
+
+
 class Notices(TypedDict):
     # The gradients from this offset on are complete.
     ready: int
+    deliver: list[DeliveredGradient]
+    # Some of the delivered gradients were not final.
+    withdraw: Empty
     info: str
     warn: str
     # A script has written the trained model and these further files.

@@ -87,12 +87,6 @@ def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, su
         *samples.summary,
         *summary,
     ]
-    frozen = attached.frozen_slots()
-    if frozen:
-        lines.append(
-            f"frozen: {len(frozen)} tensors are in an optimizer, so the trainers exchange them in case they are unfrozen; "
-            "if they stay frozen, leave them out of the optimizer"
-        )
     pretrained = attached.pretrained()
     lines += pretrained.summary("to add a tokenizer, pass it to attach(), or to the Trainer as processing_class")
     notes = [*PYTORCH.warnings(torch.__version__), *split.warnings(), *pretrained.warnings()]

@@ -20,6 +20,7 @@ from ..node.protocol import (
     Export,
     Group,
     Locate,
+    Redeliver,
     Reply,
     Request,
     Squares,
@@ -238,7 +239,7 @@ class MeshTrainer(Trainer):
             later = (Positions(*fields) for fields in batch["upcomingShares"])
             return (share for share in later if share.epoch == positions.epoch and share.pieces > 0)
 
-        return Share(positions, upcoming, is_local, request.summed_positions)
+        return Share(positions, upcoming, is_local, request.summed_positions, request.by_tensor)
 
     def report(self, totals: Totals, fields: Status) -> None:
         self._requests.reply(self._outcome(totals) | fields)
@@ -369,6 +370,8 @@ class MeshTrainer(Trainer):
     def _answer(self, request: Request) -> Reply:
         if isinstance(request, Group):
             return self._replica.answer_group(request)
+        if isinstance(request, Redeliver):
+            self._replica.redeliver()
         if isinstance(request, Locate):
             return Status(decisions=self._decisions())
         if isinstance(request, Digest):

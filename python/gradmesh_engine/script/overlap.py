@@ -1,4 +1,4 @@
-"""Lets the reducer send buckets during a script's last backward pass, although the script keeps its gradients.
+"""Lets a device group sum buckets during a script's last backward pass, although the script keeps its gradients.
 
 Until the micro-batch ends, the script may still change a gradient or `step.weight`. The buckets are then taken back, and the whole group
 sums again after the step, for which each member keeps what its own sum consists of. This trainer then stops sending buckets early.
@@ -6,8 +6,7 @@ sums again after the step, for which each member keeps what its own sum consists
 
 import contextlib
 import math
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 
 import torch
@@ -16,14 +15,25 @@ from ..compat.torch import version_of
 from ..errors import logger
 from ..step.reducer import Reducer
 
+NO_OVERLAP_MESSAGE = "the gradients' sum does not overlap the backward pass, because the script changes them or step.weight afterwards"
 
-@dataclass
-class _Sent:
-    """A gradient as it was when it was added to the sum. A change through `data` shows only in the checksum."""
 
-    gradient: torch.Tensor
-    version: int
-    checksum: torch.Tensor
+class SentGradient:
+    """A gradient as it was when it was sent. A change through `data` shows only in the checksum, which is kept on `device`."""
+
+    def __init__(self, parameter: torch.Tensor, gradient: torch.Tensor, device: torch.device) -> None:
+        self.parameter, self.gradient = parameter, gradient
+        self.version = version_of(gradient)
+        self.checksum = _checksum(gradient, device)
+
+
+def have_changed(gradients: Collection[SentGradient]) -> bool:
+    if any(sent.parameter.grad is not sent.gradient or version_of(sent.gradient) != sent.version for sent in gradients):
+        return True
+    before = torch.stack([sent.checksum for sent in gradients])
+    now = torch.stack([_checksum(sent.gradient, before.device) for sent in gradients])
+    # The bits are compared, because gradients that have overflowed hold NaN.
+    return not torch.equal(before.view(torch.int32), now.view(torch.int32))
 
 
 class Overlap:
@@ -36,7 +46,7 @@ class Overlap:
 
     def release(self) -> None:
         """Frees the parts of the step's sum."""
-        self._sent: dict[int, _Sent] = {}
+        self._sent: dict[int, SentGradient] = {}
         self._earlier: dict[int, torch.Tensor] = {}
         self._last: dict[int, torch.Tensor] = {}
         self._weight = 0.0
@@ -50,10 +60,10 @@ class Overlap:
                 reducer.is_overlapping = True
                 hooks.enter_context(reducer.register_hooks(partial(self._add_gradient, weight)))
             yield
-        if self._has_changed(weight()):
+        if self._sent and (weight() != self._weight or have_changed(self._sent.values())):
             self._is_trusted = False
             reducer.take_back_buckets()
-            logger.info("the gradients' sum does not overlap the backward pass, because the script changes them or step.weight afterwards")
+            logger.info(NO_OVERLAP_MESSAGE)
         self._weight = weight()
         for index, slot in enumerate(self._slots):
             if slot.tensor.grad is not None and self._weight > 0:
@@ -72,7 +82,7 @@ class Overlap:
             return False
         self._save_earlier(index)
         self._sum.add(index, gradient, self._weight)
-        self._sent[index] = _Sent(gradient, version_of(gradient), _checksum(gradient, self._sum.array.device))
+        self._sent[index] = SentGradient(self._slots[index].tensor, gradient, self._sum.array.device)
         return True
 
     def _save_earlier(self, index: int) -> None:
@@ -89,17 +99,6 @@ class Overlap:
                 view.zero_()
             if index in self._last:
                 self._sum.add(index, self._last[index], self._weight)
-
-    def _has_changed(self, weight: float) -> bool:
-        if not self._sent:
-            return False
-        for index, sent in self._sent.items():
-            if self._slots[index].tensor.grad is not sent.gradient or version_of(sent.gradient) != sent.version:
-                return True
-        before = torch.stack([sent.checksum for sent in self._sent.values()])
-        now = torch.stack([_checksum(sent.gradient, self._sum.array.device) for sent in self._sent.values()])
-        # The bits are compared, because gradients that have overflowed hold NaN.
-        return weight != self._weight or not torch.equal(before.view(torch.int32), now.view(torch.int32))
 
 
 def _checksum(gradient: torch.Tensor, device: torch.device) -> torch.Tensor:

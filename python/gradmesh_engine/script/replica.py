@@ -11,12 +11,13 @@ from ..devices.transfers import Transfers
 from ..errors import logger
 from ..model.buffers import Buffers
 from ..node.channel import Channel, shared_tensor
-from ..node.protocol import Group, Start, Update
+from ..node.protocol import BucketLimits, Group, Start, Update
 from ..node.replies import GroupReply
 from ..node.settings import Settings
 from ..step.reducer import Reducer
 from ..step.step_sum import TAIL, Buckets, StepSum, Totals
 from .attached import Attached
+from .delivery import Delivery
 from .overlap import Overlap
 from .packing import move_into
 from .sent_gradients import SentGradients
@@ -46,6 +47,7 @@ class Replica:
         self.statistics = self.reducer.statistics
         self._group = self.reducer.group
         self._overlap = Overlap(self.reducer)
+        self._delivery = Delivery(self.reducer, channel)
         self.sent_gradients = SentGradients(attached) if settings.sends_gradients else None
         self._is_sharing = False
         self._buffers_after = self.read_buffers()
@@ -102,7 +104,7 @@ class Replica:
 
     # A step
 
-    def begin_step(self, is_local: bool) -> None:
+    def begin_step(self, is_local: bool, by_tensor: BucketLimits | None = None) -> None:
         """Starts a step, or starts it again. With `is_local`, the trainer does not need the gradients."""
         self._is_local = is_local and not self._group.is_open
         self._is_in_place = False
@@ -110,9 +112,14 @@ class Replica:
         self._buffers.check_bound()
         self.reducer.keeps_sum = self._group.is_open
         self.reducer.begin_step()
+        self._delivery.begin_step(by_tensor)
+        if self._delivery.is_active:
+            self.sum.unbind()
 
     def last_micro_batch(self, weight: Callable[[], float]) -> contextlib.AbstractContextManager[None]:
-        """Encloses the script's code for the step's last micro-batch, during which a device group starts its sum."""
+        """Encloses the script's code for the step's last micro-batch, during which the trainers start their sum."""
+        if self._delivery.is_active:
+            return self._delivery.last_micro_batch(weight)
         if not self._group.is_open or len(self.buckets.starts) == 1:
             return contextlib.nullcontext()
         return self._overlap.last_micro_batch(weight)
@@ -128,6 +135,9 @@ class Replica:
 
     def add_gradients(self, weight: float) -> None:
         """Moves the parameters' weighted gradients into the step's sum."""
+        if self._delivery.is_active:
+            self._delivery.take_gradients(weight)
+            return
         self.allocate_sum()
         for index in range(len(self._slots)):
             self.reducer.take_gradient(index, weight)
@@ -142,15 +152,22 @@ class Replica:
     def finish_step(self) -> None:
         """Delivers the step's sum after the last micro-batch, and gives the buffers their committed values again."""
         self._buffers_after = self.read_buffers()
-        if not self._is_in_place:
+        buffer_weight = self.sum.totals.weight if self.averages_buffers else 1
+        if not (self._is_in_place or self._delivery.is_active):
             self.allocate_sum()
             self.sum.zero_unused()
-        if not self._is_local:
-            self.reducer.write_buffer_changes(self.sum.totals.weight if self.averages_buffers else 1)
+        if self._delivery.is_active:
+            self.reducer.write_statistics((self._buffers_after - self.reducer.buffers_before) * buffer_weight)
+            self._delivery.finish_step()
+        elif not self._is_local:
+            self.reducer.write_buffer_changes(buffer_weight)
             self.reducer.finish_step()
         elif self._has_arena_for_sum:
             self.sum.totals.write(self._arena)
         self._buffers.load(self.reducer.buffers_before)
+
+    def redeliver(self) -> None:
+        self._delivery.repeat()
 
     def summed_gradients(self, place: Literal["host", "device"]) -> list[torch.Tensor]:
         """Returns the sum of each parameter's gradients, from the arena or from where this trainer's own step has left it."""
@@ -165,6 +182,7 @@ class Replica:
         """Gives the script the mean gradients and the buffers of the whole step, and returns the mean loss."""
         step_sum, weight = self.sum, update.denominator
         self._overlap.release()
+        self._delivery.release()
         is_own = update.gradients == "device" and not self._group.is_open
         if not (is_own and self._is_in_place and weight > 0):
             for slot in self._slots:
@@ -176,7 +194,7 @@ class Replica:
         else:
             self._receive_sum(update)
             used = {index for index, usage in enumerate(step_sum.array[step_sum.usage_range].tolist()) if usage > 0}
-            changes = step_sum.array[step_sum.buffer_range]
+            changes = step_sum.array[step_sum.buffer_range].to(self._device)
             buffers = self.read_buffers() + (changes / weight if self.averages_buffers else changes)
             loss_sum = float(self._arena[-TAIL])
         self.load_buffers(buffers)
@@ -184,6 +202,9 @@ class Replica:
         return loss_sum / weight
 
     def _receive_sum(self, update: Update) -> None:
+        if update.gradients == "host" and len(self.sum.array) == 0:
+            # Only the gradients that exist are copied to the device.
+            self.sum.bind(self._arena)
         self.allocate_sum()
         if update.gradients == "host" and self.sum.array is not self._arena:
             self._transfers.pin(self._arena)
@@ -198,7 +219,7 @@ class Replica:
                 parameter.grad = total.div_(weight)
             else:
                 parameter.grad = torch.div(total.to(parameter.device), weight, out=torch.empty_like(parameter))
-        if is_spare:
+        if is_spare or self.sum.array.device != self._device:
             self.sum.unbind()
 
     # The device group

@@ -128,7 +128,7 @@ class StepRunner:
         """Takes a step without samples. The job has begun it, but the script has left the loop before the inner one."""
         trainer, replica = self._trainer, self._replica
         while isinstance(request := trainer.next_in_step(samples), Share):
-            replica.begin_step(request.is_local)
+            replica.begin_step(request.is_local, request.by_tensor)
             replica.finish_step()
             trainer.report(replica.sum.totals, self._split.report())
         replica.install(request)
@@ -162,7 +162,7 @@ class StepRunner:
                 yield from self._micro_batches(samples, later)
 
         self._attached.clear_gradients()
-        replica.begin_step(share.is_local)
+        replica.begin_step(share.is_local, share.by_tensor)
         if self._trials.are_due(samples, whole, batches, micro_batches):
             run_trial = partial(self._run_trial, step, samples, is_only)
             yield from self._trials.run(samples, whole, len(micro_batches[0].positions), upcoming, run_trial)

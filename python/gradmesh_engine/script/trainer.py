@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from ..errors import AbortedError
-from ..node.protocol import Update
+from ..node.protocol import BucketLimits, Update
 from ..node.replies import Status
 from ..step.step_sum import Totals
 from .collectives import Allreduce
@@ -39,6 +39,8 @@ class Share:
     is_local: bool
     # The positions that `job.all_gather` puts together, unless they are the whole step.
     gathered: tuple[int, int] | None = None
+    # It is set if the trainer takes the gradients one by one.
+    by_tensor: BucketLimits | None = None
 
 
 @dataclass(frozen=True)

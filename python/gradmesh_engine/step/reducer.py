@@ -100,6 +100,12 @@ class Reducer:
         changes = self._buffers.read(self.sum.array[self.sum.buffer_range])
         return changes.sub_(self.buffers_before).mul_(weight)
 
+    def write_statistics(self, buffer_changes: torch.Tensor) -> None:
+        """Writes all that follows the gradients straight to the arena, for a step that does not use the sum's array."""
+        self.arena[self.sum.buffer_range].copy_(buffer_changes)
+        self.arena[self.sum.usage_range].copy_(self.sum.usage())
+        self.sum.totals.write(self.arena)
+
     def write_totals(self, all_used: bool = False) -> None:
         """Writes the step's totals, and which parameters it has used. An exchange on the host needs them with the first bucket."""
         self._has_totals = True

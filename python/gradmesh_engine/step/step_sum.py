@@ -115,8 +115,12 @@ class StepSum:
         """Records which parameters were used. It does not wait for the device."""
         usage = self.array[self.usage_range]
         if len(usage) > 0:
-            is_used = torch.tensor([all_used or index in self.used for index in range(len(self.slots))])
-            usage.copy_(transfers.to_device(is_used * float(self.totals.weight), usage.device))
+            usage.copy_(transfers.to_device(self.usage(all_used), usage.device))
+
+    def usage(self, all_used: bool = False) -> torch.Tensor:
+        """Returns the step's weight for each parameter that was used, and 0 for the others."""
+        is_used = torch.tensor([all_used or index in self.used for index in range(len(self.slots))])
+        return is_used * float(self.totals.weight)
 
 
 class Buckets:

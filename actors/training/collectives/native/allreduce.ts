@@ -6,7 +6,8 @@ import { channelBackend } from '../channels.ts'
 import { bucketCollective, type Collective, type CollectiveBackend, type CollectiveInit, type CollectiveListener } from '../collective.ts'
 import { nativeBuckets, partnersOf, rankOfPeer, stripeSlices } from '../native-tcp-core.ts'
 import { type Algorithm, algorithmNamed, hierarchical, reductionShapeOf } from '../schedules.ts'
-import { type SharedMemorySum, sharedMemorySums } from '../shared-memory-core.ts'
+import { type SharedMemorySum, sharedMemorySums, sumOrder } from '../shared-memory-core.ts'
+import { type NativeSum, withPlans } from '../tensors/pieces.ts'
 import type { PartSum } from '../two-level.ts'
 import { type Part, tcpSlicesOf } from '../two-level-core.ts'
 import { describeSharedMemory, joinShmAllreduce, type ShmAllreduceInit, type ShmGroup } from './shared-memory.ts'
@@ -133,6 +134,25 @@ export class NativeBackend implements CollectiveBackend {
       released() {}
     })
     return { contribute: from => inside.contribute(from), transferred: id => across.transferred?.(id) ?? false }
+  }
+
+  /** Returns a function that sums any pieces of the array, in the place of {@link create}. Its calls must not overlap. */
+  sumOfPieces(algorithm: Algorithm): NativeSum | undefined {
+    const { members, rank } = this.#init
+    if (this.#allShareMemory()) {
+      const slices = sumOrder(algorithm, members.length, 0)
+      return withPlans(
+        pieces => pieces.map(({ start, end, slice }) => ({ ...slices[slice]!, start, end })),
+        (plan, done) => this.#shm!.sum.run(plan, error => error === undefined && done())
+      )
+    }
+    if (this.#tcp === undefined) return undefined
+    const { stripes } = this.#tcp
+    const programs = members.map((_, slice) => algorithm.program(slice, rank, members.length))
+    return withPlans(
+      pieces => pieces.flatMap(({ start, end, slice }) => stripeSlices([{ start, end, actions: programs[slice]! }], stripes)),
+      (plan, done) => this.#reduceOverTcp(plan, done)
+    )
   }
 
   /** Stops using the array. Connections stay open, because a rank that does not know that the generation has ended would report a fault. */

@@ -5,6 +5,7 @@ import { invariant } from '../../../../common/index.ts'
 import { withoutInterruptions } from '../../script/description.ts'
 import type { JobSpec } from '../../service-types.ts'
 import { resizeOptimizer } from '../arenas.ts'
+import { TENSOR_BUCKETS } from '../default-buckets.ts'
 import type {
   Batch,
   Engine,
@@ -29,6 +30,7 @@ import { RESULT_FILE } from './names.ts'
 import { type Exact, type PythonProcess, readFully, type StepCallbacks } from './process.ts'
 import type {
   BatchSpec,
+  BucketLimits,
   Evaluate,
   Group,
   GroupReply,
@@ -138,7 +140,7 @@ export abstract class PytorchEngine implements Engine {
 
   forwardBackward(batch: Batch, options: StepOptions = {}): Promise<Outcome> {
     const { onReady, lossScale, isMain, keepGradients = false, microBatch: { index, count: pieces } = { index: 0, count: 1 } } = options
-    const [stale, link, { allreduce, summedPositions, sumGradients }] = [this.takeStale(), this.#link, options]
+    const [stale, link, { allreduce, summedPositions, sumGradients, receiver }] = [this.takeStale(), this.#link, options]
     return this.#inTurn(async () => {
       await this.#releaseEvaluated()
       const settings = { index, pieces, lossScale, isMain, keepGradients, ...stale, allreduce: allreduce !== undefined }
@@ -146,9 +148,10 @@ export abstract class PytorchEngine implements Engine {
         batch: this.describe(batch),
         ...settings,
         summedPositions,
+        byTensor: receiver && this.#bucketLimits(),
         sumsGradients: sumGradients !== undefined
       }
-      const { result } = await this.python.call('step', request, { onReady, allreduce, sumGradients, link })
+      const { result } = await this.python.call('step', request, { onReady, receiver, allreduce, sumGradients, link })
       if (result.waitMs !== undefined) this.device.stageWaitMs = (this.device.stageWaitMs ?? 0) + result.waitMs
       return this.#outcomeOf(result)
     })
@@ -222,6 +225,11 @@ export abstract class PytorchEngine implements Engine {
       )
     )
     return { ...result, files: [RESULT_FILE, ...(result.files ?? [])] }
+  }
+
+  #bucketLimits(): BucketLimits {
+    const stages = this.context.spec.strategyOptions?.['stages']
+    return stages === undefined ? TENSOR_BUCKETS : { count: Number(stages), minFloats: 1 }
   }
 
   #residentState({ isOnGpu }: ModuleDescription): ResidentState {

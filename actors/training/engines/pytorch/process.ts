@@ -65,7 +65,7 @@ interface StepSide {
   notices: { [Name in keyof Notices]: (argument: Notices[Name]) => void }
 }
 
-export type StepCallbacks = Pick<StepOptions, 'onReady' | 'allreduce' | 'sumGradients'> & {
+export type StepCallbacks = Pick<StepOptions, 'onReady' | 'receiver' | 'allreduce' | 'sumGradients'> & {
   link?: ReplicaLink | undefined
   onSaved?(names: string[]): void
 }
@@ -132,6 +132,8 @@ export class PythonProcess {
       },
       notices: {
         ready: from => this.#ready(from),
+        deliver: gradients => this.#step.receiver?.deliver(gradients),
+        withdraw: () => this.#step.receiver?.withdraw(),
         saved: names => this.#step.onSaved?.(names),
         info: message => log?.('info', [this.#child.mask.text(message)]),
         warn: message => log?.('warn', [this.#child.mask.text(message)]),

@@ -14,6 +14,12 @@ export interface Place {
   length: number
 }
 
+/** A script delivers its gradients in about `count` buckets, unless those would be smaller than `minFloats`. */
+export interface BucketLimits {
+  count: number
+  minFloats: number
+}
+
 /** The steps and the whole epochs before a step. */
 export interface Progress {
   step: number
@@ -111,8 +117,14 @@ export interface Step extends Request {
   summedPositions?: [number, number]
   /** Whether an asynchronous script sums its gradients with those of its node's other trainers before its optimizer's step. */
   sumsGradients?: boolean
+  /** If it is given, a script names its gradients in notices `deliver`, and leaves the ranges of the other parameters undefined. */
+  byTensor?: BucketLimits
   lossScale?: number
   isMain?: boolean
+}
+
+/** Asks a script for the gradients of its step again, after any trainer's notice `withdraw`. */
+export interface Redeliver extends Request {
 }
 
 /** Takes an optimizer step with the summed gradients, divided by `denominator`. */
@@ -593,6 +605,7 @@ export interface Replies {
   start: Empty
   describe: LoopDescription
   locate: Status
+  redeliver: Empty
   step: StepReply
   update: Status
   apply: Empty
@@ -650,9 +663,19 @@ export interface LogValues {
   values: Record<string, number | string>
 }
 
+/** See `DeliveredGradient` in actors/training/collectives/tensors/offers-core.ts. */
+export interface DeliveredGradient {
+  index: number
+  type: 'float32' | 'bfloat16' | 'float16'
+  rows?: number
+}
+
 export interface Notices {
   /** The gradients from this offset on are complete. */
   ready: number
+  deliver: Array<DeliveredGradient>
+  /** Some of the delivered gradients were not final. */
+  withdraw: Empty
   info: string
   warn: string
   /** A script has written the trained model and these further files. */
@@ -675,6 +698,7 @@ export interface Requests {
   describe: Describe
   locate: Locate
   step: Step
+  redeliver: Redeliver
   update: Update
   apply: Apply
   rate: Rate

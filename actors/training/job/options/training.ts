@@ -165,7 +165,7 @@ export const strategyOptions = group('Exchange between trainers', {
   stages: {
     type: integer(1, 16),
     value: '<k>',
-    defaultHelp: '1, or by the size of the model on GPUs with PyTorch or --exchange host',
+    defaultHelp: '1, or by the size of the model for scripts, and on GPUs with PyTorch or --exchange host',
     to: 'strategy',
     help: 'split the gradients into k buckets, to overlap communication with the backward pass'
   },

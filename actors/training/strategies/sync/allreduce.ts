@@ -8,9 +8,11 @@ import {
   reductionOptionNames,
   sendsToAll
 } from '../../collectives/reduction.ts'
+import { codecNamed } from '../../compression/codecs.ts'
 import { rankedTrainers } from '../../exchange/members.ts'
 import { checkOptionNames, integerOption } from '../../exchange/options.ts'
-import type { ExchangeStrategy, Group, GroupLayout, StrategyEffect } from '../../exchange/strategy.ts'
+import type { ExchangeStrategy, Group, GroupLayout, StrategyEffect, StrategyOptions } from '../../exchange/strategy.ts'
+import { isPlugin } from '../../plugins/references.ts'
 import { type BackupRounds, backupRounds, backupSizes } from './backup-workers.ts'
 
 export interface AllreduceState {
@@ -79,11 +81,11 @@ export const allreduce: ExchangeStrategy<AllreduceState> = {
   backups: ({ backups }) => backups,
 
   allreduces: ({ reduction, backups }, group, generation, step) =>
-    backups > 0 ? [] : reducerAllreduces(reduction, layoutOf(group), `a${generation}`, step + 1),
+    backups > 0 ? [] : reducerAllreduces(reductionIn(group, reduction), layoutOf(group), `a${generation}`, step + 1),
   arenas: ({ reduction, backups }, group) =>
     backups > 0
       ? backupSizes(backups, { ...group, world: group.members.length })
-      : reducerSizes(reduction, layoutOf(group), group.members.length),
+      : reducerSizes(reductionIn(group, reduction), layoutOf(group), group.members.length),
 
   step(state, event) {
     const effects: StrategyEffect[] = []
@@ -123,13 +125,25 @@ export const allreduce: ExchangeStrategy<AllreduceState> = {
   restore: options => allreduce.create(options)
 }
 
+/** Whether these options allow collectives/tensors to sum the gradients. The others need all gradients at once, or fix their route. */
+export function allowsSumsByTensor(options: StrategyOptions): boolean {
+  const { reduction, backups } = allreduce.create(options)
+  const { coding, rule, momentum, power, segment, algorithm } = reduction
+  if (backups > 0 || rule !== undefined || momentum > 0 || power > 0 || segment !== undefined || algorithm === 'hierarchical') return false
+  return coding === undefined || !(isPlugin(coding.codec) || codecNamed(coding.codec).feedback)
+}
+
+function reductionIn({ encodes }: GroupLayout, reduction: ReductionOptions): ReductionOptions {
+  return encodes ? { ...reduction, coding: undefined } : reduction
+}
+
 function begin(state: AllreduceState, group: Group, step: number, effects: StrategyEffect[]): void {
   const trainers = rankedTrainers(group)
   state.generation = group.generation
   state.applied = false
   const init = { ...layoutOf(group), key: `a${group.generation}`, trainers, rank: group.rank, interruptedRound: state.interruptedRound }
   const inTail = { samples: (group.statistics ?? 0) + 1, counts: Math.max(0, group.tail - SAMPLE_COUNT) }
-  state.reducer = createReducer(state.reduction, { ...init, ...inTail, state: 0 }, step + 1, effects)
+  state.reducer = createReducer(reductionIn(group, state.reduction), { ...init, ...inTail, state: 0 }, step + 1, effects)
   effects.push({ type: 'compute', generation: group.generation, step: step + 1 })
 }
 

@@ -3,6 +3,7 @@ import { scaledByLoad } from '../../../../mesh/index.ts'
 import { type GroupMember, type Progress, replicaMembers } from '../../../jobs/records.ts'
 import { NativeBackend, type NativeObserver } from '../../collectives/native/allreduce.ts'
 import { arenaSizes } from '../../collectives/runner.ts'
+import type { TensorExchange } from '../../collectives/tensors/exchange.ts'
 import { TwoLevelBackend } from '../../collectives/two-level.ts'
 import { partsOf } from '../../collectives/two-level-core.ts'
 import { resizeArenas } from '../../engines/arenas.ts'
@@ -16,6 +17,7 @@ import { Balancer } from './balancer.ts'
 import { type BatchSlice, BatchSlices } from './batch-slices.ts'
 import { Boundaries } from './boundaries.ts'
 import { agreeOnBuckets } from './buckets.ts'
+import { agreeOnTensors, createTensorExchange } from './by-tensor.ts'
 import { CommittedState } from './committed-state.ts'
 import type { DeviceGroups } from './devices/device-groups.ts'
 import { DriftCheck, type DriftInit } from './drift.ts'
@@ -94,6 +96,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   #native: NativeBackend | undefined
   /** It is present if the trainers of any node sum their gradients on their devices. */
   #twoLevel: TwoLevelBackend | undefined
+  /** It is present if a script's gradients are summed tensor by tensor. */
+  #tensors: TensorExchange | undefined
   /** The size and the duration of this rank's last forward and backward pass. */
   #computed = { trained: 0, computeMs: 0 }
   /** Whether the exchange starts before all gradients are computed. */
@@ -197,9 +201,10 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     await this.#hooks.connected()
     const isInRound = (await this.localSteps?.takeOver()) ?? false
     const others = members.map(m => m.trainer).toSpliced(rank, 1)
+    const encodes = !this.#worker && (await agreeOnTensors(run, this.#init.chosenBuckets, others, signal))
     const buckets = run.part || this.#worker ? [0] : await agreeOnBuckets(run.engine.gradients, this.#init.chosenBuckets, others, signal)
     this.#hasBuckets = buckets.length > 1
-    const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, buckets, counts: this.#rounds }
+    const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, buckets, counts: this.#rounds, encodes }
     const triesDevices = deviceGroups !== undefined && run.part === undefined && (await deviceGroups.applies(this.generation))
     if (!triesDevices || this.#worker !== undefined) await this.#chooseBackend(group)
     if (!isInRound) await acquireState(this.#init, this.generation, this.#worker?.donorAmong(record.resume))
@@ -221,7 +226,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       run.device.localGradients = this.#rounds && !this.#worker.sumsOnHost
     } else if (triesDevices) await this.#chooseDevices(deviceGroups, group)
     signal.throwIfAborted()
-    const start = (step: number) => this.#executor.start(group, step, this.#twoLevel ?? this.#native)
+    const start = (step: number) => this.#executor.start(group, step, this.#twoLevel ?? this.#tensors ?? this.#native)
     if (this.localSteps === undefined) start(run.progress.step)
     else this.localSteps.start(start)
     this.#train().catch(error => this.#failed(error))
@@ -318,8 +323,9 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     this.#times.computeStarted()
     const onHost = this.#hasBuckets ? (from: number) => this.#executor.event({ type: 'ready', ...step, from }) : undefined
     const onReady = this.#twoLevel === undefined ? onHost : this.#twoLevel.onReady
+    const receiver = this.#tensors
     const onNode = this.#worker && { isShare: true, ...(this.#rounds && { summedPositions: ofNode }) }
-    const computing = run.compute(batch, { onReady, signal, allreduce: this.#hooks.sumsDuring(step.step), pieces, ...onNode })
+    const computing = run.compute(batch, { onReady, receiver, signal, allreduce: this.#hooks.sumsDuring(step.step), pieces, ...onNode })
     run.batches.prefetch(this.#slices.following(progress, run.batches.depth).filter(({ epoch }) => epoch < run.job.spec.epochs))
     const { computeMs, denominator } = await computing
     this.#hooks.computed(step.step, count)
@@ -495,7 +501,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   async #chooseBackend(group: Group): Promise<void> {
     const spec = this.#allreduceOf(group)
     if (spec?.range.arena === 'gradients') await this.#createNative().negotiate(spec)
-    resizeArenas(this.#init.run.arenas, arenaSizes(this.#strategy, this.strategyState, group, this.#native))
+    if (group.encodes) this.#tensors = createTensorExchange(this.#init, this.generation, this.#native!, this)
+    resizeArenas(this.#init.run.arenas, arenaSizes(this.#strategy, this.strategyState, group, this.#tensors ?? this.#native))
   }
 
   /** Sets up the two-level exchange, or the one on the host if no node has a working device group. */

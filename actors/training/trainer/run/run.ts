@@ -6,6 +6,7 @@ import { type DataFolders, type Dataset, type Loader, openLoader, preprocessingD
 import { type Progress, type Score, samplesOf } from '../../../jobs/records.ts'
 import { startOf } from '../../../runtime/index.ts'
 import { type NamedRange, namedRanges } from '../../checkpoint/named-state.ts'
+import type { GradientReceiver } from '../../collectives/tensors/exchange.ts'
 import { accumulate } from '../../engines/accumulate.ts'
 import {
   createArenas,
@@ -73,7 +74,7 @@ export interface RunInit extends DataFolders {
   signal?: AbortSignal
 }
 
-export interface ComputeOptions extends Pick<StepOptions, 'onReady' | 'allreduce' | 'summedPositions' | 'sumGradients'> {
+export interface ComputeOptions extends Pick<StepOptions, 'onReady' | 'receiver' | 'allreduce' | 'summedPositions' | 'sumGradients'> {
   /** It is aborted when the gradients are no longer needed. */
   signal?: AbortSignal
   /** The number of micro-batches to compute the batch in. */
@@ -311,7 +312,7 @@ export class TrainingRun {
    * Runs the forward and backward pass and writes the gradients of the summed loss to the `gradients` arena. An empty batch gives zeros.
    */
   compute(batch: Batch, given: ComputeOptions = {}): Promise<Outcome> {
-    const { signal, onReady, allreduce, summedPositions, sumGradients, isShare, pieces = this.job.spec.accumulate } = given
+    const { signal, onReady, receiver, allreduce, summedPositions, sumGradients, isShare, pieces = this.job.spec.accumulate } = given
     const sum: typeof allreduce = allreduce && (values => this.watchdog.exempt(allreduce(values)))
     const onNode = sumGradients && { sumGradients: () => this.watchdog.exempt(sumGradients()) }
     // A model's own `Dataset` is read by the engine.
@@ -321,7 +322,7 @@ export class TrainingRun {
       // The other parts of a split model would not take part in a step of an ended generation.
       if (this.part !== undefined) signal?.throwIfAborted()
       this.divergence.throwIfDiverged()
-      const options = { ...this.device.stepOptions, onReady, allreduce: sum, summedPositions, ...onNode }
+      const options = { ...this.device.stepOptions, onReady, receiver, allreduce: sum, summedPositions, ...onNode }
       const readAgain = this.engine.loop.canRepeatBatch ? this.batches.rereader(batch) : undefined
       const compute = (batch: Batch, pieces: number, options: StepOptions) => this.#forwardBackward(batch, pieces, options, signal)
       const pass = (options: StepOptions) => this.memory.train({ batch, pieces, options, readAgain, compute })
@@ -334,6 +335,11 @@ export class TrainingRun {
       if (!isShare) this.adjustGradients(outcome.denominator)
       return outcome
     })
+  }
+
+  /** Has a script write the gradients of its step to the arena again. */
+  redeliver(receiver: GradientReceiver): Promise<void> {
+    return this.#inTurn(() => this.engine.script!.redeliver!(receiver))
   }
 
   /** Folds weight decay and clipping into the gradients if the strategy applies them with a rule of its own. */

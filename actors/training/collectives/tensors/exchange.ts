@@ -1,0 +1,202 @@
+import { AbortedError, MalformedError } from '../../../../common/index.ts'
+import { codecNamed } from '../../compression/codecs.ts'
+import type { Collective, CollectiveBackend, CollectiveInit, CollectiveListener } from '../collective.ts'
+import type { Algorithm } from '../schedules.ts'
+import type { Links } from './links.ts'
+import {
+  ABSENT,
+  codecOf,
+  type DeliveredGradient,
+  isValidOffer,
+  nextRound,
+  type Offer,
+  PENDING,
+  rowsOf,
+  type TensorRange,
+  wordOf
+} from './offers-core.ts'
+import { type CodedPiece, PackedSum } from './packed-sum.ts'
+import { type NativeSum, piecesOf } from './pieces.ts'
+import { expandRows, rowsAreSmaller, sumRows } from './sparse-sum.ts'
+
+/** Takes the gradients of a step from an engine, in any order. A parameter whose gradient has not come when the step ends has none. */
+export interface GradientReceiver {
+  /** The engine must not touch the ranges of these gradients again, until it is asked to deliver them again. */
+  deliver(gradients: readonly DeliveredGradient[]): void
+  /** Says that some of the delivered gradients were not final. */
+  withdraw(): void
+}
+
+export interface TensorExchangeInit {
+  /** The `gradients` arena. */
+  array: Float32Array
+  /** The parameters. What follows them in the array is summed in float32 when the step has ended. */
+  tensors: readonly TensorRange[]
+  links: Links
+  /** The job's codec, which replaces the types of the gradients. */
+  codec?: string | undefined
+  nativeSum?(algorithm: Algorithm): NativeSum | undefined
+  /** Has the engine deliver the final gradients of its step again. */
+  redeliver(): Promise<void>
+  /** Called whenever gradients start to travel. */
+  onStart?(): void
+  /** Called with an error that is not the fault of a link. */
+  onError(error: Error): void
+}
+
+/** The ways to sum dense pieces with the generation's algorithm. */
+interface Sums {
+  packed: PackedSum
+  native: NativeSum | undefined
+}
+
+/**
+ * Sums a script's gradients tensor by tensor, while its backward pass runs. In each round, the ranks tell each other which gradients they
+ * have, and sum those that all have. The range of a tensor for which no rank has a gradient is left as it is.
+ */
+export class TensorExchange implements CollectiveBackend, GradientReceiver {
+  /** It has receive buffers of its own. */
+  readonly usesChannels = false
+  readonly #init: TensorExchangeInit
+  /** The parameters, and then the rest of the array. */
+  readonly #tensors: TensorRange[]
+  readonly #offer: Offer
+  #round = 0
+  /** The other ranks' next offers. Their buffers are posted early, so that an offer takes one network delay. */
+  #expected!: { offers: Offer[]; arrived: Promise<unknown> }
+  /** Whether the engine has taken part in the current step, and whether that step has ended. */
+  #hasDelivered = false
+  #isComplete = false
+  /** Whether another round can achieve anything as far as this rank is concerned. */
+  #mayProgress = false
+  #wake = () => {}
+
+  constructor(init: TensorExchangeInit) {
+    const offset = init.tensors.reduce((sum, { size }) => sum + size, 0)
+    this.#init = init
+    this.#tensors = [...init.tensors, { offset, size: init.array.length - offset, shape: [] }]
+    this.#offer = new Uint32Array(this.#tensors.length + 1)
+  }
+
+  deliver(gradients: readonly DeliveredGradient[]): void {
+    for (const gradient of gradients) this.#offer[gradient.index] = wordOf(gradient)
+    this.#hasDelivered = true
+    this.#mayProgress = true
+    this.#wake()
+  }
+
+  withdraw(): void {
+    this.#offer[this.#tensors.length] = 1
+    this.#hasDelivered = true
+  }
+
+  create({ algorithm, round }: Pick<CollectiveInit, 'algorithm' | 'round'>, listener: CollectiveListener): Collective {
+    const { array, links, nativeSum, onError } = this.#init
+    const sums = { packed: new PackedSum(array, links, algorithm), native: nativeSum?.(algorithm) }
+    this.#run(round, sums, listener).catch(error => {
+      if (!(links.signal.aborted || error instanceof AbortedError)) onError(error)
+    })
+    return { contribute: () => this.#complete() }
+  }
+
+  #complete(): void {
+    const rest = this.#init.tensors.length
+    for (let index = 0; index < rest; index++) if (this.#offer[index] === PENDING) this.#offer[index] = ABSENT
+    this.#offer[rest] = wordOf({ index: rest, type: 'float32' })
+    this.#isComplete = true
+    this.#wake()
+  }
+
+  async #run(firstStep: number, sums: Sums, listener: CollectiveListener): Promise<never> {
+    this.#expectOffers()
+    for (let step = firstStep; ; step++) {
+      while (!(await this.#sumStep(step, sums))) await this.#startAgain()
+      this.#init.links.signal.throwIfAborted()
+      this.#offer.fill(PENDING)
+      this.#hasDelivered = false
+      this.#isComplete = false
+      listener.summed(0)
+      listener.released()
+    }
+  }
+
+  /** @returns false if a rank has withdrawn its gradients */
+  async #sumStep(step: number, sums: Sums): Promise<boolean> {
+    const remaining = new Set([...this.#tensors.keys()].reverse())
+    const hasGradients = () => [...remaining].some(index => this.#offer[index] !== PENDING)
+    while (remaining.size > 0) {
+      await this.#until(() => this.#isComplete || (this.#mayProgress && hasGradients()))
+      this.#mayProgress = false
+      const offers = await this.#swapOffers()
+      if (offers.some(offer => offer.at(-1) === 1)) return false
+      const round = nextRound(offers, remaining, this.#tensors)
+      if (round.length === 0) continue
+      await this.#sumRound(round, offers, step, sums)
+      for (const index of round) remaining.delete(index)
+      this.#mayProgress = true
+    }
+    return true
+  }
+
+  /** The sums so far have overwritten this rank's gradients. What follows the parameters is summed only once nobody can withdraw. */
+  async #startAgain(): Promise<void> {
+    await this.#until(() => this.#isComplete)
+    this.#init.links.signal.throwIfAborted()
+    this.#offer.fill(PENDING)
+    if (this.#hasDelivered) await this.#init.redeliver()
+    this.#complete()
+  }
+
+  async #until(condition: () => boolean): Promise<void> {
+    while (!condition()) {
+      const { promise, resolve } = Promise.withResolvers<void>()
+      this.#wake = resolve
+      await promise
+    }
+  }
+
+  #expectOffers(): void {
+    const { links } = this.#init
+    const offers = Array.from({ length: links.world }, () => new Uint32Array(this.#offer.length))
+    this.#expected = { offers, arrived: links.receive(`${this.#round}.offer`, from => offers[from]!) }
+  }
+
+  async #swapOffers(): Promise<Offer[]> {
+    const { links } = this.#init
+    const { offers, arrived } = this.#expected
+    const own = offers[links.rank]!
+    own.set(this.#offer)
+    void links.send(`${this.#round++}.offer`, () => own)
+    this.#expectOffers()
+    await arrived
+    const invalid = offers.findIndex(offer => !isValidOffer(offer, this.#tensors))
+    if (invalid >= 0) throw links.blame(invalid, new MalformedError('a trainer offered gradients that do not fit the model'))
+    return offers
+  }
+
+  async #sumRound(round: number[], offers: Offer[], step: number, { packed, native }: Sums): Promise<void> {
+    const { array, links, tensors, onStart } = this.#init
+    links.signal.throwIfAborted()
+    onStart?.()
+    const pieces: CodedPiece[] = []
+    const sparseSums: Promise<void>[] = []
+    for (const index of round) {
+      const words = offers.map(offer => offer[index]!)
+      if (words.every(word => word === ABSENT)) continue
+      const tensor = this.#tensors[index]!
+      const codec = codecNamed(index === tensors.length ? 'none' : (this.#init.codec ?? codecOf(words)))
+      const sparse = { range: array.subarray(tensor.offset, tensor.offset + tensor.size), width: tensor.size / (tensor.shape[0] || 1) }
+      const rowsByRank = words.map(rowsOf)
+      if (rowsByRank.every(rows => rows !== undefined) && rowsAreSmaller(sparse, rowsByRank, codec)) {
+        sparseSums.push(sumRows(links, `${this.#round}.rows.${index}`, sparse, { rowsByRank, codec, step }))
+        continue
+      }
+      const ownRows = rowsByRank[links.rank]
+      if (ownRows !== undefined) expandRows(sparse, ownRows)
+      pieces.push(...piecesOf(tensor, index, links.world).map(piece => ({ ...piece, codec })))
+    }
+    const { plain = [], coded = [] } = Object.groupBy(pieces, ({ codec }) => (codec.name === 'none' ? 'plain' : 'coded'))
+    const nativeSum = plain.length > 0 ? native?.(plain) : undefined
+    await Promise.all([...sparseSums, nativeSum, packed.run(String(this.#round), nativeSum === undefined ? pieces : coded, step)])
+  }
+}

@@ -1,0 +1,45 @@
+import { sliceBounds } from '../schedules.ts'
+
+/** The floats [start, end) of the gradients, which follow the algorithm's schedule for `slice`. */
+export interface Piece {
+  start: number
+  end: number
+  slice: number
+}
+
+/** Sums pieces of float32 in the native layer. It returns undefined on all ranks if they have to use their channels instead. */
+export type NativeSum = (pieces: readonly Piece[]) => Promise<void> | undefined
+
+/** A tensor is not divided into slices that are shorter than this. */
+const MIN_SLICE_FLOATS = 1024
+
+/**
+ * Divides a tensor among the ranks, so that it loads all links equally. The result depends on no other tensor, so the bits of a sum do not
+ * depend on which tensors happen to be ready together.
+ */
+export function piecesOf({ offset, size }: { offset: number; size: number }, index: number, world: number): Piece[] {
+  if (size === 0) return []
+  if (size < world * MIN_SLICE_FLOATS) return [{ start: offset, end: offset + size, slice: index % world }]
+  return Array.from({ length: world }, (_, slice) => {
+    const [start, end] = sliceBounds(slice, world, size)
+    return { start: offset + start, end: offset + end, slice }
+  })
+}
+
+/** The native layer keeps its plans until the generation ends. This many slices take about 40 MB. */
+const MAX_PLANNED_SLICES = 100_000
+
+/** Makes one native plan for each set of pieces. A model that uses other parameters in every step can exhaust the room for new ones. */
+export function withPlans<Slice>(planOf: (pieces: readonly Piece[]) => Slice[], run: (plan: Slice[], done: () => void) => void): NativeSum {
+  const plans = new Map<string, Slice[]>()
+  let slices = 0
+  return pieces => {
+    const key = pieces.map(piece => piece.start).join()
+    if (!plans.has(key) && slices < MAX_PLANNED_SLICES) {
+      plans.set(key, planOf(pieces))
+      slices += plans.get(key)!.length
+    }
+    const plan = plans.get(key)
+    return plan && new Promise(done => run(plan, done))
+  }
+}

@@ -1,0 +1,169 @@
+// runs long
+// The sum of a script's gradients tensor by tensor, on real endpoints in one process.
+import { setImmediate } from 'node:timers/promises'
+import t, { type Test } from 'tap'
+import { NativeBackend } from '../../../../actors/training/collectives/native/allreduce.ts'
+import { ring } from '../../../../actors/training/collectives/schedules.ts'
+import { TensorExchange } from '../../../../actors/training/collectives/tensors/exchange.ts'
+import { Links } from '../../../../actors/training/collectives/tensors/links.ts'
+import type { DeliveredGradient } from '../../../../actors/training/collectives/tensors/offers-core.ts'
+import { bytesOf, createArenas, TAIL } from '../../../../actors/training/engines/arenas.ts'
+import { silentLogger, systemClock } from '../../../../common/index.ts'
+import { tcpAllreduceAvailable } from '../../../../native/index.ts'
+import { createTrainer } from '../../../mesh/bulk/hosts.ts'
+import { seeded } from '../../../native/cases.ts'
+import { until } from '../../../processes/cluster.ts'
+
+const { seed, rng } = seeded()
+const skip = !tcpAllreduceAvailable && 'no native layer'
+const WIDTH = 16
+const [TABLE, LARGE, SMALL, MEDIUM] = [0, 1, 2, 3]
+let total = 0
+const tensors = [2000, 70_001, 1, 900, 0].map(rows => {
+  total += rows * WIDTH
+  return { shape: [rows, WIDTH], size: rows * WIDTH, offset: total - rows * WIDTH }
+})
+const trainers = await Promise.all([0, 1, 2].map(() => createTrainer({})))
+const values = trainers.map(() => new Float32Array(total).map(() => rng.float() - 0.5))
+const members = trainers.map(({ peer }) => ({ trainer: peer, node: peer }))
+let generations = 0
+
+t.comment('seed', seed)
+t.teardown(() => Promise.all(trainers.map(trainer => trainer.stop())))
+await Promise.all(trainers.flatMap(a => trainers.map(b => a !== b && a.endpoint.connect(b.peer, b.endpoint.endpoints()))))
+
+const rangeOf = (array: Float32Array, index: number) => array.subarray(tensors[index].offset).subarray(0, tensors[index].size)
+const haveSameBits = (arrays: Float32Array[]) => arrays.every(array => Buffer.compare(bytesOf(array), bytesOf(arrays[0])) === 0)
+const dense = (index: number, type: DeliveredGradient['type'] = 'float32') => ({ index, type })
+
+async function group(t: Test, path: 'channels' | 'tcp' | 'memory', codec?: string) {
+  const generation = ++generations
+  const ending = new AbortController()
+  const { signal } = ending
+  const fault = (_trainer: string, error: Error) => void t.error(error)
+  let nativeBytes = 0
+  const observer = { fault, sentNatively: (bytes: number) => (nativeBytes += bytes) }
+  const channels = trainers.flatMap(a => trainers.flatMap(b => a.endpoint.channel(b.peer) ?? []))
+  const bytesSoFar = () => channels.reduce((sum, channel) => sum + channel.statistics.payloadBytesReceived, nativeBytes)
+  t.teardown(() => ending.abort())
+
+  const joining = trainers.map(async ({ endpoint }, rank) => {
+    const array = createArenas({ parameters: total, statistics: 0, optimizer: 0 }).gradients.fill(Number.NaN)
+    const common = { generation, rank, signal, array }
+    const surroundings = { clock: systemClock, logger: silentLogger, observer }
+    const native = new NativeBackend({ ...common, ...surroundings, members, endpoint, allowed: path === 'memory' })
+    if (path !== 'channels') await native.negotiate({ algorithm: 'ring' })
+    t.teardown(() => native.close())
+    const links = new Links({ ...common, fault, trainers: trainers.map(({ peer }) => peer), channel: peer => endpoint.channel(peer) })
+    /** This rank's gradients as dense tensors. */
+    const own = new Float32Array(total)
+    const delivered: DeliveredGradient[] = []
+    const exchange = new TensorExchange({
+      ...{ array, tensors, links, codec },
+      nativeSum: algorithm => native.sumOfPieces(algorithm),
+      redeliver: async () => deliver(delivered.splice(0), -1),
+      onError: error => void t.error(error)
+    })
+    function deliver(gradients: DeliveredGradient[], factor = 1): void {
+      for (const { index, rows } of gradients) {
+        const [source, range] = [rangeOf(values[rank], index).map(value => factor * value), rangeOf(array, index)]
+        // The ranks' rows overlap in part.
+        const first = rows === undefined ? 0 : 5 * rank
+        const kept = rows === undefined ? source : source.subarray(0, rows * WIDTH)
+        new Uint32Array(range.buffer, range.byteOffset, rows ?? 0).set(Array.from({ length: rows ?? 0 }, (_, row) => first + row))
+        range.set(kept, rows)
+        rangeOf(own, index).set(kept, first * WIDTH)
+      }
+      delivered.push(...gradients)
+      exchange.deliver(gradients)
+    }
+    const { promise: summed, resolve } = Promise.withResolvers<void>()
+    const collective = exchange.create({ algorithm: ring, round: 1 }, { summed() {}, released: resolve })
+    function finish(): Promise<void> {
+      array.fill(1 + 2 ** -20, total)
+      collective.contribute(0)
+      return summed
+    }
+    return { array, own, exchange, deliver, finish }
+  })
+  const ranks = await Promise.all(joining)
+  const before = bytesSoFar()
+  return {
+    ranks,
+    /** Whether every rank holds a tensor's sum, as float64 gives it. */
+    hasSum(index: number, tolerance = 3e-7): boolean {
+      const [a, b, c] = ranks.map(({ own }) => rangeOf(own, index))
+      const sums = ranks.map(({ array }) => rangeOf(array, index))
+      return haveSameBits(sums) && sums[0].every((sum, i) => Math.abs(sum - (a[i] + b[i] + c[i])) <= tolerance)
+    },
+    /** Ends the step, and returns the bytes that all ranks have sent. */
+    async finish(): Promise<number> {
+      await Promise.all(ranks.map(rank => rank.finish()))
+      for (const { array } of ranks) t.same([...array.subarray(total)], Array(TAIL).fill(3 + 3 * 2 ** -20), 'the tail is not rounded')
+      return bytesSoFar() - before
+    }
+  }
+}
+
+t.test('the bits depend neither on the transport nor on the order in which the ranks finish their gradients', { skip }, async t => {
+  const results: Float32Array[] = []
+  for (const path of ['channels', 'tcp', 'memory'] as const) {
+    const { ranks, finish, hasSum } = await group(t, path)
+    const waiting = ranks.flatMap(rank => tensors.map((_, index) => () => rank.deliver([dense(index)])))
+    while (waiting.length > 0) {
+      waiting.splice(rng.int(waiting.length), 1)[0]()
+      await setImmediate()
+    }
+    await finish()
+    for (const index of tensors.keys()) t.ok(hasSum(index), path)
+    results.push(ranks[0].array)
+  }
+  t.ok(haveSameBits(results))
+})
+
+for (const [type, codec, bytesPerValue, tolerance] of [
+  ['float32', undefined, 4, 3e-7],
+  ['bfloat16', undefined, 2, 2 ** -7],
+  ['float16', undefined, 2, 2 ** -10],
+  ['bfloat16', 'none', 4, 3e-7],
+  ['float32', 'bf16', 2, 2 ** -7],
+  ['float32', 'int8', 1, 2 ** -6]
+] as const) {
+  t.test(`${type} with the codec ${codec} is summed before the step ends, and nothing else travels`, { skip }, async t => {
+    const { ranks, finish, hasSum } = await group(t, 'tcp', codec)
+    for (const rank of ranks) rank.deliver([dense(LARGE, type)])
+    await until('the sum', () => hasSum(LARGE, tolerance))
+    // In a ring of three, each value crosses four links.
+    const ratio = (await finish()) / (4 * bytesPerValue * tensors[LARGE].size)
+    t.ok(ratio >= 1 && ratio < 1.02, `${ratio} times the bytes of a ring`)
+  })
+}
+
+t.test('a rank without a gradient adds zeros, and unlike types are not rounded', { skip }, async t => {
+  const { ranks, finish, hasSum } = await group(t, 'tcp')
+  ranks[0].deliver([dense(MEDIUM, 'bfloat16'), dense(SMALL), dense(TABLE)])
+  ranks[1].deliver([dense(MEDIUM), { ...dense(TABLE), rows: 10 }])
+  await finish()
+  for (const index of [TABLE, SMALL, MEDIUM]) t.ok(hasSum(index))
+})
+
+for (const rows of [0, 10, 1800]) {
+  t.test(`${rows} rows of a sparse gradient take no more bytes than those rows or the dense tensor`, { skip }, async t => {
+    const { ranks, finish, hasSum } = await group(t, 'tcp')
+    for (const rank of ranks) rank.deliver([{ ...dense(TABLE), rows }])
+    t.ok((await finish()) < 1000 + 4 * Math.min(6 * rows * (WIDTH + 1), 4 * tensors[TABLE].size))
+    t.ok(hasSum(TABLE))
+  })
+}
+
+t.test('when one rank withdraws a gradient that has been summed, all deliver theirs again', { skip }, async t => {
+  const { ranks, finish, hasSum } = await group(t, 'tcp')
+  for (const rank of ranks.slice(0, 2)) rank.deliver([dense(MEDIUM)])
+  for (const rank of ranks.slice(1)) void rank.finish()
+  await until('the sum', () => hasSum(MEDIUM))
+  const early = rangeOf(ranks[2].array, MEDIUM)[0]
+  ranks[0].exchange.withdraw()
+  await finish()
+  t.ok(hasSum(MEDIUM))
+  t.equal(rangeOf(ranks[2].array, MEDIUM)[0], -early)
+})

@@ -1,0 +1,88 @@
+"""Trains another layer in each epoch, as a job or under DistributedDataParallel, and records what leaves the host in each step."""
+
+import json
+import os
+import statistics
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+PHASES, STEPS, WIDTH = ("float32", "bfloat16", "sparse"), 6, 512
+
+
+def sent():
+    return int(Path("/sys/class/net/eth0/statistics/tx_bytes").read_text())
+
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.sparse = nn.Embedding(4000, WIDTH, sparse=True)
+        self.float32 = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(4)))
+        self.bfloat16 = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(4))).bfloat16()
+
+    def forward(self, tokens):
+        return self.bfloat16(self.float32(self.sparse(tokens).mean(1)).bfloat16()).float().square().sum(1).mean()
+
+
+def wait_for_traffic(_gradient):
+    """Holds the backward pass at a block's first layer until the host has sent two layers' worth of 16-bit values."""
+    deadline = time.monotonic() + 60
+    while sent() - marks[-1] < 4 * WIDTH**2:
+        assert time.monotonic() < deadline, "no gradients have left during the backward pass"
+        time.sleep(0.01)
+
+
+def train_only(phase):
+    model.requires_grad_(False)
+    getattr(model, phase).requires_grad_(True)
+
+
+def update():
+    optimizer.step()
+    optimizer.zero_grad()
+    marks.append(sent())
+
+
+torch.manual_seed(0)
+model = Model()
+initial = {name: value.clone() for name, value in model.state_dict().items()}
+optimizer = torch.optim.SGD([{"params": getattr(model, phase).parameters(), "lr": 100 if phase == "sparse" else 0.1} for phase in PHASES])
+loader = DataLoader(torch.randint(4000, (12 * STEPS, 64)), 12)
+marks = [sent()]
+
+if "ddp" in sys.argv:
+    torch.distributed.init_process_group("gloo")
+    for phase in PHASES:
+        train_only(phase)
+        parallel = nn.parallel.DistributedDataParallel(model, init_sync=False)
+        for tokens in loader:
+            parallel(tokens.chunk(int(os.environ["WORLD_SIZE"]))[int(os.environ["RANK"])]).backward()
+            update()
+    torch.save(model.state_dict(), "/tmp/expected.pt")
+else:
+    import gradmesh
+
+    for block in (model.float32, model.bfloat16) if "overlaps" in sys.argv else ():
+        block[0].weight.register_hook(wait_for_traffic)
+    job = gradmesh.attach(model, optimizer, check=False)
+    for epoch in job.epochs(len(PHASES)):
+        train_only(PHASES[epoch])
+        for step in job.steps(loader):
+            for tokens in step:
+                model(tokens).backward()
+            update()
+
+expected, result = torch.load("/tmp/expected.pt"), {}
+for index, phase in enumerate(PHASES):
+    name = next(name for name in reversed(expected) if name.startswith(phase))
+    result[phase] = {
+        # A few steps also carry a checkpoint.
+        "bytes": statistics.median_low(marks[step + 1] - marks[step] for step in range(index * STEPS, (index + 1) * STEPS)),
+        "error": float((model.state_dict()[name] - expected[name]).norm() / (initial[name] - expected[name]).norm()),
+    }
+print("result", json.dumps(result))
