@@ -1,11 +1,14 @@
 import { setTimeout as sleep } from 'node:timers/promises'
 import { isFinal, type JobEvent, type JobStatus, type NodeService } from '../actors/training/service-types.ts'
+import { plain } from '../common/text/index.ts'
 import { type FollowInit, followJob } from '../library/commands.ts'
 import { createView, type JobView, observe, progressLine } from './terminal/job-view.ts'
 import type { Output } from './terminal/output.ts'
 import { ScriptView } from './terminal/script-view.ts'
 
 const POLL_INTERVAL_MS = 100
+/** A warning with this end says that a script may not get the result of stock PyTorch. It is repeated when the job ends. */
+const RESULT_MAY_DIFFER = '(the result may differ)'
 
 export interface ShowJobInit extends FollowInit {
   output: Output
@@ -30,14 +33,17 @@ export async function showJob({
 }: ShowJobInit): Promise<JobView> {
   const { source, job, signal } = init
   const readLength = async () => {
-    const { spec, epochSize }: JobStatus = await source.service.job(job, { signal })
-    return { epochs: spec.epochs, ...(spec.steps !== undefined && { steps: spec.steps }), epochSize }
+    const { spec, epochSize, stage = { number: 1, step: 0, epochs: 0, samples: 0 } }: JobStatus = await source.service.job(job, { signal })
+    return { epochs: stage.epochs + spec.epochs, steps: spec.steps && stage.step + spec.steps, epochSize }
   }
   const view = createView({ job, ...(await readLength()) })
+  const doubts = new Set<string>()
   for await (const received of followJob(init)) {
     const event = rewrite?.(received) ?? received
-    // The length of a script is known once its first trainer has checked it.
-    if (event.type === 'generation' && view.epochSize === 0) Object.assign(view, await readLength())
+    // The length of a script is known once its first trainer has checked it, and changes with each stage.
+    if (event.type === 'generation' && (view.epochSize === 0 || event.reason.includes('trains again')))
+      Object.assign(view, await readLength())
+    if (event.type === 'log' && event.level === 'warn' && event.message.endsWith(RESULT_MAY_DIFFER)) doubts.add(event.message)
     onEvent?.(event)
     output.record(event)
     const before = script.liveLine
@@ -51,6 +57,7 @@ export async function showJob({
     for (const { text, live } of lines) if (live || !output.live) output.line(text)
   }
   output.endLive()
+  for (const message of doubts) output.line(`warning, as above: ${plain(message)}`)
   return view
 }
 

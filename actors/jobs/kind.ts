@@ -2,7 +2,7 @@ import type { Device } from '../../mesh/index.ts'
 import type { ActorType } from '../runtime/index.ts'
 import type { ShareSpec } from '../sharing/paths.ts'
 import type { NodeLayout, ReplicaLayout, Saving } from './queue/types.ts'
-import type { AnyJobRecord, Block, Codec, jobRecordFields, Start } from './records.ts'
+import type { AnyJobRecord, Block, Codec, jobRecordFields, ScriptStage, Start } from './records.ts'
 import type { WorkerCalls } from './worker.ts'
 
 /**
@@ -50,6 +50,8 @@ export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
   /** Set it if some jobs can only be checked by their first worker, which then publishes the finding `CHECK_FINDING`. */
   readonly check?: {
     isPending(record: R): boolean
+    /** Set it if later findings may change the record again. It returns the name of the next one, which starts with `CHECK_FINDING`. */
+    next?(record: R): string
     /** Returns the record with what that worker has found, and what {@link prepare} would have added to the submission. */
     complete(record: R, finding: string): { record: R } & Pick<Submission, 'warnings' | 'details'>
   }
@@ -116,6 +118,8 @@ export interface Submission {
 export interface JobOutline {
   /** The number of samples in one pass over the job's data. */
   epochSize: number
+  /** It is set once a script has begun to train again. */
+  stage?: ScriptStage | undefined
   /** The files that a node fetches before it starts a worker. */
   inputs?: Block[]
   /** The number of parts, if the workers claim independent parts of the job and offer one file for each (see coordinator/parts.ts). */

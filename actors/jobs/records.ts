@@ -158,6 +158,10 @@ export type Finding = z.infer<typeof findingSchema>
 /** The name of the finding that completes a job which its first worker checks. */
 export const CHECK_FINDING = 'check'
 
+/** A further loop over epochs of a script: its number from 1, and the job's steps, epochs and samples before it. */
+export const stageSchema = z.object({ number: z.int().min(2), step: count, epochs: count, samples: count })
+export type ScriptStage = z.infer<typeof stageSchema>
+
 const memberSchema = z.object({
   trainer: name,
   node: name,
@@ -341,6 +345,8 @@ export const heartbeatSchema = z.object({
   ready: z.boolean(),
   /** With local steps: whether the trainer has ended its round and paused, so that a change of the group would undo nothing. */
   round: z.enum(['open', 'closed']).optional(),
+  /** Set while a trainer waits for the first generation of its script's next stage. */
+  awaitsStage: z.boolean().optional(),
   /** Set while a trainer of an asynchronous job only computes for the leader of its node. */
   follows: z.boolean().optional(),
   /** Whether the trainer is computing, evaluating, writing a checkpoint or transferring data. */

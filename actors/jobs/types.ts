@@ -34,6 +34,8 @@ export interface AnyJobStatus {
   samples: number
   /** The number of training samples per epoch. */
   epochSize: number
+  /** Once a script trains again: the number of its stage, and the steps, epochs and samples before it. `spec` then has its limits. */
+  stage?: { number: number; step: number; epochs: number; samples: number }
   /** The mean loss of the trainers' latest steps. Once the job is done, it is the loss on the test set. */
   loss?: number
   /** The test loss of the last evaluation. */

@@ -1,5 +1,6 @@
 """Turns exceptions into the replies that tell the node what failed and whether a retry can help."""
 
+import atexit
 import logging
 import os
 import re
@@ -19,6 +20,15 @@ _DEVICE_FULL = re.compile(r"(CUDA|HIP) error: out of memory|STATUS_\w*ALLOC(ATIO
 
 # On a trainer, its messages go to the job's log.
 logger = logging.getLogger("gradmesh")
+
+
+def warn_of_result(text: str) -> None:
+    """Warns that the result may not be that of stock PyTorch. cli/follow.ts knows such a warning by its end, and repeats it."""
+    message = f"{text} (the result may differ)"
+    logger.warning(message)
+    if logger.propagate:
+        # The script runs alone.
+        atexit.register(logger.warning, message)
 
 
 class UsageError(Exception):

@@ -64,14 +64,19 @@ export async function agreeOn(
 }
 
 /** Completes a job's record with what its first worker has found. */
-export function learnCheck({ mesh, logger }: AgentContext, job: LocalJob): void {
+export function learnCheck(node: AgentContext, job: LocalJob): void {
+  const { mesh, logger } = node
   const { kind, record } = job
-  if (!kind.check?.isPending(record)) return
+  const isPending = kind.check?.isPending(record)
+  const name = isPending ? CHECK_FINDING : kind.check?.next?.(record)
   try {
-    const { record: completed, ...checked } = kind.check.complete(record, findingOf(mesh, record.job, CHECK_FINDING)!.text)
+    const finding = name === undefined ? undefined : findingOf(mesh, record.job, name)
+    if (finding === undefined) return
+    const { record: completed, ...checked } = kind.check!.complete(record, finding.text)
     job.record = completed
     job.outline = kind.describe(completed)
-    checks.set(job, checked)
+    if (isPending) checks.set(job, checked)
+    learnCheck(node, job)
   } catch (error) {
     logger.warn(`ignoring the check of job ${record.job}: ${(error as Error).message}`)
   }

@@ -77,7 +77,7 @@ export class JobDirectory {
     const slash = key.lastIndexOf('/')
     const job = this.#init.jobs.get(key.slice(0, slash))
     if (job === undefined) return
-    if (key.endsWith(`/finding-${CHECK_FINDING}`)) learnCheck(this.#init, job)
+    if (key.includes(`/finding-${CHECK_FINDING}`)) learnCheck(this.#init, job)
     if (key.endsWith('/stop')) {
       job.stopping = true
       return

@@ -203,6 +203,7 @@ export class JobService<Status extends AnyJobStatus> {
       members: group?.members.map(memberStatus) ?? [],
       step: result?.step ?? group?.resume.step ?? 0,
       epoch: group?.resume.epoch ?? 0,
+      ...(job.outline.stage && { stage: job.outline.stage }),
       samples: result?.samples ?? (group === undefined ? 0 : samplesOf(group.resume, epochSize)),
       epochSize,
       deviceSeconds: Math.round(usageOf(job).deviceMs / 1000),

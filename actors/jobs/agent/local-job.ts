@@ -57,7 +57,7 @@ export interface LocalWorker {
 
 /** Holds everything that this node knows about one job. */
 export class LocalJob {
-  /** This and the `outline` change once if the job's first worker checks it. */
+  /** This and the `outline` change if the job's first worker checks it, and with each stage of a script. */
   record: AnyJobRecord
   readonly kind: JobKind
   outline: JobOutline

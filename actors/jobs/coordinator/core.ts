@@ -17,6 +17,7 @@ import { renewsVoters } from './group.ts'
 import { HEARTBEAT_TIMEOUT_MS, isListening, LISTEN_MS } from './heartbeats.ts'
 import {
   allReady,
+  awaitsStage,
   changeOfRanks,
   type GroupChange,
   isAllocated,
@@ -78,6 +79,7 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
         follows: event.follows,
         paused: event.paused,
         lacksState: event.lacksState,
+        awaitsStage: event.awaitsStage,
         first: known?.first ?? env.now,
         seen: env.now,
         since: known?.ready === true ? known.since : env.now,
@@ -333,6 +335,7 @@ function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
   }
   const change = replica === undefined ? afterRound(s, group, changeOfRanks(s, group, env)) : changeOfReplicas(s, replica, group, env)
   const { members, lost, released, joined, changed } = change
+  if (awaitsStage(s, group)) return propose(s, change, group.voters, 'the script trains again')
   // A vote for a generation that was never decided leaves its trainers frozen.
   const frozen = group.members.some(m => (s.trainers.get(m.trainer)?.fence ?? 0) > group.generation)
   const votersLeft = renewsVoters(group.voters, s.alive, s.left)

@@ -127,3 +127,9 @@ export function reportMembers(s: CoordinatorState): CoordinatorEffect[] {
       : changes.filter(c => c !== '').join(', ')
   return [{ type: 'members', members, reason }]
 }
+
+/** Whether all members have left their generation for the next stage of their script. */
+export function awaitsStage({ trainers }: CoordinatorState, { members, generation }: GroupRecord): boolean {
+  const records = members.map(member => trainers.get(member.trainer))
+  return records.length > 0 && records.every(e => e?.awaitsStage && e.generation === generation)
+}

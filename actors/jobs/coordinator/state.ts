@@ -41,6 +41,8 @@ export interface TrainerRecord {
   paused?: boolean | undefined
   /** Whether it has yet to get the state that its generation starts from. */
   lacksState?: boolean | undefined
+  /** Whether it waits for the first generation of its script's next stage. */
+  awaitsStage?: boolean | undefined
   /** The time of its first heartbeat. */
   first: number
   /** The time of its last heartbeat. */
@@ -174,6 +176,7 @@ export type CoordinatorEvent =
       | 'paused'
       | 'lacksState'
       | 'round'
+      | 'awaitsStage'
     >)
   /** A trainer has exited. `reason` is set if it exited by itself and is being restarted. */
   | { type: 'gone'; trainer: string; reason?: string | undefined }

@@ -2,7 +2,15 @@ import { readFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { checkFormatVersion, InvalidParametersError, MalformedError } from '../../../common/index.ts'
 import { type DataContents, parseContents } from '../../../datasets/index.ts'
-import { type GroupRecord, type Progress, parseProgress, type Start, stateFiles } from '../../jobs/records.ts'
+import {
+  type GroupRecord,
+  type Progress,
+  parseProgress,
+  type ScriptStage,
+  type Start,
+  stageSchema,
+  stateFiles
+} from '../../jobs/records.ts'
 import { MAX_MODEL_PARTS } from '../job/options/large-models.ts'
 import type { OptimizerSpec } from '../optimizers/index.ts'
 import { STRATEGY_STATE_VERSION } from '../strategies/index.ts'
@@ -64,6 +72,7 @@ export interface SavedRun {
   job?: string
   /** For a script: the `format` in its job's record. Release 0.3.0 does not write it. */
   scriptFormat?: number
+  stage?: ScriptStage
   /** Whether the script's own seed counted, and not `seed`. */
   usesOwnSeed?: boolean
   /** The digest of the dataset. */
@@ -146,6 +155,7 @@ export async function readManifest(path: string): Promise<Omit<SavedRun, 'state'
     ...(seed !== undefined && { seed }),
     ...(typeof stored.job === 'string' && stored.job.length <= 64 && { job: stored.job }),
     ...(Number.isSafeInteger(stored.scriptFormat) && { scriptFormat: stored.scriptFormat }),
+    ...(stageSchema.safeParse(stored.stage).success && { stage: stored.stage }),
     ...(spec?.ownSeed === true && { usesOwnSeed: true }),
     ...(data !== undefined && { data }),
     ...(typeof spec?.data === 'string' && { dataUri: spec.data }),

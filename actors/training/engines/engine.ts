@@ -125,6 +125,10 @@ export interface ScriptControl {
   readonly decisions: ScriptDecisions | undefined
   /** A score that the script has reported after its last epoch. */
   readonly finalScore: Score | undefined
+  /** Whether the script has answered its export by beginning another loop over epochs. */
+  readonly hasNextStage?: boolean
+  /** Lets a script that has taken its last step run on to that loop, which the main trainer's script has reached. */
+  reachNextStage?(): Promise<void>
   /** Brings `decisions` up to date with a state that the host has written to the arenas. */
   locate(): Promise<void>
   /** Delivers the gradients of the latest step again. Only an engine that has this gets a {@link StepOptions.receiver}. */
@@ -356,7 +360,16 @@ export interface EngineContext {
    */
   localUpdates?: boolean | undefined
   /** For a script: its field of the job's record. */
-  script?: { format: number; isUnchecked?: true | undefined; signature?: string | undefined } | undefined
+  script?:
+    | {
+        format: number
+        isUnchecked?: true | undefined
+        signature?: string | undefined
+        stage?: { number: number; step: number } | undefined
+      }
+    | undefined
+  /** For a script: the engine of its previous stage, whose process goes on. */
+  previous?: Engine | undefined
   /** For a script on a trainer. */
   folders?: ScriptFolders | undefined
   /** For a script: returns the first value that any trainer of the job has given under a name. A value of null only asks for that. */

@@ -13,6 +13,7 @@ import { resumeFlags, withResumeAdvice } from '../failure-message.ts'
 import { sourceOf } from '../model/index.ts'
 import { isPlugin, PLUGINS_FEATURE, pluginsOf } from '../plugins/references.ts'
 import { OUTPUT_FILE } from '../script/description.ts'
+import { nextFinding } from '../script/stages.ts'
 import { withCheckedScript } from '../script/submission.ts'
 import type { SharedData } from '../shared-data/shared-data.ts'
 import { strategyNamed } from '../strategies/index.ts'
@@ -116,8 +117,9 @@ export function trainingKind(
     },
     prepare: (spec, submission) =>
       prepareJob(spec, submission, { ...node, data: node.shared?.forSubmission(spec, submission) ?? node.data }),
-    check: { isPending: ({ script }) => script?.isUnchecked === true, complete: withCheckedScript },
-    describe: ({ spec, fingerprint, resumes, model = [], resume = [], environment = [], plugins, requires }) => ({
+    check: { isPending: ({ script }) => script?.isUnchecked === true, next: nextFinding, complete: withCheckedScript },
+    describe: ({ spec, fingerprint, resumes, model = [], resume = [], environment = [], plugins, requires, script }) => ({
+      stage: script?.stage,
       epochSize: fingerprint.count,
       inputs: [...model, ...resume, ...environment, ...(plugins?.files ?? [])],
       initialManifest: resume.find(block => block.name === 'resume/manifest.json'),

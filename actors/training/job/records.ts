@@ -4,7 +4,7 @@ import { z } from 'zod'
 import { checkFormatVersion, InvalidParametersError, MalformedError } from '../../../common/index.ts'
 import { specDefaults, specShape } from '../../../common/options/index.ts'
 import { withOptions } from '../../../datasets/locations.ts'
-import { blockSchema, type Codec, jobRecordCodec, jobRecordFields, parseSpec } from '../../jobs/records.ts'
+import { blockSchema, type Codec, jobRecordCodec, jobRecordFields, parseSpec, stageSchema } from '../../jobs/records.ts'
 import { environmentShape } from '../../projects/options.ts'
 import { OWN_DATA } from '../engines/pytorch/names.ts'
 import { parseModelReference } from '../model/reference.ts'
@@ -126,6 +126,12 @@ const jobRecordSchema = z.object({
       format: positive,
       /** Set until the first trainer has checked the script. The fingerprint, the epochs and the batch size are unknown until then. */
       isUnchecked: z.literal(true).optional(),
+      /** It is set from the second stage on. The limits and the fingerprint are then those of this stage. */
+      stage: stageSchema.optional(),
+      /** Set while a trainer checks a stage that is not the first one of its job. */
+      followsStage: z.literal(true).optional(),
+      /** What `spec.steps` was before the check added the script's own limit. */
+      givenSteps: count.optional(),
       /** What that trainer has found, as JSON. See engines/pytorch/signature.ts. */
       signature: z.string().optional()
     })

@@ -91,7 +91,10 @@ export async function prepareJob(
   if (loop.writesFiles && checkpoint !== undefined && basename(dirname(checkpoint)) === 'checkpoints')
     await submission.addInputs(await packSnapshot(dirname(dirname(checkpoint)), folder, ['project', 'output']))
   let ownOptimizer: boolean | undefined
-  const script = given.scriptArgs && { format: manifest === undefined ? SCRIPT_FORMAT : (manifest.scriptFormat ?? 1) }
+  const script = given.scriptArgs && {
+    format: manifest === undefined ? SCRIPT_FORMAT : (manifest.scriptFormat ?? 1),
+    ...(manifest?.stage && { stage: manifest.stage })
+  }
   const prepare = async (context: PrepareData['context'], options?: PrepareOptions): Promise<string[]> => {
     const isSplit = (given.shard ?? given.pipeline) !== undefined
     const resumed =

@@ -4,7 +4,6 @@ import { isDeepStrictEqual } from 'node:util'
 import { CrashedError, InvalidParametersError, MalformedError } from '../../../common/index.ts'
 import { findDataChange } from '../../../datasets/index.ts'
 import type { Remedy } from '../../jobs/index.ts'
-import { CHECK_FINDING } from '../../jobs/records.ts'
 import { isAboutMissingData } from '../../sharing/advice.ts'
 import type { SavedRun } from '../checkpoint/saved-run.ts'
 import { ownDataset } from '../engines/pytorch/own-data.ts'
@@ -16,6 +15,7 @@ import type { NodeClient } from '../trainer/network/node-client.ts'
 import type { TrainingRun } from '../trainer/run/run.ts'
 import type { InitialState } from '../trainer/session/initial-state.ts'
 import type { CheckedScript } from './description.ts'
+import { nextFinding } from './stages.ts'
 import { withCheckedScript } from './submission.ts'
 
 /** Another node may have the package, the file or the working GPU that these errors miss. */
@@ -30,17 +30,20 @@ export async function checkScript(run: TrainingRun, initialState: InitialState, 
   const script = run.engine.script!
   const { saved } = initialState
   const warnings = saved === undefined ? [] : await load(run, initialState, saved)
-  const own = (await script.check()) as CheckedScript
+  const { stage, followsStage } = run.job.script!
+  const own = { ...((await script.check()) as CheckedScript), stage }
   const { spec } = withCheckedScript(run.job, JSON.stringify(own)).record
   if (saved !== undefined) {
     const change = await findDataChange(saved, ownDataset(own.signature.data))
     checkResumePoint(spec.resume!, saved, spec, change)
     if (change !== undefined) warnings.push(change.description)
     const { steps = Number.POSITIVE_INFINITY } = run.job.spec
-    if (saved.progress.step >= steps) warnings.push(`the run has already reached its limit of ${steps} steps; raise --steps to train on`)
+    if (saved.progress.step - (stage?.step ?? 0) >= steps)
+      warnings.push(`the run has already reached its limit of ${steps} steps; raise --steps to train on`)
   }
 
-  const agreed = (await node.agree(CHECK_FINDING, { ...own, warnings: [...own.warnings, ...warnings] })).value as CheckedScript
+  const { value, isFirst } = await node.agree(nextFinding(run.job), { ...own, warnings: [...own.warnings, ...warnings] })
+  const agreed = value as CheckedScript
   checkSignature('the script', agreed.signature, own.signature)
   if (!isDeepStrictEqual(agreed.signature.data, own.signature.data)) {
     throw new MalformedError('the script has other limits in job.epochs() on this node than on the one that checked it')
@@ -49,6 +52,22 @@ export async function checkScript(run: TrainingRun, initialState: InitialState, 
   run.dataset = ownDataset(agreed.signature.data)
 
   await run.device.replace(script.store())
+  if (followsStage && isFirst) {
+    // This script has run the code between the stages as the main one, so the others copy its state.
+    run.progress = { step: stage!.step, epoch: 0, position: 0 }
+    run.initialised = true
+    const line = (level: 'info' | 'warn', text: string) => ({
+      type: 'log' as const,
+      level,
+      message: `stage ${stage!.number}: ${text}`,
+      node: node.peer
+    })
+    const loops = own.summary.filter(text => /^(model|loop):/.test(text))
+    return await node.notify({
+      type: 'events',
+      events: [...loops.map(text => line('info', text)), ...own.warnings.map(text => line('warn', text))]
+    })
+  }
   // Like any trainer, this one has no state to vote with until its first generation has begun.
   run.initialised = false
   run.progress = { step: 0, epoch: 0, position: 0 }
@@ -71,8 +90,8 @@ async function load({ job: { spec }, engine, part }: TrainingRun, initialState: 
 export async function remedyAfterLoading(error: unknown, record: JobRecord, node: NodeClient): Promise<Remedy> {
   if (!record.script?.isUnchecked || !(error instanceof InvalidParametersError || error instanceof CrashedError)) return 'elsewhere'
   const isLocal = LOCAL_ERROR.test(error.message) || isAboutMissingData(error.message)
-  if (isLocal && node.peer !== record.submitter) return 'elsewhere'
+  if (isLocal && !record.script.followsStage && node.peer !== record.submitter) return 'elsewhere'
   // If this call fails, so will the report of the failure.
-  const { value } = await node.agree(CHECK_FINDING, null).catch(() => ({ value: null }))
+  const { value } = await node.agree(nextFinding(record), null).catch(() => ({ value: null }))
   return value === null ? 'nothing' : 'elsewhere'
 }

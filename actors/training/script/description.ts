@@ -1,6 +1,7 @@
 /** The rules for a job whose PyTorch file is a script with its own loop. See docs/train/attach.md. */
 import { InvalidParametersError } from '../../../common/index.ts'
 import { combine } from '../../../native/index.ts'
+import type { ScriptStage } from '../../jobs/records.ts'
 import type { StepOptions } from '../engines/engine.ts'
 import type { OwnDataInfo } from '../engines/pytorch/own-data.ts'
 import type { Signature } from '../engines/pytorch/signature.ts'
@@ -14,6 +15,7 @@ export interface CheckedScript {
   signature: Signature & { data: OwnDataInfo }
   /** The number of trainable parameters, unless the model is split. */
   parameters: number | undefined
+  stage?: ScriptStage | undefined
   summary: string[]
   warnings: string[]
 }

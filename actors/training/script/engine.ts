@@ -1,3 +1,4 @@
+import { InvalidParametersError } from '../../../common/index.ts'
 import { MAX_SCORE_NAME, type Score } from '../../jobs/records.ts'
 import type { GradientReceiver } from '../collectives/tensors/exchange.ts'
 import type { Batch, Outcome, ScriptControl, StepOptions, UpdateRule } from '../engines/engine.ts'
@@ -15,6 +16,7 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   readonly script: ScriptControl | undefined = this.state.isResizable ? this : undefined
   decisions: ScriptControl['decisions']
   finalScore: Score | undefined
+  hasNextStage = false
   readonly #checked: (loop: LoopDescription) => Promise<object>
   /** The learning rate of the next step. */
   #rate: number | undefined
@@ -44,7 +46,13 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
       saved = [RESULT_FILE, ...names]
     }
     try {
-      const { files, finalScore } = await this.writeModel(args, () => this.takeStale(), onSaved)
+      const { files, finalScore, hasNextStage } = await this.writeModel(args, () => this.takeStale(), onSaved)
+      if (hasNextStage) {
+        // The result of the stage is among the script's files, and the other trainers need it to go on.
+        await folders?.save({ waits: true })
+        this.hasNextStage = true
+        return files
+      }
       this.finalScore = scoreOf(finalScore)
       return hasFiles ? [...files, ...((await folders?.finish()) ?? [])] : []
     } catch (error) {
@@ -52,6 +60,14 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
       if (hasFiles && saved !== undefined) await folders?.keep(saved)
       throw error
     }
+  }
+
+  async reachNextStage(): Promise<void> {
+    if (this.hasNextStage) return
+    await this.context.folders?.update({ waits: true })
+    const { hasNextStage } = await this.call('export', { ...this.takeStale(), path: '', metadata: {}, isMain: false })
+    if (!hasNextStage)
+      throw new InvalidParametersError("the script trains again only on the main trainer; move that out of 'if job.is_main'")
   }
 
   async locate(): Promise<void> {

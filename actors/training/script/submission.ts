@@ -46,18 +46,31 @@ export async function packUncheckedScript(
   return files.map(file => file.name)
 }
 
+/** Returns a job's specification without the limit of steps that an earlier stage of its script has added. */
+export function withGivenSteps({ spec, script }: JobRecord): ResolvedSpec {
+  if (script?.isUnchecked) return spec
+  const { steps: _, ...rest } = spec
+  return script?.givenSteps === undefined ? rest : { ...rest, steps: script.givenSteps }
+}
+
 /**
  * Completes a job's record with the JSON of a {@link CheckedScript}.
  *
  * @throws InvalidParametersError if the script's loops do not suit the job
  */
 export function withCheckedScript(unchecked: JobRecord, finding: string) {
-  const { signature, parameters, summary, warnings }: CheckedScript = JSON.parse(finding)
+  const { signature, parameters, summary, warnings, stage }: CheckedScript = JSON.parse(finding)
+  const given = withGivenSteps(unchecked)
   const record: JobRecord = {
     ...unchecked,
-    spec: withScriptLoop(unchecked.spec, signature.data, unchecked.plugins?.synchronous),
+    spec: withScriptLoop(given, signature.data, unchecked.plugins?.synchronous),
     fingerprint: ownDataset(signature.data).fingerprint,
-    script: { format: unchecked.script!.format, signature: JSON.stringify(signature) }
+    script: {
+      format: unchecked.script!.format,
+      signature: JSON.stringify(signature),
+      ...(stage && { stage }),
+      ...(given.steps !== undefined && { givenSteps: given.steps })
+    }
   }
   return { record, warnings, details: { parameters, model: summary, settings: foundSettings(record.spec) } }
 }

@@ -8,7 +8,7 @@ import type { JobEvent } from '../../jobs/types.ts'
 import { RecentDelay, ScriptOutput } from '../../jobs/worker-process/index.ts'
 import { openEnvironment, warnOfOtherPackages } from '../../projects/index.ts'
 import type { ProcessContext } from '../../runtime/index.ts'
-import { readSavedRun, synchronousManifestFields } from '../checkpoint/saved-run.ts'
+import { readSavedRun, type SavedRun, synchronousManifestFields } from '../checkpoint/saved-run.ts'
 import { stateHash } from '../engines/arenas.ts'
 import type { Part } from '../engines/parts.ts'
 import { PYTORCH_ENGINE } from '../engines/pytorch/names.ts'
@@ -16,6 +16,7 @@ import { type JobRecord, jobRecord } from '../job/records.ts'
 import { splitOf } from '../job/split.ts'
 import { checkScript, remedyAfterLoading } from '../script/check.ts'
 import { ScriptFiles } from '../script/files.ts'
+import { isOfOtherStage, latestStage, leaveStage, nextStage } from '../script/stages.ts'
 import { type ExchangeStrategy, strategyNamed } from '../strategies/index.ts'
 import { setMatmulThreads } from '../toolkit/matmul.ts'
 import { Activity } from './activity.ts'
@@ -23,7 +24,7 @@ import type { TrainerInit } from './definition.ts'
 import { holdDevice } from './device-hold.ts'
 import { AsynchronousSession } from './loops/asynchronous.ts'
 import { DeviceGroups } from './loops/devices/device-groups.ts'
-import { Generations } from './loops/generations-core.ts'
+import { type Generation, Generations } from './loops/generations-core.ts'
 import { PartStop } from './loops/part-stop.ts'
 import { endRound } from './loops/rounds/round-end.ts'
 import { type SynchronousInit, SynchronousSession } from './loops/synchronous.ts'
@@ -79,6 +80,8 @@ export class Trainer implements CoordinatedTrainer {
   /** For a split model: the stop of the current generation's replica, and its checkpoint once it has begun. */
   #partStop: PartStop | undefined
   #lastPartCheckpoint: Promise<LastCheckpoint> | undefined
+  /** Whether this trainer has left its generation for the next stage of its script. */
+  #awaitsStage = false
   /** The hash of the model state, which stays valid until the fence rises. */
   #hash: { fence: number; value: Promise<string> } | undefined
 
@@ -121,7 +124,7 @@ export class Trainer implements CoordinatedTrainer {
     void trainer.#coordinator.heartbeats.run()
     trainer
       .#load(context.argument, network, logger)
-      .catch(async error => node.fail(error, trainer.#loaded ? 'restart' : await remedyAfterLoading(error, record, node)))
+      .catch(async error => node.fail(error, trainer.#loaded ? 'restart' : await remedyAfterLoading(error, trainer.#record, node)))
     return trainer
   }
 
@@ -250,6 +253,7 @@ export class Trainer implements CoordinatedTrainer {
       ...(paused !== undefined && { paused }),
       ...(this.#generations.current?.lacksState && { lacksState: true }),
       ...(this.#follower && { follows: true }),
+      ...(this.#awaitsStage && { awaitsStage: true }),
       ...(overdue !== undefined && { overdue }),
       ...(cannotSave !== undefined && { cannotSave }),
       ...(roundEnd && { round: roundEnd.isClosed ? 'closed' : 'open' }),
@@ -348,13 +352,13 @@ export class Trainer implements CoordinatedTrainer {
       void warnOfOtherPackages(python, { self: this.#node.peer, submitter }, options)
     }
     if (spec.scriptArgs !== undefined) {
+      this.#record = await latestStage(this.#record, this.#node)
       const generation = () => this.#generations.current
       this.#scriptFiles = await ScriptFiles.open({ record: this.#record, folder, node: this.#node, peers: this.#peers, log, generation })
     }
-    const run = await TrainingRun.open({
+    const options: Omit<RunInit, 'job'> = {
       folders: this.#scriptFiles,
       python,
-      job: this.#record,
       provider,
       slot,
       cudaGpus: init.cudaGpus,
@@ -367,7 +371,38 @@ export class Trainer implements CoordinatedTrainer {
       agree: (name, value) => this.#node.agree(name, value),
       ...data,
       ...(engines && { engines })
-    })
+    }
+    const open = async (previous?: RunInit['previous']) => {
+      const run = await TrainingRun.open({ ...options, job: this.#record, previous })
+      await this.#prepare(run, saved?.stage?.number === run.job.script?.stage?.number ? saved : undefined, init, network, logger)
+    }
+    await open()
+    while (this.#record.script !== undefined && this.#strategy.synchronous && this.#phase !== 'stopped') await this.#changeStage(open)
+  }
+
+  /** Waits until the script trains again, and then replaces the run. */
+  async #changeStage(open: (previous?: RunInit['previous']) => Promise<void>): Promise<void> {
+    const { run, deviceGroups } = this.#loaded!
+    const stage = await nextStage(run, this.#node)
+    if (this.#phase === 'stopped') return
+    this.#generations.current?.end()
+    this.#synchronous?.close()
+    this.#loaded = this.#synchronous = this.#hash = undefined
+    this.#awaitsStage = false
+    const record = await leaveStage(run, stage)
+    this.#record = record ?? (await latestStage(run.job, this.#node))
+    await deviceGroups?.leave()
+    if (record === undefined) {
+      await run.close()
+      await this.#scriptFiles?.update({ waits: true })
+    }
+    await open(record && run.engine)
+    await run.close()
+  }
+
+  /** Makes the trainer ready to train with a run that has just been opened. */
+  async #prepare(run: TrainingRun, saved: SavedRun | undefined, init: TrainerInit, network: Network, logger: Logger): Promise<void> {
+    const { spec } = run.job
     const initialState = new InitialState(run, this.#node, saved)
     if (this.#record.script?.isUnchecked) await checkScript(run, initialState, this.#node)
     this.#record = run.job
@@ -393,6 +428,7 @@ export class Trainer implements CoordinatedTrainer {
     this.#phase = 'ready'
     if (follows) this.#follow(this.#loaded).catch(error => this.#node.failed.aborted || reporter.failed(error))
     this.#delay.reset()
+    this.#awaitsStage = this.#generations.current !== undefined
     this.#coordinator.heartbeats.sendSoon()
     this.#enterGeneration()
   }
@@ -415,10 +451,25 @@ export class Trainer implements CoordinatedTrainer {
     const generation = this.#generations.current
     this.#phase = generation === undefined ? 'ready' : 'training'
     if (generation === undefined) this.#synchronous?.localSteps?.undo()
+    this.#awaitsStage = false
+    if (generation !== undefined && isOfOtherStage(generation, this.#loaded.run)) {
+      this.#skip(generation, this.#loaded.run).catch(error => this.#node.fail(error, 'restart'))
+      return
+    }
     this.#partStop = generation && this.#part && new PartStop(this.#loaded, generation)
     this.#synchronous = generation && new SynchronousSession(this.#loaded, generation, this.#synchronous)
     if (this.#synchronous?.localSteps) this.#synchronous.localSteps.end.onClosed = () => this.#coordinator.heartbeats.sendSoon()
     this.#synchronous?.begin().catch(error => generation?.signal.aborted || this.#coordinator.reportFault(error))
+  }
+
+  /** No member of this generation had a state of the script's present stage, so this trainer offers its own to the next one. */
+  async #skip(generation: Generation, run: TrainingRun): Promise<void> {
+    generation.end()
+    if (run.engine.script!.hasNextStage) return
+    if (!run.initialised) await run.fromScript(run.engine.script!)
+    generation.hasState = true
+    this.#awaitsStage ||= generation === this.#generations.current
+    this.#coordinator.heartbeats.sendSoon()
   }
 
   async #beginAsynchronous(loaded: Loaded, reply: HeartbeatReply, initialMembers: string[]): Promise<void> {

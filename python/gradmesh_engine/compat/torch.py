@@ -48,6 +48,13 @@ def version_of(tensor: torch.Tensor) -> int:
     return tensor._version
 
 
+def set_initial_seed(seed: int) -> None:
+    """Changes the result of `torch.initial_seed()`, which is the first field of the generator's state, but not the numbers that follow."""
+    state = torch.get_rng_state()
+    state[:8].view(torch.int64)[0] = seed
+    torch.set_rng_state(state)
+
+
 def own_parameters(module: nn.Module) -> dict[str, nn.Parameter | None]:
     """Returns the dictionary in which a module keeps its parameters. It is empty if the module's constructor has not run yet."""
     parameters = vars(module).get("_parameters")

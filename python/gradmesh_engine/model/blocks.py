@@ -42,7 +42,9 @@ def recompute_activations(model: nn.Module) -> str:
             "--recompute needs repeated blocks, but the module has none; put its layers into an nn.ModuleList or nn.Sequential"
         )
     for _, block in blocks:
-        block.forward = partial(_recomputing, block, block.forward)
+        # An earlier stage of a script may have had the same model.
+        if getattr(block.forward, "func", None) is not _recomputing:
+            block.forward = partial(_recomputing, block, block.forward)
     return f"recompute: {len(blocks)} blocks, from '{blocks[0][0]}' to '{blocks[-1][0]}'"
 
 

@@ -86,8 +86,12 @@ def header_of(tensors: Iterable[tuple[str, torch.Tensor]], metadata: dict[str, s
 
 def save_weights(model: nn.Module, path: str, metadata: dict[str, str]) -> None:
     """Writes every key, so tied weights are repeated and `load_state_dict` finds nothing missing. The file appears once it is complete."""
+    save_tensors(model.state_dict(), path, metadata)
+
+
+def save_tensors(named: dict[str, torch.Tensor], path: str, metadata: dict[str, str]) -> None:
     # With the larger types first, every tensor is aligned.
-    tensors = sorted(model.state_dict().items(), key=lambda item: -item[1].element_size())
+    tensors = sorted(named.items(), key=lambda item: -item[1].element_size())
     temporary = f"{path}.{os.getpid()}.tmp"
     with open(temporary, "wb") as file:
         file.write(header_of(tensors, metadata))

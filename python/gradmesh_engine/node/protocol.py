@@ -244,6 +244,8 @@ class Export(Request):
     checkpoint: list[str] | None = None
     # What precedes the names of the model's tensors in that checkpoint.
     prefix: str = ""
+    # Without it, a script only follows the main trainer's to its next stage, and takes the parameters from that one's file.
+    is_main: bool = True
 
 
 @dataclass(kw_only=True)

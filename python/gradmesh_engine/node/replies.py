@@ -231,6 +231,8 @@ class ExportReply(TypedDict):
     # The files next to the weights.
     files: NotRequired[list[str]]
     finalScore: NotRequired[SentScore | None]
+    # Whether a script has begun another loop over epochs, for which it expects a new request `open`.
+    hasNextStage: NotRequired[bool]
 
 
 class LossSum(TypedDict):

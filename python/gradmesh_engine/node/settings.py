@@ -91,6 +91,9 @@ class Settings:
     min_bucket_floats: int = 1
     # It is 1 for a run that release 0.3.0 has started, whose checkpoints have no place for frozen parameters.
     script_format: int = 2
+    # Which of the script's loops over epochs the job is in, and the job's steps before that.
+    stage: int = 1
+    first_step: int = 0
     # What the check of the script has found, as JSON. It is None for a trainer that has to make the check.
     findings: str | None = None
     split: SplitSpec | None = None

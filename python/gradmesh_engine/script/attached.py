@@ -24,6 +24,8 @@ from ..model.tensors import lay_out
 _PARAMETER_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 # The number of values that are watched in each parameter of a module that is not attached.
 _WATCHED_VALUES = 1024
+# The schedulers and loss scalers of earlier stages, which a later one need not attach.
+_retired: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class FrameworkState(ABC):
@@ -90,8 +92,17 @@ class Attached:
             self._scaler.scale(torch.zeros((), device=self.slots[0].tensor.device))
         self._strays: list[tuple[weakref.ref[nn.Module], list[float]]] = []
         self._has_stepped = False
-        for optimizer in self.optimizers:
-            optimizer.register_step_post_hook(self._stepped)
+        self._hooks = [optimizer.register_step_post_hook(self._stepped) for optimizer in self.optimizers]
+
+    def retire(self) -> None:
+        """Runs after the last epoch."""
+        for hook in self._hooks:
+            hook.remove()
+        _retired.update(value for value in self._with_schedulers() if isinstance(value, LRScheduler | GradScaler))
+
+    def _with_schedulers(self) -> list[Any]:
+        others = self.others + ([] if self.framework is None else self.framework.schedulers())
+        return [value for other in others for value in (other, *inner_schedulers(other))]
 
     def _optimizer_parameters(self) -> list[nn.Parameter]:
         return [parameter for optimizer in self.optimizers for group in optimizer.param_groups for parameter in group["params"]]
@@ -194,10 +205,9 @@ class Attached:
                 self._strays.append((weakref.ref(value), _watched_sums(value)))
 
     def _is_forgotten(self, value: Any) -> bool:
-        if isinstance(value, nn.Module):
+        if isinstance(value, nn.Module) or value in _retired:
             return False
-        others = self.others + ([] if self.framework is None else self.framework.schedulers())
-        if any(value is known for other in others for known in (other, *inner_schedulers(other))):
+        if any(value is known for known in self._with_schedulers()):
             return False
         if isinstance(value, GradScaler):
             return value.is_enabled()

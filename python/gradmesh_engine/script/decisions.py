@@ -30,7 +30,7 @@ class Score:
 class Decisions:
     """It is part of the script's state, so it is committed with the step, and a trainer that joins gets it."""
 
-    # The steps that the script has left before their inner loop. The job counts them, but the script does not.
+    # The steps that the script has left before their inner loop, and those of earlier stages. The job counts them, but the script does not.
     empty_steps: int = 0
     # If the script has stopped: a digest of its arguments and limits. A run that is resumed with others goes on.
     stopped_with: str | None = None

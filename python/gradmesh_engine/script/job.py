@@ -20,6 +20,7 @@ from .decisions import Score
 from .evaluation import Batches, Evaluators, evaluate, gather
 from .samples import IndexedSamples, Samples, StepLayout
 from .split import Split
+from .stages import Stage
 from .state import ScriptState
 from .step import Step, StepRunner
 from .stream import StreamSamples
@@ -48,11 +49,17 @@ class Job:
     """
 
     def __init__(self, state: ScriptState, split: Split, trainer: Trainer, settings: Settings, checks_loss: bool) -> None:
+        # `attach` sets it. It is told whether this job has trained before, and returns a stage unless the present one is the right one.
+        self.open_stage: Callable[[bool], Stage | None] = lambda _has_trained: None
+        self._enter(Stage(state, split, trainer, settings, checks_loss))
+
+    def _enter(self, stage: Stage) -> None:
+        state, split, trainer, settings = stage.state, stage.split, stage.trainer, stage.settings
         self.is_split = split.peers is not None
         self.is_asynchronous = settings.volatile
         self.ranks = settings.ranks
         self._state, self._split, self.trainer, self._settings = state, split, trainer, settings
-        self.runner = StepRunner(state, split, trainer, checks_loss)
+        self.runner = StepRunner(state, split, trainer, stage.checks_loss)
         self._limits: Limits | None = None
         self._samples: Samples | None = None
         self._step_loop: _StepLoop | None = None
@@ -77,14 +84,16 @@ class Job:
         return self.trainer.output_dir
 
     def epochs(self, count: int, max_steps: int | None = None) -> Iterator[int]:
-        """Yields the numbers of the epochs, from 0 or from the epoch in which this trainer joins. `break` ends the job.
+        """Yields the numbers of the epochs, from 0 or from the epoch in which this trainer joins. `break` ends the training.
+
+        A script may train several times, with this job or with new ones. Each such stage counts its epochs and steps from 0.
 
         Args:
-            count: The number of epochs of the whole job.
-            max_steps: Ends the job after this many steps, also within an epoch.
+            count: The number of epochs of the whole stage.
+            max_steps: Ends the stage after this many steps, also within an epoch.
 
         Raises:
-            UsageError: If it is called twice, or an epoch does not call `steps`.
+            UsageError: If an earlier loop over epochs has not ended, or an epoch does not call `steps`.
 
         Example::
 
@@ -92,8 +101,10 @@ class Job:
                 train_one_epoch(job)
                 scheduler.step()
         """
-        if self._limits is not None:
-            raise UsageError("job.epochs() is called twice; a job has one loop over its epochs")
+        self.check_not_training()
+        stage = self.open_stage(self._limits is not None)
+        if stage is not None:
+            self._enter(stage)
         self._limits = Limits(positive("the number of epochs", count), _optional_positive("max_steps", max_steps))
         state = self._state
         state.begin(count, max_steps)
@@ -118,6 +129,10 @@ class Job:
             state.epoch = None
         self.end_loops()
 
+    def check_not_training(self) -> None:
+        if self._is_training:
+            raise UsageError("a loop over job.epochs() begins before the previous one has ended; to end that one early, call job.stop()")
+
     def end_loops(self) -> None:
         """Ends the training where the script is, and returns when the code after the last epoch may run."""
         if not self._is_training:
@@ -131,6 +146,8 @@ class Job:
         if self._samples is not None:
             self._samples.close()
         self.trainer.end()
+        self._state.attached.retire()
+        self._state.randomness.leave()
 
     def steps(
         self, loader: Any, micro_batch_size: int | None = None, steps_per_epoch: int | None = None, phases: int = 1

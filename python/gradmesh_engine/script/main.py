@@ -1,6 +1,7 @@
 """Runs a script as `python` would, and gives it its job."""
 
 import dataclasses
+import gc
 import os
 import runpy
 import sys
@@ -18,7 +19,7 @@ from ..errors import IneligibleNodeError, PeerLostError, UsageError, logger
 from ..model.blocks import recompute_activations
 from ..model.frozen import script_fingerprints
 from ..model.state_dict import check_storable
-from ..node.channel import Channel
+from ..node.channel import Channel, forget_arenas
 from ..node.program import seed_generators
 from ..node.protocol import Message, from_message
 from ..node.settings import PartSpec, Settings
@@ -33,6 +34,7 @@ from .placement import DeferredMoves
 from .replica import Replica
 from .requests import Requests
 from .split import Split
+from .stages import IdleTrainer, PastTrainer, Stage
 from .state import ScriptState
 from .trainer import LoneTrainer, Trainer
 
@@ -42,7 +44,7 @@ RANKS_VARIABLE = "GRADMESH_RANKS"
 
 @dataclass
 class _Process:
-    """The process of a trainer. The last three fields are set by `attach`."""
+    """The process of a trainer. Its `job`, `split` and `trainer` are those of the latest stage."""
 
     requests: Requests
     settings: Settings
@@ -51,6 +53,8 @@ class _Process:
     job: Job | None = None
     split: Split | None = None
     trainer: Trainer | None = None
+    # The number of loops over epochs that the script has begun.
+    stages: int = 0
 
 
 _process: _Process | None = None
@@ -81,19 +85,84 @@ def requested_ranks() -> int | None:
 def attach(objects: Sequence[Any], ranks: int | None = None, check: bool = True) -> Job:
     ranks = requested_ranks() or (None if ranks is None else positive("ranks", ranks))
     if _process is not None:
-        return _attach_to_trainer(_process, objects, dataclasses.replace(_process.settings, ranks=ranks), check)
+        return _attach_to_trainer(_process, objects, ranks, check)
     if is_loading_model_file:
         raise UsageError("a file that calls gradmesh.attach() is a script; pass it as mesh train SCRIPT.py, without --model")
     for warning in PYTORCH.warnings(torch.__version__):
         logger.warning(warning)
-    settings, attached = Settings(ranks=ranks), Attached(objects)
+    job = Job(**vars(_lone_stage(objects, Settings(ranks=ranks), check)))
+    job.open_stage = lambda has_trained: _lone_stage(objects, Settings(ranks=ranks), check) if has_trained else None
+    return job
+
+
+def _lone_stage(objects: Sequence[Any], settings: Settings, check: bool) -> Stage:
+    attached = Attached(objects)
     state = ScriptState(attached, settings)
-    return Job(state, Split(attached, Replica(attached, settings, None)), LoneTrainer(state), settings, check)
+    return Stage(state, Split(attached, Replica(attached, settings, None)), LoneTrainer(state), settings, check)
 
 
-def _attach_to_trainer(process: _Process, objects: Sequence[Any], settings: Settings, check: bool) -> Job:
+def _attach_to_trainer(process: _Process, objects: Sequence[Any], ranks: int | None, check: bool) -> Job:
+    """Only the first call prepares a stage. For any other, the order of the script's loops has yet to show which stage it is for."""
+    settings = dataclasses.replace(process.settings, ranks=ranks)
     if process.job is not None:
-        raise UsageError("attach() is called twice; pass all objects to one call")
+        _check_may_train_again(settings)
+        stage = _lone_stage(objects, settings, check)
+        job = Job(stage.state, stage.split, IdleTrainer(stage.state, process.files.output_dir), settings, check)
+    elif verify.FOLDER_VARIABLE in os.environ:
+        from ..verify.observer import ObservedJob
+
+        job = ObservedJob(os.environ[verify.FOLDER_VARIABLE], **vars(_open_stage(process, objects, settings, check)))
+    else:
+        job = Job(**vars(_open_stage(process, objects, settings, check)))
+
+    def open_stage(_has_trained: bool) -> Stage | None:
+        opened = None
+        if process.stages > 0 or job is not process.job:
+            _leave_stage(process)
+            process.job = job
+            opened = _open_stage(process, objects, dataclasses.replace(process.settings, ranks=ranks), check)
+            # A job is part of a cycle of references, and the previous one may hold a whole model.
+            gc.unfreeze()
+            gc.collect()
+        process.stages += 1
+        return opened
+
+    job.open_stage = open_stage
+    process.job = process.job or job
+    return job
+
+
+def _check_may_train_again(settings: Settings) -> None:
+    if settings.split is not None or settings.volatile or settings.mode != "train" or settings.fixed_sizes is not None:
+        raise UsageError(
+            "the script trains several times, which needs mesh train with a synchronous strategy, and without --shard and --pipeline; "
+            "otherwise run each stage as a job of its own"
+        )
+
+
+def _leave_stage(process: _Process) -> None:
+    assert process.job is not None
+    process.job.check_not_training()
+    _check_may_train_again(process.settings)
+    if process.stages > 0 and verify.FOLDER_VARIABLE in os.environ:
+        logger.warning("the script trains several times, and only its first stage is verified")
+        raise SystemExit
+    if process.stages == process.settings.stage:
+        assert isinstance(process.trainer, MeshTrainer)
+        process.trainer.leave_stage()
+        process.settings = from_message(Settings, process.requests.opening.message)
+        forget_arenas()
+
+
+def _open_stage(process: _Process, objects: Sequence[Any], settings: Settings, check: bool) -> Stage:
+    number = process.stages + 1
+    if number < settings.stage:
+        _check_may_train_again(settings)
+        settings = dataclasses.replace(settings, stage=number)
+        split = process.split = _open_split(process, objects, settings)
+        state = ScriptState(split.attached, settings)
+        process.trainer = PastTrainer(state, split, process.files.output_dir, number)
+        return Stage(state, split, process.trainer, settings, checks_loss=False)
     # Only the check needs these, and the parameters are still whole now.
     frozen_values = script_fingerprints(objects) if settings.findings is None else None
     split = process.split = _open_split(process, objects, settings)
@@ -114,13 +183,7 @@ def _attach_to_trainer(process: _Process, objects: Sequence[Any], settings: Sett
         process.trainer = kind(state, split, process.requests, settings, summary, process.files)
     # Trainers of release 0.3.0 would weight their micro-batches as before.
     checks_loss = check and settings.mode == "train" and settings.fixed_sizes is None
-    if verify.FOLDER_VARIABLE in os.environ:
-        from ..verify.observer import ObservedJob
-
-        process.job = ObservedJob(os.environ[verify.FOLDER_VARIABLE], state, split, process.trainer, settings, checks_loss)
-    else:
-        process.job = Job(state, split, process.trainer, settings, checks_loss)
-    return process.job
+    return Stage(state, split, process.trainer, settings, checks_loss)
 
 
 def _open_split(process: _Process, objects: Sequence[Any], settings: Settings) -> Split:
@@ -146,6 +209,8 @@ def run_script(channel: Channel, received: list[Message]) -> NoReturn:
     _process = process = _Process(requests, settings, ScriptFiles(channel, settings))
     try:
         _run(process)
+        if isinstance(process.trainer, PastTrainer):
+            raise UsageError(f"{settings.file} ended before stage {settings.stage}, which its run has reached; it must not skip a stage")
         if not isinstance(process.trainer, MeshTrainer):
             advice = "add that, or run the script with mesh run" if process.job is None else "loop over job.epochs() and job.steps()"
             missing = "calling gradmesh.attach()" if process.job is None else "taking a step"
@@ -170,6 +235,11 @@ def _recover(process: _Process, error: BaseException) -> BaseException:
     if not isinstance(error, Exception) or isinstance(error, UsageError | IneligibleNodeError):
         return error
     cause = " ".join(f"{type(error).__name__}: {error}".split())[:200]
+    if isinstance(process.trainer, PastTrainer) and process.stages > 0:
+        return UsageError(
+            f"this trainer skips the epochs of stage {process.stages}, which the job has finished, and the script then fails with {cause}; "
+            "keep what the code after a stage needs in an attached object"
+        )
     if not (isinstance(process.trainer, MeshTrainer) and process.job.runner.give_up_check(cause)):
         return error
     if process.split.peers is not None:

@@ -20,6 +20,7 @@ from ..node.protocol import (
     Export,
     Group,
     Locate,
+    Open,
     Redeliver,
     Reply,
     Request,
@@ -40,6 +41,7 @@ from .output import silence
 from .requests import Requests
 from .samples import EpochSize, Samples
 from .split import Split
+from .stages import StageFile
 from .state import ScriptState
 from .state_arenas import StateArenas
 from .trainer import Limits, Positions, Share, Trainer
@@ -78,6 +80,7 @@ class MeshTrainer(Trainer):
         self._attached, self._replica, self._channel = split.attached, split.replica, requests.channel
         self._arenas = StateArenas(state, split, requests.channel, settings)
         self._files, self.output_dir = files, files.output_dir
+        self._stage_file = StageFile(files.output_dir, settings.stage)
         self._initial = tempfile.TemporaryFile(dir=settings.scratch)  # noqa: SIM115
         self._samples: Samples | None = None
         self._result_files: list[str] = []
@@ -175,12 +178,29 @@ class MeshTrainer(Trainer):
         request = self._requests.pending
         assert isinstance(request, Export)
         # The code at the end of an epoch may have changed the model if the job has a limit of steps.
-        self._replica.load(shared_tensor(request.parameters))
+        self._load_result(request)
         request.metadata |= architecture_metadata(self._attached.pretrained().models)
         self.save_result()
 
+    def _load_result(self, request: Export) -> None:
+        self._replica.load(shared_tensor(request.parameters) if request.is_main else self._stage_file.read()[0])
+
+    def leave_stage(self) -> None:
+        """Reports that the script trains again, and returns when the request `open` for that is pending."""
+        request = self._requests.next()
+        assert isinstance(request, Export)
+        if request.is_main:
+            self._stage_file.write(shared_tensor(request.parameters), shared_tensor(self._arenas.place))
+        self.report_logged()
+        while not isinstance(request, Open):
+            self._requests.reply(ExportReply(hasNextStage=True) if isinstance(request, Export) else self._answer(request))
+            request = self._requests.next()
+        self._requests.reopen()
+
     def save_result(self) -> None:
         assert isinstance(self._requests.pending, Export)
+        if not self.is_main:
+            return
         self._result_files = self._split.save_result(self._requests.pending)
         self._channel.notify("saved", self._result_files)
 
@@ -300,6 +320,8 @@ class MeshTrainer(Trainer):
         return 0 if update is None else update.rank
 
     def agree(self, name: str, value: Any) -> tuple[Any, bool]:
+        if self._settings.stage > 1:
+            name = f"{name}_{self._settings.stage}"
         answer = self._channel.ask("agree", Agree(name=name, value=value))
         return answer["value"], answer["isFirst"]
 
@@ -355,8 +377,8 @@ class MeshTrainer(Trainer):
             if isinstance(request, Export):
                 self._replica.unshare_parameters()
                 self._split.hold_slots()
-                self._replica.load(shared_tensor(request.parameters))
-                self.is_main = True
+                self._load_result(request)
+                self.is_main = request.is_main
             if isinstance(request, Step | Update):
                 self.is_main = request.is_main
             if isinstance(request, Describe | Step | Update | Export):

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
+from ..compat.torch import set_initial_seed
 from ..data.sampler import seed_samplers
 from ..errors import UsageError
 from ..node.program import seed_generators
@@ -47,6 +48,12 @@ class Randomness:
     def begin(self) -> None:
         """Takes the global generators as they are before the first epoch."""
         self._starts = {0: _states_of({})}
+
+    def leave(self) -> None:
+        """Gives the code after the last epoch the global generators as the orders of an ordinary loop leave them."""
+        _set_states({}, self._starts[max(self._starts)])
+        # A later stage takes its seed from there, and must not repeat this one's dropout and transforms.
+        set_initial_seed(random.Random(self.seed).getrandbits(32))
 
     def begin_epoch(self, epoch: int) -> None:
         seed_generators(self.seed, "epoch", epoch)

@@ -46,6 +46,11 @@ class Requests:
         if not self._replayed:
             self.channel.reply(request.message, result)
 
+    def reopen(self) -> None:
+        """Makes the pending request `open` the one with which the script restarts."""
+        self.next().message["cwd"] = self.opening.message["cwd"]
+        self.opening, self._start = self.next(), None
+
     def fail(self, error: BaseException) -> None:
         self.channel.fail(self.next().message, error, self.opening.message["source"])
         self.pending = None

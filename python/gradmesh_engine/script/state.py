@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from ..errors import UsageError
+from ..errors import AbortedError, UsageError
 from ..model.quantized import deep_copy
 from ..node.settings import Settings
 from .attached import Attached
@@ -31,9 +31,9 @@ class Position:
 class ScriptState:
     def __init__(self, attached: Attached, settings: Settings) -> None:
         self.attached, self._settings = attached, settings
-        self.randomness = Randomness(settings.seed, settings.own_seed, reads_any_epoch=settings.volatile)
-        self.position = Position()
-        self.decisions = Decisions()
+        self.randomness = Randomness(settings.seed + settings.stage - 1, settings.own_seed, reads_any_epoch=settings.volatile)
+        self.position = Position(settings.first_step)
+        self.decisions = Decisions(empty_steps=settings.first_step)
         # A stop holds as long as the run has the arguments and the limits from which this is computed.
         self._terms = ""
         # The epoch whose code the script is running.
@@ -94,6 +94,8 @@ class ScriptState:
             state[_DECISIONS_KEY] = self.decisions.encode()
         if self._settings.fixed_sizes is None and attached.framework is not None:
             state["framework"] = attached.framework.state_dict()
+        if self._settings.stage > 1:
+            state["stage"] = self._settings.stage
         if self.randomness.uses_own:
             state["randomness"] = self.randomness.state_at(self.position.epoch)
         return state
@@ -108,6 +110,9 @@ class ScriptState:
 
     def restore(self, state: dict[str, Any]) -> None:
         """Loads the result of `collect`, whose tensors may use the memory of the arena."""
+        if state.get("stage", 1) != self._settings.stage:
+            # This trainer has yet to learn that the job has gone on.
+            raise AbortedError
         if state["isAsynchronous"] != self._settings.volatile:
             raise UsageError("a script cannot change between a synchronous and an asynchronous strategy when it resumes")
         if len(state["objects"]) != len(self.attached.others):

@@ -55,7 +55,7 @@ export function pytorchEngine(python: string): EngineDefinition {
   }
 }
 
-async function open(interpreter: string, context: EngineContext): Promise<PytorchEngine> {
+async function open(interpreter: string, { previous, ...context }: EngineContext): Promise<PytorchEngine> {
   const { data, folder, mode, provider, threads, volatile = false, localUpdates = false, buckets = 1, log, logValues, signal } = context
   // Nodes pass the whole specification, of which the interface promises only the part that simulations have too.
   const spec = context.spec as JobSpec
@@ -64,7 +64,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
   const loop = loopOf(spec)
   const { part, script, agree, output, folders } = context
   // Until the job has a main trainer, the output of the first one to start is shown.
-  if (output && agree && script) output.isMain = (await agree(`output${part?.index ?? ''}`, true)).isFirst
+  if (output && agree && script && !previous) output.isMain = (await agree(`output${part?.index ?? ''}`, true)).isFirst
   const split = context.plan?.measures ? { split: 'shard' as const, count: 1 } : splitOf(spec)
   const ownData = isOwnData(spec.data)
   const code = join(folder, codeFileName(spec.model))
@@ -77,6 +77,7 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
     {
       python: interpreter,
       ...context.python,
+      running: previous instanceof ScriptEngine ? await previous.handOver() : undefined,
       env,
       code,
       isKeras,
@@ -167,7 +168,17 @@ async function open(interpreter: string, context: EngineContext): Promise<Pytorc
 function scriptSettings(spec: JobSpec, script: EngineContext['script']) {
   const { scriptArgs, logEvery, steps, ranks, ownSeed, strategy, keepBest, earlyStop } = spec
   const { rounds: hasLocalSteps = false, ownRules: sendsGradients = false } = strategyNamed(strategy)
-  const given = { scriptArgs, logEvery, steps, ranks, keepBest, earlyStop, worker: spec.worker }
+  const given = {
+    scriptArgs,
+    logEvery,
+    steps,
+    ranks,
+    keepBest,
+    earlyStop,
+    worker: spec.worker,
+    stage: script?.stage?.number,
+    firstStep: script?.stage?.step
+  }
   return { ...given, ownSeed: ownSeed === true, hasLocalSteps, sendsGradients, scriptFormat: script?.format ?? 1 }
 }
 

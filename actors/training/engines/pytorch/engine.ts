@@ -85,6 +85,7 @@ export abstract class PytorchEngine implements Engine {
   /** The connection to the replica's other parts in the latest generation. */
   #link: ReplicaLink | undefined
   #closed = false
+  #ownsProcess = true
 
   constructor({ python, description, context, report }: OpenedFile) {
     const { buckets, choseBuckets, tracksUsage, sumsLoss, frozen, frozenValues } = description
@@ -165,11 +166,17 @@ export abstract class PytorchEngine implements Engine {
     })
   }
 
+  /** Returns the process once it has answered all requests. Closing this engine no longer ends it. */
+  handOver(): Promise<PythonProcess> {
+    this.#ownsProcess = false
+    return this.#inTurn(() => this.python)
+  }
+
   async close(): Promise<void> {
     if (this.#closed) return
     this.#closed = true
     closeSync(this.#initial)
-    await Promise.all([this.python.close(), this.onClose?.()])
+    await Promise.all([this.#ownsProcess && this.python.close(), this.onClose?.()])
     await this.#inTurn(() => {
       for (const staging of Object.values(this.staging)) staging.close()
     })

@@ -15,6 +15,8 @@ export interface LaunchInit extends Omit<PythonInit, 'cwd'> {
   isPacked?: boolean
   /** The folder to unpack the code in. @default that of the packed code */
   scratch?: string | undefined
+  /** A script's process that waits for its next stage. No new one is started then. */
+  running?: PythonProcess | undefined
   provider: string
   /** The job's option of that name. */
   exchange?: string | undefined
@@ -37,7 +39,7 @@ export async function launch<Given extends Settings & { mode: keyof Descriptions
   const { cwd, ...source } = isKeras || !isPacked ? inPlace : await unpackSource(code, scratch, init.folders)
   // A check has no lease, unless its submission has put a GPU into the environment.
   const env = settings.mode === 'check' ? { ...NO_GPUS, ...init.env } : init.env
-  const python = new PythonProcess({ ...init, env, cwd })
+  const python = init.running ?? new PythonProcess({ ...init, env, cwd })
   const abort = () => void python.close()
   signal?.addEventListener('abort', abort)
   try {

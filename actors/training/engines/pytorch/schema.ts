@@ -184,6 +184,8 @@ export interface Export extends Request {
   checkpoint?: Array<string>
   /** What precedes the names of the model's tensors in that checkpoint. */
   prefix?: string
+  /** Without it, a script only follows the main trainer's to its next stage, and takes the parameters from that one's file. */
+  isMain?: boolean
 }
 
 /** Asks for the file's metrics of the batches that were collected. */
@@ -337,6 +339,9 @@ export interface Settings {
   minBucketFloats?: number
   /** It is 1 for a run that release 0.3.0 has started, whose checkpoints have no place for frozen parameters. */
   scriptFormat?: number
+  /** Which of the script's loops over epochs the job is in, and the job's steps before that. */
+  stage?: number
+  firstStep?: number
   /** What the check of the script has found, as JSON. It is None for a trainer that has to make the check. */
   findings?: string
   split?: SplitSpec
@@ -582,6 +587,8 @@ export interface ExportReply {
   /** The files next to the weights. */
   files?: Array<string>
   finalScore?: SentScore | null
+  /** Whether a script has begun another loop over epochs, for which it expects a new request `open`. */
+  hasNextStage?: boolean
 }
 
 export interface LossSum {

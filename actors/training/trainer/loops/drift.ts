@@ -203,11 +203,13 @@ export class DriftCheck {
     if (run.engine.loop.callsOptimizer && relative === 0)
       reporter.warn(
         `at step ${step}, an optimizer or another attached object of rank ${rank} differed from the reference replica and was ` +
-          'resynchronized; unless the devices round differently, the script updates it with something that only one trainer has'
+          'resynchronized; unless the devices round differently, the script updates it with something that only one trainer has ' +
+          '(the result may differ)'
       )
     else if (run.engine.loop.callsOptimizer)
       reporter.warn(
-        `${message}; unless the devices round differently, the script updates the model with something that only one trainer has`
+        `${message}; unless the devices round differently, the script updates the model with something that only one trainer has ` +
+          '(the result may differ)'
       )
     else if (relative < SUSPICIOUS_DRIFT)
       reporter.event({

@@ -150,13 +150,18 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       skipRestOfEpoch: () => this.#advance(this.#counter.skipRestOfEpoch(run.progress))
     }
     this.#hooks = synchronousHooks(init, host, before === undefined ? undefined : before.#hooks)
-    if (before !== undefined) before.#native?.close()
-    if (before !== undefined) before.#worker?.close()
+    before?.close()
     generation.signal.addEventListener('abort', () => this.#stop())
   }
 
   get #slices(): BatchSlices {
     return this.localSteps?.slices ?? this.#ownSlices
+  }
+
+  /** Frees what has outlasted the generation. */
+  close(): void {
+    this.#native?.close()
+    this.#worker?.close()
   }
 
   /** Whether this trainer is computing, evaluating, writing a checkpoint, or moving data in a native allreduce. */

@@ -53,6 +53,7 @@ export function manifestOf(run: TrainingRun, extra: ExtraFields) {
     spec: job.spec,
     parameters: engine.layout.total,
     scriptFormat: job.script?.format,
+    stage: job.script?.stage,
     frozenValues: engine.state.frozenValues,
     initialLoss: run.initialLoss,
     lossScale: run.scaler?.save(),

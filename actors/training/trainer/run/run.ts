@@ -71,6 +71,7 @@ export interface RunInit extends DataFolders {
   logValues?: EngineContext['logValues']
   agree?: EngineContext['agree']
   folders?: EngineContext['folders']
+  previous?: EngineContext['previous']
   signal?: AbortSignal
 }
 
@@ -208,6 +209,7 @@ export class TrainingRun {
       ...{ provider: init.provider, threads: init.threads, buckets: strategy.stages?.(state), signal: init.signal },
       ...{ log: init.log, logValues: init.logValues, agree: init.agree, script: init.job.script, ...(init.part && { part: init.part }) },
       folders: init.folders,
+      previous: init.previous,
       // Unless all ranks step together, parameters from other trainers can arrive during a computation.
       volatile: !strategy.synchronous || (strategy.backups?.(state) ?? 0) > 0,
       localUpdates: strategy.localUpdates,
@@ -238,7 +240,7 @@ export class TrainingRun {
     script.invalidate()
     await this.device.replace(script.store())
     this.arenas.state.fill(0)
-    this.progress = { step: 0, epoch: 0, position: 0 }
+    this.progress = { step: this.job.script?.stage?.step ?? 0, epoch: 0, position: 0 }
     this.initialised = true
   }
 
@@ -282,7 +284,7 @@ export class TrainingRun {
 
   get #stepsLeft(): number {
     const { steps = Number.POSITIVE_INFINITY } = this.job.spec
-    return steps + (this.engine.script?.decisions?.emptySteps ?? 0) - this.progress.step
+    return steps + (this.engine.script?.decisions?.emptySteps ?? this.job.script?.stage?.step ?? 0) - this.progress.step
   }
 
   /** Whether the next step is the job's last, given whether that step ends its epoch. */
@@ -292,7 +294,7 @@ export class TrainingRun {
 
   /** The samples committed so far, over all epochs. */
   get samples(): number {
-    return samplesOf(this.progress, this.dataset.train.count)
+    return (this.job.script?.stage?.samples ?? 0) + samplesOf(this.progress, this.dataset.train.count)
   }
 
   /** Returns the learning rate of the next step. */

@@ -81,6 +81,7 @@ export class InitialState {
       if (name === this.#bestAsOf || (keepsNewer && name < (this.#bestAsOf ?? ''))) return
       try {
         const saved = await readSavedRun(await this.#node.locate(name, part?.index))
+        if (saved.stage?.number !== this.#run.job.script?.stage?.number) break
         await best.load([saved.state], formOf(saved))
         this.#bestAsOf = name
         return

@@ -127,7 +127,7 @@ export class Reporter {
       node: this.#node.peer,
       rank: step.rank,
       step: step.step,
-      epoch: step.epoch,
+      epoch: this.#earlierEpochs + step.epoch,
       ...work,
       ...(this.#run.lastRate === undefined ? {} : { lr: this.#run.lastRate }),
       ...(step.staleness === undefined ? {} : { staleness: step.staleness }),
@@ -150,7 +150,12 @@ export class Reporter {
   }
 
   epoch(epoch: number, committed: number, duplicated: number): void {
-    this.event({ type: 'epoch', job: this.#run.job.job, epoch, committed, duplicated })
+    this.event({ type: 'epoch', job: this.#run.job.job, epoch: this.#earlierEpochs + epoch, committed, duplicated })
+  }
+
+  /** Events count the epochs of all stages of a script. */
+  get #earlierEpochs(): number {
+    return this.#run.job.script?.stage?.epochs ?? 0
   }
 
   evaluation(epoch: number, step: number, evaluation: Evaluation | undefined, worstLocalAccuracy?: number): void {
@@ -251,7 +256,7 @@ export class Reporter {
     const evaluation = tested ?? { loss: trained > 0 ? sum / trained : (this.latest.work?.loss ?? 0) }
     const names = await (this.partSaver?.export(parameters, evaluation, signal) ??
       this.#evaluator.call('exportModel', { parameters: evaluatorArgument(this.#run, parameters), evaluation }))
-    if (names === undefined) return
+    if (names === undefined || this.#run.engine.script?.hasNextStage) return
     await this.#node.notify({ type: 'files', names })
     await this.#flushing
     const { progress, engine, best } = this.#run

@@ -63,11 +63,8 @@ export class DeviceGroups {
   #hasHinted = false
 
   constructor(init: DeviceGroupsInit) {
-    const { peers } = init
     this.#init = init
-    this.#votes = new Votes(peers.self, (to, message) => peers.send(to, message))
-    peers.on('message', (from, message) => message.type === 'vote' && this.#votes.receive(from, message))
-    peers.on('change', (peer, connected) => connected || this.#votes.disconnected(peer))
+    this.#votes = votesAmong(init.peers)
   }
 
   /** Whether this trainer is waiting for its engine. */
@@ -328,4 +325,12 @@ export class DeviceGroups {
     if (message !== this.#reported) this.#init.reporter.event({ type: 'log', level, message, node: record.members[rank]!.node })
     this.#reported = message
   }
+}
+
+/** These listeners outlive a stage of a script, so they must not hold on to its run. */
+function votesAmong(peers: DeviceGroupsInit['peers']): Votes {
+  const votes = new Votes(peers.self, (to, message) => peers.send(to, message))
+  peers.on('message', (from, message) => message.type === 'vote' && votes.receive(from, message))
+  peers.on('change', (peer, connected) => connected || votes.disconnected(peer))
+  return votes
 }
