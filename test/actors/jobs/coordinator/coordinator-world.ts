@@ -53,6 +53,7 @@ export class World {
       busy?: boolean
       probed?: boolean
       paused?: boolean
+      round?: 'open' | 'closed'
       lacksState?: boolean
     } = {}
   ): CoordinatorEffect[] {
@@ -64,6 +65,7 @@ export class World {
       broken: options.broken,
       busy: options.busy,
       probed: options.probed,
+      round: options.round,
       paused: options.paused,
       lacksState: options.lacksState,
       progress: { ...begin, step: options.step ?? 0 },
