@@ -31,7 +31,7 @@ function train(strategy: string, trainers: number, options: Settings['options'],
         gradients.set([...parameters.map(x => 2 * gradientOf(indexOf(trainer), x)), 0, 2, 0])
       },
       apply({ arenas: { gradients, parameters } }, _, scale) {
-        if (scale > 0) parameters.set(parameters.map((x, i) => x - (scale * RATE * gradients[i]) / 2))
+        if (scale > 0) parameters.set(parameters.map((x, i) => x - (scale * RATE * gradients[i]) / gradients[SIZE + 1]))
       }
     },
     ...settings
@@ -59,6 +59,7 @@ function reference(trainers: number, { h = 1, lr = 1, momentum = 0, nesterov = f
   return model
 }
 
+const meanOf = (values: number[]) => values.reduce((sum, x) => sum + x) / values.length
 const errorOf = (actual: number[], expected: number) => Math.max(...actual.map(x => Math.abs(x - expected)))
 
 function agrees(t: Test, actual: number[], expected: number, label = 'the error'): void {
@@ -131,6 +132,43 @@ t.test('sgp on two trainers, and ssp without staleness, are synchronous SGD', as
   agrees(t, train('sgp', 2, {}), reference(2), 'sgp')
   agrees(t, train('sgp', 2, {}, { computeDelay: trainer => 100 + 70 * indexOf(trainer) }), reference(2), 'sgp at unequal speeds')
   agrees(t, train('ssp', 3, { s: 0 }), reference(3), 'ssp')
+})
+
+t.test('d-psgd on a complete graph is synchronous SGD with each gradient taken before the mean', async t => {
+  let replicas = [0, 0, 0]
+  for (let step = 0; step < STEPS; step++) {
+    const mean = meanOf(replicas)
+    replicas = replicas.map((x, trainer) => mean - RATE * gradientOf(trainer, x))
+  }
+  // Idle trainers may go on averaging, which keeps the mean.
+  agrees(t, [meanOf(train('d-psgd', 3, { topology: 'complete' }))], meanOf(replicas))
+})
+
+t.test('gosgd without exchanges is independent SGD on each trainer', async t => {
+  const actual = train('gosgd', 3, { probability: 1e-12 })
+  for (const trainer of [0, 1, 2]) {
+    let x = 0
+    for (let step = 0; step < STEPS; step++) x -= RATE * gradientOf(trainer, x)
+    agrees(t, actual.slice(trainer * SIZE, (trainer + 1) * SIZE), x)
+  }
+})
+
+t.test('softsync that applies each gradient at a fixed rate is asynchronous SGD, and so is dc-asgd without compensation', async t => {
+  // The trainers take turns.
+  const computeDelay = (trainer: TestTrainer, step: number) => 1000 + (step === 1 ? 300 * indexOf(trainer) : 0)
+  const copies = [0, 0, 0]
+  let model = 0
+  for (let push = 0; push < 3 * STEPS; push++) {
+    model -= RATE * gradientOf(push % 3, copies[push % 3])
+    copies[push % 3] = model
+  }
+  agrees(t, train('softsync', 3, { n: 0, rule: 'fixed', momentum: 0 }, { computeDelay }).slice(-SIZE), model, 'softsync')
+  agrees(t, train('dc-asgd', 3, { lambda: 0 }, { computeDelay }).slice(-SIZE), model, 'dc-asgd')
+})
+
+t.test('a backup worker that is always late leaves synchronous SGD on the others', async t => {
+  const computeDelay = (trainer: TestTrainer) => (indexOf(trainer) === 2 ? 1e6 : 100)
+  agrees(t, train('allreduce', 3, { 'backup-workers': 1 }, { computeDelay }), reference(2))
 })
 
 t.test('a single trainer computes SGD', async t => {
