@@ -18,6 +18,8 @@ export class OptimizerStep {
   readonly #gradientRule: ReturnType<typeof createGradientRule>
   readonly #schedule: Schedule
   readonly #lr: number
+  /** For each `parameters` arena: the running statistics from which its current step has started. */
+  readonly #started = new WeakMap<Float32Array, Float32Array>()
 
   constructor(engine: Engine, spec: Pick<JobSpec, 'optimizer' | 'lr'> & { schedule?: Schedule }) {
     this.optimizer = engine.update.optimizer ?? createOptimizer(spec.optimizer, engine.layout)
@@ -30,6 +32,11 @@ export class OptimizerStep {
   /** Returns the learning rate after `step` steps and `epoch` whole epochs. */
   rate(step: number, epoch = 0): number {
     return rateAt(this.#schedule, this.#engine.update.baseRate?.({ step, epoch }) ?? this.#lr, step)
+  }
+
+  /** Call it before a forward pass if other trainers can change the parameters until its step is applied. */
+  begin(parameters: Float32Array): void {
+    this.#started.set(parameters, parameters.slice(this.#engine.layout.total))
   }
 
   /** Adjusts the gradients before the exchange, for a strategy that applies its own update rule instead of the optimizer. */
@@ -62,7 +69,10 @@ export class OptimizerStep {
       })
       for (const [i, { unused }] of usage?.entries() ?? []) if (unused) parameters[usageStart + i]!++
     }
-    for (let i = this.#engine.layout.total; i < usageStart; i++) parameters[i]! += gradients[i]! / denominator
+    const { total } = this.#engine.layout
+    const started = this.#started.get(parameters)
+    for (let i = total; i < usageStart; i++)
+      parameters[i] = changedStatistic(parameters[i], gradients[i] / denominator, started?.[i - total] ?? parameters[i])
   }
 
   /** Reads the statistic of `tracksUsage`. */
@@ -75,4 +85,16 @@ export class OptimizerStep {
     }))
     return usage.some(({ unused, missed }) => unused || missed > 0) ? usage : undefined
   }
+}
+
+/**
+ * Adds a change that was computed from the value `started`. If other trainers have moved the statistic since, the sum could be a negative
+ * variance. The result therefore stays between two valid values: the present one, and the one that the step has arrived at.
+ */
+export function changedStatistic(present: number, change: number, started: number): number {
+  const own = started + change
+  if (present === started) return own
+  // The engine reads its values a moment after `started` was noted, so `own` is only an estimate.
+  if (own < 0 && started >= 0 && present >= 0) return present
+  return Math.min(Math.max(present + change, Math.min(present, own)), Math.max(present, own))
 }

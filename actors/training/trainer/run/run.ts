@@ -325,6 +325,7 @@ export class TrainingRun {
       if (this.part !== undefined) signal?.throwIfAborted()
       this.divergence.throwIfDiverged()
       const options = { ...this.device.stepOptions, onReady, receiver, allreduce: sum, summedPositions, ...onNode }
+      if (!strategyNamed(this.job.spec.strategy).synchronous) this.step.begin(this.#host.parameters)
       const readAgain = this.engine.loop.canRepeatBatch ? this.batches.rereader(batch) : undefined
       const compute = (batch: Batch, pieces: number, options: StepOptions) => this.#forwardBackward(batch, pieces, options, signal)
       const pass = (options: StepOptions) => this.memory.train({ batch, pieces, options, readAgain, compute })

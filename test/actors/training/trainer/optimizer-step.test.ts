@@ -1,6 +1,6 @@
 import t from 'tap'
 import type { OptimizerSpec } from '../../../../actors/training/optimizers/index.ts'
-import { OptimizerStep } from '../../../../actors/training/trainer/run/optimizer-step.ts'
+import { changedStatistic, OptimizerStep } from '../../../../actors/training/trainer/run/optimizer-step.ts'
 import type { Engine } from '../../../../index.ts'
 import { engineWith } from '../engines/partial-engine.ts'
 
@@ -48,4 +48,12 @@ t.test('a parameter takes only the steps in which a trainer has used it, even wi
 
 t.test("a summed loss is not divided, and an engine's own rate replaces the job's", async t => {
   t.same(trained({ name: 'sgd' }, ['w'], [[2]], { sumsLoss: true, baseRate: () => 0.25 }), [0.5])
+})
+
+t.test('a running variance stays between valid values although other trainers change it during the step', async t => {
+  const variances = [1e-4, 0.01, 0.5, 1, 30]
+  const triples = variances.flatMap(started => variances.flatMap(present => variances.map(batch => [started, present, batch])))
+  const results = triples.map(([started, present, batch]) => changedStatistic(present, 0.1 * (batch - started), started))
+  t.same([Math.min(...results), Math.max(...results)], [1e-4, 30])
+  t.equal(changedStatistic(0.5, -1, 0.5), -0.5, 'a statistic that nobody else has changed takes the whole change')
 })
