@@ -8,7 +8,7 @@ export type EffectiveSettings = Partial<Omit<JobSpec, 'optimizer'>> &
   Pick<JobSpec, 'model' | 'data'> & { optimizer?: Partial<JobSpec['optimizer']> }
 
 /** What a node finds out about a job's settings when it runs the job's Python code. */
-export type FoundSettings = Partial<Pick<JobSpec, 'epochs' | 'globalBatch' | 'seed' | 'ownSeed' | 'compiled'>>
+export type FoundSettings = Partial<Pick<JobSpec, 'epochs' | 'globalBatch' | 'seed' | 'ownSeed' | 'compiled' | 'strategyOptions'>>
 
 /** Removes the fields that every specification has, but whose values this job does not use. */
 export function effectiveSettings(spec: EffectiveSettings): EffectiveSettings {

@@ -4,6 +4,7 @@ import { mkdir, writeFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { promisify } from 'node:util'
 import { InvalidParametersError } from '../../../common/index.ts'
+import { PRIVATE_FOLDER_FEATURE } from '../../projects/index.ts'
 import { parseModuleName } from '../engines/pytorch/names.ts'
 import { ownDataset } from '../engines/pytorch/own-data.ts'
 import { packScript } from '../engines/pytorch/source.ts'
@@ -11,6 +12,7 @@ import { foundSettings } from '../job/effective-settings.ts'
 import type { JobRecord } from '../job/records.ts'
 import type { ResolvedSpec } from '../job/spec.ts'
 import type { CheckedScript } from './description.ts'
+import { withShortJobDefaults } from './short-jobs.ts'
 import { withScriptLoop } from './spec.ts'
 
 /** The `format` of the runs that this release starts. */
@@ -61,9 +63,14 @@ export function withGivenSteps({ spec, script }: JobRecord): ResolvedSpec {
 export function withCheckedScript(unchecked: JobRecord, finding: string) {
   const { signature, parameters, summary, warnings, stage }: CheckedScript = JSON.parse(finding)
   const given = withGivenSteps(unchecked)
+  const spec = withScriptLoop(given, signature.data, unchecked.plugins?.synchronous)
+  // Every node derives the record by itself, and a job without this feature may also run on nodes of release 0.4.0.
+  const isNew = unchecked.requires?.includes(PRIVATE_FOLDER_FEATURE)
+  const fitted = isNew ? withShortJobDefaults(spec, signature.data.count) : { spec, warnings: [] }
+  const settings = { ...foundSettings(spec), ...(fitted.spec !== spec && { strategyOptions: fitted.spec.strategyOptions }) }
   const record: JobRecord = {
     ...unchecked,
-    spec: withScriptLoop(given, signature.data, unchecked.plugins?.synchronous),
+    spec: fitted.spec,
     fingerprint: ownDataset(signature.data).fingerprint,
     script: {
       format: unchecked.script!.format,
@@ -72,5 +79,5 @@ export function withCheckedScript(unchecked: JobRecord, finding: string) {
       ...(given.steps !== undefined && { givenSteps: given.steps })
     }
   }
-  return { record, warnings, details: { parameters, model: summary, settings: foundSettings(record.spec) } }
+  return { record, warnings: [...warnings, ...fitted.warnings], details: { parameters, model: summary, settings } }
 }

@@ -116,6 +116,7 @@ export function neighbourAveraging<O>(variant: AveragingVariant<O>): ExchangeStr
     name,
     synchronous: false,
     localUpdates: true,
+    localSteps: ({ options }) => variant.h(options),
 
     create: options => new AveragingState(variant, options),
 
