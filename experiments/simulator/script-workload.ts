@@ -60,7 +60,7 @@ class SimulatedScript implements ScriptLoop {
   }
 
   async finish(parameters: Float32Array): Promise<void> {
-    await this.#replicas[0]!.finish(parameters)
+    await this.#replicas[0]!.finish(parameters, !this.hasStopped)
   }
 
   open(): TrainerWork {
@@ -152,7 +152,7 @@ class Replica {
     this.#hasLoaded = true
   }
 
-  async compute({ epoch, start, end, pieces = 1 }: SampleSlice, isMain: boolean): Promise<void> {
+  async compute({ epoch, start, end, pieces = 1, jobStep = 0 }: SampleSlice, isMain: boolean): Promise<void> {
     this.#init.script.signal?.throwIfAborted()
     const { engine, step } = await this.#ready()
     const { synchronous, rounds = false } = this.#init.strategy
@@ -161,6 +161,8 @@ class Replica {
     if (start === end) return void this.arenas.gradients.fill(0)
     const batch = { ...(await this.#init.script.batch({ epoch, start, end })), epoch }
     const allreduce = synchronous && !rounds ? refuseSum : undefined
+    engine.script!.jobStep = jobStep
+    if (!synchronous) step.begin(this.arenas.parameters)
     await engine.forwardBackward(batch, { isMain, keepGradients: rounds, microBatch: { index: 0, count: pieces }, allreduce })
     this.rate = step.rate(this.steps)
     if (this.#init.hasChurn) await engine.update.storeOptimizer?.()
@@ -179,15 +181,18 @@ class Replica {
       await resident.download('parameters')
       if (hasChurn) await resident.download('optimizer')
     }
-    this.steps++
     const { decisions } = this.#process!.engine.script!
+    this.steps = decisions?.step ?? this.steps + 1
     this.hasStopped = decisions?.hasStopped === true
     if (this.hasStopped || decisions === undefined || decisions.epoch <= Math.floor(decisions.step / script.epochSteps)) return
     throw new InvalidParametersError('the script leaves an epoch early, which a simulated run cannot follow; pass --real')
   }
 
-  async finish(parameters: Float32Array): Promise<void> {
-    await this.#init.script.finish((await this.#ready()).engine, parameters)
+  async finish(parameters: Float32Array, hasTrainedAll: boolean): Promise<void> {
+    const { script } = this.#init
+    const { engine } = await this.#ready()
+    if (hasTrainedAll) engine.script!.jobStep = Math.floor(script.samples / script.epochSamples) * script.epochSteps
+    await script.finish(engine, parameters)
   }
 
   /** Closing the script waits for the process to end, and reports a failure to open it. */

@@ -1,6 +1,6 @@
 import { type Progress, samplesOf } from '../../actors/jobs/records.ts'
 import { guardOf } from '../../actors/training/plugins/index.ts'
-import { type BatchSlice, BatchSlices } from '../../actors/training/simulation.ts'
+import { type BatchSlice, BatchSlices, paceOf } from '../../actors/training/simulation.ts'
 import { overChannels } from '../../actors/training/strategies/index.ts'
 import { createRng, InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import { type Accounts, countStaleness } from './accounts.ts'
@@ -231,9 +231,9 @@ class Simulation {
     const epochs = Math.floor(this.#committed / workload.samples)
     const finished =
       epochs * Math.ceil(workload.samples / script.stepSamples) + Math.floor((this.#committed % workload.samples) / script.stepSamples)
-    // A script must not take more steps than it has planned for, so one that is ahead of the run takes the rest in one step.
-    const end = trainer.work.scriptSteps!() >= finished ? samples.end : Math.min(samples.end, start + share)
-    return { epoch: samples.epoch, start, end, pieces: Math.ceil((end - start) / share) }
+    const { jobStep, takesWholeRange } = paceOf(trainer.work.scriptSteps!(), finished, Math.ceil(script.stepSamples / share))
+    const end = takesWholeRange ? samples.end : Math.min(samples.end, start + share)
+    return { epoch: samples.epoch, start, end, pieces: Math.ceil((end - start) / share), jobStep }
   }
 
   /** Returns a rank's batch slice for its next step, or undefined if the run has no samples left. */

@@ -7,6 +7,8 @@ export interface SampleSlice {
   end: number
   /** The number of micro-batches that a script computes them in. @default 1 */
   pieces?: number
+  /** The step to which an asynchronous script skips ahead first. */
+  jobStep?: number
 }
 
 /** The result of evaluating a model on the test split. */

@@ -115,6 +115,8 @@ export interface ScriptDecisions {
   emptySteps: number
   /** Whether the code after the step has read `job.is_main`, so that only one trainer may have run some of it. */
   askedForMain: boolean
+  /** With local steps: whether the script waits within its last update for the final model. One more update lets it go on. */
+  awaitsMerge?: boolean
   /** The latest score. Its value may be NaN. */
   score: Score | undefined
 }
@@ -129,6 +131,8 @@ export interface ScriptControl {
   readonly hasNextStage?: boolean
   /** Lets a script that has taken its last step run on to that loop, which the main trainer's script has reached. */
   reachNextStage?(): Promise<void>
+  /** In an asynchronous job: the step to which the script skips ahead before it computes or exports. */
+  jobStep?: number
   /** Brings `decisions` up to date with a state that the host has written to the arenas. */
   locate(): Promise<void>
   /** Delivers the gradients of the latest step again. Only an engine that has this gets a {@link StepOptions.receiver}. */

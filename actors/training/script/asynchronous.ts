@@ -4,6 +4,7 @@ import { bytesOf } from '../engines/arenas.ts'
 import type { AsynchronousHooks, AsynchronousStart } from '../trainer/loops/hooks.ts'
 import { receiveOptimizerSize, sendOptimizerSize } from '../trainer/loops/state-transfer.ts'
 import { GENERATION, type SessionInit } from '../trainer/session/session.ts'
+import { paceOf } from './pace.ts'
 import { startFromFirstTrainer } from './start.ts'
 
 const REQUEST_INTERVAL_MS = 500
@@ -47,9 +48,20 @@ export class AsynchronousScript implements AsynchronousHooks {
     )
   }
 
-  /** A script expects one step per range, and its scheduler may fail if it gets more. */
-  needsWholeRange(finishedRanges: number): boolean {
-    return this.#init.run.progress.step >= finishedRanges
+  pace(finishedRanges: number, stepsPerRange: number): boolean {
+    const { engine, progress } = this.#init.run
+    const { jobStep, takesWholeRange } = paceOf(
+      engine.script ? engine.script.decisions?.step : progress.step,
+      finishedRanges,
+      stepsPerRange
+    )
+    if (engine.script) engine.script.jobStep = jobStep
+    return takesWholeRange
+  }
+
+  trainedAll(ranges: number): void {
+    const { script } = this.#init.run.engine
+    if (script) script.jobStep = ranges
   }
 
   beforeStep(isEvaluator: () => boolean): void {

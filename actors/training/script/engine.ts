@@ -17,6 +17,7 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   decisions: ScriptControl['decisions']
   finalScore: Score | undefined
   hasNextStage = false
+  jobStep = 0
   readonly #checked: (loop: LoopDescription) => Promise<object>
   /** The learning rate of the next step. */
   #rate: number | undefined
@@ -96,9 +97,10 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   }
 
   protected override takeStale(): Request {
-    if (!this.stale.has('optimizer')) return super.takeStale()
+    const { jobStep } = this
+    if (!this.stale.has('optimizer')) return { ...super.takeStale(), jobStep }
     this.decisions = undefined
-    return { ...super.takeStale(), optimizer: placeOf(this.arenas!.optimizer) }
+    return { ...super.takeStale(), jobStep, optimizer: placeOf(this.arenas!.optimizer) }
   }
 
   protected count({ rate, decisions }: Status): void {

@@ -66,7 +66,17 @@ export class SynchronousScript implements SynchronousHooks {
 
   async beforeStep(): Promise<void> {
     await this.#init.run.device.idle()
+    if (this.#host.hasRounds && this.#init.run.finished && !this.#host.generation.signal.aborted) await this.#finishLastUpdate()
     if (!this.#host.generation.signal.aborted) this.#follow()
+  }
+
+  /** Lets the script run its code after the last local step on the merged model. The sums in that code count as those of one more step. */
+  async #finishLastUpdate(): Promise<void> {
+    const { device, decisions, progress } = this.#init.run
+    if (!decisions?.awaitsMerge) return this.statistics?.after(progress.step + 1).finish()
+    device.update(0, 0, { step: progress.step, epoch: progress.epoch })
+    await device.idle()
+    this.#noteEndOfEpoch(progress.step, this.#host.boundaries.evaluator)
   }
 
   /** With local steps, a script's sums are among the trainers that have its weights. */

@@ -115,6 +115,8 @@ class Request:
     stale: list[Arena] = field(default_factory=list)
     # Where the `optimizer` arena is. For a script, it moves when its size changes.
     optimizer: Place | None = None
+    # For a script in an asynchronous job: it skips ahead to this step before a `step` or an `export`.
+    job_step: int = 0
 
 
 @dataclass(kw_only=True)

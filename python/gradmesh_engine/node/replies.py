@@ -172,6 +172,7 @@ class SentDecisions(TypedDict):
     hasStopped: bool
     emptySteps: int
     askedForMain: bool
+    awaitsMerge: NotRequired[bool]
     score: SentScore | None
 
 

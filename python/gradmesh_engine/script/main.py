@@ -28,6 +28,7 @@ from .asynchronous_trainer import AsynchronousTrainer
 from .attached import Attached
 from .files import ScriptFiles
 from .job import Job, positive
+from .local_steps_trainer import LocalStepsTrainer
 from .mesh_trainer import MeshTrainer
 from .output import silence
 from .placement import DeferredMoves
@@ -179,7 +180,9 @@ def _open_stage(process: _Process, objects: Sequence[Any], settings: Settings, c
 
         process.trainer = PlanningTrainer(state, split, process.requests, settings, summary)
     else:
-        kind = AsynchronousTrainer if settings.volatile else MeshTrainer
+        kind: type[MeshTrainer] = AsynchronousTrainer if settings.volatile else MeshTrainer
+        if settings.has_local_steps and not settings.volatile and split.peers is None:
+            kind = LocalStepsTrainer
         process.trainer = kind(state, split, process.requests, settings, summary, process.files)
     # Trainers of release 0.3.0 would weight their micro-batches as before.
     checks_loss = check and settings.mode == "train" and settings.fixed_sizes is None

@@ -1,12 +1,11 @@
 """Hands a script's gradients to a strategy that has an update rule of its own, in the place of the optimizers' steps."""
 
-from typing import Any
-
 import torch
 from torch.optim import Optimizer
 
 from ..errors import UsageError
 from .attached import Attached
+from .optimizer_hooks import before_update
 
 
 class SentGradients:
@@ -21,14 +20,14 @@ class SentGradients:
         self._taken: dict[int, torch.Tensor] = {}
         self.rate: float | None = None
         for optimizer in attached.optimizers:
-            optimizer.register_step_pre_hook(self._take)
+            before_update(optimizer, self._take)
 
     def pop(self, parameter: torch.Tensor) -> torch.Tensor | None:
         """Returns the mean gradient that a parameter's optimizer would have used, with its weight decay."""
         return self._taken.pop(id(parameter), None)
 
     @torch.no_grad()
-    def _take(self, optimizer: Optimizer, *_: Any) -> None:
+    def _take(self, optimizer: Optimizer) -> None:
         if any(group.get("lr") is None for group in optimizer.param_groups):
             raise UsageError(f"the strategy needs a learning rate, but {type(optimizer).__name__} has none; set its lr")
         if not self._taken:

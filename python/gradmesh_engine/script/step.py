@@ -120,7 +120,7 @@ class StepRunner:
             except AbortedError as error:
                 self._drop_step()
                 trainer.report_abort(error)
-        step.loss = self._replica.install(request)
+        step.loss = trainer.complete_step(self._replica.install(request))
         self._split.begin_update(request)
         self._complete(step, samples)
 

@@ -106,6 +106,10 @@ class Trainer(ABC):
     def report(self, totals: Totals, fields: Status) -> None:
         """Reports that the share has been computed."""
 
+    def complete_step(self, loss: float) -> float:
+        """Runs when the parameters have the step's gradients, and returns the loss that the script sees."""
+        return loss
+
     def report_abort(self, error: AbortedError) -> None:
         raise error
 

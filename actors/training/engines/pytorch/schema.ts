@@ -84,6 +84,8 @@ export interface Request {
   stale?: Array<Arena>
   /** Where the `optimizer` arena is. For a script, it moves when its size changes. */
   optimizer?: Place
+  /** For a script in an asynchronous job: it skips ahead to this step before a `step` or an `export`. */
+  jobStep?: number
 }
 
 /** Loads the model. Its `message` has the job's settings. */
@@ -531,6 +533,7 @@ export interface SentDecisions {
   hasStopped: boolean
   emptySteps: number
   askedForMain: boolean
+  awaitsMerge?: boolean
   score: SentScore | null
 }
 

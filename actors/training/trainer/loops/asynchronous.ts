@@ -218,7 +218,7 @@ export class AsynchronousSession implements TrainingLoop {
     const { signal } = this.#ended
     let [slice, ...following] = this.#batchesOf(range)
     let pieces = run.job.spec.accumulate
-    if (this.#hooks.needsWholeRange(this.#finishedRanges())) {
+    if (this.#hooks.pace(this.#finishedRanges(), Math.ceil(this.#ledger.spec.rangeSize / this.#batchSize()))) {
       pieces *= Math.ceil((range.end - slice.start) / (slice.end - slice.start))
       slice = { ...slice, end: range.end }
       following = []
@@ -530,11 +530,15 @@ export class AsynchronousSession implements TrainingLoop {
     }
   }
 
+  #batchSize(): number {
+    const { size: own = 1, elsewhere = this.#known.size } = this.#leader ?? {}
+    return samplesPerWorker(this.#init.run.job.spec, own, own + elsewhere)
+  }
+
   /** Returns the next batch of a range and those to prefetch. */
   #batchesOf({ epoch, next, end }: Range) {
-    const { job, batches } = this.#init.run
-    const { size: own = 1, elsewhere = this.#known.size } = this.#leader ?? {}
-    const size = samplesPerWorker(job.spec, own, own + elsewhere)
+    const { batches } = this.#init.run
+    const size = this.#batchSize()
     const starts = Array.from({ length: 1 + batches.depth }, (_, i) => next + i * size)
     return starts.filter(start => start === next || start < end).map(start => ({ epoch, start, end: Math.min(start + size, end) }))
   }
@@ -629,7 +633,10 @@ export class AsynchronousSession implements TrainingLoop {
       const { replicas, missing } = model
       if (missing > 0) reporter.warn(`the final model averages ${replicas} of ${replicas + missing} replicas; the others did not arrive`)
       await this.#withParameters(() => this.#adopt(model.mean))
-      if (!this.#finishesEarly) this.#epochReports.reportAll()
+      if (!this.#finishesEarly) {
+        this.#epochReports.reportAll()
+        this.#hooks.trainedAll?.(this.#finishedRanges())
+      }
       const report = (evaluation: Evaluation | undefined) =>
         reporter.evaluation(this.#ledger.spec.epochs - 1, run.progress.step, evaluation, minAccuracy(worst, evaluation?.accuracy))
       if (run.best !== undefined) {

@@ -54,8 +54,10 @@ export interface AsynchronousHooks {
   acquireState(start: AsynchronousStart): Promise<void>
   /** Answers that call of a joining trainer. */
   stateRequested(from: string, attempt: number, holdsState: boolean): void
-  /** Whether the rest of a range has to be trained in one step, given the number of ranges that the whole job has finished. */
-  needsWholeRange(finishedRanges: number): boolean
+  /** Gets the number of ranges that the whole job has finished. Returns whether the rest of a range has to be trained in one step. */
+  pace(finishedRanges: number, stepsPerRange: number): boolean
+  /** The job has finished all its ranges, and this trainer is about to write the model. */
+  trainedAll?(ranges: number): void
   beforeStep(isEvaluator: () => boolean): void
   /** Returns whether the loop has stopped the job. */
   afterStep(): boolean

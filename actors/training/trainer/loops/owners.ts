@@ -25,5 +25,5 @@ export function synchronousHooks(init: SessionInit, host: SynchronousHost, befor
 /** @param signal - aborted when the session ends */
 export function asynchronousHooks(init: SessionInit, signal: AbortSignal): AsynchronousHooks {
   if (init.run.engine.loop.name === 'script') return new AsynchronousScript(init, signal)
-  return { async acquireState() {}, stateRequested() {}, needsWholeRange: () => false, beforeStep() {}, afterStep: () => false }
+  return { async acquireState() {}, stateRequested() {}, pace: () => false, beforeStep() {}, afterStep: () => false }
 }

@@ -50,6 +50,7 @@ export class Follower {
       run.device.changed(['parameters'])
       if (!isReceived) return
       run.progress = order.progress
+      if (run.engine.script) run.engine.script.jobStep = order.jobStep
       run.scaler?.restore({ scale: order.lossScale, goodSteps: 0, skippedSteps: 0 })
       await this.#compute(link, leader, order, batch)
     }

@@ -82,7 +82,8 @@ export class Leader {
     const { run } = this.#init
     const { callsOptimizer } = run.engine.loop
     const signal = this.#signal
-    const order: Order = { ...work, index: 0, count: this.size, progress: run.progress, lossScale: run.scaler?.save().scale ?? 0 }
+    const jobStep = run.engine.script?.jobStep ?? 0
+    const order: Order = { ...work, jobStep, index: 0, count: this.size, progress: run.progress, lossScale: run.scaler?.save().scale ?? 0 }
     const batch = await run.batches.read(shareOf(order.batch, order))
     const { ordered } = await run.device.onHost(['parameters'], () => ({ ordered: this.#order(order) }))
     if (signal.aborted) return undefined

@@ -18,9 +18,11 @@ export interface Order {
   progress: Progress
   /** The leader's loss scale, or 0. */
   lossScale: number
+  /** See `ScriptControl.jobStep`. */
+  jobStep: number
 }
 
-const ORDER_NUMBERS = 11
+const ORDER_NUMBERS = 12
 
 /** Returns a trainer's share of a batch. The first share is never empty. */
 export function shareOf({ epoch, start, end }: BatchRange, { index, count }: Pick<Order, 'index' | 'count'>): BatchRange {
@@ -74,17 +76,17 @@ export class Link {
     return (await this.receive(value)) ? value[0] : undefined
   }
 
-  sendOrder({ batch, rangeEnd, index, count, pieces, progress, lossScale }: Order): Promise<boolean> {
+  sendOrder({ batch, rangeEnd, index, count, pieces, progress, lossScale, jobStep }: Order): Promise<boolean> {
     const position = [progress.step, progress.epoch, progress.position]
-    return this.send(Float64Array.of(batch.epoch, batch.start, batch.end, rangeEnd, index, count, pieces, lossScale, ...position))
+    return this.send(Float64Array.of(batch.epoch, batch.start, batch.end, rangeEnd, index, count, pieces, lossScale, jobStep, ...position))
   }
 
   async receiveOrder(): Promise<Order | undefined> {
     const values = new Float64Array(ORDER_NUMBERS)
     if (!(await this.receive(values))) return undefined
-    const [epoch, start, end, rangeEnd, index, count, pieces, lossScale, ...position] = values
+    const [epoch, start, end, rangeEnd, index, count, pieces, lossScale, jobStep, ...position] = values
     const progress = { step: position[0], epoch: position[1], position: position[2] }
-    return { batch: { epoch, start, end }, rangeEnd, index, count, pieces, progress, lossScale }
+    return { batch: { epoch, start, end }, rangeEnd, index, count, pieces, progress, lossScale, jobStep }
   }
 
   async #transfer(role: 'send' | 'receive', { buffer, byteOffset, byteLength }: ArrayBufferView): Promise<boolean> {
