@@ -11,14 +11,13 @@ function heardFromAll({ group, trainers }: CoordinatorState): boolean {
 }
 
 /** Whether a new coordinator still waits for heartbeats. It does not wait for trainers whose nodes are known to be gone. */
-export function isListening({ group, trainers, gone, listenUntil }: CoordinatorState, now: number): boolean {
+export function isListening({ group, trainers, gone, ended, listenUntil }: CoordinatorState, now: number): boolean {
   const expected = group?.members.filter(m => !gone.includes(m.node)) ?? []
   // A healthy trainer that is left out would lose its local steps, so it gets as much time as under the previous coordinator.
   const hasLocalSteps = [...trainers.values()].some(e => e.round === 'open')
-  return (
-    now < listenUntil + (hasLocalSteps ? HEARTBEAT_TIMEOUT_MS : 0) &&
-    (expected.length === 0 || expected.some(m => !trainers.has(m.trainer)))
-  )
+  const isSilent = expected.some(m => !trainers.has(m.trainer) && !ended.has(m.trainer))
+  if (hasLocalSteps && isSilent) return now < listenUntil + HEARTBEAT_TIMEOUT_MS
+  return now < listenUntil && (expected.length === 0 || expected.some(m => !trainers.has(m.trainer)))
 }
 
 /** Whether a trainer that holds the model state may still appear. Its heartbeats may be going to a coordinator that has died. */
