@@ -50,6 +50,15 @@ const labels = valueType<Record<string, string>>(
   z => z.record(z.string().regex(LABEL_KEY), z.string().max(255)).refine(labels => Object.keys(labels).length <= 32, 'at most 32 labels')
 )
 
+const hosts = valueType<string[]>(
+  (flag, text, before = []) => {
+    const names = text.split(',').map(name => name.trim())
+    if (names.includes('')) throw wrongValue(flag, 'names of machines, such as gpu2,gpu3', text)
+    return [...before, ...names]
+  },
+  z => z.array(z.string().min(1).max(512)).max(1024)
+)
+
 /** A job and the state in which it must end, which a flag gives as `JOB`, `JOB:done`, `JOB:failed` or `JOB:any`. */
 const dependency = valueType<{ job: string; exit: 'done' | 'failed' | 'any' }>(
   (flag, text) => {
@@ -96,6 +105,12 @@ export const queueOptions = group('Scheduling', {
     value: '<labels>',
     to: 'spec',
     help: 'use only nodes with these comma-separated labels (see mesh join --label), such as gpu=h200,region=eu; device=cpu selects CPUs'
+  },
+  exclude: {
+    type: hosts,
+    value: '<hosts>',
+    to: 'spec',
+    help: 'leave out these comma-separated machines, named as in mesh status'
   },
   after: {
     type: listOf(dependency, { max: 64 }),

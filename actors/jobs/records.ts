@@ -46,12 +46,13 @@ export function trainersOf({ trainers }: Pick<CommonSpec, 'trainers'>): { min: n
 }
 
 /** What the queue needs to know about a job of any kind. */
-export type Scheduling = Required<Pick<CommonSpec, 'priority' | 'slice' | 'where' | 'after'>> & { min: number; max: number }
+export type Scheduling = Required<Pick<CommonSpec, 'priority' | 'slice' | 'where' | 'after'>> &
+  Pick<CommonSpec, 'exclude'> & { min: number; max: number }
 
 /** Applies the defaults of the queue's options, which the specification of a kind other than training may leave out. */
 export function schedulingOf(spec: CommonSpec): Scheduling {
-  const { priority = DEFAULT_PRIORITY, slice = DEFAULT_SLICE, where = {}, after = [] } = spec
-  return { ...trainersOf(spec), priority, slice, where, after }
+  const { priority = DEFAULT_PRIORITY, slice = DEFAULT_SLICE, where = {}, after = [], exclude } = spec
+  return { ...trainersOf(spec), priority, slice, where, after, ...(exclude && { exclude }) }
 }
 
 /** The largest file that is accepted from a peer. It fits the result of the largest split model. */

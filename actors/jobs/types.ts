@@ -112,6 +112,8 @@ export type JobEvent =
       updateMs?: number
       /** The mean time per step that the trainer spent waiting for data. */
       dataWaitMs?: number
+      /** The mean time per step for which checkpoints and a script's files held up the trainer. */
+      saveMs?: number
       /** With `pipeline`: the trainer's stage, counted from 0, and the part of `computeMs` for which it waited for other stages. */
       stage?: number
       stageWaitMs?: number
@@ -155,8 +157,59 @@ export type JobEvent =
       absent?: string[]
       /** Set if a script has printed the line. */
       printed?: PrintedBy
+      /** Set if the message says how fast the job is. */
+      verdict?: SpeedVerdict
+      /**
+       * A trainer's measurements, from which the verdicts follow.
+       *
+       * @internal
+       */
+      speed?: unknown
     }
   | { type: 'checkpoint'; job: string; step: number; name: string }
+
+/** How fast a training job is compared with its fastest machine alone, and what would make it faster. */
+export interface SpeedVerdict {
+  /** Whether the job has ended. The figures are then those of the group of trainers that has trained longest. */
+  isFinal: boolean
+  trainers: number
+  machines: number
+  /** The name of the fastest machine. */
+  fastest: string
+  samplesPerSecond: number
+  /** The throughput divided by an estimate of that machine's alone. On one machine, it is compared with the fastest trainer's. */
+  speedup: number
+  /** At the end: the same ratio over all groups of trainers, including the changes between them. */
+  overallSpeedup?: number
+  /** What costs most, if anything costs much. */
+  cause?: 'loader' | 'host' | 'link' | 'saving' | 'evaluation'
+  /** The machine that has this cause, if only one has. */
+  host?: string
+  /** Those for `cause` come first. */
+  remedies: SpeedRemedy[]
+}
+
+/** A change that would make a job faster. */
+export interface SpeedRemedy {
+  /** Flags of `mesh train`, or a description. */
+  action: string
+  /** The expected throughput divided by the present one. */
+  gain: number
+  /** The same change for a program, if flags are enough. */
+  settings?: SpeedSettings
+}
+
+/** The settings that a verdict may advise. */
+export interface SpeedSettings {
+  balance?: true
+  codec?: string
+  exclude?: string[]
+  /** The option `h` of the strategy `local-sgd`. */
+  interval?: number
+}
+
+/** The holder of a GPU whose memory a program outside the mesh has filled. */
+export const OTHER_PROGRAM = 'another program'
 
 /** Where a line of a script's output comes from, and how it looked. */
 export interface PrintedBy {

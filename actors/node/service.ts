@@ -1,6 +1,7 @@
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
 import { type LinkReport, LinkTester, type LinkTesterInit, type MeasureLinksOptions } from '../../mesh/index.ts'
 import { drainStatus, JobService, type NodeAgent, releaseOf, version } from '../jobs/index.ts'
+import { OTHER_PROGRAM } from '../jobs/types.ts'
 import type { RecentDelay } from '../jobs/worker-process/index.ts'
 import { type ActorService, type Deployments, parseAddress, type RecoverOptions, type Recovery } from '../runtime/index.ts'
 import { PYTHON_FEATURE } from '../torchrun/index.ts'
@@ -164,7 +165,8 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
         ...(c?.storageFault !== undefined && isLive && { storageFault: c.storageFault }),
         ...(drain !== undefined && { drain: drainStatus(this.#init, m.peer, drain) }),
         self: m.peer === mesh.peer,
-        devices: c?.devices.map(d => ({ ...d, free: c.free.includes(d.id) })) ?? [],
+        devices:
+          c?.devices.map(d => ({ ...d, free: c.free.includes(d.id), ...(c.held?.[d.id] === OTHER_PROGRAM && { filled: true }) })) ?? [],
         fabrics: c?.fabrics ?? [],
         labels: c?.labels ?? {}
       }

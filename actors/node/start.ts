@@ -13,6 +13,7 @@ import {
   findFabrics,
   type Mesh,
   makeFolder,
+  measureGpus,
   openFirstFree,
   openState,
   rewritingLogger,
@@ -53,6 +54,7 @@ import type { EmbeddedNode, RunningNode, StartEmbeddedOptions, StartNodeOptions 
 import { holdDeviceNow } from '../training/trainer/device-hold.ts'
 import { Access } from './access/access.ts'
 import { embeddedDevices } from './embedded-devices.ts'
+import { FullGpus, fullGpuPercent, fullGpusLast } from './full-gpus.ts'
 import { Service } from './service.ts'
 import { Uploads } from './uploads.ts'
 
@@ -85,7 +87,7 @@ export async function startEmbedded(options: StartEmbeddedOptions): Promise<Embe
   const stateDir = await mkdtemp(join(base, EMBEDDED_PREFIX))
   const state = openState(stateDir)
   try {
-    const devices = await embeddedDevices(options, offered => findDevices({ ...offered, ...probing(options) }))
+    const devices = await embeddedDevices(options, offered => findDevices({ ...offered, ...probing(options) }).then(fullGpusLast))
     // Virtual environments outlive this node, except in a folder that other users can write to.
     const cache = base === stateBase() ? base : stateDir
     const node = await run(
@@ -183,6 +185,7 @@ async function run(
   cache = state.directory
 ): Promise<RunningNode> {
   const logger: Logger = options.logger ?? silentLogger
+  const percent = fullGpuPercent()
   const bulkPorts = options.bulkPorts === undefined ? undefined : dividePorts(options.bulkPorts, usable(devices).length)
   const engines = await checkEngineModules(options.engines ?? [], options.python)
   const environments = options.allowRequirements ? join(cache, 'environments') : undefined
@@ -242,6 +245,9 @@ async function run(
   })
   invariant(prepared !== undefined, 'startMesh has called prepare')
   const { runtime, agent, actors, access, deployments } = prepared
+  const fullGpus = new FullGpus({ devices, percent, leases: runtime.leases, measure: measureGpus, logger })
+  await fullGpus.check()
+  const stopChecks = fullGpus.watch(systemClock)
   delay.reset()
 
   const closed = Promise.withResolvers<void>()
@@ -255,6 +261,7 @@ async function run(
   let ending: Promise<void> | undefined
   const end = (leave: boolean) => {
     ending ??= (async () => {
+      stopChecks()
       await agent.shutDown({ leave })
       await agent.close()
       if (leave) await mesh.leave()

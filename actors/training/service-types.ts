@@ -76,6 +76,8 @@ export interface DeviceStatus {
   threads?: number
   /** Whether the device is not leased. For another node's device this may be out of date. */
   free?: boolean
+  /** Whether another program has filled the GPU's memory, so that it takes no jobs. */
+  filled?: boolean
 }
 
 /** A transport that a node can use for gradients and other bulk data. */

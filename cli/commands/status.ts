@@ -30,6 +30,7 @@ export function statusLines(status: NodeStatus, columns: number): string[] {
   ]
   const notes = [
     ...(status.waiting ? ['this node is waiting for other members: it is connected to none'] : []),
+    ...filledGpus(status.members),
     ...natNotes(status.members),
     ...releaseMix(status.members),
     ...pythonMix(status.members),
@@ -110,6 +111,13 @@ function stateOf(member: MemberStatus): string {
 /** Returns whether a member was shut down cleanly, as opposed to having failed. */
 function hasStopped({ state, labels }: MemberStatus): boolean {
   return state === 'dead' && labels[DRAINING] !== undefined
+}
+
+function filledGpus(members: MemberStatus[]): string[] {
+  const gpus = members
+    .filter(isLive)
+    .flatMap(member => member.devices.flatMap(({ id, filled }) => (filled ? `${plain(id)} on ${hostOf(member)}` : [])))
+  return gpus.length === 0 ? [] : [`these GPUs take no jobs while other programs fill their memory: ${gpus.join(', ')}`]
 }
 
 /** Returns notes on the live members that are behind NAT, and on this node's links that run through a relay. */

@@ -1,6 +1,7 @@
 // GPUs that only PyTorch can use. A stand-in for a GPU build answers the node's test of each GPU, and the trainers run the real PyTorch on
 // the CPU. test/cuda/memory.test.ts fills a device with the default engine.
 import { mkdirSync, readFileSync, writeFileSync } from 'node:fs'
+import { hostname } from 'node:os'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import t from 'tap'
@@ -102,4 +103,27 @@ t.test("a ROCm build's GPUs are offered beside the CPU, and each rank of a scrip
   ])
   t.equal(code, 0, 'the script ends', { output })
   t.same(output.match(/(?<=sees )\d/g)?.sort(), ['1', '3'])
+})
+
+t.test('a job waits for a GPU that another program has filled, and mesh status says so', { skip, timeout: 900_000 }, async t => {
+  const cluster = await Cluster.create(t, { fullSpeed: true })
+  const at = (name: string) => join(cluster.folder, name)
+  const use = (mebibytes: number) => writeFileSync(at('use'), `GPU-filled, ${mebibytes}, 0\n`)
+  const smi = `#!/bin/sh\ncase "$1" in *memory.used*) cat '${at('use')}';; *) echo "0, GPU-filled, Accelerator 9, 81559";; esac\n`
+  writeFileSync(at('nvidia-smi'), smi, { mode: 0o755 })
+  use(75_000)
+  const env = { PATH: `${cluster.folder}:${process.env['PATH']}`, VK_ICD_FILENAMES: at('no-driver'), GRADMESH_TORCH_DEVICE: 'cpu' }
+  const { client } = await cluster.join('node', ['--gpus', '1', '--python', gpuPython(cluster.folder)], {
+    address: '127.0.0.1',
+    enter: [],
+    env
+  })
+  t.match((await mesh(cluster, ['status', '--node', at('node')])).output, /other programs fill their memory: gpu:0 on/)
+  const train = (...flags: string[]) => mesh(cluster, ['train', 'full.py', '--node', at('node'), '--detach', ...flags])
+  t.match(await train('--exclude', hostname()), { code: 2, output: /--exclude \S+ leaves 0 of the 1 devices/ })
+  t.match(await train('--exclude', 'nobody'), { code: 0, output: /--exclude nobody: no machine has that name/ })
+  await until('the job to wait', async () => /other programs have filled 1 of them/.test((await client.jobs())[0]?.message ?? ''))
+  t.same((await client.status()).trainers, [])
+  use(300)
+  await until('the job to get the GPU', async () => (await client.status()).trainers.length === 1)
 })

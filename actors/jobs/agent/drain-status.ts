@@ -1,4 +1,5 @@
 // Says when a drained node may stop.
+
 import { counted } from '../../../common/text/index.ts'
 import { DRAINING } from '../../runtime/index.ts'
 import { checkpointFiles } from '../checkpoint-names.ts'
@@ -8,6 +9,7 @@ import { completeCheckpoints, offersOf } from '../files/offers.ts'
 import type { Drain } from '../queue/drains.ts'
 import { HOLDER_PREFIX } from '../queue/types.ts'
 import type { DrainStatus } from '../types.ts'
+import { OTHER_PROGRAM } from '../types.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
 
 type View = Pick<AgentContext, 'mesh' | 'jobs'>
@@ -18,7 +20,9 @@ export function drainStatus(view: View, peer: string, drain: Drain): DrainStatus
   if (!mesh.alive().includes(peer)) return { ...drain, waits: [], warnings: [] }
   const { waits, warnings } = missingMembers(view, peer)
   waits.push(...runningJobs(view, peer, drain), ...uncopiedFiles(view, peer))
-  const others = Object.values(mesh.capabilities(peer)?.held ?? {}).filter(holder => !holder.startsWith(HOLDER_PREFIX))
+  const others = Object.values(mesh.capabilities(peer)?.held ?? {}).filter(
+    holder => !holder.startsWith(HOLDER_PREFIX) && holder !== OTHER_PROGRAM
+  )
   if (others.length > 0) warnings.push(`actors or programs hold ${counted(others.length, 'device')} of the node until it stops`)
   return { ...drain, waits, warnings }
 }

@@ -8,6 +8,7 @@ import { uploadFolderOf } from '../files/upload-folder.ts'
 import type { EligibleDevice, JobKind } from '../kind.ts'
 import { type After, readinessOf } from '../queue/after-core.ts'
 import { type Demand, demandOf } from '../queue/job-queue.ts'
+import { namesOf } from '../queue/node-names.ts'
 import { capacity, describeLayout, describeReplicas, nodesFor, serves } from '../queue/plan-core.ts'
 import type { QueueSlot } from '../queue/types.ts'
 import { type AnyJobRecord, DEFAULT_KIND, RECORD_TTL_MS, type Scheduling, TRUSTED_NETWORK_FEATURE } from '../records.ts'
@@ -69,7 +70,9 @@ export async function submitJob(
   const scheduling = demandFor(spec)
   const workers = Math.max(scheduling.min, place(node, scheduling, requires, { wait: spec.wait }).length)
 
-  const warnings: string[] = []
+  const known = new Set(mesh.members().flatMap(({ peer }) => namesOf(mesh, peer)))
+  const unknown = spec.exclude?.filter(name => !known.has(name)) ?? []
+  const warnings = unknown.map(name => `--exclude ${name}: no machine has that name at present (see mesh status)`)
   const details: { model?: string[] } = {}
   let shared: AnyJobRecord['shared']
   let bytes: Uint8Array
@@ -77,7 +80,7 @@ export async function submitJob(
     const addInputs = (names: string[]) => files.adopt(job, names)
     const upload = receive && { folder: uploadFolderOf(folder), bytes: await receive() }
     const access = { confined, hasUpload: upload !== undefined }
-    const eligible = node.queue.slots().filter(slot => serves(slot, { where: scheduling.where, requires }))
+    const eligible = node.queue.slots().filter(slot => serves(slot, { ...scheduling, requires }))
     const devices = eligible.map(({ node, device, memory }): EligibleDevice => {
       const isTrusted = [node, mesh.peer].every(peer => supports(mesh, peer, [TRUSTED_NETWORK_FEATURE]))
       return { node, kind: device.startsWith('gpu:') ? 'gpu' : 'cpu', memory, isTrusted }
@@ -92,7 +95,7 @@ export async function submitJob(
     const hosts = place(node, demandFor(prepared.spec), requires, { wait: spec.wait, isPrepared: true })
     const outdated = describeOutdated(mesh, requires)
     if (outdated !== undefined) warnings.unshift(outdated)
-    const closed = hosts.length === 0 ? node.queue.describeClosed({ where: scheduling.where, requires }) : undefined
+    const closed = hosts.length === 0 ? node.queue.describeClosed({ ...scheduling, requires }) : undefined
     if (closed !== undefined) warnings.push(`the job has to wait, and ${closed}`)
     const voters = votersOf(job, hosts.length > 0 ? hosts : [{ node: mesh.peer }], node.voters.staying(requires))
     const record: AnyJobRecord = { ...prepared, job, submitted: Date.now(), submitter: mesh.peer, owner: caller.name, voters }
@@ -155,7 +158,7 @@ function needsTrustedNetwork({ mesh, queue }: AgentComponents, kind: JobKind, sp
   const alone = demandOf(kind, spec, requires)
   if (!alone.replica?.oneNode || !supports(mesh, mesh.peer, [TRUSTED_NETWORK_FEATURE])) return false
   const across = demandOf(kind, spec, [TRUSTED_NETWORK_FEATURE])
-  const all = queue.slots().filter(slot => serves(slot, { where: alone.where, requires }))
+  const all = queue.slots().filter(slot => serves(slot, { ...alone, requires }))
   // GPUs on several nodes are faster than the CPU slots of one.
   for (const slots of [all.filter(({ device }) => device.startsWith('gpu:')), all]) {
     const trusted = slots.filter(({ features }) => features?.includes(TRUSTED_NETWORK_FEATURE))
@@ -174,8 +177,13 @@ function needsTrustedNetwork({ mesh, queue }: AgentComponents, kind: JobKind, sp
 export function checkEnoughDevices(scheduling: Scheduling, slots: readonly QueueSlot[], nodes: number): void {
   const { min } = scheduling
   const where = Object.entries(scheduling.where)
-  const fit = slots.filter(slot => serves({ ...slot, pytorchOnly: false }, { where: scheduling.where }))
+  const fit = slots.filter(slot => serves({ ...slot, pytorchOnly: false }, scheduling))
   if (fit.length >= min) return
+  if (slots.filter(slot => serves({ ...slot, pytorchOnly: false }, { where: scheduling.where })).length >= min) {
+    throw new InvalidParametersError(
+      `--exclude ${scheduling.exclude} leaves ${fit.length} of the ${min} devices that the job needs; exclude fewer machines, or lower --trainers`
+    )
+  }
   if (fit.length === 0 && where.length > 0) {
     const asked = where.map(([key, value]) => `${key}=${value}`)
     const labels = [...new Set(slots.flatMap(s => Object.entries(s.labels).map(([key, value]) => `${key}=${value}`)))].sort()
@@ -206,7 +214,7 @@ function place(
   const { slots, all } = queue.forecast(scheduling, requires)
   if (wait) return slots
   const { min, where, nodes, replica } = scheduling
-  const fit = all.filter(slot => serves(slot, { where, requires }))
+  const fit = all.filter(slot => serves(slot, { ...scheduling, requires }))
   const outdated = describeOutdated(mesh, requires)
   if (nodes !== undefined && nodesFor(nodes, fit).length < nodes.min) {
     const needs = `${describeLayout(nodes)}${Object.keys(where).length === 0 ? '' : ' that match --where'}`
@@ -219,7 +227,7 @@ function place(
       `the job needs ${min} devices, but ${describeReplicas(replica, fit)}; to split a model across nodes, use --pipeline or start them with --trusted-network, or else pass --wait`
     )
   }
-  const pytorchOnly = all.filter(slot => !fit.includes(slot) && serves({ ...slot, pytorchOnly: false }, { where, requires })).length
+  const pytorchOnly = all.filter(slot => !fit.includes(slot) && serves({ ...slot, pytorchOnly: false }, { ...scheduling, requires })).length
   if (fit.length < min && pytorchOnly > 0 && isPrepared) {
     throw new InvalidParametersError(
       `only PyTorch can use ${pytorchOnly} of the mesh's GPUs, which leaves ${fit.length} of the ${min} devices that this job needs; ` +

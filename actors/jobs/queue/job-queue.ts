@@ -11,11 +11,12 @@ import { describeOutdated } from '../compatibility.ts'
 import type { Share } from '../coordinator/state.ts'
 import type { JobKind } from '../kind.ts'
 import { checkRecord, decodeOrUndefined, RECORD_FORMAT, RECORD_TTL_MS, type Scheduling, schedulingOf } from '../records.ts'
-import type { CommonSpec } from '../types.ts'
+import { type CommonSpec, OTHER_PROGRAM } from '../types.ts'
 import { recentUsage, type Usage } from './account-core.ts'
 import { cycleFrom, type Readiness, readinessOf } from './after-core.ts'
 import type { Drains } from './drains.ts'
 import { REPORT_INTERVAL_MS } from './limits.ts'
+import { namesOf } from './node-names.ts'
 import { plan, serves } from './plan-core.ts'
 import { priorityOf } from './rank-core.ts'
 import { accountSchema, freshAccount, HOLDER_PREFIX, type Plan, type QueuedJob, type QueueSlot } from './types.ts'
@@ -100,6 +101,7 @@ export class JobQueue {
       const { devices = [], labels = {}, held = {}, features = [], storageFault } = mesh.capabilities(node) ?? {}
       const drain = this.#init.drains.get(node)
       if (labels[DRAINING] !== undefined) return []
+      const hosts = namesOf(mesh, node)
       return usable(devices).map(({ id, providers, memory }): QueueSlot => {
         const name = `${node}/${id}`
         const holder = held[id]
@@ -109,6 +111,7 @@ export class JobQueue {
           node,
           device: id,
           labels: { device: id.slice(0, 3), ...labels },
+          hosts,
           features,
           ...(memory !== undefined && { memory }),
           ...(isPytorchOnly({ providers }) && { pytorchOnly: true }),
@@ -116,6 +119,7 @@ export class JobQueue {
           ...(storageFault !== undefined && { unwritable: true }),
           ...(drain !== undefined && { drained: Date.now() < (drain.deadline ?? Number.POSITIVE_INFINITY) ? 'when saved' : 'now' }),
           ...(holder?.startsWith(HOLDER_PREFIX) === false && { aside: true }),
+          ...(holder === OTHER_PROGRAM && { filled: true }),
           ...(holder?.startsWith(HOLDER_PREFIX) && job === '' && this.#lastUsed.has(name) && { releasing: true })
         }
       })
@@ -128,7 +132,7 @@ export class JobQueue {
     const id = job.record.job
     const allocation = plan.jobs.get(id)
     const given = (allocation?.slots ?? []).flatMap(name => slots.get(name) ?? [])
-    const fits = { where: job.scheduling.where, requires: job.record.requires }
+    const fits = { ...job.scheduling, requires: job.record.requires }
     const wait = this.waits(job)
     return {
       slots: given.map(({ node, device, holder, memory }) => ({ node, device, free: holder === undefined, ...(memory && { memory }) })),
@@ -154,12 +158,12 @@ export class JobQueue {
     const { job: id, requires = [] } = job.record
     const allocation = plan.jobs.get(id)
     if (waits.has(id) || allocation?.waits === undefined || allocation.runnable) return waits.get(id) ?? allocation?.waits
-    const causes = [describeOutdated(this.#init.mesh, requires), this.describeClosed({ where: job.scheduling.where, requires })]
+    const causes = [describeOutdated(this.#init.mesh, requires), this.describeClosed({ ...job.scheduling, requires })]
     return [allocation.waits, ...causes].filter(text => text !== undefined).join('; ')
   }
 
   /** Returns a clause that says which nodes could run a job but take no new ones, if there are any. */
-  describeClosed(job: Pick<QueuedJob, 'where' | 'requires'>): string | undefined {
+  describeClosed(job: Pick<QueuedJob, 'where' | 'exclude' | 'requires'>): string | undefined {
     const { mesh } = this.#init
     const closed = [...this.#currentView().slots.values()].filter(slot => (slot.drained || slot.unwritable) && serves(slot, job))
     const [first] = closed

@@ -300,8 +300,9 @@ function claimOf(job: QueuedJob, priority: number, open: readonly QueueSlot[], p
 }
 
 /** Whether a slot could host a trainer of the job. */
-export function serves(slot: QueueSlot, job: Pick<QueuedJob, 'where' | 'requires' | 'ineligible'>): boolean {
+export function serves(slot: QueueSlot, job: Pick<QueuedJob, 'where' | 'exclude' | 'requires' | 'ineligible'>): boolean {
   const { where, requires = [], ineligible } = job
+  if (job.exclude?.some(name => slot.hosts?.includes(name))) return false
   if (!requires.every(feature => slot.features?.includes(feature))) return false
   if (slot.pytorchOnly && !requires.some(feature => PYTHON_FEATURES.includes(feature))) return false
   return Object.entries(where).every(([key, value]) => slot.labels[key] === value) && !ineligible?.includes(slot.name)
@@ -331,7 +332,9 @@ function waitsFor(job: QueuedJob, need: number, eligible: readonly QueueSlot[], 
   const holders = [...new Set(held)].sort()
   const whom = holders.length === 0 ? '' : `, held by ${holders.length === 1 ? 'job' : 'jobs'} ${holders.slice(0, 3).join(', ')}`
   const why = isLongWait ? '; a job that would lose work keeps its devices until it saves or ends' : ''
-  return `waits for its share: ${devices(need, job)} of ${eligible.length}${whom}${holders.length > 3 ? ' and others' : ''}${why}`
+  const filled = eligible.filter(slot => slot.filled).length
+  const others = filled === 0 ? '' : `; other programs have filled ${filled} of them (see mesh status)`
+  return `waits for its share: ${devices(need, job)} of ${eligible.length}${whom}${holders.length > 3 ? ' and others' : ''}${why}${others}`
 }
 
 function devices(count: number, { where }: QueuedJob): string {

@@ -107,6 +107,8 @@ export interface QueuedJob {
   replica?: ReplicaLayout | undefined
   /** The labels that a node must have. */
   where: Record<string, string>
+  /** The names of the nodes that the job does not use. */
+  exclude?: readonly string[] | undefined
   /** The features that a node's release must support. */
   requires?: readonly string[] | undefined
   /** Milliseconds since 1970. */
@@ -131,6 +133,8 @@ export interface QueueSlot {
   node: string
   device: string
   labels: Record<string, string>
+  /** The names of its node. */
+  hosts?: readonly string[]
   /** The device's memory in bytes, if it is known. */
   memory?: number
   /** The features that its node's release supports. */
@@ -141,6 +145,8 @@ export interface QueueSlot {
   holder?: string
   /** Whether an actor or a program has leased the slot, which it may keep indefinitely. */
   aside?: boolean
+  /** Whether it is set aside because a program outside the mesh has filled its memory. */
+  filled?: boolean
   /** Whether a job has just released the slot. It is free as soon as the trainer has exited. */
   releasing?: boolean
   /** Set if its node is drained. It says when its holder has to leave, and no other job may take it. */

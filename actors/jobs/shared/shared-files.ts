@@ -88,9 +88,7 @@ export class SharedFiles {
 
   /** One node besides the submitter fetches the files even without a worker, so that a queued or small job survives the submitter. */
   #keepsSpareCopy({ record, scheduling }: LocalJob): boolean {
-    const slots = this.#init.queue
-      .slots()
-      .filter(slot => !slot.drained && serves(slot, { where: scheduling.where, requires: record.requires }))
+    const slots = this.#init.queue.slots().filter(slot => !slot.drained && serves(slot, { ...scheduling, requires: record.requires }))
     const others = new Set(slots.map(slot => slot.node).filter(node => node !== record.submitter))
     return rendezvousOrder(record.shared![0]!.path, [...others])[0] === this.#init.mesh.peer
   }

@@ -190,8 +190,12 @@ export function MeshPage({ status, jobs, query, hostName }: Props): VNode {
               cell: member =>
                 member.state === 'alive' && (
                   <span class="slots" role="img" aria-label={`${busy(member)} of ${member.devices.length} devices are in use`}>
-                    {member.devices.map(({ id, name, free }) => (
-                      <span key={id} title={`${id}: ${name}`} class={free === false ? 'used' : undefined} />
+                    {member.devices.map(({ id, name, free, filled }) => (
+                      <span
+                        key={id}
+                        title={`${id}: ${name}${filled ? ', filled by another program' : ''}`}
+                        class={free === false ? 'used' : undefined}
+                      />
                     ))}
                   </span>
                 )
