@@ -1,7 +1,7 @@
 // The types of the HTTP API's requests and responses. docs/reference/http-api.md lists the routes.
 // This file has only types, so a browser can use it.
 // JSON has no NaN, so every metric that is not finite arrives as null, including the `loss` of a JobStatus.
-import type { JobState, Role } from '../actors/training/service-types.ts'
+import type { JobState, Role, SpeedVerdict } from '../actors/training/service-types.ts'
 
 export type { ActorStatus, DeploymentStatus, LogLine, ProcessStatus } from '../actors/runtime/index.ts'
 export type {
@@ -42,6 +42,7 @@ export type TrainerMetric =
   | 'exchangeMs'
   | 'updateMs'
   | 'dataWaitMs'
+  | 'saveMs'
   | 'share'
 /** The metrics on the test set. They belong to the job and not to a trainer. */
 export type TestMetric = 'testLoss' | 'accuracy'
@@ -143,6 +144,8 @@ export interface JobSummary {
   trainers: TrainerSummary[]
   /** The latest 2,000 entries, oldest first. Epochs and checkpoints are dropped before other entries. */
   timeline: TimelineEntry[]
+  /** The latest verdict on the job's speed, with its sentence. */
+  verdict?: SpeedVerdict & { message: string }
   /** It is present once a test job is done. */
   test?: TestReport
   /** Why `test` cannot be read, for example because the node that has the results is down. */

@@ -3,6 +3,7 @@ import type { ActorType } from '../runtime/index.ts'
 import type { ShareSpec } from '../sharing/paths.ts'
 import type { NodeLayout, ReplicaLayout, Saving } from './queue/types.ts'
 import type { AnyJobRecord, Block, Codec, jobRecordFields, ScriptStage, Start } from './records.ts'
+import type { JobEvent } from './types.ts'
 import type { WorkerCalls } from './worker.ts'
 
 /**
@@ -57,6 +58,8 @@ export interface JobKind<R extends AnyJobRecord = AnyJobRecord> {
   }
   /** Returns what the queue and the coordinator need to know about a job. The result must be the same on every node. */
   describe(record: R): JobOutline
+  /** Turns the merged events of all nodes into those that a reader gets. `nameOf` returns a short name for a node's peer id. */
+  interpret?(events: AsyncIterable<JobEvent>, nameOf: (node: string) => string): AsyncIterable<JobEvent>
   /**
    * Returns a function that puts a job's results into this machine's folders, if any belong there. The node calls it for each new snapshot
    * and after the job's end, and again later if it returns false.

@@ -99,6 +99,7 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
       return [...(event.state === 'done' ? stageLines(view.stages) : []), line].flatMap(always)
     }
     case 'log': {
+      if (event.verdict !== undefined) return always(`speed: ${plain(event.message)}`)
       const line = `${plain(event.host ?? shortPeerId(event.node))}: ${plain(event.message)}`
       return event.level === 'debug' ? [] : always(event.level === 'warn' ? `warning: ${line}` : line)
     }
@@ -207,7 +208,7 @@ function meanLoss(metrics: Metrics[]): number {
 /** Returns the fraction of the trainers' time that was spent on communication, as last reported. */
 export function exchangeShare(metrics: Metrics[]): number {
   const exchange = sum(metrics, m => m.exchangeMs)
-  const all = exchange + sum(metrics, m => m.computeMs)
+  const all = exchange + sum(metrics, m => m.computeMs + (m.dataWaitMs ?? 0))
   return all === 0 ? 0 : exchange / all
 }
 

@@ -95,7 +95,8 @@ export class Tally {
   }
 
   #step(event: Step): void {
-    const { trainer, step, loss, time, computeMs, exchangeMs, staleness } = event
+    const { trainer, step, loss, time, exchangeMs, staleness } = event
+    const computeMs = event.computeMs + (event.dataWaitMs ?? 0)
     this.#steps.push(event)
     if (this.#spec.args !== undefined) this.#values.push({ time, values: { [TRAINING_LOSS]: loss } })
     if (!this.#joinedAt.has(trainer)) this.#joinedAt.set(trainer, step - 1)

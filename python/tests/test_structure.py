@@ -14,6 +14,7 @@ ENGINE = "gradmesh_engine"
 # Each part of the engine may import those before it.
 LAYERS = [
     "errors",
+    "waits",
     "compat",
     "files",
     "node",

@@ -24,6 +24,7 @@ const TRAINER_METRICS: TrainerMetric[] = [
   'exchangeMs',
   'updateMs',
   'dataWaitMs',
+  'saveMs',
   'share'
 ]
 const TEST_METRICS: TestMetric[] = ['testLoss', 'accuracy']
@@ -66,6 +67,7 @@ export class JobHistory {
   #timeline: TimelineEntry[] = []
   readonly #log: JobLogLine[] = []
   #logged = 0
+  #verdict: JobSummary['verdict']
   #startedAt: number | undefined
   #reportedAt: number | undefined
   #position: Position = { step: 0, samples: 0, time: 0 }
@@ -107,6 +109,7 @@ export class JobHistory {
         break
       case 'log':
         if (event.printed?.isUnfinished) break
+        if (event.verdict !== undefined) this.#verdict = { ...event.verdict, message: event.message }
         this.#logged++
         if (this.#log.push({ ...at, level: event.level, message: event.message, node: event.node, host: event.host }) > MAX_ENTRIES)
           this.#log.shift()
@@ -119,7 +122,7 @@ export class JobHistory {
     return last !== undefined && step <= last.step && time <= last.time
   }
 
-  summary(): Pick<JobSummary, 'events' | 'skipped' | 'metrics' | 'trainers' | 'timeline'> {
+  summary(): Pick<JobSummary, 'events' | 'skipped' | 'metrics' | 'trainers' | 'timeline' | 'verdict'> {
     const trainers = Array.from(this.#trainers, ([trainer, { last, links, sums, counts }]): TrainerSummary => {
       const { rank, step, time, channels } = last
       const latest = Object.fromEntries(TRAINER_METRICS.map(name => [name, last[name]]))
@@ -132,7 +135,8 @@ export class JobHistory {
       skipped: this.skipped,
       metrics: [...metrics, ...this.#userMetrics.keys()],
       trainers,
-      timeline: this.#timeline
+      timeline: this.#timeline,
+      ...(this.#verdict && { verdict: this.#verdict })
     }
   }
 

@@ -8,6 +8,7 @@ import { follow } from '../events/follow.ts'
 import { eventWithHostNames } from '../events/host-names.ts'
 import { wholeOutput } from '../events/whole-output.ts'
 import { withReplaced } from '../files/upload-folder.ts'
+import { uniqueNameOf } from '../queue/node-names.ts'
 import { memberStatus, samplesOf } from '../records.ts'
 import {
   type AnyJobStatus,
@@ -65,7 +66,8 @@ export class JobService<Status extends AnyJobStatus> {
     const signal = options.signal === undefined ? closing : AbortSignal.any([options.signal, closing])
     const warning = absentHistoryWarning(mesh, job)
     if (warning !== undefined && skip-- <= 0) yield eventWithHostNames(warning, mesh)
-    for await (const event of follow(mesh, job, { ...options, signal })) {
+    const events = follow(mesh, job, { ...options, signal })
+    for await (const event of job.kind.interpret?.(events, node => uniqueNameOf(mesh, node)) ?? events) {
       if (event.type === 'state' && isFinal(event.state)) {
         final = true
         // The event may arrive before the result record. A caller that sees a final state must also see it in the job's status.

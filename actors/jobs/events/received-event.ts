@@ -46,6 +46,7 @@ const eventSchema = z.discriminatedUnion('type', [
     exchangeMs: metric,
     updateMs: metric.optional(),
     dataWaitMs: metric.optional(),
+    saveMs: metric.optional(),
     stage: count.optional(),
     stageWaitMs: metric.optional(),
     aheadMs: metric.optional(),

@@ -279,6 +279,8 @@ export interface EngineDevice {
   copied?: { toDevice: number; fromDevice: number } | undefined
   /** For a stage of a pipeline: how long its steps have waited for the other stages so far. */
   stageWaitMs?: number | undefined
+  /** How long the engine has waited for its own loader and files so far. All but `beforeStepMs` of that was part of a `computeMs`. */
+  waits?: { dataMs: number; saveMs: number; beforeStepMs: number } | undefined
 }
 
 /** What checkpoints and other trainers have to know about an engine's state, besides its layout. */

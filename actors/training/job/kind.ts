@@ -23,6 +23,7 @@ import { checkStrategy } from './checks.ts'
 import { requiredFeatures, supportedFeatures } from './features.ts'
 import { loopOf } from './loop-owner.ts'
 import { checkSpec, type JobRecord, jobRecord } from './records.ts'
+import { withVerdicts } from './speed/with-verdicts.ts'
 import { splitOf } from './split.ts'
 import { prepareJob } from './submission.ts'
 
@@ -94,6 +95,7 @@ export function trainingKind(
     },
     sharing: spec => (spec.scriptArgs === undefined ? {} : spec),
     replicaLayout,
+    interpret: withVerdicts,
     checkpoints: {
       readStart: async path => resumePointOf(await readManifest(path)),
       failureMessage({ job, spec, plugins }, cause, checkpoint) {

@@ -47,6 +47,7 @@ export const jobSpecSchema = z.strictObject({
   scriptArgs: z.array(z.string().max(4096)).max(1024).optional(),
   ownSeed: z.literal(true).optional(),
   project: z.string().min(1).max(4096).optional(),
+  timingOnly: z.literal(true).optional(),
   privateFolder: z.literal(true).optional(),
   compiled: z.array(z.enum(COMPILED_SETTINGS)).max(COMPILED_SETTINGS.length).optional(),
   ...environmentShape(z)
@@ -75,6 +76,9 @@ export function checkSpec(input: unknown): ResolvedSpec {
     throw new InvalidParametersError('--lora-alpha and --lora-target need --lora RANK')
   }
   if (spec.ownSeed && spec.scriptArgs === undefined) throw new InvalidParametersError('ownSeed applies only to a script; remove it')
+  if (spec.timingOnly && (spec.scriptArgs === undefined || spec.strategy !== 'allreduce' || (spec.shard ?? spec.pipeline) !== undefined)) {
+    throw new InvalidParametersError('timingOnly applies only to a script with a whole model under allreduce; remove it')
+  }
   checkScript(spec)
   checkSplit(spec)
   // The readers of the data apply the label to ignore.

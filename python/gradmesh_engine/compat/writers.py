@@ -1,5 +1,6 @@
 """Patches the functions that open files from C++ or Rust, for which Python has no audit events. It imports none of their libraries."""
 
+import contextlib
 import functools
 import os
 import sys
@@ -7,6 +8,8 @@ from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
+
+from ..waits import saving
 
 # The module and the name of each function, and the position and the name of its parameter for the path.
 NATIVE_WRITERS = [
@@ -83,7 +86,8 @@ def report_native_opens(report: Callable[[Any, int], None]) -> None:
         @functools.wraps(original, updated=())
         def reporting(*args: Any, **kwargs: Any) -> Any:
             report(args[position] if len(args) > position else kwargs.get(keyword), flags)
-            return original(*args, **kwargs)
+            with saving.running() if flags & os.O_WRONLY else contextlib.nullcontext():
+                return original(*args, **kwargs)
 
         # `safe_open` is a class, which libraries name in annotations such as `safe_open | None`.
         wrapper = _standing_for(original, reporting) if isinstance(original, type) else reporting

@@ -53,6 +53,7 @@ from ..node.replies import DigestReply, Empty, ExportReply, GroupReply, ModelSig
 from ..node.settings import JobPlan, Settings
 from ..step.reducer import Reducer
 from ..step.step_sum import TAIL, Buckets, StepSum
+from ..waits import loading
 from . import metrics, optimizers
 from .inspection import MAX_BACKWARD_PARAMETERS, Inspection
 from .objective import Result
@@ -225,6 +226,8 @@ class Training:
                 reducer.finish_step(in_buckets=True)
         self._parameters.check_bound()
         outcome = self._outcome(result, started)
+        if self._runner.data is not None:
+            outcome["waits"] = {"dataMs": loading.take(), "saveMs": 0, "beforeStepMs": 0}
         if request.is_last and reducer.keeps_sum and request.loss_scale is not None:
             # The trainer cannot see these gradients. The finite values of a step are far too small for their sum to overflow, and a
             # group's sum in progress leaves no overflow finite.
@@ -241,7 +244,8 @@ class Training:
             self._buffers.load(self._own["parameters"][self._sum.buffer_range])
 
     def _forward_backward(self, request: Step) -> Result:
-        batch = self._read_batch(request.batch)
+        with loading.running():
+            batch = self._read_batch(request.batch)
         if self._sync_batch_norm is not None:
             self._sync_batch_norm.allreduce = self._channel.allreduce if request.allreduce else None
             self._sync_batch_norm.loss_scale = self._loss_scale

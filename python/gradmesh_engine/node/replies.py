@@ -191,6 +191,15 @@ class Status(TypedDict, total=False):
     waitMs: float
 
 
+class Waits(TypedDict):
+    """How long the process has waited for its loader and its files since the previous step."""
+
+    dataMs: float
+    saveMs: float
+    # The part of those two that is not in `computeMs`.
+    beforeStepMs: float
+
+
 class StepReply(Status):
     """See `Outcome` in actors/training/engines/engine.ts."""
 
@@ -199,6 +208,7 @@ class StepReply(Status):
     labelCount: NotRequired[float]
     correct: int | None
     computeMs: float
+    waits: NotRequired[Waits]
     overflow: NotRequired[bool]
 
 

@@ -7,6 +7,7 @@ from ..files.writes import Writes
 from ..node.channel import Channel
 from ..node.replies import SaveFiles
 from ..node.settings import Settings
+from ..waits import saving
 
 
 class ScriptFiles:
@@ -44,4 +45,5 @@ class ScriptFiles:
             self._channel.ask("saveFiles", SaveFiles(waits=True))
 
     def _save(self) -> None:
-        self._channel.ask("saveFiles", SaveFiles())
+        with saving.running():
+            self._channel.ask("saveFiles", SaveFiles())

@@ -33,6 +33,7 @@ from ..node.protocol import (
 from ..node.replies import Agree, DigestReply, ExportReply, LogValues, SentDecisions, SentScore, SquaresReply, Status, StepReply
 from ..node.settings import Settings
 from ..step.step_sum import Totals
+from ..waits import loading, saving
 from .collectives import Allreduce
 from .decisions import Score
 from .description import describe_loop, describe_model
@@ -89,7 +90,7 @@ class MeshTrainer(Trainer):
         self._restore_output: Callable[[], None] | None = None
         # The request `join` or `export` for which the parts of a split model have last connected.
         self._connected: Request | None = None
-        self._started = 0.0
+        self._started = self._waited_ms = 0.0
 
     @property
     def is_stopped(self) -> bool:
@@ -250,6 +251,7 @@ class MeshTrainer(Trainer):
 
     def _share_of(self, request: Step) -> Share:
         self._started = time.perf_counter()
+        self._waited_ms = loading.ms + saving.ms
         batch = request.batch
         positions = Positions(batch["epoch"], batch["start"], batch["end"], request.pieces)
         is_local = request.keep_gradients or (self._settings.volatile and not request.sums_gradients)
@@ -271,6 +273,7 @@ class MeshTrainer(Trainer):
             "correct": None,
             "rate": self._attached.rate(),
             "computeMs": 1000 * (time.perf_counter() - self._started),
+            "waits": {"dataMs": loading.take(), "saveMs": saving.take(), "beforeStepMs": self._waited_ms},
         }
 
     def report_abort(self, error: AbortedError) -> None:

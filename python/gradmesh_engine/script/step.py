@@ -15,6 +15,7 @@ from ..errors import AbortedError, UsageError
 from ..model.buffers import preserving_buffers
 from ..node.program import seed_generators
 from ..step.loss_check import LossCheck
+from ..waits import loading
 from .collectives import Allreduce
 from .counters import restoring_counters
 from .loss_trials import LossTrials
@@ -174,7 +175,8 @@ class StepRunner:
             offset = micro_batch.positions.start - gathered.start
             computation = Computation(step, micro_batch, weights, offset, len(gathered), is_only, is_last)
             step.batch_index = weights.batch_index(micro_batch)
-            values = samples.get(micro_batch, partial(upcoming, index + 1))
+            with loading.running():
+                values = samples.get(micro_batch, partial(upcoming, index + 1))
             # Dropout depends only on the seed and the samples, so a resumed run repeats it.
             seed_generators(self._state.randomness.seed, micro_batch.epoch, micro_batch.positions, cuda=self._attached.is_on_gpu)
             with replica.last_micro_batch(computation.weight) if is_last else contextlib.nullcontext():

@@ -58,6 +58,7 @@ export function JobPage({ job, jobs, tab, query, hasNode, hostName, mayStop }: P
   const earlier = earlierJobs(job, jobs)
   const later = jobs.filter(({ resumes }) => resumes?.job === job.job)
   const reason = reasonOf(job)
+  const verdict = summary.value?.verdict
   const links = (linked: JobStatus[]): VNode[] =>
     linked.map(other => (
       <a key={other.job} class="spaced" href={link(['jobs', other.job])}>
@@ -107,6 +108,7 @@ export function JobPage({ job, jobs, tab, query, hasNode, hostName, mayStop }: P
         {live && mayStop && <StopButton job={job} />}
       </div>
       {reason && <Notice tone={job.state === 'failed' ? 'bad' : job.state === 'paused' ? 'warning' : 'neutral'}>{reason}</Notice>}
+      {verdict && <Notice tone={verdict.cause === undefined ? 'neutral' : 'warning'}>Speed: {verdict.message}.</Notice>}
       {summary.value?.loading && <Notice tone="neutral">Reading the job's history: {plural(summary.value.events, 'event')} so far.</Notice>}
       {summary.value?.testError && <Notice tone="bad">The test results cannot be read: {summary.value.testError}</Notice>}
       {!!summary.value?.skipped && <Notice>Skipped {plural(summary.value.skipped, 'damaged line')} in this run's metrics.</Notice>}

@@ -28,7 +28,7 @@ const THROUGHPUT: Panel = {
   fromZero: true
 }
 const STALENESS: Panel = { title: 'Staleness', unit: 'steps', metrics: { staleness: 'Staleness' }, format: number, fromZero: true }
-export const PHASES = { computeMs: 'Compute', exchangeMs: 'Exchange', updateMs: 'Update', dataWaitMs: 'Data wait' }
+export const PHASES = { computeMs: 'Compute', exchangeMs: 'Exchange', updateMs: 'Update', dataWaitMs: 'Data wait', saveMs: 'Saving' }
 
 /** For a single job, related metrics share a chart and color tells them apart. */
 const COMBINED: Panel[] = [

@@ -71,7 +71,14 @@ export function Trainers({ summary, trainers, live, query }: Props): VNode {
               </span>
             )
           },
-          ...phases.map(({ metric, label }) => numberColumn<TrainerSummary>(label, row => row[period][metric], milliseconds)),
+          ...phases.map(({ metric, label }) => ({
+            ...numberColumn<TrainerSummary>(label, row => row[period][metric], milliseconds),
+            cell: (row: TrainerSummary) => (
+              <>
+                {milliseconds(row[period][metric])} <small>{Math.round((100 * (row[period][metric] ?? 0)) / (total(row) || 1))}%</small>
+              </>
+            )
+          })),
           numberColumn('Samples/s', row => row[period].samplesPerSecond, count),
           summary.metrics.includes('share') && numberColumn('Samples/step', row => row[period].share, count),
           summary.metrics.includes('staleness') && numberColumn('Staleness', row => row[period].staleness, number),

@@ -57,6 +57,9 @@ interface Sums {
 export class TensorExchange implements CollectiveBackend, GradientReceiver {
   /** It has receive buffers of its own. */
   readonly usesChannels = false
+  /** The fraction of the latest step's gradients that came in its last delivery. */
+  lastBucket = 1
+  #deliveredFloats = 0
   readonly #init: TensorExchangeInit
   /** The parameters, and then the rest of the array. */
   readonly #tensors: TensorRange[]
@@ -80,6 +83,9 @@ export class TensorExchange implements CollectiveBackend, GradientReceiver {
 
   deliver(gradients: readonly DeliveredGradient[]): void {
     for (const gradient of gradients) this.#offer[gradient.index] = wordOf(gradient)
+    const floats = gradients.reduce((sum, { index }) => sum + this.#tensors[index]!.size, 0)
+    this.#deliveredFloats = floats + (this.#hasDelivered ? this.#deliveredFloats : 0)
+    if (floats > 0) this.lastBucket = floats / this.#deliveredFloats
     this.#hasDelivered = true
     this.#mayProgress = true
     this.#wake()

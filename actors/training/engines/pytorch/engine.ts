@@ -264,7 +264,11 @@ export abstract class PytorchEngine implements Engine {
     }
   }
 
-  #outcomeOf({ lossSum, correct, copied, rate, decisions, waitMs: _, ...rest }: StepReply): Outcome {
+  #outcomeOf({ lossSum, correct, copied, rate, decisions, waits, waitMs: _, ...rest }: StepReply): Outcome {
+    if (waits !== undefined) {
+      const total = (name: keyof typeof waits) => (this.device.waits?.[name] ?? 0) + waits[name]
+      this.device.waits = { dataMs: total('dataMs'), saveMs: total('saveMs'), beforeStepMs: total('beforeStepMs') }
+    }
     this.classifies ||= correct !== null
     this.count({ copied, rate, decisions })
     return { ...rest, lossSum: Number(lossSum), correct: correct ?? 0 }

@@ -551,6 +551,14 @@ export interface Status {
   waitMs?: number
 }
 
+/** How long the process has waited for its loader and its files since the previous step. */
+export interface Waits {
+  dataMs: number
+  saveMs: number
+  /** The part of those two that is not in `computeMs`. */
+  beforeStepMs: number
+}
+
 /** See `Outcome` in actors/training/engines/engine.ts. */
 export interface StepReply extends Status {
   lossSum: number | string
@@ -558,6 +566,7 @@ export interface StepReply extends Status {
   labelCount?: number
   correct: number | null
   computeMs: number
+  waits?: Waits
   overflow?: boolean
 }
 

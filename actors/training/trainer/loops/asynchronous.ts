@@ -1,4 +1,4 @@
-import { AbortedError, pause } from '../../../../common/index.ts'
+import { AbortedError, hash32, pause } from '../../../../common/index.ts'
 import { evaluatorOf } from '../../../jobs/coordinator/group.ts'
 import { committedSamples, encodeLedger, type Ledger, sampleCounts } from '../../../jobs/ledger/index.ts'
 import { type Progress, samplesOf } from '../../../jobs/records.ts'
@@ -252,8 +252,10 @@ export class AsynchronousSession implements TrainingLoop {
     }
     run.progress = this.progress()
     const now = clock.now()
+    const alive = this.#alive().sort()
     reporter.applied({
-      rank: this.#alive().sort().indexOf(peers.self),
+      rank: alive.indexOf(peers.self),
+      group: { name: String(hash32(alive.join())), size: alive.length },
       epoch: range?.epoch ?? 0,
       step: run.progress.step,
       samples: this.samples,

@@ -67,6 +67,8 @@ export class Balancer {
   #logged: readonly number[]
   /** Whether this rank is waiting for the next split. */
   waiting = false
+  /** The last step before the first split that this generation has measured. */
+  readonly settlesAfter: number
 
   /**
    * @param total - the samples of a full step
@@ -89,6 +91,7 @@ export class Balancer {
     const evenSteps = this.#rules.remembersSpeeds ? 0 : this.#rules.minSteps
     this.#period = { first: resume.step + 1, last: fixed ? Number.POSITIVE_INFINITY : resume.step + evenSteps, shares }
     this.#logged = shares
+    this.settlesAfter = resume.step + (fixed ? 0 : this.#rules.minSteps)
     if (fixed && members.length > 1 && generation.rank === 0) {
       const kept = `${units.least * (script?.groupSize ?? 1)} of a step's ${total} samples`
       const advice =

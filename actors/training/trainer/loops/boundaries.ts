@@ -34,6 +34,7 @@ export class Boundaries {
   readonly #parts: SessionParts
   /** Whether this object has checked if an earlier evaluator decided to stop early. */
   #checkedBest = false
+  #saveMs = 0
 
   constructor(init: SessionInit, generation: Generation, parts: SessionParts) {
     const { whole, record, self } = generation
@@ -55,12 +56,23 @@ export class Boundaries {
     if (replica && best && this.evaluates) await agreeOnBest(this.#init, best, value => replica.areEqual(value), this.#generation.signal)
   }
 
+  /** Returns how long checkpoints have held up this trainer since the previous call. */
+  takeSaveMs(): number {
+    const ms = this.#saveMs
+    this.#saveMs = 0
+    return ms
+  }
+
   /** Runs the tasks that are due at the run's present step. */
   async checkpointAndEvaluate(): Promise<void> {
     const { run, reporter, peers } = this.#init
     const { progress, finished } = run
     const { replica, committed, hasBackups } = this.#parts
     const { step } = progress
+    if (run.job.spec.timingOnly) {
+      this.stoppedEarly = this.evaluates && (await reporter.finishTiming())
+      return
+    }
     const hasScore = run.freshScore !== undefined && run.best?.isImprovedBy(run.freshScore) === true
     // Between averaging rounds the replicas differ, so these tasks wait until the round is committed, unless a script has ended the job.
     if (committed !== undefined && step !== committed.step && !finished) {
@@ -79,18 +91,24 @@ export class Boundaries {
     if (!this.evaluates) return
     const isOverdue = replica === undefined ? reporter.isCheckpointOverdue : await replica.isCheckpointOverdue()
     due.checkpoint ||= isOverdue && step > 0
+    const started = performance.now()
     if (!run.device.current && (due.checkpoint || due.evaluate || finished)) {
       await run.device.toHost()
       if (this.#generation.signal.aborted) return
     }
     // The state from which a script ends its job must not be rolled back.
     if (committed !== undefined && step !== committed.step) committed.commit()
-    if (run.best !== undefined) return await this.#evaluateForBest(run.best, { ...due, evaluate: due.evaluate || finished }, epoch)
+    if (run.best !== undefined) {
+      await this.#evaluateForBest(run.best, { ...due, evaluate: due.evaluate || finished }, epoch)
+      if (run.engine.loop.scoresModel || !due.evaluate) this.#saveMs += performance.now() - started
+      return
+    }
     // With backup workers, the other ranks keep applying steps meanwhile, so the parameters are copied.
     const copy = hasBackups && due.evaluate ? run.arenas.parameters.slice() : undefined
     // The checkpoint comes first, because a model that fits in memory for training may still be too large to evaluate.
     if (due.checkpoint || finished)
       await reporter.checkpoint(synchronousManifestFields(this.#generation.record), finished ? this.#generation.signal : undefined)
+    if (due.checkpoint) this.#saveMs += performance.now() - started
     // A generation that starts after the last step evaluates again, because the previous evaluator may have died before it finished.
     if (!due.evaluate && !finished) return
     const parameters = copy ?? run.arenas.parameters

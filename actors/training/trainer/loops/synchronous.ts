@@ -8,6 +8,7 @@ import { TwoLevelBackend } from '../../collectives/two-level.ts'
 import { partsOf } from '../../collectives/two-level-core.ts'
 import { resizeArenas } from '../../engines/arenas.ts'
 import { keepsLocalSteps } from '../../job/features.ts'
+import type { StepGroup } from '../../job/speed/meter.ts'
 import { type ExchangeStrategy, type Group, strategyNamed, view, withNodeWorkers } from '../../strategies/index.ts'
 import { isCopyingFromLeader, type NodeWorkersState } from '../../strategies/sync/node-workers.ts'
 import type { Announcements } from '../network/ask-peers.ts'
@@ -102,6 +103,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   #computed = { trained: 0, computeMs: 0 }
   /** Whether the exchange starts before all gradients are computed. */
   #hasBuckets = false
+  /** The fraction of the gradients that is ready only at the end of the backward pass. */
+  #lastBucket = 1
   /** Whether this rank has made its last step and only waits for the job to end, without writing the model. */
   #awaitsEnd = false
 
@@ -129,7 +132,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       this.#balancer = new Balancer(init, generation, spec.globalBatch, before === undefined ? undefined : before.#balancer)
     const ranks = { world: members.length, rank: generation.rank, backups: this.#backups, workers: this.#worker?.workers }
     this.#ownSlices = new BatchSlices({ spec, count, ...ranks, balancer: this.#balancer })
-    this.#times = new StepTimes(init.clock, this.#rounds)
+    this.#times = new StepTimes(init.clock, this.#rounds, () => this.#hooks.statistics?.waitMs ?? 0)
     if (keepsLocalSteps(run.job)) this.localSteps = new LocalSteps(init, generation, { spec, count, ...ranks }, before?.localSteps)
     this.#counter = this.localSteps?.counter ?? new SampleCounter(count)
     this.#committed = this.localSteps?.committed ?? new CommittedState(run)
@@ -209,6 +212,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const encodes = !this.#worker && (await agreeOnTensors(run, this.#init.chosenBuckets, others, signal))
     const buckets = run.part || this.#worker ? [0] : await agreeOnBuckets(run.engine.gradients, this.#init.chosenBuckets, others, signal)
     this.#hasBuckets = buckets.length > 1
+    this.#lastBucket = Math.min(1, ...buckets.filter(from => from > 0).map(from => from / run.sizes.size))
     const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, buckets, counts: this.#rounds, encodes }
     const triesDevices = deviceGroups !== undefined && run.part === undefined && (await deviceGroups.applies(this.generation))
     if (!triesDevices || this.#worker !== undefined) await this.#chooseBackend(group)
@@ -264,6 +268,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     while ((await this.#executor.nextStep()) !== undefined) {
       this.#times.stepRequested()
       await this.#hooks.beforeStep()
+      this.#times.updateAwaited()
       // The next generation runs the tasks that are due at this step.
       if (!run.finished && this.generation.pause.holdsAt(run.progress.step)) return this.#init.onPaused?.()
 
@@ -334,9 +339,9 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     run.batches.prefetch(this.#slices.following(progress, run.batches.depth).filter(({ epoch }) => epoch < run.job.spec.epochs))
     const { computeMs, denominator } = await computing
     this.#hooks.computed(step.step, count)
-    this.#times.computeFinished()
+    const waitMs = this.#times.computeFinished()
     this.#balancer?.computed(step.step, count, this.#workingTime() - started)
-    this.#computed = { trained: count / (run.part?.count ?? 1), computeMs }
+    this.#computed = { trained: count / (run.part?.count ?? 1), computeMs: Math.max(0, computeMs - waitMs) }
 
     if (this.#replica !== undefined) {
       // A part's checkpoint is written from the arenas during the pass.
@@ -416,6 +421,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       loss: denominator > 0 ? lossSum / denominator : 0,
       ...((ranks?.includes(rank) ?? true) ? { ...this.#computed, exchangeMs } : { trained: 0, computeMs: 0, exchangeMs: 0 }),
       updateMs,
+      saveMs: this.#boundaries.takeSaveMs(),
+      group: this.#stepGroup(before.step),
       share: this.#balancer?.sharesAt(run.progress.step)[rank],
       staleness: 0,
       aheadMs: this.#backups > 0 ? 0 : aheadMs,
@@ -566,6 +573,21 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   /** Reads a clock that stands still while this rank waits for the batch statistics of the others. */
   #workingTime(): number {
     return this.#init.clock.now() - (this.#hooks.statistics?.waitMs ?? 0)
+  }
+
+  /** Describes the step after `previous` for the verdict on the job's speed. No machine could train a split model alone. */
+  #stepGroup(previous: number): StepGroup | undefined {
+    if (this.#replica !== undefined) return undefined
+    const { generation, members } = this.generation.record
+    return {
+      name: String(generation),
+      size: members.length,
+      isMain: this.#boundaries.evaluates,
+      isSettling: this.#balancer && previous <= this.#balancer.settlesAfter,
+      followsRound: this.#rounds ? this.#committed.step === previous : undefined,
+      lastBucket: this.#tensors?.lastBucket ?? this.#lastBucket,
+      sharesBatch: this.#times.hasSums
+    }
   }
 
   #lrScale(): number {

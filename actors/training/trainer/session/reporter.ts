@@ -5,6 +5,7 @@ import type { Heartbeat, Score } from '../../../jobs/records.ts'
 import { type Handle, host } from '../../../runtime/index.ts'
 import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
 import { isDivergence, isOutOfMemory } from '../../failure-message.ts'
+import { SpeedMeter, type StepGroup } from '../../job/speed/meter.ts'
 import type { JobEvent } from '../../service-types.ts'
 import type { Evaluation } from '../definition.ts'
 import type { NodeClient } from '../network/node-client.ts'
@@ -14,7 +15,9 @@ import { type EvaluatorCalls, evaluatorArgument, evaluatorOn } from '../run/eval
 import type { TrainingRun } from '../run/run.ts'
 import { CheckpointRetries, writeProblem } from './checkpoint-retries.ts'
 import { PartSaver } from './part-saver.ts'
+import { choicesOf } from './speed-choices.ts'
 import { checkpointIntervalMs } from './step-boundaries.ts'
+import { StepWaits } from './step-waits.ts'
 
 /** When more events than this wait to be sent to the node, the oldest are dropped. */
 const MAX_QUEUED_EVENTS = 4096
@@ -22,7 +25,7 @@ const MAX_QUEUED_EVENTS = 4096
 const SUSPICIOUS_GROWTH = 10
 
 type Metrics = Extract<JobEvent, { type: 'metrics' }>
-type StepTimes = Pick<Metrics, 'computeMs' | 'exchangeMs' | 'updateMs' | 'aheadMs'>
+type StepTimes = Pick<Metrics, 'computeMs' | 'exchangeMs' | 'updateMs' | 'aheadMs' | 'saveMs'>
 
 /** The metrics of one applied step. The event reports the mean of the times since the previous event. */
 export interface AppliedStep
@@ -30,13 +33,26 @@ export interface AppliedStep
     Pick<Metrics, 'rank' | 'epoch' | 'step' | 'samples' | 'loss' | 'share' | 'bytesSent' | 'staleness'> {
   /** The samples that this trainer processed in this step. */
   trained: number
+  /** Without it, the step does not count towards the verdict on the job's speed. */
+  group?: StepGroup | undefined
   /** Whether the step ends an epoch, a ledger range or the run. It is logged regardless of `logEvery`, so that short runs log something. */
   last: boolean
 }
 
-/** The arguments are how long the trainer has waited so far for data, and for the other stages of a pipeline. */
-function emptyWindow(waitedMs: number, stageWaitMs = 0) {
-  return { trained: 0, computeMs: 0, exchangeMs: 0, updateMs: 0, aheadMs: 0, steps: 0, since: performance.now(), waitedMs, stageWaitMs }
+/** @param stageWaitMs - how long the trainer has waited so far for the other stages of a pipeline */
+function emptyWindow(stageWaitMs = 0) {
+  return {
+    trained: 0,
+    computeMs: 0,
+    exchangeMs: 0,
+    updateMs: 0,
+    aheadMs: 0,
+    dataWaitMs: 0,
+    saveMs: 0,
+    steps: 0,
+    since: performance.now(),
+    stageWaitMs
+  }
 }
 
 /** Reports a trainer's metrics, results and failures to its node, and writes its checkpoints and final model. Events are batched. */
@@ -59,7 +75,9 @@ export class Reporter {
   readonly partSaver: PartSaver | undefined
   readonly retries: CheckpointRetries
   /** The sums over the steps since the last metrics event. */
-  #window = emptyWindow(0)
+  #window = emptyWindow()
+  readonly #waits = new StepWaits()
+  readonly #meter: SpeedMeter
   /** The training losses of the latest epoch, weighted by their samples. Their mean is the result of a job without a test split. */
   #epochLoss = { epoch: -1, sum: 0, samples: 0 }
   /** The latest metrics and accuracy, which each heartbeat passes on to the coordinator. */
@@ -73,6 +91,8 @@ export class Reporter {
     this.#peers = peers
     this.#node = node
     this.#logger = logger
+    const choices = ({ size, sharesBatch = false }: StepGroup) => choicesOf(run, size, sharesBatch)
+    this.#meter = new SpeedMeter(peers.self, choices, run.job.spec.timingOnly)
     const { parameters, optimizer, state } = run.arenas
     const size = parameters.byteLength + optimizer.byteLength + state.byteLength
     this.retries = new CheckpointRetries({ clock: systemClock, folder: run.folder, size, node: node.peer, warn: text => this.warn(text) })
@@ -100,7 +120,10 @@ export class Reporter {
 
   applied(applied: AppliedStep): void {
     const { loss = applied.loss, ...scaling } = this.#run.scaler?.metrics() ?? {}
-    const step = { ...applied, loss }
+    const step = { ...applied, loss, ...this.#waits.separate(applied, this.#run) }
+    const { group, aheadMs = 0 } = step
+    const speed = group && this.#meter.add({ ...step, group, aheadMs, isLast: this.#run.finished }, performance.now())
+    if (speed !== undefined) this.event({ type: 'log', level: 'debug', message: 'measured its steps', node: this.#node.peer, speed })
     if (step.trained > 0 && Number.isFinite(step.loss)) {
       if (step.epoch > this.#epochLoss.epoch) this.#epochLoss = { epoch: step.epoch, sum: 0, samples: 0 }
       this.#epochLoss.sum += step.loss * step.trained
@@ -112,6 +135,8 @@ export class Reporter {
     w.exchangeMs += step.exchangeMs
     w.updateMs += step.updateMs ?? 0
     w.aheadMs += step.aheadMs ?? 0
+    w.dataWaitMs += step.dataWaitMs
+    w.saveMs += step.saveMs
     w.steps++
     if (step.step % this.#run.job.spec.logEvery !== 0 && !step.last) return
     const elapsed = Math.max(performance.now() - w.since, 1e-3)
@@ -139,14 +164,15 @@ export class Reporter {
       ...(linksJson === this.#reportedLinks ? {} : { links }),
       computeMs: w.computeMs / w.steps,
       exchangeMs: w.exchangeMs / w.steps,
-      dataWaitMs: (this.#run.batches.waitMs - w.waitedMs) / w.steps,
+      dataWaitMs: w.dataWaitMs / w.steps,
+      saveMs: w.saveMs / w.steps,
       ...(stageWaitMs === undefined ? {} : { stage: this.#run.part!.index, stageWaitMs: (stageWaitMs - w.stageWaitMs) / w.steps }),
       ...(w.updateMs > 0 ? { updateMs: w.updateMs / w.steps } : {}),
       ...(w.aheadMs > 0 ? { aheadMs: w.aheadMs / w.steps } : {}),
       time: Date.now()
     })
     this.#reportedLinks = linksJson
-    this.#window = emptyWindow(this.#run.batches.waitMs, stageWaitMs)
+    this.#window = emptyWindow(stageWaitMs)
   }
 
   epoch(epoch: number, committed: number, duplicated: number): void {
@@ -270,8 +296,17 @@ export class Reporter {
       testLoss: tested?.loss,
       samples,
       step,
-      dataWaitMs: this.#run.batches.waitMs
+      dataWaitMs: this.#run.batches.waitMs + (engine.device.waits?.dataMs ?? 0)
     })
+  }
+
+  /** Ends a job that only times its steps, if it has taken enough of them. Returns whether it has. */
+  async finishTiming(): Promise<boolean> {
+    const { finished, samples, progress } = this.#run
+    if (!finished && !this.#meter.hasEnough) return false
+    await this.#flushing
+    await this.#node.notify({ type: 'finished', samples, step: progress.step })
+    return true
   }
 
   /**

@@ -1,0 +1,143 @@
+// Predicts a job's throughput under other conditions, from the times that its trainers have measured.
+import type { SpeedSettings } from '../../../jobs/types.ts'
+import { apportion } from '../step-units.ts'
+import type { Choices, Measured } from './report.ts'
+
+/** About what a CPU needs to encode and decode one value. It keeps a codec from being advised on a fast link. */
+const CODING_MS_PER_VALUE = 2e-6
+
+/** The job's settings, and factors for the times that its user could shorten. */
+export interface Conditions extends SpeedSettings {
+  loader?: number
+  link?: number
+  saving?: number
+  evaluation?: number
+}
+
+export const sumOf = <T>(items: readonly T[], of: (item: T) => number): number => items.reduce((sum, item) => sum + of(item), 0)
+export const maxOf = <T>(items: readonly T[], of: (item: T) => number): number => Math.max(0, ...items.map(of))
+export const largest = <T>(items: readonly T[], of: (item: T) => number): T => items.reduce((a, b) => (of(b) > of(a) ? b : a))
+
+/** The optimizer and whatever else runs between two steps. */
+const otherMs = (one: Measured): number => Math.max(0, one.stepMs - one.dataWaitMs - one.computeMs - one.saveMs - one.exchangeMs)
+const sampleMs = (one: Measured, loader = 1): number => Math.max(1e-6, one.computeMs + loader * one.dataWaitMs) / one.samples
+/** How often an allreduce sends the gradients over each machine's link. */
+const ringFactor = (machines: number): number => (2 * (machines - 1)) / machines
+
+/**
+ * A synchronous step lasts as long as its slowest trainer works, plus the part of the exchange that the backward pass does not hide, plus
+ * what the main trainer does while the others wait. A trainer's time is taken to be proportional to its samples.
+ */
+export class SpeedModel {
+  /** The trainers that have had samples. */
+  readonly trainers: Measured[]
+  /** The samples per millisecond that each machine reads and computes, the fastest first. */
+  readonly speeds: Map<string, number>
+  readonly choices: Choices
+  readonly stepMs: number
+  readonly stepSamples: number
+  /** The measured throughput, in samples per millisecond. */
+  readonly rate: number
+  /** The most bytes that a trainer sends in a step. */
+  readonly bytes: number
+  /** The trainer that waits least. Its exchange shows the cost of the network. */
+  readonly #last: Measured
+  readonly #saveMs: number
+  /** How much longer than the others the main trainer works between two steps. */
+  readonly #evaluationMs: number
+  /** The fraction of those two for which the others wait. A slower trainer hides the rest. */
+  readonly #awaited: number
+  /** The waiting that remains unexplained, such as that for batches of unequal cost. */
+  readonly #unevenMs: number
+
+  /** @param reports - one for each trainer, of which at least one has had samples */
+  constructor(reports: Measured[]) {
+    const trainers = reports.filter(one => one.samples > 0)
+    const hosts = [...Map.groupBy(reports, one => one.host)]
+    const speeds = hosts.map(([host, own]) => [host, sumOf(own, one => 1 / sampleMs(one))] as const)
+    this.trainers = trainers
+    this.speeds = new Map(speeds.sort((a, b) => b[1] - a[1]))
+    this.choices = reports[0].choices
+    this.stepMs = maxOf(trainers, one => one.stepMs)
+    this.stepSamples = sumOf(trainers, one => one.samples)
+    this.rate = this.choices.meets === 'never' ? sumOf(trainers, one => one.samples / one.stepMs) : this.stepSamples / this.stepMs
+    this.bytes = maxOf(reports, one => one.bytes)
+    this.#last = largest(trainers, one => -one.leastExchangeMs)
+    this.#saveMs = maxOf(reports, one => one.saveMs)
+    this.#evaluationMs = evaluationMsOf(trainers)
+    const workMs = maxOf(trainers, one => one.computeMs + one.dataWaitMs + this.#updateMs(one))
+    const restMs = Math.max(0, this.stepMs - workMs - this.#last.leastExchangeMs)
+    const mainMs = this.#saveMs + this.#evaluationMs
+    this.#awaited = mainMs > restMs ? restMs / mainMs : 1
+    this.#unevenMs = Math.max(0, restMs - mainMs)
+  }
+
+  /** Returns how many times as fast as now the job would be. */
+  gain(conditions: Conditions): number {
+    const { exclude = [] } = conditions
+    const kept = this.trainers.filter(one => !exclude.includes(one.host))
+    return this.#rateOf(kept, this.speeds.size - exclude.length, conditions) / this.#rateOf(this.trainers, this.speeds.size, {})
+  }
+
+  /** Returns how many times as fast as now one trainer would be alone. */
+  gainAlone(trainer: Measured): number {
+    return this.#rateOf([trainer], 1, {}) / this.#rateOf(this.trainers, this.speeds.size, {})
+  }
+
+  #rateOf(trainers: Measured[], machines: number, conditions: Conditions): number {
+    const { loader, link = 1, saving = 1, evaluation = 1 } = conditions
+    const isAlone = machines === 1 && (this.speeds.size > 1 || trainers.length < this.trainers.length)
+    const shares = this.#sharesOf(trainers, conditions)
+    const loads = trainers.map((one, i) => ({ one, share: shares[i], ms: shares[i] * sampleMs(one, loader) + this.#updateMs(one) }))
+    if (this.choices.meets === 'never') {
+      return sumOf(loads, ({ one, share, ms }) => share / (ms + saving * one.saveMs + (isAlone ? 0 : link * one.exchangeMs)))
+    }
+    const samples = sumOf(shares, share => share)
+    const workMs = maxOf(loads, ({ ms }) => ms)
+    const mainMs = saving * this.#saveMs + evaluation * this.#evaluationMs
+    if (isAlone) return samples / (workMs + mainMs)
+    const stretch = maxOf(loads, ({ one, share }) => share * sampleMs(one, 0)) / maxOf(this.trainers, one => one.samples * sampleMs(one, 0))
+    return samples / (workMs + this.#awaited * mainMs + this.#unevenMs + link * this.#linkMs(machines, stretch, conditions))
+  }
+
+  #updateMs(one: Measured): number {
+    return otherMs(one) - (one.isMain ? this.#evaluationMs : 0)
+  }
+
+  #sharesOf(trainers: Measured[], { balance, loader }: Conditions): number[] {
+    const { balance: units, hasGlobalBatch, meets } = this.choices
+    const isSameGroup = trainers.length === this.trainers.length
+    const splitsAnew = balance || !isSameGroup || (units?.isOn && loader !== undefined)
+    if (!splitsAnew || meets === 'never' || !(hasGlobalBatch || balance)) return trainers.map(one => one.samples)
+    const total = hasGlobalBatch ? this.stepSamples : sumOf(trainers, one => one.samples)
+    if (units === undefined) return trainers.map(() => total / trainers.length)
+    const weights = trainers.map(one => (balance || units.isOn ? 1 / sampleMs(one, loader) : 1))
+    return apportion(units.count, weights, units.least).map(share => (share * total) / units.count)
+  }
+
+  /**
+   * Returns how long the exchange would go on after the backward pass.
+   *
+   * @param stretch - the factor by which that pass would change
+   */
+  #linkMs(machines: number, stretch: number, { codec, interval }: Conditions): number {
+    const { leastExchangeMs, aheadMs, lastBucket } = this.#last
+    const { codecs, values } = this.choices
+    if (this.speeds.size === 1) return leastExchangeMs
+    // Either the link is busy from the first bucket on, or it keeps up and only the last bucket remains.
+    const measuredMs = Math.min(aheadMs + leastExchangeMs, leastExchangeMs / lastBucket)
+    const busyMs = (measuredMs * ringFactor(machines)) / ringFactor(this.speeds.size)
+    if (interval !== undefined) return busyMs / interval
+    const coded = codecs.find(({ name }) => name === codec)
+    const wholeMs = coded === undefined ? busyMs : (busyMs * coded.bytes) / this.bytes + values * CODING_MS_PER_VALUE
+    return Math.max(wholeMs - stretch * aheadMs, wholeMs * lastBucket)
+  }
+}
+
+function evaluationMsOf(trainers: Measured[]): number {
+  const main = trainers.find(one => one.isMain)
+  const others = trainers.filter(one => one !== main)
+  if (main === undefined || others.length === 0) return 0
+  // A slower machine also needs longer for its optimizer.
+  return Math.max(0, otherMs(main) - maxOf(others, one => otherMs(one) * Math.max(1, sampleMs(main, 0) / sampleMs(one, 0))))
+}

@@ -1,0 +1,172 @@
+// The verdict on a job's speed. Jobs run in virtual time, bucket by bucket. bench/verdict.ts does the same with real scripts and links.
+import t from 'tap'
+import type { JobEvent, SpeedSettings } from '../../../../actors/jobs/types.ts'
+import { SpeedMeter } from '../../../../actors/training/job/speed/meter.ts'
+import type { Choices } from '../../../../actors/training/job/speed/report.ts'
+import { withVerdicts } from '../../../../actors/training/job/speed/with-verdicts.ts'
+import { createRng } from '../../../../common/index.ts'
+
+const BATCH = 42
+const VALUES = 1_000_000
+const UPDATE_MS = 30
+
+interface Job extends SpeedSettings {
+  /** The milliseconds in which each host computes a sample, and reads one. */
+  hosts: Record<string, number>
+  readMs?: Record<string, number>
+  /** The time in which a link carries all gradients once. */
+  linkMs: number
+  buckets: number
+  /** What the first host does before every fourth step. */
+  saveMs?: number
+  evaluateMs?: number
+  noise?: number
+  steps?: number
+  /** The trainers form a new group after this many steps, which takes ten seconds. */
+  groupSteps?: number
+  choices?: Partial<Choices>
+}
+
+/** Gives each sample to the host that would finish it first. */
+function sharesOf(costs: number[]): number[] {
+  const shares = costs.map(() => 2)
+  for (let left = BATCH - 2 * costs.length; left > 0; left--) {
+    const ends = costs.map((ms, i) => (shares[i] + 1) * ms)
+    shares[ends.indexOf(Math.min(...ends))]++
+  }
+  return shares
+}
+
+/** Returns the reports of a job's trainers, and the mean time of its steps. */
+function simulate(job: Job) {
+  const { interval = 1, steps = 1026, noise = 0, groupSteps = steps + 1 } = job
+  const random = createRng('speed')
+  const hosts = Object.keys(job.hosts).filter(host => !job.exclude?.includes(host))
+  const shares = sharesOf(hosts.map(host => (job.balance ? job.hosts[host] + (job.readMs?.[host] ?? 0) : 1)))
+  const bytesWith = (width: number) => (width * VALUES * 2 * (hosts.length - 1)) / hosts.length
+  const bytes = bytesWith({ bf16: 2, int8: 1 }[job.codec as string] ?? 4)
+  const buckets = interval > 1 ? 1 : job.buckets
+  const choices: Choices = {
+    ...{ isScript: true, meets: interval > 1 ? 'rounds' : 'steps', hasGlobalBatch: true, minTrainers: 1, isTrial: false, values: VALUES },
+    codecs: interval > 1 ? [] : [{ name: 'bf16', bytes: bytesWith(2) }],
+    ...(interval === 1 && { balance: { isOn: job.balance === true, count: BATCH, least: 2 }, maxInterval: 512 }),
+    ...job.choices
+  }
+  const meters = hosts.map(host => new SpeedMeter(host, () => choices))
+  const events: JobEvent[] = []
+  let now = 0
+  for (let step = 1; step <= steps; step++) {
+    if (step % groupSteps === 0) now += 10_000
+    const works = hosts.map((host, i) => {
+      const [saveMs = 0, evaluateMs = 0] = i === 0 && step % 4 === 0 ? [job.saveMs, job.evaluateMs] : []
+      const computeMs = shares[i] * job.hosts[host] * Math.exp(noise * random.normal())
+      const dataWaitMs = shares[i] * (job.readMs?.[host] ?? 0)
+      const end = now + UPDATE_MS + saveMs + evaluateMs + dataWaitMs + computeMs
+      // The backward pass is two thirds of the computation.
+      return { saveMs, dataWaitMs, computeMs, end, readyAt: (bucket: number) => end - (computeMs * 2 * (buckets - bucket)) / (3 * buckets) }
+    })
+    const bucketMs = step % interval === 0 ? (job.linkMs * bytes) / (4 * VALUES) / buckets : 0
+    for (let bucket = 1; bucket <= buckets; bucket++) now = Math.max(now, ...works.map(work => work.readyAt(bucket))) + bucketMs
+    for (const [i, { end, readyAt, ...times }] of works.entries()) {
+      const followsRound = interval > 1 ? step % interval === 0 : undefined
+      const group = {
+        name: String(Math.floor(step / groupSteps)),
+        size: hosts.length,
+        isMain: i === 0,
+        lastBucket: 1 / buckets,
+        followsRound
+      }
+      const counts = { trained: shares[i], samples: step * BATCH, bytesSent: Math.floor(step / interval) * bytes, isLast: step === steps }
+      const speed = meters[i].add({ ...times, ...counts, group, exchangeMs: now - end, aheadMs: end - readyAt(1) }, now)
+      if (speed !== undefined) events.push({ type: 'log', level: 'debug', message: '', node: hosts[i], speed })
+    }
+  }
+  return { events, stepMs: now / steps }
+}
+
+async function verdictsOf(job: Job) {
+  async function* events(): AsyncGenerator<JobEvent> {
+    yield* simulate(job).events
+    yield { type: 'state', job: 'j', state: 'done' }
+  }
+  const logged = (await Array.fromAsync(withVerdicts(events(), node => node))).filter(event => event.type === 'log')
+  return logged.map(({ message, verdict }) => ({ message, ...verdict! }))
+}
+
+const healthy: Job = { hosts: { a: 100, b: 101, c: 102 }, linkMs: 50, buckets: 8 }
+
+/** Each has what is planted, the expected verdict, and the remedy if flags cannot express it. */
+const CASES: Record<string, [Partial<Job>, { cause?: string; host?: string; message: RegExp }, Partial<Job>?]> = {
+  'a healthy job': [{}, { message: /^3 machines train 2\.\d times as fast as a would alone$/ }],
+  'a slow loader': [
+    { readMs: { a: 150, b: 150, c: 150 } },
+    { cause: 'loader', message: /the loader takes 5\d %.*num_workers/ },
+    { readMs: {} }
+  ],
+  'a slow disk on one host': [{ readMs: { b: 200 } }, { cause: 'loader', host: 'b', message: /the loader on b/ }, { readMs: {} }],
+  'a slow host': [{ hosts: { a: 100, b: 300, c: 101 } }, { cause: 'host', host: 'b', message: /b needs 3\.0 times.* and --balance would/ }],
+  'a useless host': [
+    { hosts: { a: 100, b: 101, c: 3000 } },
+    { cause: 'host', host: 'c', message: /slower than a.* and --exclude c would/ }
+  ],
+  'a slow link': [{ linkMs: 1500 }, { cause: 'link', message: /and --codec bf16 would/ }],
+  'a useless link': [{ linkMs: 30_000 }, { cause: 'link', message: /slower than a.* --exclude [bc],[bc] .* or --strategy local-sgd/ }],
+  'a slow host on a slow link': [
+    { hosts: { a: 100, b: 300, c: 101 }, linkMs: 1400 },
+    { cause: 'host', host: 'b', message: /--(bal|exc)/ }
+  ],
+  'frequent saving': [{ saveMs: 8000 }, { cause: 'saving', message: /saving takes 5\d %/ }, { saveMs: 800 }],
+  'frequent validation': [{ evaluateMs: 8000 }, { cause: 'evaluation', message: /only the main trainer/ }, { evaluateMs: 800 }]
+}
+
+for (const [name, [planted, expected, remedied]] of Object.entries(CASES)) {
+  for (const buckets of [1, 8]) {
+    t.test(`${name} is recognized ${buckets > 1 ? 'with' : 'without'} overlap, and its figures come true`, async t => {
+      const job = { ...healthy, ...planted, buckets }
+      const [first, last, ...more] = await verdictsOf(job)
+      const isNear = (promised: number, real: number, what: string) =>
+        t.ok(Math.abs(promised / real - 1) < 0.1, `${what}: ${promised} was promised, and ${real} reached`)
+      const gainOf = (change?: Partial<Job>) => simulate(job).stepMs / simulate({ ...job, ...change }).stepMs
+      t.match(first.message, expected.message)
+      t.same([first.cause, first.host, last.cause, last.isFinal, more], [expected.cause, expected.host, expected.cause, true, []])
+      isNear(first.speedup, 1 / gainOf({ exclude: ['b', 'c'] }), 'the speedup')
+      for (const { action, gain, settings } of first.remedies) isNear(gain, gainOf(settings ?? remedied), action)
+    })
+  }
+}
+
+t.test('neither a link that the backward pass hides nor batches of unequal cost are blamed on the link', async t => {
+  t.equal((await verdictsOf({ ...healthy, linkMs: 650 }))[0].cause, undefined)
+  t.equal((await verdictsOf({ ...healthy, linkMs: 650, buckets: 1 }))[0].cause, 'link')
+  t.notOk((await verdictsOf({ ...healthy, noise: 0.5 })).some(({ cause }) => cause === 'link'))
+})
+
+t.test('the first verdict needs at most ten steps, and fewer if they are long', async t => {
+  t.match(await verdictsOf({ ...healthy, steps: 11 }), [{ isFinal: false }, { isFinal: true }])
+  t.match(await verdictsOf({ ...healthy, linkMs: 30_000, steps: 5 }), [{ isFinal: false }, { isFinal: true }])
+})
+
+t.test('a job whose trainers keep changing gets a verdict too, and the last one counts the changes', async t => {
+  const job = { ...healthy, groupSteps: 6 }
+  const [first, last] = await verdictsOf(job)
+  t.match([first, last], [{ isFinal: false }, { message: /2\.9 times .* \(with all changes of trainers, 1\.4 times/ }])
+  t.ok(Math.abs(last.overallSpeedup! - simulate({ ...healthy, exclude: ['b', 'c'] }).stepMs / simulate(job).stepMs) < 0.05)
+})
+
+t.test('with local steps, the first verdict says that it lacks the averaging, and the next one includes it', async t => {
+  t.match(await verdictsOf({ ...healthy, interval: 20, linkMs: 30_000 }), [
+    { message: /^until they first average, 3 machines train 2\.9 times/ },
+    { cause: 'link', message: /averaging a quarter as often/ }
+  ])
+})
+
+t.test('a single trainer speaks only if something costs much', async t => {
+  t.same(await verdictsOf({ ...healthy, exclude: ['b', 'c'] }), [])
+  t.match(await verdictsOf({ ...healthy, exclude: ['b', 'c'], readMs: { a: 100 } }), [{ message: /^the loader takes 50 %/ }])
+})
+
+t.test('advice lowers --trainers, but --strategy auto keeps it', async t => {
+  const actionOf = async (isTrial: boolean) =>
+    (await verdictsOf({ ...healthy, hosts: { a: 100, b: 3000 }, choices: { minTrainers: 2, isTrial } }))[0].remedies[0].action
+  t.same([await actionOf(false), await actionOf(true)], ['--exclude b --trainers 1', '--balance'])
+})
