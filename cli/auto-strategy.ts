@@ -17,6 +17,8 @@ export async function withChosenStrategy(context: Context, service: NodeService,
   const flags = Object.entries(choice.options).map(([key, value]) =>
     key === 'codec' ? ` --codec ${value}` : ` --strategy-option ${key}=${value}`
   )
+  if (choice.balance) flags.push(' --balance')
+  if (choice.exclude !== undefined) flags.push(` --exclude ${plain(choice.exclude.join())}`)
   output.record({ type: 'strategy', ...choice })
   output.line(`chose --strategy ${choice.strategy}${flags.join('')}`)
   for (const reason of choice.reasons) output.line(`  ${plain(reason)}`)

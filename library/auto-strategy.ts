@@ -4,20 +4,30 @@ import { InvalidParametersError } from '../common/index.ts'
 import { devicesFor } from '../experiments/mesh-devices.ts'
 import type { Candidate } from '../experiments/simulate/measured.ts'
 import { type MeasureOptions, networkOf, sampleLinks, timeSteps } from './measure-mesh.ts'
+import { timeScript } from './time-script.ts'
 
 /** What `strategy: 'auto'` has chosen. */
 export interface StrategyChoice {
   strategy: string
   /** The strategy's options, including those that were given. */
   options: Record<string, string | number | boolean>
+  /** For a script: whether its steps are now balanced, and the further machines that it leaves out. */
+  balance?: true
+  exclude?: string[]
   /** The measurements and predictions behind the choice, as sentences. */
   reasons: string[]
 }
 
-export function withChoice(spec: JobSpec, choice?: Pick<StrategyChoice, 'strategy' | 'options'>): JobSpec {
+export function withChoice(spec: JobSpec, choice?: Omit<StrategyChoice, 'reasons'>): JobSpec {
   if (choice === undefined) return spec
-  const { strategy, options } = choice
-  return { ...spec, strategy, ...(Object.keys(options).length > 0 && { strategyOptions: options }) }
+  const { strategy, options, balance, exclude } = choice
+  return {
+    ...spec,
+    strategy,
+    ...(Object.keys(options).length > 0 && { strategyOptions: options }),
+    ...(balance && { balance }),
+    ...(exclude && { exclude: [...(spec.exclude ?? []), ...exclude] })
+  }
 }
 
 /**
@@ -42,11 +52,7 @@ export async function chooseStrategy(service: NodeService, spec: JobSpec, option
     )
   }
   if (nodes.length <= 1 || spec.trainers === 1) return onOneNode
-  if (spec.scriptArgs !== undefined) {
-    // A short run of the script would also run the code that saves and reports its results.
-    options.warn(`--strategy auto does not time a script, and takes ${plainest.strategy}; mesh compare SCRIPT.py tells which suits it`)
-    return choice(plainest, ['nothing was measured'])
-  }
+  if (spec.scriptArgs !== undefined) return await chooseForScript(service, withChoice(spec, plainest), options)
   // The links come first, because the files of the timing job would compete with the test.
   const report = await sampleLinks(service, nodes, options)
   const timing = await timeSteps(service, spec, options)
@@ -59,6 +65,16 @@ export async function chooseStrategy(service: NodeService, spec: JobSpec, option
   }
   const { chosen, reasons } = await choose(network, timing, await candidatesFor(spec, timing.steps), signal)
   return choice(chosen, [network.summary, timing.summary, ...reasons])
+}
+
+/** @param spec - the job with the first strategy that accepts its settings */
+async function chooseForScript(service: NodeService, spec: JobSpec, measuring: MeasureOptions): Promise<StrategyChoice> {
+  const { strategy, strategyOptions: given = {} } = spec
+  if (strategy !== 'allreduce') return { strategy, options: given, reasons: ['the given options leave no other choice'] }
+  const { settings, reasons } = await timeScript(service, spec, measuring)
+  const { interval, codec, ...group } = settings
+  const options = { ...given, ...(codec !== undefined && { codec }), ...(interval !== undefined && { h: interval }) }
+  return { strategy: interval === undefined ? strategy : 'local-sgd', options, ...group, reasons }
 }
 
 /**

@@ -1,6 +1,7 @@
 /** Measures what the cost model needs to know about a mesh: its slowest link, and how long a step of a job takes on its devices. */
 import {
   causeOf,
+  type JobEvent,
   type JobSpec,
   type LinkReport,
   type MemberStatus,
@@ -94,7 +95,6 @@ function timingJob({ balance, maxBatch, ...spec }: JobSpec, trainers: number): J
     ...same,
     // An even split may be more than a trainer of a balanced job computes at once.
     ...(maxBatch !== undefined && { accumulate: Math.ceil((spec.globalBatch as number) / trainers / maxBatch) }),
-    name: 'step-timing',
     strategy: 'local-sgd',
     strategyOptions: { h: steps, codec: 'top-k:0.001' },
     steps,
@@ -107,21 +107,22 @@ function timingJob({ balance, maxBatch, ...spec }: JobSpec, trainers: number): J
 }
 
 /**
- * Times a job's steps by running a short job on the mesh, which works for every engine, dataset and device.
+ * Runs a short job to its end, passes on its events, and lets the mesh delete it.
  *
  * @throws InvalidParametersError if the job is invalid, or GradmeshError if it does not finish
  */
-export async function timeSteps(service: NodeService, spec: JobSpec, { signal, warn, onStatus }: MeasureOptions): Promise<Timing> {
-  const { trainersOf } = await import('../actors/jobs/records.ts')
-  const devices = deviceCount((await service.status({ signal })).members, spec.where)
-  const { job, data, parameters } = await service.submit(timingJob(spec, Math.min(devices, trainersOf(spec).max)), { signal })
-  onStatus?.(`timing ${WARM_UP_STEPS + TIMED_STEPS} steps on the devices in job ${job}`)
-  const times = new Map<string, number[]>()
+export async function runTimingJob(
+  service: NodeService,
+  spec: JobSpec,
+  { signal, warn, onStatus }: MeasureOptions,
+  onEvent: (event: JobEvent) => void
+) {
+  const { job, data, parameters } = await service.submit({ ...spec, name: 'step-timing' }, { signal })
+  onStatus?.(`timing ${spec.timingOnly ? 'some' : spec.steps} steps on the devices in job ${job}`)
   try {
     for await (const event of service.follow(job, { signal })) {
       if (event.type === 'state' && event.state === 'waiting' && event.message) onStatus?.(event.message)
-      if (event.type !== 'metrics' || event.step <= WARM_UP_STEPS) continue
-      times.set(event.trainer, [...(times.get(event.trainer) ?? []), event.computeMs + (event.updateMs ?? 0)])
+      onEvent(event)
     }
     signal?.throwIfAborted()
   } catch (error) {
@@ -134,9 +135,25 @@ export async function timeSteps(service: NodeService, spec: JobSpec, { signal, w
   }
   const { state, message = 'no reason was given', members } = await service.job(job, { signal })
   await releaseJob(service, job, { signal, warn })
-  if (state !== 'done' || times.size === 0) {
-    throw new GradmeshError(`job ${job}, which times the model, ${state === 'failed' ? `failed: ${causeOf(message)}` : `was ${state}`}`)
-  }
+  if (state === 'done') return { job, data, parameters, members }
+  throw new GradmeshError(`job ${job}, which times the model, ${state === 'failed' ? `failed: ${causeOf(message)}` : `was ${state}`}`)
+}
+
+/**
+ * Times a job's steps by running a short job on the mesh, which works for every engine, dataset and device.
+ *
+ * @throws InvalidParametersError if the job is invalid, or GradmeshError if it does not finish
+ */
+export async function timeSteps(service: NodeService, spec: JobSpec, options: MeasureOptions): Promise<Timing> {
+  const { trainersOf } = await import('../actors/jobs/records.ts')
+  const devices = deviceCount((await service.status({ signal: options.signal })).members, spec.where)
+  const times = new Map<string, number[]>()
+  const timing = timingJob(spec, Math.min(devices, trainersOf(spec).max))
+  const { job, data, parameters, members } = await runTimingJob(service, timing, options, event => {
+    if (event.type !== 'metrics' || event.step <= WARM_UP_STEPS) return
+    times.set(event.trainer, [...(times.get(event.trainer) ?? []), event.computeMs + (event.dataWaitMs ?? 0) + (event.updateMs ?? 0)])
+  })
+  if (times.size === 0) throw new GradmeshError(`job ${job}, which times the model, has reported no step`)
   if (parameters === undefined) throw new InvalidParametersError("the node did not report the model's size; restart it with this release")
   invariant(data !== undefined, 'the submission of a training job describes its data')
   const trainers = new Map([...Map.groupBy(members, member => member.peer)].map(([peer, own]) => [peer, own.length]))

@@ -1,8 +1,7 @@
 // Tests what is concluded from measurements of a mesh: the problems of its links, the choice of a strategy, and whether more nodes help.
 import t from 'tap'
-import type { NodeService } from '../../actors/training/service-types.ts'
 import { candidates, choose, predictScaling } from '../../experiments/simulate/measured.ts'
-import { candidatesFor, chooseStrategy } from '../../library/auto-strategy.ts'
+import { candidatesFor } from '../../library/auto-strategy.ts'
 import { jobSpec } from '../../library/job-spec.ts'
 import { diagnose } from '../../mesh/links/diagnosis.ts'
 import { roundRobin } from '../../mesh/links/link-tester.ts'
@@ -39,15 +38,6 @@ t.test("every candidate keeps the user's flags", async t => {
   t.same(await labels({ syncBatchNorm: true }), ['allreduce', 'allreduce:codec=fp16', 'allreduce:codec=int8'])
   t.same(await labels({ backupWorkers: 1 }), ['allreduce:backup-workers=1'])
   await t.rejects(labels({ strategyOption: { topology: 'ring' } }), { exitCode: 2, message: /^--strategy auto chooses .*topology/ })
-})
-
-t.test('a script on several nodes gets allreduce and a warning, without a trial run', async t => {
-  const members = ['a', 'b'].map(peer => ({ peer, state: 'alive', devices: [{ kind: 'cpu', providers: ['cpu'] }] }))
-  const service = { status: async () => ({ members }) } as unknown as NodeService
-  const spec = jobSpec({ model: 'train.py', engine: 'pytorch', data: 'python:train_dataset', scriptArgs: [], strategy: 'auto' }, '.')
-  const warnings: string[] = []
-  t.match(await chooseStrategy(service, spec, { warn: warning => warnings.push(warning) }), { strategy: 'allreduce' })
-  t.match(warnings, [/does not time a script/])
 })
 
 t.test('more nodes help on a fast network and not on a slow one', async t => {

@@ -16,3 +16,5 @@ def sleep(module, inputs):
 torch.nn.modules.module.register_module_forward_pre_hook(sleep)
 sys.argv = sys.argv[1:]
 runpy.run_path(sys.argv[0], run_name="__main__")
+with open(os.environ["ENDS_FILE"], "a") as file:
+    print("ended", file=file)
