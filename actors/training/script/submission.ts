@@ -16,7 +16,7 @@ import { withShortJobDefaults } from './short-jobs.ts'
 import { withScriptLoop } from './spec.ts'
 
 /** The `format` of the runs that this release starts. */
-export const SCRIPT_FORMAT = 2
+export const SCRIPT_FORMAT = 3
 
 const SYNTAX_CHECK = `
 import sys

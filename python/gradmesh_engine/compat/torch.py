@@ -17,6 +17,7 @@ from torch.nn.modules.batchnorm import _BatchNorm as BatchNorm
 from torch.nn.modules.dropout import _DropoutNd as Dropout
 from torch.utils.data import DataLoader
 from torch.utils.data._utils import signal_handling, worker
+from torch.utils.data._utils.collate import default_collate_fn_map
 from torch.utils.data.dataloader import _DatasetKind
 
 from ..errors import UsageError
@@ -128,11 +129,20 @@ def ignore_worker_signals() -> None:
 @contextlib.contextmanager
 def collating_in_private_memory() -> Iterator[None]:
     """Hides from `default_collate` that it runs in a worker, where it would allocate its result in /dev/shm."""
-    info, worker._worker_info = worker._worker_info, None
+    stack = default_collate_fn_map[torch.Tensor]
+
+    def stack_privately(*args: Any, **kwargs: Any) -> Any:
+        info, worker._worker_info = worker._worker_info, None
+        try:
+            return stack(*args, **kwargs)
+        finally:
+            worker._worker_info = info
+
+    default_collate_fn_map[torch.Tensor] = stack_privately
     try:
         yield
     finally:
-        worker._worker_info = info
+        default_collate_fn_map[torch.Tensor] = stack
 
 
 @contextlib.contextmanager

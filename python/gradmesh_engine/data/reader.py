@@ -2,12 +2,16 @@
 
 import collections
 import contextlib
+import hashlib
 import itertools
+import multiprocessing
+import sys
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from ..compat.torch import PERSISTENT_ITERATOR, forked_workers, ignore_worker_signals, loader_attributes
 from ..errors import UsageError, is_lost_worker, logger
@@ -90,10 +94,11 @@ class BatchReader(Generic[_Key]):
     def __init__(self, loader: Iterable[Any], indices_of: Callable[[_Key], SeededIndices], attributes: Mapping[str, Any]) -> None:
         self._loader, self._indices_of = loader, indices_of
         self._data_loader = data_loader_in(loader)
+        # The workers' seeds must not use up numbers of the script's generator.
+        self._worker_seeds = torch.Generator()
         self._attributes = {
             "batch_sampler": _Sampler(self._data_loader.batch_sampler, self._next_indices),
-            # The workers' seeds must not use up numbers of the script's generator.
-            "generator": torch.Generator(),
+            "generator": self._worker_seeds,
             "in_order": True,
             PERSISTENT_ITERATOR: None,
             **attributes,
@@ -107,7 +112,7 @@ class BatchReader(Generic[_Key]):
         self._planned: Iterator[_Key] = iter(())
 
     def get(self, key: _Key, upcoming: Callable[[], Iterable[_Key]] = tuple) -> Any:
-        """Returns a batch. The loader may read the `upcoming` ones ahead. A wrong guess costs the time to start its iterator again.
+        """Returns a batch. The loader may read the `upcoming` ones ahead. A wrong guess costs the time to read them.
 
         If a worker has died, the workers are replaced once.
         """
@@ -150,6 +155,16 @@ class BatchReader(Generic[_Key]):
             # A wrapper that reads ahead has ended if it found no further batch.
             with contextlib.suppress(StopIteration):
                 return self._next()
+        elif self._reading and self._has_workers and not self._attributes.get("persistent_workers", self._data_loader.persistent_workers):
+            # Dropping the batches of a wrong guess is faster than starting other workers.
+            self._planned = wanted()
+            with contextlib.suppress(StopIteration):
+                for _ in range(len(self._reading)):
+                    self._next()
+                return self._next()
+        # No other trainer and no other epoch starts its workers with this batch.
+        first = repr(self._indices_of(key).seeds[0]).encode()
+        self._worker_seeds.manual_seed(int.from_bytes(hashlib.blake2b(first, digest_size=8).digest(), "little"))
         self._start(wanted())
         try:
             return self._next()
@@ -159,7 +174,7 @@ class BatchReader(Generic[_Key]):
     def _start(self, wanted: Iterator[_Key]) -> None:
         self._forget_iterator()
         self._planned = wanted
-        with loader_attributes(self._data_loader, self._attributes):
+        with loader_attributes(self._data_loader, self._attributes), spawning_workers():
             self._batches = iter(self._loader)
 
     def _next(self) -> Any:
@@ -201,8 +216,35 @@ def trainer_workers(loader: DataLoader[Any], pinned: bool) -> dict[str, Any]:
     if loader.num_workers == 0:
         return {}
     ignore_worker_signals()
-    collate = CollateIntoMemory(loader.collate_fn, batches_per_worker=loader.prefetch_factor or 1, pinned=pinned)
+    # The workers of a stream take over the tasks of those that have ended.
+    tasks = (loader.prefetch_factor or 1) * (loader.num_workers if isinstance(loader.dataset, IterableDataset) else 1)
+    collate = CollateIntoMemory(loader.collate_fn, batches_per_worker=tasks, pinned=pinned)
     return {"collate_fn": collate, **forked_workers()}
+
+
+def script_workers(loader: DataLoader[Any]) -> dict[str, Any]:
+    """Like `trainer_workers`, unless the script has chosen another start method than forking."""
+    context = loader.multiprocessing_context
+    method = multiprocessing.get_start_method(allow_none=True) if context is None else context.get_start_method()
+    is_default = context is None and method in (None, multiprocessing.get_all_start_methods()[0])
+    if is_default or method == "fork" or loader.num_workers == 0:
+        return trainer_workers(loader, loader.pin_memory)
+    ignore_worker_signals()
+    return {}
+
+
+@contextlib.contextmanager
+def spawning_workers() -> Iterator[None]:
+    """Lets a worker that is not forked import gradmesh, which a trainer has loaded from outside its module path."""
+    folder = str(Path(__file__).parents[2])
+    is_missing = folder not in sys.path
+    if is_missing:
+        sys.path.insert(0, folder)
+    try:
+        yield
+    finally:
+        if is_missing:
+            sys.path.remove(folder)
 
 
 class _Sampler:

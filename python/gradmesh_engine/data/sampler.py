@@ -32,11 +32,13 @@ class FileSampler:
         self.count = len(sampler)
         # Batches of the next epoch are read ahead.
         self.order = functools.lru_cache(maxsize=2)(self._draw)
-        check_repeatable(self.order(0), self._draw(0))
+        check_repeatable(torch.equal(self.order(0), self._draw(0)))
 
     def _draw(self, epoch: int) -> torch.Tensor:
         sampler = self._sampler
         seed_samplers([sampler], self._seed, epoch)
+        if hasattr(sampler, "set_epoch"):
+            sampler.set_epoch(epoch)
         order = torch.tensor([int(index) if hasattr(index, "__index__") else -1 for index in sampler], dtype=torch.int64)
         if len(order) != self.count or self.count == 0:
             raise UsageError(f"the sampler gave {len(order)} samples in epoch {epoch + 1}; it must always give len(sampler), at least 1")
@@ -50,8 +52,6 @@ def seed_samplers(samplers: list[Any], seed: int | str, epoch: int) -> None:
     for sampler in samplers:
         if isinstance(getattr(sampler, "generator", None), torch.Generator):
             sampler.generator.manual_seed(torch.initial_seed())
-        if hasattr(sampler, "set_epoch"):
-            sampler.set_epoch(epoch)
 
 
 def check_unsharded(samplers: list[Any]) -> None:
@@ -59,8 +59,8 @@ def check_unsharded(samplers: list[Any]) -> None:
         raise UsageError("the sampler gives only one rank's share, but the job divides the samples itself; set num_replicas=1")
 
 
-def check_repeatable(order: torch.Tensor, again: torch.Tensor) -> None:
-    if not torch.equal(order, again):
+def check_repeatable(is_same_again: bool) -> None:
+    if not is_same_again:
         raise UsageError(
             "the sampler gives another order each time, even with the same seed, so the trainers would disagree; "
             "draw from the global generators of torch, random or NumPy, or from the sampler's attribute 'generator'"

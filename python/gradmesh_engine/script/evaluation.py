@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset
 
-from ..data.reader import BatchReader, SeededIndices, data_loader_in, trainer_workers
+from ..data.reader import BatchReader, SeededIndices, data_loader_in, script_workers
 from ..errors import UsageError
 from ..node.program import seed_generators
 from . import packing
@@ -58,7 +58,7 @@ class Batches:
 
     def _read_indexed(self, indices: list[list[Any]], numbers: list[int]) -> Iterator[tuple[int, Any]]:
         data_loader = data_loader_in(self._loader)
-        attributes = trainer_workers(data_loader, data_loader.pin_memory) if self._on_trainer else {}
+        attributes = script_workers(data_loader) if self._on_trainer else {}
 
         def seeded(number: int) -> SeededIndices:
             return SeededIndices(indices[number], [(self._seed, "evaluation", "batch", number)])

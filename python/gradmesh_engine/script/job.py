@@ -18,13 +18,14 @@ from ..node.settings import Settings
 from . import collectives
 from .decisions import Score
 from .evaluation import Batches, Evaluators, evaluate, gather
-from .samples import IndexedSamples, Samples, StepLayout
+from .indexed import IndexedSamples
+from .samples import Samples, StepLayout
 from .split import Split
 from .stages import Stage
 from .state import ScriptState
 from .step import Step, StepRunner
 from .stream import StreamSamples
-from .trainer import Limits, Trainer
+from .trainer import Limits, LoneTrainer, Trainer
 
 _UNFINISHED_STEP = "a step ended before its last micro-batch; loop over each step with 'for batch in step', to the end"
 
@@ -159,7 +160,7 @@ class Job:
         Args:
             loader: A DataLoader, or an object that wraps one.
             micro_batch_size: The most samples that a trainer computes at once.
-            steps_per_epoch: The length of an epoch for an IterableDataset, which then starts again whenever it ends.
+            steps_per_epoch: The length of an epoch. The sampler or the IterableDataset may be endless, and starts again if it ends.
             phases: Gives each batch to this many consecutive steps, with the same random numbers. `step.phase` counts them from 0.
                 A GAN updates its discriminator in the first, and then its generator in the second.
 
@@ -188,7 +189,10 @@ class Job:
         loop = self._step_loop = _StepLoop(state.position.epoch, self._samples_of(loader, layout))
         self._has_steps = True
         trainer.report_logged()
-        while state.epoch == state.position.epoch and not self._is_over and self._wait_for_step():
+        while state.epoch == state.position.epoch and not self._is_over:
+            if not (loop.samples.seek(loop.epoch, state.position.samples) and self._wait_for_step()):
+                break
+            state.data_check.before_step(loop.samples)
             # The code around the inner loop must draw the same numbers on all trainers.
             seed_generators(state.randomness.seed, "step", self.step, cuda=state.attached.is_on_gpu)
             index = state.position.samples // loop.samples.size.batch_size
@@ -441,9 +445,7 @@ class Job:
             self.runner.leave_out(loop.step, loop.samples)
         elif loop.step is not None and not loop.step.is_complete:
             raise UsageError(_UNFINISHED_STEP)
-        loop.samples.end_epoch()
-        if isinstance(loop.samples, IndexedSamples):
-            self._state.randomness.end_epoch(loop.samples.data_loader, loop.epoch)
+        loop.samples.end_epoch(loop.epoch, goes_on=self._state.position.epoch > loop.epoch or not self._is_over)
         self.trainer.report_logged()
 
     def _while_closing(self, action: Callable[[], None]) -> None:
@@ -460,8 +462,6 @@ class Job:
         if data_loader.batch_sampler is None:
             raise UsageError("job.steps() divides each batch among the trainers, so the DataLoader needs a batch_size or a batch_sampler")
         is_stream = isinstance(data_loader.dataset, IterableDataset)
-        if layout.steps_per_epoch is not None and not is_stream:
-            raise UsageError("steps_per_epoch applies only to an IterableDataset; give the sampler that length, or pass max_steps")
         if layout.phases > 1 and (is_stream or self._settings.volatile):
             raise UsageError("phases need a dataset with indices and a synchronous strategy; let the optimizers take turns by step.number")
         is_drawn = state.is_ahead_of_script
@@ -470,14 +470,16 @@ class Job:
             state.randomness.follow_script(data_loader, state.position.epoch, is_drawn)
         if before is not None and before.loader is loader:
             before.layout = layout
+            self._compare_data(before)
             return before
         known = self.trainer.known_size() if before is None else before.size
+        state.reading.on_trainer = not isinstance(self.trainer, LoneTrainer)
         if is_stream:
-            samples: Samples = StreamSamples(loader, layout, state.randomness, known)
+            samples: Samples = StreamSamples(loader, layout, state.reading, known)
         else:
-            on_mesh, epoch = self.trainer.is_on_mesh, state.position.epoch
-            samples = IndexedSamples(loader, layout, state.randomness, epoch, known, on_mesh, keeps_workers=self._settings.volatile)
+            samples = IndexedSamples(loader, layout, state.reading, state.position.epoch, known)
         self._samples = samples
+        self._compare_data(samples)
         if before is None:
             self.trainer.use(samples)
         elif samples.size == before.size:
@@ -485,6 +487,12 @@ class Job:
         else:
             raise UsageError("the loader has another length or batch size than in the first epoch; they must stay the same")
         return samples
+
+    def _compare_data(self, samples: Samples) -> None:
+        state = self._state
+        if state.reading.is_shared:
+            state.data_check.begin_epoch(samples, state.position.epoch, self.trainer.agree)
+            state.reading.digest = state.data_check.digest
 
 
 def positive(name: str, value: int) -> int:

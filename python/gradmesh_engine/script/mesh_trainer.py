@@ -35,6 +35,7 @@ from ..node.settings import Settings
 from ..step.step_sum import Totals
 from ..waits import loading, saving
 from .collectives import Allreduce
+from .data_check import OTHER_SAMPLES
 from .decisions import Score
 from .description import describe_loop, describe_model
 from .files import ScriptFiles
@@ -154,11 +155,8 @@ class MeshTrainer(Trainer):
         gc.freeze()
         if isinstance(self._requests.pending, Describe):
             self._describe(samples)
-        elif samples.digest() != self._settings.found["data"]["digest"]:
-            raise IneligibleNodeError(
-                "the script's loader gives other samples on this node than on the one that checked it; "
-                "install the same packages and files on both"
-            )
+        elif not samples.matches(self._settings.found["data"]):
+            raise IneligibleNodeError(OTHER_SAMPLES)
 
     def _describe(self, samples: Samples) -> None:
         description = describe_loop(self._split, samples, self._limits, self._state.position.epoch, self._summary, {})

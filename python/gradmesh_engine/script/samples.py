@@ -3,17 +3,18 @@
 import hashlib
 import itertools
 import math
+import time
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
-import torch
-from torch.utils.data import DataLoader
-
-from ..data.reader import BatchReader, SeededIndices, data_loader_in, trainer_workers
-from ..data.sampler import DIGEST_SAMPLES, check_repeatable, check_unsharded, digest_text
-from ..errors import UsageError
+from ..data.fingerprint import Fingerprint
+from ..data.generators import seeded
+from ..data.reader import BatchReader, data_loader_in
+from ..data.sampler import digest_text
+from ..data.stream_reader import Bookmark
 from .randomness import Randomness
 
 
@@ -37,7 +38,7 @@ class StepLayout:
 
     # The most samples that a trainer computes at once.
     micro_batch_size: int | None = None
-    # For an IterableDataset that starts again whenever it ends.
+    # The length of an epoch, for a stream or a sampler that then starts again whenever it ends.
     steps_per_epoch: int | None = None
     # With `ranks`, a step has `accumulation` whole batches for each rank. Otherwise the trainers divide that many batches.
     ranks: int | None = None
@@ -71,29 +72,80 @@ class EpochSize:
         return math.ceil(self.count / self.batch_size)
 
 
+@dataclass
+class Reading:
+    """What all loaders of a job have in common."""
+
+    randomness: Randomness
+    # Whether release 0.4.0 or an earlier one has begun the run. It keeps that release's batches, digest and state.
+    is_legacy: bool
+    # Whether `mesh train` runs the script.
+    on_trainer: bool = False
+    # Where a stream can resume for the current step. It is part of the shared state.
+    bookmark: Bookmark | None = None
+    # The digest of the run's data.
+    digest: str = ""
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether trainers compare their fingerprints and pass on bookmarks."""
+        return self.on_trainer and not self.is_legacy
+
+
 class Samples(ABC):
     """Maps the job's positions to a loader's samples."""
 
     size: EpochSize
     # Sentences for the job's log.
     summary: list[str]
+    # Whether the data are a stream that resumes from its state, and whether they are one that `seek` has to read from its start.
+    has_state = seeks_slowly = False
+    # The time spent in `seek`, until someone resets it.
+    seek_seconds = 0.0
     _reader: BatchReader[MicroBatch]
 
-    def __init__(self, loader: Any, layout: StepLayout, randomness: Randomness) -> None:
-        self.loader, self.layout, self._randomness = loader, layout, randomness
+    def __init__(self, loader: Any, layout: StepLayout, reading: Reading) -> None:
+        self.loader, self.layout, self._reading, self._randomness = loader, layout, reading, reading.randomness
         self.data_loader = data_loader_in(loader)
+        # The generators of transforms that run in this process. They would give all trainers the same numbers.
+        self._generators: dict[str, Any] = {}
+
+    def seek(self, epoch: int, position: int) -> bool:
+        """Moves on to the step that has one of the job's positions. Returns false if the data end before it."""
+        started = time.perf_counter()
+        has_samples = self._seek(epoch, position // self.size.batch_size)
+        self.seek_seconds += time.perf_counter() - started
+        return has_samples
+
+    @abstractmethod
+    def _seek(self, epoch: int, step: int) -> bool: ...
 
     @abstractmethod
     def edges(self, epoch: int, step: int) -> list[int]:
         """Returns the positions at which the loader's batches of a step start, and then the end of the last one."""
 
     @abstractmethod
-    def digest(self) -> str:
-        """Returns a value that differs if another node has other data."""
+    def fingerprint(self, epoch: int) -> Fingerprint:
+        """Reads a few samples at the start of an epoch. They are the same ones in each."""
+
+    @abstractmethod
+    def legacy_digest(self) -> str:
+        """Returns the digest of release 0.4.0, which covers only integers."""
 
     @abstractmethod
     def check_repeatable(self, epoch: int) -> None:
         """Checks that all trainers will read the same samples."""
+
+    def digest(self) -> str:
+        """Returns the value by which a run recognizes its data."""
+        return self.legacy_digest() if self._reading.is_legacy else self._reading.digest
+
+    def matches(self, checked: dict[str, Any]) -> bool:
+        """Whether the loader fits the description that the job's first trainer has given. `DataCheck` compares the samples."""
+        if self._reading.is_legacy:
+            return bool(self.legacy_digest() == checked["digest"])
+        script = checked["script"]
+        return self.size == EpochSize(checked["count"], script["batchSize"]) and self.layout.ranks == script.get("ranks")
 
     def batch_at(self, epoch: int, position: int) -> range:
         """Returns all samples of the step that has one of the job's positions."""
@@ -126,9 +178,11 @@ class Samples(ABC):
 
     def get(self, micro_batch: MicroBatch, upcoming: Callable[[], Iterable[MicroBatch]] = tuple) -> Any:
         """Returns what the loader yields for these samples."""
-        return self._reader.get(micro_batch, upcoming)
+        with seeded(self._generators, self._randomness.seed, micro_batch.epoch, micro_batch.positions, micro_batch.is_variant):
+            return self._reader.get(micro_batch, upcoming)
 
-    def end_epoch(self) -> None:
+    def end_epoch(self, epoch: int, goes_on: bool) -> None:
+        """Runs after the loop over steps. `goes_on` is false if the job ends within this epoch."""
         self._reader.end_epoch()
 
     def close(self) -> None:
@@ -140,122 +194,26 @@ class Samples(ABC):
         origin = position - position % self.size.batch_size
         return origin, min(self.size.batch_size, self.size.count - origin)
 
-    def _digest_of(self, order: tuple[object, ...], batches: Iterable[Any]) -> str:
+    def _size_of(self, batch_sizes: Iterable[int], known: EpochSize | None) -> EpochSize:
+        """Returns the size of an epoch whose batches have these sizes."""
+        batches, phases = iter(batch_sizes), self.layout.phases
+        counts: Counter[int] = Counter()
+        for last in iter(lambda: sum(itertools.islice(batches, self.layout.batches)), 0):
+            counts[last] += phases
+        steps, samples, largest = counts.total(), sum(size * count for size, count in counts.items()), max(counts)
+        if samples == (steps - 1) * largest + last:
+            return EpochSize(samples, largest)
+        # The job's steps have one size. The last is full too, because otherwise a few trainers could get all of a large batch.
+        batch_size = math.ceil(samples / steps)
+        size = known if known is not None and known.steps == steps else EpochSize(steps * batch_size, batch_size)
+        counted = "" if size.count == samples else f"; progress counts the {samples} samples of an epoch as {size.count}"
+        self.summary.append(f"batches: {min(counts)} to {largest} samples in the first epoch{counted}")
+        return size
+
+    def digest_of(self, order: tuple[object, ...], batches: Iterable[Any]) -> str:
         sizes = (self.size.batch_size, self.size.count)
         ranks = () if self.layout.ranks is None else (self.layout.ranks,)
         digest = hashlib.sha256(repr((*sizes, *order, *ranks)).encode())
         for batch in batches:
             digest.update(digest_text(batch))
         return digest.hexdigest()
-
-
-@dataclass
-class _Order:
-    """The indices of an epoch's samples, and the positions at which its batches start and end."""
-
-    indices: torch.Tensor
-    edges: list[int]
-
-    @classmethod
-    def of(cls, batches: list[list[Any]]) -> "_Order":
-        if not batches or not all(batches):
-            raise UsageError("the loader gives no samples, or an empty batch; check the dataset, the sampler and drop_last")
-        if not all(hasattr(index, "__index__") for index in batches[0]):
-            raise UsageError("the loader's sampler must give integer indices")
-        indices = torch.tensor([int(index) for batch in batches for index in batch], dtype=torch.int64, device="cpu")
-        return cls(indices, [0, *itertools.accumulate(map(len, batches))])
-
-
-class IndexedSamples(Samples):
-    """Every trainer runs the loader's whole batch sampler with the same random numbers, and reads only its own part of each step.
-
-    Args:
-        epoch: The epoch that the script is in.
-        known: The size that an earlier loader or another trainer has found.
-        on_trainer: Whether a trainer runs the script.
-        keeps_workers: Whether the loader's workers are persistent in any case.
-    """
-
-    def __init__(
-        self,
-        loader: Any,
-        layout: StepLayout,
-        randomness: Randomness,
-        epoch: int,
-        known: EpochSize | None,
-        on_trainer: bool,
-        keeps_workers: bool,
-    ) -> None:
-        super().__init__(loader, layout, randomness)
-        batch_sampler = self.data_loader.batch_sampler
-        check_unsharded([batch_sampler, getattr(batch_sampler, "sampler", None)])
-        self._on_trainer = on_trainer
-        randomness.max_batches = layout.max_batches
-        self._orders: dict[tuple[int, int], _Order] = {}
-        self.size, self.summary = self._measure(self._order(epoch), known)
-        attributes = trainer_workers(self.data_loader, self.data_loader.pin_memory) if on_trainer else {}
-        self._reader = BatchReader(loader, self._indices_of, attributes | ({"persistent_workers": True} if keeps_workers else {}))
-
-    def edges(self, epoch: int, step: int) -> list[int]:
-        edges, batches = self._order(epoch).edges, self.layout.batches
-        steps = math.ceil((len(edges) - 1) / batches) * self.layout.phases
-        if steps != self.size.steps:
-            raise UsageError(f"the loader gives {steps} steps in epoch {epoch + 1}, but it must always give {self.size.steps}")
-        first = step // self.layout.phases * batches
-        return edges[first : first + batches + 1]
-
-    def check_repeatable(self, epoch: int) -> None:
-        check_repeatable(self._order(epoch).indices, _Order.of(self._randomness.draw_order(self.data_loader, epoch)).indices)
-
-    def digest(self) -> str:
-        """Covers an order and a few samples that depend only on the job's seed, so that it is the same in any epoch."""
-        loader, seed = self.data_loader, self._randomness.job_seed
-        indices = _Order.of(self._randomness.draw_from_job_seed(loader, 0)).indices
-        positions = range(0, len(indices), len(indices) // DIGEST_SAMPLES + 1)
-        batches = [SeededIndices([int(indices[position])], [(seed, "train", 0, position)]) for position in positions]
-        # A dataset may open its files in its workers, which must not inherit them from this process.
-        workers = {"num_workers": 1, "worker_init_fn": loader.worker_init_fn} if loader.num_workers > 0 else {}
-        single = DataLoader(loader.dataset, batch_sampler=[], collate_fn=_CollateOne(loader.collate_fn), **workers)  # type: ignore[arg-type]
-        reader: BatchReader[int] = BatchReader(single, batches.__getitem__, trainer_workers(single, pinned=False))
-        samples = [reader.get(index, lambda index=index: range(index + 1, len(batches))) for index in range(len(batches))]  # type: ignore[misc]
-        reader.close()
-        return self._digest_of((indices[:: len(indices) // 1000 + 1].tolist(),), samples)
-
-    def _measure(self, order: _Order, known: EpochSize | None) -> tuple[EpochSize, list[str]]:
-        edges = [*order.edges[: -1 : self.layout.batches], len(order.indices)]
-        sizes = [end - start for start, end in itertools.pairwise(edges) for _ in range(self.layout.phases)]
-        samples = sum(sizes)
-        if all(size == sizes[0] for size in sizes[:-1]) and sizes[-1] <= sizes[0]:
-            return EpochSize(samples, sizes[0]), []
-        # The job's steps have one size. The last is full too, because otherwise a few trainers could get all of a large batch.
-        batch_size = math.ceil(samples / len(sizes))
-        size = known if known is not None and known.steps == len(sizes) else EpochSize(len(sizes) * batch_size, batch_size)
-        counted = "" if size.count == samples else f"; progress counts the {samples} samples of an epoch as {size.count}"
-        return size, [f"batches: {min(sizes)} to {max(sizes)} samples in the first epoch{counted}"]
-
-    def _order(self, epoch: int) -> _Order:
-        key = (epoch, self._randomness.revision)
-        if key not in self._orders:
-            # An asynchronous job may still read from the previous epoch.
-            self._orders = dict(list(self._orders.items())[-1:])
-            self._orders[key] = _Order.of(self._randomness.draw_order(self.data_loader, epoch))
-        return self._orders[key]
-
-    def _indices_of(self, micro_batch: MicroBatch) -> SeededIndices:
-        epoch, positions, seed = micro_batch.epoch, micro_batch.positions, self._randomness.seed
-        indices = self._order(epoch).indices[positions.start : positions.stop].tolist()
-        seeds: list[tuple[object, ...]] = [(seed, "train", epoch, position) for position in positions]
-        return SeededIndices(indices, seeds, (seed, "variant") if micro_batch.is_variant else None)
-
-
-@dataclass
-class _CollateOne:
-    """Collates a single sample for the digest. A `collate_fn` that mixes pairs of samples may refuse that."""
-
-    collate: Callable[[Any], Any]
-
-    def __call__(self, samples: Any) -> Any:
-        try:
-            return self.collate(samples)
-        except Exception:
-            return samples

@@ -12,8 +12,10 @@ from ..errors import AbortedError, UsageError
 from ..model.quantized import deep_copy
 from ..node.settings import Settings
 from .attached import Attached
+from .data_check import DataCheck
 from .decisions import Decisions
 from .randomness import Randomness
+from .samples import Reading
 
 # Checkpoints have the decisions under this name.
 _DECISIONS_KEY = "course"
@@ -31,7 +33,10 @@ class Position:
 class ScriptState:
     def __init__(self, attached: Attached, settings: Settings) -> None:
         self.attached, self._settings = attached, settings
-        self.randomness = Randomness(settings.seed + settings.stage - 1, settings.own_seed, reads_any_epoch=settings.volatile)
+        is_legacy = settings.script_format < 3
+        self.randomness = Randomness(settings.seed + settings.stage - 1, settings.own_seed, reads_any_epoch=settings.volatile, is_legacy=is_legacy)
+        self.reading = Reading(self.randomness, is_legacy)
+        self.data_check = DataCheck(settings.volatile)
         self.position = Position(settings.first_step)
         self.decisions = Decisions(empty_steps=settings.first_step)
         # A stop holds as long as the run has the arguments and the limits from which this is computed.
@@ -98,6 +103,10 @@ class ScriptState:
             state["stage"] = self._settings.stage
         if self.randomness.uses_own:
             state["randomness"] = self.randomness.state_at(self.position.epoch)
+        if self.reading.bookmark is not None:
+            state["bookmark"] = self.reading.bookmark
+        if self.data_check.changed is not None:
+            state["changedData"] = self.data_check.changed
         return state
 
     def is_reachable(self, state: dict[str, Any] | None) -> bool:
@@ -126,6 +135,8 @@ class ScriptState:
             value.load_state_dict(own if may_share and isinstance(value, torch.optim.Optimizer) else deep_copy(own))
         if "framework" in state and self.attached.framework is not None:
             self.attached.framework.load_state_dict(copy.deepcopy(state["framework"]))
+        self.reading.bookmark = copy.deepcopy(state.get("bookmark"))
+        self.data_check.load(state.get("changedData"))
         if "frozen" in state:
             self.attached.freeze_slots(state["frozen"])
         if self.randomness.uses_own and "randomness" in state:
