@@ -373,7 +373,8 @@ class LocalJob:
         working, data = [], self.loop["data"]
         for trainer in self.trainers:
             rank = self.replicas.index(trainer.replica)
-            first, *later = (self._share(start, rank) for start in range(self.position, data["count"], data["script"]["batchSize"]))
+            starts = range(self.position, data["count"], data["script"]["batchSize"])[:64]
+            first, *later = (self._share(start, rank) for start in starts)
             if first[0] == first[1]:
                 trainer.gradients.values.zero_()
                 continue
