@@ -1,6 +1,7 @@
 """Finds, saves and restores the random number generators that samplers and datasets draw from."""
 
 import contextlib
+import functools
 import hashlib
 import random
 import sys
@@ -45,10 +46,16 @@ def _parts_of(value: object) -> Mapping[Any, Any]:
         return value if isinstance(value, dict) else dict(enumerate(value))
     if isinstance(value, types.MethodType):
         return {"self": value.__self__}
-    if isinstance(value, types.ModuleType | type) or type(value).__dictoffset__ == 0:
+    if isinstance(value, types.ModuleType | type | torch.Tensor) or type(value).__dictoffset__ == 0:
         return {}
-    shared = {name: part for kind in type(value).__mro__ for name, part in vars(kind).items() if is_generator(part)}
-    return shared | vars(value)
+    kind: type = type(value)
+    return {name: getattr(kind, name) for name in _generator_names_of(kind)} | vars(value)
+
+
+@functools.cache
+def _generator_names_of(kind: type) -> list[str]:
+    """All instances of a class may share a generator, as the transforms of MONAI do."""
+    return [name for base in kind.__mro__ for name, part in vars(base).items() if is_generator(part)]
 
 
 def state_of(generator: Any) -> Any:

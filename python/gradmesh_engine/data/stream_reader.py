@@ -86,7 +86,7 @@ class StreamReader:
     keeps_loaded_state: bool = False
 
     def read(
-        self, dataset: Any, seed: int, epoch: int, interval: int | None = None, start: Bookmark | None = None
+        self, dataset: Any, seed: int, epoch: int, interval: int | None = None, start: Bookmark | None = None, offset: int = 0
     ) -> Generator[StreamBatch, None, None]:
         """Yields the batches of an epoch.
 
@@ -94,6 +94,7 @@ class StreamReader:
             dataset: The loader's dataset, or what stands for it.
             interval: The number of each worker's batches from one bookmark to the next. Without it, there are none.
             start: Where to begin.
+            offset: What is added to the epoch for `set_epoch`.
         """
         workers = self.loader.num_workers
         first, index, number = (0, 0, 0) if start is None else (start["repetition"], start["index"], start["number"])
@@ -103,7 +104,7 @@ class StreamReader:
             key = (seed, "stream", epoch, repetition)
             seed_generators(*key)
             if hasattr(stream, "set_epoch"):
-                stream.set_epoch(epoch + repetition)
+                stream.set_epoch(epoch + offset + repetition)
             if workers == 0 and states:
                 stream.load_state_dict(copy.deepcopy(states[0]))
             elif workers == 0 and interval is not None and number == 0 and not self.keeps_loaded_state:

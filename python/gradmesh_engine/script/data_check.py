@@ -16,67 +16,84 @@ OTHER_SAMPLES = (
 
 
 class DataCheck:
-    """Compares a fingerprint with that of the job's first trainer. Once the data have changed, the shared state has the current one."""
+    """Compares a fingerprint with that of the job's first trainer. Once the data have changed, the shared state has the current one.
 
-    def __init__(self, is_asynchronous: bool) -> None:
-        self._is_asynchronous = is_asynchronous
-        # For the shared state: the latest fingerprint and the run's digest as JSON, unless the data are those of the first epoch.
-        self.changed: str | None = None
-        # The run has this digest, which covers only what is exactly equal on all machines.
+    Args:
+        has_own_state: Whether the script has attached objects on which its samples could depend, such as a curriculum.
+    """
+
+    def __init__(self, is_asynchronous: bool, has_own_state: bool) -> None:
+        self._is_asynchronous, self._has_own_state = is_asynchronous, has_own_state
+        # The run's digest covers only what is exactly equal on all machines.
         self.digest = ""
-        self._own: Fingerprint | None = None
-        self._first: dict[str, Any] = {}
+        self._samples: Samples | None = None
         self._epoch = 0
+        self._own: Fingerprint = []
+        # What the job's first trainer has found, and what the latest loaded state has said.
+        self._first: dict[str, Any] = {}
+        self._loaded: dict[str, Any] | None = None
         self._is_due = False
 
-    def begin_epoch(self, samples: Samples, epoch: int, agree: Agree) -> None:
-        """Reads a few samples."""
-        previous, own = self._own, samples.fingerprint(epoch)
-        self._epoch = epoch
-        if previous is not None and not _differ(previous, own):
-            if self.changed is not None:
-                self._note_change()
+    def begin_epoch(self, samples: Samples, epoch: int, is_midway: bool, agree: Agree) -> None:
+        """Reads a few samples. `is_midway` says that the epoch has had steps without this trainer."""
+        self._samples, self._epoch = samples, epoch
+        if self._first:
+            if not samples.has_state:
+                self._own = self._read(lambda: samples.fingerprint(epoch))
             return
-        self._own = own = repeatable_part(own, samples.fingerprint(epoch))
-        if previous is not None:
-            self._note_change()
-            return
+        own = self._own = repeatable_part(samples.fingerprint(epoch), samples.fingerprint(epoch))
         self.digest = samples.digest_of(([[mark for mark in marks if isinstance(mark, str)] for marks in own],), [])
-        stored = None if self.changed is None else json.loads(self.changed)
-        if stored is not None and (stored["epoch"] != epoch or samples.has_state or not _differ(stored["fingerprint"], own)):
-            self.digest = stored["digest"]
-        self._first, is_first = agree("data", {"epoch": epoch, "fingerprint": own, "digest": self.digest})
-        if self._first["epoch"] == epoch and _differ(self._first["fingerprint"], own):
-            raise IneligibleNodeError(OTHER_SAMPLES)
+        loaded = self._loaded
+        if loaded is not None and (loaded["epoch"] != epoch or not _differ(loaded.get("fingerprint", own), own)):
+            self.digest = loaded["digest"]
+        self._first, is_first = agree("data", {"epoch": epoch, "fingerprint": own, "digest": self.digest, "hasChanged": loaded is not None})
         if is_first and any(None in marks for marks in own):
             samples.summary.append("data: some values differ each time that a sample is read, so the trainers cannot compare those")
+        may_have_changed = is_midway and (self._has_own_state or (loaded is not None and not samples.has_state))
+        if self._first["epoch"] == epoch and not may_have_changed and _differ(self._first["fingerprint"], own):
+            raise IneligibleNodeError(OTHER_SAMPLES)
         self._is_due = True
 
-    def load(self, changed: str | None) -> None:
-        self.changed, self._is_due = changed, True
+    def changes(self) -> str | None:
+        """Returns the part of the shared state, unless the data are those with which the run has begun."""
+        samples = self._samples
+        if samples is None:
+            return None if self._loaded is None else json.dumps(self._loaded)
+        state = {"epoch": self._epoch, "digest": self._first["digest"]}
+        if samples.has_state:
+            # Its bookmarks have fingerprints.
+            return json.dumps(state)
+        current = self._own if samples.read_again is None else self._read(samples.read_again)
+        if self._first["hasChanged"] or _differ(self._first["fingerprint"], current):
+            return json.dumps(state | {"fingerprint": current})
+        return None
 
-    def before_step(self, samples: Samples) -> None:
-        """Compares the data in a later epoch than the job's first. Only now is a new trainer sure to have the state of the others."""
-        is_due, self._is_due = self._is_due, False
-        if not is_due or self._own is None:
+    def load(self, changes: str | None) -> None:
+        self._loaded = None if changes is None else json.loads(changes)
+        self._is_due = True
+
+    def before_step(self) -> None:
+        """Compares the data with the loaded state. Only now is a new trainer sure to have that of the others."""
+        samples, is_due, self._is_due = self._samples, self._is_due, False
+        if not is_due or samples is None:
             return
-        shared = self._first if self.changed is None else json.loads(self.changed)
+        shared = self._loaded or self._first
         # In an asynchronous job, or a run that resumes after its end, the state may be that of another epoch.
-        if shared["epoch"] != self._epoch and (self.changed is not None or self._is_asynchronous):
+        if shared["epoch"] != self._epoch and (self._loaded is not None or self._is_asynchronous):
             return
-        if not _differ(shared["fingerprint"], self._own):
+        expected = shared.get("fingerprint", self._own)
+        if not _differ(expected, self._own) or (samples.read_again is not None and not _differ(expected, samples.read_again())):
             return
-        if self.changed is None:
+        if self._loaded is None and (samples.read_again is not None or not self._has_own_state):
             raise IneligibleNodeError(OTHER_SAMPLES)
-        # A stream that resumes from its state compares the samples at that place.
-        if not samples.has_state:
-            logger.warning(
-                f"the data of epoch {self._epoch + 1} differ between trainers, or from those before a resume; "
-                "draw them at the start of each epoch from its number, the global generators or attached objects"
-            )
+        logger.warning(
+            f"the data of epoch {self._epoch + 1} differ between trainers, or from those before a resume; "
+            "draw them at the start of each epoch from its number, the global generators or attached objects"
+        )
 
-    def _note_change(self) -> None:
-        self.changed = json.dumps({"epoch": self._epoch, "fingerprint": self._own, "digest": self._first["digest"]})
+    def _read(self, read: Callable[[], Fingerprint]) -> Fingerprint:
+        found = read()
+        return found if found == self._own else repeatable_part(found, read())
 
 
 def _differ(first: Fingerprint, second: Fingerprint) -> bool:

@@ -109,17 +109,22 @@ class IndexedSamples(Samples):
         else:
             self._release()
             limit = math.ceil(len(_HEAD) * self.layout.batches / self.size.batch_size)
-            head = self._randomness.order_from_job_seed(self.data_loader, 0, functools.partial(self._batches, limit)).indices(_HEAD)
-            self._set_epoch(epoch)
+            head = self._randomness.order_from_job_seed(self.data_loader, 0, functools.partial(self._batches, limit, 0)).indices(_HEAD)
+            self._set_epoch(epoch + self._reading.epoch_offset)
         positions = range(0, len(head), math.ceil(len(head) / fingerprint.SAMPLES))
-        with preserving({}), seeded(self._dataset_generators(), "fingerprint"):
-            samples = fingerprint_of(self._read_singly({position: head[position] for position in positions}))
-        order = _marks_of(head)
-        return [order + marks for marks in samples]
+        indices, order = {position: head[position] for position in positions}, _marks_of(head)
+
+        def read() -> Fingerprint:
+            with preserving({}), seeded(self._dataset_generators(), "fingerprint"):
+                return [order + marks for marks in fingerprint_of(self._read_singly(indices))]
+
+        # An asynchronous trainer stores its state all the time.
+        self.read_again = read if self.data_loader.num_workers == 0 and not self._randomness.reads_any_epoch else None
+        return read()
 
     def legacy_digest(self) -> str:
         self._release()
-        order = self._randomness.order_from_job_seed(self.data_loader, 0, functools.partial(self._batches, None))
+        order = self._randomness.order_from_job_seed(self.data_loader, 0, functools.partial(self._batches, None, 0))
         count = sum(order.sizes())
         read, listed = range(0, count, count // DIGEST_SAMPLES + 1), range(0, count, count // 1000 + 1)
         indices = {position: order.indices(range(position, position + 1))[0] for position in sorted({*read, *listed})}
@@ -214,16 +219,17 @@ class IndexedSamples(Samples):
             logger.warning("the sampler starts again in each epoch and gives the same samples; give it set_epoch(), or use one epoch")
 
     def _draw(self, epoch: int, limit: int | None = None) -> Order:
-        return self._randomness.order(self.data_loader, epoch, functools.partial(self._batches, limit), self._is_single_pass)
+        run = functools.partial(self._batches, limit, self._reading.epoch_offset)
+        return self._randomness.order(self.data_loader, epoch, run, self._is_single_pass)
 
-    def _batches(self, limit: int | None, epoch: int, start: Callable[[], None]) -> Iterator[Iterable[Any]]:
+    def _batches(self, limit: int | None, offset: int, epoch: int, start: Callable[[], None]) -> Iterator[Iterable[Any]]:
         """Runs the sampler for an epoch. It draws nothing for the batches after a limit."""
         layout, batch_sampler = self.layout, self.data_loader.batch_sampler
         assert batch_sampler is not None
 
         def passes() -> Iterator[Iterable[Any]]:
             for repetition in itertools.count():
-                self._set_epoch(epoch + repetition)
+                self._set_epoch(epoch + offset + repetition)
                 start()
                 is_empty = True
                 for batch in batch_sampler:

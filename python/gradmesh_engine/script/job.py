@@ -192,7 +192,7 @@ class Job:
         while state.epoch == state.position.epoch and not self._is_over:
             if not (loop.samples.seek(loop.epoch, state.position.samples) and self._wait_for_step()):
                 break
-            state.data_check.before_step(loop.samples)
+            state.data_check.before_step()
             # The code around the inner loop must draw the same numbers on all trainers.
             seed_generators(state.randomness.seed, "step", self.step, cuda=state.attached.is_on_gpu)
             index = state.position.samples // loop.samples.size.batch_size
@@ -446,6 +446,7 @@ class Job:
         elif loop.step is not None and not loop.step.is_complete:
             raise UsageError(_UNFINISHED_STEP)
         loop.samples.end_epoch(loop.epoch, goes_on=self._state.position.epoch > loop.epoch or not self._is_over)
+        self._state.reading.leave(loop.samples.data_loader)
         self.trainer.report_logged()
 
     def _while_closing(self, action: Callable[[], None]) -> None:
@@ -466,6 +467,8 @@ class Job:
             raise UsageError("phases need a dataset with indices and a synchronous strategy; let the optimizers take turns by step.number")
         is_drawn = state.is_ahead_of_script
         self.trainer.enter_steps()
+        if not is_drawn:
+            state.reading.follow_set_epoch(data_loader, state.position.epoch)
         if not is_stream:
             state.randomness.follow_script(data_loader, state.position.epoch, is_drawn)
         if before is not None and before.loader is loader:
@@ -491,7 +494,7 @@ class Job:
     def _compare_data(self, samples: Samples) -> None:
         state = self._state
         if state.reading.is_shared:
-            state.data_check.begin_epoch(samples, state.position.epoch, self.trainer.agree)
+            state.data_check.begin_epoch(samples, state.position.epoch, state.position.samples > 0, self.trainer.agree)
             state.reading.digest = state.data_check.digest
 
 

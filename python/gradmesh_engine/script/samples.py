@@ -10,12 +10,14 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from torch.utils.data import DataLoader, IterableDataset
+
 from ..data.fingerprint import Fingerprint
 from ..data.generators import seeded
 from ..data.reader import BatchReader, data_loader_in
 from ..data.sampler import digest_text
 from ..data.stream_reader import Bookmark
-from .randomness import Randomness
+from .randomness import Randomness, samplers_of
 
 
 @dataclass(frozen=True)
@@ -85,11 +87,29 @@ class Reading:
     bookmark: Bookmark | None = None
     # The digest of the run's data.
     digest: str = ""
+    # What the script adds to the epoch when it calls `set_epoch` itself. It is part of the shared state too.
+    epoch_offset: int = 0
+    _left_epoch: int = 0
+
+    def follow_set_epoch(self, loader: DataLoader[Any], epoch: int) -> None:
+        """Looks whether the script has called `set_epoch` since the previous epoch."""
+        number = _epoch_of(loader)
+        if not self.is_legacy and number > 0 and number != self._left_epoch:
+            self.epoch_offset = number - epoch
+
+    def leave(self, loader: DataLoader[Any]) -> None:
+        self._left_epoch = _epoch_of(loader)
 
     @property
     def is_shared(self) -> bool:
         """Whether trainers compare their fingerprints and pass on bookmarks."""
         return self.on_trainer and not self.is_legacy
+
+
+def _epoch_of(loader: DataLoader[Any]) -> int:
+    owners = [loader.dataset] if isinstance(loader.dataset, IterableDataset) else samplers_of(loader)
+    numbers = (getattr(owner, "epoch", None) for owner in owners if hasattr(owner, "set_epoch"))
+    return next((number for number in numbers if isinstance(number, int)), 0)
 
 
 class Samples(ABC):
@@ -107,6 +127,8 @@ class Samples(ABC):
     def __init__(self, loader: Any, layout: StepLayout, reading: Reading) -> None:
         self.loader, self.layout, self._reading, self._randomness = loader, layout, reading, reading.randomness
         self.data_loader = data_loader_in(loader)
+        # Takes the fingerprint again within the epoch, if that is cheap and disturbs nothing.
+        self.read_again: Callable[[], Fingerprint] | None = None
         # The generators of transforms that run in this process. They would give all trainers the same numbers.
         self._generators: dict[str, Any] = {}
 

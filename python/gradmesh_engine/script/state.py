@@ -36,7 +36,7 @@ class ScriptState:
         is_legacy = settings.script_format < 3
         self.randomness = Randomness(settings.seed + settings.stage - 1, settings.own_seed, reads_any_epoch=settings.volatile, is_legacy=is_legacy)
         self.reading = Reading(self.randomness, is_legacy)
-        self.data_check = DataCheck(settings.volatile)
+        self.data_check = DataCheck(settings.volatile, any(not type(each).__module__.startswith("torch.") for each in attached.others))
         self.position = Position(settings.first_step)
         self.decisions = Decisions(empty_steps=settings.first_step)
         # A stop holds as long as the run has the arguments and the limits from which this is computed.
@@ -105,8 +105,11 @@ class ScriptState:
             state["randomness"] = self.randomness.state_at(self.position.epoch)
         if self.reading.bookmark is not None:
             state["bookmark"] = self.reading.bookmark
-        if self.data_check.changed is not None:
-            state["changedData"] = self.data_check.changed
+        if self.reading.epoch_offset != 0:
+            state["epochOffset"] = self.reading.epoch_offset
+        changes = self.data_check.changes()
+        if changes is not None:
+            state["changedData"] = changes
         return state
 
     def is_reachable(self, state: dict[str, Any] | None) -> bool:
@@ -136,6 +139,7 @@ class ScriptState:
         if "framework" in state and self.attached.framework is not None:
             self.attached.framework.load_state_dict(copy.deepcopy(state["framework"]))
         self.reading.bookmark = copy.deepcopy(state.get("bookmark"))
+        self.reading.epoch_offset = state.get("epochOffset", 0)
         self.data_check.load(state.get("changedData"))
         if "frozen" in state:
             self.attached.freeze_slots(state["frozen"])

@@ -114,7 +114,7 @@ class StreamSamples(Samples):
             samples = self._head(self.data_loader.dataset, fingerprint.SAMPLES)
             # Hugging Face's copies share their epoch.
             if hasattr(self.data_loader.dataset, "set_epoch"):
-                self.data_loader.dataset.set_epoch(epoch)
+                self.data_loader.dataset.set_epoch(epoch + self._reading.epoch_offset)
             return fingerprint_of(samples)
 
     def legacy_digest(self) -> str:
@@ -140,7 +140,8 @@ class StreamSamples(Samples):
     def _open(self, epoch: int, wanted: int) -> None:
         """Starts the stream as closely as possible before the batch with this number."""
         seed, bookmark = self._randomness.seed, self._reading.bookmark
-        read = functools.partial(self._source.read, seed=seed, epoch=epoch, interval=_BOOKMARK_INTERVAL if self.has_state else None)
+        interval = _BOOKMARK_INTERVAL if self.has_state else None
+        read = functools.partial(self._source.read, seed=seed, epoch=epoch, interval=interval, offset=self._reading.epoch_offset)
         stream, start = self._stream, None
         if self.has_state and bookmark is not None and bookmark["epoch"] == epoch and bookmark["number"] <= wanted:
             if _begins_at(read(copy_stream(stream), start=bookmark), bookmark):
