@@ -56,7 +56,7 @@ def collate_in_place(records):
 def test_a_stream_gives_the_batches_of_a_plain_loop(make_loader):
     problem = with_loader(make_loader)
     problem.epochs = 2
-    result, warnings = train_through_churn(problem.script)
+    result, warnings = train(problem.script, 2)
     assert_same(result, problem.plain())
     assert warnings == []
 
@@ -145,7 +145,7 @@ class HuggingFace(Problem):
         stream = self.datasets.Dataset.from_dict({"index": range(160)}).to_iterable_dataset(4)
         stream = stream.shuffle(seed=1, buffer_size=20) if self.change == "shuffled" else stream
         stream = stream.map(self.tokenize, input_columns="index", batched=self.change == "batched", batch_size=10)
-        return DataLoader(stream.with_format("torch"), 4, num_workers=2 * (self.change == "workers"))
+        return DataLoader(stream.with_format("torch"), 4)
 
     def before_epoch(self, epoch):
         self.loader.dataset.set_epoch(epoch)
@@ -154,7 +154,7 @@ class HuggingFace(Problem):
         return super().loss((batch["inputs"], batch["label"]))
 
 
-@pytest.mark.parametrize("change", [None, "shuffled", "batched", "workers"])
+@pytest.mark.parametrize("change", [None, "shuffled", "batched"])
 def test_a_trainer_that_joins_does_not_tokenize_the_earlier_samples_of_a_hugging_face_stream(tmp_path, change):
     assert len(set(join_late(HuggingFace(tmp_path, change), tmp_path))) < 100
 

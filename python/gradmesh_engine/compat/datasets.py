@@ -23,8 +23,11 @@ def split_stream(stream: Any) -> tuple[Any, Finish] | None:
         if type(source).__name__ != "RebatchedArrowExamplesIterable":
             stages.append(source)
         source = source.ex_iterable
-    if not stages and not stream.features:
+    if not stages and not (stream.features and stream._formatting):
         return None
+    if source.iter_arrow and (not stages or type(stages[-1]).__name__ == "FormattedExamplesIterable"):
+        # The stream reads tables here, which a shuffle puts in another order than single rows.
+        source = module.FormattedExamplesIterable(module.RebatchedArrowExamplesIterable(source, 1), None, None, {})
 
     def finish(samples: list[Any]) -> list[Any]:
         chain = module.ExamplesIterable(lambda: enumerate(samples), {})
