@@ -29,7 +29,17 @@ function measure(name: string, command: string, args: string[]): number {
 try {
   copyFileSync(join(import.meta.dirname, 'epoch-order.py'), join(project, 'train.py'))
   const stock = measure('PyTorch', python, ['train.py', '--stock'])
-  const train = [join(import.meta.dirname, '../cli/launcher.mjs'), 'train', 'train.py', '--embedded', '--trainers', '1', '--python', python, '--']
+  const train = [
+    join(import.meta.dirname, '../cli/launcher.mjs'),
+    'train',
+    'train.py',
+    '--embedded',
+    '--trainers',
+    '1',
+    '--python',
+    python,
+    '--'
+  ]
   console.log(`gradmesh takes ${(measure('gradmesh', process.execPath, train) - stock).toFixed(0)} MB more`)
 } finally {
   rmSync(project, { recursive: true })

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ..data.fingerprint import Fingerprint, count_differences, repeatable_part
-from ..errors import IneligibleNodeError, logger
+from ..errors import IneligibleNodeError, warn_of_result
 from .samples import Samples
 
 Agree = Callable[[str, Any], tuple[Any, bool]]
@@ -86,7 +86,7 @@ class DataCheck:
             return
         if self._loaded is None and (samples.read_again is not None or not self._has_own_state):
             raise IneligibleNodeError(OTHER_SAMPLES)
-        logger.warning(
+        warn_of_result(
             f"the data of epoch {self._epoch + 1} differ between trainers, or from those before a resume; "
             "draw them at the start of each epoch from its number, the global generators or attached objects"
         )

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import hashlib
+import random
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 

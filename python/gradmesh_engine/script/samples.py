@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, ClassVar
 
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -89,16 +89,17 @@ class Reading:
     digest: str = ""
     # What the script adds to the epoch when it calls `set_epoch` itself. It is part of the shared state too.
     epoch_offset: int = 0
-    _left_epoch: int = 0
+    # The number with which the latest epoch has left its sampler, perhaps in an earlier stage of the script.
+    left_epoch: ClassVar[int] = 0
 
     def follow_set_epoch(self, loader: DataLoader[Any], epoch: int) -> None:
         """Looks whether the script has called `set_epoch` since the previous epoch."""
         number = _epoch_of(loader)
-        if not self.is_legacy and number > 0 and number != self._left_epoch:
+        if not self.is_legacy and number > 0 and number != Reading.left_epoch:
             self.epoch_offset = number - epoch
 
     def leave(self, loader: DataLoader[Any]) -> None:
-        self._left_epoch = _epoch_of(loader)
+        Reading.left_epoch = _epoch_of(loader)
 
     @property
     def is_shared(self) -> bool:

@@ -34,7 +34,9 @@ class ScriptState:
     def __init__(self, attached: Attached, settings: Settings) -> None:
         self.attached, self._settings = attached, settings
         is_legacy = settings.script_format < 3
-        self.randomness = Randomness(settings.seed + settings.stage - 1, settings.own_seed, reads_any_epoch=settings.volatile, is_legacy=is_legacy)
+        self.randomness = Randomness(
+            settings.seed + settings.stage - 1, settings.own_seed, reads_any_epoch=settings.volatile, is_legacy=is_legacy
+        )
         self.reading = Reading(self.randomness, is_legacy)
         self.data_check = DataCheck(settings.volatile, any(not type(each).__module__.startswith("torch.") for each in attached.others))
         self.position = Position(settings.first_step)

@@ -17,7 +17,7 @@ from ..data.generators import generators_in, preserving
 from ..data.reader import BatchReader, SeededIndices
 from ..data.sampler import DIGEST_SAMPLES
 from ..data.stream_reader import Bookmark, StreamBatch, StreamReader
-from ..errors import UsageError, logger
+from ..errors import UsageError, logger, warn_of_result
 from ..node.program import seed_generators
 from .packing import PackedState
 from .samples import EpochSize, MicroBatch, Reading, Samples, StepLayout
@@ -161,7 +161,7 @@ class StreamSamples(Samples):
         own = batch.bookmark
         if own is not None and known is not None and (own["epoch"], own["number"]) == (known["epoch"], known["number"]):
             if count_differences(own["fingerprint"], known["fingerprint"]) > 0:
-                logger.warning("the stream gives other samples on a trainer that has joined or resumed; complete its state_dict()")
+                warn_of_result("the stream gives other samples on a trainer that has joined or resumed; complete its state_dict()")
             own = known
         self._latest = own or self._latest
         return batch.samples
@@ -178,7 +178,7 @@ class StreamSamples(Samples):
             # The workers may end with more short batches than in the first epoch.
             batches[-1] += [sample for _ in range(1, self.data_loader.num_workers) for sample in self._next_batch()]
             if self._next_batch():
-                logger.warning(
+                warn_of_result(
                     f"the stream has more than the {self.size.count} samples of an epoch, and the rest is left out; "
                     "give it a __len__ that no epoch exceeds, and let each worker read only its own part"
                 )
