@@ -270,6 +270,13 @@ class LocalJob:
             trainer.kill()
         self._connect_parts()
 
+    def kill_and_continue(self, index=0):
+        """Like `kill`, but the others keep their gradients, and the first of them adds the lost share. That completes the step."""
+        lost = self._share(self.position, index)
+        self.kill(index)
+        self._compute([lost, *[[0, 0]] * (len(self.replicas) - 1)])
+        self._update()
+
     def checkpoint(self):
         replica = self.replicas[0]
         self._store(replica)
@@ -368,19 +375,22 @@ class LocalJob:
         power = 2 if self.has_unequal_shares else 1
         return [position + size * edge**power // len(self.replicas) ** power for edge in (rank, rank + 1)]
 
-    def _compute(self):
+    def _compute(self, added=None):
         by_tensor = len(self.replicas) > 1 and self._split["split"] is None
         working, data = [], self.loop["data"]
         for trainer in self.trainers:
             rank = self.replicas.index(trainer.replica)
             starts = range(self.position, data["count"], data["script"]["batchSize"])[:64]
             first, *later = (self._share(start, rank) for start in starts)
-            if first[0] == first[1]:
+            if added is not None:
+                first = added[rank]
+            elif first[0] == first[1]:
                 trainer.gradients.values.zero_()
                 continue
             upcoming = [[self.epoch, start, end, int(start < end)] for start, end in later]
             batch = dict(epoch=self.epoch, start=first[0], end=first[1], upcomingShares=upcoming)
             fields = {"byTensor": BUCKETS} if by_tensor else {"keepGradients": len(self.replicas) == 1}
+            fields["continues"] = added is not None
             trainer.request_gradients("step", batch=batch, index=0, pieces=1, allreduce=True, isMain=rank == 0, **fields)
             working.append(trainer)
         _replies(working)

@@ -39,6 +39,8 @@ export interface StepOptions {
   onReady?(from: number): void
   /** For a script: takes its gradients one by one. The ranges of the other parameters stay undefined. */
   receiver?: GradientReceiver | undefined
+  /** For a script whose previous pass was in the same step and had a `receiver`: the result includes that of that pass. */
+  continues?: boolean | undefined
   /** Multiplies the loss in a 16-bit backward pass. The gradients are divided by it again, and are not finite after an overflow. */
   lossScale?: number
   /** Sums values over all ranks in place, for synchronized batch normalization. If it rejects, the step must reject too. */

@@ -159,6 +159,8 @@ class Step(Request):
     sums_gradients: bool = False
     # If it is given, a script names its gradients in notices `deliver`, and leaves the ranges of the other parameters undefined.
     by_tensor: BucketLimits | None = None
+    # Whether a script adds to the result of the previous request, which had `by_tensor` and was for the same step.
+    continues: bool = False
     loss_scale: float | None = None
     is_main: bool = False
 

@@ -59,6 +59,23 @@ class Delivery:
         if self.is_active:
             self._transfers.pin(self._reducer.arena)
 
+    def take_sums(self) -> dict[int, torch.Tensor]:
+        """Returns the weighted gradients of a finished pass. They move to the host, so that another pass fits the device."""
+        sums, self._sent = self._earlier, {}
+        while self._last:
+            index, gradient = self._last.popitem()
+            sums[index] = _weighted_sum(self._earlier_beside(index, gradient), gradient, self._weight, out=None).cpu()
+        return sums
+
+    def start_from(self, sums: dict[int, torch.Tensor]) -> None:
+        """Counts the result of `take_sums` as earlier micro-batches of the step that has just begun."""
+        self._earlier = sums
+        self._reducer.sum.used.update(sums)
+
+    def _earlier_beside(self, index: int, gradient: torch.Tensor) -> torch.Tensor | None:
+        earlier = self._earlier.get(index)
+        return None if earlier is None else earlier.to(gradient.device)
+
     @contextlib.contextmanager
     def last_micro_batch(self, weight: Callable[[], float]) -> Iterator[None]:
         """Encloses the script's code for the step's last micro-batch."""
@@ -88,7 +105,7 @@ class Delivery:
             if self._is_last:
                 self._last[index] = gradient
             else:
-                earlier = self._earlier.get(index)
+                earlier = self._earlier_beside(index, gradient)
                 self._earlier[index] = _weighted_sum(earlier, gradient, weight, out=earlier)
 
     def finish_step(self) -> None:
@@ -137,7 +154,7 @@ class Delivery:
         if last is None:
             total = self._earlier[index]
         else:
-            total = _weighted_sum(self._earlier.get(index), last, self._weight, out=target if last.is_cpu else None)
+            total = _weighted_sum(self._earlier_beside(index, last), last, self._weight, out=target if last.is_cpu else None)
         delivered = DeliveredGradient(index=index, type="float32")
         if slot.tensor.dtype == torch.bfloat16:
             delivered["type"] = "bfloat16"

@@ -74,6 +74,8 @@ def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, su
     }
     if ranks is not None:
         script["ranks"] = ranks
+    elif samples.layout.batches > 1:
+        script["wholeBatchSize"] = size.batch_size // samples.layout.batches
     group_size = _group_size(attached.model, samples.layout)
     if group_size > 1:
         script["groupSize"] = group_size

@@ -252,6 +252,9 @@ class MeshTrainer(Trainer):
         self._waited_ms = loading.ms + saving.ms
         batch = request.batch
         positions = Positions(batch["epoch"], batch["start"], batch["end"], request.pieces)
+        if request.continues and positions.start == positions.end:
+            # An empty batch does not say where it is.
+            positions = positions._replace(start=self._state.position.samples, end=self._state.position.samples)
         is_local = request.keep_gradients or (self._settings.volatile and not request.sums_gradients)
 
         def upcoming() -> Iterator[Positions]:
@@ -259,7 +262,7 @@ class MeshTrainer(Trainer):
             later = (Positions(*fields) for fields in batch["upcomingShares"])
             return (share for share in later if share.epoch == positions.epoch and share.pieces > 0)
 
-        return Share(positions, upcoming, is_local, request.summed_positions, request.by_tensor)
+        return Share(positions, upcoming, is_local, request.summed_positions, request.by_tensor, request.continues)
 
     def report(self, totals: Totals, fields: Status) -> None:
         self._requests.reply(self._outcome(totals) | fields)

@@ -3,6 +3,7 @@
 import contextlib
 import math
 from collections.abc import Callable
+from dataclasses import astuple, dataclass
 from typing import Literal
 
 import torch
@@ -21,6 +22,15 @@ from .delivery import Delivery
 from .overlap import Overlap
 from .packing import move_into
 from .sent_gradients import SentGradients
+
+
+@dataclass
+class _Pass:
+    """What a trainer has computed for a share of a step."""
+
+    sums: dict[int, torch.Tensor]
+    totals: Totals
+    buffers: torch.Tensor
 
 
 class Replica:
@@ -48,6 +58,7 @@ class Replica:
         self._group = self.reducer.group
         self._overlap = Overlap(self.reducer)
         self._delivery = Delivery(self.reducer, channel)
+        self._earlier_pass: _Pass | None = None
         self.sent_gradients = SentGradients(attached) if settings.sends_gradients else None
         self._is_sharing = False
         self._buffers_after = self.read_buffers()
@@ -104,8 +115,14 @@ class Replica:
 
     # A step
 
-    def begin_step(self, is_local: bool, by_tensor: BucketLimits | None = None) -> None:
-        """Starts a step, or starts it again. With `is_local`, the trainer does not need the gradients."""
+    def begin_step(self, is_local: bool, by_tensor: BucketLimits | None = None, continues: bool = False) -> None:
+        """Starts a step, or starts it again.
+
+        Args:
+            is_local: Whether the trainer does not need the gradients.
+            continues: Whether the result of the previous pass is added, as that of another trainer would be.
+        """
+        self._earlier_pass = _Pass(self._delivery.take_sums(), self.sum.totals, self._buffers_after) if continues else None
         self._is_local = is_local and not self._group.is_open
         self._is_in_place = False
         self._overlap.release()
@@ -115,6 +132,8 @@ class Replica:
         self._delivery.begin_step(by_tensor)
         if self._delivery.is_active:
             self.sum.unbind()
+            if self._earlier_pass is not None:
+                self._delivery.start_from(self._earlier_pass.sums)
 
     def last_micro_batch(self, weight: Callable[[], float]) -> contextlib.AbstractContextManager[None]:
         """Encloses the script's code for the step's last micro-batch, during which the trainers start their sum."""
@@ -126,7 +145,7 @@ class Replica:
 
     def keep_gradients(self) -> bool:
         """Leaves the gradients of a step's only micro-batch where they are, if no other trainer needs them. Returns whether it did."""
-        self._is_in_place = self._is_local
+        self._is_in_place = self._is_local and self._earlier_pass is None
         for slot in self._slots if self._is_in_place and self._channel is not None else ():
             # The script must get the same kind of gradient with any number of trainers.
             if slot.tensor.grad is not None and slot.tensor.grad.layout != torch.strided:
@@ -152,6 +171,9 @@ class Replica:
     def finish_step(self) -> None:
         """Delivers the step's sum after the last micro-batch, and gives the buffers their committed values again."""
         self._buffers_after = self.read_buffers()
+        if self._earlier_pass is not None:
+            self._add_pass(self._earlier_pass)
+            self._earlier_pass = None
         buffer_weight = self.sum.totals.weight if self.averages_buffers else 1
         if not (self._is_in_place or self._delivery.is_active):
             self.allocate_sum()
@@ -165,6 +187,20 @@ class Replica:
         elif self._has_arena_for_sum:
             self.sum.totals.write(self._arena)
         self._buffers.load(self.reducer.buffers_before)
+
+    def _add_pass(self, earlier: _Pass) -> None:
+        totals, buffers = self.sum.totals, self._buffers_after
+        if not self._delivery.is_active:
+            self.allocate_sum()
+            for index, gradient in earlier.sums.items():
+                self.sum.add(index, gradient)
+        totals.add(*astuple(earlier.totals))
+        if self.averages_buffers:
+            merged = torch.lerp(buffers, earlier.buffers, earlier.totals.weight / (totals.weight or 1))
+        else:
+            merged = buffers + (earlier.buffers - self.reducer.buffers_before)
+        # A constant buffer may be infinite.
+        self._buffers_after = torch.where(buffers == earlier.buffers, buffers, merged)
 
     def redeliver(self) -> None:
         self._delivery.repeat()

@@ -114,7 +114,10 @@ class StepRunner:
         self._replica.averages_buffers = samples.layout.ranks is None
         self.own_samples = 0
         while isinstance(request := trainer.next_in_step(samples), Share):
-            step.attempts += 1
+            if not request.continues:
+                step.attempts += 1
+                self.own_samples = 0
+            assert step.attempts > 0, "the script has the gradients that it is to keep"
             try:
                 yield from self._compute_share(step, samples, request)
                 trainer.report(self._replica.sum.totals, self._split.report())
@@ -163,8 +166,8 @@ class StepRunner:
                 yield from self._micro_batches(samples, later)
 
         self._attached.clear_gradients()
-        replica.begin_step(share.is_local, share.by_tensor)
-        if self._trials.are_due(samples, whole, batches, micro_batches):
+        replica.begin_step(share.is_local, share.by_tensor, share.continues)
+        if not share.continues and self._trials.are_due(samples, whole, batches, micro_batches):
             run_trial = partial(self._run_trial, step, samples, is_only)
             yield from self._trials.run(samples, whole, len(micro_batches[0].positions), upcoming, run_trial)
         weights = LossWeights(self._trials.weighting, samples.layout, batches, self._attached.is_causal)
@@ -190,7 +193,7 @@ class StepRunner:
 
         if micro_batches:
             self._split.end_step()
-        self.own_samples = sum(len(micro_batch.positions) for micro_batch in micro_batches if not micro_batch.is_filler)
+        self.own_samples += sum(len(micro_batch.positions) for micro_batch in micro_batches if not micro_batch.is_filler)
         weights.correct_totals(totals, count)
         totals.samples = positions.end - positions.start
         replica.finish_step()

@@ -41,6 +41,8 @@ class Share:
     gathered: tuple[int, int] | None = None
     # It is set if the trainer takes the gradients one by one.
     by_tensor: BucketLimits | None = None
+    # Whether this trainer's previous share of the step still counts.
+    continues: bool = False
 
 
 @dataclass(frozen=True)

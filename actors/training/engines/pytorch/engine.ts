@@ -149,6 +149,7 @@ export abstract class PytorchEngine implements Engine {
         batch: this.describe(batch),
         ...settings,
         summedPositions,
+        continues: options.continues,
         byTensor: receiver && this.#bucketLimits(),
         sumsGradients: sumGradients !== undefined
       }

@@ -121,6 +121,8 @@ export interface Step extends Request {
   sumsGradients?: boolean
   /** If it is given, a script names its gradients in notices `deliver`, and leaves the ranges of the other parameters undefined. */
   byTensor?: BucketLimits
+  /** Whether a script adds to the result of the previous request, which had `by_tensor` and was for the same step. */
+  continues?: boolean
   lossScale?: number
   isMain?: boolean
 }
@@ -427,6 +429,8 @@ export interface ScriptLoop {
   ranks?: number
   /** With `--balance`, a trainer's share of a step is a multiple of this many samples. */
   groupSize?: number
+  /** The size of each batch, if a step accumulates several. */
+  wholeBatchSize?: number
 }
 
 /** What the process has found in the datasets. The shapes are those of the first batch, if it has computed one. */

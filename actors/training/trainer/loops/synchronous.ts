@@ -25,6 +25,7 @@ import { DriftCheck, type DriftInit } from './drift.ts'
 import { EpochAnnouncements } from './epoch-announcements.ts'
 import type { Generation } from './generations-core.ts'
 import type { SynchronousHooks, SynchronousHost } from './hooks.ts'
+import { FirstStep } from './joining/first-step.ts'
 import type { StateDonor } from './joining/state-pieces.ts'
 import { synchronousHooks } from './owners.ts'
 import { Replica } from './replica.ts'
@@ -89,6 +90,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   readonly #counter: SampleCounter
   readonly #committed: CommittedState
   readonly #epochs: EpochAnnouncements
+  readonly #firstStep: FirstStep
   #donor: StateDonor | undefined
   /** It is absent with averaging rounds, which leave all replicas equal, and with backup workers, which update on the host. */
   readonly #drift: DriftCheck | undefined
@@ -136,6 +138,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     if (keepsLocalSteps(run.job)) this.localSteps = new LocalSteps(init, generation, { spec, count, ...ranks }, before?.localSteps)
     this.#counter = this.localSteps?.counter ?? new SampleCounter(count)
     this.#committed = this.localSteps?.committed ?? new CommittedState(run)
+    this.#firstStep = new FirstStep(init, generation, before === undefined ? undefined : before.#firstStep)
     this.#epochs = before === undefined ? new EpochAnnouncements(init) : before.#epochs
     if (!this.#rounds && this.#backups === 0)
       this.#drift = new DriftCheck(init, generation, before === undefined ? undefined : before.#drift)
@@ -216,6 +219,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const group: Group = { job, generation, self: peers.self, members, rank, ...run.sizes, buckets, counts: this.#rounds, encodes }
     const triesDevices = deviceGroups !== undefined && run.part === undefined && (await deviceGroups.applies(this.generation))
     if (!triesDevices || this.#worker !== undefined) await this.#chooseBackend(group)
+    await this.#firstStep.agree(encodes && !triesDevices)
     if (!isInRound) await acquireState(this.#init, this.generation, this.#worker?.donorAmong(record.resume))
     await this.#hooks.stateAcquired()
     // A loop that has ended may answer no further call.
@@ -286,7 +290,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
       // Compute the gradients of this rank's slice of the global batch.
       const step = { generation: record.generation, step: run.progress.step + 1 }
-      const { sharers, ...slice } = this.#slices.next(run.progress)
+      const { sharers, ...slice } = this.#firstStep.slice(run.progress) ?? this.#slices.next(run.progress)
       if (this.#backups > 0 && slice.start === slice.end) {
         this.#executor.event({ type: 'idle', ...step })
         continue
@@ -335,7 +339,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const onReady = this.#twoLevel === undefined ? onHost : this.#twoLevel.onReady
     const receiver = this.#tensors
     const onNode = this.#worker && { isShare: true, ...(this.#rounds && { summedPositions: ofNode }) }
-    const computing = run.compute(batch, { onReady, receiver, signal, allreduce: this.#hooks.sumsDuring(step.step), pieces, ...onNode })
+    const allreduce = this.#hooks.sumsDuring(step.step)
+    const computing = this.#firstStep.compute(batch, { onReady, receiver, signal, allreduce, pieces, ...onNode })
     run.batches.prefetch(this.#slices.following(progress, run.batches.depth).filter(({ epoch }) => epoch < run.job.spec.epochs))
     const { computeMs, denominator } = await computing
     this.#hooks.computed(step.step, count)

@@ -75,7 +75,8 @@ export interface RunInit extends DataFolders {
   signal?: AbortSignal
 }
 
-export interface ComputeOptions extends Pick<StepOptions, 'onReady' | 'receiver' | 'allreduce' | 'summedPositions' | 'sumGradients'> {
+export interface ComputeOptions
+  extends Pick<StepOptions, 'onReady' | 'receiver' | 'allreduce' | 'summedPositions' | 'sumGradients' | 'continues'> {
   /** It is aborted when the gradients are no longer needed. */
   signal?: AbortSignal
   /** The number of micro-batches to compute the batch in. */
@@ -314,7 +315,7 @@ export class TrainingRun {
    * Runs the forward and backward pass and writes the gradients of the summed loss to the `gradients` arena. An empty batch gives zeros.
    */
   compute(batch: Batch, given: ComputeOptions = {}): Promise<Outcome> {
-    const { signal, onReady, receiver, allreduce, summedPositions, sumGradients, isShare, pieces = this.job.spec.accumulate } = given
+    const { signal, allreduce, sumGradients, isShare, pieces = this.job.spec.accumulate, ...forEngine } = given
     const sum: typeof allreduce = allreduce && (values => this.watchdog.exempt(allreduce(values)))
     const onNode = sumGradients && { sumGradients: () => this.watchdog.exempt(sumGradients()) }
     // A model's own `Dataset` is read by the engine.
@@ -324,7 +325,7 @@ export class TrainingRun {
       // The other parts of a split model would not take part in a step of an ended generation.
       if (this.part !== undefined) signal?.throwIfAborted()
       this.divergence.throwIfDiverged()
-      const options = { ...this.device.stepOptions, onReady, receiver, allreduce: sum, summedPositions, ...onNode }
+      const options = { ...this.device.stepOptions, ...forEngine, allreduce: sum, ...onNode }
       if (!strategyNamed(this.job.spec.strategy).synchronous) this.step.begin(this.#host.parameters)
       const readAgain = this.engine.loop.canRepeatBatch ? this.batches.rereader(batch) : undefined
       const compute = (batch: Batch, pieces: number, options: StepOptions) => this.#forwardBackward(batch, pieces, options, signal)
@@ -353,8 +354,9 @@ export class TrainingRun {
 
   async #forwardBackward(batch: Batch, pieces: number, options: StepOptions, signal?: AbortSignal): Promise<Outcome> {
     const { gradients } = this.arenas
-    // A script that sums with others takes the step even if it has no samples in it.
-    if (pieces === 1 || (pieces === 0 && options.sumGradients !== undefined)) return await this.engine.forwardBackward(batch, options)
+    // A script that sums with others, or has kept gradients, takes the step even if it has no samples in it.
+    if (pieces === 1 || (pieces === 0 && (options.sumGradients !== undefined || options.continues)))
+      return await this.engine.forwardBackward(batch, options)
     if (pieces > 1 && this.engine.loop.cutsBatches)
       return await this.engine.forwardBackward(batch, { ...options, microBatch: { index: 0, count: pieces } })
     if (pieces > 1) {

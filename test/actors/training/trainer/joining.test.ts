@@ -4,6 +4,7 @@ import t, { type Test } from 'tap'
 import type { GroupRecord } from '../../../../actors/jobs/records.ts'
 import { bytesOf } from '../../../../actors/training/engines/arenas.ts'
 import { Generation } from '../../../../actors/training/trainer/loops/generations-core.ts'
+import { type FirstStepOffer, type Positions, planFirstStep } from '../../../../actors/training/trainer/loops/joining/first-step-core.ts'
 import { packFloats, unpackFloats } from '../../../../actors/training/trainer/loops/joining/float-packing.ts'
 import { SlowLinkWatch } from '../../../../actors/training/trainer/loops/joining/slow-link.ts'
 import { fetchPieces, StateDonor } from '../../../../actors/training/trainer/loops/joining/state-pieces.ts'
@@ -86,4 +87,29 @@ t.test('only a link that has moved little since the copy began counts as slow', 
     return notices > 0
   }
   t.same(await Promise.all([1e5, 1e9].map(isSlow)), [true, false])
+})
+
+t.test('survivors divide only the lost share, and a joiner starts with the smallest one', async t => {
+  const survivor = (...kept: Positions[]) => ({ hasState: true, share: 6, kept })
+  const slicesOf = (...offers: FirstStepOffer[]) => planFirstStep([12, 24], offers, 2)?.slices.join(' ')
+  const joiner = { hasState: false, share: 0, kept: [] }
+  t.equal(slicesOf(survivor([12, 16]), survivor([20, 24])), '16,18 18,20')
+  t.equal(slicesOf(survivor([12, 18]), survivor([18, 24])), '12,12 12,12', 'after a broken channel, nothing is computed again')
+  t.equal(slicesOf(survivor(), joiner, survivor()), '12,17 17,19 19,24')
+  t.equal(slicesOf(survivor(), joiner, joiner), '12,18 18,21 21,24', 'no share grows beyond what is known to fit')
+  t.equal(slicesOf(survivor([12, 18]), survivor([16, 20])), undefined)
+})
+
+t.test('any plan of a first step has each sample once, and leaves no rank without gradients', async () => {
+  const range = fc.tuple(fc.nat(11), fc.integer({ min: 1, max: 2 })).map(([at, size]): Positions => [4 * at, 4 * (at + size)])
+  const offer = fc.record({ hasState: fc.nat(4).map(Boolean), share: fc.nat(48), kept: fc.array(range, { maxLength: 2 }) })
+  const samplesOf = ([start, end]: Positions) => Array.from({ length: end - start }, (_, i) => start + i)
+  const property = fc.property(fc.array(offer, { minLength: 1, maxLength: 6 }), fc.integer({ min: 1, max: 9 }), (offers, least) => {
+    const plan = planFirstStep([0, 48], offers, least)
+    fc.pre(plan !== undefined)
+    const byRank = plan.slices.map((slice, rank) => [slice, ...(plan.keeps ? offers[rank].kept : [])].flatMap(samplesOf))
+    const all = byRank.flat().sort((a, b) => a - b)
+    return all.join() === samplesOf([0, 48]).join() && byRank.every(samples => samples.length > 0)
+  })
+  fc.assert(property, { numRuns: 1000 })
 })
