@@ -13,7 +13,7 @@ import {
   recordGivenUp,
   recordProgress
 } from './failures-core.ts'
-import { renewsVoters } from './group.ts'
+import { renewsVoters, votersOf } from './group.ts'
 import { HEARTBEAT_TIMEOUT_MS, isListening, LISTEN_MS } from './heartbeats.ts'
 import {
   allReady,
@@ -31,7 +31,6 @@ import { afterRound } from './open-rounds.ts'
 import { changeOfReplicas, firstReplicas, partsFor, placeParts } from './replica-slots.ts'
 import { deadlockMessage, stallMessage } from './stall.ts'
 import { type CoordinatorEffect, type CoordinatorEvent, CoordinatorState, type TrainerRecord } from './state.ts'
-import { needsNewVoters } from './voter-change.ts'
 
 /** A trainer process that has started must send its first heartbeat within this time. */
 const START_TIMEOUT_MS = 30_000
@@ -357,7 +356,11 @@ function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
     released > 0 ? `released ${released}` : '',
     joined > 0 ? `joined ${joined}` : '',
     !changed && broken ? (frozen ? 'an earlier vote was not completed' : votersLeft ? 'a voter left' : 'a channel broke') : '',
-    !changed && !broken ? (needsNewVoters(group.voters, s.alive) ? 'new voters' : 'a joining trainer was lost') : ''
+    !changed && !broken
+      ? votersOf(group.job, members, s.alive).length > group.voters.length
+        ? 'new voters'
+        : 'a joining trainer was lost'
+      : ''
   ]
   return propose(s, change, group.voters, reasons.filter(r => r !== '').join(', '))
 }
