@@ -3,7 +3,6 @@
 import hashlib
 import itertools
 import math
-import time
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -17,6 +16,7 @@ from ..data.generators import seeded
 from ..data.reader import BatchReader, data_loader_in
 from ..data.sampler import digest_text
 from ..data.stream_reader import Bookmark
+from ..waits import loading
 from .randomness import Randomness, samplers_of
 
 
@@ -121,8 +121,6 @@ class Samples(ABC):
     summary: list[str]
     # Whether the data are a stream that resumes from its state, and whether they are one that `seek` has to read from its start.
     has_state = seeks_slowly = False
-    # The time spent in `seek`, until someone resets it.
-    seek_seconds = 0.0
     _reader: BatchReader[MicroBatch]
 
     def __init__(self, loader: Any, layout: StepLayout, reading: Reading) -> None:
@@ -135,10 +133,8 @@ class Samples(ABC):
 
     def seek(self, epoch: int, position: int) -> bool:
         """Moves on to the step that has one of the job's positions. Returns false if the data end before it."""
-        started = time.perf_counter()
-        has_samples = self._seek(epoch, position // self.size.batch_size)
-        self.seek_seconds += time.perf_counter() - started
-        return has_samples
+        with loading.running():
+            return self._seek(epoch, position // self.size.batch_size)
 
     @abstractmethod
     def _seek(self, epoch: int, step: int) -> bool: ...
