@@ -7,7 +7,7 @@ import { killTrainer, reportingTrainers } from '../processes/workers.ts'
 import { script } from './attach/helpers.ts'
 import { findPython } from './programs.ts'
 
-const { path: python, skip } = findPython('torch', 'transformers', 'lightning', 'accelerate')
+const { path: python, skip } = findPython('torch', 'transformers', 'pytorch_lightning', 'accelerate')
 const TIMEOUT_MS = 400_000
 t.setTimeout(16 * TIMEOUT_MS)
 

@@ -111,7 +111,7 @@ def transformers():
 
 
 def lightning():
-    import lightning.pytorch as pl
+    import pytorch_lightning as pl
 
     from gradmesh.lightning import Strategy
 
