@@ -42,7 +42,7 @@ t.test('the main trainer dies at the end of an epoch', { skip, timeout: TIMEOUT_
     })
   }
 
-  await t.test('with local steps, the last round is repeated', async t => {
+  await t.test('with local steps, the code after the last round is repeated', async t => {
     const { project } = await train('before 2', '--trainers 2 --strategy local-sgd --strategy-option h=5 --')
     t.ok(existsSync(join(project, 'epoch-2.json')))
   })

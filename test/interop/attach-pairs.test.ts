@@ -78,7 +78,6 @@ for (const [strategy, framework, worker, disturbance] of rows) {
     }
     rmSync(at('slow'), { force: true })
     await ended(command.child)
-    t.comment(command.output())
     if (command.child.exitCode !== 0) throw new Error(command.output())
 
     const { final, validated, saved, average = final, steps, loss } = JSON.parse(readFileSync(at('project/result.json'), 'utf8'))

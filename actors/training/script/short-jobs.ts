@@ -27,8 +27,8 @@ export function withShortJobDefaults(spec: ResolvedSpec, epochSize: number): { s
   const steps = Math.min(spec.steps ?? Number.POSITIVE_INFINITY, spec.epochs * Math.ceil(epochSize / spec.globalBatch!))
   if (steps >= MIN_ROUNDS * h) return { spec, warnings: [] }
   const shorter = Math.max(1, Math.floor(steps / MIN_ROUNDS))
-  // It applies only a fraction of each push, so trainers of unequal speeds need many pushes even without a momentum.
-  if (name === 'async-diloco') options['h'] = shorter
+  // It applies only a fraction of each push, so it needs many pushes, and a slow trainer's first one must not come near the end.
+  if (name === 'async-diloco') Object.assign(options, { h: shorter, dynamic: given['dynamic'] ?? true })
   const chosen = Object.entries(options).map(([key, value]) => `${key}=${value}`)
   const warning =
     `the outer optimizer of ${name} needs about ${MIN_ROUNDS} rounds of ${h} steps, but the script takes only ${steps} steps, ` +
