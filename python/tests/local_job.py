@@ -220,6 +220,12 @@ class LocalJob:
         self.notices, self.restarts, self.losses, self._findings = [], 0, [], {}
         self.step, self.epoch, self.position = (0, 0, 0) if checkpoint is None else checkpoint["progress"]
         self.trainers = []
+        self._stage_files = self.folder / "model/output-0/gradmesh-stages"
+        if checkpoint is not None and checkpoint.get("stage_files"):
+            self.settings |= checkpoint["stage"]
+            self._stage_files.mkdir(parents=True)
+            for name, contents in checkpoint["stage_files"].items():
+                (self._stage_files / name).write_bytes(contents)
         self._initial = (trainers, checkpoint)
 
     def __enter__(self):
@@ -281,6 +287,8 @@ class LocalJob:
         replica = self.replicas[0]
         self._store(replica)
         first, *others = ({"parameters": part.parameters.values.clone(), "optimizer": part.optimizer.values.clone()} for part in replica)
+        first["stage"] = {key: self.settings.get(key) for key in ("stage", "firstStep")}
+        first["stage_files"] = {path.name: path.read_bytes() for path in self._stage_files.glob("*")}
         return first | {"other_parts": others, "progress": (self.step, self.epoch, self.position)}
 
     def return_to(self, checkpoint):
@@ -303,17 +311,36 @@ class LocalJob:
 
     def finish(self):
         """Takes the remaining steps, and returns what the script returns on the first trainer."""
+        while self.finish_stage():
+            pass
+        return None if isinstance(self.script, str) else torch.load(self.folder / "result.pt", weights_only=False)
+
+    def finish_stage(self):
+        """Takes the remaining steps of a loop over epochs, and returns whether the script has begun another one."""
         self.run()
         replica = self.replicas[0]
         self._store(replica)
         for part in replica:
             part.request("export", path=str(self.folder / "model.safetensors"), metadata={}, parameters=part.parameters.place)
-        _replies(replica)
-        return None if isinstance(self.script, str) else torch.load(self.folder / "result.pt", weights_only=False)
+        if not _replies(replica)[0].get("hasNextStage"):
+            return False
+        for trainer in self.trainers[1:]:
+            trainer.request("export", path="", metadata={}, isMain=False)
+        assert all(reply["hasNextStage"] for reply in _replies(self.trainers[1:]))
+        self.step, self.epoch, self.position = self.step + 1, 0, 0
+        self.settings |= {"stage": self.settings.get("stage", 1) + 1, "firstStep": self.step}
+        for trainer in self.trainers:
+            trainer.send("open", **self.settings)
+        self._start(self.trainers)
+        self._begin(self.trainers)
+        return True
 
     def _check(self, count, checkpoint):
         planned = self._plan_stages() if self._split["split"] == "pipeline" else None
         trainers = self._open(count) if planned is None else self._open(count, findings=planned["findings"])
+        self._begin(trainers, checkpoint, planned)
+
+    def _begin(self, trainers, checkpoint=None, planned=None):
         for trainer in trainers:
             if checkpoint is not None:
                 trainer.load(checkpoint)
@@ -359,6 +386,9 @@ class LocalJob:
                 trainer.replica = replica
             trainers += replica
         self.trainers += trainers
+        return self._start(trainers)
+
+    def _start(self, trainers):
         for trainer, description in zip(trainers, _replies(trainers), strict=True):
             trainer.start(description)
         _replies(trainers)

@@ -233,3 +233,18 @@ def test_forbid_process_groups_says_what_to_do(monkeypatch):
     with pytest.raises(UsageError, match="remove that, or use mesh run"):
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     assert not dist.is_initialized()
+
+
+def test_another_initial_seed_leaves_the_numbers_alone():
+    torch.manual_seed(3)
+    expected = torch.rand(4)
+    torch.manual_seed(3)
+    compat.set_initial_seed(7)
+    assert torch.initial_seed() == 7
+    assert torch.equal(torch.rand(4), expected)
+
+
+def test_many_tensors_are_copied_at_once():
+    pairs = [(torch.zeros(size), torch.rand(size)) for size in (1, 3)]
+    compat.copy_all(pairs)
+    assert all(target.all() and torch.equal(target, source) for target, source in pairs)

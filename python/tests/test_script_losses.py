@@ -76,7 +76,23 @@ class OwnWeight(Problem):
     sets_weight = True
 
 
-EXACT = [ClassWeights, RareClass, Summed, Tokens, MaskedByHand, MeanOfSequences, OwnWeight]
+class LateMask(Problem):
+    """Its mask is full for the samples of the first check, so that any weighting fits those."""
+
+    def make_loader(self):
+        mask = (torch.rand(37, 2) < 0.5) | (torch.arange(37)[:, None] < 13) | torch.tensor([True, False])
+        return DataLoader(TensorDataset(samples()[0], mask.float()), batch_size=8)
+
+    def loss(self, batch):
+        return ((self.model(batch[0]) - 1).square() * batch[1]).sum() / batch[1].sum()
+
+
+class SampleWeights(LateMask):
+    def make_loader(self):
+        return DataLoader(TensorDataset(samples()[0], torch.rand(37, 1) + 0.1), batch_size=8)
+
+
+EXACT = [ClassWeights, RareClass, LateMask, SampleWeights, Summed, Tokens, MaskedByHand, MeanOfSequences, OwnWeight]
 
 
 @pytest.mark.parametrize("problem", EXACT)
@@ -94,11 +110,32 @@ def test_micro_batches_under_plain_python_are_weighted_too(problem):
 
 
 @pytest.mark.parametrize("problem", EXACT)
-def test_the_loss_alone_shows_the_weights_of_a_large_model(problem, monkeypatch):
+def test_few_samples_show_the_weights_of_a_large_model(problem, monkeypatch):
     monkeypatch.setattr(loss_check, "SMALL_MODEL_PARAMETERS", 0)
     result, warnings = train(problem().script, 2)
     assert_same(result, problem().plain())
     assert warnings == []
+
+
+def test_the_gradients_show_a_mask_that_the_losses_of_a_large_model_in_16_bits_hide(monkeypatch):
+    monkeypatch.setattr(loss_check, "SMALL_MODEL_PARAMETERS", 0)
+    torch.manual_seed(0)
+    model = nn.Embedding(300, 300)
+    nn.init.normal_(model.weight, std=0.02)
+    data = (*torch.randint(1, 300, (2, 8, 32)), torch.arange(32) < torch.tensor([[2], [3], [9], [7], [32], [25], [30], [20]]))
+
+    def loss(tokens, labels, mask):
+        return functional.cross_entropy(model(tokens).bfloat16().float().transpose(1, 2), labels, reduction="none")[mask].mean()
+
+    (expected,) = torch.autograd.grad(loss(*data), model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    job = gradmesh.attach(model, optimizer)
+    for _ in job.epochs(1):
+        for step in job.steps(DataLoader(TensorDataset(*data), 8), micro_batch_size=4):
+            for batch in step:
+                loss(*batch).backward()
+            optimizer.step()
+    assert (model.weight.grad - expected).norm() < 0.01 * expected.norm()
 
 
 def test_the_check_is_made_when_a_batch_is_first_divided():
@@ -150,11 +187,19 @@ class Mixup(Problem):
         return super().loss((0.7 * inputs + 0.3 * inputs[torch.randperm(len(inputs))], labels))
 
 
+class LateTerm(InBatchNegatives):
+    def before_epoch(self, epoch):
+        self.epoch = epoch
+
+    def loss(self, batch):
+        return Problem.loss(self, batch) + super().loss(batch) if self.epoch > 0 else Problem.loss(self, batch)
+
+
 class ForgottenWeight(OwnWeight):
     sets_weight = False
 
 
-@pytest.mark.parametrize("problem", [InBatchNegatives, OnePairEach, Mixup, ForgottenWeight])
+@pytest.mark.parametrize("problem", [InBatchNegatives, OnePairEach, Mixup, ForgottenWeight, LateTerm])
 def test_a_loss_whose_parts_do_not_add_up_gets_one_warning_with_the_remedies(problem):
     result, (warning,) = train(problem().script, 2)
     assert distance(result, problem().plain()) > 1e-3

@@ -129,6 +129,8 @@ export interface ScriptControl {
   readonly decisions: ScriptDecisions | undefined
   /** A score that the script has reported after its last epoch. */
   readonly finalScore: Score | undefined
+  /** Whether the script has a loss scaler, which skips a step whose loss is not finite. */
+  readonly scalesLoss?: boolean | undefined
   /** Whether the script has answered its export by beginning another loop over epochs. */
   readonly hasNextStage?: boolean
   /** Lets a script that has taken its last step run on to that loop, which the main trainer's script has reached. */

@@ -18,6 +18,7 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   finalScore: Score | undefined
   hasNextStage = false
   jobStep = 0
+  readonly scalesLoss: boolean | undefined
   readonly #checked: (loop: LoopDescription) => Promise<object>
   /** The learning rate of the next step. */
   #rate: number | undefined
@@ -26,6 +27,7 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   constructor(opened: OpenedFile, checked: (loop: LoopDescription) => Promise<object>) {
     super(opened)
     this.#checked = checked
+    this.scalesLoss = opened.description.scalesLoss
     this.update = {
       optimizer: scriptOptimizer(() => this.arenas?.optimizer.length ?? opened.description.optimizerSize!, this.layout.total),
       baseRate: () => this.#rate,

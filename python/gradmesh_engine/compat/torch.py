@@ -49,6 +49,12 @@ def version_of(tensor: torch.Tensor) -> int:
     return tensor._version
 
 
+def copy_all(pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
+    """Copies the second tensor of each pair into the first. A GPU needs only a few kernels for that."""
+    if pairs:
+        torch._foreach_copy_([target for target, _ in pairs], [source for _, source in pairs])
+
+
 def set_initial_seed(seed: int) -> None:
     """Changes the result of `torch.initial_seed()`, which is the first field of the generator's state, but not the numbers that follow."""
     state = torch.get_rng_state()

@@ -72,19 +72,30 @@ class Weighting:
     # What the mean loss divides by, and where the labels for that are. Without it, labelled tokens or else samples count.
     denominator: Denominator | None = None
     labels: _Path = field(default_factory=list)
+    # Whether it divides by the sum of the values there instead, which are a mask, weights or lengths.
+    sums_values: bool = False
+    # Whether a call of PyTorch's cross-entropy has shown the denominator.
+    is_observed: bool = False
+    # It puts the weights into the unit of another weighting, which other trainers may still use.
+    scale: float = 1
+
+    def values_in(self, batch: Any) -> Any:
+        return functools.reduce(operator.getitem, self.labels, batch)
 
     def weight_of(self, batch: Any, count: int, is_causal: bool = False) -> float:
+        if self.sums_values:
+            return self.scale * float(self.values_in(batch).sum(dtype=torch.float32))
         if self.denominator is not None:
-            return self.denominator.of(count, functools.reduce(operator.getitem, self.labels, batch))
+            return self.scale * self.denominator.of(count, self.values_in(batch))
         labels = _token_labels(batch)
         # No token predicts the first one.
         shift = int(is_causal and isinstance(batch, Mapping) and labels is not None and labels.ndim == 2)
-        return Denominator(labels is not None, shift).of(count, labels)
+        return self.scale * Denominator(labels is not None, shift).of(count, labels)
 
     @classmethod
     def decode(cls, fields: dict[str, Any]) -> "Weighting":
         denominator = fields["denominator"]
-        return cls(fields["is_sum"], denominator and Denominator(**denominator), fields["labels"])
+        return cls(**fields | {"denominator": denominator and Denominator(**denominator)})
 
 
 class CrossEntropyCalls(TorchFunctionMode):
@@ -123,11 +134,11 @@ class CrossEntropyCalls(TorchFunctionMode):
 
 def plausible_weightings(batch: Any, calls: CrossEntropyCalls) -> Iterator[Weighting]:
     """Lists the weightings to try, the most plausible first. A few samples may fit several."""
-    labels = list(_index_tensors(batch, []))
+    labels = [(path, tensor) for path, tensor in _tensors(batch, []) if is_index(tensor)]
     for path, target in labels:
         observed = calls.denominator(target)
         if observed is not None:
-            yield Weighting(denominator=observed, labels=path)
+            yield Weighting(denominator=observed, labels=path, is_observed=True)
             break
     yield from (Weighting(), Weighting(is_sum=True), Weighting(denominator=Denominator(by_labels=False)))
     # These are for losses that do not call PyTorch's cross-entropy.
@@ -135,6 +146,16 @@ def plausible_weightings(batch: Any, calls: CrossEntropyCalls) -> Iterator[Weigh
         for ignored in (IGNORED, 0):
             for shift in shifts_of(target):
                 yield Weighting(denominator=Denominator(True, shift, ignored), labels=path)
+
+
+def summing_weightings(batch: Any) -> Iterator[Weighting]:
+    """Lists further weightings to try for a script: by a mask of floats, or by a weight or a length for each sample."""
+    for path, values in _tensors(batch, []):
+        if values.layout != torch.strided or values.is_complex():
+            continue
+        is_mask = values.is_floating_point() and bool(((values == 0) | (values == 1)).all())
+        if is_mask or (values.numel() == len(values) and bool((values > 0).all())):
+            yield Weighting(labels=path, sums_values=True)
 
 
 def _token_labels(batch: Any) -> torch.Tensor | None:
@@ -147,15 +168,15 @@ def _token_labels(batch: Any) -> torch.Tensor | None:
     return labels if isinstance(labels, torch.Tensor) and is_index(labels) and labels.ndim >= 2 else None
 
 
-def _index_tensors(value: Any, path: _Path) -> Iterator[tuple[_Path, torch.Tensor]]:
-    """Yields the tensors of integers in a batch, from the last one on, because labels usually follow the inputs."""
-    if is_index(value) and value.ndim > 0:
+def _tensors(value: Any, path: _Path) -> Iterator[tuple[_Path, torch.Tensor]]:
+    """Yields the tensors in a batch, from the last one on, because labels usually follow the inputs."""
+    if isinstance(value, torch.Tensor) and value.ndim > 0:
         yield path, value
     elif isinstance(value, Mapping):
         # A language model's inputs may equal its labels in these samples.
         keys = sorted((key for key in value if isinstance(key, str)), key=lambda key: "label" not in key and "target" not in key)
         for key in keys:
-            yield from _index_tensors(value[key], [*path, key])
+            yield from _tensors(value[key], [*path, key])
     elif isinstance(value, list | tuple):
         for index in reversed(range(len(value))):
-            yield from _index_tensors(value[index], [*path, index])
+            yield from _tensors(value[index], [*path, index])

@@ -18,7 +18,7 @@ _MAX_SHARED_CACHE = 2**16
 
 
 @dataclass
-class _Owner:
+class Owner:
     """A module's attribute that holds a buffer or a frozen parameter."""
 
     name: str
@@ -40,6 +40,20 @@ class _Owner:
             parameter.data = view
 
 
+def buffer_owners(model: nn.Module) -> list[tuple[torch.Tensor, list[Owner]]]:
+    """Returns each buffer with the attributes that hold it."""
+    found: dict[int, tuple[torch.Tensor, list[Owner]]] = {}
+    for prefix, module in model.named_modules():
+        for key, tensor in module.named_buffers(recurse=False, remove_duplicate=False):
+            _, owners = found.setdefault(id(tensor), (tensor, []))
+            owners.append(Owner(f"{prefix}.{key}".lstrip("."), module, key, is_persistent(module, key)))
+    return list(found.values())
+
+
+def is_shareable(tensor: torch.Tensor, owners: list[Owner]) -> bool:
+    return (any(owner.persistent for owner in owners) or tensor.numel() <= _MAX_SHARED_CACHE) and _fits_float32(tensor)
+
+
 class Buffers:
     """The buffers that all trainers share. They are the trainer's running statistics, so the changes of each step are averaged.
 
@@ -48,27 +62,20 @@ class Buffers:
     """
 
     def __init__(self, model: nn.Module, device: torch.device) -> None:
-        owners: dict[int, list[_Owner]] = {}
-        for prefix, module in model.named_modules():
-            for key, tensor in module.named_buffers(recurse=False, remove_duplicate=False):
-                owner = _Owner(f"{prefix}.{key}".lstrip("."), module, key, is_persistent(module, key))
-                owners.setdefault(id(tensor), []).append(owner)
-        shared: list[tuple[torch.Tensor, list[_Owner]]] = []
-        self._constants: list[tuple[_Owner, torch.Tensor, int]] = []
-        for group in owners.values():
-            tensor, persistent = group[0].tensor, any(owner.persistent for owner in group)
-            assert tensor is not None
-            is_shared = (persistent or tensor.numel() <= _MAX_SHARED_CACHE) and _fits_float32(tensor)
+        shared: list[tuple[torch.Tensor, list[Owner]]] = []
+        self._constants: list[tuple[Owner, torch.Tensor, int]] = []
+        for tensor, group in buffer_owners(model):
+            is_shared = is_shareable(tensor, group)
             tensor = tensor.to(device)
             for owner in group:
                 own_buffers(owner.module)[owner.key] = tensor
             if is_shared:
                 shared.append((tensor, group))
-            elif persistent:
+            elif any(owner.persistent for owner in group):
                 self._constants.append((group[0], tensor, version_of(tensor)))
         self.slots: list[Slot] = []
         self._runs: list[tuple[slice, torch.Tensor]] = []
-        self._bound: list[tuple[_Owner, torch.Tensor]] = []
+        self._bound: list[tuple[Owner, torch.Tensor]] = []
         self._share(shared)
 
     @property
@@ -76,16 +83,16 @@ class Buffers:
         return total_of(self.slots)
 
     def add_parameters(self, model: nn.Module, names: list[str], device: torch.device) -> None:
-        shared: list[tuple[torch.Tensor, list[_Owner]]] = []
+        shared: list[tuple[torch.Tensor, list[Owner]]] = []
         for name in names:
             parameter, (prefix, _, key) = model.get_parameter(name), name.rpartition(".")
             if not _fits_float32(parameter):
                 raise UsageError(f"the module changes its frozen parameter '{name}', which the trainers can share only if it is float32")
             parameter.data = parameter.data.to(device)
-            shared.append((parameter, [_Owner(name, model.get_submodule(prefix), key, True)]))
+            shared.append((parameter, [Owner(name, model.get_submodule(prefix), key, True)]))
         self._share(shared)
 
-    def _share(self, shared: list[tuple[torch.Tensor, list[_Owner]]]) -> None:
+    def _share(self, shared: list[tuple[torch.Tensor, list[Owner]]]) -> None:
         for dtype in sorted({tensor.dtype for tensor, _ in shared}, key=str):
             run = [(tensor, group) for tensor, group in shared if tensor.dtype == dtype]
             flat = torch.cat([tensor.detach().flatten() for tensor, _ in run])

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import torch
 from torch import nn
 
-from ..errors import UsageError, examples
+from ..errors import UsageError, examples, logger
 from ..node.channel import bytes_of
 from .quantized import dequantized
 
@@ -50,9 +50,13 @@ class StoredTensor:
 _Stored = TypeVar("_Stored", torch.Tensor, StoredTensor)
 
 
+def is_storable(value: object) -> bool:
+    return isinstance(value, torch.Tensor) and value.dtype in _TYPE_NAMES and value.layout == torch.strided
+
+
 def check_storable(model: nn.Module) -> None:
     for name, value in model.state_dict().items():
-        if not isinstance(value, torch.Tensor) or value.dtype not in _TYPE_NAMES or value.layout != torch.strided:
+        if not is_storable(value):
             advice = "let get_extra_state() return a tensor" if name.endswith("_extra_state") else "keep its state in dense tensors"
             raise UsageError(f"'{name}' of the module's state_dict cannot be stored as safetensors; {advice}")
 
@@ -86,7 +90,11 @@ def header_of(tensors: Iterable[tuple[str, torch.Tensor]], metadata: dict[str, s
 
 def save_weights(model: nn.Module, path: str, metadata: dict[str, str]) -> None:
     """Writes every key, so tied weights are repeated and `load_state_dict` finds nothing missing. The file appears once it is complete."""
-    save_tensors(model.state_dict(), path, metadata)
+    state = model.state_dict()
+    left_out = [name for name, value in state.items() if not is_storable(value)]
+    if left_out:
+        logger.info(f"{os.path.basename(path)} lacks {examples(left_out)}, because it holds only dense tensors; torch.save keeps all")
+    save_tensors({name: value for name, value in state.items() if name not in left_out}, path, metadata)
 
 
 def save_tensors(named: dict[str, torch.Tensor], path: str, metadata: dict[str, str]) -> None:

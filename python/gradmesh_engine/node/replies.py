@@ -117,6 +117,8 @@ class ModuleDescription(ModelSignature, Pipes):
     updated: list[str]
     tracksUsage: bool
     sumsLoss: bool
+    # Whether a script has a `GradScaler`, which skips the steps that overflow.
+    scalesLoss: NotRequired[bool]
     hasMetrics: bool
     resident: bool
     isOnGpu: bool

@@ -20,6 +20,10 @@ from ..model.frozen import absolute_sum
 from ..model.pretrained import Pretrained, is_processor
 from ..model.quantized import is_wrapper
 from ..model.tensors import lay_out
+from .kept_gradients import KeptGradients, gradients_of, is_used
+from .model_state import ModelState
+from .object_state import PlainObject, has_state_dict
+from .optimizer_watch import OptimizerWatch
 
 _PARAMETER_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 # The number of values that are watched in each parameter of a module that is not attached.
@@ -50,14 +54,17 @@ class Attached:
         places_frozen: Whether a frozen parameter of an optimizer gets a slot too, so that the script can unfreeze it later.
     """
 
+    # Whether a gradient that no optimizer has used outlasts its step. That needs the whole model.
+    keeps_gradients = True
+
     def __init__(self, objects: Sequence[Any], places_frozen: bool = True) -> None:
         # A tokenizer has no state to share. It is only saved with the model.
         self.processors = [value for value in objects if is_processor(value)]
         self.framework = next((value for value in objects if isinstance(value, FrameworkState)), None)
         objects = _without_accelerate([value for value in objects if not is_processor(value) and value is not self.framework])
-        for value in objects:
-            if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
-                raise UsageError(f"attach() takes objects with state_dict() and load_state_dict(), which a {type(value).__name__} lacks")
+        shared = [value for value in objects if has_state_dict(value)]
+        shared += [p for value in shared if isinstance(value, nn.Module) for p in (*value.modules(), *value.parameters())]
+        objects = [value if has_state_dict(value) else PlainObject(value, shared) for value in objects]
         self.optimizers = [value for value in objects if isinstance(value, Optimizer)]
         # The base of a PEFT model is too large for that, and is meant to stay frozen.
         self._places_frozen = places_frozen and not any(hasattr(value, "peft_config") for value in objects)
@@ -80,8 +87,8 @@ class Attached:
         for slot in self.slots:
             if slot.tensor.dtype not in _PARAMETER_TYPES:
                 raise UsageError(f"the parameter '{slot.name}' is {slot.tensor.dtype}; use float32, bfloat16 or float16")
-        shared = optimized | {id(p) for value in self.others if isinstance(value, nn.Module) for p in value.parameters()}
-        self.frozen: dict[str, torch.Tensor] = {name: p for name, p in named if id(p) not in shared}
+        stored = optimized | {id(p) for value in self.others if isinstance(value, nn.Module) for p in value.parameters()}
+        self.frozen: dict[str, torch.Tensor] = {name: p for name, p in named if id(p) not in stored}
         # Their fingerprints, in a process that checks the script.
         self.frozen_values: dict[str, str] | None = None
         self.is_on_gpu = any(slot.tensor.is_cuda for slot in self.slots)
@@ -91,17 +98,21 @@ class Attached:
             # A scaler creates its scale when it first scales a loss, which a trainer without samples does not do.
             self._scaler.scale(torch.zeros((), device=self.slots[0].tensor.device))
         self._strays: list[tuple[weakref.ref[nn.Module], list[float]]] = []
-        self._has_stepped = False
-        self._hooks = [optimizer.register_step_post_hook(self._stepped) for optimizer in self.optimizers]
+        # It is set on a trainer that has the whole model.
+        self.model_state: ModelState | None = None
+        self.watch = OptimizerWatch(self.optimizers, {name: p for name, p in self.frozen.items() if p.requires_grad})
+        parameters = self._placed_parameters if self.keeps_gradients else {}
+        self.kept = KeptGradients(parameters, self.optimizers, self.loss_scale if self.scales_loss else None)
+        self._has_used_gradients = self.scales_loss or not self.keeps_gradients
 
     def retire(self) -> None:
         """Runs after the last epoch."""
-        for hook in self._hooks:
-            hook.remove()
+        self.watch.end()
         _retired.update(value for value in self._with_schedulers() if isinstance(value, LRScheduler | GradScaler))
 
     def _with_schedulers(self) -> list[Any]:
         others = self.others + ([] if self.framework is None else self.framework.schedulers())
+        others += [member for value in self.others if isinstance(value, PlainObject) for member in value.members.values()]
         return [value for other in others for value in (other, *inner_schedulers(other))]
 
     def _optimizer_parameters(self) -> list[nn.Parameter]:
@@ -156,22 +167,37 @@ class Attached:
         return max((float(group["lr"]) for group in self.optimizers[0].param_groups if group.get("lr") is not None), default=None)
 
     def clear_gradients(self) -> None:
-        self._has_stepped = False
+        self.watch.stepped.clear()
         for slot in self.slots:
             slot.tensor.grad = None
 
     def check_no_optimizer_step(self) -> None:
-        if self._has_stepped:
+        if self.watch.has_stepped:
             raise UsageError("optimizer.step() ran inside the loop over a step's micro-batches; move it after that loop")
 
-    def check_gradients_were_used(self) -> None:
-        """The next step starts from empty gradients. A loss scaler skips the optimizer on purpose if they are not finite."""
-        gradients = [] if self._has_stepped else self._gradients()
+    def after_step(self) -> None:
+        """Runs when the script has ended its code for a step."""
+        self.watch.after_step()
+        if not self.keeps_gradients:
+            self._check_none_are_kept()
+        self.has_used_gradients()
+
+    def has_used_gradients(self) -> bool:
+        """Whether the script has ever used or cleared the gradients of a step."""
+        self._has_used_gradients |= self.watch.has_stepped
+        if not self._has_used_gradients:
+            self._has_used_gradients = all(is_used(gradient) or not gradient.any() for gradient in self._gradients())
+        return self._has_used_gradients
+
+    def _check_none_are_kept(self) -> None:
+        """A loss scaler skips the optimizer on purpose if the gradients are not finite."""
+        remedy = "to accumulate gradients with a split model, raise the batch size and set micro_batch_size"
+        gradients = [] if self.watch.has_stepped else self._gradients()
         if gradients and all(gradient.isfinite().all() for gradient in gradients):
-            raise UsageError(
-                "no optimizer used the gradients of a step; step an attached one after each inner loop, and do not replace it; "
-                "to accumulate gradients, raise the batch size and set micro_batch_size"
-            )
+            raise UsageError(f"no optimizer used the gradients of a step; step an attached one after each inner loop; {remedy}")
+        left = [gradient for optimizer in self.optimizers for gradient in gradients_of(optimizer)]
+        if self.watch.has_stepped and len(self.watch.stepped) < len(self.optimizers) and left and not any(map(is_used, left)):
+            self.watch.warn(f"the gradients of an optimizer that has not stepped are dropped; {remedy}")
 
     def _gradients(self) -> list[torch.Tensor]:
         return [slot.tensor.grad for slot in self.slots if slot.tensor.grad is not None]
@@ -232,9 +258,6 @@ class Attached:
         floats = {name: parameter for name, parameter in self.frozen.items() if parameter.is_floating_point()}
         if changed := [name for name, parameter in floats.items() if abs(absolute_sum(parameter) - before[name]) > 1e-6 * before[name]]:
             raise UsageError(f"the script changes {examples(changed)} without an attached optimizer; pass their module to attach() too")
-
-    def _stepped(self, *_: Any) -> None:
-        self._has_stepped = True
 
 
 def _without_accelerate(objects: list[Any]) -> list[Any]:

@@ -12,6 +12,7 @@ from ..model.tensors import describe_layout, total_of, write_values
 from ..node.protocol import Message, encode_number
 from ..node.replies import LoopDescription, ModuleDescription, OwnDataInfo, ScriptLoop
 from ..node.settings import Settings
+from .object_state import name_of
 from .samples import Samples, StepLayout
 from .split import Split
 from .stream import StreamSamples
@@ -44,6 +45,7 @@ def describe_model(split: Split, settings: Settings, frozen_sums: dict[str, floa
         "isOnGpu": attached.is_on_gpu,
         "tracksUsage": True,
         "sumsLoss": False,
+        "scalesLoss": attached.scales_loss,
         "hasMetrics": False,
         "updated": [],
         "summary": [],
@@ -84,7 +86,7 @@ def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, su
     )
     division = "which the trainers divide" if ranks is None else f"as {samples.layout.batches} whole batches of {ranks} ranks"
     lines = [
-        f"attached: {', '.join(type(value).__name__ for value in [attached.model, *attached.others])}",
+        f"attached: {', '.join(name_of(value) for value in [attached.model, *attached.others])}",
         f"loop: {_counted(limits.epochs, 'epoch')} in steps of {_counted(size.batch_size, 'sample')}, {division}",
         *samples.summary,
         *summary,

@@ -3,6 +3,8 @@
 import inspect
 import math
 import os
+import traceback
+import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -16,6 +18,7 @@ from ..errors import UsageError
 from ..node.program import seed_generators
 from ..node.settings import Settings
 from . import collectives
+from .counters import is_own
 from .decisions import Score
 from .evaluation import Batches, Evaluators, evaluate, gather
 from .indexed import IndexedSamples
@@ -75,6 +78,8 @@ class Job:
     @property
     def is_main(self) -> bool:
         """Whether this trainer is the one that should print and write files. That can change from one step to the next."""
+        if self._limits is None and self.trainer.is_on_mesh:
+            self._warn_of_early_main()
         self.trainer.was_asked_for_main = True
         return self.trainer.is_main
 
@@ -111,6 +116,7 @@ class Job:
         state.begin(count, max_steps)
         self.trainer.begin(self._limits)
         self._is_training = True
+        state.attached.watch.begin()
         while state.position.epoch < count and not self._is_over and self.trainer.wait_for_epoch():
             state.epoch = epoch = state.position.epoch
             state.randomness.begin_epoch(epoch)
@@ -128,6 +134,8 @@ class Job:
                     raise UsageError(f"epoch {epoch + 1} ended without a step; loop over job.steps(loader) in each epoch")
                 state.skip_rest_of_epoch()
             state.epoch = None
+            if not state.attached.has_used_gradients() and state.position.epoch == min(2, count) and self.runner.completed == self.step:
+                raise UsageError("no optimizer used the gradients of any step; call optimizer.step() after the inner loop")
         self.end_loops()
 
     def check_not_training(self) -> None:
@@ -197,6 +205,8 @@ class Job:
             seed_generators(state.randomness.seed, "step", self.step, cuda=state.attached.is_on_gpu)
             index = state.position.samples // loop.samples.size.batch_size
             loop.step = Step(self.step, index, lambda step: self.runner.run(step, loop.samples), index % layout.phases)
+            state.attached.kept.before_step()
+            state.step_start.before_step(index)
             try:
                 yield loop.step
             except GeneratorExit:
@@ -205,7 +215,7 @@ class Job:
                 raise
             if not loop.step.is_complete:
                 raise UsageError(_UNFINISHED_STEP)
-            state.attached.check_gradients_were_used()
+            state.attached.after_step()
             loop.step = None
         self._end_step_loop()
         if not self._is_over:
@@ -396,6 +406,17 @@ class Job:
         values = self._split.values_to_log(values)
         if self.trainer.is_main:
             self.trainer.logged.add(self.step, values)
+
+    def _warn_of_early_main(self) -> None:
+        frame = next((frame for frame in reversed(traceback.extract_stack()) if is_own(frame.filename)), None)
+        if frame is None:
+            return
+        place = f"{os.path.basename(frame.filename)}:{frame.lineno}"
+        if self.trainer.agree(f"main_{zlib.crc32(place.encode())}", True)[1]:
+            self._state.attached.watch.warn(
+                f"{place}: job.is_main is false on all trainers above the loop over epochs, so the code that depends on it never runs; "
+                "remove the condition, or move that code into the loop, under 'if epoch == 0 and job.is_main'"
+            )
 
     def _wait_for_step(self) -> bool:
         """Runs when the script's code between two steps has ended. `mesh verify` pauses here."""

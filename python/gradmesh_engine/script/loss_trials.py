@@ -2,32 +2,52 @@
 
 import dataclasses
 import itertools
+import math
+import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any
 
 from ..data.batches import are_equal, has_sample_rows, slice_batch
-from ..data.weighting import Weighting
-from ..errors import logger
+from ..data.weighting import Weighting, summing_weightings
+from ..errors import logger, warn_of_result
 from ..step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Obstacle, Verdict, is_small
-from .samples import MicroBatch, Samples
+from .buffer_merge import Rule, find_rules, unmerged_warning
+from .loss_doubts import LossGraphs, rivals_of, telling_samples
+from .samples import MicroBatch, Samples, StepLayout
 from .split import Split
 from .state import ScriptState
 from .trainer import Trainer
+from .trial_effects import TrialEffects
 
 # The name under which the trainers of a job agree on how micro-batches count.
 _WEIGHTING = "weighting"
 # The check is made in up to this many steps, until their samples show something.
 _ATTEMPTS = 3
+# A trainer tries this often to tell apart the weightings that have fitted equally well.
+_SETTLING_ATTEMPTS = 6
+# A trainer whose script has failed in a trial says so under this name.
+_FAILED = "failed_trial"
 _USE_RANKS = "pass --ranks N, so that each trainer computes whole batches"
 
 # Lists the micro-batches that the loader may read ahead.
 Upcoming = Callable[[], Iterable[MicroBatch]]
 # Yields a batch to the script as a trial, and returns whether the script has called `job.all_gather`.
-RunTrial = Callable[[LossCheck, MicroBatch, Any], Generator[Any, None, bool]]
+RunTrial = Callable[[LossCheck, TrialEffects, MicroBatch, Any], Generator[Any, None, bool]]
+
+
+@dataclasses.dataclass
+class TrialStep:
+    """A step in which trials may run. `whole` has all of its samples, and `own` this trainer's micro-batches."""
+
+    samples: Samples
+    whole: MicroBatch
+    own: list[MicroBatch]
+    upcoming: Upcoming
+    run_trial: RunTrial
 
 
 class LossTrials:
-    """Finds the `weighting` of a script's loss, once in a job."""
+    """Finds the `weighting` of a script's loss and the rules for its buffers, and checks again where a later batch raises a doubt."""
 
     def __init__(self, state: ScriptState, split: Split, trainer: Trainer, is_enabled: bool) -> None:
         self.weighting = Weighting()
@@ -35,11 +55,21 @@ class LossTrials:
         self._split = split
         self._trainer = trainer
         self._remaining_attempts = _ATTEMPTS if is_enabled else 0
+        self.graphs = LossGraphs()
+        # Whether the weighting has fitted so far, the others that have too, and the difference of two weights that counts.
+        self._fits = False
+        self._rivals: list[Weighting] = []
+        self._tolerance = 0.0
+        self._settling_attempts = _SETTLING_ATTEMPTS
+        floats = [slot.name for slot in split.replica.buffer_slots if slot.tensor.is_floating_point()]
+        self._rules: dict[str, Rule] = {} if is_enabled else dict.fromkeys(floats, "mean")
+        self._warnings: set[str] = set()
+        split.replica.buffer_merge.on_unmerged = lambda names: self._warn(unmerged_warning(names))
 
-    def are_due(self, samples: Samples, whole: MicroBatch, batches: list[range], micro_batches: list[MicroBatch]) -> bool:
-        """Whether an unchecked loss is about to be computed on other samples than it would be alone. `whole` has those of the step."""
+    def is_cut(self, samples: Samples, whole: MicroBatch, batches: list[range], micro_batches: list[MicroBatch]) -> bool:
+        """Whether the loss is about to be computed on other samples than it would be alone. `whole` has those of the step."""
         layout = samples.layout
-        if self._remaining_attempts == 0 or layout.ranks is not None or len(whole.positions) < 2 or not micro_batches:
+        if layout.ranks is not None or len(whole.positions) < 2 or not micro_batches:
             return False
         if layout.has_micro_batch_loss:
             alone = self._split.divide(whole, layout.micro_batch_size)
@@ -47,9 +77,88 @@ class LossTrials:
             alone = [MicroBatch(whole.epoch, batch) for batch in batches]
         return self._split.divides_batches or any(micro_batch not in alone for micro_batch in micro_batches)
 
-    def run(self, samples: Samples, whole: MicroBatch, own_size: int, upcoming: Upcoming, run_trial: RunTrial) -> Iterator[Any]:
-        """Takes the weighting that another trainer has found, or else finds it. `own_size` is that of this trainer's micro-batches."""
-        attached, peers = self._split.attached, self._split.peers
+    def buffer_rules(self, layout: StepLayout) -> dict[str, Rule]:
+        """A framework that accumulates batches moves a running average once for each of them, which no rule can repeat."""
+        return {name: rule for name, rule in self._rules.items() if rule == "sum" or layout.batches == 1}
+
+    def watches_graph(self, step: int, index: int) -> bool:
+        return self._fits and self._split.peers is None and self.graphs.wants(step, index)
+
+    def before_step(self, number: int, step: TrialStep) -> Iterator[Any]:
+        if self._remaining_attempts > 0:
+            yield from self._find_weighting(step)
+        elif self._fits and number in self.graphs.due:
+            yield from self._check_again(step, step.whole.positions[: self._trial_size(step)])
+
+    def is_in_doubt(self, values: Any, count: int) -> bool:
+        """Whether the weightings that have fitted so far give a micro-batch different weights."""
+        if not self._rivals:
+            return False
+        own, *others = self._weights_of(values, count)
+        return any(not math.isclose(own, other, rel_tol=4 * self._tolerance) for other in others)
+
+    def settle(self, step: TrialStep, micro_batch: MicroBatch) -> Iterator[Any]:
+        """Repeats the check with samples near that micro-batch which can rule out some of those weightings."""
+
+        def weights_of(positions: range) -> list[float]:
+            return self._weights_of(step.samples.get(MicroBatch(micro_batch.epoch, positions)), len(positions))
+
+        before = len(self._rivals)
+        if self._split.peers is None:
+            positions = telling_samples(
+                step.whole.positions, micro_batch.positions.start, self._trial_size(step), weights_of, self._tolerance
+            )
+            if positions is not None:
+                yield from self._check_again(step, positions)
+        if len(self._rivals) < before:
+            return
+        self._settling_attempts -= 1
+        if self._settling_attempts == 0 or self._split.peers is not None:
+            self._rivals = []
+        if not self.weighting.is_observed:
+            self._warn("it could not be checked what the mean loss divides by, because several counts fit; set step.weight to that")
+
+    def _weights_of(self, values: Any, count: int) -> list[float]:
+        is_causal = self._split.attached.is_causal
+        weights = [self.weighting.weight_of(values, count, is_causal)]
+        for rival in self._rivals:
+            try:
+                weights.append(rival.weight_of(values, count, is_causal))
+            except (LookupError, AttributeError, TypeError):
+                # This batch lacks the tensor, so its loss does not depend on that.
+                weights.append(weights[0])
+        return weights
+
+    def _check_again(self, step: TrialStep, positions: range) -> Iterator[Any]:
+        has_failed, _ = self._trainer.agree(_FAILED, None)
+        result = None if has_failed else (yield from self._run_trials(step, positions))
+        if result is None or not result[0].trials:
+            return
+        check = result[0]
+        verdict = check.decide(candidates=[self.weighting, *self._rivals])
+        if check.fitting:
+            self.weighting, *self._rivals = check.fitting
+        elif verdict.obstacle is not Obstacle.NO_SIGNAL:
+            self._fits, self._rivals = False, []
+            if self._trainer.agree("later_mismatch", True)[1]:
+                _report_loss(verdict)
+
+    def _run_trials(self, step: TrialStep, positions: range) -> Generator[Any, None, tuple[LossCheck, TrialEffects] | None]:
+        """Returns None if the script puts the batch together itself."""
+        # The parts of a split model would have to exchange the gradients of a trial.
+        runs_backward = self._split.peers is None
+        check = LossCheck([slot.tensor for slot in self._split.attached.slots], runs_backward, self._state.randomness.seed)
+        effects = TrialEffects(self._split)
+        for micro_batch, values in _read_trials(step.samples, MicroBatch(step.whole.epoch, positions), step.upcoming):
+            if (yield from step.run_trial(check, effects, micro_batch, values)):
+                return None
+        for name in sorted(effects.changed):
+            self._warn(f"the inner loop changes {name}, which thus depends on how a batch is divided; move that after the inner loop")
+        return check, effects
+
+    def _find_weighting(self, step: TrialStep) -> Iterator[Any]:
+        """Takes the weighting that another trainer has found, or else finds it."""
+        peers = self._split.peers
         known, _ = self._trainer.agree(_WEIGHTING, None)
         is_unknown = known is None
         if peers is not None:
@@ -58,43 +167,68 @@ class LossTrials:
             self._adopt(known)
             return
 
-        size = self._trial_size(samples, own_size)
-        trials = _read_trials(samples, MicroBatch(whole.epoch, whole.positions[:size]), upcoming)
-        # Without a backward pass, a trial takes a third of the time and little memory.
-        runs_backward = peers is None and is_small(attached.model)
-        check = LossCheck([slot.tensor for slot in attached.slots], runs_backward, self._state.randomness.seed)
-        for micro_batch, values in trials:
-            gathers = yield from run_trial(check, micro_batch, values)
-            if gathers:
-                # The script puts the batch together itself.
-                self._propose(Weighting())
-                return
-
-        verdict = check.decide() if trials else Verdict(obstacle=Obstacle.RANDOM_LOADER)
+        result = yield from self._run_trials(step, step.whole.positions[: self._trial_size(step)])
+        if result is None:
+            self._propose(Weighting())
+            return
+        check, effects = result
+        verdict, found = Verdict(obstacle=Obstacle.RANDOM_LOADER), {}
+        if check.trials:
+            # Trainers of release 0.4.0 know neither of these.
+            may_search = self._state.settings.script_format >= 3 and not any(trial.is_weight_stated for trial in check.trials)
+            verdict = check.decide(candidates=[*check.candidates(), *(summing_weightings(check.trials[0].batch) if may_search else ())])
+            rivals = rivals_of(check, self._split.attached.is_causal) if may_search else []
+            found = {
+                "fits": bool(check.fitting),
+                "rivals": [dataclasses.asdict(rival) for rival in rivals],
+                "tolerance": check.tolerance(),
+                "buffers": self._find_buffer_rules(check, effects),
+            }
         self._remaining_attempts -= 1
         is_final = verdict.obstacle is not Obstacle.NO_SIGNAL or self._remaining_attempts == 0
-        if is_final and self._propose(verdict.weighting):
+        if is_final and self._propose(verdict.weighting, found):
             _report(verdict, check)
 
     def give_up(self, reason: str) -> None:
         """Tells all trainers to do without the check."""
-        if self._propose(Weighting()):
+        self._propose(Weighting())
+        if self._trainer.agree(_FAILED, True)[1]:
             _warn_unchecked(reason)
 
-    def _trial_size(self, samples: Samples, own_size: int) -> int:
+    def _find_buffer_rules(self, check: LossCheck, effects: TrialEffects) -> dict[str, Rule]:
+        replica, settings = self._split.replica, self._state.settings
+        share = check.trials[1].count / check.trials[0].count
+        rules = find_rules(replica.buffers, effects.buffers[0], effects.buffers[1:], share, check.tolerance())
+        if replica.buffer_merge.averages_all or settings.has_local_steps or settings.volatile:
+            averaged = [name for name, rule in rules.items() if rule in ("sum", "other") or settings.split is not None]
+            if averaged:
+                self._warn(unmerged_warning(averaged))
+        return rules
+
+    def _warn(self, text: str) -> None:
+        """Only the first trainer to find something warns of it."""
+        if text not in self._warnings and self._trainer.agree(f"warned_{zlib.crc32(text.encode())}", True)[1]:
+            warn_of_result(text)
+        self._warnings.add(text)
+
+    def _trial_size(self, step: TrialStep) -> int:
         size = SAMPLES
         if not is_small(self._split.attached.model):
-            size = min(own_size, FEW_SAMPLES) if self._split.peers is None else 2
-        return max(2, min(size, samples.layout.micro_batch_size or size))
+            size = min(len(step.own[0].positions), FEW_SAMPLES) if self._split.peers is None else 2
+        return max(2, min(size, step.samples.layout.micro_batch_size or size))
 
-    def _propose(self, weighting: Weighting) -> bool:
+    def _propose(self, weighting: Weighting, found: dict[str, Any] | None = None) -> bool:
         """Adopts the first weighting that any trainer has proposed, and returns whether that is this one."""
-        agreed, is_first = self._trainer.agree(_WEIGHTING, dataclasses.asdict(weighting))
+        agreed, is_first = self._trainer.agree(_WEIGHTING, dataclasses.asdict(weighting) | {"found": found or {}})
         self._adopt(agreed)
         return is_first
 
     def _adopt(self, fields: dict[str, Any]) -> None:
+        found = fields.pop("found", {})
         self.weighting = Weighting.decode(fields)
+        self._fits, self._tolerance = found.get("fits", False), found.get("tolerance", 0)
+        self._rivals = [Weighting.decode(rival) for rival in found.get("rivals", [])]
+        self._rules = found.get("buffers", {})
         self._remaining_attempts = 0
 
 
@@ -117,11 +251,11 @@ def _read_trials(samples: Samples, whole: MicroBatch, upcoming: Upcoming) -> lis
     return [(whole, batch), *zip(halves, parts, strict=True)]
 
 
-def _report(verdict: Verdict, check: LossCheck) -> None:
+def _report_loss(verdict: Verdict) -> None:
     if verdict.obstacle is not None:
         _warn_unchecked(verdict.obstacle.value)
     elif verdict.mismatch is not None:
-        logger.warning(
+        warn_of_result(
             f"the result depends on how a batch is divided among trainers and micro-batches: {verdict.mismatch}; if the samples of a "
             f"batch interact, as with in-batch negatives or mixup, {_USE_RANKS}, or use job.all_gather(); if the loss is a mean over "
             "something else than samples, set step.weight to what it divides by"
@@ -130,9 +264,14 @@ def _report(verdict: Verdict, check: LossCheck) -> None:
         logger.info("the loss is a sum over the batch, so its parts are added")
     elif verdict.weighting.denominator is not None:
         logger.info(f"the loss is a mean over {verdict.weighting.denominator}, which weight its parts")
+    elif verdict.weighting.sums_values:
+        logger.info(f"the loss divides by the sum of the batch's item {verdict.weighting.labels}, which weights its parts")
 
+
+def _report(verdict: Verdict, check: LossCheck) -> None:
+    _report_loss(verdict)
     if check.has_batch_norm:
-        logger.warning(
+        warn_of_result(
             "batch normalization sees only the samples that a trainer computes at once, so the result depends on the number of "
             f"trainers and micro-batches; to avoid that, {_USE_RANKS}"
         )
@@ -141,7 +280,7 @@ def _report(verdict: Verdict, check: LossCheck) -> None:
 
 
 def _warn_unchecked(reason: str) -> None:
-    logger.warning(
+    warn_of_result(
         f"it could not be checked whether the loss depends on how a batch is divided, because {reason}; "
         f"unless it is a mean over independent samples, {_USE_RANKS}"
     )

@@ -43,6 +43,12 @@ class LossWeights:
             return 0
         return self._samples_per_sum() if self._weighting.is_sum else step_weight
 
+    def kept_factor(self, micro_batch: MicroBatch) -> float:
+        """Returns the multiple of a gradient that the micro-batches must each add, so that the step's gradient has it once."""
+        totals = Totals(weight=1)
+        self.correct_totals(totals, len(micro_batch.positions))
+        return totals.weight / (self._samples_per_sum() if self._weighting.is_sum else 1)
+
     def cancels_out(self, weight: float, samples: int) -> bool:
         """Whether the gradient of a step's only micro-batch, with this weight and so many samples, is already that of the step."""
         total = samples if self._weighting.is_sum else weight

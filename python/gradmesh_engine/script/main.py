@@ -169,7 +169,8 @@ def _open_stage(process: _Process, objects: Sequence[Any], settings: Settings, c
     split = process.split = _open_split(process, objects, settings)
     split.attached.frozen_values = frozen_values
     attached = split.attached
-    check_storable(attached.model)
+    if split.peers is not None:
+        check_storable(attached.model)
     if split.peers is not None and attached.scales_loss and settings.has_local_steps:
         # A replacement copies the scaler of another replica, whose scale may differ from that of its own peers.
         raise UsageError("a split model cannot take local steps with a GradScaler; use bfloat16, or --strategy allreduce")

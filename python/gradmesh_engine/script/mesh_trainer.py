@@ -230,6 +230,8 @@ class MeshTrainer(Trainer):
 
     def next_in_step(self, samples: Samples) -> Share | Update:
         self._phase = Phase.COMPUTING
+        if self._state.step_start.is_ahead:
+            self._load(["parameters", "optimizer"])
         if self._replica.share_parameters(self._split.can_move):
             self._split.hold_slots()
         request, position = self._wait(), self._state.position

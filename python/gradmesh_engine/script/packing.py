@@ -7,7 +7,7 @@ Under `--shard`, a part stores its own rows of a sharded tensor, with the whole 
 
 import ctypes
 import json
-from collections import Counter, OrderedDict, defaultdict
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from typing import Any
 
@@ -27,7 +27,7 @@ _TRIM_FLOATS = 2**23
 _FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 # Schedulers keep their milestones in a Counter. A defaultdict is loaded as a plain dictionary.
 _MAPPINGS: dict[str, Any] = {"dict": dict, "OrderedDict": OrderedDict, "Counter": Counter}
-_SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple}
+_SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "Size": torch.Size, "set": set, "frozenset": frozenset}
 # Makes a `DTensor` of a part's rows and the whole shape. Without a shape, every part has all values.
 Distribute = Callable[[torch.Tensor, list[int] | None], torch.Tensor]
 
@@ -154,6 +154,17 @@ class _Encoder:
             return [kind, *([self._encode(key, name), self._encode(item, key)] for key, item in value.items())]
         if isinstance(value, list | tuple) and kind in _SEQUENCES:
             return [kind, *(self._encode(item, name) for item in value)]
+        if isinstance(value, set | frozenset) and kind in _SEQUENCES:
+            return [kind, *(self._encode(item, name) for item in sorted(value, key=repr))]
+        if type(value) is deque:
+            return [kind, value.maxlen, self._encode(list(value), name)]
+        if type(value) is bytes:
+            return [kind, value.hex()]
+        if isinstance(value, torch.device):
+            return [kind, value.type]
+        if isinstance(value, torch.Tensor) and value.is_sparse:
+            value = value.coalesce()
+            return ["sparse", self._encode([value.indices(), value.values(), value.shape], name)]
         if type(value).__module__ == "numpy":
             return value.item() if value.ndim == 0 else ["array", self._tensor(torch.as_tensor(value.copy()))]
         raise UsageError(f"'{name}' in {self._origin} is a {kind}; use only tensors, numbers, strings, lists and dicts")
@@ -172,7 +183,6 @@ class _Encoder:
 
     def _tensor(self, tensor: torch.Tensor) -> list[Any]:
         head = [str(tensor.dtype).removeprefix("torch."), tensor.device.type]
-        # A scalar may be infinite, like the best loss so far. In the arena that would count as divergence.
         if tensor.dim() == 0 and not tensor.is_complex():
             return ["scalar", *head, tensor.item()]
         start = self.size
@@ -191,6 +201,14 @@ def _decode(value: Any, tensors: torch.Tensor, distribute: Distribute) -> Any:
         return _SEQUENCES[kind](_decode(item, tensors, distribute) for item in parts)
     if kind in ("rows", "replicated"):
         return distribute(_decode(parts[-1], tensors, distribute), parts[0] if kind == "rows" else None)
+    if kind == "deque":
+        return deque(_decode(parts[1], tensors, distribute), parts[0])
+    if kind == "bytes":
+        return bytes.fromhex(parts[0])
+    if kind == "device":
+        return torch.device(parts[0] if torch.cuda.is_available() else "cpu")
+    if kind == "sparse":
+        return torch.sparse_coo_tensor(*_decode(parts[0], tensors, distribute), check_invariants=True)
     if kind == "array":
         return _decode(parts[0], tensors, distribute).numpy()
     if kind == "wrapper":

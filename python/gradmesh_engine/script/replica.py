@@ -9,8 +9,8 @@ from typing import Literal
 import torch
 
 from ..devices.transfers import Transfers
-from ..errors import logger
-from ..model.buffers import Buffers
+from ..errors import UsageError, examples, logger
+from ..model.live_buffers import LiveBuffers
 from ..node.channel import Channel, shared_tensor
 from ..node.protocol import BucketLimits, Group, Start, Update
 from ..node.replies import GroupReply
@@ -18,7 +18,9 @@ from ..node.settings import Settings
 from ..step.reducer import Reducer
 from ..step.step_sum import TAIL, Buckets, StepSum, Totals
 from .attached import Attached
+from .buffer_merge import BufferMerge
 from .delivery import Delivery
+from .model_state import ModelState
 from .overlap import Overlap
 from .packing import move_into
 from .sent_gradients import SentGradients
@@ -30,7 +32,6 @@ class _Pass:
 
     sums: dict[int, torch.Tensor]
     totals: Totals
-    buffers: torch.Tensor
 
 
 class Replica:
@@ -48,12 +49,17 @@ class Replica:
         self._keeps_start_in_arena = settings.volatile and settings.worker != "node"
         self._start = torch.empty(0)
         self._device = self._slots[0].tensor.device
-        self._buffers = Buffers(torch.nn.Module() if channel is None else attached.model, self._device)
-        self.buffer_slots = self._buffers.slots
-        self.sum = StepSum(self._slots, self._buffers.total)
+        self._is_split = settings.split is not None
+        self.buffers = LiveBuffers(attached.model, self._device)
+        # Trainers of release 0.4.0 average all buffers, and may take part in a run that has begun with that release.
+        self.buffer_merge = BufferMerge(self.buffers, averages_all=self._is_split or settings.script_format < 3)
+        if channel is not None and not self._is_split:
+            attached.model_state = ModelState(attached.model, self.buffers)
+        self.buffer_slots = self.buffers.slots
+        self.sum = StepSum(self._slots, self.buffers.total)
         self.buckets = Buckets(self._slots, settings.buckets, settings.min_bucket_floats)
         self._transfers = Transfers(self._device, logger.warning)
-        self.reducer = Reducer(self.sum, self.buckets, self._buffers, self._transfers, channel)
+        self.reducer = Reducer(self.sum, self.buckets, self.buffers, self._transfers, channel)
         self.statistics = self.reducer.statistics
         self._group = self.reducer.group
         self._overlap = Overlap(self.reducer)
@@ -61,11 +67,8 @@ class Replica:
         self._earlier_pass: _Pass | None = None
         self.sent_gradients = SentGradients(attached) if settings.sends_gradients else None
         self._is_sharing = False
-        self._buffers_after = self.read_buffers()
         # Whether no other trainer gets the step's sum, and whether the parameters' own gradients are that sum.
         self._is_local = self._is_in_place = False
-        # Whether the changes of the buffers are averaged. Otherwise only one trainer has any.
-        self.averages_buffers = True
 
     # The arenas
 
@@ -82,8 +85,11 @@ class Replica:
         return len(self._arena) > 0 and not self._keeps_start_in_arena
 
     def share_parameters(self, can_move: Callable[[int], bool]) -> bool:
-        """Moves the parameters into their arena where that is possible, so that a CPU holds them only once. Returns whether any moved."""
-        if self._is_sharing:
+        """Moves the parameters of a split model into their arena, so that a CPU holds them only once. Returns whether any moved.
+
+        Those of a whole model keep their memory, of which the script may have views.
+        """
+        if self._is_sharing or not self._is_split:
             return False
         self._is_sharing = True
         move_into([(slot.tensor, slot.view(self.parameters)) for index, slot in enumerate(self._slots) if can_move(index)])
@@ -106,12 +112,10 @@ class Replica:
         into[self.sum.buffer_range] = self.read_buffers()
 
     def read_buffers(self) -> torch.Tensor:
-        self._buffers.check_bound()
-        return self._buffers.read(torch.empty(self._buffers.total, device=self._device))
+        return self.buffers.read(torch.empty(self.buffers.total, device=self._device))
 
     def load_buffers(self, values: torch.Tensor) -> None:
-        self._buffers.check_bound()
-        self._buffers.load(values)
+        self.buffers.load(values)
 
     # A step
 
@@ -122,13 +126,13 @@ class Replica:
             is_local: Whether the trainer does not need the gradients.
             continues: Whether the result of the previous pass is added, as that of another trainer would be.
         """
-        self._earlier_pass = _Pass(self._delivery.take_sums(), self.sum.totals, self._buffers_after) if continues else None
+        self._earlier_pass = _Pass(self._delivery.take_sums(), self.sum.totals) if continues else None
         self._is_local = is_local and not self._group.is_open
         self._is_in_place = False
         self._overlap.release()
-        self._buffers.check_bound()
         self.reducer.keeps_sum = self._group.is_open
         self.reducer.begin_step()
+        self.buffer_merge.begin_step(continues)
         self._delivery.begin_step(by_tensor)
         if self._delivery.is_active:
             self.sum.unbind()
@@ -170,37 +174,34 @@ class Replica:
 
     def finish_step(self) -> None:
         """Delivers the step's sum after the last micro-batch, and gives the buffers their committed values again."""
-        self._buffers_after = self.read_buffers()
+        self.buffer_merge.finish_step(self.sum.totals.weight)
         if self._earlier_pass is not None:
             self._add_pass(self._earlier_pass)
             self._earlier_pass = None
-        buffer_weight = self.sum.totals.weight if self.averages_buffers else 1
+        unshared = self.buffers.unshared_changes() if self._is_split else []
+        if unshared:
+            raise UsageError(
+                f"the parts of a split model cannot share the changes of the buffer {examples(unshared)}; keep its shape, and start it "
+                "with finite float32 values, or give it persistent=False"
+            )
         if not (self._is_in_place or self._delivery.is_active):
             self.allocate_sum()
             self.sum.zero_unused()
         if self._delivery.is_active:
-            self.reducer.write_statistics((self._buffers_after - self.reducer.buffers_before) * buffer_weight)
+            self.reducer.write_statistics(self.buffer_merge.contribution)
             self._delivery.finish_step()
         elif not self._is_local:
-            self.reducer.write_buffer_changes(buffer_weight)
+            self.sum.array[self.sum.buffer_range] = self.buffer_merge.contribution
             self.reducer.finish_step()
         elif self._has_arena_for_sum:
             self.sum.totals.write(self._arena)
-        self._buffers.load(self.reducer.buffers_before)
 
     def _add_pass(self, earlier: _Pass) -> None:
-        totals, buffers = self.sum.totals, self._buffers_after
         if not self._delivery.is_active:
             self.allocate_sum()
             for index, gradient in earlier.sums.items():
                 self.sum.add(index, gradient)
-        totals.add(*astuple(earlier.totals))
-        if self.averages_buffers:
-            merged = torch.lerp(buffers, earlier.buffers, earlier.totals.weight / (totals.weight or 1))
-        else:
-            merged = buffers + (earlier.buffers - self.reducer.buffers_before)
-        # A constant buffer may be infinite.
-        self._buffers_after = torch.where(buffers == earlier.buffers, buffers, merged)
+        self.sum.totals.add(*astuple(earlier.totals))
 
     def redeliver(self) -> None:
         self._delivery.repeat()
@@ -212,7 +213,7 @@ class Replica:
         return [slot.view(self._arena) for slot in self._slots]
 
     def drop_step(self) -> None:
-        self.load_buffers(self.reducer.buffers_before)
+        self.buffer_merge.drop_step()
 
     def install(self, update: Update) -> float:
         """Gives the script the mean gradients and the buffers of the whole step, and returns the mean loss."""
@@ -226,14 +227,13 @@ class Replica:
         if weight == 0:
             return math.nan
         if is_own:
-            used, buffers, loss_sum = step_sum.used, self._buffers_after, step_sum.totals.loss_sum
+            used, loss_sum = step_sum.used, step_sum.totals.loss_sum
+            self.buffer_merge.apply_own(weight)
         else:
             self._receive_sum(update)
             used = {index for index, usage in enumerate(step_sum.array[step_sum.usage_range].tolist()) if usage > 0}
-            changes = step_sum.array[step_sum.buffer_range].to(self._device)
-            buffers = self.read_buffers() + (changes / weight if self.averages_buffers else changes)
+            self.buffer_merge.apply_sum(step_sum.array[step_sum.buffer_range], weight)
             loss_sum = float(self._arena[-TAIL])
-        self.load_buffers(buffers)
         self._give_gradients(used, weight)
         return loss_sum / weight
 
@@ -252,7 +252,8 @@ class Replica:
         for index in used:
             parameter, total = self._slots[index].tensor, self.sum.views[index]
             if is_spare and (parameter.dtype, parameter.device) == (total.dtype, total.device) and parameter.is_contiguous():
-                parameter.grad = total.div_(weight)
+                # Views share one version, by which a later change of a single gradient is noticed.
+                parameter.grad = total.div_(weight).data
             else:
                 parameter.grad = torch.div(total.to(parameter.device), weight, out=torch.empty_like(parameter))
         if is_spare or self.sum.array.device != self._device:

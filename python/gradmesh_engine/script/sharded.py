@@ -30,6 +30,8 @@ from .split import Split
 class ShardedAttached(Attached):
     """Its `slots` and `frozen` hold this part's rows as ordinary tensors."""
 
+    keeps_gradients = False
+
     def __init__(self, objects: Sequence[Any], settings: Settings, peers: Peers, moves: DeferredMoves) -> None:
         self._place = (peers, moves, settings.scratch)
         super().__init__(objects, places_frozen=settings.script_format > 1)

@@ -36,6 +36,8 @@ from .trainer import Limits, Positions, Share, Trainer
 class StagedAttached(Attached):
     """Its `slots` and `frozen` hold the parameters that this stage owns."""
 
+    keeps_gradients = False
+
     def __init__(self, objects: Sequence[Any], settings: Settings, peers: Peers, moves: DeferredMoves, plan: Plan | None) -> None:
         self._place = (peers, moves, settings.scratch, plan)
         self._foreign: set[int] = set()

@@ -14,8 +14,10 @@ from ..node.settings import Settings
 from .attached import Attached
 from .data_check import DataCheck
 from .decisions import Decisions
+from .object_state import load_state
 from .randomness import Randomness
 from .samples import Reading
+from .step_start import StepStart
 
 # Checkpoints have the decisions under this name.
 _DECISIONS_KEY = "course"
@@ -41,12 +43,17 @@ class ScriptState:
         self.data_check = DataCheck(settings.volatile, any(not type(each).__module__.startswith("torch.") for each in attached.others))
         self.position = Position(settings.first_step)
         self.decisions = Decisions(empty_steps=settings.first_step)
+        self.step_start = StepStart(attached, is_enabled=settings.source != "" and not settings.volatile)
         # A stop holds as long as the run has the arguments and the limits from which this is computed.
         self._terms = ""
         # The epoch whose code the script is running.
         self.epoch: int | None = None
         # Whether the loaded state includes the effects of the code before the epoch's first step, which this script has yet to run.
         self.is_ahead_of_script = False
+
+    @property
+    def settings(self) -> Settings:
+        return self._settings
 
     @property
     def steps_taken(self) -> int:
@@ -101,6 +108,12 @@ class ScriptState:
             state[_DECISIONS_KEY] = self.decisions.encode()
         if self._settings.fixed_sizes is None and attached.framework is not None:
             state["framework"] = attached.framework.state_dict()
+        optional = {
+            "model": attached.model_state and attached.model_state.changed(),
+            "gradients": attached.kept.state_dict(),
+            "isInStep": self.step_start.is_in_state,
+        }
+        state |= {key: value for key, value in optional.items() if value}
         if self._settings.stage > 1:
             state["stage"] = self._settings.stage
         if self.randomness.uses_own:
@@ -118,6 +131,8 @@ class ScriptState:
         """Whether a script that has entered its loops can take a state. It cannot go back, or move to another step."""
         if state is None:
             return False
+        if self.step_start.has_changed_state and not state.get("isInStep"):
+            return False
         if (state.get(_DECISIONS_KEY, {}).get("stopped_with") == self._terms) != self.has_stopped:
             return False
         return Position(**state["position"]) == self.position and (state["isInEpoch"] or self.epoch is None)
@@ -132,12 +147,19 @@ class ScriptState:
         if len(state["objects"]) != len(self.attached.others):
             raise UsageError("the script attaches other objects than when its run was saved; attach the same ones, or start a new run")
         self.position = Position(**state["position"])
+        self.step_start.load(state.get("isInStep", False))
         self.decisions = Decisions.decode(state.get(_DECISIONS_KEY, {}))
         self.decisions.forget_other_than(self._settings.keep_best)
-        # An optimizer takes over the tensors that it is given, so on a CPU its state stays in the arena.
-        may_share = not (self._settings.volatile or self.is_ahead_of_script)
         for value, own in zip(self.attached.others, state["objects"], strict=True):
-            value.load_state_dict(own if may_share and isinstance(value, torch.optim.Optimizer) else deep_copy(own))
+            if self._settings.split is None:
+                load_state(value, deep_copy(own))
+                continue
+            # An optimizer takes over the tensors that it is given, so on a CPU its state stays in the arena.
+            may_share = isinstance(value, torch.optim.Optimizer) and not (self.is_ahead_of_script or self.step_start.is_ahead)
+            value.load_state_dict(own if may_share else deep_copy(own))
+        if self.attached.model_state is not None:
+            self.attached.model_state.load_state_dict(deep_copy(state.get("model", {})))
+        self.attached.kept.load_state_dict(state.get("gradients", {}))
         if "framework" in state and self.attached.framework is not None:
             self.attached.framework.load_state_dict(copy.deepcopy(state["framework"]))
         self.reading.bookmark = copy.deepcopy(state.get("bookmark"))

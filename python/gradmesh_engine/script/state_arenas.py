@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from ..errors import logger
+from ..errors import warn_of_result
 from ..node.channel import Channel, forget_arenas, shared_tensor
 from ..node.protocol import Arena, Place
 from ..node.replies import Resize
@@ -65,8 +65,8 @@ class StateArenas:
             self._pack_state()
 
     def move_optimizers(self) -> None:
-        """On a CPU, the optimizers' state moves into the arena after the first step, so that it never takes twice the memory for long."""
-        if not (self._has_moved_optimizers or self._attached.is_on_gpu):
+        """On a CPU, the optimizers' state of a split model moves into the arena after the first step, so that it is held only once."""
+        if not (self._has_moved_optimizers or self._attached.is_on_gpu or self._settings.split is None):
             self._has_moved_optimizers = True
             self._pack_state()
 
@@ -81,12 +81,12 @@ class StateArenas:
         self._attached.check_frozen(self.frozen_sums)
         warning = self._attached.stray_warning()
         if warning is not None:
-            logger.warning(warning)
+            warn_of_result(warning)
 
     def _pack_state(self) -> None:
         packed = packing.PackedState(self._state.collect(), self._settings.fixed_sizes)
-        # These tensors become views of the arena. In an asynchronous job, the trainer reads that while the script continues.
-        shared = [] if self._settings.volatile else self._attached.optimizer_tensors()
+        # These tensors become views of the arena.
+        shared = [] if self._settings.split is None else self._attached.optimizer_tensors()
         before = self._values
         if packed.floats != len(before):
             moving = sum(tensor.numel() for tensor in shared if packing.can_move(tensor))

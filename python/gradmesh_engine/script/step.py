@@ -4,13 +4,14 @@ import contextlib
 import itertools
 import math
 from collections.abc import Callable, Generator, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
 import torch
 
 from ..compat.torch import intercepting_backward
+from ..data.weighting import Weighting
 from ..errors import AbortedError, UsageError
 from ..model.buffers import preserving_buffers
 from ..node.program import seed_generators
@@ -18,12 +19,16 @@ from ..step.loss_check import LossCheck
 from ..waits import loading
 from .collectives import Allreduce
 from .counters import restoring_counters
-from .loss_trials import LossTrials
+from .loss_trials import LossTrials, TrialStep
 from .loss_weights import LossWeights
 from .samples import MicroBatch, Samples
 from .split import Split
 from .state import ScriptState
 from .trainer import Positions, Share, Trainer
+from .trial_effects import TrialEffects
+
+# A loss scaler starts with a scale at which the gradients overflow, so that a trial would show nothing.
+_TRIAL_LOSS_SCALE = 256
 
 
 class Step:
@@ -50,6 +55,8 @@ class Step:
         self.micro_batches = run(self)
 
     def __iter__(self) -> Iterator[Any]:
+        if self.is_complete:
+            raise UsageError("the script loops over a step twice; to compute each batch twice, pass phases=2 to job.steps()")
         return self.micro_batches
 
     @property
@@ -78,6 +85,10 @@ class Computation:
     is_only: bool
     is_last: bool
     runs_backward: bool = True
+    # It gets the tensors on which the script has called `backward()`.
+    on_losses: Callable[[list[torch.Tensor]], None] | None = None
+    # It encloses the script's code.
+    observer: contextlib.AbstractContextManager[None] = field(default_factory=contextlib.nullcontext)
     # Whether the script has called `job.all_gather`, and the weights with which the gathered rows have got their gradients.
     gathers: bool = False
     gathered_weights: set[float] = field(default_factory=set)
@@ -102,6 +113,8 @@ class StepRunner:
         self._attached, self._replica = split.attached, split.replica
         self._trials = LossTrials(state, split, trainer, checks_loss)
         self.computing: Computation | None = None
+        # The number of steps that this process has taken.
+        self.completed = 0
         # This trainer's samples in the latest step.
         self.own_samples = 0
 
@@ -110,8 +123,7 @@ class StepRunner:
         trainer = self._trainer
         step.has_begun = True
         self._attached.check_trained_are_placed()
-        self._attached.clear_gradients()
-        self._replica.averages_buffers = samples.layout.ranks is None
+        self._enter(samples)
         self.own_samples = 0
         while isinstance(request := trainer.next_in_step(samples), Share):
             if not request.continues:
@@ -126,21 +138,34 @@ class StepRunner:
                 trainer.report_abort(error)
         step.loss = trainer.complete_step(self._replica.install(request))
         self._split.begin_update(request)
+        self._attached.kept.end_step(has_samples=request.denominator > 0)
+        self._attached.watch.after_inner_loop(self._is_divided)
         self._complete(step, samples)
 
     def leave_out(self, step: Step, samples: Samples) -> None:
         """Takes a step without samples. The job has begun it, but the script has left the loop before the inner one."""
         trainer, replica = self._trainer, self._replica
+        self._enter(samples)
         while isinstance(request := trainer.next_in_step(samples), Share):
             replica.begin_step(request.is_local, request.by_tensor)
             replica.finish_step()
             trainer.report(replica.sum.totals, self._split.report())
         replica.install(request)
         self._attached.clear_gradients()
+        self._attached.kept.end_step(has_samples=False)
         self._state.decisions.empty_steps += 1
         self._complete(step, samples)
 
+    def _enter(self, samples: Samples) -> None:
+        self._state.step_start.enter_inner_loop()
+        self._attached.kept.take()
+        self._attached.clear_gradients()
+        self._replica.buffer_merge.has_ranks = samples.layout.ranks is not None
+        self._is_divided = False
+
     def _complete(self, step: Step, samples: Samples) -> None:
+        self._state.step_start.end_step()
+        self.completed += 1
         position = self._state.position
         position.step += 1
         position.samples += samples.size.batch_size
@@ -167,9 +192,13 @@ class StepRunner:
 
         self._attached.clear_gradients()
         replica.begin_step(share.is_local, share.by_tensor, share.continues)
-        if not share.continues and self._trials.are_due(samples, whole, batches, micro_batches):
-            run_trial = partial(self._run_trial, step, samples, is_only)
-            yield from self._trials.run(samples, whole, len(micro_batches[0].positions), upcoming, run_trial)
+        self._is_divided = not is_only or count < len(whole.positions)
+        trials = TrialStep(samples, whole, micro_batches, upcoming, partial(self._run_trial, step, samples, is_only))
+        is_cut = self._trials.is_cut(samples, whole, batches, micro_batches)
+        if is_cut and not share.continues:
+            yield from self._trials.before_step(step.number, trials)
+        is_first = bool(micro_batches) and micro_batches[0].positions.start == gathered.start
+        replica.buffer_merge.plan(self._trials.buffer_rules(samples.layout), count / max(1, len(gathered)), is_first)
         weights = LossWeights(self._trials.weighting, samples.layout, batches, self._attached.is_causal)
         totals = replica.sum.totals
 
@@ -180,10 +209,17 @@ class StepRunner:
             step.batch_index = weights.batch_index(micro_batch)
             with loading.running():
                 values = samples.get(micro_batch, partial(upcoming, index + 1))
+            if is_cut and self._trials.is_in_doubt(values, len(micro_batch.positions)):
+                yield from self._trials.settle(replace(trials, upcoming=partial(upcoming, index + 1)), micro_batch)
+                weights = computation.weights = LossWeights(self._trials.weighting, samples.layout, batches, self._attached.is_causal)
+            if is_cut and self._trials.watches_graph(step.number, step.index):
+                computation.on_losses = partial(self._trials.graphs.add, step.number, samples.layout.phases)
+            self._attached.kept.offer(weights.kept_factor(micro_batch))
             # Dropout depends only on the seed and the samples, so a resumed run repeats it.
             seed_generators(self._state.randomness.seed, micro_batch.epoch, micro_batch.positions, cuda=self._attached.is_on_gpu)
             with replica.last_micro_batch(computation.weight) if is_last else contextlib.nullcontext():
                 loss, weight = yield from self._compute(computation, values)
+            replica.buffer_merge.end_micro_batch(len(micro_batch.positions) / max(1, count))
             # A batch without labels may have a loss of NaN.
             if weight > 0:
                 totals.add(loss * weight, weight)
@@ -215,7 +251,11 @@ class StepRunner:
 
         def on_backward(tensors: Any, run: Callable[[], None]) -> None:
             if isinstance(tensors, torch.Tensor) and tensors.numel() == 1:
-                losses.append(tensors.detach())
+                losses.append(tensors if computation.on_losses else tensors.detach())
+                if step.is_trial and attached.scales_loss and tensors.requires_grad:
+                    factor = _TRIAL_LOSS_SCALE / attached.loss_scale()
+                    tensors.register_hook(lambda gradient: gradient * factor)
+            attached.kept.before_backward()
             if computation.runs_backward:
                 with self._split.backward_pass(computation.weight):
                     run()
@@ -227,8 +267,11 @@ class StepRunner:
         self.computing = computation
         step.offset = 0 if self.group() is None else computation.offset
         with self._split.micro_batch():
-            with contextlib.nullcontext() if keeps_buffers else preserving_buffers(attached.model), intercepting_backward(on_backward):
+            buffers = contextlib.nullcontext() if keeps_buffers else preserving_buffers(attached.model)
+            with buffers, computation.observer, intercepting_backward(on_backward):
                 yield values
+            if computation.on_losses is not None:
+                computation.on_losses(losses)
             self.computing = None
             if computation.gathered_weights and (computation.gathered_weights != {step.weight} or step.weight == 0):
                 raise UsageError("with job.all_gather(), step.weight must be above 0, and must be set before backward()")
@@ -254,12 +297,13 @@ class StepRunner:
     # The check of the loss
 
     def _run_trial(
-        self, step: Step, samples: Samples, is_only: bool, check: LossCheck, micro_batch: MicroBatch, values: Any
+        self, step: Step, samples: Samples, is_only: bool, check: LossCheck, effects: TrialEffects, micro_batch: MicroBatch, values: Any
     ) -> Generator[Any, None, bool]:
         """Lets the script compute a batch for the check, and undoes that. Returns whether the script has called `job.all_gather`."""
         count = len(micro_batch.positions)
-        weights = LossWeights(self._trials.weighting, samples.layout, [micro_batch.positions], self._attached.is_causal)
+        weights = LossWeights(Weighting(), samples.layout, [micro_batch.positions], self._attached.is_causal)
         computation = Computation(step, micro_batch, weights, 0, count, is_only, is_last=True, runs_backward=check.runs_backward)
+        computation.observer = effects.trial()
         step.is_trial = True
         try:
             with restoring_counters(), check.trial(values, count) as trial:
@@ -268,7 +312,9 @@ class StepRunner:
             step.is_trial = False
         trial.weight = step.weight
         trial.is_weight_stated = step.own_weight is not None
-        self._drop_step()
+        self._split.drop_step()
+        self._attached.clear_gradients()
+        self._replica.buffers.load(effects.buffers[0])
         return computation.gathers
 
     def give_up_check(self, cause: str) -> bool:

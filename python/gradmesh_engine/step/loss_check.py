@@ -23,8 +23,10 @@ from .noise import ConstantNoise
 # A check takes this many samples, or fewer for a model with more than `SMALL_MODEL_PARAMETERS`.
 SAMPLES, FEW_SAMPLES = 8, 4
 SMALL_MODEL_PARAMETERS = 2**24
-# About this many elements of a gradient are compared, so that a check needs little memory.
-_COMPARED_ELEMENTS = 2**18
+# Each gradient is folded into this many sums, so that a check needs little memory. It is a prime, so rows do not cancel each other.
+_SUMS = 1021
+# A weighting is ruled out if its error is this many times that of the best one, even if rounding could explain it.
+_WORSE_FACTOR = 3
 # GPUs compute convolutions with fewer bits by default, and choose their algorithms by the size of the batch. A loss has smaller rounding
 # errors than its gradient, and it also differs less if the parts are weighted wrongly.
 _TOLERANCES = {
@@ -94,6 +96,8 @@ class LossCheck:
         self.trials: list[Trial] = []
         self.noise = ConstantNoise()
         self.has_batch_norm = False
+        # After `decide`: the weightings that the trials have not ruled out, the most plausible first.
+        self.fitting: list[Weighting] = []
         self._parameters = parameters
         self._seed = seed
         self._model = model
@@ -112,22 +116,25 @@ class LossCheck:
         self.has_batch_norm |= bool(normalized)
         trial.generators = python_generator_states()
         if self.runs_backward:
-            trial.gradients = _sampled_gradients(self._parameters)
+            trial.gradients = _folded_gradients(self._parameters)
 
-    def decide(self, search: bool = True) -> Verdict:
-        """With `search`, other ways to combine the parts are tried beside the trials' own weights."""
+    def tolerance(self, subject: str = "gradient") -> float:
+        has_half_weights = self._model is not None and any(parameter.element_size() < 4 for parameter in self._model.parameters())
+        return tolerance_of(subject, self._is_on_gpu, self.noise.has_half or has_half_weights)
+
+    def decide(self, search: bool = True, candidates: Sequence[Weighting] | None = None) -> Verdict:
+        """With `search`, other ways to combine the parts are tried beside the trials' own weights, or else only `candidates`."""
         whole, parts = self.trials[0], self.trials[1:3]
         subject, rows = self._measurements()
         if not rows[0].isfinite().all() or not rows.nan_to_num().any():
             return Verdict(obstacle=Obstacle.NO_SIGNAL)
-        has_half_weights = self._model is not None and any(parameter.element_size() < 4 for parameter in self._model.parameters())
-        tolerance = tolerance_of(subject, self._is_on_gpu, self.noise.has_half or has_half_weights)
-
-        errors = []
-        for weighting in self._candidates() if search else [Weighting()]:
-            errors.append(_relative_error(_combine(rows[1:3], parts, weighting), rows[0]))
-            if errors[-1] <= tolerance:
-                return Verdict(weighting)
+        tolerance = self.tolerance(subject)
+        candidates = candidates or (self.candidates() if search else [Weighting()])
+        errors = [_relative_error(_combine(rows[1:3], parts, weighting), rows[0]) for weighting in candidates]
+        bound = min(tolerance, _WORSE_FACTOR * min(errors) + tolerance / 5)
+        self.fitting = [w for w, error in zip(candidates, errors, strict=True) if error <= (tolerance if w.is_observed else bound)]
+        if self.fitting:
+            return Verdict(self.fitting[0])
 
         draws_per_sample = self.noise.is_random or any(part.generators != whole.generators for part in parts)
         if draws_per_sample or any(_relative_error(repeated, rows[0]) > tolerance for repeated in rows[3:]):
@@ -143,7 +150,7 @@ class LossCheck:
             return "gradient", gradients
         return "loss", torch.tensor([[trial.loss] for trial in self.trials], dtype=torch.float64, device="cpu")
 
-    def _candidates(self) -> list[Weighting]:
+    def candidates(self) -> list[Weighting]:
         whole, *parts = self.trials
         if any(part.is_weight_stated for part in parts):
             return [Weighting(), Weighting(is_sum=True)]
@@ -154,7 +161,7 @@ def _combine(rows: torch.Tensor, parts: list[Trial], weighting: Weighting) -> to
     """Returns what a step would make of the parts' values."""
     if weighting.is_sum:
         return rows.sum(0)
-    if weighting.denominator is None:
+    if weighting.denominator is None and not weighting.sums_values:
         weights = rows.new_tensor([part.weight for part in parts])
     else:
         weights = rows.new_tensor([weighting.weight_of(part.batch, part.count) for part in parts])
@@ -164,16 +171,16 @@ def _combine(rows: torch.Tensor, parts: list[Trial], weighting: Weighting) -> to
 
 
 def _relative_error(actual: torch.Tensor, expected: torch.Tensor) -> float:
-    return float((actual - expected).norm() / expected.norm().clamp(min=1e-30))
+    return float(((actual - expected).norm() / expected.norm().clamp(min=1e-30)).nan_to_num(math.inf))
 
 
-def _sampled_gradients(parameters: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Returns evenly spaced elements of the parameters' gradients, as a float64 vector on the host."""
-    stride = (sum(parameter.numel() for parameter in parameters) // _COMPARED_ELEMENTS) | 1
-    elements = []
-    for parameter in parameters:
-        if parameter.grad is None:
-            elements.append(torch.zeros(math.ceil(parameter.numel() / stride), device=parameters[0].device))
-        else:
-            elements.append(parameter.grad.to_dense().flatten()[::stride].to(parameters[0].device, torch.float32, copy=True))
-    return torch.cat(elements).cpu().double()
+def _folded_gradients(parameters: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Returns a float64 vector on the host to which every element of the parameters' gradients adds."""
+    sums = torch.zeros(len(parameters), _SUMS, device=parameters[0].device)
+    for row, parameter in zip(sums, parameters, strict=True):
+        if parameter.grad is not None:
+            values = parameter.grad.detach().to_dense().flatten()
+            rest = len(values) % _SUMS
+            row += values[rest:].view(-1, _SUMS).sum(0, dtype=torch.float32).to(row.device)
+            row[:rest] += values[:rest].to(row.device)
+    return sums.flatten().cpu().double()

@@ -20,6 +20,7 @@ from ..devices.device_group import DeviceGroup
 from ..devices.transfers import Transfers
 from ..errors import UsageError
 from ..model.buffers import Buffers
+from ..model.live_buffers import LiveBuffers
 from ..model.tensors import Slot
 from ..node.channel import Channel
 from .step_sum import Buckets, StepSum
@@ -39,7 +40,9 @@ class Reducer:
         is_overlapping: Whether each bucket is sent as soon as the hooks have added its gradients.
     """
 
-    def __init__(self, step_sum: StepSum, buckets: Buckets, buffers: Buffers, transfers: Transfers, channel: Channel | None) -> None:
+    def __init__(
+        self, step_sum: StepSum, buckets: Buckets, buffers: Buffers | LiveBuffers, transfers: Transfers, channel: Channel | None
+    ) -> None:
         self.sum = step_sum
         self.buckets = buckets
         self.transfers = transfers

@@ -487,6 +487,8 @@ export interface ModuleDescription extends ModelSignature, Pipes {
   updated: Array<string>
   tracksUsage: boolean
   sumsLoss: boolean
+  /** Whether a script has a `GradScaler`, which skips the steps that overflow. */
+  scalesLoss?: boolean
   hasMetrics: boolean
   resident: boolean
   isOnGpu: boolean

@@ -8,6 +8,8 @@ const MIN_FLOATS_PER_STEP = 8192
 const STEPS_PER_SWEEP = 64
 /** A loss has exploded when it is this many times the first loss, or this many times 1 if the first loss was smaller. */
 const EXPLOSION_FACTOR = 10_000
+/** A script's loss scaler has halved its scale to nothing after this many skipped steps in a row. */
+const MAX_SCALER_SKIPS = 50
 
 /**
  * Detects that a run has diverged, which means that its loss, parameters or optimizer state hold a NaN or an infinity, or that
@@ -29,17 +31,21 @@ export class DivergenceDetector {
   onSkipped: ((message: string) => void) | undefined
   readonly #tensors: readonly { name: string; offset: number; size: number }[]
   readonly #outvoted: boolean
+  readonly #checksOptimizer: boolean
   #skippedBefore = false
   /** The loss of the last step that was skipped in the current round. */
   #skippedLoss: number | undefined
   #sweeps = 0
+  #scalerSkips = 0
   #lastLoss = 0
 
   /**
    * @param tensors - the names and places of the tensors in the parameter arena
    * @param outvoted - whether steps are local and their results are combined by robust aggregation
+   * @param checksOptimizer - false for a script, whose attached objects may hold infinities on purpose
    */
-  constructor(tensors: readonly { name: string; offset: number; size: number }[], outvoted: boolean) {
+  constructor(tensors: readonly { name: string; offset: number; size: number }[], outvoted: boolean, checksOptimizer = true) {
+    this.#checksOptimizer = checksOptimizer
     this.#tensors = tensors
     this.#outvoted = outvoted
   }
@@ -61,8 +67,18 @@ export class DivergenceDetector {
     else this.report(step, finding, advice)
   }
 
-  /** Checks the loss of a step before its update is applied. Returns whether the update may be applied. */
-  checkLoss(step: number, lossSum: number, denominator: number): boolean {
+  /**
+   * Checks the loss of a step before its update is applied. Returns whether the update may be applied.
+   *
+   * @param hasScaler - whether a script's loss scaler gets the update, and skips it if it is not finite
+   */
+  checkLoss(step: number, lossSum: number, denominator: number, hasScaler = false): boolean {
+    this.#scalerSkips = hasScaler && !Number.isFinite(lossSum) ? this.#scalerSkips + 1 : 0
+    if (this.#scalerSkips === 1 && !this.#skippedBefore) {
+      this.#skippedBefore = true
+      this.onSkipped?.(`the loss of step ${step} is ${lossSum}; the script's GradScaler skips such steps`)
+    }
+    if (this.#scalerSkips > 0 && this.#scalerSkips <= MAX_SCALER_SKIPS) return this.error === undefined
     if (Number.isFinite(lossSum) && Number.isFinite(denominator)) {
       this.#lastLoss = lossSum / denominator
       return this.error === undefined
@@ -121,6 +137,7 @@ export class DivergenceDetector {
   }
 
   #check(step: number, arenas: Partial<StateArenas>, name: keyof StateArenas, start: number, size: number): void {
+    if (name === 'optimizer' && !this.#checksOptimizer) return
     const values = arenas[name]?.subarray(start, start + size)
     const at = values === undefined ? -1 : firstNonFinite(values)
     if (values === undefined || at < 0) return

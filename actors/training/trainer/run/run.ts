@@ -152,7 +152,7 @@ export class TrainingRun {
     this.#host = host
     this.arenas = this.device.guard(host)
     const outvoted = strategyNamed(spec.strategy).rounds === true && spec.strategyOptions['aggregate'] !== undefined
-    this.divergence = new DivergenceDetector(tensorsOf(engine), outvoted)
+    this.divergence = new DivergenceDetector(tensorsOf(engine), outvoted, !engine.loop.callsOptimizer)
     this.scaler = LossScaler.of(spec, engine, this.divergence)
   }
 
@@ -388,7 +388,12 @@ export class TrainingRun {
     const { step, epoch } = this.progress
     this.progress = { ...this.progress, step: step + 1 }
     if (this.scaler?.skips(step + 1, gradients)) return
-    if (denominator === 0 ? !this.engine.loop.callsOptimizer : !this.divergence.checkLoss(step + 1, lossSum, denominator)) return
+    if (
+      denominator === 0
+        ? !this.engine.loop.callsOptimizer
+        : !this.divergence.checkLoss(step + 1, lossSum, denominator, this.engine.script?.scalesLoss)
+    )
+      return
     if (scale !== 0) this.lastRate = this.step.rate(step, epoch) * scale
     if (this.device.resident && this.engine.loop.callsOptimizer && scale !== 1) {
       const error = new InvalidParametersError(`${this.job.spec.strategy} scales the learning rate, but a script sets that itself`)

@@ -124,6 +124,7 @@ export class Reporter {
     const { group, aheadMs = 0 } = step
     const speed = group && this.#meter.add({ ...step, group, aheadMs, isLast: this.#run.finished }, performance.now())
     if (speed !== undefined) this.event({ type: 'log', level: 'debug', message: 'measured its steps', node: this.#node.peer, speed })
+    if (this.#run.engine.script?.scalesLoss && !Number.isFinite(loss)) return
     if (step.trained > 0 && Number.isFinite(step.loss)) {
       if (step.epoch > this.#epochLoss.epoch) this.#epochLoss = { epoch: step.epoch, sum: 0, samples: 0 }
       this.#epochLoss.sum += step.loss * step.trained

@@ -1,0 +1,200 @@
+"""Reads and sets the state of a script's objects in place, so that the tensors and containers which the script holds stay the live ones."""
+
+import copy
+import random
+import sys
+from collections import deque
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, Dataset
+
+from ..errors import UsageError
+from .counters import has_own_class
+
+_SCALARS = (type(None), bool, int, float, str, bytes)
+_SEQUENCES = {"list": list, "tuple": tuple, "deque": deque}
+# The state of something that is the same on all trainers, or that cannot travel, such as a function or an open file.
+_LEFT_ALONE = ("same", None)
+
+
+def has_state_dict(value: Any) -> bool:
+    return hasattr(value, "state_dict") and hasattr(value, "load_state_dict") and not isinstance(value, type)
+
+
+def name_of(value: Any) -> str:
+    return type(value.target if isinstance(value, PlainObject) else value).__name__
+
+
+def load_state(target: Any, state: Any) -> None:
+    """Like `load_state_dict`, with which an optimizer would replace its groups and its tensors."""
+    if not isinstance(target, Optimizer):
+        target.load_state_dict(state)
+        return
+    groups, states = list(target.param_groups), dict(target.state)
+    target.load_state_dict(state)
+    target.param_groups[:] = map(_updated, groups, target.param_groups)
+    for key in states.keys() & target.state.keys():
+        target.state[key] = _updated(states[key], target.state[key])
+
+
+def _updated(old: Any, new: Any) -> Any:
+    """Returns `old` with the values of `new`, or else `new`."""
+    if old is new:
+        return old
+    if type(old) is dict and type(new) is dict:
+        items = {key: _updated(old.get(key), value) for key, value in new.items()}
+        old.clear()
+        old.update(items)
+        return old
+    if type(old) in (torch.Tensor, nn.Parameter) and type(new) is torch.Tensor and _fits(old, new) and not old.is_sparse:
+        old.data.copy_(new)
+        return old
+    if _is_array(old) and _is_array(new) and _fits(old, new) and old.flags.writeable:
+        old[...] = new
+        return old
+    return new
+
+
+def _fits(old: Any, new: Any) -> bool:
+    return bool(old.shape == new.shape and old.dtype == new.dtype)
+
+
+def _is_array(value: Any) -> bool:
+    return "numpy" in sys.modules and isinstance(value, sys.modules["numpy"].ndarray)
+
+
+class PlainObject:
+    """Gives `state_dict()` to an object without it: its tensors, numbers, strings and generators, also inside containers and modules.
+
+    Args:
+        shared: The objects and the parameters that the job shares in other ways.
+    """
+
+    def __init__(self, target: Any, shared: Sequence[Any]) -> None:
+        self.target, self._shared = target, shared
+        self._memory: set[int] = set()
+        # The objects with `state_dict()` inside it, by their ids.
+        self.members: dict[int, Any] = {}
+        kind, _ = self.state_dict()["plain"]
+        if kind == "same" or isinstance(target, _SCALARS):
+            advice = "put a number or a string into a dictionary" if isinstance(target, _SCALARS) else "leave it out"
+            raise UsageError(f"attach() takes objects that hold tensors or numbers and can change, unlike this {name_of(self)}; {advice}")
+
+    def state_dict(self) -> dict[str, Any]:
+        self.members = {}
+        self._find_memory()
+        return {"plain": self._read(self.target, {id(value) for value in self._shared})}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._find_memory()
+        self._write(self.target, state["plain"], name_of(self))
+
+    def _find_memory(self) -> None:
+        self._memory = {value.data_ptr() for value in self._shared if isinstance(value, torch.Tensor)} - {0}
+
+    def _is_alias(self, value: Any) -> bool:
+        return isinstance(value, torch.Tensor) and not value.is_sparse and value.data_ptr() in self._memory
+
+    def _read(self, value: Any, seen: set[int]) -> tuple[str, Any]:
+        """Returns the kind of a value and its contents."""
+        if id(value) in seen or self._is_alias(value) or (isinstance(value, Dataset | DataLoader) and value is not self.target):
+            return _LEFT_ALONE
+        is_numeric = type(value).__module__ == "numpy" and hasattr(value, "dtype") and value.dtype.kind in "biufc"
+        if type(value) in _SCALARS or is_numeric or isinstance(value, set):
+            return "value", value
+        if isinstance(value, torch.Tensor):
+            return "value", value.detach()
+        if has_state_dict(value):
+            self.members[id(value)] = value
+            return "state", value.state_dict()
+        generator = _generator_methods(value)
+        if generator is not None:
+            return "generator", generator[0]()
+        seen = seen | {id(value)}
+        for kind, sequence in _SEQUENCES.items():
+            if isinstance(value, sequence):
+                return kind, [self._read(item, seen) for item in value]  # type: ignore[attr-defined]
+        if isinstance(value, dict):
+            return "dict", {self._key(key, index): self._read(item, seen) for index, (key, item) in enumerate(value.items())}
+        if value is self.target or isinstance(value, SimpleNamespace) or has_own_class(value):
+            names = [*getattr(value, "__dict__", ()), *getattr(value, "__slots__", ())]
+            attributes = {name: self._read(getattr(value, name), seen) for name in sorted(names) if hasattr(value, name)}
+            return "object", {name: state for name, state in attributes.items() if state is not _LEFT_ALONE}
+        return _LEFT_ALONE
+
+    def _key(self, key: Any, index: int) -> Any:
+        """A key such as a parameter is stored as its place among the shared objects, or else in its dictionary."""
+        if type(key) in (*_SCALARS, tuple):
+            return key
+        return next((("@shared", place) for place, value in enumerate(self._shared) if value is key), ("@index", index))
+
+    def _write(self, old: Any, state: tuple[str, Any], path: str) -> Any:
+        """Returns the value that takes the place of `old`, which is `old` itself wherever that can be changed."""
+        kind, contents = state
+        if kind == "same":
+            return old
+        if kind == "value":
+            return self._write_value(old, contents)
+        if kind in _SEQUENCES:
+            return self._write_sequence(old if isinstance(old, _SEQUENCES[kind]) else _SEQUENCES[kind](), contents, path)
+        if kind == "dict":
+            return self._write_dict(old if isinstance(old, dict) else {}, contents, path)
+        if old is None:
+            raise UsageError(f"{path} is an object that the script creates during training, so this trainer lacks it; create it before")
+        generator = _generator_methods(old)
+        if kind == "state":
+            load_state(old, contents)
+        elif generator is not None:
+            generator[1](contents)
+        else:
+            for name, item in contents.items():
+                object.__setattr__(old, name, self._write(getattr(old, name, None), item, f"{path}.{name}"))
+        return old
+
+    def _write_value(self, old: Any, new: Any) -> Any:
+        if isinstance(old, set) and isinstance(new, set):
+            old.clear()
+            old.update(new)
+            return old
+        # Several values may start as one tensor, or as a parameter, and have got their own since.
+        if self._is_alias(old):
+            return new
+        if isinstance(old, torch.Tensor) and not old.is_sparse:
+            self._memory.add(old.data_ptr())
+        return _updated(old, new)
+
+    def _write_sequence(self, old: Any, states: list[Any], path: str) -> Any:
+        before = [*old, *[None] * len(states)]
+        items = [self._write(before[index], state, f"{path}[{index}]") for index, state in enumerate(states)]
+        if isinstance(old, tuple):
+            return type(old)(*items) if hasattr(old, "_fields") else type(old)(items)
+        old.clear()
+        old.extend(items)
+        return old
+
+    def _write_dict(self, old: dict[Any, Any], states: dict[Any, Any], path: str) -> dict[Any, Any]:
+        keys = {("@shared", place): value for place, value in enumerate(self._shared)}
+        keys |= {("@index", index): key for index, key in enumerate(old)}
+        before = copy.copy(old)
+        old.clear()
+        for stored, state in states.items():
+            key = keys.get(stored, stored)
+            old[key] = self._write(before.get(key), state, f"{path}[{stored!r}]")
+        return old
+
+
+def _generator_methods(value: Any) -> tuple[Any, Any] | None:
+    """Returns the functions that read and set the state of a generator of PyTorch, Python or NumPy."""
+    if isinstance(value, random.Random):
+        return value.getstate, value.setstate
+    is_of_numpy = type(value).__module__.startswith("numpy.random")
+    if isinstance(value, torch.Generator) or (is_of_numpy and hasattr(value, "get_state")):
+        return value.get_state, value.set_state
+    if is_of_numpy and hasattr(value, "bit_generator"):
+        return lambda: value.bit_generator.state, lambda state: setattr(value.bit_generator, "state", state)
+    return None
