@@ -6,6 +6,7 @@ import hashlib
 import random
 import sys
 import types
+from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -39,8 +40,9 @@ def generators_in(owner: object, depth: int) -> dict[str, Any]:
     return found
 
 
-def _parts_of(value: object) -> Mapping[Any, Any]:
-    if isinstance(value, list | tuple | dict):
+def _parts_of(value: Any) -> Mapping[Any, Any]:
+    # A subclass may be a sampler, whose iterator draws numbers or never ends.
+    if type(value) in (list, tuple, dict, OrderedDict):
         if len(value) > MAX_PARTS:
             return {}
         return value if isinstance(value, dict) else dict(enumerate(value))
