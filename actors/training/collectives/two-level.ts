@@ -37,10 +37,12 @@ export interface TwoLevelInit {
   parts: Part[]
   /** Whether one group has all ranks. */
   isOneGroup: boolean
-  /** Sums those parts over native connections. Without it, they are summed over the channels. */
-  sumNatively: PartSum | undefined
-  /** The number of buckets, if the parts are those of buckets. */
-  buckets?: number | undefined
+  /** Sums those parts with buffers of its own. Without it, they are summed over the channels. */
+  sumParts: PartSum | undefined
+  /** The buckets, if the parts are those of buckets. */
+  buckets?: readonly [start: number, end: number][] | undefined
+  /** Whether a rank that is a group of its own reports its buckets, and can take them back, as the member of a device group does. */
+  overlapsAlone?: boolean | undefined
   /** Ends the generation, so that the next one repeats the step. */
   repeatStep(reason: string): void
   /** The generation's signal. */
@@ -61,37 +63,44 @@ export class TwoLevelBackend implements CollectiveBackend {
   /** The number of the current step's buckets whose exchange between the groups has been queued, and the end of the last one. */
   #started = 0
   #exchanging = Promise.resolve()
+  #isWithdrawn = false
 
   constructor(init: TwoLevelInit) {
-    const { node, parts, buckets, repeatStep } = init
+    const { node, parts, buckets } = init
     this.#init = init
-    this.#byBucket = Array.from({ length: buckets ?? 1 }, (_, bucket) => parts.filter(part => part.bucket === bucket))
+    this.#byBucket = Array.from({ length: buckets?.length ?? 1 }, (_, bucket) => parts.filter(part => part.bucket === bucket))
     if (buckets === undefined) return
     node?.divideBuckets({
       summed: count => void this.#exchangeUpTo(count),
-      withdrawn: () => repeatStep('a script has changed gradients that other nodes already had')
+      withdrawn: () => this.#withdraw()
     })
   }
 
   /** The size of arena `landing`. */
   get landingFloats(): number {
-    const { parts, sumNatively } = this.#init
-    return sumNatively === undefined ? parts.reduce((sum, part) => sum + landingOf(part), 0) : 0
+    const { parts, sumParts } = this.#init
+    return sumParts === undefined ? parts.reduce((sum, part) => sum + landingOf(part), 0) : 0
   }
 
   /** The `onReady` of a step, if this rank's group sums during the backward pass. */
   get onReady(): ((from: number) => void) | undefined {
-    const { node, isOneGroup } = this.#init
+    const { node, isOneGroup, buckets, overlapsAlone } = this.#init
+    if (node === undefined && buckets !== undefined && overlapsAlone) {
+      return from => {
+        if (from === buckets[0]![1]) this.#withdraw()
+        else void this.#exchangeUpTo(buckets.findIndex(([start]) => start < from))
+      }
+    }
     return node?.hasBuckets ? from => node.sumFrom(isOneGroup ? 'allreduce' : 'reduceScatter', from) : undefined
   }
 
   create(init: CollectiveInit, listener: CollectiveListener): Collective {
-    const { node, isOneGroup, sumNatively, signal } = this.#init
-    const channels = sumNatively === undefined ? this.#overChannels(init) : undefined
-    this.#sumParts = sumNatively ?? channels!.sum
+    const { node, isOneGroup, sumParts, signal } = this.#init
+    const channels = sumParts === undefined ? this.#overChannels(init) : undefined
+    this.#sumParts = sumParts ?? channels!.sum
     const run = async (): Promise<boolean> => {
       if (node !== undefined && isOneGroup) return await node.sum('allreduce')
-      if ((await node?.sum('reduceScatter')) === false || signal.aborted) return false
+      if ((await node?.sum('reduceScatter')) === false || signal.aborted || this.#isWithdrawn) return false
       await this.#exchangeUpTo(this.#byBucket.length)
       this.#started = 0
       return (await node?.allGather()) ?? true
@@ -108,6 +117,12 @@ export class TwoLevelBackend implements CollectiveBackend {
       },
       transferred: id => channels?.collectives.some(collective => collective.transferred?.(id)) ?? false
     }
+  }
+
+  #withdraw(): void {
+    if (this.#init.signal.aborted) return
+    this.#isWithdrawn = true
+    this.#init.repeatStep('a script has changed gradients that other nodes already had')
   }
 
   /** Sums this rank's parts of the first `count` buckets with the other groups, one bucket after the other. */

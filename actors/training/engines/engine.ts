@@ -5,6 +5,7 @@ import type { Score } from '../../jobs/records.ts'
 import type { ScriptOutput } from '../../jobs/worker-process/index.ts'
 import type { OptimizerTensor } from '../checkpoint/named-state.ts'
 import type { GradientReceiver } from '../collectives/tensors/exchange.ts'
+import type { GradientForm } from '../collectives/tensors/parts.ts'
 import type { LoopOwner } from '../job/loop-owner.ts'
 import type { ModelContext, ModelFile, OpenedModel } from '../model/source.ts'
 import type { Optimizer, SchedulePosition } from '../optimizers/index.ts'
@@ -253,6 +254,8 @@ export interface GradientDelivery {
   readonly buckets: number[]
   /** Whether `buckets` are the engine's own choice; see {@link EngineContext.mayChooseBuckets}. */
   readonly choseBuckets: boolean
+  /** For a script: the form of each parameter's gradient. */
+  readonly forms?: readonly GradientForm[] | undefined
   /** Whether the engine sums the gradients of micro-batches itself. See {@link StepOptions.microBatch}. */
   readonly accumulates: boolean
   /** Whether the last running statistic says which parameters a step has used; see `PluginEngine.tracksUsage`. */

@@ -157,6 +157,8 @@ class Step(Request):
     summed_positions: tuple[int, int] | None = None
     # Whether an asynchronous script sums its gradients with those of its node's other trainers before its optimizer's step.
     sums_gradients: bool = False
+    # Whether the trainer uses the notices `ready`.
+    reports_buckets: bool = False
     # If it is given, a script names its gradients in notices `deliver`, and leaves the ranges of the other parameters undefined.
     by_tensor: BucketLimits | None = None
     # Whether a script adds to the result of the previous request, which had `by_tensor` and was for the same step.

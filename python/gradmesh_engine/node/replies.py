@@ -96,12 +96,21 @@ class ModelSignature(TypedDict):
     whole: str | None
 
 
+GradientType = Literal["float32", "bfloat16", "float16"]
+
+
+class GradientForm(TypedDict):
+    type: GradientType
+    mayBeSparse: bool
+
+
 class ModuleDescription(ModelSignature, Pipes):
     parameters: list[TensorEntry]
     statistics: list[TensorEntry]
     # The submitting node measures a model that is split.
     sizes: NotRequired[ModelSizes]
     buckets: list[int]
+    gradientForms: NotRequired[list[GradientForm]]
     # Only the process that checks the job computes them.
     frozenValues: NotRequired[dict[str, str] | None]
     # The size of the state of the file's optimizer, if the file has one.
@@ -338,7 +347,7 @@ class DeliveredGradient(TypedDict):
     """See `DeliveredGradient` in actors/training/collectives/tensors/offers-core.ts."""
 
     index: int
-    type: Literal["float32", "bfloat16", "float16"]
+    type: GradientType
     rows: NotRequired[int]
 
 

@@ -9,14 +9,23 @@ from functools import partial
 import torch
 
 from ..errors import logger
+from ..model.tensors import Slot
 from ..node.channel import Channel
 from ..node.protocol import BucketLimits
-from ..node.replies import DeliveredGradient
+from ..node.replies import DeliveredGradient, GradientForm, GradientType
 from ..step.reducer import Reducer
 from .overlap import NO_OVERLAP_MESSAGE, SentGradient, have_changed
 
 # The trainers have 29 bits for the number of a sparse gradient's rows.
 _MAX_ROWS = 2**28
+_TYPES: dict[torch.dtype, GradientType] = {torch.bfloat16: "bfloat16", torch.float16: "float16"}
+
+
+def gradient_forms(model: torch.nn.Module, slots: list[Slot]) -> list[GradientForm]:
+    """Describes the gradients for the exchange between device groups, which gets them as one dense array."""
+    tables = [module for module in model.modules() if isinstance(module, torch.nn.Embedding | torch.nn.EmbeddingBag)]
+    sparse = {id(table.weight) for table in tables if table.sparse}
+    return [GradientForm(type=_TYPES.get(slot.tensor.dtype, "float32"), mayBeSparse=id(slot.tensor) in sparse) for slot in slots]
 
 
 class Delivery:
@@ -155,11 +164,7 @@ class Delivery:
             total = self._earlier[index]
         else:
             total = _weighted_sum(self._earlier_beside(index, last), last, self._weight, out=target if last.is_cpu else None)
-        delivered = DeliveredGradient(index=index, type="float32")
-        if slot.tensor.dtype == torch.bfloat16:
-            delivered["type"] = "bfloat16"
-        elif slot.tensor.dtype == torch.float16:
-            delivered["type"] = "float16"
+        delivered = DeliveredGradient(index=index, type=_TYPES.get(slot.tensor.dtype, "float32"))
         rows = _write_rows(total, target)
         if rows is not None:
             delivered["rows"] = rows

@@ -12,6 +12,7 @@ from ..model.tensors import describe_layout, total_of, write_values
 from ..node.protocol import Message, encode_number
 from ..node.replies import LoopDescription, ModuleDescription, OwnDataInfo, ScriptLoop
 from ..node.settings import Settings
+from .delivery import gradient_forms
 from .object_state import name_of
 from .samples import Samples, StepLayout
 from .split import Split
@@ -41,6 +42,7 @@ def describe_model(split: Split, settings: Settings, frozen_sums: dict[str, floa
         "optimizerRate": None,
         "scheduler": None,
         "buckets": [0],
+        "gradientForms": gradient_forms(attached.model, attached.slots),
         "resident": not settings.volatile,
         "isOnGpu": attached.is_on_gpu,
         "tracksUsage": True,

@@ -264,7 +264,7 @@ class MeshTrainer(Trainer):
             later = (Positions(*fields) for fields in batch["upcomingShares"])
             return (share for share in later if share.epoch == positions.epoch and share.pieces > 0)
 
-        return Share(positions, upcoming, is_local, request.summed_positions, request.by_tensor, request.continues)
+        return Share(positions, upcoming, is_local, request.summed_positions, request.by_tensor, request.continues, request.reports_buckets)
 
     def report(self, totals: Totals, fields: Status) -> None:
         self._requests.reply(self._outcome(totals) | fields)

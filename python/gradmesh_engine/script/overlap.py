@@ -47,6 +47,8 @@ class Overlap:
     def release(self) -> None:
         """Frees the parts of the step's sum."""
         self._sent: dict[int, SentGradient] = {}
+        # The frozen parameters, whose buckets leave without them.
+        self._skipped: set[int] = set()
         self._earlier: dict[int, torch.Tensor] = {}
         self._last: dict[int, torch.Tensor] = {}
         self._weight = 0.0
@@ -60,7 +62,8 @@ class Overlap:
                 reducer.is_overlapping = True
                 hooks.enter_context(reducer.register_hooks(partial(self._add_gradient, weight)))
             yield
-        if self._sent and (weight() != self._weight or have_changed(self._sent.values())):
+        is_thawed = any(self._slots[index].tensor.grad is not None for index in self._skipped)
+        if self._sent and (is_thawed or weight() != self._weight or have_changed(self._sent.values())):
             self._is_trusted = False
             reducer.take_back_buckets()
             logger.info(NO_OVERLAP_MESSAGE)
@@ -68,7 +71,9 @@ class Overlap:
         for index, slot in enumerate(self._slots):
             if slot.tensor.grad is not None and self._weight > 0:
                 self._last[index] = slot.tensor.grad
-            if index in self._sent:
+                if index in self._skipped:
+                    self._sum.used.add(index)
+            if index in self._sent or index in self._skipped:
                 slot.tensor.grad = None
             else:
                 self._save_earlier(index)
@@ -77,13 +82,22 @@ class Overlap:
         if not self._sent:
             self._weight = weight()
         gradient = self._slots[index].tensor.grad
-        is_wanted = index not in self._sent and 0 < self._weight < math.inf
+        is_wanted = index not in self._sent and index not in self._skipped and 0 < self._weight < math.inf
         if not is_wanted or gradient is None or gradient.layout != torch.strided:
             return False
+        if not self._sent:
+            self._skip_frozen()
         self._save_earlier(index)
         self._sum.add(index, gradient, self._weight)
         self._sent[index] = SentGradient(self._slots[index].tensor, gradient, self._sum.array.device)
         return True
+
+    def _skip_frozen(self) -> None:
+        for index, slot in enumerate(self._slots):
+            if not slot.tensor.requires_grad and slot.tensor.grad is None:
+                self._skipped.add(index)
+                self._save_earlier(index)
+                self._reducer.skip_gradient(index)
 
     def _save_earlier(self, index: int) -> None:
         """Copies what the earlier micro-batches have added for a parameter."""

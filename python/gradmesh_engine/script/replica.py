@@ -139,12 +139,13 @@ class Replica:
             if self._earlier_pass is not None:
                 self._delivery.start_from(self._earlier_pass.sums)
 
-    def last_micro_batch(self, weight: Callable[[], float]) -> contextlib.AbstractContextManager[None]:
+    def last_micro_batch(self, weight: Callable[[], float], reports_buckets: bool) -> contextlib.AbstractContextManager[None]:
         """Encloses the script's code for the step's last micro-batch, during which the trainers start their sum."""
         if self._delivery.is_active:
             return self._delivery.last_micro_batch(weight)
-        if not self._group.is_open or len(self.buckets.starts) == 1:
+        if not (self._group.is_open or reports_buckets) or len(self.buckets.starts) == 1:
             return contextlib.nullcontext()
+        self.allocate_sum()
         return self._overlap.last_micro_batch(weight)
 
     def keep_gradients(self) -> bool:

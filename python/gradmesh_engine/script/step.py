@@ -217,7 +217,7 @@ class StepRunner:
             self._attached.kept.offer(weights.kept_factor(micro_batch))
             # Dropout depends only on the seed and the samples, so a resumed run repeats it.
             seed_generators(self._state.randomness.seed, micro_batch.epoch, micro_batch.positions, cuda=self._attached.is_on_gpu)
-            with replica.last_micro_batch(computation.weight) if is_last else contextlib.nullcontext():
+            with replica.last_micro_batch(computation.weight, share.reports_buckets) if is_last else contextlib.nullcontext():
                 loss, weight = yield from self._compute(computation, values)
             replica.buffer_merge.end_micro_batch(len(micro_batch.positions) / max(1, count))
             # A batch without labels may have a loss of NaN.

@@ -43,6 +43,8 @@ class Share:
     by_tensor: BucketLimits | None = None
     # Whether this trainer's previous share of the step still counts.
     continues: bool = False
+    # Whether the trainer takes the sum bucket by bucket.
+    reports_buckets: bool = False
 
 
 @dataclass(frozen=True)

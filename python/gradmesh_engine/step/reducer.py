@@ -98,6 +98,12 @@ class Reducer:
                 hooks.enter_context(slot.tensor.register_post_accumulate_grad_hook(partial(on_gradient, index)))
         return hooks
 
+    def skip_gradient(self, index: int) -> None:
+        """Keeps a bucket from waiting for a parameter that will get no gradient in the last micro-batch."""
+        self.sum.sum_of(index)
+        for start in self.buckets.arrive(index):
+            self._send(start)
+
     def write_buffer_changes(self, weight: float) -> torch.Tensor:
         """Writes the weighted changes that the step has made to the buffers, and returns that range of the sum."""
         changes = self._buffers.read(self.sum.array[self.sum.buffer_range])
@@ -122,6 +128,10 @@ class Reducer:
             self.sum.zero_unused()
             if not self._has_totals:
                 self.write_totals()
+                if self._sent_from < self.sum.floats and not self.keeps_sum and self.sum.array is not self.arena:
+                    # A script's statistics were not final when its first bucket left.
+                    statistics = slice(self.sum.buffer_range.start, self.sum.floats)
+                    self.transfers.download_temporary(self.arena[statistics], self.sum.array[statistics])
             for start in self.buckets.rest() if in_buckets else [0]:
                 self._send(start)
 

@@ -1,4 +1,4 @@
-"""Trains another layer in each epoch, as a job or under DistributedDataParallel, and records what leaves the host in each step."""
+"""Trains three blocks in turn, as a job or under DistributedDataParallel, and records what leaves the host in each step."""
 
 import json
 import os
@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-PHASES, STEPS, WIDTH = ("float32", "bfloat16", "sparse"), 6, 512
+PHASES, STEPS, WIDTH = ("sparse", "float32", "bf16"), 6, 512
 
 
 def sent():
@@ -23,10 +23,10 @@ class Model(nn.Module):
         super().__init__()
         self.sparse = nn.Embedding(4000, WIDTH, sparse=True)
         self.float32 = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(4)))
-        self.bfloat16 = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(4))).bfloat16()
+        self.bf16 = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(4))).bfloat16()
 
     def forward(self, tokens):
-        return self.bfloat16(self.float32(self.sparse(tokens).mean(1)).bfloat16()).float().square().sum(1).mean()
+        return self.bf16(self.float32(self.sparse(tokens).mean(1)).bfloat16()).float().square().sum(1).mean()
 
 
 def wait_for_traffic(_gradient):
@@ -52,27 +52,29 @@ torch.manual_seed(0)
 model = Model()
 initial = {name: value.clone() for name, value in model.state_dict().items()}
 optimizer = torch.optim.SGD([{"params": getattr(model, phase).parameters(), "lr": 100 if phase == "sparse" else 0.1} for phase in PHASES])
-loader = DataLoader(torch.randint(4000, (12 * STEPS, 64)), 12)
+loader = DataLoader(torch.randint(4000, (12 * STEPS * len(PHASES), 64)), 12)
 marks = [sent()]
 
 if "ddp" in sys.argv:
     torch.distributed.init_process_group("gloo")
-    for phase in PHASES:
-        train_only(phase)
-        parallel = nn.parallel.DistributedDataParallel(model, init_sync=False)
-        for tokens in loader:
-            parallel(tokens.chunk(int(os.environ["WORLD_SIZE"]))[int(os.environ["RANK"])]).backward()
-            update()
-    torch.save(model.state_dict(), "/tmp/expected.pt")
+    for number, tokens in enumerate(loader):
+        if number % STEPS == 0:
+            train_only(PHASES[number // STEPS])
+            parallel = nn.parallel.DistributedDataParallel(model, init_sync=False)
+        parallel(tokens.chunk(int(os.environ["WORLD_SIZE"]))[int(os.environ["RANK"])]).backward()
+        update()
+    # A host may have two ranks.
+    torch.save(model.state_dict(), f"/tmp/{os.getpid()}.pt")
+    os.replace(f"/tmp/{os.getpid()}.pt", "/tmp/expected.pt")
 else:
     import gradmesh
 
-    for block in (model.float32, model.bfloat16) if "overlaps" in sys.argv else ():
+    for block in (model.float32, model.bf16):
         block[0].weight.register_hook(wait_for_traffic)
     job = gradmesh.attach(model, optimizer, check=False)
-    for epoch in job.epochs(len(PHASES)):
-        train_only(PHASES[epoch])
+    for _ in job.epochs(1):
         for step in job.steps(loader):
+            train_only(PHASES[step.number // STEPS])
             for tokens in step:
                 model(tokens).backward()
             update()
@@ -81,7 +83,7 @@ expected, result = torch.load("/tmp/expected.pt"), {}
 for index, phase in enumerate(PHASES):
     name = next(name for name in reversed(expected) if name.startswith(phase))
     result[phase] = {
-        # A few steps also carry a checkpoint.
+        # The first step also has the traffic of the job's start.
         "bytes": statistics.median_low(marks[step + 1] - marks[step] for step in range(index * STEPS, (index + 1) * STEPS)),
         "error": float((model.state_dict()[name] - expected[name]).norm() / (initial[name] - expected[name]).norm()),
     }

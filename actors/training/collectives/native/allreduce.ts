@@ -136,8 +136,12 @@ export class NativeBackend implements CollectiveBackend {
     return { contribute: from => inside.contribute(from), transferred: id => across.transferred?.(id) ?? false }
   }
 
-  /** Returns a function that sums any pieces of the array, in the place of {@link create}. Its calls must not overlap. */
-  sumOfPieces(algorithm: Algorithm): NativeSum | undefined {
+  /**
+   * Returns a function that sums any pieces of the array, in the place of {@link create}. Its calls must not overlap.
+   *
+   * @param ranks - after {@link negotiateParts}: the owners of a part
+   */
+  sumOfPieces(algorithm: Algorithm, ranks = [...this.#init.members.keys()]): NativeSum | undefined {
     const { members, rank } = this.#init
     if (this.#allShareMemory()) {
       const slices = sumOrder(algorithm, members.length, 0)
@@ -148,7 +152,8 @@ export class NativeBackend implements CollectiveBackend {
     }
     if (this.#tcp === undefined) return undefined
     const { stripes } = this.#tcp
-    const programs = members.map((_, slice) => algorithm.program(slice, rank, members.length))
+    const programOf = (slice: number) => algorithm.program(slice, ranks.indexOf(rank), ranks.length)
+    const programs = ranks.map((_, slice) => programOf(slice).map(action => ({ ...action, peer: ranks[action.peer]! })))
     return withPlans(
       pieces => pieces.flatMap(({ start, end, slice }) => stripeSlices([{ start, end, actions: programs[slice]! }], stripes)),
       (plan, done) => this.#reduceOverTcp(plan, done)

@@ -1,23 +1,10 @@
-import { AbortedError, MalformedError } from '../../../../common/index.ts'
-import { codecNamed } from '../../compression/codecs.ts'
+import { AbortedError } from '../../../../common/index.ts'
 import type { Collective, CollectiveBackend, CollectiveInit, CollectiveListener } from '../collective.ts'
 import type { Algorithm } from '../schedules.ts'
 import type { Links } from './links.ts'
-import {
-  ABSENT,
-  codecOf,
-  type DeliveredGradient,
-  isValidOffer,
-  nextRound,
-  type Offer,
-  PENDING,
-  rowsOf,
-  type TensorRange,
-  wordOf
-} from './offers-core.ts'
-import { type CodedPiece, PackedSum } from './packed-sum.ts'
-import { type NativeSum, piecesOf } from './pieces.ts'
-import { expandRows, rowsAreSmaller, sumRows } from './sparse-sum.ts'
+import { ABSENT, type DeliveredGradient, nextRound, type Offer, PENDING, type TensorRange, wordOf } from './offers-core.ts'
+import type { NativeSum } from './pieces.ts'
+import { Rounds } from './rounds.ts'
 
 /** Takes the gradients of a step from an engine, in any order. A parameter whose gradient has not come when the step ends has none. */
 export interface GradientReceiver {
@@ -44,12 +31,6 @@ export interface TensorExchangeInit {
   onError(error: Error): void
 }
 
-/** The ways to sum dense pieces with the generation's algorithm. */
-interface Sums {
-  packed: PackedSum
-  native: NativeSum | undefined
-}
-
 /**
  * Sums a script's gradients tensor by tensor, while its backward pass runs. In each round, the ranks tell each other which gradients they
  * have, and sum those that all have. The range of a tensor for which no rank has a gradient is left as it is.
@@ -64,9 +45,6 @@ export class TensorExchange implements CollectiveBackend, GradientReceiver {
   /** The parameters, and then the rest of the array. */
   readonly #tensors: TensorRange[]
   readonly #offer: Offer
-  #round = 0
-  /** The other ranks' next offers. Their buffers are posted early, so that an offer takes one network delay. */
-  #expected!: { offers: Offer[]; arrived: Promise<unknown> }
   /** Whether the engine has taken part in the current step, and whether that step has ended. */
   #hasDelivered = false
   #isComplete = false
@@ -77,7 +55,8 @@ export class TensorExchange implements CollectiveBackend, GradientReceiver {
   constructor(init: TensorExchangeInit) {
     const offset = init.tensors.reduce((sum, { size }) => sum + size, 0)
     this.#init = init
-    this.#tensors = [...init.tensors, { offset, size: init.array.length - offset, shape: [] }]
+    const parameters = init.tensors.map(tensor => ({ ...tensor, codec: init.codec }))
+    this.#tensors = [...parameters, { offset, size: init.array.length - offset, shape: [] }]
     this.#offer = new Uint32Array(this.#tensors.length + 1)
   }
 
@@ -98,8 +77,8 @@ export class TensorExchange implements CollectiveBackend, GradientReceiver {
 
   create({ algorithm, round }: Pick<CollectiveInit, 'algorithm' | 'round'>, listener: CollectiveListener): Collective {
     const { array, links, nativeSum, onError } = this.#init
-    const sums = { packed: new PackedSum(array, links, algorithm), native: nativeSum?.(algorithm) }
-    this.#run(round, sums, listener).catch(error => {
+    const rounds = new Rounds({ array, links, tensors: this.#tensors, algorithm, native: nativeSum?.(algorithm) })
+    this.#run(round, rounds, listener).catch(error => {
       if (!(links.signal.aborted || error instanceof AbortedError)) onError(error)
     })
     return { contribute: () => this.#complete() }
@@ -108,15 +87,14 @@ export class TensorExchange implements CollectiveBackend, GradientReceiver {
   #complete(): void {
     const rest = this.#init.tensors.length
     for (let index = 0; index < rest; index++) if (this.#offer[index] === PENDING) this.#offer[index] = ABSENT
-    this.#offer[rest] = wordOf({ index: rest, type: 'float32' })
+    this.#offer[rest] = wordOf({ type: 'float32' })
     this.#isComplete = true
     this.#wake()
   }
 
-  async #run(firstStep: number, sums: Sums, listener: CollectiveListener): Promise<never> {
-    this.#expectOffers()
+  async #run(firstStep: number, rounds: Rounds, listener: CollectiveListener): Promise<never> {
     for (let step = firstStep; ; step++) {
-      while (!(await this.#sumStep(step, sums))) await this.#startAgain()
+      while (!(await this.#sumStep(step, rounds))) await this.#startAgain()
       this.#init.links.signal.throwIfAborted()
       this.#offer.fill(PENDING)
       this.#hasDelivered = false
@@ -127,17 +105,18 @@ export class TensorExchange implements CollectiveBackend, GradientReceiver {
   }
 
   /** @returns false if a rank has withdrawn its gradients */
-  async #sumStep(step: number, sums: Sums): Promise<boolean> {
+  async #sumStep(step: number, rounds: Rounds): Promise<boolean> {
     const remaining = new Set([...this.#tensors.keys()].reverse())
     const hasGradients = () => [...remaining].some(index => this.#offer[index] !== PENDING)
     while (remaining.size > 0) {
       await this.#until(() => this.#isComplete || (this.#mayProgress && hasGradients()))
       this.#mayProgress = false
-      const offers = await this.#swapOffers()
+      const offers = await rounds.swap(this.#offer)
       if (offers.some(offer => offer.at(-1) === 1)) return false
       const round = nextRound(offers, remaining, this.#tensors)
       if (round.length === 0) continue
-      await this.#sumRound(round, offers, step, sums)
+      this.#init.onStart?.()
+      await rounds.sum(round, offers, step)
       for (const index of round) remaining.delete(index)
       this.#mayProgress = true
     }
@@ -159,50 +138,5 @@ export class TensorExchange implements CollectiveBackend, GradientReceiver {
       this.#wake = resolve
       await promise
     }
-  }
-
-  #expectOffers(): void {
-    const { links } = this.#init
-    const offers = Array.from({ length: links.world }, () => new Uint32Array(this.#offer.length))
-    this.#expected = { offers, arrived: links.receive(`${this.#round}.offer`, from => offers[from]!) }
-  }
-
-  async #swapOffers(): Promise<Offer[]> {
-    const { links } = this.#init
-    const { offers, arrived } = this.#expected
-    const own = offers[links.rank]!
-    own.set(this.#offer)
-    void links.send(`${this.#round++}.offer`, () => own)
-    this.#expectOffers()
-    await arrived
-    const invalid = offers.findIndex(offer => !isValidOffer(offer, this.#tensors))
-    if (invalid >= 0) throw links.blame(invalid, new MalformedError('a trainer offered gradients that do not fit the model'))
-    return offers
-  }
-
-  async #sumRound(round: number[], offers: Offer[], step: number, { packed, native }: Sums): Promise<void> {
-    const { array, links, tensors, onStart } = this.#init
-    links.signal.throwIfAborted()
-    onStart?.()
-    const pieces: CodedPiece[] = []
-    const sparseSums: Promise<void>[] = []
-    for (const index of round) {
-      const words = offers.map(offer => offer[index]!)
-      if (words.every(word => word === ABSENT)) continue
-      const tensor = this.#tensors[index]!
-      const codec = codecNamed(index === tensors.length ? 'none' : (this.#init.codec ?? codecOf(words)))
-      const sparse = { range: array.subarray(tensor.offset, tensor.offset + tensor.size), width: tensor.size / (tensor.shape[0] || 1) }
-      const rowsByRank = words.map(rowsOf)
-      if (rowsByRank.every(rows => rows !== undefined) && rowsAreSmaller(sparse, rowsByRank, codec)) {
-        sparseSums.push(sumRows(links, `${this.#round}.rows.${index}`, sparse, { rowsByRank, codec, step }))
-        continue
-      }
-      const ownRows = rowsByRank[links.rank]
-      if (ownRows !== undefined) expandRows(sparse, ownRows)
-      pieces.push(...piecesOf(tensor, index, links.world).map(piece => ({ ...piece, codec })))
-    }
-    const { plain = [], coded = [] } = Object.groupBy(pieces, ({ codec }) => (codec.name === 'none' ? 'plain' : 'coded'))
-    const nativeSum = plain.length > 0 ? native?.(plain) : undefined
-    await Promise.all([...sparseSums, nativeSum, packed.run(String(this.#round), nativeSum === undefined ? pieces : coded, step)])
   }
 }

@@ -4,6 +4,8 @@ import { transferName } from '../collective.ts'
 
 export interface LinksInit {
   generation: number
+  /** Tells apart the transfers of several objects between the same ranks. */
+  name?: string
   trainers: readonly string[]
   rank: number
   channel(trainer: string): Pick<BulkChannel, 'send' | 'receive'> | undefined
@@ -59,7 +61,7 @@ export class Links {
     try {
       const channel = this.#init.channel(trainer)
       if (channel === undefined) throw new UnreachableError(`the channel to ${trainer} has closed`)
-      await channel[role](transferName(this.#init.generation, `tensors/${id}`), bytes)
+      await channel[role](transferName(this.#init.generation, `tensors${this.#init.name ?? ''}/${id}`), bytes)
     } catch (error) {
       throw this.blame(other, error as Error)
     }

@@ -14,6 +14,8 @@ export interface TensorRange {
   offset: number
   size: number
   shape: readonly number[]
+  /** It replaces the type in which the ranks offer the tensor. */
+  codec?: string | undefined
 }
 
 /** One word for each tensor, and a last one that is 1 if the rank has withdrawn its gradients. */
@@ -32,7 +34,7 @@ const ROUND_FLOATS = 2 ** 25
 
 const typeOf = (word: number) => word % 2 ** TYPE_BITS
 
-export const wordOf = ({ type, rows = -1 }: DeliveredGradient): number => TYPES[type] + (rows + 1) * 2 ** TYPE_BITS
+export const wordOf = ({ type, rows = -1 }: Omit<DeliveredGradient, 'index'>): number => TYPES[type] + (rows + 1) * 2 ** TYPE_BITS
 
 /** Returns the number of rows of a sparse or absent gradient, and undefined for a dense one. */
 export function rowsOf(word: number): number | undefined {

@@ -14,6 +14,13 @@ interface Packet {
   words: number
 }
 
+/** Memory that is allocated on first use. Sums over equally many ranks can share it if they do not run at the same time. */
+export class Scratch {
+  readonly batches: Float32Array[] = []
+  /** The decoded terms of a sum, by their depth in its expression. */
+  readonly terms: Float32Array[] = []
+}
+
 const EMPTY: Packet = { pieces: [], words: 0 }
 /** A batch has one packet for each rank, which together have at most this many words. */
 const BATCH_WORDS = 2 ** 20
@@ -30,11 +37,10 @@ export class PackedSum {
   readonly #order: readonly number[]
   readonly #packetWords: number
   readonly #maxPieceFloats: number
-  readonly #buffers: Float32Array[] = []
-  /** The decoded terms of a sum, by their depth in its expression. */
-  readonly #terms: Float32Array[] = []
+  readonly #scratch: Scratch
 
-  constructor(array: Float32Array, links: Links, algorithm: Algorithm) {
+  constructor(array: Float32Array, links: Links, algorithm: Algorithm, scratch = new Scratch()) {
+    this.#scratch = scratch
     this.#array = array
     this.#links = links
     this.#order = sumOrder(algorithm, links.world, 0)[links.rank]!.order
@@ -48,10 +54,10 @@ export class PackedSum {
     const packets = Array.from({ length: this.#links.world }, (_, slice) => this.#pack(bySlice.get(slice) ?? []))
     const batches = Math.max(...packets.map(own => own.length))
     const work = async (first: number) => {
-      this.#buffers[first] ??= new Float32Array(3 * BATCH_WORDS)
+      this.#scratch.batches[first] ??= new Float32Array(3 * BATCH_WORDS)
       for (let index = first; index < batches; index += BATCHES_IN_FLIGHT) {
         const batch = packets.map(own => own[index] ?? EMPTY)
-        await this.#sumBatch(`${id}.${index}`, batch, this.#buffers[first], step)
+        await this.#sumBatch(`${id}.${index}`, batch, this.#scratch.batches[first], step)
       }
     }
     await Promise.all(Array.from({ length: Math.min(batches, BATCHES_IN_FLIGHT) }, (_, first) => work(first)))
@@ -105,8 +111,8 @@ export class PackedSum {
 
   #addTerms(piece: Packet['pieces'][number], packetFrom: (rank: number) => Float32Array): Float32Array {
     const termAt = (depth: number) => {
-      this.#terms[depth] ??= new Float32Array(this.#maxPieceFloats)
-      return this.#terms[depth].subarray(0, piece.end - piece.start)
+      this.#scratch.terms[depth] ??= new Float32Array(this.#maxPieceFloats)
+      return this.#scratch.terms[depth].subarray(0, piece.end - piece.start)
     }
     let depth = 0
     for (const item of this.#order) {

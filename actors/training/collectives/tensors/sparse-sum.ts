@@ -26,6 +26,22 @@ export function expandRows(sparse: SparseRange, rows: number): void {
   addRows(sparse, indices, values)
 }
 
+/** The reverse of {@link expandRows}. Returns the number of rows that are not zero, or undefined if it has left the range dense. */
+export function compactRows({ range, width }: SparseRange): number | undefined {
+  const indices: number[] = []
+  for (let at = 0; at < range.length; at++) {
+    if (range[at] === 0) continue
+    indices.push(Math.floor(at / width))
+    at += width - 1 - (at % width)
+  }
+  const rows = indices.length
+  if (rows * (width + 1) >= range.length) return undefined
+  for (const [row, index] of indices.entries()) range.copyWithin(row * width, index * width, (index + 1) * width)
+  range.copyWithin(rows, 0, rows * width)
+  indicesIn(range, rows).set(indices)
+  return rows
+}
+
 /** Sends this rank's rows to all others, and replaces them with the dense sum, which is added in rank order. */
 export async function sumRows(
   links: Links,

@@ -94,7 +94,7 @@ export abstract class PytorchEngine implements Engine {
     this.report = report
     this.layout = layoutOf(description.parameters)
     this.statistics = layoutOf(description.statistics)
-    this.gradients = { buckets, choseBuckets, accumulates: true, tracksUsage, sumsLoss }
+    this.gradients = { buckets, choseBuckets, accumulates: true, tracksUsage, sumsLoss, forms: description.gradientForms }
     this.state = { frozen: new Set(frozen), frozenValues: frozenValues ?? undefined, isResizable: context.script !== undefined }
     // A checkpoint may lack the usage and the frozen parameters that change; see `checkOptional`.
     for (const tensor of this.statistics.parameters) {
@@ -150,6 +150,7 @@ export abstract class PytorchEngine implements Engine {
         ...settings,
         summedPositions,
         continues: options.continues,
+        reportsBuckets: onReady !== undefined,
         byTensor: receiver && this.#bucketLimits(),
         sumsGradients: sumGradients !== undefined
       }

@@ -119,6 +119,8 @@ export interface Step extends Request {
   summedPositions?: [number, number]
   /** Whether an asynchronous script sums its gradients with those of its node's other trainers before its optimizer's step. */
   sumsGradients?: boolean
+  /** Whether the trainer uses the notices `ready`. */
+  reportsBuckets?: boolean
   /** If it is given, a script names its gradients in notices `deliver`, and leaves the ranges of the other parameters undefined. */
   byTensor?: BucketLimits
   /** Whether a script adds to the result of the previous request, which had `by_tensor` and was for the same step. */
@@ -466,12 +468,20 @@ export interface ModelSignature {
   whole: string | null
 }
 
+export type GradientType = 'float32' | 'bfloat16' | 'float16'
+
+export interface GradientForm {
+  type: GradientType
+  mayBeSparse: boolean
+}
+
 export interface ModuleDescription extends ModelSignature, Pipes {
   parameters: Array<TensorEntry>
   statistics: Array<TensorEntry>
   /** The submitting node measures a model that is split. */
   sizes?: ModelSizes
   buckets: Array<number>
+  gradientForms?: Array<GradientForm>
   /** Only the process that checks the job computes them. */
   frozenValues?: Record<string, string> | null
   /** The size of the state of the file's optimizer, if the file has one. */
@@ -691,7 +701,7 @@ export interface LogValues {
 /** See `DeliveredGradient` in actors/training/collectives/tensors/offers-core.ts. */
 export interface DeliveredGradient {
   index: number
-  type: 'float32' | 'bfloat16' | 'float16'
+  type: GradientType
   rows?: number
 }
 

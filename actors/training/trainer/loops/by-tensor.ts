@@ -1,6 +1,9 @@
 import type { NativeBackend, NativeObserver } from '../../collectives/native/allreduce.ts'
 import { TensorExchange } from '../../collectives/tensors/exchange.ts'
 import { Links } from '../../collectives/tensors/links.ts'
+import { sumPartsByTensor } from '../../collectives/tensors/parts.ts'
+import type { PartSum } from '../../collectives/two-level.ts'
+import type { Part } from '../../collectives/two-level-core.ts'
 import { allowsSumsByTensor } from '../../strategies/sync/allreduce.ts'
 import type { Announcements } from '../network/ask-peers.ts'
 import type { TrainingRun } from '../run/run.ts'
@@ -23,30 +26,54 @@ export async function agreeOnTensors(
   return others.length > 0 && (await answers.ask(others, signal)).every(answer => answer === ANNOUNCEMENT)
 }
 
-/** Connects a generation's exchange to the trainer's script and peers. @param native - must have been negotiated */
-export function createTensorExchange(
-  { run, peers, reporter }: Pick<SessionInit, 'run' | 'peers' | 'reporter'>,
-  { record, rank, signal }: Generation,
-  native: NativeBackend,
+/** What connects a generation's sums to the trainer. */
+export interface SumsInit extends Pick<SessionInit, 'run' | 'peers' | 'reporter'> {
+  generation: Generation
+  /** It must have been negotiated. */
+  native: NativeBackend
   observer: NativeObserver
-): TensorExchange {
-  const links = new Links({
+}
+
+export function createTensorExchange(init: SumsInit): TensorExchange {
+  const { run, generation, native } = init
+  const exchange: TensorExchange = new TensorExchange({
+    ...commonFields(init),
+    links: linksAmong([...generation.record.members.keys()], '', init),
+    codec: run.job.spec.strategyOptions['codec'] as string | undefined,
+    nativeSum: algorithm => native.sumOfPieces(algorithm),
+    redeliver: () => run.redeliver(exchange)
+  })
+  return exchange
+}
+
+/** Returns the sum between the device groups of a two-level exchange. */
+export function createPartSum(init: SumsInit, parts: readonly Part[]): PartSum {
+  return sumPartsByTensor({
+    ...commonFields(init),
+    parts,
+    forms: init.run.engine.gradients.forms!,
+    linksOf: ({ ranks, start }) => linksAmong(ranks, `@${start}`, init),
+    nativeSumOf: ({ algorithm, ranks }) => init.native.sumOfPieces(algorithm, ranks)
+  })
+}
+
+function commonFields({ run, reporter, observer }: SumsInit) {
+  return {
+    array: run.arenas.gradients,
+    tensors: run.engine.layout.parameters,
+    onStart: () => observer.exchangeStarted?.(),
+    onError: (error: Error) => reporter.failed(error)
+  }
+}
+
+function linksAmong(ranks: readonly number[], name: string, { generation: { record, rank, signal }, peers, observer }: SumsInit): Links {
+  return new Links({
     generation: record.generation,
-    trainers: record.members.map(member => member.trainer),
-    rank,
+    name,
+    trainers: ranks.map(member => record.members[member]!.trainer),
+    rank: ranks.indexOf(rank),
     signal,
     channel: trainer => peers.channel(trainer),
     fault: (trainer, error) => observer.fault(trainer, error)
   })
-  const exchange: TensorExchange = new TensorExchange({
-    array: run.arenas.gradients,
-    tensors: run.engine.layout.parameters,
-    links,
-    codec: run.job.spec.strategyOptions['codec'] as string | undefined,
-    nativeSum: algorithm => native.sumOfPieces(algorithm),
-    redeliver: () => run.redeliver(exchange),
-    onStart: () => observer.exchangeStarted?.(),
-    onError: error => reporter.failed(error)
-  })
-  return exchange
 }

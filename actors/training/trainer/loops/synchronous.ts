@@ -18,7 +18,7 @@ import { Balancer } from './balancer.ts'
 import { type BatchSlice, BatchSlices } from './batch-slices.ts'
 import { Boundaries } from './boundaries.ts'
 import { agreeOnBuckets } from './buckets.ts'
-import { agreeOnTensors, createTensorExchange } from './by-tensor.ts'
+import { agreeOnTensors, createPartSum, createTensorExchange, type SumsInit } from './by-tensor.ts'
 import { CommittedState } from './committed-state.ts'
 import type { DeviceGroups } from './devices/device-groups.ts'
 import { DriftCheck, type DriftInit } from './drift.ts'
@@ -518,7 +518,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   async #chooseBackend(group: Group): Promise<void> {
     const spec = this.#allreduceOf(group)
     if (spec?.range.arena === 'gradients') await this.#createNative().negotiate(spec)
-    if (group.encodes) this.#tensors = createTensorExchange(this.#init, this.generation, this.#native!, this)
+    if (group.encodes) this.#tensors = createTensorExchange(this.#sumsInit())
     resizeArenas(this.#init.run.arenas, arenaSizes(this.#strategy, this.strategyState, group, this.#tensors ?? this.#native))
   }
 
@@ -535,9 +535,14 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const sumNatively = isOneGroup || segment !== undefined ? undefined : await this.#createNative().negotiateParts(parts)
     signal.throwIfAborted()
     const repeatStep = (reason: string) => this.#init.coordinator.reportFault(new Error(reason))
-    this.#twoLevel = new TwoLevelBackend({ node, parts, buckets: buckets?.length, isOneGroup, sumNatively, signal, repeatStep })
+    const sumParts = group.encodes && !isOneGroup ? createPartSum(this.#sumsInit(), parts) : sumNatively
+    this.#twoLevel = new TwoLevelBackend({ node, parts, buckets, isOneGroup, sumParts, overlapsAlone: group.encodes, signal, repeatStep })
     resizeArenas(run.arenas, { ...this.#strategy.arenas(this.strategyState, group), landing: this.#twoLevel.landingFloats })
     run.device.localGradients = node !== undefined
+  }
+
+  #sumsInit(): SumsInit {
+    return { ...this.#init, generation: this.generation, native: this.#native!, observer: this }
   }
 
   #allreduceOf(group: Group) {

@@ -7,6 +7,7 @@ import { ring } from '../../../../actors/training/collectives/schedules.ts'
 import { TensorExchange } from '../../../../actors/training/collectives/tensors/exchange.ts'
 import { Links } from '../../../../actors/training/collectives/tensors/links.ts'
 import type { DeliveredGradient } from '../../../../actors/training/collectives/tensors/offers-core.ts'
+import { sumPartsByTensor } from '../../../../actors/training/collectives/tensors/parts.ts'
 import { bytesOf, createArenas, TAIL } from '../../../../actors/training/engines/arenas.ts'
 import { silentLogger, systemClock } from '../../../../common/index.ts'
 import { tcpAllreduceAvailable } from '../../../../native/index.ts'
@@ -166,4 +167,29 @@ t.test('when one rank withdraws a gradient that has been summed, all deliver the
   await finish()
   t.ok(hasSum(MEDIUM))
   t.equal(rangeOf(ranks[2].array, MEDIUM)[0], -early)
+})
+
+t.test('the parts of a two-level exchange may cut through the rows of a sparse gradient, and NaN does not count as zero', async t => {
+  const generation = ++generations
+  const ending = new AbortController()
+  t.teardown(() => ending.abort())
+  const edges = [0, 3 * WIDTH + 5, 3 * WIDTH + 9, 1000 * WIDTH + 1, total + TAIL]
+  const parts = edges.slice(1).map((end, i) => ({ start: edges[i], end, ranks: [0, 1, 2], algorithm: ring, bucket: 0 }))
+  const forms = tensors.map((_, index) => ({ type: 'float32' as const, mayBeSparse: index === TABLE }))
+  const arrays = trainers.map((_, rank) => {
+    const array = new Float32Array(total + TAIL).fill(1, total)
+    for (const row of [rank, 3, 500 + rank, 1000, 1999]) for (let i = row * WIDTH; i < (row + 1) * WIDTH; i++) array[i] = rng.int(5)
+    return array
+  })
+  rangeOf(arrays[1], MEDIUM)[7] = Number.NaN
+  const expected = arrays[0].map((value, i) => value + arrays[1][i] + arrays[2][i])
+  const sums = trainers.map(({ endpoint }, rank) => {
+    const onError = (error: Error) => void t.error(error)
+    const common = { generation, rank, signal: ending.signal, trainers: trainers.map(({ peer }) => peer) }
+    const linksOf = ({ start }: { start: number }) =>
+      new Links({ ...common, name: `@${start}`, channel: peer => endpoint.channel(peer), fault: (_, error) => onError(error) })
+    return sumPartsByTensor({ array: arrays[rank], tensors, forms, parts, linksOf, nativeSumOf: () => undefined, onError })
+  })
+  await Promise.all(sums.map(sum => new Promise<void>(done => sum(parts, done))))
+  for (const array of arrays) t.ok(array.every((value, i) => Object.is(value, expected[i])))
 })
