@@ -7,7 +7,7 @@ import { hasPlaceholder, withArgument } from '../experiments/script-arguments.ts
 import { type Point, trainOptions } from '../library/commands.ts'
 
 /** The flags of `mesh train` that concern a single run. `mesh sweep` lacks them or defines its own. */
-const SINGLE_RUN = ['json', 'node', 'name', 'out', 'resume', 'snapshot', 'detach', 'after', 'mlflow', 'min-accuracy']
+const SINGLE_RUN = ['json', 'module', 'node', 'name', 'out', 'resume', 'snapshot', 'detach', 'after', 'mlflow', 'min-accuracy']
 /** The flags that say where and when jobs run, and not what they compute. */
 const FIXED = [
   'config',

@@ -247,6 +247,7 @@ function defaultOut(spec: JobSpec, date: Date): string {
   return join(
     'runs',
     `${basename(spec.model)
+      .replace(/^-m /, '')
       .replace(/[^\w.-]/g, '_')
       .slice(0, 64)}-${data.slice(0, 64) || 'data'}-${time}`
   )

@@ -111,3 +111,9 @@ export function envFlags({ env = {} }: EnvironmentSpec): string {
     .map(name => ` --env ${name}`)
     .join('')
 }
+
+/** A module is not looked for, because it may be installed on the nodes. */
+export function checkModuleName(name: string): void {
+  if (/^[\p{L}_][\p{L}\p{N}_]*(\.[\p{L}_][\p{L}\p{N}_]*)*$/u.test(name) && !name.endsWith('.py')) return
+  throw new InvalidParametersError(`-m takes the name of a module, such as package.train, not '${name}'`)
+}

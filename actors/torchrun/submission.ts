@@ -17,6 +17,7 @@ import {
   unreadable,
   withoutSecrets
 } from '../projects/index.ts'
+import { checkModuleName } from '../projects/options.ts'
 import { packSnapshot } from '../snapshots/index.ts'
 import { RESUME_FILE, type ScriptRecord } from './records.ts'
 
@@ -49,10 +50,4 @@ async function listResumed(path: string): Promise<Entry[]> {
   if (!found?.isDirectory())
     throw new InvalidParametersError(`--resume must be the absolute path of a folder, but there is none at ${path}`)
   return await listFolder(path, entry => ![PROJECT_FILES, REPLACED_FILES].includes(entry.path)).catch(unreadable)
-}
-
-/** A module is not looked for, because it may be installed on the nodes. */
-function checkModuleName(name: string): void {
-  if (/^[\p{L}_][\p{L}\p{N}_]*(\.[\p{L}_][\p{L}\p{N}_]*)*$/u.test(name) && !name.endsWith('.py')) return
-  throw new InvalidParametersError(`-m takes the name of a module, such as package.train, not '${name}'`)
 }

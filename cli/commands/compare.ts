@@ -1,6 +1,6 @@
 import { join, relative, resolve } from 'node:path'
 import type { Command } from 'commander'
-import { ownPython } from '../../actors/training/engines/pytorch/names.ts'
+import { isScriptName, ownPython } from '../../actors/training/engines/pytorch/names.ts'
 import { jobOptions, MAX_PRIORITY } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { dashed, integer, number } from '../../common/options/index.ts'
@@ -10,6 +10,7 @@ import { dataUri, parseDimension } from '../../library/commands.ts'
 import type { Context } from '../context.ts'
 import { subcommand, text } from '../options.ts'
 import { printingJobs, resumable } from '../resumable.ts'
+import { MODULE_FLAG, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 
 interface CompareFlags extends Partial<Omit<ExperimentSettings, 'score' | 'target' | 'vary'>> {
@@ -38,8 +39,9 @@ interface CompareFlags extends Partial<Omit<ExperimentSettings, 'score' | 'targe
 export function compareCommand(context: Context): Command {
   return subcommand('compare', 'compare strategies across seeds and delay models, and write a report')
     .usage('[options] [experiment] [-- args...]')
-    .argument('[experiment]', 'a Python script that calls gradmesh.attach(), or a YAML file with the settings (docs/research/compare.md)')
+    .argument('[experiment]', `${SCRIPT_HELP}, or a YAML file with the settings (docs/research/compare.md)`)
     .argument('[args...]', "the script's own arguments, after --")
+    .option(...MODULE_FLAG)
     .flag('--preset <name>', 'run a built-in comparison (see --list)', text)
     .option('--list', 'list the presets')
     .list('--strategy <name|file>', 'a strategy to compare, or a plug-in (docs/research/plugins.md); may be repeated', text)
@@ -85,7 +87,9 @@ export function compareCommand(context: Context): Command {
     )
     .list('--note <text>', 'add a line to the report; may be repeated', text)
     .option('--out <dir>', 'folder for the report; an interrupted comparison resumes from it (default: runs/compare-NAME)')
-    .action((file, args, flags) => compareAction(context, file, { ...flags, args: args.length > 0 ? args : undefined }))
+    .action((file, args, flags) =>
+      compareAction(context, scriptNamed(file, flags.module), { ...flags, args: args.length > 0 ? args : undefined })
+    )
 }
 
 async function compareAction(context: Context, file: string | undefined, flags: CompareFlags & { list?: boolean }): Promise<void> {
@@ -158,7 +162,7 @@ async function experimentFrom(context: Context, file: string | undefined, flags:
   const given: Partial<ExperimentSettings> = { ...settings, mode: flags.real ? 'real' : undefined, target, vary: varyOf(flags) }
   const score = Object.entries({ name: flags.score, higherIsBetter: flags.higherIsBetter, target: flags.target })
   if (score.some(([, value]) => value !== undefined)) given.score = Object.fromEntries(score.filter(([, value]) => value !== undefined))
-  if (file?.endsWith('.py')) {
+  if (file !== undefined && isScriptName(file)) {
     if (strategies === undefined) throw new InvalidParametersError(`nothing to compare: give ${file} two or more --strategy flags`)
     return experimentOf({ ...given, script: file }, 'the command line')
   }

@@ -12,6 +12,7 @@ import { applyConfigurationFile } from '../configuration.ts'
 import { type Context, runContext } from '../context.ts'
 import { nodeCommand, text } from '../options.ts'
 import { printingJobs, resumable } from '../resumable.ts'
+import { MODULE_FLAG, SCRIPT_HELP } from '../script-argument.ts'
 import { sharedOptions, withPoint } from '../sweep-flags.ts'
 import { chooseTarget, type TrainFlags, trainCommand, withScript } from './train.ts'
 
@@ -32,8 +33,9 @@ export function sweepCommand(context: Context): Command {
     'search for the best training flags, with one job per trial; it also takes the flags of mesh train, with --trainers 1 as the default (docs/train/sweep.md)'
   )
     .usage('[options] [script] [-- args...]')
-    .argument('[script]', 'a Python script that calls gradmesh.attach(), instead of --model and --data')
+    .argument('[script]', `${SCRIPT_HELP}, instead of --model and --data`)
     .argument('[args...]', "the script's own arguments, after --")
+    .option(...MODULE_FLAG)
     .list(
       '--vary <flag=values>',
       'a flag of mesh train or of the script, and its values: a list such as lr=0.01,0.1, or a range such as lr=log:0.001..0.1 (also uniform: and int:); may be repeated',

@@ -4,7 +4,7 @@ import type { Command } from 'commander'
 import { envFlags } from '../../actors/projects/options.ts'
 import { shareFlags } from '../../actors/sharing/paths.ts'
 import { type Destination, describeProjectFiles, destinationOf } from '../../actors/snapshots/index.ts'
-import { ownPython, PYTORCH_ENGINE } from '../../actors/training/engines/pytorch/names.ts'
+import { isScriptName, ownPython, PYTORCH_ENGINE } from '../../actors/training/engines/pytorch/names.ts'
 import {
   causeOf,
   isDivergence,
@@ -30,6 +30,7 @@ import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, addNegations, atNode, checkEmbedded, nodeCommand, text } from '../options.ts'
 import { readyToResume } from '../ready-to-resume.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
+import { MODULE_FLAG, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import { copyLines, type JobView } from '../terminal/job-view.ts'
 import { ALL_TRAINERS_FLAG, noteOn, ScriptView } from '../terminal/script-view.ts'
@@ -51,8 +52,9 @@ export function trainCommand(context: Context): Command {
     'train a model; if a node runs on this machine, the job runs on its mesh and outlives this command, otherwise it runs on local trainers'
   )
     .usage('[options] [script] [-- args...]')
-    .argument('[script]', 'a Python script that calls gradmesh.attach(), instead of --model and --data (docs/train/attach.md)')
+    .argument('[script]', `${SCRIPT_HELP}, instead of --model and --data (docs/train/attach.md)`)
     .argument('[args...]', "the script's own arguments, after --")
+    .option(...MODULE_FLAG)
     .flag('--config <file>', 'read flags from this YAML file; those on the command line take precedence', text)
     .option(...ALL_TRAINERS_FLAG)
   addNegations(addFlags(command, withKindsInHelp(trainOptions)), trainOptions)
@@ -62,9 +64,16 @@ export function trainCommand(context: Context): Command {
   })
 }
 
-export function withScript<Flags extends TrainFlags>(flags: Flags, script: string | undefined, scriptArgs: string[]): Flags {
+export function withScript<Flags extends TrainFlags>(
+  given: Flags & { module?: boolean },
+  name: string | undefined,
+  scriptArgs: string[]
+): Flags {
+  const script = scriptNamed(name, given.module)
+  const flags = { ...given }
+  delete flags.module
   if (script === undefined) return flags
-  if (!script.endsWith('.py') || flags.model !== undefined) {
+  if (!isScriptName(script) || flags.model !== undefined) {
     throw new InvalidParametersError(`unexpected argument '${script}'; give either a script as FILE.py, or a model with --model`)
   }
   return { ...flags, model: script, scriptArgs }

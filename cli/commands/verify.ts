@@ -2,6 +2,7 @@ import { mkdtemp, rm } from 'node:fs/promises'
 import { join, relative, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { projectFolder, projectOptions } from '../../actors/projects/options.ts'
+import { isScriptName, runsModule } from '../../actors/training/engines/pytorch/names.ts'
 import { jobOptions, type NodeService } from '../../actors/training/service-types.ts'
 import { AbortedError, GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { integer, type OptionValues, pick, string } from '../../common/options/index.ts'
@@ -11,6 +12,7 @@ import { type Context, runContext } from '../context.ts'
 import { abortable } from '../interrupt.ts'
 import { addFlags, subcommand } from '../options.ts'
 import { defaultPython } from '../python.ts'
+import { MODULE_FLAG, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
 import { nodeLogger } from '../terminal/logger.ts'
 import { MIN_STEPS, type Verdict, verify } from '../verify/verification.ts'
 
@@ -37,10 +39,12 @@ export function verifyCommand(context: Context): Command {
     'check that a script trains the same in one process and on several trainers with a kill, a join and a resume (docs/train/verify.md)'
   )
     .usage('[options] <script> [-- args...]')
-    .argument('<script>', 'a Python script that calls gradmesh.attach()')
+    .argument('<script>', SCRIPT_HELP)
     .argument('[args...]', "the script's own arguments, after --")
-  return addFlags(command, verifyOptions).action(async (script: string, args: string[], flags: Flags) => {
-    if (!script.endsWith('.py')) throw new InvalidParametersError(`unexpected argument '${script}'; give a script as FILE.py`)
+    .option(...MODULE_FLAG)
+  return addFlags(command, verifyOptions).action(async (name: string, args: string[], flags: Flags & { module?: boolean }) => {
+    const script = scriptNamed(name, flags.module)
+    if (!isScriptName(script)) throw new InvalidParametersError(`unexpected argument '${script}'; give a script as FILE.py`)
     showVerdict(context, await abortable(context, signal => verifyScript(context, script, args, flags, signal)))
   })
 }
@@ -50,7 +54,7 @@ async function verifyScript(context: Context, given: string, args: string[], fla
   const { output, stateBase, cwd } = context
   const { checkScriptTravels, listProject } = await import('../../actors/projects/index.ts')
   const [project, script] = [projectFolder(cwd, given, flags.project), resolve(cwd, given)]
-  await checkScriptTravels(project, relative(project, script), await listProject(project))
+  if (!runsModule(script)) await checkScriptTravels(project, relative(project, script), await listProject(project))
   // The gradients of all steps are stored, for which a temporary folder in memory may be too small.
   makeFolder(stateBase, 0o700)
   const folder = await mkdtemp(join(stateBase, 'verify-'))

@@ -2,6 +2,7 @@ import { readFileSync } from 'node:fs'
 import { basename, resolve } from 'node:path'
 import { isDeepStrictEqual } from 'node:util'
 import { parse } from 'yaml'
+import { isScriptName } from '../../actors/training/engines/pytorch/names.ts'
 import { loadPlugins, needsPytorch } from '../../actors/training/plugins/index.ts'
 import { isPlugin, pluginName } from '../../actors/training/plugins/references.ts'
 import { type OptimizerSpec, parseOptimizer } from '../../actors/training/service-types.ts'
@@ -105,6 +106,7 @@ export function experimentOf(settings: Record<string, unknown>, name: string): E
     ...subject.defaults,
     ...(given['script'] !== undefined && {
       name: basename(String(given['script']), '.py')
+        .replace(/^-m /, '')
         .replace(/[^\w.-]/g, '_')
         .slice(0, 60)
     }),
@@ -177,7 +179,7 @@ export function experimentOf(settings: Record<string, unknown>, name: string): E
     Object.assign(experiment, { script: text('script', 4096), args: parseArguments(s['args'] ?? [], name) })
     if (s['project'] !== undefined) experiment.project = text('project', 4096)
     if (s['score'] !== undefined) experiment.score = parseScore(s['score'], name)
-    if (!experiment.script!.endsWith('.py')) throw invalid('script', 'a Python file')
+    if (!isScriptName(experiment.script!)) throw invalid('script', 'a Python file')
     if (experiment.tune && !varies)
       throw new InvalidParametersError(`${name}: tuning a script needs the values to try, such as --vary lr=0.001,0.003,0.01`)
     if (metric === 'time' && experiment.score?.target === undefined)

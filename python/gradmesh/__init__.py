@@ -10,7 +10,7 @@ with gradmesh.start() as mesh:
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from ._attach import attach, build
+from ._attach import attach, build, one_at_a_time
 from ._errors import (
     AuthenticationError,
     GradmeshError,
@@ -48,6 +48,7 @@ __all__ = [
     "build",
     "connect",
     "export",
+    "one_at_a_time",
     "read_metrics",
     "start",
 ]

@@ -1,6 +1,7 @@
 """The entry points for training scripts. PyTorch is imported only when they are called."""
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
@@ -55,3 +56,18 @@ def attach(*objects: Any, ranks: int | None = None, check: bool = True) -> "Job"
     from gradmesh_engine.script import main
 
     return main.attach(objects, ranks, check)
+
+
+def one_at_a_time() -> AbstractContextManager[None]:
+    """Returns a block that the trainers of a machine run one after another, so that the later ones find what the first has downloaded.
+
+    Under plain `python` it does nothing. Do not call the job's methods inside it, because they wait for the other trainers.
+
+    Example::
+
+        with gradmesh.one_at_a_time():
+            dataset = torchvision.datasets.MNIST("data", download=True)
+    """
+    from gradmesh_engine.script import main
+
+    return main.one_at_a_time()

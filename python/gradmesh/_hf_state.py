@@ -11,17 +11,50 @@ from gradmesh_engine.compat import transformers as compat
 from gradmesh_engine.script.attached import FrameworkState
 from gradmesh_engine.script.job import Job
 
+from ._adapter import LoaderDraws, Start, takes_steps_together
+from ._hf_batches import sum_over_trainers
+from ._own_code import mentioned_names, own_classes
+from ._own_state import OwnState
+
+_CONTROLS = {"should_training_stop", "should_epoch_stop", "should_save", "should_evaluate", "should_log"}
+
 
 class TrainerProgress(FrameworkState):
     """The logs have durations, and values of one trainer's samples. They count only once all trainers have taken the main one's."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, start: Start, attached: list[Any]) -> None:
         self._trainer = trainer
+        self.start = start
+        self.draws = LoaderDraws()
+        callbacks = trainer.callback_handler.callbacks
+        shared = [*attached, trainer.optimizer, trainer.model_wrapped, trainer.state, trainer.control, trainer.args]
+        self.own = OwnState([trainer, *callbacks], trainer.model, shared)
+        self._has_own_control = any(_CONTROLS & mentioned_names(kind) for callback in callbacks for kind in own_classes(callback))
         self.is_loaded = False
         # The step of the Trainer's latest checkpoint.
         self.saved_step: int | None = None
         # The number of entries of the history that are the same on all trainers, and the number of tokens up to them.
-        self._shared_entries = self._shared_tokens = 0
+        self._shared_entries = len(trainer.state.log_history)
+        self._shared_tokens = trainer.state.num_input_tokens_seen
+
+    def modules(self) -> list[Any]:
+        return self.own.modules()
+
+    def add_work(self, job: Job, operations: int, tokens: int) -> None:
+        """Counts this trainer's part of a step. All trainers must call it."""
+        trainer = self._trainer
+        is_counted = hasattr(trainer.model, "num_parameters") or trainer.args.include_num_input_tokens_seen != "no"
+        if is_counted and takes_steps_together():
+            operations, tokens = sum_over_trainers(job, [operations, tokens])
+            self._shared_tokens += tokens
+        trainer.current_flos += float(operations)
+        trainer.state.num_input_tokens_seen += tokens
+
+    def take_control_from_main(self, job: Job) -> None:
+        """A script's callback may decide by the clock, or only on the main trainer. All trainers must call it."""
+        if self._has_own_control and takes_steps_together():
+            control = vars(self._trainer.control)
+            control.update(job.from_main({name: bool(control[name]) for name in sorted(_CONTROLS)}))
 
     def checkpoint_at(self, step: int) -> str:
         return os.path.join(self._trainer.args.output_dir, f"{PREFIX_CHECKPOINT_DIR}-{step}")
@@ -38,7 +71,14 @@ class TrainerProgress(FrameworkState):
 
     def state_dict(self) -> dict[str, Any]:
         trainer = self._trainer
+        optional = {
+            "start": list(self.start) if self.start.step > 0 else None,
+            "draws": self.draws.count,
+            "own": self.own.state_dict(),
+            "operations": [float(trainer.state.total_flos), float(trainer.current_flos)] if takes_steps_together() else None,
+        }
         return {
+            **{name: value for name, value in optional.items() if value},
             "history": _to_json(trainer.state.log_history[: self._shared_entries]),
             "decisions": _to_json(self._decisions()),
             "tokens": self._shared_tokens,
@@ -56,6 +96,11 @@ class TrainerProgress(FrameworkState):
         trainer.state.epoch = state["epoch"]
         self.saved_step = state["savedStep"]
         compat.load_running_losses(trainer, state)
+        self.start = Start(*state.get("start", ()))
+        self.draws.count = state.get("draws", 0)
+        self.own.load_state_dict(state.get("own", {}))
+        if "operations" in state:
+            trainer.state.total_flos, trainer.current_flos = state["operations"]
         self.is_loaded = True
 
     def _decisions(self) -> dict[str, Any]:

@@ -4,6 +4,7 @@ import csv
 import inspect
 import numbers
 import os
+import sys
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -12,6 +13,7 @@ from typing import Any
 import torch
 
 from gradmesh_engine.compat import lightning as compat
+from gradmesh_engine.compat.patching import replaced
 from gradmesh_engine.script.main_writes import MainWrites
 
 # A call of `self.log` as JSON: its `name`, `value`, `weight`, `size` in samples, and further arguments as `options`.
@@ -85,14 +87,34 @@ def _size_of(batch: Any) -> int:
         return 1
 
 
+def postpone_config_savers(trainer: Any) -> list[Any]:
+    """Returns the callbacks with which LightningCLI would save its configuration on each trainer, and fail if the file exists."""
+    cli = sys.modules.get(f"{compat.lightning.__name__}.cli")
+    savers = [own for own in trainer.callbacks if cli is not None and isinstance(own, cli.SaveConfigCallback) and not own.already_saved]
+    for saver in savers:
+        saver.already_saved = True
+    return savers
+
+
+def open_shared_runs(trainer: Any) -> None:
+    """All trainers need the ids of the job's runs in W&B and MLflow, after which Lightning names the folder of its checkpoints."""
+    loggers = compat.imported("loggers")
+    for logger in trainer.loggers:
+        if isinstance(logger, loggers.WandbLogger | loggers.MLFlowLogger):
+            _ = logger.experiment
+
+
 class MainLoggers:
     """The loggers start on a trainer when it becomes the main one, and continue in the folder of the previous one."""
 
-    def __init__(self, trainer: Any, writes: MainWrites, logs_hyperparameters: bool) -> None:
+    def __init__(self, trainer: Any, writes: MainWrites, logs_hyperparameters: bool, config_savers: list[Any]) -> None:
+        self._config_savers = config_savers
         self._trainer, self._writes, self._logs_hyperparameters = trainer, writes, logs_hyperparameters
         self._is_started = False
         # Whether the job had taken steps before this script began.
         self.is_resumed = False
+        # Lightning's count of steps when the job began.
+        self.first_step = 0
         # For each CSV logger, the latest rows that another trainer was to write.
         self._unwritten: dict[int, deque[tuple[dict[str, Any], int]]] = defaultdict(lambda: deque(maxlen=_KEPT_ROWS))
 
@@ -106,6 +128,15 @@ class MainLoggers:
                 self._continue_file(logger)
         if self._logs_hyperparameters:
             compat.log_hyperparameters(self._trainer)
+        if self._trainer.global_step == self.first_step:
+            self._save_configuration()
+
+    def _save_configuration(self) -> None:
+        trainer = self._trainer
+        for saver in self._config_savers:
+            # The other trainers do not take part, and an earlier main trainer may have written the file.
+            with replaced(saver, already_saved=False, overwrite=True), replaced(trainer.strategy, broadcast=lambda value, src=0: value):
+                saver.setup(trainer, trainer.lightning_module, trainer.state.fn)
 
     def log_metrics(self, logger: Any, metrics: dict[str, Any], step: int | None = None) -> None:
         def write() -> None:

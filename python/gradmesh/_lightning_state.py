@@ -12,7 +12,11 @@ from gradmesh_engine.script.attached import FrameworkState
 from gradmesh_engine.script.main import project_folders
 from gradmesh_engine.script.packing import PackedState
 
+from ._adapter import LoaderDraws, Start
+from ._lightning_checks import hook_owners
 from ._lightning_logs import Entry
+from ._own_code import own_methods
+from ._own_state import OwnState
 
 _loggers: Any = compat.imported("loggers")
 
@@ -20,8 +24,13 @@ _loggers: Any = compat.imported("loggers")
 class TrainerProgress(FrameworkState):
     """A path is stored relative to the project, which each trainer has in a place of its own."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, start: Start, attached: list[Any]) -> None:
         self._trainer = trainer
+        self.start = start
+        self.draws = LoaderDraws()
+        declaring = [callback for callback in trainer.callbacks if "state_dict" in own_methods(callback)]
+        others = [owner for owner in hook_owners(trainer) if not any(owner is callback for callback in declaring)]
+        self.own = OwnState(others, trainer.lightning_module, [trainer, *attached, *declaring])
         self._folders = project_folders()
         # What `training_step` has logged in this epoch, and whether Lightning has yet to get that.
         self.epoch_logs: list[Entry] = []
@@ -33,6 +42,9 @@ class TrainerProgress(FrameworkState):
         self.step = 0
         self._left_out: set[str] = set()
 
+    def modules(self) -> list[Any]:
+        return self.own.modules()
+
     def schedulers(self) -> list[Any]:
         return compat.averaging_schedulers(self._trainer)
 
@@ -40,7 +52,9 @@ class TrainerProgress(FrameworkState):
         trainer = self._trainer
         callbacks = {callback.state_key: self._state_of(callback) for callback in trainer.callbacks}
         places = [self._place_of(own) for own in trainer.loggers if _has_folder(own)]
+        optional = {"start": list(self.start) if self.start.step > 0 else None, "draws": self.draws.count, "own": self.own.state_dict()}
         return {
+            **{name: value for name, value in optional.items() if value},
             "callbacks": {key: state for key, state in callbacks.items() if state},
             "loggers": places,
             "logs": json.dumps([self.epoch_logs, self.metrics]),
@@ -58,6 +72,9 @@ class TrainerProgress(FrameworkState):
         self.has_loaded_logs |= not self.epoch_logs
         self.epoch_logs, self.metrics = json.loads(state["logs"])
         self.epoch, self.step = state["counters"]
+        self.start = Start(*state.get("start", ()))
+        self.draws.count = state.get("draws", 0)
+        self.own.load_state_dict(state.get("own", {}))
         trainer.callback_metrics.update({name: torch.tensor(value) for name, value in self.metrics.items()})
 
     def _place_of(self, own: Any) -> Any:

@@ -13,6 +13,8 @@ import torch
 from torch.utils.data import IterableDataset
 
 from gradmesh_engine.compat.accelerate import prepared_objects
+from gradmesh_engine.compat.adapting import changed_arguments
+from gradmesh_engine.compat.surface import ACCELERATOR_ARGUMENTS
 from gradmesh_engine.compat.versions import ACCELERATE
 from gradmesh_engine.data.reader import data_loader_in
 from gradmesh_engine.errors import UsageError, logger
@@ -47,6 +49,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.__job: Job | None = None
         self.__training_loader: Any = None
+        changed = changed_arguments(accelerate.Accelerator, kwargs)
+        ACCELERATOR_ARGUMENTS.warn_of_unknown(changed)
+        # A parallelism of one process changes nothing.
+        ACCELERATOR_ARGUMENTS.refuse(name for name in changed if getattr(kwargs[name], "total_size", None) != 1)
         super().__init__(*args, **kwargs)
         for warning in ACCELERATE.warnings(accelerate.__version__):
             logger.warning(warning)

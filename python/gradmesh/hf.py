@@ -6,6 +6,7 @@ import functools
 import itertools
 import math
 import os
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -13,12 +14,12 @@ import torch
 import transformers
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
+from transformers.trainer_utils import get_last_checkpoint
 
 from gradmesh_engine.compat import transformers as compat
 from gradmesh_engine.compat.accelerate import leaving_streams_unprepared
 from gradmesh_engine.compat.patching import replaced
-from gradmesh_engine.compat.versions import TRANSFORMERS
-from gradmesh_engine.errors import UsageError, logger
+from gradmesh_engine.errors import UsageError
 from gradmesh_engine.model.pretrained import is_processor
 from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.logged import numbers_in
@@ -27,15 +28,22 @@ from gradmesh_engine.script.main_writes import MainWrites
 from gradmesh_engine.script.samples import StepLayout
 from gradmesh_engine.script.step import Step
 
+from ._adapter import Start, Unchanged, agreed_checkpoint, count_batches_equally, has_earlier_format, warn_of_running_statistics
 from ._attach import attach
+from ._hf_batches import LabelCounts
+from ._hf_checks import check_trainer
 from ._hf_evaluation import divided_evaluation, is_stock
 from ._hf_generation import Generation
+from ._hf_reports import MainReports
 from ._hf_state import TrainerProgress
 
 if TYPE_CHECKING:
     _Base = transformers.Trainer
 else:
     _Base = object
+
+# The methods through which the Trainer's loop reads and computes its batches.
+_LOOP_METHODS = ("get_train_dataloader", "get_batch_samples", "training_step")
 
 
 class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
@@ -55,52 +63,81 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
     __epochs: Iterator[int] | None = None
     # The Trainer's own method, with the arguments of its latest call.
     __log_save_evaluate: Callable[[], None] | None = None
+    # Whether the Trainer's loop is the caller. Otherwise the methods in `_LOOP_METHODS` are the stock ones.
+    __is_in_loop = False
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
-        if not compat.has_epoch_method(transformers.Trainer):
-            raise UsageError(f"gradmesh.hf does not support transformers {transformers.__version__}; install version 5.17 or later")
-        for warning in TRANSFORMERS.warnings(transformers.__version__):
-            logger.warning(warning)
-        if resume_from_checkpoint:
-            raise UsageError("resume_from_checkpoint does not apply; continue a run with mesh train --resume")
-        if self.args.auto_find_batch_size:
-            raise UsageError("auto_find_batch_size needs one process; turn it off, or use mesh run")
+        check_trainer(self)
+        if resume_from_checkpoint is True:
+            resume_from_checkpoint = get_last_checkpoint(self.args.output_dir) or True
+        # The Trainer itself reports that there is no checkpoint.
+        checkpoint = resume_from_checkpoint is True or agreed_checkpoint(resume_from_checkpoint)
+        # The method of a subclass may take no arguments, or only named ones.
+        if args:
+            return super().train(checkpoint, *args, **kwargs)
+        return super().train(**kwargs, **({"resume_from_checkpoint": checkpoint} if checkpoint else {}))
+
+    def _inner_training_loop(self, batch_size: Any = None, *args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("trial") is not None:
+            raise UsageError("hyperparameter_search would choose other values on each trainer; search with mesh sweep")
         if is_on_trainer() and self.args.n_gpu > 1:
             compat.use_one_gpu(self.args)
-        self.__next_epoch: int | None = None
         self.__is_cut_short = False
         self.__accumulation = self.args.gradient_accumulation_steps
         self.__generation = Generation.of(self)
-        # The job accumulates the gradients, so the Trainer sees one batch per step.
-        self.args.gradient_accumulation_steps = 1
+        self.__reports = MainReports(self)
+        self.__loader: Any = None
+        handler = self.callback_handler
+        with contextlib.ExitStack() as self.__changes:
+            change = self.__changes.enter_context
+            self.__changes.callback(self.__reports.put_back)
+            if self.__generation is not None or has_earlier_format():
+                change(replaced(self.args, gradient_accumulation_steps=1))
+            # The loop must reach these first, also if the script has derived its class from this one.
+            change(replaced(self, **{name: functools.partial(vars(TrainerMixin)[name], self) for name in _LOOP_METHODS}))
+            change(replaced(handler, on_epoch_begin=functools.partial(self.__begin_epoch, handler.on_epoch_begin)))
+            if isinstance(self, Unchanged):
+                change(replaced(handler, on_save=self.__after_save))
+            self.__is_in_loop = True
+            try:
+                return super()._inner_training_loop(batch_size, *args, **kwargs)
+            finally:
+                self.__epochs, self.__is_in_loop = None, False
+
+    def __as_in_stock(self, name: str, *args: Any) -> Any:
+        """Calls one of the `_LOOP_METHODS` as the script's class and its bases define it."""
+        self.__is_in_loop = False
         try:
-            return super().train(None, *args, **kwargs)
+            return getattr(type(self), name)(self, *args)
         finally:
-            self.args.gradient_accumulation_steps, self.__epochs = self.__accumulation, None
+            self.__is_in_loop = True
 
     # The samples
 
     def get_train_dataloader(self) -> Any:
-        if not self.is_in_train:
+        if not self.__is_in_loop:
             return super().get_train_dataloader()
+        if self.__loader is not None:
+            return self.__as_in_stock("get_train_dataloader")
         ranks, batch_size = requested_ranks(), self.args.train_batch_size
         compat.set_loader_batch_size(self, batch_size)
         with contextlib.ExitStack() as changes:
             if self.__generation is not None:
-                self.__layout = changes.enter_context(self.__generation.building_loader(ranks))
-            elif ranks is None and is_stock(super().get_train_dataloader):
-                self.__layout = StepLayout(micro_batch_size=batch_size, has_micro_batch_loss=True)
+                layout = changes.enter_context(self.__generation.building_loader(ranks))
+            elif has_earlier_format() and ranks is None and is_stock(super().get_train_dataloader):
+                layout = StepLayout(micro_batch_size=batch_size, has_micro_batch_loss=True)
                 compat.set_loader_batch_size(self, batch_size * self.__accumulation)
             else:
-                # A subclass's own loader may take its batch size from anywhere.
-                self.__layout = StepLayout(ranks=ranks, accumulation=self.__accumulation)
+                layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, sums_batches=not has_earlier_format())
             changes.enter_context(leaving_streams_unprepared(self.accelerator))
-            loader = self.__loader = super().get_train_dataloader()
-        if self.__layout.batches == 1 or self.__is_endless:
+            loader = self.__loader = self.__as_in_stock("get_train_dataloader")
+        self.__layout = dataclasses.replace(layout, adapted=type(self).__name__ if isinstance(self, Unchanged) else None)
+        # Each of the batches that the Trainer counts stands for this many of the loader's.
+        merged = layout.batches // self.args.gradient_accumulation_steps
+        if merged == 1 or self.__is_endless:
             return loader
-        # The Trainer takes only the numbers of steps and of samples from this loader.
-        steps = range(math.ceil(len(loader) / self.__layout.batches))
-        return DataLoader(range(len(loader.dataset)), batch_sampler=[[step] for step in steps])  # type: ignore[arg-type]
+        numbers = range(math.ceil(len(loader) / merged))
+        return DataLoader(range(len(loader.dataset)), batch_sampler=[[number] for number in numbers])  # type: ignore[arg-type]
 
     @property
     def __is_endless(self) -> bool:
@@ -109,85 +146,153 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
 
     # The loops
 
-    def _run_epoch(self, *, epoch: int, steps_in_epoch: int, **settings: Any) -> None:
+    def _init_training_state(self, *args: Any, **kwargs: Any) -> tuple[int, int]:
+        epoch, batches = super()._init_training_state(*args, **kwargs)
+        self.__start = Start(self.state.global_step, epoch, batches // self.args.gradient_accumulation_steps)
+        # The job decides which epochs run.
+        return 0, 0
+
+    def __begin_epoch(self, run_hooks: Callable[..., Any], *args: Any) -> Any:
         is_first = self.__epochs is None
         if self.__epochs is None:
             self.__attach()
             self.__epochs = self.job.epochs(1 if self.__is_endless else self.state.num_train_epochs, self.state.max_steps)
-        if self.__next_epoch is None:
-            self.__next_epoch = next(self.__epochs, None)
+        self.__epoch = next(self.__epochs, None)
         if is_first:
             self.__continue_at_step()
-        if self.__next_epoch is None:
+        elif self.__epoch is not None:
+            self.job.follow_draws(self.__progress.draws.draw)
+        if self.__epoch is None or self.__progress.start.epoch + self.__epoch >= self.state.num_train_epochs:
+            self.__epoch = None
+            return self.control
+        return run_hooks(*args)
+
+    def _run_epoch(self, *, steps_in_epoch: int, **settings: Any) -> None:
+        if self.__epoch is None:
             self.control.should_training_stop = True
-        if self.__next_epoch != epoch:
             return
-        self.__next_epoch = None
-        layout = dataclasses.replace(self.__layout, steps_per_epoch=steps_in_epoch if self.__is_endless else None)
-        steps = self.job.steps_with(self.__loader, layout)
+        start = self.__progress.start
+        skipped = start.skipped if self.__epoch == 0 else 0
+        steps_per_epoch = self.state.max_steps if self.__is_endless else None
+        steps = self.job.steps_with(self.__loader, dataclasses.replace(self.__layout, steps_per_epoch=steps_per_epoch, first_step=skipped))
         first = next(steps, None)
         if first is None:
             self.control.should_training_stop = True
             return
         self.__steps = itertools.chain([first], steps)
         # A trainer that joins in the middle of an epoch continues as if it resumed from a checkpoint.
+        epoch = start.epoch + self.__epoch
         numbers: DataLoader[int] = DataLoader(range(steps_in_epoch))  # type: ignore[arg-type]
-        settings |= {"resume_from_checkpoint": "", "epochs_trained": epoch, "train_dataloader": numbers}
-        settings["steps_trained_in_current_epoch"] = first.index
-        super()._run_epoch(epoch=epoch, steps_in_epoch=steps_in_epoch, **settings)
+        settings |= {"resume_from_checkpoint": "", "epoch": epoch, "epochs_trained": epoch, "train_dataloader": numbers}
+        settings["steps_trained_in_current_epoch"] = (skipped + first.index) * self.args.gradient_accumulation_steps
+        with contextlib.ExitStack() as self.__until_first_step:
+            self.__until_first_step.enter_context(replaced(self.args, ignore_data_skip=False))
+            super()._run_epoch(steps_in_epoch=steps_in_epoch, **settings)
 
     def __attach(self) -> None:
         # The Trainer itself saves the first of these with a model.
         processors = [*filter(is_processor, [self.processing_class, getattr(self.data_collator, "tokenizer", None)])][:1]
         optimizer = getattr(self.optimizer, "optimizer", self.optimizer)
-        self.__progress = TrainerProgress(self)
         objects = [self.model, *_trained_losses(self), optimizer, self.lr_scheduler, *filter(None, [self.accelerator.scaler]), *processors]
+        self.__progress = TrainerProgress(self, self.__start, objects)
         # The check would cut a prompt's group of completions.
         self.job = attach(*objects, self.__progress, check=self.__generation is None)
         self.__writes = MainWrites(self.job)
+        self.__labels = LabelCounts(is_used=True if self.job.is_split or has_earlier_format() else None)
         if self.job.is_split and self.args.load_best_model_at_end:
             raise UsageError("the Trainer writes no checkpoints of a split model; replace load_best_model_at_end with --keep-best")
         if self.job.is_split and self.__generation is not None:
             raise UsageError("the parts of a split model cannot generate completions of their own; omit --shard and --pipeline")
+        warn_of_running_statistics(self, self.model, self.__accumulation)
+        if is_on_trainer():
+            compat.ignore_sigterm(self)
 
     def __continue_at_step(self) -> None:
-        state = self.state
-        state.global_step = self.job.step
+        state, start = self.state, self.__progress.start
+        start.check(state.num_train_epochs, state.max_steps)
+        if start.skipped > 0 and isinstance(self.__loader.dataset, IterableDataset):
+            raise UsageError("the script's checkpoint is in the middle of a stream; set ignore_data_skip, or use mesh train --resume")
+        if start.step > 0 and self.job.is_split:
+            raise UsageError("a split model cannot start from the Trainer's checkpoint; load only its weights, or use mesh train --resume")
+        self.job.number_epochs_from(start.epoch)
+        state.global_step = start.step + self.job.step
+        compat.set_first_step(self, start.step)
         if not self.__progress.is_loaded:
             compat.set_logged_step(self, state.global_step)
         if self.__progress.saved_step == state.global_step:
             last_file = os.path.join(self.__progress.checkpoint_at(state.global_step), "trainer_state.json")
             self.__writes.do(lambda: None if os.path.exists(last_file) else self.__write_checkpoint())
 
-    def get_batch_samples(self, *_: Any) -> tuple[list[Any], None]:
-        """Waits for the next step, whose samples only `training_step` sees."""
+    # A step
+
+    def get_batch_samples(self, *_: Any, **named: Any) -> Any:
+        """Waits for the next step. The Trainer gets empty batches, and only `training_step` sees the samples."""
+        if not self.__is_in_loop:
+            return super().get_batch_samples(*_, **named)
+        self.__until_first_step.close()
         self.__step: Step | None = next(self.__steps, None)
         if self.__step is None:
             self.__is_cut_short = self.control.should_training_stop = True
-        return [] if self.__step is None else [{}], None
+            return [], None
+        self.__follow_main()
+        _iterator, count, _device = _
+        return [{}] * count, None
 
-    def training_step(self, model: Any, *_: Any) -> torch.Tensor:
+    def training_step(self, model: Any, *_: Any, **named: Any) -> Any:
+        """The first of the Trainer's batches in a step computes all of them."""
+        if not self.__is_in_loop:
+            return super().training_step(model, *_, **named)
         step = self.__step
         assert step is not None
-        for batch in self.__writes.watch(step):
+        if not step.is_complete:
+            with self.__progress.own.in_step():
+                self.__compute(step, model)
+            self.__follow_main()
+        return torch.tensor(step.loss / self.current_gradient_accumulation_steps, device=self.args.device)
+
+    def __compute(self, step: Step, model: Any) -> None:
+        training_step = functools.partial(self.__as_in_stock, "training_step")
+        # Both count by the step's attempt.
+        operations: Counter[int] = Counter()
+        tokens: Counter[int] = Counter()
+        for given in self.__writes.watch(step):
             if self.__generation is not None:
-                self.__generation.compute(step, batch, super().training_step, model)
+                self.__generation.compute(step, given, training_step, model)
                 continue
-            _, labels = super().get_batch_samples(iter([batch]), 1, self.args.device)
-            # If the Trainer counts the labels, the model divides its loss by that number.
-            if labels is not None:
-                step.weight = float(labels)
-            super().training_step(model, batch, labels)
-        self.__follow_main()
-        return torch.tensor(step.loss, device=self.args.device)
+            computing = self.job.runner.computing
+            assert computing is not None
+            batches = computing.weights.summed_batches
+            (batch,), labels = self.__as_in_stock("get_batch_samples", iter([given]), 1, self.args.device)
+            if labels is None or not self.__labels.is_used:
+                count_batches_equally(self.job, step, given)
+            with self.__labels.offering(step, labels, batches) as count, replaced(self, current_gradient_accumulation_steps=batches):
+                training_step(model, batch, count)
+            if not (step.is_trial or computing.micro_batch.is_filler):
+                operations[step.attempts] += self.floating_point_ops(batch)
+                with replaced(self.state, num_input_tokens_seen=0):
+                    super()._track_num_input_tokens(batch)
+                    tokens[step.attempts] += self.state.num_input_tokens_seen
+        if self.__generation is None:
+            self.__progress.add_work(self.job, operations[step.attempts], tokens[step.attempts])
+
+    def _track_num_input_tokens(self, *_: Any) -> None:
+        """The Trainer's batches are empty, so the step has counted the tokens itself."""
 
     def _finalize_training(self, *args: Any) -> Any:
+        if self.__epochs is None:
+            # The script has asked for no epoch.
+            return super()._finalize_training(*args)
         self.job.end_loops()
+        self.__progress.draws.draw()
         self.__follow_main()
         self.__writes.catch_up()
         if self.job.is_asynchronous:
             self.__evaluate_final_model()
         self.__epochs = None
+        if not self.job.trainer.is_main:
+            # This trainer is on its way to a later training of the script, whose checkpoints may have replaced this one's.
+            has_best = self.args.load_best_model_at_end and os.path.isdir(self.state.best_model_checkpoint or "")
+            self.__changes.enter_context(replaced(self.args, load_best_model_at_end=has_best, save_total_limit=None))
         best = self.state.best_model_checkpoint if self.args.load_best_model_at_end else None
         if best is not None and not os.path.isdir(best):
             raise UsageError(f"the best checkpoint {best} has not reached this trainer; put output_dir inside the project's folder")
@@ -209,6 +314,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
 
     def __follow_main(self) -> None:
         self.state.is_world_process_zero = self.state.is_local_process_zero = self.job.trainer.is_main
+        if self.job.trainer.is_main:
+            self.__reports.start(is_first_step=self.state.global_step == 0)
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
         # The job has ended within an epoch. A further checkpoint could replace the best one that a resumed run will expect.
@@ -218,6 +325,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         if self.job.is_asynchronous and self.state.global_step >= self.state.max_steps:
             # These follow once the replicas have been merged.
             self.control.should_evaluate = self.control.should_save = False
+        self.__progress.take_control_from_main(self.job)
         adds_to_history = self.control.should_log or self.control.should_evaluate
         self.__log_save_evaluate()
         if adds_to_history:
@@ -242,6 +350,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
 
     def evaluation_loop(self, dataloader: Any, description: str, prediction_loss_only: Any = None, *args: Any, **kwargs: Any) -> Any:
         ignore_keys = args[0] if args else kwargs.get("ignore_keys")
+        if self.__epochs is not None and self.control.should_evaluate:
+            self.__progress.draws.add(dataloader)
         # After the last epoch there is only one trainer, and a script may call predict() on the main one alone.
         is_shared = self.__epochs is not None and self.control.should_evaluate and is_on_trainer()
         division = divided_evaluation(self, dataloader, prediction_loss_only, ignore_keys) if is_shared else None
@@ -260,10 +370,24 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         if self.job.is_split:
             return
         state = self.state
+        self.store_flos()
         self.__progress.saved_step = state.global_step
         if state.best_global_step == state.global_step:
             state.best_model_checkpoint = self.__progress.checkpoint_at(state.global_step)
         self.__writes.do(self.__write_checkpoint)
+
+    def __after_save(self, arguments: Any, state: Any, control: Any) -> Any:
+        """A callback expects to find the checkpoint, which only the main trainer has."""
+
+        def run_hooks() -> None:
+            with self.__progress.own.diverging("changes in on_save, which only the main trainer runs, so it starts anew on the next one"):
+                self.callback_handler.call_event("on_save", arguments, state, control)
+
+        control.should_save = False
+        if not self.job.is_split:
+            self.__writes.do(run_hooks)
+        self.__progress.take_control_from_main(self.job)
+        return control
 
     def __write_checkpoint(self) -> None:
         self.__follow_main()

@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import dataclasses
 import functools
 import math
 from collections.abc import Callable, Iterator, Mapping
@@ -12,9 +13,10 @@ from torch.utils.data import IterableDataset
 
 from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.compat.patching import replaced
-from gradmesh_engine.compat.versions import LIGHTNING
+from gradmesh_engine.compat.torch import BatchNorm
 from gradmesh_engine.data.reader import data_loader_in
 from gradmesh_engine.errors import UsageError, logger
+from gradmesh_engine.model.sync_batch_norm import SyncBatchNorm
 from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.logged import numbers_in
 from gradmesh_engine.script.main import is_on_trainer, requested_ranks
@@ -22,18 +24,38 @@ from gradmesh_engine.script.main_writes import MainWrites
 from gradmesh_engine.script.samples import StepLayout
 from gradmesh_engine.script.step import Step
 
+from ._adapter import (
+    Start,
+    Unchanged,
+    agreed_checkpoint,
+    count_batches_equally,
+    report_difference,
+    takes_steps_together,
+    warn_of_running_statistics,
+)
 from ._attach import attach
-from ._lightning_logs import Entry, LogRecorder, MainLoggers, merged
+from ._lightning_checks import check_trainer, hook_owners
+from ._lightning_hooks import checksums, hooks_with_batch, prepare_once
+from ._lightning_logs import Entry, LogRecorder, MainLoggers, merged, open_shared_runs, postpone_config_savers
 from ._lightning_state import TrainerProgress
+from ._own_code import own_methods
 
 _strategies: Any = compat.imported("strategies")
+# Lightning's loops get this in place of a batch. No precision converts its type.
+_NO_SAMPLES = torch.empty(0, dtype=torch.int64)
+# The most epochs that a job may have. They stand for a training that only a callback ends.
+_MAX_EPOCHS = 1_000_000
+_SYNC_NEEDS = (
+    "sync_batchnorm needs all trainers to compute one batch together, without accumulation, --ranks, local steps or a split model; "
+    "turn it off, or use mesh run"
+)
 
 
 class _StandIn:
     """Stands for a loader. Lightning gets an empty tensor for each batch, and only the strategy sees the samples."""
 
     def __init__(self, loader: Any, count: int, iterate: Callable[[], Iterator[Any]]) -> None:
-        self._loader, self._count, self._iterate = loader, count, iterate
+        self.loader, self._count, self._iterate = loader, count, iterate
 
     def __len__(self) -> int:
         return self._count
@@ -43,11 +65,11 @@ class _StandIn:
 
     @property
     def dataset(self) -> Any:
-        return self._loader.dataset
+        return self.loader.dataset
 
     @property
     def batch_size(self) -> Any:
-        return self._loader.batch_size
+        return self.loader.batch_size
 
 
 class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
@@ -77,12 +99,30 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
     def setup_environment(self) -> None:
         super().setup_environment()
         trainer = self.__trainer
+        if is_on_trainer():
+            self.__changes.enter_context(compat.ignoring_signals(trainer))
+            self.__changes.enter_context(compat.preparing_data_with(trainer, functools.partial(prepare_once, trainer)))
         if trainer.state.fn == "fit":
+            self.__resumed: tuple[int, int, int] | None = None
+            self.__changes.enter_context(compat.resuming_with(trainer, self.__resume))
+            self.__config_savers = postpone_config_savers(trainer) if is_on_trainer() else []
+            open_shared_runs(trainer)
             # Lightning would start the loggers now, on all trainers.
             self.__logs_hyperparameters = trainer.enable_autolog_hparams
             self.__changes.enter_context(replaced(trainer, enable_autolog_hparams=False))
             self.__changes.callback(compat.set_rank, True)
             compat.set_rank(not is_on_trainer())
+
+    def __resume(self, load: Callable[..., None], path: Any = None, **options: Any) -> None:
+        load(agreed_checkpoint(path), **options)
+        self.__resumed = compat.take_loaded_counters(self.__trainer)
+
+    def __start(self) -> Start:
+        trainer = self.__trainer
+        step, epoch, batches = self.__resumed or (trainer.global_step, trainer.current_epoch, 0)
+        if batches >= trainer.num_training_batches:
+            return Start(step, epoch + 1)
+        return Start(step, epoch, batches // trainer.accumulate_grad_batches)
 
     def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
         if name == "pre_setup" and self.__trainer.state.fn == "fit":
@@ -104,44 +144,78 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
 
     def on_train_start(self) -> None:
         module, trainer = self.lightning_module, self.__trainer
-        for warning in LIGHTNING.warnings(compat.lightning.__version__):
-            logger.warning(warning)
-        _check(trainer)
+        check_trainer(trainer)
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
         scalers = filter(None, [getattr(self.precision_plugin, "scaler", None)])
-        self.__progress = TrainerProgress(trainer)
-        self.job = job = attach(module, *self.optimizers, *schedulers, *scalers, self.__progress)
+        objects = [module, *self.optimizers, *schedulers, *scalers]
+        self.__progress = TrainerProgress(trainer, self.__start(), objects)
+        self.job = job = attach(*objects, self.__progress)
         if job.is_split and _averagers(trainer):
             raise UsageError("Lightning cannot average the weights of a split model; remove the callback, or omit --shard and --pipeline")
         self.__writes, self.__recorder = MainWrites(job), LogRecorder(module)
-        self.__loggers = MainLoggers(trainer, self.__writes, self.__logs_hyperparameters)
+        self.__loggers = MainLoggers(trainer, self.__writes, self.__logs_hyperparameters, self.__config_savers)
         for own in trainer.loggers:
             self.__changes.enter_context(compat.redirecting_metrics(own, self.__loggers.log_metrics))
         self.__changes.enter_context(compat.ending_epochs_with(trainer, self.__end_epoch))
 
         self.__accumulation = trainer.accumulate_grad_batches
+        self.__prepare_hooks(job)
         steps_per_epoch = math.ceil(trainer.num_training_batches / self.__accumulation)
         max_steps = trainer.max_steps if trainer.max_steps > 0 else None
         max_epochs = compat.epochs_with_steps(trainer, _averagers(trainer))
-        self.__epoch_count = max_epochs if max_epochs >= 0 else math.ceil(trainer.max_steps / steps_per_epoch)
+        if max_epochs < 0:
+            max_epochs = _MAX_EPOCHS if max_steps is None else math.ceil(max_steps / steps_per_epoch)
+        self.__epoch_count = max_epochs
+        if self.__resumed is None and trainer.current_epoch > 0:
+            self.__progress.draws.add_unused(self.__loader)
+            self.__progress.draws.draw()
         self.__epochs = job.epochs(self.__epoch_count, max_steps)
         self.__is_training, self.__is_cut_short = True, False
         epoch = next(self.__epochs, None)
+        start = self.__progress.start
+        start.check(self.__epoch_count, max_steps)
+        if start.step > 0 and job.is_split:
+            raise UsageError("a split model cannot start from Lightning's checkpoint; load only its weights, or use mesh train --resume")
+        self.job.number_epochs_from(start.epoch)
+        epoch = None if epoch is None else start.epoch + epoch
         # A trainer that joins starts with Lightning's counters at zero.
         first_epoch = next(known for known in (epoch, self.__progress.epoch, self.__epoch_count) if known is not None)
-        compat.continue_at(trainer, first_epoch, job.step)
-        self.__loggers.is_resumed = self.__progress.step > 0
+        compat.continue_at(trainer, first_epoch, start.step + job.step)
+        self.__loggers.is_resumed = self.__progress.step > start.step
+        self.__loggers.first_step = start.step
         # The loggers start at the first step. A trainer that shares the folder would otherwise find theirs, and choose the next version.
         compat.set_rank(job.trainer.is_main)
         if epoch is None:
             self.__end_job()
 
+    def __prepare_hooks(self, job: Job) -> None:
+        module, trainer = self.lightning_module, self.__trainer
+        self.__changes.enter_context(compat.transferring_all_but(module, _NO_SAMPLES))
+        self.__changes.enter_context(compat.timing_validation_with(trainer, self.reduce_boolean_decision))
+        self.__hooks_with_batch = hooks_with_batch(trainer)
+        if self.__hooks_with_batch and (job.is_asynchronous or isinstance(data_loader_in(self.__loader).dataset, IterableDataset)):
+            logger.warning(f"{min(self.__hooks_with_batch)} gets an empty tensor for the batch of a stream or of an asynchronous strategy")
+            self.__hooks_with_batch = set()
+        self.__watches_gradients = any("on_after_backward" in own_methods(owner) for owner in hook_owners(trainer))
+        self.__last_batch: tuple[int, int] | None = None
+        self.__normalization: SyncBatchNorm | None = None
+        warn_of_running_statistics(self, module, self.__accumulation)
+        if not (compat.syncs_batch_norm(trainer) and is_on_trainer() and any(isinstance(own, BatchNorm) for own in module.modules())):
+            return
+        if self.__accumulation > 1 or job.ranks is not None or job.is_split or not takes_steps_together():
+            report_difference(self, _SYNC_NEEDS)
+            return
+        self.__normalization = SyncBatchNorm(module)
+        for layer in self.__normalization.layers:
+            self.__changes.callback(delattr, layer, "forward")
+
     def __end_job(self) -> None:
         assert self.job is not None
         trainer = self.__trainer
         self.job.end_loops()
+        self.__progress.draws.draw()
         self.__is_training = False
-        self.__loggers.follow(True)
+        self.__loggers.follow(self.job.trainer.is_main)
         self.__writes.catch_up()
         if self.job.is_asynchronous:
             self.__validate_final_model()
@@ -193,14 +267,19 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         elif batches < self.__batches or not _has_length(self.__loader):
             limits["steps_per_epoch"] = math.ceil(batches / self.__accumulation)
         layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, shrinks_short_step=True, **limits)
+        adapted = "Lightning's Trainer" if isinstance(self, Unchanged) else None
+        layout = dataclasses.replace(layout, adapted=adapted, syncs_batch_norm=self.__normalization is not None)
+        # Lightning completes a resumed epoch with the first batches of a new order.
+        start = self.__progress.start
+        skipped = start.skipped if trainer.current_epoch == start.epoch else 0
         self.__steps = self.job.steps_with(self.__loader, layout)
         for step in self.__steps:
             self.__step = self.__writes.watch(step)
             self.__loggers.follow(self.job.trainer.is_main)
-            done = step.index * self.__accumulation
+            done = (skipped + step.index) * self.__accumulation
             compat.skip_first_batches(trainer, done)
-            for _ in range(min(self.__accumulation, batches - done)):
-                yield torch.empty(0)
+            for index in range(min(self.__accumulation, batches - done)):
+                yield self.job.whole_batch(step, index * (ranks or 1)) if self.__hooks_with_batch else _NO_SAMPLES
         # Lightning asks for more batches than the job has only if the job ends early.
         self.__is_cut_short = True
 
@@ -216,18 +295,41 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             assert self.job is not None
             self.__progress.metrics = self.job.from_main(self.__metrics())
         has_stopped = self.__is_cut_short or compat.stops_early(self.__trainer)
+        if self.__progress.start.step > 0:
+            # The job's limits count from its own first step.
+            trainer = self.__trainer
+            has_stopped |= trainer.current_epoch >= self.__epoch_count or 0 < trainer.max_steps <= trainer.global_step
         if has_stopped or next(self.__epochs, None) is None:
             self.__end_job()
+        elif self.job is not None:
+            if compat.reloads_training_loader(self.__trainer):
+                self.__progress.draws.add_unused(self.__loader)
+            self.job.follow_draws(self.__progress.draws.draw)
 
     # A step
+
+    def batch_to_device(self, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        batch = super().batch_to_device(batch, *args, **kwargs)
+        if self.__is_training and self.__trainer.training and "on_train_batch_start" in self.__hooks_with_batch:
+            self.__checksums = checksums(batch)
+        return batch
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        if self.__is_training and "on_train_batch_start" in self.__hooks_with_batch and checksums(batch) != self.__checksums:
+            raise UsageError("on_train_batch_start changes a batch that training_step does not get; do that in on_after_batch_transfer")
 
     def training_step(self, _empty: Any, *args: Any, **kwargs: Any) -> Any:
         """The first of Lightning's batches in a step computes all of them. Each then logs what belongs to it."""
         if not self.__is_training:
             return super().training_step(_empty, *args, **kwargs)
         step, progress = self.__step, self.__progress
+        batch = (step.number, self.__trainer.fit_loop.batch_idx)
+        if batch == self.__last_batch:
+            raise UsageError("the optimizer calls its closure twice, but a step has one gradient; use mesh run, or attach() with phases")
+        self.__last_batch = batch
         if not step.is_complete:
-            self.__compute(step, args, kwargs)
+            with progress.own.in_step():
+                self.__compute(step, args, kwargs)
         if progress.has_loaded_logs:
             progress.has_loaded_logs = False
             self.__recorder.log(progress.epoch_logs)
@@ -244,7 +346,10 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         logged: list[tuple[int, int, list[Entry]]] = []
         self.__output: Any = None
         for batch in step:
+            if isinstance(self, Unchanged):
+                count_batches_equally(self.job, step, batch)
             batch = compat.to_device(self, batch)
+            self.__connect_normalization(step)
             index = step.batch_index // (self.job.ranks or 1)
             # The means of an epoch must not include the trials.
             with compat.redirecting_log(module, _log_nothing) if step.is_trial else self.__recorder.recording():
@@ -254,10 +359,12 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
                 step.weight = 0
             else:
                 with compat.staying_in_hook(module):
-                    super().backward(loss, self.optimizers[0])
+                    scaled = self.precision_plugin.pre_backward(loss, module)
+                    self.precision_plugin.backward(scaled, module, self.optimizers[0])
             computing = self.job.runner.computing
             if not (step.is_trial or computing is None or computing.micro_batch.is_filler):
                 logged.append((step.attempts, index, self.__recorder.entries(batch, loss, step.weight)))
+        self.__connect_normalization(step)
         self.__loggers.follow(self.job.trainer.is_main)
         self.__gradients = [(parameter, parameter.grad) for parameter in module.parameters() if parameter.grad is not None]
         for parameter, _ in self.__gradients:
@@ -268,11 +375,34 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
                 by_index.setdefault(index, []).extend(entries)
         self.__logged = {index: merged(entries) for index, entries in by_index.items()}
 
+    def __connect_normalization(self, step: Step) -> None:
+        """Lets batch normalization use the statistics of all trainers while a micro-batch is computed."""
+        if self.__normalization is None or self.job is None:
+            return
+        computing = self.job.runner.computing
+        if computing is not None and not computing.is_only:
+            raise UsageError(_SYNC_NEEDS)
+        group = None if computing is None else self.job.runner.group()
+        self.__normalization.allreduce = None if group is None else lambda values: group[0](values.cpu()).to(values.device)
+        # The job multiplies this trainer's gradients by its weight only afterwards.
+        self.__normalization.loss_scale = 1 / (step.weight or 1)
+
     def backward(self, closure_loss: torch.Tensor, *_args: Any, **_kwargs: Any) -> torch.Tensor:
-        """Lightning clears the gradients after `training_step`, so they are put back here."""
+        """Lightning clears the gradients after `training_step`, so they are put back here, before `on_after_backward`."""
         for parameter, gradient in self.__gradients:
             parameter.grad = gradient
         self.__gradients = []
+        module = self.lightning_module
+        is_watched = self.__watches_gradients and compat.is_accumulating(self.__trainer)
+        before = checksums([parameter.grad for parameter in module.parameters()]) if is_watched else None
+        self.precision_plugin.post_backward(closure_loss, module)
+        if is_watched and checksums([parameter.grad for parameter in module.parameters()]) != before:
+            self.__watches_gradients = False
+            report_difference(
+                self,
+                "on_after_backward changes the gradients between the accumulated batches of a step, which the trainers compute at once; "
+                "move that code to on_before_optimizer_step",
+            )
         return closure_loss
 
     # Validation
@@ -291,9 +421,10 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
                 super(Strategy, self).validation_step(batch, *([index] if takes_index else []))
             return self.__recorder.entries(batch)
 
-        self.__validated = self.job.evaluate_numbered(compute, loader)
+        with self.__progress.own.diverging(reason=None):
+            self.__validated = self.job.evaluate_numbered(compute, loader)
         for _ in range(len(self.__validated)):
-            yield torch.empty(0)
+            yield _NO_SAMPLES
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         if self.__validated:
@@ -308,6 +439,8 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         self.job.log(metrics)
         if not (self.__is_training or (self.job.is_asynchronous and trainer.state.fn == "fit")):
             return
+        for loader in compat.validation_loaders(trainer):
+            self.__progress.draws.add(loader.loader if isinstance(loader, _StandIn) else loader)
         self.__progress.metrics = metrics = self.job.from_main(metrics)
         monitors = [*trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks]
         monitor = next((callback for callback in monitors if getattr(callback, "monitor", None) in metrics), None)
@@ -347,15 +480,6 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             write()
 
 
-def _check(trainer: Any) -> None:
-    if not trainer.lightning_module.automatic_optimization:
-        raise UsageError("gradmesh.lightning needs automatic optimization; write the loop with gradmesh.attach(), or use mesh run")
-    if len(compat.training_loaders(trainer)) != 1:
-        raise UsageError("gradmesh.lightning trains on one DataLoader; combine the datasets, or use mesh run")
-    if trainer.ckpt_path is not None:
-        raise UsageError("ckpt_path does not apply; continue a run with mesh train --resume")
-
-
 def _has_length(loader: Any) -> bool:
     try:
         return len(loader) >= 0
@@ -374,7 +498,7 @@ def _only_logs(trainer: Any) -> bool:
     module = trainer.lightning_module
     if any(kind.__module__.startswith("torchmetrics.") for layer in module.modules() for kind in type(layer).__mro__):
         return False
-    owners = [module, *trainer.callbacks, *filter(None, [trainer.datamodule])]
+    owners = hook_owners(trainer)
     return not any(compat.has_own_hook(owner, lambda name: name.startswith(("on_", "transfer_batch"))) for owner in owners)
 
 

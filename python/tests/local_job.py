@@ -421,6 +421,7 @@ class LocalJob:
             batch = dict(epoch=self.epoch, start=first[0], end=first[1], upcomingShares=upcoming)
             fields = {"byTensor": BUCKETS} if by_tensor else {"keepGradients": len(self.replicas) == 1}
             fields["continues"] = added is not None
+            fields["replicas"] = len(self.replicas)
             trainer.request_gradients("step", batch=batch, index=0, pieces=1, allreduce=True, isMain=rank == 0, **fields)
             working.append(trainer)
         _replies(working)

@@ -65,6 +65,8 @@ export interface StepOptions {
   sumGradients?(): Promise<void>
   /** For an engine that owns the loop: whether this trainer is the one that should print and log. */
   isMain?: boolean
+  /** For such an engine: the number of replicas among which a synchronous step is divided. */
+  replicas?: number
 }
 
 /** The options of an engine's `forward`. */

@@ -5,7 +5,7 @@ import { basename, join } from 'node:path'
 import { promisify } from 'node:util'
 import { InvalidParametersError } from '../../../common/index.ts'
 import { PRIVATE_FOLDER_FEATURE } from '../../projects/index.ts'
-import { parseModuleName } from '../engines/pytorch/names.ts'
+import { parseModuleName, runsModule } from '../engines/pytorch/names.ts'
 import { ownDataset } from '../engines/pytorch/own-data.ts'
 import { packScript } from '../engines/pytorch/source.ts'
 import { foundSettings } from '../job/effective-settings.ts'
@@ -39,7 +39,7 @@ export async function packUncheckedScript(
 ): Promise<string[]> {
   const files = await packScript(model, project, share)
   // A resumed run has its code packed already.
-  if (parseModuleName(model) !== undefined) {
+  if (parseModuleName(model) !== undefined && !runsModule(model)) {
     const { stdout } = await promisify(execFile)(python, ['-I', '-S', '-W', 'ignore', '-c', SYNTAX_CHECK, model], { signal })
     if (stdout !== '') throw new InvalidParametersError(`${basename(model)}:${stdout.trim()}`)
   }

@@ -8,7 +8,9 @@ import dis
 import gc
 import inspect
 import io
+import signal
 import sys
+from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
@@ -59,3 +61,17 @@ def assign_variables(frame: FrameType, values: dict[str, Any]) -> None:
 def silence_argument_errors() -> None:
     """Patches argparse, with which each trainer would print the usage and the message that the command prints anyway."""
     argparse.ArgumentParser.error = lambda self, message: sys.exit(message)  # type: ignore[method-assign]
+
+
+def report_sigterm(report: Callable[[], None]) -> None:
+    """Patches `signal.signal`, so that `report` runs before any handler that the script installs for SIGTERM."""
+    install = signal.signal
+
+    def install_reporting(signalnum: int, handler: Any) -> Any:
+        def report_and_handle(*args: Any) -> Any:
+            report()
+            return handler(*args)
+
+        return install(signalnum, report_and_handle if signalnum == signal.SIGTERM and callable(handler) else handler)
+
+    signal.signal = install_reporting

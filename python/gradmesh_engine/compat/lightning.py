@@ -3,18 +3,19 @@
 import functools
 import importlib
 import importlib.util
+import inspect
 import math
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
+from .adapting import LIGHTNING_NAMES
 from .patching import replaced
 
-# Lightning is published under two names, whose classes do not mix. The one that the script has imported takes precedence.
-_NAMES = ("lightning.pytorch", "pytorch_lightning")
-_INSTALLED = _NAMES[0] if importlib.util.find_spec("lightning") else _NAMES[1]
-lightning: Any = importlib.import_module(next((name for name in _NAMES if name in sys.modules), _INSTALLED))
+# The name that the script has imported takes precedence.
+_INSTALLED = "lightning.pytorch" if importlib.util.find_spec("lightning") else "pytorch_lightning"
+lightning: Any = importlib.import_module(next((name for name in LIGHTNING_NAMES if name in sys.modules), _INSTALLED))
 callbacks: Any = lightning.callbacks
 
 
@@ -25,11 +26,75 @@ def imported(name: str) -> Any:
 
 def has_own_hook(value: Any, is_hook: Callable[[str], bool]) -> bool:
     """Whether a module, a data module or a callback has a hook that is not Lightning's own."""
-    classes = [kind for kind in type(value).__mro__ if not kind.__module__.startswith((*_NAMES, "lightning", "torch."))]
+    classes = [kind for kind in type(value).__mro__ if not kind.__module__.startswith((*LIGHTNING_NAMES, "lightning", "torch."))]
     return any(is_hook(name) and callable(item) for owner in (value, *classes) for name, item in vars(owner).items())
 
 
+def hook_names() -> set[str]:
+    """Returns the methods that Lightning calls on a module, a data module or a callback."""
+    hooks = imported("core.hooks")
+
+    def methods_of(kind: type) -> set[str]:
+        return {name for name, item in vars(kind).items() if inspect.isfunction(item) and not name.startswith("_")}
+
+    of_module = methods_of(lightning.LightningModule)
+    names = {name for name in of_module if name.startswith(("on_", "configure_", "optimizer_", "backward")) or name.endswith("_step")}
+    return names.union(*map(methods_of, (hooks.ModelHooks, hooks.DataHooks, hooks.CheckpointHooks, callbacks.Callback)))
+
+
+# The start
+
+
+def ignoring_signals(trainer: Any) -> AbstractContextManager[None]:
+    """Lightning would answer SIGTERM with an exit that looks like a success."""
+    return replaced(trainer._signal_connector, register_signal_handlers=lambda: None)
+
+
+def preparing_data_with(trainer: Any, prepare: Callable[[Callable[[], None]], None]) -> AbstractContextManager[None]:
+    """`prepare` gets the function that calls the hooks `prepare_data`."""
+    connector = trainer._data_connector
+    return replaced(connector, prepare_data=functools.partial(prepare, connector.prepare_data))
+
+
+def resuming_with(trainer: Any, resume: Callable[..., None]) -> AbstractContextManager[None]:
+    """`resume` gets the function that reads a checkpoint, and its arguments. Lightning calls it also without a checkpoint."""
+    connector = trainer._checkpoint_connector
+    return replaced(connector, resume_start=functools.partial(resume, connector.resume_start))
+
+
+def take_loaded_counters(trainer: Any) -> tuple[int, int, int] | None:
+    """Returns a checkpoint's step, its epoch and the batches that are complete in that. Lightning then does not restore its loops."""
+    checkpoint = trainer._checkpoint_connector._loaded_checkpoint
+    if "loops" not in checkpoint:
+        return None
+    loop = checkpoint.pop("loops")["fit_loop"]
+    epoch = max(0, loop["epoch_progress"]["current"]["started"] - 1)
+    return checkpoint["global_step"], epoch, loop["epoch_loop.batch_progress"]["current"]["processed"]
+
+
+def syncs_batch_norm(trainer: Any) -> bool:
+    return trainer._accelerator_connector._layer_sync is not None
+
+
 # The loops
+
+
+def timing_validation_with(trainer: Any, decide: Callable[[bool], bool]) -> AbstractContextManager[None]:
+    """Passes the decision to validate through `decide`, if it depends on the clock."""
+    loop = trainer.fit_loop.epoch_loop
+    is_due = loop._should_check_val_fx
+    is_timed = trainer._val_check_time_interval is not None
+    return replaced(loop, _should_check_val_fx=(lambda fetcher: decide(is_due(fetcher))) if is_timed else is_due)
+
+
+def transferring_all_but(module: Any, placeholder: Any) -> AbstractContextManager[None]:
+    """Keeps a placeholder from the hooks that move a batch. The class is patched, because a script may copy or pickle its module."""
+    call = module._call_batch_hook.__func__
+
+    def call_hook(owner: Any, name: str, batch: Any, *args: Any) -> Any:
+        return batch if batch is placeholder else call(owner, name, batch, *args)
+
+    return replaced(type(module), _call_batch_hook=call_hook)
 
 
 def ending_epochs_with(trainer: Any, end_epoch: Callable[[Callable[[], None]], None]) -> AbstractContextManager[None]:
@@ -72,6 +137,14 @@ def is_accumulating(trainer: Any) -> bool:
 
 def training_loaders(trainer: Any) -> list[Any]:
     return list(trainer.fit_loop._combined_loader.flattened)
+
+
+def validation_loaders(trainer: Any) -> list[Any]:
+    return list(trainer.fit_loop.epoch_loop.val_loop._combined_loader.flattened)
+
+
+def reloads_training_loader(trainer: Any) -> bool:
+    return bool(trainer.fit_loop._should_reload_train_dl)
 
 
 def to_device(strategy: Any, batch: Any) -> Any:

@@ -84,6 +84,18 @@ def set_logged_step(trainer: Any, step: int) -> None:
     trainer._globalstep_last_logged = step
 
 
+def set_first_step(trainer: Any, step: int) -> None:
+    """The final loss is the mean over the steps after this one, in the versions that have this attribute."""
+    trainer._initial_global_step = step
+
+
+def ignore_sigterm(trainer: Any) -> None:
+    """With `enable_jit_checkpoint`, the signal would end the training as if it were complete."""
+    for callback in trainer.callback_handler.callbacks:
+        if type(callback).__name__ == "JITCheckpointCallback":
+            callback.jit_manager = None
+
+
 def running_losses(trainer: Any) -> dict[str, Any]:
     """Returns the step of the latest log, and the sums of the losses before and after it."""
     return {"loggedStep": trainer._globalstep_last_logged, "losses": [trainer._total_loss_scalar, trainer._tr_loss.item()]}

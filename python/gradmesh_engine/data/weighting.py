@@ -92,6 +92,17 @@ class Weighting:
         shift = int(is_causal and isinstance(batch, Mapping) and labels is not None and labels.ndim == 2)
         return self.scale * Denominator(labels is not None, shift).of(count, labels)
 
+    def counts_samples(self, batch: Any) -> bool:
+        """Whether each sample counts as one, as far as this batch shows."""
+        if self.sums_values or self.scale != 1:
+            return False
+        if self.denominator is None:
+            return _token_labels(batch) is None
+        if not self.denominator.by_labels:
+            return True
+        labels = self.values_in(batch)
+        return bool(self.denominator == Denominator(by_labels=True) and labels.ndim == 1 and (labels >= 0).all())
+
     @classmethod
     def decode(cls, fields: dict[str, Any]) -> "Weighting":
         denominator = fields["denominator"]

@@ -165,6 +165,8 @@ class Step(Request):
     continues: bool = False
     loss_scale: float | None = None
     is_main: bool = False
+    # The number of replicas among which a synchronous script's step is divided.
+    replicas: int | None = None
 
     @property
     def is_first(self) -> bool:

@@ -58,10 +58,12 @@ class WeightsFile(TypedDict):
 class Settings:
     """The fields of the request `open`. Most are options of the job. The defaults are those of a script under plain Python."""
 
-    # The folder of the project, the script in it, and the script's arguments.
+    # The folder of the project, the script in it, and the script's arguments. The script of a module is `-m NAME`.
     source: str = ""
     file: str = ""
     script_args: list[str] = field(default_factory=list)
+    # Whether no file of the project imports gradmesh, so that the trainer adapts the script's framework.
+    adapts: bool = False
     # The trainer's `job.output_dir`, and the file in which the script notes what it writes.
     output_dir: str | None = None
     journal: str | None = None

@@ -46,6 +46,10 @@ class FrameworkState(ABC):
         """Returns the schedulers that this state includes."""
         return []
 
+    def modules(self) -> list[nn.Module]:
+        """Returns the modules that this state includes once they have changed."""
+        return []
+
 
 class Attached:
     """A module is trained if an attached optimizer has one of its parameters. All other objects are shared through `state_dict()`.
@@ -225,6 +229,7 @@ class Attached:
             for value in filter(self._is_forgotten, objects):
                 raise UsageError(f"the script's {type(value).__name__} is not attached; pass it to attach() too")
         states = [value.state_dict() for value in [*self.others, self.framework] if value is not None]
+        states += [] if self.framework is None else [module.state_dict() for module in self.framework.modules()]
         known = {tensor.data_ptr() for tensor in tensors_in([list(self.model.parameters()), states])}
         for value in objects:
             if isinstance(value, nn.Module) and any(p.data_ptr() not in known for p in _own_parameters(value)):

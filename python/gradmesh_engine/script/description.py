@@ -18,6 +18,7 @@ from .samples import Samples, StepLayout
 from .split import Split
 from .stream import StreamSamples
 from .trainer import Limits
+from .whole_batches import describe_adaptation
 
 
 def describe_model(split: Split, settings: Settings, frozen_sums: dict[str, float], initial: BinaryIO) -> ModuleDescription:
@@ -88,6 +89,7 @@ def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, su
     )
     division = "which the trainers divide" if ranks is None else f"as {samples.layout.batches} whole batches of {ranks} ranks"
     lines = [
+        *describe_adaptation(samples.layout, size.batch_size),
         f"attached: {', '.join(name_of(value) for value in [attached.model, *attached.others])}",
         f"loop: {_counted(limits.epochs, 'epoch')} in steps of {_counted(size.batch_size, 'sample')}, {division}",
         *samples.summary,

@@ -79,6 +79,8 @@ class IndexedSamples(Samples):
 
     def edges(self, epoch: int, step: int) -> list[int]:
         order, batches = self._order(epoch), self.layout.batches
+        if self.layout.first_step > 0:
+            step = (step + self.layout.first_step) % self.size.steps
         edges = order.edges(step // self.layout.phases * batches, batches)
         if not self._is_endless:
             self._check_length(order, epoch)

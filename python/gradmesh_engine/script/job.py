@@ -22,7 +22,7 @@ from .counters import is_own
 from .decisions import Score
 from .evaluation import Batches, Evaluators, evaluate, gather
 from .indexed import IndexedSamples
-from .samples import Samples, StepLayout
+from .samples import MicroBatch, Samples, StepLayout
 from .split import Split
 from .stages import Stage
 from .state import ScriptState
@@ -220,6 +220,22 @@ class Job:
         self._end_step_loop()
         if not self._is_over:
             trainer.leave_steps()
+
+    def whole_batch(self, step: Step, index: int) -> Any:
+        """For the adapters: reads one of the loader's batches in the current step, whichever trainers compute it."""
+        assert self._step_loop is not None
+        epoch, samples = self._step_loop.epoch, self._step_loop.samples
+        with self._state.randomness.set_aside(self.step, on_gpu=False):
+            return samples.get(MicroBatch(epoch, samples.batches_at(epoch, step.index * samples.size.batch_size)[index]))
+
+    def number_epochs_from(self, first: int) -> None:
+        """For the adapters: gives the sampler's `set_epoch` the numbers of a training that the job continues."""
+        if first > 0:
+            self._state.reading.epoch_offset = first
+
+    def follow_draws(self, draw: Callable[[], None]) -> None:
+        """For the adapters: lets the order of the epoch that has just begun follow some draws from the global generator."""
+        self._state.randomness.draw_before(self._state.position.epoch, draw)
 
     def stop(self) -> None:
         """Ends the job after the current step. The loop over steps ends, the rest of the epoch's code runs, and the job gets its model.

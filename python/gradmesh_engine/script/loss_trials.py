@@ -18,6 +18,7 @@ from .split import Split
 from .state import ScriptState
 from .trainer import Trainer
 from .trial_effects import TrialEffects
+from .whole_batches import check_cut
 
 # The name under which the trainers of a job agree on how micro-batches count.
 _WEIGHTING = "weighting"
@@ -139,6 +140,7 @@ class LossTrials:
         if check.fitting:
             self.weighting, *self._rivals = check.fitting
         elif verdict.obstacle is not Obstacle.NO_SIGNAL:
+            check_cut(step.samples.layout, self._state.settings, verdict, has_batch_norm=False)
             self._fits, self._rivals = False, []
             if self._trainer.agree("later_mismatch", True)[1]:
                 _report_loss(verdict)
@@ -184,6 +186,8 @@ class LossTrials:
                 "tolerance": check.tolerance(),
                 "buffers": self._find_buffer_rules(check, effects),
             }
+        check.has_batch_norm &= not step.samples.layout.syncs_batch_norm
+        check_cut(step.samples.layout, self._state.settings, verdict, check.has_batch_norm)
         self._remaining_attempts -= 1
         is_final = verdict.obstacle is not Obstacle.NO_SIGNAL or self._remaining_attempts == 0
         if is_final and self._propose(verdict.weighting, found):

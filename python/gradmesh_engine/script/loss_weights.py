@@ -1,6 +1,7 @@
 """Decides how much each of a script's micro-batches counts, so that a step has the gradient that the script would compute alone."""
 
 import math
+from collections.abc import Callable
 from typing import Any
 
 from ..data.weighting import Weighting
@@ -23,6 +24,11 @@ class LossWeights:
         self._batches = batches
         self._is_causal = is_causal
 
+    @property
+    def summed_batches(self) -> int:
+        """The factor by which the step's loss and gradient exceed the mean of its batches'."""
+        return math.ceil(len(self._batches) / (self._layout.ranks or 1)) if self._layout.sums_batches else 1
+
     def batch_index(self, micro_batch: MicroBatch) -> int:
         """Returns which of the step's batches a micro-batch belongs to."""
         return next(index for index, batch in enumerate(self._batches) if micro_batch.positions.start in batch)
@@ -36,6 +42,18 @@ class LossWeights:
         # The batches of a step count equally, whatever their sizes.
         batch = self._batches[self.batch_index(micro_batch)]
         return len(self._batches[0]) / len(batch) * denominator
+
+    def weight_among_equals(self, micro_batch: MicroBatch, values: Any, read_whole: Callable[[], Any]) -> float:
+        """Returns the weight with which the step's batches count equally, also if they have different numbers of labels."""
+        size, batch = len(micro_batch.positions), self._batches[self.batch_index(micro_batch)]
+        own = self._weighting.weight_of(values, size, self._is_causal)
+        if len(self._batches) == 1 or micro_batch.rank is not None or own == 0:
+            return self.default_weight(micro_batch, values)
+        if size == len(batch):
+            return len(self._batches[0])
+        is_per_sample = self._weighting.counts_samples(values)
+        whole = len(batch) if is_per_sample else self._weighting.weight_of(read_whole(), len(batch), self._is_causal)
+        return len(self._batches[0]) * own / max(own, whole)
 
     def gradient_weight(self, micro_batch: MicroBatch, step_weight: float) -> float:
         """Returns the factor for a micro-batch's loss and gradients, given its `step.weight`."""
@@ -52,13 +70,13 @@ class LossWeights:
     def cancels_out(self, weight: float, samples: int) -> bool:
         """Whether the gradient of a step's only micro-batch, with this weight and so many samples, is already that of the step."""
         total = samples if self._weighting.is_sum else weight
-        return weight > 0 and weight == total and self._accumulated_fraction() == 1
+        return weight > 0 and weight == total and self._accumulated_fraction() * self.summed_batches == 1
 
     def correct_totals(self, totals: Totals, samples: int) -> None:
         """Turns the sum of the weights of a replica's `samples` into their share of the step's total weight."""
         if self._weighting.is_sum:
             totals.weight = samples
-        totals.weight /= self._accumulated_fraction()
+        totals.weight /= self._accumulated_fraction() * self.summed_batches
         totals.loss_sum /= self._accumulated_fraction()
 
     def _samples_per_sum(self) -> float:

@@ -1,9 +1,14 @@
 """Runs a script as `python` would, and gives it its job."""
 
+import contextlib
 import dataclasses
 import gc
+import hashlib
+import importlib.util
+import itertools
 import os
 import runpy
+import signal
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,16 +17,20 @@ from typing import Any, NoReturn
 import torch
 
 from .. import verify
-from ..compat.interpreter import run_exit_handlers, silence_argument_errors
+from ..compat.adapting import order_processes_with
+from ..compat.interpreter import report_sigterm, run_exit_handlers, silence_argument_errors
 from ..compat.torch import forbid_process_groups
+from ..compat.trackers import share_runs
 from ..compat.versions import PYTORCH
 from ..errors import IneligibleNodeError, PeerLostError, UsageError, logger
+from ..files.machine_lock import machine_lock
 from ..model.blocks import recompute_activations
 from ..model.frozen import script_fingerprints
 from ..model.state_dict import check_storable
 from ..node.channel import Channel, forget_arenas
 from ..node.program import seed_generators
 from ..node.protocol import Message, from_message
+from ..node.replies import Agree
 from ..node.settings import PartSpec, Settings
 from ..parts import building
 from .asynchronous_trainer import AsynchronousTrainer
@@ -37,7 +46,9 @@ from .requests import Requests
 from .split import Split
 from .stages import IdleTrainer, PastTrainer, Stage
 from .state import ScriptState
+from .tracked_runs import TrackedRuns
 from .trainer import LoneTrainer, Trainer
+from .unchanged import UnchangedScript
 
 # Under plain Python, this variable stands for `--ranks`.
 RANKS_VARIABLE = "GRADMESH_RANKS"
@@ -50,6 +61,10 @@ class _Process:
     requests: Requests
     settings: Settings
     files: ScriptFiles
+    unchanged: UnchangedScript
+    runs: TrackedRuns
+    # Whether a handler of the script has got SIGTERM.
+    is_terminated: bool = False
     moves: DeferredMoves | None = None
     job: Job | None = None
     split: Split | None = None
@@ -66,6 +81,30 @@ is_loading_model_file = False
 def is_on_trainer() -> bool:
     """Whether `mesh train` runs the script."""
     return _process is not None
+
+
+def job_settings() -> Settings:
+    return Settings() if _process is None else _process.settings
+
+
+def tracked_runs() -> TrackedRuns | None:
+    return None if _process is None else _process.runs
+
+
+def agree(name: str, value: Any) -> Any:
+    """Returns the first value that any trainer has given under a name, also before the script has attached. None only asks."""
+    if _process is None or _process.settings.mode == "check":
+        return value
+    # The node allows only short names.
+    short_name = hashlib.sha256(name.encode()).hexdigest()[:32]
+    return _process.requests.channel.ask("agree", Agree(name=short_name, value=value))["value"]
+
+
+def one_at_a_time() -> contextlib.AbstractContextManager[None]:
+    """The jobs of one script take turns too, as those of a sweep have the same downloads."""
+    if _process is None:
+        return contextlib.nullcontext()
+    return machine_lock(os.path.join(os.path.basename(_process.settings.source), _process.settings.file))
 
 
 def project_folders() -> list[str]:
@@ -86,7 +125,10 @@ def requested_ranks() -> int | None:
 def attach(objects: Sequence[Any], ranks: int | None = None, check: bool = True) -> Job:
     ranks = requested_ranks() or (None if ranks is None else positive("ranks", ranks))
     if _process is not None:
-        return _attach_to_trainer(_process, objects, ranks, check)
+        _process.unchanged.allow_steps()
+        job = _attach_to_trainer(_process, objects, ranks, check)
+        _process.runs.follow(job)
+        return job
     if is_loading_model_file:
         raise UsageError("a file that calls gradmesh.attach() is a script; pass it as mesh train SCRIPT.py, without --model")
     for warning in PYTORCH.warnings(torch.__version__):
@@ -210,14 +252,15 @@ def run_script(channel: Channel, received: list[Message]) -> NoReturn:
     global _process
     requests = Requests(channel, received)
     settings = from_message(Settings, received[0])
-    _process = process = _Process(requests, settings, ScriptFiles(channel, settings))
+    files, unchanged = ScriptFiles(channel, settings), UnchangedScript(settings, requests.fail_forever)
+    _process = process = _Process(requests, settings, files, unchanged, TrackedRuns(files.output_dir, agree))
     try:
         _run(process)
         if isinstance(process.trainer, PastTrainer):
             raise UsageError(f"{settings.file} ended before stage {settings.stage}, which its run has reached; it must not skip a stage")
         if not isinstance(process.trainer, MeshTrainer):
-            advice = "add that, or run the script with mesh run" if process.job is None else "loop over job.epochs() and job.steps()"
-            missing = "calling gradmesh.attach()" if process.job is None else "taking a step"
+            advice = "check its arguments, or run it with mesh run" if process.job is None else "loop over job.epochs() and job.steps()"
+            missing = "calling gradmesh.attach() or an adapted Trainer" if process.job is None else "taking a step"
             raise UsageError(f"{process.settings.file} ended without {missing}; {advice}")
         assert process.job is not None
         process.job.end_loops()
@@ -262,20 +305,38 @@ def _run(process: _Process) -> None:
         process.moves = DeferredMoves()
         building.defers_in_script = True
         _silence_other_parts(settings.part)
-    path = os.path.join(settings.source, settings.file)
-    sys.path[:0] = dict.fromkeys([os.path.dirname(path), settings.source])
-    sys.argv = [path, *settings.script_args]
+    order_processes_with(one_at_a_time)
+    share_runs(process.runs)
+    report_sigterm(lambda: setattr(process, "is_terminated", True))
     silence_argument_errors()
     # A script that sets no seed must still build the same model on all trainers. A GPU gets its seed when it is first used.
     seed_generators(settings.seed, cuda=True)
     try:
-        runpy.run_path(path, run_name="__main__")
+        run_as_main(settings.source, settings.file, settings.script_args)
     except SystemExit as ending:
+        if process.is_terminated:
+            # The script has neither finished nor failed, so the job goes on as after the loss of any trainer.
+            signal.raise_signal(signal.SIGKILL)
         if isinstance(ending.code, str) and ending.code:
             raise UsageError(f"{settings.file}: {ending.code}") from None
         if ending.code not in (None, 0):
             # Hydra exits while it handles the script's error, which says more than the exit code.
             raise (ending.__context__ or ending) from None
+
+
+def run_as_main(project: str, script: str, arguments: list[str]) -> None:
+    """Runs a file of the project, or `-m NAME`, as `python` would."""
+    path = os.path.join(project, script)
+    sys.path[:0] = dict.fromkeys([os.path.dirname(path), project])
+    sys.argv = [path, *arguments]
+    if not script.startswith("-m "):
+        runpy.run_path(path, run_name="__main__")
+        return
+    name = script.removeprefix("-m ")
+    for package in itertools.accumulate(name.split("."), "{}.{}".format):
+        if importlib.util.find_spec(package) is None:
+            raise UsageError(f"there is no module named '{package}' in the project or in {sys.executable}; check the name, or install it")
+    runpy.run_module(name, run_name="__main__", alter_sys=True)
 
 
 def _silence_other_parts(part: PartSpec | None) -> None:

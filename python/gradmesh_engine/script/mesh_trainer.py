@@ -253,7 +253,8 @@ class MeshTrainer(Trainer):
         self._started = time.perf_counter()
         self._waited_ms = loading.ms + saving.ms
         batch = request.batch
-        positions = Positions(batch["epoch"], batch["start"], batch["end"], request.pieces)
+        replicas = None if self._settings.has_local_steps else request.replicas
+        positions = Positions(batch["epoch"], batch["start"], batch["end"], request.pieces, replicas)
         if request.continues and positions.start == positions.end:
             # An empty batch does not say where it is.
             positions = positions._replace(start=self._state.position.samples, end=self._state.position.samples)
@@ -261,7 +262,7 @@ class MeshTrainer(Trainer):
 
         def upcoming() -> Iterator[Positions]:
             # A trainer may have no samples in a small step.
-            later = (Positions(*fields) for fields in batch["upcomingShares"])
+            later = (Positions(*fields)._replace(replicas=replicas) for fields in batch["upcomingShares"])
             return (share for share in later if share.epoch == positions.epoch and share.pieces > 0)
 
         return Share(positions, upcoming, is_local, request.summed_positions, request.by_tensor, request.continues, request.reports_buckets)

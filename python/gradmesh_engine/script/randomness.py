@@ -55,6 +55,14 @@ class Randomness:
         # A later stage takes its seed from there, and must not repeat this one's dropout and transforms.
         set_initial_seed(random.Random(self.seed).getrandbits(32))
 
+    def draw_before(self, epoch: int, draw: Callable[[], None]) -> None:
+        """Advances PyTorch's generator for an epoch's order. All trainers that have finished the previous epoch must do the same."""
+        if epoch in self._starts:
+            with torch.random.fork_rng(devices=[]):
+                torch.set_rng_state(self._starts[epoch]["torch"])
+                draw()
+                self._starts[epoch] = self._starts[epoch] | {"torch": torch.get_rng_state()}
+
     def begin_epoch(self, epoch: int) -> None:
         seed_generators(self.seed, "epoch", epoch)
         self._epoch_seed = torch.initial_seed()

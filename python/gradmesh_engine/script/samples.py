@@ -55,6 +55,14 @@ class StepLayout:
     group_size: int = 1
     # The number of consecutive steps that have the same samples.
     phases: int = 1
+    # Whether a step's gradient is the sum of its accumulated batches' instead of their mean, because the script divides its loss itself.
+    sums_batches: bool = False
+    # The epoch begins with this step of the loader's order. The script has to leave it after the loader's last one.
+    first_step: int = 0
+    # The name of the framework's class, if the script is unchanged. See whole_batches.py.
+    adapted: str | None = None
+    # Whether batch normalization uses the statistics of all trainers.
+    syncs_batch_norm: bool = False
 
     @property
     def batches(self) -> int:

@@ -26,6 +26,7 @@ from .split import Split
 from .state import ScriptState
 from .trainer import Positions, Share, Trainer
 from .trial_effects import TrialEffects
+from .whole_batches import keeps_batches_whole, nearest_batches
 
 # A loss scaler starts with a scale at which the gradients overflow, so that a trial would show nothing.
 _TRIAL_LOSS_SCALE = 256
@@ -235,13 +236,15 @@ class StepRunner:
         replica.finish_step()
 
     def _micro_batches(self, samples: Samples, positions: Positions) -> list[MicroBatch]:
-        epoch, start, end, pieces = positions
+        epoch, start, end, pieces, replicas = positions
         if samples.layout.ranks is not None:
             return self._split.assign(samples.ranks_at(epoch, start, end))
         edges = [start + (end - start) * piece // pieces for piece in range(pieces + 1)]
         ranges = [samples.locate(epoch, *piece) for piece in itertools.pairwise(edges) if piece[0] < piece[1]]
         batches = samples.batches_at(epoch, start)
         ranges = [range(max(own.start, batch.start), min(own.stop, batch.stop)) for own in ranges for batch in batches]
+        if keeps_batches_whole(samples.layout, replicas):
+            ranges = nearest_batches(samples.locate(epoch, start, end), batches, pieces)
         return [part for own in ranges if own for part in self._split.divide(MicroBatch(epoch, own), samples.layout.micro_batch_size)]
 
     def _compute(self, computation: Computation, values: Any) -> Generator[Any, None, tuple[float, float]]:

@@ -26,6 +26,8 @@ class Positions(NamedTuple):
     start: int
     end: int
     pieces: int = 1
+    # The number of replicas that divide the step, if they sum their gradients.
+    replicas: int | None = None
 
 
 @dataclass

@@ -21,7 +21,7 @@ from .values import STRICT_TOLERANCE, Values, first_difference, is_measurement, 
 _FOLDERS = {"output": "output/", "project-files": ""}
 _DATE = r"\d{4}-\d\d-\d\d|\d{8}[-_T]\d{4,6}|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d|(?<![\d.])1\d{9}(?!\d)"
 # Logs repeat their first lines after each restart, and each process has generators of its own.
-_UNCOMPARED = re.compile(rf"\.log$|(^|/)(events\.out\.tfevents|rng_state|random_states|wandb/|__pycache__/)|{_DATE}")
+_UNCOMPARED = re.compile(rf"\.log$|(^|/)(events\.out\.tfevents|rng_state|random_states|wandb/|\.trackers\.json|__pycache__/)|{_DATE}")
 _CLOCK = re.compile(rf"{_DATE}|\d+:\d\d(:\d\d)?([.,]\d+)?|[\d.]+ ?(m?s|secs?|seconds|min|\w+/s|s/it)\b")
 _NUMBER = re.compile(r"(-?\d+\.?\d*(?:[eE][-+]?\d+)?)")
 # A smaller array may hold metrics, which have the rounding errors of the inner loop.

@@ -152,6 +152,7 @@ export abstract class PytorchEngine implements Engine {
         continues: options.continues,
         reportsBuckets: onReady !== undefined,
         byTensor: receiver && this.#bucketLimits(),
+        replicas: options.replicas,
         sumsGradients: sumGradients !== undefined
       }
       const { result } = await this.python.call('step', request, { onReady, receiver, allreduce, sumGradients, link })

@@ -17,8 +17,23 @@ export const OWN_DATA = 'python:train_dataset'
 /** The variables that hide all GPUs from a process. */
 export const NO_GPUS = { CUDA_VISIBLE_DEVICES: '', HIP_VISIBLE_DEVICES: '' }
 
+/** A module that runs as with `python -m` is named like a script in the working directory, although no such file exists. */
+export function scriptOfModule(name: string): string {
+  return `-m ${name}`
+}
+
+/** Whether a path ends in a result of {@link scriptOfModule}. */
+export function runsModule(script: string): boolean {
+  return /(^|\/)-m [^/]+$/.test(script)
+}
+
+export function isScriptName(name: string): boolean {
+  return name.endsWith('.py') || runsModule(name)
+}
+
 /** Splits `net.py:build` into the file and the function, which defaults to `build`. It returns undefined for any other kind of model. */
 export function parseModuleName(model: string): { file: string; builder: string } | undefined {
+  if (runsModule(model)) return { file: model, builder: '' }
   const [, file, builder = 'build'] = /^(.+\.py)(?::([^:/]*))?$/s.exec(model) ?? []
   return file === undefined ? undefined : { file, builder }
 }

@@ -127,6 +127,8 @@ export interface Step extends Request {
   continues?: boolean
   lossScale?: number
   isMain?: boolean
+  /** The number of replicas among which a synchronous script's step is divided. */
+  replicas?: number
 }
 
 /** Asks a script for the gradients of its step again, after any trainer's notice `withdraw`. */
@@ -312,10 +314,12 @@ export interface WeightsFile {
 
 /** The fields of the request `open`. Most are options of the job. The defaults are those of a script under plain Python. */
 export interface Settings {
-  /** The folder of the project, the script in it, and the script's arguments. */
+  /** The folder of the project, the script in it, and the script's arguments. The script of a module is `-m NAME`. */
   source?: string
   file?: string
   scriptArgs?: Array<string>
+  /** Whether no file of the project imports gradmesh, so that the trainer adapts the script's framework. */
+  adapts?: boolean
   /** The trainer's `job.output_dir`, and the file in which the script notes what it writes. */
   outputDir?: string
   journal?: string
@@ -343,7 +347,7 @@ export interface Settings {
   sendsGradients?: boolean
   buckets?: number
   minBucketFloats?: number
-  /** It is 1 for a run that release 0.3.0 has started, whose checkpoints have no place for frozen parameters. */
+  /** It is 1 for a run that release 0.3.0 has started, whose checkpoints have no place for frozen parameters. It is 2 for one of release 0.4.0. */
   scriptFormat?: number
   /** Which of the script's loops over epochs the job is in, and the job's steps before that. */
   stage?: number

@@ -20,7 +20,7 @@ import {
   surveyProject,
   WORK_FOLDER
 } from '../../../projects/index.ts'
-import { codeFileName, parseModuleName } from './names.ts'
+import { codeFileName, parseModuleName, runsModule } from './names.ts'
 
 const SOURCE_VERSION = 1
 const MAX_FILES = 10_000
@@ -39,6 +39,8 @@ const sourceSchema = z.object({
   origin: z.string(),
   /** For a script: a line that describes its project. */
   project: z.string().optional(),
+  /** Whether no file of that project imports gradmesh, so that the trainers adapt the script's framework. */
+  adapts: z.boolean().optional(),
   /** The content of each file in base64, by its path in that folder. */
   files: z.array(z.tuple([relativePath, z.string()])).max(MAX_FILES)
 })
@@ -52,6 +54,7 @@ export interface UnpackedSource {
   cwd: string
   /** For a script: the file in which it notes what it writes. */
   journal?: string
+  adapts?: boolean
 }
 
 /**
@@ -126,11 +129,22 @@ export async function packScript(
     { name: PROJECT_FILE, content: archive }
   ]
   if (parseModuleName(script) === undefined) return files(await packSource(script), await read(join(dirname(script), PROJECT_FILE)))
-  const file = relative(project, script)
+  const file = runsModule(script) ? basename(script) : relative(project, script)
   const { entries, summary } = await surveyProject(project, { shared })
-  await checkScriptTravels(project, file, entries)
-  const code = { version: SOURCE_VERSION, file, builder: '', origin: project, project: summary, files: [] }
+  if (!runsModule(script)) await checkScriptTravels(project, file, entries)
+  const adapts = !(await importsGradmesh(project, entries))
+  const code = { version: SOURCE_VERSION, file, builder: '', origin: project, project: summary, adapts, files: [] }
   return files(Buffer.from(JSON.stringify(code)), await buffer(archiveOfFolder(project, entries)).catch(forbidden))
+}
+
+/** Whether a Python file among the entries of a project imports gradmesh. */
+export async function importsGradmesh(project: string, entries: readonly { type: string; path: string }[]): Promise<boolean> {
+  for (const { type, path } of entries) {
+    if (type !== 'file' || !path.endsWith('.py')) continue
+    const code = String(await read(join(project, path)))
+    if (code.includes('gradmesh') && importedNames(code, false).includes('gradmesh')) return true
+  }
+  return false
 }
 
 /** Returns the paths of the files that {@link packSource} reads for `FILE.py:FUNCTION`. */
@@ -165,7 +179,7 @@ export async function unpackSource(
   parent = dirname(path),
   opened?: Pick<PrivateFolder, 'cwd' | 'journal'>
 ): Promise<UnpackedSource> {
-  const { file, builder, origin, project, files } = parseSource(path, String(await read(path)))
+  const { file, builder, origin, project, adapts, files } = parseSource(path, String(await read(path)))
   const source = join(parent, '.source')
   if (project !== undefined) {
     const { cwd, journal } =
@@ -175,7 +189,7 @@ export async function unpackSource(
         name: `${WORK_FOLDER}-check`,
         isIsolated: true
       }))
-    return { source: cwd, file, builder, cwd, journal }
+    return { source: cwd, file, builder, cwd, journal, adapts }
   }
   if (!existsSync(source)) {
     await createFolderAtomically(source, async scratch => {

@@ -1,0 +1,105 @@
+"""What the adapters of Hugging Face's Trainer and of Lightning share."""
+
+import functools
+import itertools
+import os
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, RandomSampler
+
+from gradmesh_engine.compat.torch import BatchNorm
+from gradmesh_engine.errors import UsageError, warn_of_result
+from gradmesh_engine.script.job import Job
+from gradmesh_engine.script.main import agree, is_on_trainer, job_settings, requested_ranks
+from gradmesh_engine.script.step import Step
+
+_trainings = itertools.count()
+
+
+class Unchanged:
+    """Marks an adapter that the script has not asked for."""
+
+
+class Start(NamedTuple):
+    """Where the framework's counters stand at the job's first step. They are zero unless the script continues an earlier training."""
+
+    step: int = 0
+    epoch: int = 0
+    # The number of steps that are complete in that epoch.
+    skipped: int = 0
+
+    def check(self, epochs: int, max_steps: int | None) -> None:
+        if self.step > 0 and (self.epoch >= epochs or (max_steps is not None and self.step >= max_steps)):
+            raise UsageError(f"the script resumes at step {self.step}, where its training ends; raise its limit, or remove that checkpoint")
+        if self.skipped > 0 and job_settings().volatile:
+            raise UsageError("an asynchronous strategy trains whole epochs, but the script resumes within one; use allreduce or diloco")
+
+
+class LoaderDraws:
+    """Each pass over a DataLoader draws a seed, so in one process a validation changes the order of the following epochs."""
+
+    def __init__(self) -> None:
+        self.count = 0
+
+    def add(self, loader: Any, starts_sampler: bool = True) -> None:
+        if not (isinstance(loader, DataLoader) and loader.generator is None and takes_steps_together()):
+            return
+        # Persistent workers get their seed only once, which is usually before the first epoch.
+        self.count += not loader.persistent_workers
+        self.count += starts_sampler and isinstance(loader.sampler, RandomSampler) and loader.sampler.generator is None
+
+    def add_unused(self, loader: Any) -> None:
+        """After its first epoch, Lightning starts a pass over each new loader and drops it. Only workers read from it meanwhile."""
+        self.add(loader, starts_sampler=getattr(loader, "num_workers", 0) > 0)
+
+    def draw(self) -> None:
+        for _ in range(self.count):
+            torch.empty((), dtype=torch.int64, device="cpu").random_()
+        self.count = 0
+
+
+def count_batches_equally(job: Job, step: Step, values: Any) -> None:
+    """Weights the current micro-batch for a framework that adds up the mean losses of its accumulated batches."""
+    computing = job.runner.computing
+    if computing is not None and not computing.micro_batch.is_filler and takes_steps_together():
+        read_whole = functools.partial(job.whole_batch, step, step.batch_index)
+        step.default_weight = computing.weights.weight_among_equals(computing.micro_batch, values, read_whole)
+
+
+def agreed_checkpoint(path: Any) -> Any:
+    """Returns the checkpoint that the job has started from. A trainer that joins would find a later one, which the job is writing."""
+    if not is_on_trainer():
+        return path
+    own = os.fspath(path).removeprefix(os.getcwd() + os.sep) if path else ""
+    first = agree(f"checkpoint {next(_trainings)}", own)
+    if first == "":
+        return None
+    # The job may have deleted it, to keep only its latest ones.
+    return first if first != own and os.path.exists(first) else path
+
+
+def has_earlier_format() -> bool:
+    """Whether the run began under release 0.4.0 or before, whose trainers may still take part in it."""
+    return job_settings().script_format < 3
+
+
+def takes_steps_together() -> bool:
+    """Whether all trainers are at the same step, so that an adapter may exchange values in each."""
+    settings = job_settings()
+    return not (settings.volatile or settings.has_local_steps or has_earlier_format())
+
+
+def report_difference(adapter: object, text: str) -> None:
+    """Reports that the result would not be the stock one. The user of an unchanged script has not read about that, so the job stops."""
+    if isinstance(adapter, Unchanged):
+        raise UsageError(text)
+    warn_of_result(text)
+
+
+def warn_of_running_statistics(adapter: object, model: nn.Module, accumulation: int) -> None:
+    """The check of the loss finds batch normalization only if a batch is cut."""
+    may_stay_whole = isinstance(adapter, Unchanged) and accumulation > 1 and requested_ranks() is None
+    if may_stay_whole and any(isinstance(layer, BatchNorm) and layer.track_running_stats for layer in model.modules()):
+        warn_of_result("on several trainers, the running statistics of batch normalization are averaged, and differ from one process's")

@@ -1,0 +1,55 @@
+"""Gives Lightning's hooks around a batch and around the preparation of data what they get in one process."""
+
+import itertools
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from gradmesh_engine.compat import lightning as compat
+from gradmesh_engine.data.batches import tensors_in
+from gradmesh_engine.node.program import generator_states
+from gradmesh_engine.script.main import job_settings, one_at_a_time
+
+from ._lightning_checks import hook_owners
+from ._own_code import own_methods, reads_argument
+
+# The position of the batch among the arguments of a module's hook. A callback gets two more before them.
+_BATCH_POSITIONS = {"on_train_batch_start": 0, "on_train_batch_end": 1}
+_preparations = itertools.count()
+
+
+def hooks_with_batch(trainer: Any) -> set[str]:
+    """Returns the names of the hooks around a training batch that look at that batch."""
+    names = set()
+    for owner in hook_owners(trainer):
+        offset = 2 if isinstance(owner, compat.callbacks.Callback) else 0
+        defined = _BATCH_POSITIONS if isinstance(owner, compat.callbacks.ThroughputMonitor) else own_methods(owner)
+        for name, position in _BATCH_POSITIONS.items():
+            if name in defined and reads_argument(getattr(owner, name), position + offset):
+                names.add(name)
+    return names
+
+
+def checksums(values: Any) -> str:
+    """Returns a text that changes with the tensors in a batch or a list."""
+    sums = [tensor.detach().float().square().sum().cpu() for tensor in tensors_in(values)]
+    return repr(torch.stack(sums).tolist()) if sums else ""
+
+
+def prepare_once(trainer: Any, prepare_data: Callable[[], None]) -> None:
+    """Prepares the data on the first trainer of a node, while the others on its machine wait. A second call could rewrite their files."""
+    marker = Path(job_settings().scratch, f"prepared-{next(_preparations)}")
+
+    def effects() -> Any:
+        return generator_states(), [{name: id(value) for name, value in vars(owner).items()} for owner in hook_owners(trainer)]
+
+    with one_at_a_time():
+        if marker.exists():
+            return
+        before = effects()
+        prepare_data()
+        # A script for one process may rely on more than the files, and each trainer then has to run the hook.
+        if effects() == before:
+            marker.touch()

@@ -1,0 +1,222 @@
+"""Shares the attributes of a script's callbacks and subclasses, which have no `state_dict()` for them, or else names them."""
+
+import contextlib
+import copy
+import itertools
+import pickle
+import random
+import re
+import sys
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, Dataset
+
+from gradmesh_engine.errors import UsageError, warn_of_result
+from gradmesh_engine.script.main import is_on_trainer, job_settings
+from gradmesh_engine.script.packing import PackedState
+
+from ._own_code import assigned_names, is_own, mentioned_names, own_classes
+
+_SCALARS = (type(None), bool, int, float, str)
+# A change is looked for in this many items of a container or values of a tensor, and down to this depth.
+_WATCHED_ITEMS = 1024
+_WATCHED_DEPTH = 4
+_CLOCK_NAME = re.compile(r"time|start|begin|last|^_?(t\d?|tic)$")
+_CLOCK_STARTS = {time.time: time.time(), time.monotonic: time.monotonic()}
+_ABSENT = object()
+
+
+class OwnState:
+    """An attribute is shared once it has changed during training, so settings and constant data never travel.
+
+    Args:
+        owners: The objects whose classes the script may have written.
+        model: Its layers count too, with the attributes that those classes assign, such as the rate of a dropout.
+        shared: Objects that the job shares already, and to which an attribute may refer.
+    """
+
+    def __init__(self, owners: Iterable[Any], model: nn.Module, shared: Iterable[Any]) -> None:
+        owners = list(owners)
+        self._shared = {id(value) for value in (*owners, *shared, *model.modules(), *model.parameters(), *model.buffers())}
+        # Each object under a name that is the same on all trainers, with the attributes to look at.
+        self._holders: dict[str, tuple[Any, set[str]]] = {}
+        if is_on_trainer():
+            self._find_holders(owners, model)
+        self._initial = {label: self._fingerprint(value) for label, value in self._values()}
+        self._initial_objects = {label: value for label, value in self._values() if _has_state(value)}
+        self._left_out: set[str] = set()
+        self._blocks: Counter[str | None] = Counter()
+        # The state is read while a trainer waits, which may be before or after the hooks at the start of a step.
+        self._is_after_start_hooks = False
+        self._loaded_after_start_hooks: dict[str, Any] | None = None
+
+    def _find_holders(self, owners: list[Any], model: nn.Module) -> None:
+        numbers: Counter[str] = Counter()
+        for owner in filter(own_classes, owners):
+            name = type(owner).__name__
+            numbers[name] += 1
+            self._add_holder(name if numbers[name] == 1 else f"{name}[{numbers[name]}]", owner)
+        assigned = {name for owner in owners for kind in own_classes(owner) for name in assigned_names(kind)} - {"training"}
+        for path, layer in model.named_modules(prefix="model"):
+            known = next((names for holder, names in self._holders.values() if holder is layer), set())
+            names = {name for name in assigned - known if isinstance(vars(layer).get(name, _ABSENT), _SCALARS)}
+            if names:
+                self._holders[path] = (layer, names)
+
+    def _add_holder(self, label: str, holder: Any) -> None:
+        names = {name for kind in own_classes(holder) for name in mentioned_names(kind)}
+        names.difference_update(*(assigned_names(kind) for kind in type(holder).__mro__ if not is_own(kind)))
+        self._holders[label] = (holder, names)
+        for name in sorted(names & vars(holder).keys()):
+            value = vars(holder)[name]
+            if id(value) not in self._shared and _is_helper(value):
+                self._shared.add(id(value))
+                self._add_holder(f"{label}.{name}", value)
+
+    def modules(self) -> list[nn.Module]:
+        """Returns the modules that are shared if they change, such as a moving average."""
+        return [value for value in self._initial_objects.values() if isinstance(value, nn.Module)]
+
+    def state_dict(self) -> dict[str, Any]:
+        values = {}
+        for label, value in self._values():
+            if label in self._left_out or self._fingerprint(value) == self._initial.get(label, _ABSENT):
+                continue
+            stored = self._storable(label, value)
+            if stored is _ABSENT:
+                self._leave_out(label, f"is a {type(value).__name__} that changes, and a trainer that joins or resumes will start it anew")
+            else:
+                values[label] = stored
+        return {"values": values, "isAfterStartHooks": self._is_after_start_hooks} if values else {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if self._is_after_start_hooks:
+            # A trainer within a step gets only a state of that step, and has run the same hooks itself.
+            return
+        self._load(state.get("values", {}))
+        self._loaded_after_start_hooks = copy.deepcopy(state["values"]) if state.get("isAfterStartHooks") else None
+
+    @contextlib.contextmanager
+    def in_step(self) -> Iterator[None]:
+        """Encloses the loop over a step's micro-batches."""
+        if self._loaded_after_start_hooks is not None:
+            self._load(self._loaded_after_start_hooks)
+        self._loaded_after_start_hooks, self._is_after_start_hooks = None, True
+        with self.diverging("changes while a batch is computed, so it follows only one trainer's batches and starts anew on a new trainer"):
+            yield
+        self._is_after_start_hooks = False
+
+    @contextlib.contextmanager
+    def diverging(self, reason: str | None) -> Iterator[None]:
+        """Encloses code that differs between the trainers. What it changes is not shared, and is named if there is a reason."""
+        self._blocks[reason] += 1
+        # Reading a tensor waits for the GPU, so this looks ever more rarely.
+        if self._blocks[reason].bit_count() > 1:
+            yield
+            return
+        before = {label: self._fingerprint(value) for label, value in self._values()}
+        yield
+        for label, value in self._values():
+            if label not in self._left_out and self._fingerprint(value) != before.get(label, _ABSENT):
+                self._leave_out(label, reason)
+
+    def _leave_out(self, label: str, reason: str | None) -> None:
+        self._left_out.add(label)
+        if reason is not None:
+            warn_of_result(f"{label} {reason}; if the training depends on it, check the script with mesh verify")
+
+    def _values(self) -> Iterator[tuple[str, Any]]:
+        for label, (holder, names) in self._holders.items():
+            for name in sorted(names & vars(holder).keys()):
+                value = vars(holder)[name]
+                is_shared = id(value) in self._shared and value is not None
+                if not (is_shared or isinstance(value, Dataset | DataLoader) or _is_clock_reading(name, value)):
+                    yield f"{label}.{name}", value
+
+    def _storable(self, label: str, value: Any) -> Any:
+        if _has_state(value):
+            stored = ("state", value.state_dict()) if self._initial_objects.get(label) is value else _ABSENT
+        elif isinstance(value, deque):
+            stored = ("deque", (list(value), value.maxlen))
+        elif isinstance(value, set):
+            stored = ("set", sorted(value, key=repr))
+        else:
+            stored = ("value", value)
+        try:
+            PackedState(stored)
+        except UsageError:
+            return _ABSENT
+        # The parts of a split model would each have other tensors.
+        return _ABSENT if job_settings().is_split and not isinstance(value, _SCALARS) else stored
+
+    def _load(self, values: dict[str, Any]) -> None:
+        # The hooks that a new trainer runs on its way may have changed what is still unchanged on the others.
+        unchanged = {label: ("value", first) for label, first in self._initial.items() if isinstance(first, _SCALARS)}
+        present = dict(self._values())
+        for label, (kind, stored) in ({name: own for name, own in unchanged.items() if name in present} | values).items():
+            path, _, name = label.rpartition(".")
+            if path in self._holders and label not in self._left_out:
+                attributes = vars(self._holders[path][0])
+                attributes[name] = _restored(attributes.get(name), kind, stored)
+
+    def _fingerprint(self, value: Any, depth: int = _WATCHED_DEPTH) -> Any:
+        """Returns a scalar as it is, and for anything else a tuple that changes with it."""
+        if isinstance(value, _SCALARS):
+            return value if value == value else ("nan",)
+        if id(value) in self._shared or depth == 0:
+            return ()
+        if type(value) in (torch.Tensor, nn.Parameter) and value.layout == torch.strided and not value.is_meta:
+            return (value.shape, repr(value.detach().sum().item()), repr(value.detach().flatten()[:8].tolist()))
+        if isinstance(value, torch.Generator):
+            return (hash(tuple(value.get_state().tolist())),)
+        if type(value) is random.Random or type(value).__module__.partition(".")[0] == "numpy":
+            return (hash(pickle.dumps(value)),)
+        if _has_state(value):
+            return (id(value), self._fingerprint(value.state_dict(), depth))
+        if isinstance(value, dict | list | tuple | set | deque):
+            items = itertools.islice(value.values() if isinstance(value, dict) else value, _WATCHED_ITEMS)
+            return (len(value), *(self._fingerprint(item, depth - 1) for item in items))
+        return (id(value), self._fingerprint(vars(value), depth - 1) if _is_helper(value) else None)
+
+
+def _restored(current: Any, kind: str, stored: Any) -> Any:
+    """A container keeps its identity and its class, because the script may hold it elsewhere too."""
+    if kind == "state":
+        current.load_state_dict(stored)
+        return current
+    builders: dict[str, Callable[[], Any]] = {"deque": lambda: deque(*stored), "set": lambda: set(stored), "value": lambda: stored}
+    value = builders[kind]()
+    if not isinstance(current, type(value)):
+        return value
+    if isinstance(current, dict | set):
+        current.clear()
+        current.update(value)
+    elif isinstance(current, list | deque):
+        current.clear()
+        current.extend(value)
+    else:
+        return value
+    return current
+
+
+def _has_state(value: Any) -> bool:
+    return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
+
+
+def _is_helper(value: Any) -> bool:
+    """Whether a value is a plain object of one of the project's classes."""
+    path = getattr(sys.modules.get(type(value).__module__), "__file__", None) or ""
+    is_plain = hasattr(value, "__dict__") and not (_has_state(value) or isinstance(value, Dataset | dict | list | type))
+    return is_plain and path.startswith(job_settings().source)
+
+
+def _is_clock_reading(name: str, value: Any) -> bool:
+    """The time of another machine would mean nothing here."""
+    if not isinstance(value, float) or _CLOCK_NAME.search(name) is None:
+        return False
+    return any(start <= value <= clock() for clock, start in _CLOCK_STARTS.items())
