@@ -26,7 +26,8 @@ export function installInEnvironment(source: string, folder: string, base: strin
   const python = join(venv, 'bin', 'python')
   execFileSync(base, ['-m', 'venv', venv], { stdio: 'inherit' })
   const packages = packagesOf(python)
-  writeFileSync(join(packages, 'base.pth'), `${packagesOf(base)}\n`)
+  // The base may be a virtual environment that sees the packages of another one.
+  writeFileSync(join(packages, 'base.pth'), execFileSync(base, ['-c', 'import site; print(*site.getsitepackages(), sep="\\n")']))
   const inherited = Object.entries(process.env).filter(([name]) => !/^(npm_|NODE_(?!EXTRA_CA)|GRADMESH_|PYTHON|INIT_CWD$|CXX$)/.test(name))
   const env = {
     ...Object.fromEntries(inherited),

@@ -51,13 +51,22 @@ class Outcome:
 
 
 def compare(
-    stock: str, port: str, schedule: Schedule, causes: Sequence[str] = (), ignored: str | None = None, tolerance: float = TOLERANCE
+    stock: str,
+    port: str,
+    schedule: Schedule,
+    causes: Sequence[str] = (),
+    ignored: str | None = None,
+    tolerance: float = TOLERANCE,
+    before: str | None = None,
+    **settings: object,
 ) -> Outcome:
     """Compares all files that two scripts write to their working directories.
 
     Args:
         causes: Patterns for the warnings and errors that are true of the script.
         ignored: A pattern for the paths of files, and of values in them, that are not compared.
+        before: A stock script that runs first in both directories.
+        settings: Further settings of the job.
     """
 
     def is_true(message: str) -> bool:
@@ -65,11 +74,11 @@ def compare(
 
     with tempfile.TemporaryDirectory() as temporary:
         expected, actual = Path(temporary, "stock"), Path(temporary, "job")
-        error = run_alone(stock, expected)
+        error = (before and (run_alone(before, expected) or run_alone(before, actual))) or run_alone(stock, expected)
         if error is not None:
             return Outcome("invalid", error)
         try:
-            warnings = run_job(port, schedule, actual)
+            warnings = run_job(port, schedule, actual, **settings)
         except (ScriptError, AssertionError) as failure:
             return Outcome("refused" if is_true(str(failure)) else "failed", str(failure))
         difference = first_difference(expected, actual, tolerance, ignored)
@@ -82,8 +91,8 @@ def compare(
 
 
 def run_alone(script: str, folder: Path) -> str | None:
-    """Runs a script in a new folder as `python` would. Returns its traceback if it fails."""
-    folder.mkdir()
+    """Runs a script in a folder as `python` would. Returns its traceback if it fails."""
+    folder.mkdir(exist_ok=True)
     path, errors = folder.with_suffix(".py"), folder.with_suffix(".errors")
     path.write_text(script)
     errors.write_text("the process has died")
@@ -108,10 +117,10 @@ def run_alone(script: str, folder: Path) -> str | None:
         os._exit(1)
 
 
-def run_job(script: str, schedule: Schedule, folder: Path) -> list[str]:
-    """Runs a job in a new folder, and returns its warnings."""
-    folder.mkdir()
-    settings = {} if schedule.split is None else {"split": {"split": schedule.split, "count": 2}}
+def run_job(script: str, schedule: Schedule, folder: Path, **settings: object) -> list[str]:
+    """Runs a job in a folder, and returns its warnings."""
+    folder.mkdir(exist_ok=True)
+    settings |= {} if schedule.split is None else {"split": {"split": schedule.split, "count": 2}}
     events, checkpoint, warnings = iter(schedule.events), None, []
     while True:
         with LocalJob(script, schedule.trainers, checkpoint, cwd=folder, **settings) as job:

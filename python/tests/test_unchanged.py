@@ -1,0 +1,93 @@
+"""What a trainer does around a script that does not import gradmesh: its refusal, modules, signals and the preparation of data."""
+
+import pytest
+import torch
+from local_job import LocalJob, ScriptError, train
+from unchanged import hf_cases, lightning_cases
+
+pytest.importorskip("transformers")
+pytest.importorskip("pytorch_lightning")
+
+SETUP = """import torch
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 1)
+"""
+PLAIN = """def update():
+    try:
+        optimizer.step()
+    except BaseException:
+        pass
+for epoch in range(2):
+    for batch in range(3):
+        update()
+"""
+PORTED = """import gradmesh
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(2):
+    for step in job.steps(torch.utils.data.DataLoader(torch.ones(4, 1), 2)):
+        for batch in step:
+            model(batch).mean().backward()
+        optimizer.step()
+"""
+# The folder exists only while one process is in the function.
+DOWNLOAD = """
+import os, time
+def download(*_):
+    os.mkdir("busy")
+    time.sleep(0.3)
+    with open("calls", "a") as file:
+        file.write("x")
+    os.rmdir("busy")
+"""
+
+
+def test_a_plain_loop_stops_at_its_first_step_with_its_line():
+    with pytest.raises(ScriptError, match=r"^train\.py:10: .*gradmesh\.attach"):
+        train(SETUP + PLAIN, adapts=True)
+
+
+def test_a_project_that_imports_gradmesh_may_train_alone_before_it_attaches():
+    assert train(SETUP + PLAIN + PORTED)[1] == []
+
+
+def test_the_trainer_of_such_a_project_is_left_alone():
+    (warning,) = train(lightning_cases.case("train(max_steps=2)\n" + SETUP + PORTED).script())[1]
+    assert "is not adapted" in warning
+
+
+def test_a_module_runs_as_with_python_and_the_log_names_the_global_batch():
+    with LocalJob(hf_cases.case("assert __spec__.name == 'train'\ntrain()").script(), adapts=True, file="-m train") as job:
+        assert "adapted: Trainer; the global batch has 12 samples" in job.loop["summary"][0]
+    with pytest.raises(ScriptError, match="there is no module named 'absent'"):
+        train("", file="-m absent.train")
+
+
+def test_sigterm_does_not_end_lightning():
+    lines = """
+        import signal
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        Module.on_train_batch_end = lambda *_: signal.raise_signal(signal.SIGTERM)
+        train(max_epochs=1)
+    """
+    with LocalJob(lightning_cases.case(lines).script(), adapts=True) as job:
+        job.finish()
+        assert torch.load(job.cwd / "result.pt")[1] == 5
+
+
+def test_a_script_that_exits_on_sigterm_is_lost_and_not_done():
+    handler = "import signal, sys\nsignal.signal(signal.SIGTERM, lambda *_: sys.exit())\n"
+    with pytest.raises(AssertionError, match="process has died"):
+        train(SETUP + handler + PORTED + "        signal.raise_signal(signal.SIGTERM)\n")
+
+
+PREPARATIONS = {
+    "plain": (DOWNLOAD + "import gradmesh\nwith gradmesh.one_at_a_time():\n    download()\n" + SETUP + PORTED, 2),
+    "hf": (hf_cases.case(DOWNLOAD + "with create().args.main_process_first():\n    download()\ntrain()").script(), 2),
+    "lightning": (lightning_cases.case(DOWNLOAD + "Module.prepare_data = download\ntrain()").script(), 1),
+}
+
+
+@pytest.mark.parametrize(("script", "calls"), PREPARATIONS.values(), ids=PREPARATIONS)
+def test_the_trainers_of_a_machine_prepare_their_data_one_at_a_time(script, calls):
+    with LocalJob(script, 2, adapts=True) as job:
+        assert (job.cwd / "calls").read_text() == "x" * calls

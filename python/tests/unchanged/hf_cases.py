@@ -1,0 +1,139 @@
+"""The scripts that cover the fields of TrainingArguments, the hooks of callbacks, and subclasses of the Trainer."""
+
+from functools import partial
+
+from generated.runner import Schedule
+
+from gradmesh_engine.compat.surface import HF_HOOKS
+
+from .case import RESUMED, Case
+
+case = partial(Case, "hf")
+# There are more trainers than batches in a step, until one is killed.
+CUT = Schedule(4, ((5, "kill"),))
+
+OWN_STEP = """
+class Mine(Trainer):
+    def training_step(self, model, inputs, num_items_in_batch=None):
+        model.train()
+        loss = model(**inputs).loss + 0.01 * model.score.weight.square().sum()
+        loss.backward()
+        return loss.detach()
+
+train(Mine, classes, [Average()], max_grad_norm=0, learning_rate=0.02)
+"""
+OWN_LOSS = """
+class Mine(Trainer):
+    def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+        return model(**inputs).loss
+
+train(Mine)
+"""
+RESUMING = """
+import os
+from transformers.trainer_utils import get_last_checkpoint
+last = get_last_checkpoint("out") if os.path.isdir("out") else None
+train(resume_from_checkpoint=last, num_train_epochs=4, save_steps=2, save_total_limit=1, restore_callback_states_from_checkpoint=True)
+"""
+
+CASES = {
+    "own training_step and a moving average": case(OWN_STEP, schedule=RESUMED),
+    "a loss that ignores the number of labels": case(OWN_LOSS, schedule=CUT),
+    "cut batches": case("train()", schedule=CUT),
+    "optimizer": case("""
+        train(optim="adamw_torch", optim_args="unused=1", learning_rate=0.01, adam_beta1=0.8, adam_beta2=0.9, adam_epsilon=1e-3,
+              weight_decay=0.1, lr_scheduler_type="polynomial", lr_scheduler_kwargs={"power": 2}, warmup_steps=2, max_grad_norm=0.3,
+              label_smoothing_factor=0.1, seed=3, data_seed=4, max_steps=9, full_determinism=True, average_tokens_across_devices=False)
+    """),
+    "counting": case("""
+        train(include_num_input_tokens_seen="non_padding", ignore_data_skip=True, logging_strategy="epoch", logging_first_step=True,
+              logging_nan_inf_filter=False, num_train_epochs=2.4, save_only_model=True, use_cache=True)
+    """),
+    "loader": case("""
+        train(dataloader_drop_last=True, dataloader_num_workers=1, dataloader_persistent_workers=True, dataloader_prefetch_factor=3,
+              remove_unused_columns=False, label_names=["labels"])
+    """),
+    "grouped by length": case('train(train_sampling_strategy="group_by_length", length_column_name="size")'),
+    "rebalanced": case('train(train_sampling_strategy="batch_rebalance")'),
+    "unseeded sampler": case('train(accelerator_config={"use_seedable_sampler": False}, eval_strategy="epoch")'),
+    "stream": case("""
+        class Stream(torch.utils.data.IterableDataset):
+            def __iter__(self):
+                return iter(texts * 3)
+        train(data=Stream(), max_steps=8)
+    """),
+    "recomputed activations": case("""
+        if "activation_checkpointing" in TrainingArguments.__dataclass_fields__:
+            train(activation_checkpointing=True, activation_checkpointing_kwargs={"use_reentrant": True})
+        else:
+            train(gradient_checkpointing=True, gradient_checkpointing_kwargs={"use_reentrant": True})
+    """),
+    # A rounding error in a weight can change its bfloat16 value by 2^-8.
+    "bfloat16": case('train(bf16=True, bf16_full_eval=True, eval_strategy="epoch")', tolerance=2**-8),
+    "best model": case("""
+        train(data=classes, metrics=lambda result: {"mean": float(result.predictions[0].mean())}, eval_strategy="steps", eval_steps=2,
+              eval_delay=3, eval_on_start=True, per_device_eval_batch_size=2, save_strategy="best", load_best_model_at_end=True,
+              metric_for_best_model="mean", greater_is_better=False, eval_do_concat_batches=False, eval_use_gather_object=True)
+    """),
+    "evaluation in batches": case("""
+        train(data=classes, metrics=lambda result, compute_result: {"mean": float(result.predictions.mean())}, eval_strategy="epoch",
+              batch_eval_metrics=True, eval_accumulation_steps=1, include_for_metrics=["inputs"])
+    """),
+    "every hook": case(
+        f"""
+        import collections, os
+        class Counting(TrainerCallback):
+            def __init__(self):
+                self.calls = collections.Counter()
+            def on_save(self, args, state, control, **_):
+                os.remove(f"out/checkpoint-{{state.global_step}}/optimizer.pt")
+        for name in {[*HF_HOOKS.compared.split(), "on_substep_end"]}:
+            setattr(Counting, name, lambda self, args, state, *_, name=name, **__: self.calls.update([(name, state.global_step)]))
+        counting = Counting()
+        train(callbacks=[counting], eval_strategy="epoch", prediction_loss_only=True, save_steps=3).predict(texts[:4])
+        torch.save(dict(counting.calls), "calls.pt")
+    """,
+        schedule=RESUMED,
+    ),
+    "a callback that changes a layer, copies the model, and stops on the main trainer": case("""
+        import copy
+        class Deciding(TrainerCallback):
+            def on_train_begin(self, args, state, control, model, **_):
+                self.early = copy.deepcopy(model)
+            def on_step_end(self, args, state, control, model, **_):
+                if state.global_step == 1:
+                    model.transformer.ln_f.eps = 0.5
+                    self.early.load_state_dict(model.state_dict())
+                if state.is_world_process_zero and state.global_step == 7:
+                    control.should_training_stop = True
+        deciding = Deciding()
+        train(callbacks=[deciding])
+        torch.save(deciding.early.state_dict(), "early.pt")
+    """),
+    "a count of batches": case(
+        """
+        class Mine(Trainer):
+            seen = 0
+            def compute_loss(self, *args, **kwargs):
+                self.seen += 1
+                return super().compute_loss(*args, **kwargs)
+        train(Mine)
+        """,
+        "warned",
+        r"Mine\.seen changes while a batch is computed",
+    ),
+    "resuming from the job's own checkpoints": case(RESUMING, schedule=RESUMED),
+    "resuming from an earlier checkpoint": case(RESUMING, before="train(max_steps=5, save_steps=2)", schedule=RESUMED),
+    "training twice": case('train(model=train(max_steps=3, callbacks=[Average()]).model, output_dir="second")', schedule=RESUMED),
+    "training twice with one Trainer": case(
+        """
+        trainer = train(num_train_epochs=1, eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True)
+        trainer.train()
+        trainer.save_model("second")
+    """,
+        schedule=RESUMED,
+    ),
+    "DeepSpeed": case('train(deepspeed="zero.json")', "refused", "deepspeed .*mesh run.*--shard"),
+    "FSDP": case('train(fsdp="full_shard")', "refused", "fsdp .*mesh run.*--shard"),
+    "LOMO": case('train(optim="lomo")', "refused", "steps during the backward pass"),
+}

@@ -1,0 +1,138 @@
+"""The scripts that cover the arguments of Lightning's Trainer and its hooks."""
+
+from functools import partial
+
+from gradmesh_engine.compat.surface import LIGHTNING_HOOKS
+
+from .case import RESUMED, Case
+
+case = partial(Case, "lightning")
+# These run once in each process, or on a trainer's own batches, so their calls are not counted.
+_UNCOUNTED = ("_dataloader", "training_step", "_transfer", "to_device", "state_dict", "on_load_checkpoint")
+_COUNTED = [name for name in LIGHTNING_HOOKS.compared.split() if not name.endswith(_UNCOUNTED)]
+
+CLIPPING = """
+class Clipping(Module):
+    def on_after_backward(self):
+        nn.utils.clip_grad_value_(self.parameters(), 0.05)
+"""
+RESUMING = """
+class Counting(lightning.Callback):
+    steps = 0
+    def on_train_batch_end(self, *_):
+        self.steps += 1
+    def state_dict(self):
+        return {"steps": self.steps}
+    def load_state_dict(self, state):
+        self.steps = state["steps"]
+class Loading(Module):
+    def on_load_checkpoint(self, checkpoint):
+        checkpoint["state_dict"]["layers.0.bias"] += 1
+    def train_dataloader(self):
+        return DataLoader(dataset, 8)
+def resume(every=None, **options):
+    saver = lightning.callbacks.ModelCheckpoint("saved", save_last=True, save_top_k=-1, every_n_train_steps=every)
+    train(Loading(), "last", callbacks=[Counting(), saver], **options)
+"""
+
+CASES = {
+    "clipping after the backward pass": case(CLIPPING + "train(Clipping())"),
+    "such clipping with accumulation": case(CLIPPING + "train(Clipping(), accumulate_grad_batches=2)", "refused", "on_before_optimizer"),
+    "limits": case("""
+        trainer = train(max_epochs=-1, max_steps=9, limit_train_batches=4, limit_val_batches=2, val_check_interval=3,
+                        check_val_every_n_epoch=None, num_sanity_val_steps=0, inference_mode=False, deterministic=True,
+                        limit_test_batches=1, limit_predict_batches=2, default_root_dir="root")
+        torch.save([trainer.test(ckpt_path="best"), trainer.predict(ckpt_path="best")], "tested.pt")
+    """),
+    "accumulation": case("""
+        train(accumulate_grad_batches=2, gradient_clip_val=0.05, gradient_clip_algorithm="value", reload_dataloaders_every_n_epochs=1,
+              plugins=[lightning.plugins.TorchCheckpointIO()], devices=1, num_nodes=1, precision=32, use_distributed_sampler=False)
+    """),
+    "an end that only a callback decides": case("""
+        stopping = lightning.callbacks.EarlyStopping("error", min_delta=9, patience=1)
+        train(max_epochs=None, max_time={"days": 1}, min_epochs=3, min_steps=12, callbacks=[stopping], enable_checkpointing=False)
+    """),
+    "logger": case("""
+        import csv, os
+        train(logger=lightning.loggers.CSVLogger("logs", flush_logs_every_n_steps=1), log_every_n_steps=2, enable_autolog_hparams=False)
+        path = "logs/lightning_logs/version_0/metrics.csv"
+        torch.save([{name: float(row[name]) for name in row if row[name]} for row in csv.DictReader(open(path))], "rows.pt")
+        os.remove(path)
+    """),
+    "development run": case("train(fast_dev_run=4)"),
+    "overfitting": case("train(overfit_batches=3, barebones=True)"),
+    "every hook": case(
+        f"""
+        import collections
+        class Counting(Module):
+            def __init__(self):
+                super().__init__()
+                self.calls = collections.Counter()
+        def counting(name):
+            def hook(self, *args, **kwargs):
+                self.calls[name, self.global_step] += 1
+                return getattr(Module, name)(self, *args, **kwargs)
+            return hook
+        for name in {_COUNTED}:
+            setattr(Counting, name, counting(name))
+        module = Counting()
+        trainer = train(module)
+        trainer.test(module)
+        trainer.predict(module)
+        torch.save(dict(module.calls), "calls.pt")
+    """,
+        schedule=RESUMED,
+    ),
+    "hooks that use the batch": case("""
+        class Using(Module):
+            seen = total = 0
+            def on_before_batch_transfer(self, batch, dataloader_idx):
+                return batch[0] + 1, batch[1]
+            def transfer_batch_to_device(self, batch, device, dataloader_idx):
+                return batch[0].to(device), batch[1]
+            def on_after_batch_transfer(self, batch, dataloader_idx):
+                return batch[0] / 2, batch[1]
+            def on_train_batch_start(self, batch, batch_idx):
+                self.seen += len(batch[0])
+            def on_train_batch_end(self, outputs, batch, batch_idx):
+                self.total += batch[0].sum()
+            def loss(self, batch):
+                return super().loss(batch) * (1 + self.seen / 100)
+        torch.save(train(Using()).model.total, "total.pt")
+    """),
+    "hooks around the optimizer": case("""
+        class Stepping(Module):
+            def on_after_batch_transfer(self, batch, dataloader_idx):
+                return batch[0] / 2, batch[1]
+            def on_before_backward(self, loss):
+                loss *= 2
+            def backward(self, loss):
+                (loss / 3).backward()
+            def optimizer_step(self, epoch, batch_idx, optimizer, closure):
+                optimizer.step(closure)
+                optimizer.param_groups[0]["momentum"] *= 0.9
+        train(Stepping())
+    """),
+    "a hook that changes the batch": case(
+        "Module.on_train_batch_start = lambda self, batch, index: [batch[0].mul_(2)]\ntrain()", "refused", "on_after_batch_transfer"
+    ),
+    "a second call of the closure": case(
+        "Module.optimizer_step = lambda self, epoch, index, optimizer, closure: [closure(), closure()]\ntrain()", "refused", "twice"
+    ),
+    "batch normalization": case("train(Module(nn.BatchNorm1d(8)))", "refused", "batch normalization .*--ranks N"),
+    "synchronized batch normalization": case("train(Module(nn.BatchNorm1d(8)), sync_batchnorm=True)"),
+    "resuming from the job's own checkpoints": case(RESUMING + "resume(2)", schedule=RESUMED),
+    "resuming after an epoch": case(RESUMING + "resume()", before=RESUMING + "resume(max_epochs=1)"),
+    "resuming within an epoch": case(RESUMING + "resume(7)", before=RESUMING + "resume(7, max_steps=7)", schedule=RESUMED),
+    "training twice": case('train(train(max_steps=3).model, default_root_dir="second")', schedule=RESUMED),
+    "training twice with one Trainer": case(
+        """
+        trainer = train(max_epochs=1)
+        trainer.fit_loop.max_epochs = 3
+        trainer.fit(trainer.model)
+    """,
+        schedule=RESUMED,
+    ),
+    "several devices": case('train(strategy="ddp", devices=2, num_nodes=2)', "refused", "--ranks 4"),
+    "FSDP": case('train(strategy="fsdp")', "refused", "mesh run.*--shard"),
+}
