@@ -86,6 +86,9 @@ class DataCheck:
             return
         if self._loaded is None and (samples.read_again is not None or not self._has_own_state):
             raise IneligibleNodeError(OTHER_SAMPLES)
+        if self._has_own_state and samples.seeks_slowly:
+            warn_of_result("a new trainer's stream begins with other samples; that is harmless only if attached objects have changed them")
+            return
         warn_of_result(
             f"the data of epoch {self._epoch + 1} differ between trainers, or from those before a resume; "
             "draw them at the start of each epoch from its number, the global generators or attached objects"
