@@ -20,6 +20,7 @@ import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundErr
 import { quote } from '../common/text/index.ts'
 import { writeAtomically, writeAtomicallySync } from '../disk/index.ts'
 import { makeFolder } from '../mesh/state/index.ts'
+import { followBranch } from './run-branch.ts'
 import { PRINTED_FOLDER, saveScriptOutput } from './script-output.ts'
 import { TensorBoardWriter } from './tracking/tensorboard.ts'
 
@@ -165,6 +166,8 @@ export class RunFolder {
   /** Downloads the job's new files. An incomplete checkpoint does not block the others. @returns all files downloaded so far */
   async sync(service: NodeService, job: string, options: SyncOptions = {}): Promise<JobFile[]> {
     const files = await service.files(job, options)
+    const discarded = await followBranch(this.path, job, files, async () => (await service.job(job, options)).forks ?? [])
+    for (const name of this.#fetched.keys()) if (discarded.some(folder => name.startsWith(folder))) this.#fetched.delete(name)
     // The manifest and the model mark their folder as complete, so they are downloaded last.
     const key = ({ name }: JobFile) => [dirname(name), Number(basename(name) === MANIFEST || MODEL.test(name)), name].join(' ')
     const left = new Set<string>()

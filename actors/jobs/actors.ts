@@ -142,6 +142,8 @@ export type NodeCalls = {
   agree(request: { job: string; slot: string; name: string; text: string | null }): Finding | null
   /** Returns the trainer that leads a job's trainers on this node: the first to ask, until it exits. Only its own trainers may call this. */
   leader(request: { job: string; trainer: string }): string
+  /** Returns whether an encoded generation belongs to the history that this node follows. Only its own trainers may call this. */
+  accepts(group: Uint8Array): boolean
   /** Returns false if this node is shutting down. Nodes that shut down use it to find out which nodes remain. */
   stays(argument: null): boolean
   /** Returns what the jobs that have workers on this node use. Any node may call this, and checks the answer. */

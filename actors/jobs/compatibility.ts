@@ -14,6 +14,8 @@ import { version } from './version.ts'
 
 /** The feature of the nodes that copy the files of `--share`. */
 export const SHARE_FEATURE = 'share'
+/** The feature of the nodes that follow the branches of a job. */
+export const BRANCHES_FEATURE = 'branches'
 
 /** A message names at most this many hosts. */
 const MAX_NAMED_HOSTS = 3
@@ -39,7 +41,14 @@ export function kindFeatures({ name }: JobKind): string[] {
 
 /** Returns the features that a node with these kinds of jobs publishes. */
 export function featuresOf(kinds: readonly JobKind[]): string[] {
-  return [...new Set([...kinds.flatMap(kind => [...kindFeatures(kind), ...(kind.features ?? [])]), ...RETIRED_FEATURES, SHARE_FEATURE])]
+  return [
+    ...new Set([
+      ...kinds.flatMap(kind => [...kindFeatures(kind), ...(kind.features ?? [])]),
+      ...RETIRED_FEATURES,
+      SHARE_FEATURE,
+      BRANCHES_FEATURE
+    ])
+  ]
 }
 
 /** @throws InvalidParametersError if no kind has this name */

@@ -77,6 +77,8 @@ export interface JobDelivery {
   isSubmitter: boolean
   /** On the submitting node, the local paths of the newest snapshot's chain. */
   snapshot: string[]
+  /** The branch that the snapshot belongs to, unless that is the trunk. */
+  branch?: string | undefined
   /** Adds a line to the job's log, unless that has it already. */
   log(level: 'info' | 'warn', message: string): void
 }
@@ -151,6 +153,8 @@ export interface JobOutline {
     algorithm: string
     /** Whether the first generation also waits for nodes that are slow to start their workers. */
     waitForSlowNodes: boolean
+    /** Whether the job may go on as a branch. Its workers must then enter only the generations that their node accepts. */
+    mayBranch?: boolean
     /** The job's {@link JobKind.replicaLayout}, if it has one. Each worker is then given a part. */
     replica?: ReplicaLayout | undefined
   }

@@ -126,11 +126,11 @@ export const queueOptions = group('Scheduling', {
     help: 'wait for devices or labels that the mesh does not have yet, instead of failing'
   },
   onSplit: {
-    type: oneOf('wait', 'continue'),
+    type: oneOf('wait', 'continue', 'auto'),
     value: '<what>',
-    default: 'wait',
+    default: 'auto',
     to: 'spec',
-    help: 'what to do if the job loses its quorum, as in a network partition: wait or continue'
+    help: 'what a job does without a majority of its nodes: wait, continue, or auto, with which training continues on one of two nodes'
   },
   name: { type: string(0, 64), value: '<text>', to: 'spec', help: 'a display name for the job' }
 })

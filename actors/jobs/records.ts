@@ -12,6 +12,7 @@ import { DEFAULT_PRIORITY, DEFAULT_SLICE } from './queue/limits.ts'
 import { restartsSchema } from './queue/types.ts'
 import type { AnyJobStatus, CommonSpec } from './types.ts'
 
+export * from './branch-lineage.ts'
 export * from './checkpoint-names.ts'
 export * from './progress.ts'
 export * from './replica-members.ts'
@@ -25,6 +26,8 @@ export const RECORD_TTL_MS = 14 * 86_400_000
 const jobId = z.string().regex(/^[A-Za-z0-9][\w-]{0,63}$/)
 const positive = z.int().positive()
 const count = z.int().nonnegative()
+/** The id of a branch, or the empty one of the trunk. */
+export const branchId = z.string().regex(/^[0-9a-f]{0,16}$/)
 
 const declared = specShape(z, queueOptions)
 
@@ -139,6 +142,8 @@ export const jobResultSchema = z.object({
   /** The name of the checkpoint from which a stopped or failed job can be resumed. */
   checkpoint: z.string().max(256).optional(),
   stoppedBy: name.optional(),
+  /** The branch on which the job has ended, unless that is the trunk. */
+  branch: branchId.optional(),
   /** The device time that the job has used, and how often it was preempted. */
   deviceMs: z.number().nonnegative().optional(),
   preempted: count.optional(),
@@ -190,6 +195,8 @@ export function memberStatus({ trainer, node, part, replica }: GroupMember): Any
 const groupRecordSchema = z.object({
   job: jobId,
   generation: positive,
+  /** The branch that the generation belongs to, unless that is the trunk. */
+  branch: branchId.optional(),
   /** Sorted by trainer id. A member's index is its rank. */
   members: z.array(memberSchema).min(1).max(MAX_TRAINERS),
   /** The nodes that vote on the next generation. */
@@ -266,11 +273,22 @@ function decodeCbor(what: string, bytes: Uint8Array): unknown {
   }
 }
 
-function codec<T>(what: string, schema: z.ZodType<T>): Codec<T> {
+type Translation = (record: any) => unknown
+const unchanged: Translation = record => record
+
+function codec<T>(what: string, schema: z.ZodType<T>, toStored = unchanged, fromStored = unchanged): Codec<T> {
   return {
-    encode: value => dagCbor.encode(JSON.parse(JSON.stringify({ ...check(what, schema, value), format: RECORD_FORMAT }))),
-    decode: bytes => checkRecord(what, schema, decodeCbor(what, bytes))
+    encode: value => dagCbor.encode(JSON.parse(JSON.stringify(toStored({ ...check(what, schema, value), format: RECORD_FORMAT })))),
+    decode: bytes => checkRecord(what, schema, fromStored(decodeCbor(what, bytes)))
   }
+}
+
+/** A node of release 0.4.0 cannot read `--on-split auto`, so a record has `wait` in its place, and a field that such a node ignores. */
+const hideAuto: Translation = record =>
+  record.spec.onSplit === 'auto' ? { ...record, spec: { ...record.spec, onSplit: 'wait' }, mayBranch: true } : record
+const revealAuto: Translation = stored => {
+  const { mayBranch, ...record } = stored ?? {}
+  return mayBranch === true ? { ...record, spec: { ...record.spec, onSplit: 'auto' } } : stored
 }
 
 /**
@@ -285,7 +303,7 @@ export function requirementsOf(bytes: Uint8Array): string[] {
 
 /** Returns the codec of the job records that have this schema. */
 export function jobRecordCodec<R extends AnyJobRecord>(schema: z.ZodType<R>): Codec<R> {
-  const { encode, decode } = codec('job record', schema)
+  const { encode, decode } = codec('job record', schema, hideAuto, revealAuto)
   return {
     encode: record =>
       record.requires === undefined ? encode(record) : dagCbor.encode({ requires: record.requires, body: encode(record) }),
@@ -394,15 +412,15 @@ export const anyJobRecord = jobRecordCodec(jobRecordSchema)
 export const groupRecord = compressed('group record', codec('group record', groupRecordSchema))
 export const voterReport = compressed('voter report', codec('voter report', reportSchema))
 
-/** Returns the key of the consensus register for one generation of a job. */
-export function generationKey(job: string, generation: number): string {
-  return `job/${job}/${generation}`
+/** Returns the key of the consensus register for one generation of a job. Each branch has its own registers. */
+export function generationKey(job: string, generation: number, branch = ''): string {
+  return `job/${job}/${branch && `${branch}/`}${generation}`
 }
 
 /** Parses a register key. Returns undefined if the key does not belong to a generation of a job. */
-export function parseGenerationKey(key: string): { job: string; generation: number } | undefined {
-  const match = /^job\/([^/]+)\/(\d+)$/.exec(key)
-  return match === null ? undefined : { job: match[1]!, generation: Number(match[2]) }
+export function parseGenerationKey(key: string): { job: string; generation: number; branch?: string } | undefined {
+  const [, job, branch, generation] = /^job\/([^/]+)\/(?:([0-9a-f]+)\/)?(\d+)$/.exec(key) ?? []
+  return job === undefined ? undefined : { job, generation: Number(generation), ...(branch && { branch }) }
 }
 
 /** The feature of a node that has a trusted network, and of a job whose replicas may span such nodes although they need NCCL. */

@@ -1,5 +1,6 @@
 import type { SpecFields } from '../../common/options/index.ts'
 import type { Caller } from './access-types.ts'
+import type { Fork } from './branch-lineage.ts'
 import type { queueOptions } from './options.ts'
 
 // The public types that all kinds of jobs share. This file loads nothing heavy, so that commands which only talk to a node start quickly.
@@ -23,6 +24,8 @@ export interface AnyJobStatus {
   /** Why the job is waiting, is paused or has failed. */
   message?: string
   generation: number
+  /** If the job has gone on without a majority: the latest forks of its history, oldest first. */
+  forks?: Fork[]
   /**
    * The trainers that hold the job's state. For a synchronous job they are the current generation, in rank order. If the model is split,
    * each has its `part` and, unless it only hands over its state, its `replica`. Both count from 0.
@@ -240,6 +243,8 @@ export interface JobFile {
   name: string
   bytes: number
   cid: string
+  /** If the job has gone on without a majority: the branch whose files are listed. */
+  branch?: string
 }
 
 /** Replaces null with NaN in a job's status or event that was read from JSON. A diverged run reports NaN, and null has no other use. */

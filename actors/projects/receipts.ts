@@ -23,6 +23,8 @@ export interface Receipt {
   /** The snapshot that was delivered last, and whether the job had ended then. */
   snapshot: string
   isFinal: boolean
+  /** The branch of the job that this snapshot belongs to, unless that is the trunk. */
+  branch?: string | undefined
   files: Map<string, Delivered>
   replaced: { path: string; keptIn: string }[]
   /** The numbered folders that another job had taken, each with the path that this job got instead. */

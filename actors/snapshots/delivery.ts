@@ -41,6 +41,8 @@ export interface Destination {
 export interface DeliveryInit extends Destination {
   /** The name of the receipt, which is usually the job's id. */
   receipt: string
+  /** The job's branch, unless it is on its trunk. The snapshots of two branches have no order. */
+  branch?: string | undefined
   /** The run's folder, which keeps the files that results replace. */
   out: string
   /** Is told where those files are. */
@@ -66,9 +68,10 @@ export async function deliver(source: Snapshot | Map<string, Stored>, init: Deli
   const receipt = await readReceipt(init.project, init.receipt)
   const [files, snapshot] = source instanceof Map ? [source, ''] : [source.below('project'), source.id]
   // The nodes that have the job's latest files may be down.
-  if (snapshot < receipt.snapshot || files.size + receipt.files.size === 0) return { delivered: [], problems: [] }
+  const isOutdated = snapshot < receipt.snapshot && init.branch === receipt.branch
+  if (isOutdated || files.size + receipt.files.size === 0) return { delivered: [], problems: [] }
   const numbered = source instanceof Map ? files : await withFreeNumbers(files, receipt, init)
-  return await new Delivery(init, { ...receipt, snapshot, submitted: init.since }, isFinal).run(numbered)
+  return await new Delivery(init, { ...receipt, snapshot, branch: init.branch, submitted: init.since }, isFinal).run(numbered)
 }
 
 class Delivery {

@@ -32,11 +32,11 @@ export function deliveryOf(record: ScriptRecord): ((job: JobDelivery) => Promise
 async function deliverOnNode(record: ScriptRecord, job: JobDelivery): Promise<boolean> {
   const project = record.spec.project!
   const note = (message: string) => job.log('info', message)
-  const init = { project, since: record.submitted, receipt: record.job, out: join(project, 'runs', record.job), note }
+  const init = { project, since: record.submitted, receipt: record.job, out: join(project, 'runs', record.job), branch: job.branch, note }
   if (job.hasEnded) await keepLocalFiles({ ...init, receipt: `${record.job}-local` }, job)
   const newest = snapshotOf(`snapshots/${basename(job.snapshot.at(-1) ?? '')}`)
-  const { isFinal, snapshot } = await readReceipt(project, record.job)
-  if (newest === undefined || (isFinal && snapshot >= newest)) return true
+  const { isFinal, snapshot, branch } = await readReceipt(project, record.job)
+  if (newest === undefined || (isFinal && branch === job.branch && snapshot >= newest)) return true
   return await deliverIfFree(() => Snapshot.read(job.snapshot), init, job)
 }
 

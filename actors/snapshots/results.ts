@@ -66,6 +66,8 @@ export class ScriptResults {
   readonly #unfollowed = new AbortController()
   #following: Promise<void> | undefined
   #claim: Claim | undefined
+  /** The branch of the files that were listed last. */
+  #branch: string | undefined
 
   /** @param source - its service may be replaced if a node goes away */
   constructor(source: { service: Service }, job: string, out: string, options: ResultsOptions = {}) {
@@ -129,7 +131,9 @@ export class ScriptResults {
     let delivered = ''
     const poll = async (): Promise<void> => {
       this.#claim ??= await claimDelivery(destination.project, this.#job)
+      const branch = this.#branch
       const chain = snapshotChain(await this.#names(signal))
+      if (branch !== this.#branch) delivered = ''
       if (this.#claim === undefined || (chain.at(-1) ?? '') <= delivered) return
       // A snapshot is tried once, because a failure may have taken long.
       delivered = chain.at(-1)!
@@ -160,11 +164,13 @@ export class ScriptResults {
 
   #deliveryTo(destination: Destination): DeliveryInit {
     const { warn, note = warn } = this.#options
-    return { ...destination, receipt: this.#job, out: this.#out, note }
+    return { ...destination, receipt: this.#job, branch: this.#branch, out: this.#out, note }
   }
 
   async #names(signal: AbortSignal | undefined): Promise<string[]> {
-    return (await this.#source.service.files(this.#job, { signal })).map(file => file.name)
+    const files = await this.#source.service.files(this.#job, { signal })
+    this.#branch = files[0]?.branch
+    return files.map(file => file.name)
   }
 
   async #downloadAvailable(names: string[], folder: string): Promise<Snapshot> {

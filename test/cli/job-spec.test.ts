@@ -17,7 +17,7 @@ t.test('omitted options have defaults', async t => {
     lr: 0.01,
     optimizer: { name: 'sgd', momentum: 0.9 },
     schedule: { policy: 'fixed' },
-    onSplit: 'wait',
+    onSplit: 'auto',
     wait: false
   })
 })

@@ -324,7 +324,7 @@ t.test('a wrong flag or value is one line and exit 2, before anything is started
     [[...flags, '--slice', '1'], /--slice takes a time/],
     [[...flags, '--momentum', '1'], /--momentum takes/],
     [[...flags, '--min-accuracy', '97'], /--min-accuracy takes a number at least 0, at most 1/],
-    [[...flags, '--on-split', 'panic'], /--on-split takes wait or continue/],
+    [[...flags, '--on-split', 'panic'], /--on-split takes one of wait, continue, auto/],
     [[...flags, '--embedded', '--detach'], /--embedded/],
     [[...flags, '--out', 'file/below'], /cannot be written/],
     [[...flags, '--out', 'taken'], /holds another run/],

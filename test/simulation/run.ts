@@ -4,7 +4,7 @@ import { parseArgs } from 'node:util'
 import { type OwnWorld, type Result, replayCommand, runScenario, type Scenario } from './scenario.ts'
 import { scenarios } from './scenarios/index.ts'
 
-const usage = `usage: npm run simulate -- [--seeds N] [--from SEED] [--scenario NAME] [--twice] | --scenario NAME --seed SEED
+const usage = `usage: npm run simulate -- [--seeds N] [--from SEED] [--scenario NAME] [--nodes N] [--twice] | --scenario NAME --seed SEED
 scenarios: ${scenarios.map(s => s.scenario.name).join(', ')}`
 
 /** The run stops after this many failures. */
@@ -17,6 +17,7 @@ function main(): number {
       from: { type: 'string', default: '0' },
       scenario: { type: 'string' },
       seed: { type: 'string' },
+      nodes: { type: 'string' },
       twice: { type: 'boolean', default: false },
       help: { type: 'boolean', short: 'h', default: false }
     }
@@ -29,6 +30,9 @@ function main(): number {
   const from = whole(values.from)
   const chosen = scenarios.filter(s => values.scenario === undefined || s.scenario.name === values.scenario)
   if (chosen.length === 0) throw new TypeError(`there is no scenario '${values.scenario}'`)
+  if (values.nodes !== undefined) {
+    for (const { scenario } of chosen) if ('nodes' in scenario) scenario.nodes.fill(whole(values.nodes))
+  }
   if (values.seed !== undefined) {
     if (chosen.length !== 1) throw new TypeError('--seed needs --scenario')
     return replay(chosen[0]!.scenario.name, whole(values.seed))

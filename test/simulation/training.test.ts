@@ -4,6 +4,7 @@ import { coordinatorStep } from '../../actors/jobs/coordinator/core.ts'
 import { composeGroup } from '../../actors/jobs/coordinator/group.ts'
 import { StepsOnce } from './checkers/steps-once.ts'
 import { caught, passes } from './claims.ts'
+import { oneOfTwoDies, sidesContinue, twoMachines } from './scenarios/branches.ts'
 import { nodesJoin, partsComeAndGo, startIsLost, trainersComeAndGo, votersHandOver } from './scenarios/training.ts'
 
 const STEPS_ONCE = 'no step is committed twice or by two generations'
@@ -15,6 +16,17 @@ t.test('trainers join a job and are replaced, and no step is committed twice', a
 t.test('nodes join between two steps, unless the trainers cannot pause', async t => {
   passes(t, nodesJoin(), 8)
   caught(t, nodesJoin({ cannotPause: true }), 2, 'a join interrupts no step')
+})
+
+t.test('either of two machines continues alone, unless the job is to wait', async t => {
+  passes(t, oneOfTwoDies(), 6)
+  caught(t, oneOfTwoDies({ onSplit: undefined }), 1, 'the survivor continues from its own state')
+})
+
+t.test('one of two branches is kept, and the checkers catch a trainer that outlives its branch', async t => {
+  passes(t, twoMachines(), 30)
+  passes(t, sidesContinue(), 10)
+  caught(t, twoMachines({ keepsTrainer: true }), 200, 'exactly one history is kept, and two are never mixed')
 })
 
 t.test('voters give up their votes, and no step is committed twice', async t => void passes(t, votersHandOver(), 40))

@@ -16,6 +16,7 @@ import { SharedFiles } from '../shared/shared-files.ts'
 import { ShareSubmitter, type SharingSettings } from '../shared/submission.ts'
 import { ContentStore } from '../store/content-store.ts'
 import { UsageByPerson } from '../usage/usage.ts'
+import { Branches } from './branches.ts'
 import { JobCompletion } from './completion.ts'
 import { coordinatorActor, hostCoordinators } from './coordinator-host.ts'
 import { Deliveries } from './deliveries.ts'
@@ -45,6 +46,7 @@ export interface AgentComponents extends AgentContext {
   workers: LocalWorkers
   completion: JobCompletion
   voters: JobVoters
+  branches: Branches
   queue: JobQueue
   drains: Drains
   usage: UsageByPerson
@@ -85,6 +87,7 @@ export class NodeAgent {
       workers,
       completion,
       voters,
+      branches: new Branches({ ...context, files, workers, voters, completion }),
       queue,
       drains,
       usage,
@@ -115,6 +118,7 @@ export class NodeAgent {
       node.resources.start(),
       node.sharedFiles.start(),
       ...node.voters.start(),
+      node.branches.start(),
       ...node.store.start(),
       ...node.files.start(),
       ...hostCoordinators(node, coordinator),

@@ -2,7 +2,17 @@ import { encode } from 'cborg'
 import { Coordinator, Job, Node } from '../actors.ts'
 import { evaluatorsOf } from '../coordinator/group.ts'
 import { completeCheckpoints, offersOf } from '../files/offers.ts'
-import { decodeOrUndefined, FRESH_START, type GroupMember, type JobResult, RECORD_FORMAT, RECORD_TTL_MS, samplesOf } from '../records.ts'
+import {
+  decodeOrUndefined,
+  FRESH_START,
+  type GroupMember,
+  type JobResult,
+  jobResultSchema,
+  RECORD_FORMAT,
+  RECORD_TTL_MS,
+  samplesOf,
+  TRUNK
+} from '../records.ts'
 import type { LastCheckpoint } from '../worker.ts'
 import { type AgentContext, type LocalJob, usageOf } from './local-job.ts'
 
@@ -140,9 +150,10 @@ export class JobCompletion {
   async conclude(job: LocalJob, found: JobResult): Promise<void> {
     if (job.result !== undefined) return
     // A job's result cannot hold NaN, which is the last loss of a run that diverged.
-    const proposed = { ...found, message: found.message.slice(0, 2000) }
+    const proposed = { ...(job.branch && { branch: job.branch }), ...found, message: found.message.slice(0, 2000) }
     for (const metric of ['accuracy', 'loss', 'testLoss', 'dataWaitMs'] as const)
       if (!Number.isFinite(proposed[metric])) delete proposed[metric]
+    if (proposed.state === 'done') job.finishedBranch = proposed.branch ?? TRUNK
     // A job can train without a quorum, so it must also be able to end without one. The proposed result is then published as it is.
     const decided = await this.#init.runtime
       .at(Job, job.record.job)
@@ -153,7 +164,25 @@ export class JobCompletion {
     const { state, message } = result
     job.add({ type: 'state', job: job.record.job, state, ...(message === '' ? {} : { message }) })
     await job.journal.flush()
+    this.publishResult(job, result)
+  }
+
+  publishResult(job: LocalJob, result: JobResult): void {
     this.#publish(`${job.record.job}/result`, result)
+  }
+
+  /** Returns the result that the mesh has. It differs from this node's only if the job has ended on two branches. */
+  publishedResult(job: LocalJob): JobResult | undefined {
+    const record = this.#init.mesh.records.get('job-control', `${job.record.job}/result`)
+    return record && jobResultSchema.safeParse(decodeOrUndefined(record.payload)).data
+  }
+
+  /** Writes a checkpoint of this node's branch if the job was stopped, or has failed, on another one. This branch may be further. */
+  async saveBranch(job: LocalJob): Promise<void> {
+    const { mesh, logger } = this.#init
+    if (job.result?.state === 'done' || (job.result?.branch ?? TRUNK) === job.branch) return
+    const own = job.group?.members.filter(({ slot, trainer }) => job.workers.get(slot)?.trainer === trainer) ?? []
+    await this.checkpoint(job, own).catch(error => logger.warn(`job ${job.record.job} was not saved on ${mesh.peer}: ${error.message}`))
   }
 
   /** Publishes a `job-control` record, which is either a request to stop a job or the job's result. */

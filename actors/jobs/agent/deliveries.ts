@@ -72,7 +72,7 @@ export class Deliveries {
     if (!hasEnded && !existsSync(marker)) await writeFile(marker, '').catch(() => {})
     await job.cleanup
     const held = isSubmitter ? snapshotChain(files.held(job).keys()).at(-1) : undefined
-    const state = `${hasEnded} ${held}`
+    const state = `${hasEnded} ${held} ${job.branch}`
     const log: JobDelivery['log'] = (level, message) => {
       if (progress.said.has(message)) return
       progress.said.add(message)
@@ -81,8 +81,10 @@ export class Deliveries {
     }
     if (progress.delivered !== state) {
       try {
+        const branch = job.branch || undefined
         const snapshot = held === undefined ? [] : await files.snapshotPaths(job)
-        if ((await job.kind.delivery?.(job.record)?.({ folder: job.folder, hasEnded, isSubmitter, snapshot, log })) === false) return
+        if ((await job.kind.delivery?.(job.record)?.({ folder: job.folder, hasEnded, isSubmitter, snapshot, branch, log })) === false)
+          return
       } catch (error) {
         if (error instanceof NotFoundError) return
         const reason = (error as NodeJS.ErrnoException).code ?? (error as Error).message

@@ -3,6 +3,7 @@ import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { MalformedError } from '../../../common/index.ts'
 import { temporaryFolderOf } from '../../../disk/index.ts'
+import type { MeshRecord } from '../../../mesh/index.ts'
 import { Coordinator } from '../actors.ts'
 import { canRead, kindNamed, readJobRecord } from '../compatibility.ts'
 import type { Files } from '../files/file-exchange.ts'
@@ -11,12 +12,15 @@ import { CHECK_FINDING, checkRecord, decodeOrUndefined, type JobResult, jobResul
 import type { Retention } from '../retention/retention.ts'
 import type { SharedFiles } from '../shared/shared-files.ts'
 import type { UsageByPerson } from '../usage/usage.ts'
+import type { JobCompletion } from './completion.ts'
 import { learnCheck } from './findings.ts'
 import { type AgentContext, LocalJob } from './local-job.ts'
 import type { LocalWorkers } from './local-workers.ts'
 import { isExpiring } from './record-expiry.ts'
+import { learnStanding } from './standings.ts'
 
 type JobDirectoryInit = AgentContext & {
+  completion: JobCompletion
   files: Files
   sharedFiles: SharedFiles
   queue: JobQueue
@@ -39,7 +43,7 @@ export class JobDirectory {
     for (const record of mesh.records.list('job')) if (!isExpiring(mesh, record)) this.#learnJob(record.key, record.payload)
     return [
       mesh.records.on('job', record => isExpiring(mesh, record) || this.#learnJob(record.key, record.payload)),
-      mesh.records.on('job-control', record => this.#learnControl(record.key, record.payload)),
+      mesh.records.on('job-control', record => this.#learnControl(record)),
       retention.marks.watch(id => this.#learnMarks(id))
     ]
   }
@@ -56,12 +60,13 @@ export class JobDirectory {
       if (record.job !== key) throw new MalformedError(`record ${key} names job ${record.job}`)
       const job = new LocalJob(record, kindNamed(kinds, record.kind), folder, logger)
       jobs.set(record.job, job)
+      for (const standing of mesh.records.list('job-control')) if (standing.key.startsWith(`${key}/branch-`)) this.#learnControl(standing)
       queue.discover(job)
       files.discover(job).catch(error => logger.error(`cannot use the folder of job ${record.job}: ${error.message}`))
       for (const control of [`finding-${CHECK_FINDING}`, 'stop', 'result'].flatMap(
         name => mesh.records.get('job-control', `${key}/${name}`) ?? []
       ))
-        this.#learnControl(control.key, control.payload)
+        this.#learnControl(control)
       if (job.result === undefined) this.#learnMarks(key)
       // The results of the jobs that this one depends on are needed, even if this node has already forgotten those jobs.
       for (const { job: dependency } of job.result === undefined ? job.scheduling.after : []) {
@@ -73,7 +78,8 @@ export class JobDirectory {
     }
   }
 
-  #learnControl(key: string, payload: Uint8Array): void {
+  #learnControl(record: MeshRecord): void {
+    const { key, payload } = record
     const slash = key.lastIndexOf('/')
     const job = this.#init.jobs.get(key.slice(0, slash))
     if (job === undefined) return
@@ -82,11 +88,12 @@ export class JobDirectory {
       job.stopping = true
       return
     }
-    if (!key.endsWith('/result') || job.result !== undefined) return
     try {
+      learnStanding(this.#init.mesh, job, record)
+      if (!key.endsWith('/result') || job.result !== undefined) return
       this.#end(job, checkRecord('job result', jobResultSchema, decodeOrUndefined(payload)))
     } catch (error) {
-      this.#init.logger.warn(`ignoring the result of job ${job.record.job}: ${(error as Error).message}`)
+      this.#init.logger.warn(`ignoring the ${key.slice(slash + 1)} of job ${job.record.job}: ${(error as Error).message}`)
     }
   }
 
@@ -129,6 +136,7 @@ export class JobDirectory {
     job.coordinator?.end()
     job.coordinator = undefined
     await this.#init.runtime.deactivate(Coordinator, job.record.job)
+    await this.#init.completion.saveBranch(job)
     await Promise.all([...job.workers.keys()].map(slot => this.#init.workers.dismiss(job, slot)))
     await this.#init.sharedFiles.finish(job)
     await job.journal.close()

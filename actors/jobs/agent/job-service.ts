@@ -102,7 +102,8 @@ export class JobService<Status extends AnyJobStatus> {
 
   async files(id: string): Promise<JobFile[]> {
     const job = await this.#find(id)
-    return this.#node.files.list(job).filter(({ name }) => !job.kind.secretFiles?.includes(name))
+    const files = this.#node.files.list(job).filter(({ name }) => !job.kind.secretFiles?.includes(name))
+    return files.map(file => ({ ...file, ...(job.branch && { branch: job.branch }) }))
   }
 
   async *file(id: string, name: string, { purpose = 'keep', offset, signal }: FileOptions = {}): AsyncIterable<Uint8Array> {
@@ -202,6 +203,7 @@ export class JobService<Status extends AnyJobStatus> {
       spec: record.upload === undefined ? record.spec : withReplaced(record.spec, record.upload.folder, ''),
       state: result?.state ?? (job.stopping ? 'stopping' : 'starting'),
       generation: group?.generation ?? 0,
+      ...(job.branch && { forks: [...job.lineage] }),
       members: group?.members.map(memberStatus) ?? [],
       step: result?.step ?? group?.resume.step ?? 0,
       epoch: group?.resume.epoch ?? 0,

@@ -3,6 +3,8 @@ import { type Clock, InvalidParametersError, type Logger, NotFoundError } from '
 import type { Mesh } from '../../../mesh/index.ts'
 import type { Lease, ProcessHost, Runtime } from '../../runtime/index.ts'
 import type { CoordinatorStatus, CoordinatorUsage } from '../actors.ts'
+import { branchOf, type Lineage } from '../branch-lineage.ts'
+import type { Standing } from '../coordinator/branches-core.ts'
 import { Journal } from '../events/journal.ts'
 import type { JobKind, JobOutline } from '../kind.ts'
 import type { Account, Saving } from '../queue/types.ts'
@@ -75,6 +77,14 @@ export class LocalJob {
   /** The chain of the newest snapshot that this node holds. `Files` keeps it up to date. */
   snapshotChain: string[] | undefined
   group: GroupRecord | undefined
+  /** The history that this node follows. Only `Branches` changes it. */
+  lineage: Lineage = []
+  /** The standings that nodes have published, including this one. There are none unless the job has branched. */
+  readonly standings = new Map<string, Standing>()
+  /** Whether this node is discarding its branch. It then takes no part in the job. */
+  isChangingBranch = false
+  /** The branch that this node knows to have finished, even before the result is published. */
+  finishedBranch: string | undefined
   result: JobResult | undefined
   stopping = false
   /** The job's coordinator, if this node hosts it. */
@@ -99,8 +109,18 @@ export class LocalJob {
     this.journal = new Journal(join(this.folder, 'events.jsonl'), logger)
   }
 
+  get branch(): string {
+    return branchOf(this.lineage)
+  }
+
+  /** Whether a node was last known to follow the same branch as this one. */
+  isOnBranch(node: string): boolean {
+    return branchOf(this.standings.get(node)?.lineage ?? []) === this.branch
+  }
+
   add(event: JobEvent): void {
-    this.journal.add(event)
+    const { branch } = this
+    this.journal.add(event.type === 'log' ? event : { ...event, ...(branch && { branch }) })
   }
 
   /** Returns the worker that leads the job's workers on this node. If it has exited or there is none, `candidate` becomes the leader. */

@@ -54,6 +54,7 @@ export class LocalWorkers {
       await files.fetchInputs(job)
       if (record.spec.after !== undefined && kind.delivery?.(record) !== undefined) await this.#init.deliveries.settle()
       if (job.result !== undefined || closed.aborted) throw new NotFoundError(`job ${id} has ended, or this node is closing`)
+      if (job.isChangingBranch) throw new NotFoundError(`this node is giving up its branch of job ${id}`)
       // Workers listen on any free port of their node's interfaces.
       const listen = [...new Set(mesh.host.listening().map(anyPort))]
       const threads = this.#threads(job, found)

@@ -5,14 +5,22 @@ import { Coordinator, Node, type NodeCalls } from '../actors.ts'
 import type { Files } from '../files/file-exchange.ts'
 import { completeCheckpoints } from '../files/offers.ts'
 import { checkCoordinatorHost } from '../job-actor.ts'
+import { groupRecord } from '../records.ts'
 import type { Resources } from '../resources.ts'
 import type { LastCheckpoint, WorkerNotice } from '../worker.ts'
 import { CHECKPOINT_TIMEOUT_MS, ended, type JobCompletion } from './completion.ts'
 import { agreeOn } from './findings.ts'
 import { type AgentContext, jobNamed, type LocalJob } from './local-job.ts'
 import type { LocalWorkers } from './local-workers.ts'
+import type { JobVoters } from './voters.ts'
 
-type NodeActorInit = AgentContext & { files: Files; workers: LocalWorkers; completion: JobCompletion; resources: Resources }
+type NodeActorInit = AgentContext & {
+  files: Files
+  workers: LocalWorkers
+  completion: JobCompletion
+  resources: Resources
+  voters: JobVoters
+}
 
 /** How long a request to start a worker waits for the job's record. */
 const RECORD_TIMEOUT_MS = 3000
@@ -87,6 +95,10 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
         checkLocal(from)
         return jobNamed(jobs, job).leaderOr(trainer)
       },
+      accepts: ({ from }, group) => {
+        checkLocal(from)
+        return init.voters.learn(groupRecord.decode(group))
+      },
       stays: () => !stopping.aborted,
       resources: () => init.resources.local,
       notice: ({ from }, { job, slot, notice }) => {
@@ -111,6 +123,7 @@ function isCutOff(mesh: AgentContext['mesh'], { record: { voters } }: LocalJob):
 }
 
 async function handleNotice(init: NodeActorInit, job: LocalJob, slot: string, notice: WorkerNotice): Promise<void> {
+  if (job.isChangingBranch) return
   switch (notice.type) {
     case 'events':
       for (const event of notice.events) job.add(event)

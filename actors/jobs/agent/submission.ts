@@ -108,7 +108,9 @@ export async function submitJob(
     }
     if (kind.name !== DEFAULT_KIND) record.kind = kind.name
     if (requires.length > 0) record.requires = requires
-    if (kind.describe(record).generations && spec.onSplit !== 'continue' && voters.length > 1 && oneLossPauses(voters.length)) {
+    const outline = kind.describe(record)
+    const mayBranch = spec.onSplit === 'auto' && !outline.generations?.replica && node.branches.arePossible({ outline }, voters)
+    if (outline.generations && spec.onSplit !== 'continue' && !mayBranch && voters.length > 1 && oneLossPauses(voters.length)) {
       warnings.push(
         `with ${voters.length} nodes that can run it, losing one pauses this job unless that node shuts down gracefully; ` +
           `to avoid that, add a third such node or pass --on-split continue; to continue after a loss, run: mesh recover ${job} --force`

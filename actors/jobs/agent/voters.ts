@@ -1,11 +1,20 @@
-import { GradmeshError, InvalidParametersError, NoQuorumError, pause } from '../../../common/index.ts'
+import { FencedError, GradmeshError, InvalidParametersError, NoQuorumError, pause } from '../../../common/index.ts'
 import { address, DRAINING, type RecoverOptions } from '../../runtime/index.ts'
 import { Job } from '../actors.ts'
 import { nodesSupporting } from '../compatibility.ts'
 import { quorumOf, votersOf } from '../coordinator/group.ts'
 import { composeVoterChange, hasStarted, hasTrainers, needsNewVoters, nextRegister } from '../coordinator/voter-change.ts'
 import type { Files } from '../files/file-exchange.ts'
-import { type GroupRecord, generationKey, groupRecord, parseGenerationKey, type Start, voterReport } from '../records.ts'
+import {
+  branchOf,
+  type GroupRecord,
+  generationKey,
+  groupRecord,
+  includesGroup,
+  parseGenerationKey,
+  type Start,
+  voterReport
+} from '../records.ts'
 import type { JobRecovery } from '../types.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
 import type { LocalWorkers } from './local-workers.ts'
@@ -68,10 +77,37 @@ export class JobVoters {
     return job.group ?? this.#unstarted.get(job)
   }
 
-  /** Remembers a decided record, and sends a new group to its members on this node. */
-  learn(group: GroupRecord): void {
+  /** Returns the register of a job's next generation. */
+  next(job: LocalJob): ReturnType<typeof nextRegister> {
+    return nextRegister(job.record, this.latest(job), job.lineage)
+  }
+
+  /** Finds the latest record of a job whose lineage has changed, and deletes the registers that are older than that lineage. */
+  followLineage(job: LocalJob): void {
+    const { agreement } = this.#init.mesh
+    const latest = this.latest(job)
+    if (latest !== undefined && !includesGroup(job.lineage, latest)) {
+      job.group = undefined
+      this.#unstarted.delete(job)
+    }
+    const oldest = branchOf(job.lineage, 0) ? job.lineage[0]!.generation - 1 : 0
+    for (const key of agreement.keys()) {
+      const parsed = parseGenerationKey(key)
+      if (parsed?.job !== job.record.job) continue
+      if (parsed.generation < oldest) agreement.forget(key)
+      else this.#decided(key, agreement.decided(key)?.value)
+    }
+  }
+
+  /**
+   * Remembers a decided record, and sends a new group to its members on this node.
+   *
+   * @returns whether the record belongs to the history that this node follows
+   */
+  learn(group: GroupRecord): boolean {
     const job = this.#init.jobs.get(group.job)
-    if (job === undefined || group.generation <= (this.latest(job)?.generation ?? 0)) return
+    if (job === undefined || !includesGroup(job.lineage, group)) return false
+    if (group.generation <= (this.latest(job)?.generation ?? 0)) return true
     if (hasStarted(group)) job.group = group
     else this.#unstarted.set(job, group)
     for (const { trainer, host } of job.workers.values()) {
@@ -79,6 +115,7 @@ export class JobVoters {
       // A failed call may be dropped, because the reply to the worker's next heartbeat also carries the group.
       host.call('group', groupRecord.encode(group), this.#init.mesh.peer).catch(() => {})
     }
+    return true
   }
 
   /**
@@ -88,10 +125,13 @@ export class JobVoters {
    * @param options.wait - wait the whole timeout for a node that knows the generation, instead of believing a majority that does not
    */
   async catchUp(job: LocalJob, peers: readonly string[], options: { wait?: boolean; signal?: AbortSignal }): Promise<void> {
-    for (;;) {
-      const { generation, voters } = nextRegister(job.record, this.latest(job))
+    // The generations before a fork may be forgotten, so the search begins at the last of them, and goes on even without it.
+    const forked = job.lineage.at(-1)?.generation ?? 0
+    for (let generation = forked - 1; ; generation++) {
+      const { voters, ...next } = this.next(job)
+      generation = Math.max(generation, next.generation)
       const asked = [...new Set([...voters.filter(voter => peers.includes(voter)), ...peers])].slice(0, MAX_ASKED)
-      const key = generationKey(job.record.job, generation)
+      const key = generationKey(job.record.job, generation, branchOf(job.lineage, generation))
       try {
         const decision = await this.#init.mesh.agreement.learn(key, asked, { ...options, deadline: CATCH_UP_TIMEOUT_MS })
         if (decision !== undefined) this.learn(groupRecord.decode(decision.value))
@@ -100,14 +140,14 @@ export class JobVoters {
         if (!(error instanceof GradmeshError)) throw error
       }
       // A node that has forgotten this generation answers with its latest one, which arrives as a separate decision.
-      if ((this.latest(job)?.generation ?? 0) < generation) return
+      if (generation >= forked && (this.latest(job)?.generation ?? 0) < generation) return
     }
   }
 
   /** Returns the voters of a job's next generation. Asynchronous jobs and jobs that have ended have none. */
   of(job: LocalJob): string[] {
     if (job.result !== undefined || job.outline.generations === undefined) return []
-    return nextRegister(job.record, this.latest(job)).voters
+    return this.next(job).voters
   }
 
   /** Returns where the job starts if no worker holds its state. @throws while that is not known */
@@ -225,6 +265,7 @@ export class JobVoters {
   async #report(key: string): Promise<Uint8Array> {
     const parsed = parseGenerationKey(key)
     const job = parsed && this.#init.jobs.get(parsed.job)
+    if (job && (job.isChangingBranch || !includesGroup(job.lineage, parsed))) throw new FencedError('this node follows another branch')
     return voterReport.encode(parsed && job ? await this.#init.workers.freeze(job, parsed.generation) : { trainers: [] })
   }
 
@@ -245,18 +286,19 @@ export class JobVoters {
   /** Proposes the next generation with voters from `staying`, and returns the record that was decided, which may be another node's. */
   async #change(job: LocalJob, change: { staying: string[]; forced: boolean; reason: string; signal?: AbortSignal }): Promise<GroupRecord> {
     const { mesh, files } = this.#init
-    const { staying, forced, reason, signal } = change
+    const { forced, reason, signal } = change
+    const staying = change.staying.filter(peer => job.isOnBranch(peer))
     const id = job.record.job
     if (staying.length === 0) throw new NoQuorumError(`no node can vote on job ${id} because all of them are stopping`)
     const start = await files.beginning(job).catch((error: Error) => error)
     const latest = this.latest(job)
-    const { generation, voters: recorded } = nextRegister(job.record, latest)
+    const { generation, branch, voters: recorded } = this.next(job)
     const alive = mesh.alive()
     const { voters, needed } = quorumOf(id, recorded, alive, this.left())
     const survivors = voters.filter(voter => alive.includes(voter)).length
     const successors = votersOf(id, [], staying)
     const deciders = forced && survivors === 0 ? { voters: successors } : { voters, quorum: forced ? survivors : needed }
-    const { value, mine } = await mesh.agreement.propose(generationKey(id, generation), {
+    const { value, mine } = await mesh.agreement.propose(generationKey(id, generation, branch), {
       ...deciders,
       outsider: true,
       learners: [...successors, ...(latest?.members.map(member => member.node) ?? [])],
@@ -264,9 +306,8 @@ export class JobVoters {
       choose: answers => {
         const reports = new Map(answers.map(({ peer, report }) => [peer, voterReport.decode(report)]))
         const { algorithm, replica } = job.outline.generations ?? {}
-        return groupRecord.encode(
-          composeVoterChange({ job: job.record, algorithm, replica, latest, staying, reports, start, forced, reason })
-        )
+        const group = composeVoterChange({ job: job.record, algorithm, replica, latest, staying, reports, start, forced, reason })
+        return groupRecord.encode({ ...group, branch })
       },
       deadline: PROPOSAL_TIMEOUT_MS,
       signal

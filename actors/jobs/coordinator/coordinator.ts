@@ -10,6 +10,7 @@ import {
 } from '../../../common/index.ts'
 import { counted, time } from '../../../common/text/index.ts'
 import { type CoordinatorStatus, type CoordinatorUsage, type HeartbeatReply, Node } from '../actors.ts'
+import type { Branches } from '../agent/branches.ts'
 import type { JobCompletion } from '../agent/completion.ts'
 import type { AgentContext, LocalCoordinator, LocalJob } from '../agent/local-job.ts'
 import { LEAVE_TIMEOUT_MS } from '../agent/local-workers.ts'
@@ -33,6 +34,7 @@ import {
 } from '../records.ts'
 import type { LastCheckpoint } from '../worker.ts'
 import { canPause } from './admission.ts'
+import { forkBefore } from './branches-core.ts'
 import { coordinatorStep, createCoordinator } from './core.ts'
 import { probeTargets } from './eviction.ts'
 import { composeGroup, quorumOf, votersOf } from './group.ts'
@@ -61,6 +63,7 @@ export interface CoordinatorComponents extends AgentContext {
   files: Files
   queue: JobQueue
   voters: JobVoters
+  branches: Branches
   completion: JobCompletion
   /** Measures the timeouts of trainers. It runs slower on an overloaded machine. @default clock */
   timeoutClock?: Clock
@@ -131,6 +134,7 @@ export class JobCoordinator implements LocalCoordinator {
   }
 
   heartbeat(request: Heartbeat): HeartbeatReply {
+    if (!this.#job.isOnBranch(request.member.node)) return {}
     this.#leaving.delete(request.member.node)
     this.#step({ type: 'heartbeat', ...request })
     const s = this.#state
@@ -424,22 +428,36 @@ export class JobCoordinator implements LocalCoordinator {
     this.#step({ type: 'refused', slot, reason, ineligible: true, certain })
   }
 
+  /** Opens a branch if the next generation has no quorum and the job may go on without one. Returns whether it can have branches. */
+  #branchIfNeeded(latest: GroupRecord | undefined, members: readonly GroupMember[]): boolean {
+    const { mesh, branches } = this.#node
+    const { record, alive, left } = this.#state
+    const { generation, voters: recorded } = nextRegister(record, latest, this.#job.lineage)
+    const { voters, needed } = quorumOf(record.job, recorded, alive, left)
+    if (!branches.arePossible(this.#job, voters)) return false
+    const fork = forkBefore(this.#state, { self: mesh.peer, voters, needed, members })
+    if (fork !== undefined) branches.open(this.#job, { ...fork, generation })
+    return true
+  }
+
   async #propose(effect: Extract<CoordinatorEffect, { type: 'propose' }>): Promise<void> {
     const { mesh } = this.#node
     const { record, group: before, trainers, left, replica, reached } = this.#state
     // The core does not see the changes of voters that were decided before the job started.
     const known = this.#node.voters.latest(this.#job)
-    const next = before === undefined && known !== undefined && !hasStarted(known) ? nextRegister(record, known) : effect
-    const { generation } = next
-    const { voters, needed } = quorumOf(record.job, next.voters, this.#alive(), left)
-    const staying = (): string[] => this.#node.voters.staying(record.requires).filter(peer => !this.#leaving.has(peer))
+    const latest = before ?? (known !== undefined && !hasStarted(known) ? known : undefined)
+    const mayBranch = this.#branchIfNeeded(latest, effect.members)
+    const { generation, branch, voters: recorded } = nextRegister(record, latest, this.#job.lineage)
+    const { voters, needed } = quorumOf(record.job, recorded, this.#alive(), left)
+    const staying = (): string[] =>
+      this.#node.voters.staying(record.requires).filter(peer => !this.#leaving.has(peer) && this.#job.isOnBranch(peer))
     const reachable = () => voters.filter(v => this.#alive().includes(v))
-    const forced = record.spec.onSplit === 'continue' && reachable().length < needed
+    const forced = record.spec.onSplit === 'continue' && !mayBranch && reachable().length < needed
     // This is computed before the vote, because a trainer that appears during the vote is not among the proposed members.
     const lost = before?.members.filter(m => !trainers.has(m.trainer)) ?? []
     try {
       const start = await this.#node.voters.resumePoint(this.#job).catch((error: Error) => error)
-      const result = await mesh.agreement.propose(generationKey(record.job, generation), {
+      const result = await mesh.agreement.propose(generationKey(record.job, generation, branch), {
         voters,
         outsider: true,
         quorum: forced ? Math.max(1, reachable().length) : needed,
@@ -451,6 +469,7 @@ export class JobCoordinator implements LocalCoordinator {
               job: record,
               algorithm: this.#job.outline.generations?.algorithm,
               generation,
+              branch,
               members: effect.members,
               alive: staying(),
               reports: reports.map(r => voterReport.decode(r.report)),
@@ -469,11 +488,12 @@ export class JobCoordinator implements LocalCoordinator {
       })
       const group = groupRecord.decode(result.value)
       if (result.mine) {
-        const reason = group.forced ? `${group.reason}; decided without a majority because of --on-split continue` : group.reason
+        const isAlone = group.forced || this.#job.lineage.at(-1)?.generation === generation
+        const reason = isAlone ? `${group.reason}; decided without a majority` : group.reason
         this.#job.add({ type: 'generation', job: record.job, generation, members: group.members.map(m => m.trainer), reason })
         if (group.resume.lostSteps !== undefined) this.#warn(lostStepsMessage(group.resume))
       }
-      this.#node.voters.learn(group)
+      if (!this.#node.voters.learn(group)) return
       if (!hasStarted(group)) return await this.#propose(effect)
       this.#step({ type: 'decided', group })
     } catch (error) {

@@ -95,6 +95,7 @@ interface Composition extends Pick<ReplicaChoice, 'spare' | 'reached'> {
   /** The name of the workers' protocol. */
   algorithm?: string
   generation: number
+  branch?: string | undefined
   members: readonly GroupMember[]
   alive: readonly string[]
   reports: readonly VoterReport[]
@@ -124,6 +125,7 @@ export function composeGroup(init: Composition): GroupRecord {
   return {
     job: job.job,
     generation: init.generation,
+    ...(init.branch && { branch: init.branch }),
     members,
     voters: votersOf(job.job, members, init.alive),
     algorithm: init.algorithm ?? 'none',

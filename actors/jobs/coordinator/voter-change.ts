@@ -1,3 +1,4 @@
+import { branchOf, type Lineage } from '../branch-lineage.ts'
 import type { ReplicaLayout } from '../queue/types.ts'
 import { type AnyJobRecord, type GroupMember, type GroupRecord, type Start, trainersOf, type VoterReport } from '../records.ts'
 import { composeGroup, votersOf } from './group.ts'
@@ -16,9 +17,16 @@ export function hasTrainers(group: GroupRecord): boolean {
   return hasStarted(group) && group.members[0]?.trainer !== NO_TRAINER
 }
 
-/** Returns the number of the next generation and its voters, given the latest record that was decided. */
-export function nextRegister(job: AnyJobRecord, latest: GroupRecord | undefined): { generation: number; voters: string[] } {
-  return { generation: (latest?.generation ?? 0) + 1, voters: latest?.voters ?? job.voters }
+/** Returns the number of the next generation, its branch and its voters, given the latest record that was decided. */
+export function nextRegister(
+  job: AnyJobRecord,
+  latest: GroupRecord | undefined,
+  lineage: Lineage = []
+): { generation: number; voters: string[]; branch?: string } {
+  const generation = (latest?.generation ?? 0) + 1
+  const branch = branchOf(lineage, generation)
+  const fork = lineage.findLast(fork => fork.generation === generation)
+  return { generation, voters: fork?.voters ?? latest?.voters ?? job.voters, ...(branch && { branch }) }
 }
 
 /** Whether new voters would tolerate more failures, because a missing voter can be replaced or three voters have become possible. */

@@ -29,6 +29,11 @@ export function serveFollow({ mesh, jobs }: AgentContext): () => void {
   })
 }
 
+/** Whether an event reports on a branch that a node has given up. A stop on such a branch still holds. */
+function isDiscarded({ standings }: LocalJob, { type, branch }: JobEvent & { branch?: string }): boolean {
+  return branch !== undefined && type !== 'state' && [...standings.values()].some(({ discarded }) => discarded.includes(branch))
+}
+
 type Received = JournalEntry & ReceivedEvent
 
 interface Source {
@@ -68,6 +73,7 @@ export async function* follow(mesh: Mesh, job: LocalJob, options: FollowOptions)
     // After a power failure a node may continue from an older number, so the time is compared too.
     if (entry.n <= source.last.n && entry.time <= source.last.time) return
     source.last = { n: entry.n, time: Math.max(entry.time, source.last.time) }
+    if (isDiscarded(job, entry.event)) return
     const received = { ...entry, node: source.node, live: source.live }
     if (!merged) source.past?.push(received)
     else queue.push(received)

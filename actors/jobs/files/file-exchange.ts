@@ -36,6 +36,8 @@ export class Files {
   readonly #replication: Replication
   /** The names of the files that are about to be offered. */
   readonly #hashing = new Set<string>()
+  /** How often each job's files were discarded, which may happen while one is being hashed. */
+  readonly #discards = new WeakMap<LocalJob, number>()
   readonly #started = performance.now()
 
   constructor(init: FilesInit) {
@@ -66,9 +68,12 @@ export class Files {
    * this node as soon as the job is done.
    */
   async offer(job: LocalJob, names: string[], { waits = true } = {}): Promise<void> {
+    const discards = this.#discards.get(job)
     for (const name of names) {
       this.#hashing.add(name)
-      await this.#holdings.add(job, await describe(job.folder, name).finally(() => this.#hashing.delete(name)))
+      const block = await describe(job.folder, name).finally(() => this.#hashing.delete(name))
+      if (this.#discards.get(job) !== discards) return
+      await this.#holdings.add(job, block)
     }
     this.#holdings.announce(job)
     this.#holdings.removeOld(job)
@@ -84,6 +89,24 @@ export class Files {
   async discover(job: LocalJob): Promise<void> {
     await this.#holdings.discover(job)
     await this.#replication.resume(job)
+  }
+
+  /** @see Holdings.discovered */
+  discovered(job: LocalJob): Promise<void> {
+    return this.#holdings.discovered(job)
+  }
+
+  /** @see Holdings.discard */
+  discard(job: LocalJob, isDiscarded: (name: string) => boolean): Promise<void> {
+    this.#discards.set(job, (this.#discards.get(job) ?? 0) + 1)
+    this.#fetcher.cancel(job)
+    return this.#holdings.discard(job, isDiscarded)
+  }
+
+  /** Offers this node's files on the job's new branch, and copies those that the branch has on other nodes. */
+  followLineage(job: LocalJob): void {
+    this.#holdings.announce(job)
+    this.#replication.update(job)
   }
 
   /** @see Holdings.adopt */

@@ -12,7 +12,7 @@ import { snapshotChain } from '../snapshot-names.ts'
 import type { ContentStore } from '../store/content-store.ts'
 import { markEnded, removeForgotten } from './cleanup.ts'
 import { cacheId, describe, partialFolderOf, pathOf } from './file-store.ts'
-import { isExchanged, liveOffers, offersOf } from './offers.ts'
+import { isExchanged, isInput, liveOffers, offersOf } from './offers.ts'
 import { isOld, isShortLived, OldVersions, oldestKept } from './old-versions.ts'
 
 /** How often a node looks whether a large old file may be deleted. */
@@ -87,6 +87,18 @@ export class Holdings {
     if (offered) this.announce(job)
   }
 
+  /** Deletes the files that a job has produced and that `isDiscarded` selects, including those that were never offered. */
+  async discard(job: LocalJob, isDiscarded: (name: string) => boolean): Promise<void> {
+    for (const entry of await entriesBelow(job.folder)) {
+      const path = join(entry.parentPath, entry.name)
+      const name = path.slice(job.folder.length + 1)
+      if (!entry.isFile() || !isExchanged(job.kind, name) || isInput(job, name) || !isDiscarded(name)) continue
+      job.files.delete(name)
+      this.#init.store.remove(path)
+      await rm(path, { force: true })
+    }
+  }
+
   /** Deletes the secret inputs of a job that has ended. */
   async removeSecrets(job: LocalJob): Promise<void> {
     await this.#discovering.get(job)
@@ -148,7 +160,8 @@ export class Holdings {
 
   announce(job: LocalJob): void {
     this.updateOldestKept(job)
-    const blocks = [...job.files.values()].filter(b => !isOld(job, b.name))
+    const { branch } = job
+    const blocks = [...job.files.values()].filter(b => !isOld(job, b.name)).map(block => ({ ...block, ...(branch && { branch }) }))
     const { mesh } = this.#init
     mesh.records.put('job-files', `${job.record.job}/${mesh.peer}`, encode(blocks), {
       ttl: blocks.length === 0 ? lastRecordTtl(mesh) : RECORD_TTL_MS,

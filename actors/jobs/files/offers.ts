@@ -4,15 +4,21 @@ import type { Mesh } from '../../../mesh/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { CHECKPOINT_NAME, checkpointFiles, checkpointOf, MANIFEST_FILE, PART_FILE, STATE_FILE } from '../checkpoint-names.ts'
 import type { JobKind } from '../kind.ts'
-import { type Block, decodeOrUndefined, MAX_FILE_BYTES } from '../records.ts'
+import { type Block, branchId, branchOf, decodeOrUndefined, isShared, MAX_FILE_BYTES, TRUNK } from '../records.ts'
 
 /** An offer of version 1 is a bare list of files. A later version is an object with a `format` field. */
 const OFFER_FORMAT = 1
 /** About as many files fit into a record. */
 const MAX_OFFERED_FILES = 512
 const offerSchema = z
-  .array(z.object({ name: z.string(), cid: z.string().max(128), bytes: z.int().nonnegative().max(MAX_FILE_BYTES) }))
+  .array(
+    z.object({ name: z.string(), cid: z.string().max(128), bytes: z.int().nonnegative().max(MAX_FILE_BYTES), branch: branchId.optional() })
+  )
   .max(MAX_OFFERED_FILES)
+
+/** A file in an offer, with the branch that its holder follows. */
+type OfferedBlock = z.infer<typeof offerSchema>[number]
+type OfferedJob = Pick<LocalJob, 'record' | 'kind'> & Partial<Pick<LocalJob, 'lineage' | 'outline'>>
 
 /** Whether nodes exchange a file of this name. A peer must not be able to name any other file in a job's folder. */
 export function isExchanged({ resultFiles, otherFiles }: JobKind, name: string): boolean {
@@ -22,7 +28,7 @@ export function isExchanged({ resultFiles, otherFiles }: JobKind, name: string):
 }
 
 /** The files of a job that a node offers. @throws MalformedError if the payload is not an offer, or is one of a newer version */
-export function readOffer(payload: Uint8Array, kind: JobKind): Block[] {
+export function readOffer(payload: Uint8Array, kind: JobKind): OfferedBlock[] {
   const offer = decodeOrUndefined(payload)
   checkFormatVersion('the file offer', (offer as { format?: unknown } | null | undefined)?.format, OFFER_FORMAT)
   const { data } = offerSchema.safeParse(offer)
@@ -30,17 +36,25 @@ export function readOffer(payload: Uint8Array, kind: JobKind): Block[] {
   return data
 }
 
-/** Returns every node's latest offer for a job, including the offers of nodes that are down. */
-export function offersOf(
-  { records }: Pick<Mesh, 'records'>,
-  job: Pick<LocalJob, 'record' | 'kind'>
-): { holder: string; blocks: Block[] }[] {
+export function isInput({ outline }: OfferedJob, name: string): boolean {
+  return outline?.inputs?.some(input => input.name === name) === true
+}
+
+/** Whether an offered file belongs to the history that this node follows. */
+function isOfHistory(job: OfferedJob, { name, branch = TRUNK }: OfferedBlock): boolean {
+  const { lineage = [] } = job
+  return branch === branchOf(lineage) || isInput(job, name) || lineage.some(fork => fork.parent === branch && isShared(name, fork))
+}
+
+/** Returns every node's latest offer for a job, including the offers of nodes that are down, but without the files of other branches. */
+export function offersOf({ records }: Pick<Mesh, 'records'>, job: OfferedJob): { holder: string; blocks: Block[] }[] {
   return records
     .list('job-files')
     .filter(r => r.key.startsWith(`${job.record.job}/`))
     .flatMap(r => {
       try {
-        return [{ holder: r.author, blocks: readOffer(r.payload, job.kind) }]
+        const blocks = readOffer(r.payload, job.kind).filter(block => isOfHistory(job, block))
+        return [{ holder: r.author, blocks: blocks.map(({ branch: _, ...block }) => block) }]
       } catch {
         // The reason was logged once, when the offer arrived.
         return []

@@ -62,7 +62,7 @@ export class Replication {
     const job = jobs.get(key.slice(0, key.indexOf('/')))
     if (job === undefined || author === mesh.peer) return
     try {
-      if (readOffer(payload, job.kind).length > 0 && this.#replicates(job, author)) this.#update(job)
+      if (readOffer(payload, job.kind).length > 0 && this.#replicates(job, author)) this.update(job)
     } catch (error) {
       logger.warn(`the files that node ${author} offers were not copied: ${(error as Error).message}`)
     }
@@ -110,7 +110,8 @@ export class Replication {
     return order.slice(0, COPIES - 1).includes(mesh.peer)
   }
 
-  #update(job: LocalJob): void {
+  /** Copies what this node should hold and lacks. */
+  update(job: LocalJob): void {
     const { copying, outdated } = this.#progressOf(job)
     for (const group of GROUPS) {
       outdated.add(group)
@@ -185,13 +186,13 @@ export class Replication {
     progress.retry ??= setTimeout(() => {
       progress.retry = undefined
       if (!this.#isKnown(job)) return
-      this.#update(job)
+      this.update(job)
       this.resume(job).catch(error => this.#init.logger.warn(`cannot resume the copies of job ${job.record.job}: ${error.message}`))
     }, progress.retryDelayMs).unref()
   }
 
   #isKnown(job: LocalJob): boolean {
-    return !this.#init.closed.aborted && this.#init.jobs.get(job.record.job) === job
+    return !this.#init.closed.aborted && !job.isChangingBranch && this.#init.jobs.get(job.record.job) === job
   }
 
   #progressOf(job: LocalJob): Progress {

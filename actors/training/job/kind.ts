@@ -130,7 +130,7 @@ export function trainingKind(
       mayDeadlock: isPlugin(spec.strategy) ? `the strategy ${spec.strategy}` : undefined,
       // With `scaleLr`, the learning rate depends on the initial world size.
       generations: (plugins ?? strategyNamed(spec.strategy)).synchronous
-        ? { algorithm: spec.strategy, waitForSlowNodes: spec.scaleLr, replica: replicaLayout(spec, requires) }
+        ? { algorithm: spec.strategy, waitForSlowNodes: spec.scaleLr, mayBranch: true, replica: replicaLayout(spec, requires) }
         : undefined
     }),
     ...(python !== undefined && { delivery: deliveryOf }),

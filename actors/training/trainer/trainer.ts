@@ -263,8 +263,9 @@ export class Trainer implements CoordinatedTrainer {
   }
 
   heartbeatAnswered(reply: HeartbeatReply): void {
-    if (reply.group !== undefined) this.group(reply.group)
     this.#synchronous?.announcePause(reply.pause)
+    const { group } = reply
+    if (group !== undefined) void this.#node.accepts(group).then(isOfBranch => isOfBranch && this.group(group))
     const initialMembers = reply.founders
     if (this.#strategy.synchronous || initialMembers === undefined || this.#loaded === undefined || this.#phase === 'stopped') return
     if (this.#follower !== undefined) {

@@ -34,6 +34,10 @@ const RESEND_INTERVAL_MS = 300
 /** A generation that makes no progress for this long is reported as broken. */
 const STALL_TIMEOUT_MS = 1500
 
+export const BRANCH_FACTOR = 10_000
+/** Returns a number that no generation of another branch has. On the trunk, it is the generation's own. */
+const labelOf = ({ generation, branch = '' }: GroupRecord): number => Number(branch) * BRANCH_FACTOR + generation
+
 /** What a trainer knows within one generation. */
 interface Session {
   generation: Generation
@@ -227,6 +231,7 @@ export class SimulatedTrainer implements ReplicaState {
     this.#host.observe('resumed', {
       trainer: this.name,
       generation,
+      label: labelOf(session.generation.record),
       state: this.#applied,
       ...(this.part !== undefined && { part: this.part })
     })
@@ -284,11 +289,11 @@ export class SimulatedTrainer implements ReplicaState {
     const { step } = this.progress
     session.computing = false
     session.progressAt = this.#host.now()
-    this.#applied.push(record.generation)
+    this.#applied.push(labelOf(record))
     this.progress = { ...this.progress, step: step + 1 }
     // The checkers see a step that a later generation has chosen in the state that the trainer resumes with.
     if (signal.aborted) return
-    this.#host.observe('applied', { trainer: this.name, generation: record.generation, step })
+    this.#host.observe('applied', { trainer: this.name, generation: record.generation, label: labelOf(record), step })
     this.#sendGradient(session)
     this.#advance(session)
   }
@@ -296,7 +301,13 @@ export class SimulatedTrainer implements ReplicaState {
   /** Records that all members have applied the steps before `until`. */
   #commit(session: Session, until: number): void {
     for (; session.committed < until; session.committed++) {
-      this.#host.observe('committed', { trainer: this.name, generation: session.generation.record.generation, step: session.committed })
+      const { record } = session.generation
+      this.#host.observe('committed', {
+        trainer: this.name,
+        generation: record.generation,
+        label: labelOf(record),
+        step: session.committed
+      })
     }
   }
 }

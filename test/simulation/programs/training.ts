@@ -1,16 +1,18 @@
+import { forkBefore } from '../../../actors/jobs/coordinator/branches-core.ts'
 import { coordinatorStep, createCoordinator } from '../../../actors/jobs/coordinator/core.ts'
 import { composeGroup } from '../../../actors/jobs/coordinator/group.ts'
 import { isAllocated, slotName } from '../../../actors/jobs/coordinator/members.ts'
 import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState } from '../../../actors/jobs/coordinator/state.ts'
-import { composeVoterChange } from '../../../actors/jobs/coordinator/voter-change.ts'
+import { composeVoterChange, nextRegister } from '../../../actors/jobs/coordinator/voter-change.ts'
 import type { ReplicaLayout } from '../../../actors/jobs/queue/types.ts'
-import type { GroupMember, GroupRecord } from '../../../actors/jobs/records.ts'
+import { type GroupMember, type GroupRecord, generationKey, includesGroup, parseGenerationKey } from '../../../actors/jobs/records.ts'
 import type { JobRecord } from '../../../actors/training/job/records.ts'
 import { rendezvousOwner, UnreachableError } from '../../../common/index.ts'
 import { agreementStep, createAgreementState } from '../../../mesh/agreement/core.ts'
 import { type AgreementEffect, type AgreementEvent, type AgreementMessage, majority, type Register } from '../../../mesh/agreement/state.ts'
 import type { MembershipMessage } from '../../../mesh/membership/state.ts'
 import type { Boot, Host } from '../../../mesh/simulation/index.ts'
+import { BranchPart, STANDING_KEY, type StandingMessage } from './branch-part.ts'
 import { MemberPart } from './member-part.ts'
 import { SimulatedTrainer, type TrainerMessage, type TrainerOptions, type TrainerPorts } from './trainer.ts'
 
@@ -21,6 +23,9 @@ export interface TrainingProgramOptions extends TrainerOptions {
   step?: typeof coordinatorStep
   /** Splits the model. Each node has one device, so a replica must be allowed to span nodes. */
   replica?: ReplicaLayout
+  onSplit?: 'auto' | 'continue'
+  /** A broken variant, whose trainer keeps its state when its node gives up a branch. */
+  keepsTrainer?: boolean
 }
 
 /** The intervals between the coordinator's checks and between a trainer's heartbeats, in milliseconds. */
@@ -45,7 +50,7 @@ interface HeartbeatMessage {
 }
 
 /** A coordinator's proposal, with what it knew when it chose the members. */
-type Proposal = Extract<CoordinatorEffect, { type: 'propose' }> & { before: GroupRecord | undefined; lost: GroupMember[] }
+type Proposal = Extract<CoordinatorEffect, { type: 'propose' }> & { before: GroupRecord | undefined; lost: GroupMember[]; branch?: string }
 
 type Message =
   | { kind: 'agreement'; message: AgreementMessage }
@@ -58,13 +63,14 @@ type Message =
   | { kind: 'group'; group: GroupRecord }
   | { kind: 'trainer'; to: string; message: TrainerMessage }
   | HeartbeatMessage
+  | StandingMessage
 
 /**
  * A node with one device in a mesh that trains one synchronous job. Membership, consensus, the coordinator's core and the trainers'
  * generation logic are the real code. The checkers observe `generation`, `coordinator` and the events of its trainer.
  */
 export function trainingProgram(names: string[], trainers: number, options: TrainingProgramOptions = {}): Boot {
-  const spec = { trainers, strategy: 'allreduce', onSplit: 'wait' }
+  const spec = { trainers, strategy: 'allreduce', onSplit: options.onSplit ?? 'wait' }
   const record = { job: JOB, spec, submitter: names[0]!, submitted: 0, voters: names.slice(0, 3) } as unknown as JobRecord
   return host => new TrainingNode(host, names, record, options)
 }
@@ -76,6 +82,7 @@ class TrainingNode {
   readonly #options: TrainingProgramOptions
   readonly #members: MemberPart
   readonly #agreement
+  readonly #branches: BranchPart
   readonly #proposals = new Map<string, Proposal | 'learn'>()
   /** The group that each of this node's handovers follows, by the id of its proposal. */
   readonly #handovers = new Map<string, GroupRecord>()
@@ -96,9 +103,10 @@ class TrainingNode {
     this.#watcher = host.name
     host.observe('coordinator', { on: host.name })
     this.#options = options
-    const registers = host.entries() as [string, Register][]
+    this.#branches = new BranchPart(host)
+    const registers = host.entries().filter(([key]) => key !== STANDING_KEY) as [string, Register][]
     this.#agreement = createAgreementState({ self: host.name, registers: registers.map(([key, value]) => [key, { ...value }]) })
-    for (const [, register] of registers) if (register.decision !== undefined) this.#learn(decode(register.decision.value))
+    this.#learnStored()
     this.#members = new MemberPart(host, {
       seeds: names.slice(0, 2),
       changed: () => {
@@ -131,11 +139,15 @@ class TrainingNode {
         return void this.#step({ type: 'peerFailure', generation: message.generation })
       case 'group':
         this.#learn(message.group)
-        return void this.#trainer?.adopt(message.group)
+        if (includesGroup(this.#branches.lineage, message.group)) this.#trainer?.adopt(message.group)
+        return
+      case 'standing':
+        return void this.#branches.receive(from, message)
       case 'pause':
         return void this.#trainer?.announcePause(message.generation)
       case 'heartbeat':
-        return void this.#onHeartbeat(from, message)
+        if (this.#branches.isOnBranch(from)) this.#onHeartbeat(from, message)
+        return
       case 'trainer':
         if (this.#trainer?.name === message.to) this.#trainer.receive(message.message)
         return
@@ -186,7 +198,16 @@ class TrainingNode {
     this.#handovers.set(id, latest)
     const { voters, generation } = latest
     const quorum = majority(voters.length)
-    this.#agree({ type: 'propose', id, key: `${JOB}/${generation + 1}`, voters, learners: this.#names, quorum, grace: 300, deadline: 3000 })
+    this.#agree({
+      type: 'propose',
+      id,
+      key: generationKey(JOB, generation + 1),
+      voters,
+      learners: this.#names,
+      quorum,
+      grace: 300,
+      deadline: 3000
+    })
   }
 
   #chooseHandover({ id, ballot, reports }: Extract<AgreementEffect, { type: 'choose' }>): void {
@@ -209,8 +230,30 @@ class TrainingNode {
     else this.#host.send(to, message)
   }
 
+  #learnStored(): void {
+    for (const { decision } of this.#agreement.registers.values()) if (decision !== undefined) this.#learn(decode(decision.value))
+  }
+
+  #compareBranches(): void {
+    const parting = this.#branches.tick(this.#members.alive, this.#trainer?.progress.step ?? 0)
+    if (parting === undefined) return
+    this.#endCoordinator()
+    if ((this.#group?.generation ?? 0) >= parting.generation) {
+      if (!this.#options.keepsTrainer) this.#stopTrainer()
+      this.#group = undefined
+    }
+    this.#learnStored()
+  }
+
+  #branchIfNeeded(coordinator: CoordinatorState, members: GroupMember[]): void {
+    const { generation, voters } = nextRegister(this.#record, coordinator.group, this.#branches.lineage)
+    const fork = forkBefore(coordinator, { self: this.#host.name, voters, needed: majority(voters.length), members })
+    if (fork !== undefined) this.#branches.open({ ...fork, generation })
+  }
+
   #tick(): void {
     this.#host.setTimer('tick', TICK)
+    this.#compareBranches()
     if (this.#watcher !== this.#host.name) {
       if (this.#coordinator !== undefined) this.#endCoordinator()
       return
@@ -273,9 +316,10 @@ class TrainingNode {
       } else if (effect.type === 'propose') {
         const id = `p${++this.#sequence}`
         const lost = coordinator.group?.members.filter(m => !coordinator.trainers.has(m.trainer)) ?? []
-        this.#proposals.set(id, { ...effect, before: coordinator.group, lost })
-        const { voters, generation } = effect
-        const key = `${JOB}/${generation}`
+        this.#branchIfNeeded(coordinator, effect.members)
+        const { voters, generation, branch } = nextRegister(this.#record, coordinator.group, this.#branches.lineage)
+        this.#proposals.set(id, { ...effect, before: coordinator.group, lost, branch })
+        const key = generationKey(JOB, generation, branch)
         const quorum = majority(voters.length)
         this.#agree({ type: 'propose', id, key, voters, learners: this.#names, quorum, grace: 300, deadline: 3000 })
       }
@@ -347,12 +391,12 @@ class TrainingNode {
     if ([...this.#proposals.values()].includes('learn')) return
     const id = `l${++this.#sequence}`
     this.#proposals.set(id, 'learn')
-    const key = `${JOB}/${(this.#group?.generation ?? 0) + 1}`
-    this.#agree({ type: 'learn', id, key, voters: this.#group?.voters ?? this.#record.voters, wait: false, deadline: 2000 })
+    const { generation, voters, branch } = nextRegister(this.#record, this.#group, this.#branches.lineage)
+    this.#agree({ type: 'learn', id, key: generationKey(JOB, generation, branch), voters, wait: false, deadline: 2000 })
   }
 
   #learn(group: GroupRecord): void {
-    if (group.generation <= (this.#group?.generation ?? 0)) return
+    if (group.generation <= (this.#group?.generation ?? 0) || !includesGroup(this.#branches.lineage, group)) return
     this.#group = group
     const { generation, voters, members, resume } = group
     // The hash of a simulated state is the state itself.
@@ -384,8 +428,9 @@ class TrainingNode {
           )
           break
         case 'report': {
-          const generation = Number(effect.key.slice(JOB.length + 1))
-          const report = encode({ trainers: this.#trainer === undefined ? [] : [this.#trainer.freeze(generation)] })
+          const key = parseGenerationKey(effect.key)!
+          const freeze = () => encode({ trainers: this.#trainer === undefined ? [] : [this.#trainer.freeze(key.generation)] })
+          const report = includesGroup(this.#branches.lineage, key) ? freeze() : undefined
           host.later(1, () => this.#agree({ type: 'reported', id: effect.id, report }))
           break
         }
@@ -400,7 +445,8 @@ class TrainingNode {
               job: this.#record,
               generation: proposal.generation,
               members: proposal.members,
-              alive: [...this.#members.alive],
+              branch: proposal.branch,
+              alive: [...this.#members.alive].filter(node => this.#branches.isOnBranch(node)),
               reports: effect.reports.map(r => decode(r.report)),
               forced: false,
               reason: proposal.reason,

@@ -43,6 +43,11 @@ export class NodeClient extends Notices {
     })
   }
 
+  /** Returns whether a generation belongs to the branch that the node follows. If the node does not answer, the next heartbeat asks again. */
+  accepts(group: Uint8Array): Promise<boolean> {
+    return this.node.call('accepts', group).catch(() => false)
+  }
+
   /** Returns the relays through which a trainer can be reached, and those of this trainer's node. */
   relays(trainer: string) {
     return this.node.call('relays', { trainer })

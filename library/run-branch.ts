@@ -1,0 +1,31 @@
+import { readdir, readFile, rm } from 'node:fs/promises'
+import { join } from 'node:path'
+import { branchOf, isShared, type Lineage, partingOf, TRUNK } from '../actors/jobs/records.ts'
+import type { JobFile } from '../actors/training/service-types.ts'
+import { checkFormatVersion } from '../common/index.ts'
+import { writeAtomically } from '../disk/index.ts'
+
+/** Says which history the checkpoints in a run's folder belong to. It exists only if the run's job has branched. */
+const BRANCH_FILE = '.branch.json'
+const FORMAT_VERSION = 1
+
+/**
+ * Deletes the checkpoints in a run's folder that belong to a branch which its job has given up.
+ *
+ * @param files - the job's present files
+ * @returns the names of the deleted folders
+ */
+export async function followBranch(run: string, job: string, files: JobFile[], lineageOf: () => Promise<Lineage>): Promise<string[]> {
+  const path = join(run, BRANCH_FILE)
+  const stored = await readFile(path, 'utf8').then(JSON.parse, () => undefined)
+  checkFormatVersion(path, stored?.formatVersion, FORMAT_VERSION)
+  const known: Lineage = stored?.job === job ? stored.lineage : []
+  if (files.every(({ branch = TRUNK }) => branch === branchOf(known))) return []
+  const lineage = await lineageOf()
+  const parting = partingOf(known, lineage)
+  const folders = (await readdir(join(run, 'checkpoints')).catch(() => [])).map(name => `checkpoints/${name}/`)
+  const discarded = folders.filter(folder => /\/\d+(-\d+)?\/$/.test(folder) && !isShared(folder, parting))
+  for (const folder of discarded) await rm(join(run, folder), { recursive: true })
+  await writeAtomically(path, JSON.stringify({ formatVersion: FORMAT_VERSION, job, lineage }), { mode: 0o644 })
+  return discarded
+}
