@@ -75,9 +75,9 @@ function advice(blocked: string[]): string {
   const ports = new Set(blocked.flatMap(address => /\/tcp\/(\d+)/.exec(address)?.[1] ?? []))
   if (ports.size === 0) return 'name one that runs with --peer'
   return (
-    `if the member is running, a firewall probably blocks TCP port ${[...ports].join(' or ')}. Trainers need ports too, so start every ` +
-    'node with --listen /ip4/0.0.0.0/tcp/4001 --bulk-ports 7000-7015, open those ports on each machine, and use a new invite ' +
-    '(docs/deploy/deployment.md). If the member is down, name one that runs with --peer'
+    `if the member is running, a firewall probably blocks TCP port ${[...ports].join(' or ')}. Open it, or start every node with ` +
+    '--listen /ip4/0.0.0.0/tcp/4001, open that port on each machine, and use a new invite (docs/deploy/deployment.md). ' +
+    'If the member is down, name one that runs with --peer'
   )
 }
 

@@ -99,7 +99,7 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
   alive(): string[]
   /** Returns the members that are connected to this node. */
   connected(): string[]
-  /** Returns the live relays through which a node or trainer can be reached. There are none unless it is behind NAT. */
+  /** Returns the live relays through which a node or trainer can be reached. Without NAT, that is only a trainer's own node. */
   relaysOf(peer: string): RelayAddress[]
   /** @returns a function that unsubscribes */
   onMembers(callback: (change: MemberChange) => void): () => void

@@ -120,7 +120,7 @@ export type NodeCalls = {
   /** Verifies the certificate of a trainer's peer. Only the node's own trainers may call this. @throws AdmissionError */
   verify(request: { certificate: Uint8Array; peer: string }): void
   /**
-   * Returns the relays through which `trainer` can be reached, this node's own relays (null unless it is behind NAT), and the members that
+   * Returns the relays through which `trainer` can be reached, those that the caller should connect to (or null), and the members that
    * are alive. Only the node's own trainers may call this.
    */
   relays(request: { trainer: string }): { relays: RelayAddress[]; own: RelayAddress[] | null; alive: string[] }

@@ -262,10 +262,11 @@ class StreamEndpoint implements BulkEndpoint, LinkContext {
 
   async dial(peer: string, candidates: string[], attempt: number, signal: AbortSignal, dialer: Dialer): Promise<void> {
     await this.#registered
-    const { puncher, sharedConnection } = this.#options
+    const { puncher, sharedConnection, fallback } = this.#options
     const ownsConnection = sharedConnection === undefined
     const opened = await (sharedConnection?.(peer) ?? this.#open(peer, parseCandidates(peer, candidates), signal))
-    const connection = opened.direct || puncher === undefined ? opened : await puncher.replace(opened, signal)
+    const mayPunch = !opened.direct && puncher !== undefined && (await fallback?.hasRelays(peer))
+    const connection = mayPunch ? await puncher.replace(opened, signal) : opened
     this.#dialed.add(connection)
     let accepted = false
     try {

@@ -20,7 +20,11 @@ export function diagnose(nodes: readonly LinkNode[], links: readonly Link[], ref
       const named = peers.slice(0, MAX_NAMED_HOSTS).map(peer => hosts.get(peer))
       return named.join(', ') + others
     },
-    hasRelay: link => link.relayed === true || behindNat.has(link.from) || behindNat.has(link.to),
+    hasRelay: link =>
+      link.relayed === true ||
+      behindNat.has(link.from) ||
+      behindNat.has(link.to) ||
+      [link, view.reverse(link)].some(way => way?.nodePort?.state === 'open'),
     reverse: link => byEnds.get(`${link.to} ${link.from}`)
   }
   const incoming = Map.groupBy(links, link => link.to)

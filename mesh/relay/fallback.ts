@@ -17,10 +17,12 @@ const MAX_REMEMBERED_PEERS = 4096
 export interface RelayAddress {
   peer: string
   addresses: string[]
+  /** It is set if this is the node of the trainer to reach, which relays for it if a firewall leaves only the node's port open. */
+  isOwnNode?: true
 }
 
 export interface RelayFallbackInit {
-  /** Returns the relays through which `peer` can be reached. There are none unless it is behind NAT. */
+  /** Returns the relays through which `peer` can be reached. */
   relaysOf(peer: string): RelayAddress[] | Promise<RelayAddress[]>
   connectThrough(relay: RelayAddress, peer: string, signal: AbortSignal): Promise<Connection>
 }
@@ -42,9 +44,9 @@ export class RelayFallback {
     return typeof known === 'boolean' ? known : await known.promise
   }
 
-  /** Resolves to whether `peer` has relays, which means that it is behind NAT. */
+  /** Resolves to whether `peer` has relays besides its own node, which means that it is behind NAT. */
   async hasRelays(peer: string): Promise<boolean> {
-    return (await this.#init.relaysOf(peer)).length > 0
+    return (await this.#init.relaysOf(peer)).some(relay => !relay.isOwnNode)
   }
 
   /**
@@ -72,11 +74,26 @@ export class RelayFallback {
     void succeeded.then(dialable => (dialable || !signal.aborted) && this.#remember(peer, dialable))
     const relays = await this.#relaysUnless(succeeded, peer)
     if (relays.length === 0 || signal.aborted) return await attempt
-    const timeoutMs = this.#dialable.get(peer) === false ? REPEAT_TCP_TIMEOUT_MS : TCP_TIMEOUT_MS
+    const isBehindNat = relays.some(relay => !relay.isOwnNode)
+    const timeoutMs = isBehindNat && this.#dialable.get(peer) === false ? REPEAT_TCP_TIMEOUT_MS : TCP_TIMEOUT_MS
     if (await Promise.race([succeeded, acceptsTcp(addresses, timeoutMs).then(accepts => accepts && succeeded)])) return await attempt
     abandon.abort()
     // The attempt can still have succeeded at the last moment.
     if (await succeeded) return await attempt
+    const relayed = await this.#dialThrough(relays, peer, signal, isBehindNat, existing)
+    // A channel keeps its connection, so a fault that has passed in the meantime must not leave it on the slow way.
+    if (isBehindNat || !(await acceptsTcp(addresses, TCP_TIMEOUT_MS))) return relayed
+    relayed.close().catch(error => relayed.abort(error))
+    return await direct(signal)
+  }
+
+  async #dialThrough(
+    relays: RelayAddress[],
+    peer: string,
+    signal: AbortSignal,
+    isBehindNat: boolean,
+    existing?: () => Connection | undefined
+  ): Promise<Connection> {
     const problems: string[] = []
     for (const relay of relays) {
       signal.throwIfAborted()
@@ -88,7 +105,10 @@ export class RelayFallback {
         problems.push(`${relay.peer}: ${relayReason(error as Error)}`)
       }
     }
-    throw new UnreachableError(`it is behind NAT, and none of its relays connects to it (${problems.join('; ')})`)
+    const cause = isBehindNat
+      ? 'it is behind NAT, and none of its relays connects to it'
+      : 'it answers neither directly nor through its node'
+    throw new UnreachableError(`${cause} (${problems.join('; ')})`)
   }
 
   /** Returns the relays of `peer`, or none if the direct dial succeeds first. It asks repeatedly, because a new node has yet to choose them. */

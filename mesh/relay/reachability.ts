@@ -27,7 +27,8 @@ export interface ReachabilityInit {
  * 3. A node or trainer that cannot dial it directly asks one of those relays for a circuit.
  * 4. Both nodes keep trying to dial each other, and close the relayed connection once there is a direct one.
  *
- * In a mesh without NAT no node publishes relays, so none are ever used, and a broken link stays a fault that the other protocols handle.
+ * In a mesh without NAT no node publishes relays, so a broken link between nodes stays a fault that the other protocols handle. A trainer
+ * can always be reached through its own node, so that one open port is enough for both.
  */
 export class Reachability {
   readonly #init: ReachabilityInit
@@ -52,11 +53,13 @@ export class Reachability {
     if (node === undefined) return []
     const relays = (board.get(node)?.relays ?? []).filter(relay => alive.includes(relay) && (relay !== host.peer || node !== peer))
     const first = Buffer.from(host.peer + node).reduce((sum, byte) => sum + byte, 0) % Math.max(1, relays.length)
-    return [...relays.slice(first), ...relays.slice(0, first)].map(relay => {
+    const ownNode = node === peer || node === host.peer ? [] : [node]
+    return [...relays.slice(first), ...relays.slice(0, first), ...ownNode].map(relay => {
       const connection = host.connection(relay)
       // The relay may not know the address at which this node has reached it, such as the public address of a cloud machine.
       const dialed = connection?.direct && connection.direction === 'outbound' ? [connection.remoteAddr.toString()] : []
-      return { peer: relay, addresses: [...new Set([...dialed, ...(membership.member(relay)?.addresses ?? [])])] }
+      const addresses = [...new Set([...dialed, ...(membership.member(relay)?.addresses ?? [])])]
+      return { peer: relay, addresses, ...(relay === node && { isOwnNode: true as const }) }
     })
   }
 

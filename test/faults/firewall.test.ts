@@ -27,8 +27,8 @@ t.test('a join that a firewall blocks names the port, and its advice works', { s
   }
 
   await member.command.interrupt()
-  const [flags, control, bulk] = /--listen \S+\/(\d+) --bulk-ports (\d+-\d+)/.exec(advice)!
-  for (const host of [a, b]) setFirewall(host, 'drop', `${control}, ${bulk}`)
+  const [flags, control] = /--listen \S+\/(\d+)/.exec(advice)!
+  for (const host of [a, b]) setFirewall(host, 'drop', control)
   const restarted = await startNode(a, flags.split(' '))
   const joined = await startNode(b, flags.split(' '), { invitedBy: restarted })
   t.equal((await joined.client.status()).mesh, (await restarted.client.status()).mesh)

@@ -26,6 +26,8 @@ export interface Router {
   randomPorts?: boolean
   /** It answers an unexpected connection with a reset. */
   refuses?: boolean
+  /** It forwards one of its own ports to a port of the host. */
+  forwards?: { from: number; to: number }
 }
 
 /** Returns why a test network cannot be created on this machine, for tap's `skip` option, or undefined if it can. */
@@ -78,14 +80,16 @@ export class Network {
   }
 
   /** Adds a router that masquerades, and returns a host behind it. @param subnet - the first three numbers of the host's address */
-  addHome(name: string, subnet: string, { randomPorts = false, refuses = false }: Router = {}): Host {
+  addHome(name: string, subnet: string, { randomPorts = false, refuses = false, forwards }: Router = {}): Host {
     const { namespace: router } = this.addHost(`${name}-router`)
     const host = this.#createHost(`${this.#hosts.length}-home`, name, `${subnet}.2`, { namespace: router, device: 'home' })
     ip(`-n ${router} address add ${subnet}.1/24 dev home`)
     ip(`-n ${host.namespace} route add default via ${subnet}.1`)
+    const mapping = forwards === undefined ? '' : `iifname eth0 tcp dport ${forwards.from} dnat to ${subnet}.2:${forwards.to};`
     const rules = `table ip router {
       chain translate { type nat hook postrouting priority 100; oifname eth0 masquerade ${randomPorts ? 'fully-random' : ''}; }
-      chain forward { type filter hook forward priority 0; iifname eth0 ct state new drop; }
+      chain forwarded { type nat hook prerouting priority -100; ${mapping} }
+      chain forward { type filter hook forward priority 0; ct status dnat accept; iifname eth0 ct state new drop; }
       chain input { type filter hook input priority 0; iifname eth0 ct state new ${refuses ? 'accept' : 'drop'}; }
     }\n`
     ip(`netns exec ${router} tee /proc/sys/net/ipv4/ip_forward`, '1')

@@ -1,7 +1,8 @@
 // starts processes
 import { existsSync, readdirSync } from 'node:fs'
 import t, { type Test } from 'tap'
-import { type Host, Network, networkUnavailable, startMesh, startNode } from '../hosts/index.ts'
+import { type Host, Network, networkUnavailable, startNode } from '../hosts/index.ts'
+import { ip } from '../hosts/ip.ts'
 import { until } from '../processes/cluster.ts'
 import { findPython } from './programs.ts'
 
@@ -48,17 +49,21 @@ async function trains(host: Host, how: 'alone' | 'together', steps = 3): Promise
   await until(`${host.name} to train ${how}`, () => count() >= before + steps, TIMEOUT_MS)
 }
 
+/** Each host is behind a router that forwards one port under another number, as on rented GPUs. */
 async function startLab(t: Test) {
   const network = new Network(t, { python: python.path })
-  const [a, b] = [network.addHost('a'), network.addHost('b')]
-  const flags = ['--python']
-  await startMesh([a, b], flags)
+  const router = { randomPorts: true, forwards: { from: 40_022, to: 4001 } }
+  const [a, b] = [network.addHome('a', '192.168.1', router), network.addHome('b', '192.168.2', router)]
+  const flags = (host: Host) => ['--listen=/ip4/0.0.0.0/tcp/4001', `--announce=/ip4/10.77.0.${host === a ? 1 : 2}/tcp/40022`, '--python']
+  await startNode(b, flags(b), { invitedBy: await startNode(a, flags(a)) })
+  const forward = (value: string) => ip(`netns exec ${b.port.namespace} tee /proc/sys/net/ipv4/ip_forward`, value)
+  const heal = () => forward('1')
   a.write({ 'project/train.py': SCRIPT })
   /** Both sides train, and the submitting one gets less far. */
   const cut = async () => {
     a.write({ '/tmp/slow': '', '/tmp/cut': '' })
     b.write({ '/tmp/cut': '' })
-    network.drop(b)
+    forward('0')
     await Promise.all([trains(a, 'alone', 5), trains(b, 'alone', 40)])
     await until('the delivery of the branch', () => existsSync(a.path('project/alone-a.json')), TIMEOUT_MS)
   }
@@ -68,22 +73,22 @@ async function startLab(t: Test) {
     const written = readdirSync(a.path('project')).filter(name => name.startsWith('alone-'))
     t.same([written, a.read('project/last.json')], [['alone-b.json'], '"b"'], 'the project has only the files of the kept branch')
   }
-  return { network, a, b, flags, cut, checkResults }
+  return { heal, a, b, flags, cut, checkResults }
 }
 
-t.test('a script on two hosts survives a power cut of each, and a cut between them', { skip }, async t => {
-  const { network, a, b, flags, cut, checkResults } = await startLab(t)
+t.test('a script on two hosts with one port each survives a power cut of each, and a cut between them', { skip }, async t => {
+  const { heal, a, b, flags, cut, checkResults } = await startLab(t)
   t.notMatch(await a.output('mesh train train.py --detach --name two --checkpoint-every 4', { cwd: 'project' }), /pauses/)
   await trains(a, 'together')
   for (const lost of [a, b]) {
     lost.powerOff()
     await trains(lost === a ? b : a, 'alone')
     lost.powerOn()
-    await startNode(lost, flags)
+    await startNode(lost, flags(lost))
     await trains(lost, 'together')
   }
   await cut()
-  network.heal(b)
+  heal()
   await trains(a, 'together', 1)
   await a.output('rm /tmp/slow && touch /tmp/end')
   await until('the results', () => existsSync(a.path('project/counts.json')), TIMEOUT_MS)
@@ -94,26 +99,26 @@ t.test('a script on two hosts survives a power cut of each, and a cut between th
 })
 
 t.test('a branch that finishes during a cut is the result of the command on the other side', { skip }, async t => {
-  const { network, a, b, cut, checkResults } = await startLab(t)
+  const { heal, a, b, cut, checkResults } = await startLab(t)
   const command = a.start('mesh train train.py --checkpoint-every 4', { cwd: 'project' })
   await trains(a, 'together')
   await cut()
   b.write({ '/tmp/end': '' })
   await until('the end on b', async () => /"state":"done"/.test(await b.output('sleep 2; mesh jobs --json')), TIMEOUT_MS)
-  network.heal(b)
+  heal()
   const { code, text } = await command.ended
   t.equal(code, 0, text)
   checkResults()
 })
 
 t.test('a stop on one side of a cut ends both, and the branch that got further is saved', { skip }, async t => {
-  const { network, a, b, cut } = await startLab(t)
+  const { heal, a, b, cut } = await startLab(t)
   await a.output('mesh train train.py --detach --name two', { cwd: 'project' })
   await trains(a, 'together')
   await cut()
   await a.output('mesh stop two')
   const reached = Number.parseInt(b.read('/tmp/steps').trim().split('\n').at(-1)!, 10)
-  network.heal(b)
+  heal()
   const stepOf = async (host: Host) => Number(/"checkpoint":"(\d+)"/.exec(await host.output('sleep 2; mesh jobs --json'))?.[1])
   for (const host of [a, b]) await until(`the result on ${host.name}`, async () => (await stepOf(host)) >= reached - 1, TIMEOUT_MS)
   await a.output('mesh fetch two --out run', { cwd: 'project' })

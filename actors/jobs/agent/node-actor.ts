@@ -66,8 +66,11 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
       },
       relays: ({ from }, { trainer }) => {
         checkLocal(from)
-        const own = mesh.capabilities(mesh.peer)?.relays === undefined ? null : mesh.relaysOf(mesh.peer)
-        return { relays: mesh.relaysOf(trainer), own, alive: mesh.alive() }
+        const relays = mesh.relaysOf(trainer)
+        // A trainer asks about a peer only if that is slow to answer. The peer may then need this node to reach the trainer.
+        const self = relays.length === 0 ? [] : [{ peer: mesh.peer, addresses: mesh.host.listening() }]
+        const isNeeded = self.length > 0 || mesh.capabilities(mesh.peer)?.relays !== undefined
+        return { relays, own: isNeeded ? [...mesh.relaysOf(mesh.peer), ...self] : null, alive: mesh.alive() }
       },
       checkpoint: async ({ from }, { job, slot, ...request }) => {
         if (from !== mesh.peer) checkCoordinatorHost(runtime, from, job)

@@ -4,7 +4,7 @@ import type { NodeClient } from './node-client.ts'
 
 const REFRESH_INTERVAL_MS = 1000
 
-/** Looks up the relays of other trainers. If this trainer's node is behind NAT, it also keeps the trainer connected to the node's relays. */
+/** Looks up the relays of other trainers, and keeps this trainer connected to those through which they may have to reach it. */
 export class TrainerRelays {
   readonly #node: Pick<NodeClient, 'relays'>
   readonly #clock: Clock
@@ -27,7 +27,7 @@ export class TrainerRelays {
   async relaysOf(trainer: string): Promise<RelayAddress[]> {
     try {
       const { relays, own, alive } = await this.#node.relays(trainer)
-      if (own !== null) this.#stayConnected(own, alive)
+      if (own !== null || this.#refreshing) this.#stayConnected(own ?? [], alive)
       return relays
     } catch (error) {
       this.#logger.debug(`cannot look up the relays of ${trainer}: ${(error as Error).message}`)
