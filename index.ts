@@ -94,6 +94,7 @@ export {
   type JobEvent,
   type JobRecovery,
   type JobSpec,
+  type JobStacks,
   type JobStatus,
   type KeepReason,
   type Link,

@@ -18,7 +18,7 @@ const READ = [
 ]
 
 /** The routes of a job also check that the caller owns it. `--strategy auto` tests the links. */
-const SUBMIT = ['POST /v1/jobs', 'POST /v1/submissions', 'POST /v1/jobs/*/(stop|pin|unpin|fetched|remove)', 'POST /v1/links']
+const SUBMIT = ['POST /v1/jobs', 'POST /v1/submissions', 'POST /v1/jobs/*/(stop|stacks|pin|unpin|fetched|remove)', 'POST /v1/links']
 
 /** The requests that read what only an admin may see. They are logged like changes. */
 const LOGGED_READS = ['GET /v1/backup', 'GET /v1/stored-actors/export', 'GET /v1/actors/*/state']

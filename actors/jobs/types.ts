@@ -411,3 +411,20 @@ export interface TrainerStatus {
   part?: { split: 'shard' | 'pipeline'; index: number; count: number; replica?: number }
   eventLoopDelay?: EventLoopDelay
 }
+
+/** Where some of a job's Python threads are. */
+export interface Stack {
+  /** One entry for each thread that has this stack. It names the device, and says if the thread is not the script's main one. */
+  of: string[]
+  /** Each frame as `function (file:line)`, the innermost first. */
+  frames: string[]
+}
+
+/** The stacks of a job on all nodes. */
+export interface JobStacks {
+  job: string
+  /** The rarest comes first. */
+  stacks: Stack[]
+  /** A sentence for each node that has not answered. */
+  warnings: string[]
+}

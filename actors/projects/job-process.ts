@@ -60,10 +60,12 @@ export class JobProcess {
       // The kernels of torch.compile would otherwise be in the temporary folder, and be compiled again after each restart.
       TORCHINDUCTOR_CACHE_DIR: join(tmpdir(), `torchinductor_${process.env['LOGNAME'] ?? process.env['USER'] ?? process.getuid?.()}`),
       PYTHONBREAKPOINT: 'gradmesh_breakpoint.pause',
+      PYTHONFAULTHANDLER: '1',
       ...defaults,
       ...jobEnvironment({ TMPDIR: temporary, ...own })
     }
-    env['PYTHONPATH'] = [env['PYTHONPATH'], join(root, 'python/gradmesh_engine/debugger')].filter(Boolean).join(delimiter)
+    const [startup, debug] = ['startup', 'debugger'].map(name => join(root, 'python/gradmesh_engine', name))
+    env['PYTHONPATH'] = [startup, env['PYTHONPATH'], debug].filter(Boolean).join(delimiter)
     this.mask = new SecretMask(process.env, own)
     this.#memory = memory
     this.#cgroup = JobCgroup.create(memory)

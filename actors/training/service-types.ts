@@ -19,6 +19,7 @@ import type {
   JobEvent,
   JobFile,
   JobRecovery,
+  JobStacks,
   OutputPiece,
   PersonUsage,
   RetentionSettings,
@@ -48,6 +49,7 @@ import type { JobSpec } from './job/spec.ts'
 
 export type { InviteInfo, Link, LinkNode, LinkProblem, LinkReport, MeasureLinksOptions } from '../../mesh/index.ts'
 export { DEFAULT_PRIORITY, DEFAULT_SLICE, MAX_PRIORITY } from '../jobs/queue/limits.ts'
+export { headingOf } from '../jobs/stacks/text.ts'
 export * from '../jobs/types.ts'
 export { causeOf, isDivergence, resumeFlags, withResumeAdvice } from './failure-message.ts'
 export { applicableFlags, kindOf, withoutInapplicable } from './job/applicable.ts'
@@ -308,6 +310,8 @@ export interface NodeService {
    * @throws InvalidParametersError if the job needs no recovery, or if `force` is not set; the message then names the missing nodes
    */
   recoverJob(job: string, options: CallOptions & { force: boolean }): Promise<JobRecovery>
+  /** Returns where the Python processes of a running job are, including the workers of its loaders. */
+  stacks?(job: string, options?: CallOptions): Promise<JobStacks>
   /**
    * Yields the parts that `mesh backup` writes to its file. They are a backup only if the iteration ends without an error.
    *

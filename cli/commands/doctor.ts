@@ -1,6 +1,7 @@
 import { writeFile } from 'node:fs/promises'
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
+import { headingOf } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { plain } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
@@ -29,6 +30,7 @@ type Show = (finding: Finding) => void
 
 export function doctorCommand(context: Context): Command {
   return nodeCommand('doctor', 'check this machine and suggest a fix for each problem; exits with 1 if it cannot train at all')
+    .argument('[job]', 'instead, show where the Python processes of this job are, with the rarest stack first')
     .option(
       '--gpu',
       'instead, train on each GPU and on all together, and compare with the CPU; exits with 1 if there is no GPU or one fails'
@@ -42,7 +44,10 @@ export function doctorCommand(context: Context): Command {
       "instead, test the link between every two members of the mesh (docs/deploy/links.md), or with --gpu train on all of the mesh's GPUs"
     )
     .option('--report <file>', `with --gpu, the file for the report (default: ${REPORT_FILE})`)
-    .action(async ({ gpu, mesh, node, python, report }: DoctorFlags) => {
+    .action(async (job: string | undefined, { gpu, mesh, node, python, report }: DoctorFlags) => {
+      if (job !== undefined && (gpu ?? mesh ?? python ?? report) !== undefined)
+        throw new InvalidParametersError('--gpu, --mesh, --python and --report do not apply to a job; omit them, or omit the job')
+      if (job !== undefined) return await showStacks(context, job, node)
       if (report !== undefined && !gpu) throw new InvalidParametersError('--report applies only to --gpu; add --gpu, or omit --report')
       if (python !== undefined && mesh) throw new InvalidParametersError('with --mesh, each node uses its own Python; omit --python')
       if (mesh && !gpu) return await checkMesh(context, node)
@@ -107,6 +112,20 @@ async function checkGpus(context: Context, machine: Machine, show: Show): Promis
   if (python !== undefined || gpus === 0) return
   const mend = 'add --python to train with PyTorch too, and to compare with DistributedDataParallel'
   show({ check: 'device pytorch', standing: 'lacks', message: 'PyTorch was not checked', mend })
+}
+
+async function showStacks(context: Context, name: string, node: string | undefined): Promise<void> {
+  const { output } = context
+  const { client } = await requireNode({ base: context.stateBase, node, mesh: context.mesh })
+  const { job, state, step, message } = await client.job(name)
+  const { stacks, warnings } = await client.stacks(job)
+  output.line(plain(`job ${job}: ${state} at step ${step}${message === undefined ? '' : `; ${message}`}`))
+  for (const warning of warnings) output.warn(warning)
+  if (stacks.length + warnings.length === 0) output.line('the job has no Python process')
+  for (const stack of stacks) {
+    output.record({ type: 'stack', job, ...stack })
+    output.lines(['', plain(headingOf(stack)), ...stack.frames.map(frame => `  ${plain(frame)}`)])
+  }
 }
 
 async function checkMesh(context: Context, node: string | undefined): Promise<void> {

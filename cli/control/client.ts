@@ -136,6 +136,7 @@ export class ControlClient implements NodeService {
   }
   recover: NodeService['recover'] = (actor, { force, signal }) =>
     this.#post(`/actors/${encodeURIComponent(actor)}/recover`, { body: { force }, signal })
+  stacks: NonNullable<NodeService['stacks']> = (id, options) => this.#post(`${jobPath(id)}/stacks`, options)
   recoverJob: NodeService['recoverJob'] = (id, { force, signal }) => this.#post(`${jobPath(id)}/recover`, { body: { force }, signal })
 
   async *backup({ results = false, signal }: BackupOptions = {}): AsyncGenerator<BackupItem> {

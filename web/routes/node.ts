@@ -61,6 +61,11 @@ export function nodeRoutes(): Hono<Env> {
   app.post(`${JOB}/recover`, async c =>
     sendResult(c, c.var.node.recoverJob(await requestedJob(c), { force: (await jsonBody(c)).force === true, signal: c.var.signal }))
   )
+  app.post(`${JOB}/stacks`, async c => {
+    const stacks = c.var.node.stacks?.(await managed(c), { signal: c.var.signal })
+    if (stacks === undefined) throw new NotFoundError('this node does not read the stacks of jobs')
+    return await sendResult(c, stacks)
+  })
   app.post(`${JOB}/pin`, async c => sendResult(c, c.var.node.pin(await managed(c), { signal: c.var.signal })))
   app.post(`${JOB}/unpin`, async c => sendResult(c, c.var.node.unpin(await managed(c), { signal: c.var.signal })))
   app.post(`${JOB}/fetched`, async c => sendResult(c, c.var.node.markFetched(await managed(c), { signal: c.var.signal })))

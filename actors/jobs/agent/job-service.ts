@@ -10,6 +10,7 @@ import { wholeOutput } from '../events/whole-output.ts'
 import { withReplaced } from '../files/upload-folder.ts'
 import { uniqueNameOf } from '../queue/node-names.ts'
 import { memberStatus, samplesOf } from '../records.ts'
+import { collectStacks } from '../stacks/collect.ts'
 import {
   type AnyJobStatus,
   type CallOptions,
@@ -19,6 +20,7 @@ import {
   type JobEvent,
   type JobFile,
   type JobRecovery,
+  type JobStacks,
   type OutputPiece,
   type RetentionSettings,
   type RetentionStatus,
@@ -142,6 +144,10 @@ export class JobService<Status extends AnyJobStatus> {
   async retention(change?: Partial<RetentionSettings>): Promise<RetentionStatus> {
     if (change !== undefined) await this.#node.retention.changeSettings(change)
     return await this.#node.retention.status()
+  }
+
+  async stacks(id: string): Promise<JobStacks> {
+    return await collectStacks(this.#node, await this.#find(id))
   }
 
   async recoverJob(id: string, options: CallOptions & { force: boolean }): Promise<JobRecovery> {

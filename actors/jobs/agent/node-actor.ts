@@ -7,6 +7,7 @@ import { completeCheckpoints } from '../files/offers.ts'
 import { checkCoordinatorHost } from '../job-actor.ts'
 import { groupRecord } from '../records.ts'
 import type { Resources } from '../resources.ts'
+import { localStacks } from '../stacks/collect.ts'
 import type { LastCheckpoint, WorkerNotice } from '../worker.ts'
 import { CHECKPOINT_TIMEOUT_MS, ended, type JobCompletion } from './completion.ts'
 import { agreeOn } from './findings.ts'
@@ -27,8 +28,8 @@ const RECORD_TIMEOUT_MS = 3000
 
 /**
  * Defines the actor through which a node is controlled. Only the node that hosts a job's coordinator may start and stop the job's
- * workers. That node and this one may request a checkpoint. Any node may call `stays` and `resources`. The other calls are for this
- * node's own workers.
+ * workers. That node and this one may request a checkpoint. Any node may call `stays`, `resources` and `stacks`. The other calls are for
+ * this node's own workers.
  */
 export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
   const { mesh, runtime, jobs, workers, stopping } = init
@@ -104,6 +105,7 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
       },
       stays: () => !stopping.aborted,
       resources: () => init.resources.local,
+      stacks: (_, { job }) => localStacks(jobNamed(jobs, job)),
       notice: ({ from }, { job, slot, notice }) => {
         checkLocal(from)
         return handleNotice(init, jobNamed(jobs, job), slot, notice)

@@ -32,6 +32,8 @@ import {
   samplesOf,
   voterReport
 } from '../records.ts'
+import { collectStacks } from '../stacks/collect.ts'
+import { describeStack } from '../stacks/text.ts'
 import type { LastCheckpoint } from '../worker.ts'
 import { canPause } from './admission.ts'
 import { forkBefore } from './branches-core.ts'
@@ -57,6 +59,8 @@ const PROPOSAL_TIMEOUT_MS = 3000
 const FREE_STARTUP_MS = 60_000
 /** The timeout for starting a worker is long because its node may first have to fetch large inputs. */
 const START_TIMEOUT_MS = 600_000
+/** `mesh doctor JOB` shows the others. */
+const MAX_LOGGED_STACKS = 6
 
 /** The parts of its node that a coordinator works with. */
 export interface CoordinatorComponents extends AgentContext {
@@ -138,6 +142,7 @@ export class JobCoordinator implements LocalCoordinator {
     this.#leaving.delete(request.member.node)
     this.#step({ type: 'heartbeat', ...request })
     const s = this.#state
+    if (request.overdue !== undefined && this.#metrics.overdue(s.trainers).size === 0) void this.#logStacks()
     this.#metrics.record(request, s.trainers)
     this.#turns.heard(request)
     const probe = probeTargets(s, request.member.slot)
@@ -219,7 +224,8 @@ export class JobCoordinator implements LocalCoordinator {
     for (const e of s.trainers.values()) if (e.progress.step > progress.step) progress = e.progress
     const members = s.phase === 'waiting' ? [] : s.synchronous ? holders(s) : working(s)
     const overdue = this.#metrics.overdue(s.trainers)
-    const [hang] = s.phase === 'running' ? overdue.values() : []
+    const [first] = s.phase === 'running' ? overdue.values() : []
+    const hang = first !== undefined && overdue.size > 1 ? `${overdue.size} trainers seem to hang; ${first}` : first
     return {
       state: s.phase,
       message: hang ?? s.message,
@@ -263,6 +269,11 @@ export class JobCoordinator implements LocalCoordinator {
     if (missing.length === 0) return []
     const gone = this.#node.mesh.members().filter(({ state }) => state === 'dead' || state === 'left')
     return missing.filter(node => gone.some(({ peer }) => peer === node))
+  }
+
+  async #logStacks(): Promise<void> {
+    const { stacks } = await collectStacks(this.#node, this.#job)
+    for (const stack of stacks.slice(0, MAX_LOGGED_STACKS)) this.#warn(describeStack(stack))
   }
 
   #warn(message: string): void {

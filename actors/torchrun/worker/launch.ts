@@ -1,5 +1,4 @@
 /** Decides the command, the working directory and the environment of a rank. */
-import { createRequire } from 'node:module'
 import { delimiter, dirname, isAbsolute, join } from 'node:path'
 import { onlyVisibleByNumber } from '../../../mesh/index.ts'
 import { type JobPython, type PrivateFolder, withLocalPaths } from '../../projects/index.ts'
@@ -24,7 +23,6 @@ export function commandOf(
   const { cwd, journal, python, env, folder, memory } = project
   const { ranks, self, start, files } = place
   const args = withLocalPaths([...record.spec.args, ...(start.resumes ? restartArgs : [])], project)
-  const root = dirname(createRequire(import.meta.url).resolve('gradmesh/package.json'))
   // python/gradmesh_engine/startup/sitecustomize.py reads this.
   const writes = {
     journal,
@@ -55,7 +53,7 @@ export function commandOf(
       ...rankEnvironment(record, ranks, self, start),
       // The programs of the interpreter's environment, such as ninja, are found as if that had been activated.
       ...(isAbsolute(python) && { PATH: prepend(dirname(python), 'PATH') }),
-      PYTHONPATH: prepend([join(root, 'python/gradmesh_engine/startup'), cwd].join(delimiter), 'PYTHONPATH'),
+      PYTHONPATH: prepend(cwd, 'PYTHONPATH'),
       GRADMESH_WRITES: JSON.stringify(writes),
       PYTHONUNBUFFERED: '1',
       PYTHONIOENCODING: 'utf-8:backslashreplace',

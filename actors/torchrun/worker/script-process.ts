@@ -1,7 +1,7 @@
 import type { ScriptOutput } from '../../jobs/worker-process/index.ts'
 import { JobProcess, type JobProcessInit } from '../../projects/index.ts'
 import { withSharingAdvice } from '../../sharing/advice.ts'
-import { PythonOutput, RANK_PREFIX, TRACEBACK } from '../../training/engines/pytorch/index.ts'
+import { FATAL_ERROR, PythonOutput, RANK_PREFIX, TRACEBACK } from '../../training/engines/pytorch/index.ts'
 import type { Exit } from './calls.ts'
 
 /** How long a script may take to end after SIGTERM, for example to save a checkpoint. */
@@ -58,6 +58,9 @@ export class ScriptProcess {
 /** Returns the line of the last exception, or else the last line. Libraries often print warnings after a traceback. */
 function causeIn(errors: string): string {
   const lines = errors.split(/[\r\n]/).map(line => line.replace(RANK_PREFIX, ''))
+  // Native code says what is wrong before faulthandler prints the stacks.
+  const crash = lines.findIndex(line => line.startsWith(FATAL_ERROR))
+  if (crash >= 0) lines.length = crash
   const start = lines.findLastIndex(line => line.startsWith(TRACEBACK))
   const exception = start < 0 ? undefined : lines.slice(start + 1).find(line => /^\S/.test(line))
   return (exception ?? lines.findLast(line => line.trim() !== '') ?? '').trim().slice(0, 1000)

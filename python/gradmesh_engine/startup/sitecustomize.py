@@ -1,5 +1,6 @@
-"""Runs at the start of each Python process under `mesh run`, which puts this folder on PYTHONPATH. It watches what the script writes."""
+"""Runs at the start of each Python process of a job. It makes the stacks readable, and under `mesh run` watches what the script writes."""
 
+import contextlib
 import importlib
 import importlib.machinery
 import importlib.util
@@ -13,11 +14,14 @@ VARIABLE = "GRADMESH_WRITES"
 PACKAGE = "_gradmesh_engine"
 
 
-def watch_writes(package_folder: str) -> None:
-    settings = json.loads(os.environ[VARIABLE])
+def add_package(package_folder: str) -> None:
     spec = importlib.machinery.ModuleSpec(PACKAGE, None, is_package=True)
     spec.submodule_search_locations = [package_folder]
     sys.modules[PACKAGE] = importlib.util.module_from_spec(spec)
+
+
+def watch_writes() -> None:
+    settings = json.loads(os.environ[VARIABLE])
     writes = importlib.import_module(f"{PACKAGE}.files.writes").Writes(settings["journal"], settings["folders"], sys.argv[1:])
     writes.install()
     if "barriers" in settings:
@@ -30,8 +34,13 @@ def main() -> None:
     folder = os.path.dirname(os.path.abspath(__file__))
     sys.path[:] = [entry for entry in sys.path if entry != folder]
     # The script may start an older Python too.
-    if VARIABLE in os.environ and sys.hexversion >= 0x03090000:
-        watch_writes(os.path.dirname(folder))
+    if sys.hexversion >= 0x03090000:
+        add_package(os.path.dirname(folder))
+        # A script must also run if its temporary folder is full.
+        with contextlib.suppress(OSError):
+            importlib.import_module(f"{PACKAGE}.startup.stacks").install()
+        if VARIABLE in os.environ:
+            watch_writes()
     # This module hides the environment's own.
     hidden = importlib.machinery.PathFinder.find_spec("sitecustomize")
     if hidden is not None and hidden.loader is not None:

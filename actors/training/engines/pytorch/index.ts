@@ -3,7 +3,7 @@
 export { readSafetensorsMetadata } from '../../checkpoint/safetensors.ts'
 export { checkPython, installCommand, pythonIsMissing } from './interpreter.ts'
 export { type LaunchInit, launch } from './launch.ts'
-export { type Log, PythonOutput, RANK_PREFIX, TRACEBACK } from './output.ts'
+export { FATAL_ERROR, type Log, PythonOutput, RANK_PREFIX, TRACEBACK } from './output.ts'
 export { checkOwnDataOptions, type OwnDataInfo, ownDataset, samplesOf } from './own-data.ts'
 export type { PythonProcess } from './process.ts'
 export type { ModuleArgument, Predict } from './schema.ts'

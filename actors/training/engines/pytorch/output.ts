@@ -14,6 +14,9 @@ const MAX_TRACEBACK_LINES = 200
 /** The log gets the state of a progress bar at most this often. */
 const PROGRESS_INTERVAL_MS = 500
 export const TRACEBACK = 'Traceback (most recent call last)'
+/** After a native crash, faulthandler prints this, the stacks of all threads, and a long list of modules. */
+export const FATAL_ERROR = 'Fatal Python error: '
+const MODULE_LIST = 'Extension modules: '
 /** Once a script has called `init_process_group`, PyTorch puts this before each line of an uncaught exception. */
 export const RANK_PREFIX = /^\[rank\d+\]: ?/
 
@@ -42,7 +45,7 @@ export class PythonOutput {
       const screen: Screen = new Screen(texts => {
         // A progress bar that has ended on the other stream comes first.
         if (texts.length > 0) for (const other of this.#screens) if (other !== screen) other.settle()
-        this.#add(texts.map(read))
+        this.#add(texts.map(read).filter(line => line.traceback === undefined || !line.plain.startsWith(MODULE_LIST)))
       })
       stream.setEncoding('utf8').on('data', (chunk: string) => screen.write(chunk))
       stream.on('end', () => screen.end())
@@ -75,10 +78,10 @@ export class PythonOutput {
     let open: number | undefined
     return printed => {
       const line = this.#lineOf(printed.replace(RANK_PREFIX, ''))
-      const begins = line.plain.startsWith(TRACEBACK)
+      const begins = line.plain.startsWith(TRACEBACK) || line.plain.startsWith(FATAL_ERROR)
       if (begins) open = ++this.#tracebacks
       const traceback = open
-      if (!begins && /^\S/.test(line.plain)) open = undefined
+      if (!begins && /^(?!(Current thread|Thread) 0x)\S/.test(line.plain)) open = undefined
       return { ...line, traceback }
     }
   }

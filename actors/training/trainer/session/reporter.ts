@@ -2,6 +2,7 @@ import pLimit from 'p-limit'
 import { InvalidParametersError, type Logger, systemClock } from '../../../../common/index.ts'
 import { saveCompiledCode } from '../../../../ipc/index.ts'
 import type { Heartbeat, Score } from '../../../jobs/records.ts'
+import { describeStack, grouped, readStacks } from '../../../jobs/worker-process/index.ts'
 import { type Handle, host } from '../../../runtime/index.ts'
 import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
 import { isDivergence, isOutOfMemory } from '../../failure-message.ts'
@@ -106,7 +107,10 @@ export class Reporter {
     run.divergence.onDiverged = error => this.failed(error)
     run.divergence.onSkipped = message => this.warn(message)
     run.watchdog.onOverdue = text => this.warn(`the trainer ${node.slot} ${text}`)
-    run.watchdog.onTimeout = error => this.failed(error)
+    run.watchdog.onTimeout = async error => {
+      for (const stack of grouped(await readStacks(node.slot, process.pid))) this.warn(describeStack(stack))
+      this.failed(error)
+    }
     run.batches.onWarning = message => this.warn(message)
     run.memory.onWarning = message => this.warn(message)
     for (const message of run.engine.report.warnings) this.warn(message)
