@@ -44,14 +44,20 @@ export interface Loan {
   isNested: boolean
 }
 
+interface LendOptions {
+  copies: boolean
+  /** The originals that are left out. */
+  except?: ReadonlySet<string>
+}
+
 /** Puts originals into a private folder as copies, links or folders of those. The shallowest files are the first to be copied. */
-export async function lend(loans: readonly Loan[], note: Journal['add'], { copies }: { copies: boolean }): Promise<void> {
+export async function lend(loans: readonly Loan[], note: Journal['add'], { copies, except }: LendOptions): Promise<void> {
   const left = { files: copies ? MAX_COPIED.files : 0, bytes: MAX_COPIED.bytes, watched: copies ? MAX_WATCHED_LINKS : 0 }
   const queue: (Loan & { isCounted?: boolean })[] = [...loans]
   for (const [i, { original, path, isNested, isCounted }] of queue.entries()) {
     if (i % ENTRIES_PER_TURN === 0) await nextTurn()
     const found = statusOf(original)
-    if (found === undefined || basename(original) === '__pycache__') continue
+    if (found === undefined || except?.has(original) || basename(original) === '__pycache__') continue
     const isOpaque = found.isSymbolicLink() || isPrivateName(basename(original)) || (found.isDirectory() && isOpaqueFolder(original))
     if (!isOpaque && found.isDirectory()) {
       if (isCounted || (await hasAtMost(original, isNested ? MAX_NESTED_ENTRIES : MAX_TOP_ENTRIES))) {

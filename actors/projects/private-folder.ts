@@ -11,6 +11,7 @@ import { borrow, childrenOf, type Loan, lend } from './borrowing.ts'
 import { type Journal, journalRecord } from './journal.ts'
 import { entryAt } from './listing.ts'
 import { isOpaqueFolder } from './never-sent.ts'
+import { readReceipt } from './receipts.ts'
 import { IgnoreRules } from './rules.ts'
 
 /** The name of the private folder in a job's folder. */
@@ -110,7 +111,12 @@ async function unpack({ archive, isIsolated }: PrivateFolderInit, { cwd }: Priva
 }
 
 /** Adds to each folder what this machine has at the same path, unless it has travelled. */
-async function borrowTheRest({ isIsolated }: PrivateFolderInit, made: PrivateFolder, shared: Set<string>, note: Journal['add']) {
+async function borrowTheRest(
+  { isIsolated, folder: jobFolder }: PrivateFolderInit,
+  made: PrivateFolder,
+  shared: Set<string>,
+  note: Journal['add']
+) {
   const { root, project } = made
   const rules = await IgnoreRules.ofProject(project).catch(() => new IgnoreRules())
   const loans: Loan[] = []
@@ -134,7 +140,10 @@ async function borrowTheRest({ isIsolated }: PrivateFolderInit, made: PrivateFol
       else if (!isCode(original) || rules.ignores(original, child.isDirectory())) loans.push(loanOf(made, original))
     }
   }
-  await lend(loans, note, { copies: true })
+  // The job's own results come from its snapshot, because those in the project may belong to a branch that it has given up.
+  const { files } = await readReceipt(project, basename(jobFolder))
+  const results = [...files].flatMap(([path, { added }]) => (added === undefined ? join(project, path) : []))
+  await lend(loans, note, { copies: true, except: new Set(results) })
 }
 
 /** Code that would have travelled is newer than the job, or belongs to another project at the same path. It must not be imported. */

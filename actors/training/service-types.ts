@@ -49,7 +49,6 @@ import type { JobSpec } from './job/spec.ts'
 
 export type { InviteInfo, Link, LinkNode, LinkProblem, LinkReport, MeasureLinksOptions } from '../../mesh/index.ts'
 export { DEFAULT_PRIORITY, DEFAULT_SLICE, MAX_PRIORITY } from '../jobs/queue/limits.ts'
-export { headingOf } from '../jobs/stacks/text.ts'
 export * from '../jobs/types.ts'
 export { causeOf, isDivergence, resumeFlags, withResumeAdvice } from './failure-message.ts'
 export { applicableFlags, kindOf, withoutInapplicable } from './job/applicable.ts'

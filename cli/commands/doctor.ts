@@ -1,7 +1,7 @@
 import { writeFile } from 'node:fs/promises'
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
-import { headingOf } from '../../actors/training/service-types.ts'
+import { headingOf } from '../../actors/jobs/stacks/text.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { plain } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'

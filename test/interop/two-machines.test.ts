@@ -66,6 +66,7 @@ async function startLab(t: Test) {
     forward('0')
     await Promise.all([trains(a, 'alone', 5), trains(b, 'alone', 40)])
     await until('the delivery of the branch', () => existsSync(a.path('project/alone-a.json')), TIMEOUT_MS)
+    await a.output('rm /tmp/cut')
   }
   const checkResults = () => {
     const { steps, counts } = JSON.parse(a.read('project/counts.json'))
@@ -92,10 +93,11 @@ t.test('a script on two hosts with one port each survives a power cut of each, a
   await trains(a, 'together', 1)
   await a.output('rm /tmp/slow && touch /tmp/end')
   await until('the results', () => existsSync(a.path('project/counts.json')), TIMEOUT_MS)
-  checkResults()
   const log = await a.output('mesh logs two')
+  checkResults()
   t.match(log, /keeps branch \w+ of b.*of branch \w+ on a.* are discarded with their files/)
   t.equal(log.match(/are discarded/g)?.length, 1, 'a power cut discards nothing')
+  t.comment(log.replace(/^(epoch|checkpoint) .*\n/gm, ''))
 })
 
 t.test('a branch that finishes during a cut is the result of the command on the other side', { skip }, async t => {

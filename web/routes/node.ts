@@ -62,7 +62,8 @@ export function nodeRoutes(): Hono<Env> {
     sendResult(c, c.var.node.recoverJob(await requestedJob(c), { force: (await jsonBody(c)).force === true, signal: c.var.signal }))
   )
   app.post(`${JOB}/stacks`, async c => {
-    const stacks = c.var.node.stacks?.(await managed(c), { signal: c.var.signal })
+    const job = await managed(c)
+    const stacks = c.var.node.stacks?.(job, { signal: c.var.signal })
     if (stacks === undefined) throw new NotFoundError('this node does not read the stacks of jobs')
     return await sendResult(c, stacks)
   })

@@ -7,7 +7,7 @@ import type { Exit } from './calls.ts'
 /** How long a script may take to end after SIGTERM, for example to save a checkpoint. */
 export const STOP_GRACE_MS = 10_000
 /** The end of the standard error that is searched for the cause of a failure. */
-const ERROR_TAIL_LENGTH = 8000
+const ERROR_TAIL_LENGTH = 32_000
 /** A traceback at most this long before an exit is taken for its cause. */
 const TEARDOWN_MS = 10_000
 
