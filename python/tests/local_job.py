@@ -27,7 +27,7 @@ from receiver import BUCKETS, Receiver
 
 from gradmesh_engine.errors import log_to_node
 from gradmesh_engine.node.channel import Channel, shared_tensor
-from gradmesh_engine.script import main
+from gradmesh_engine.script import counters, main
 from gradmesh_engine.script.requests import RESTART_VARIABLE
 
 _LIMIT_SECONDS = 120
@@ -164,6 +164,9 @@ class Trainer:
         # The engine looks through all objects that are not frozen, which would copy the memory of this process.
         gc.freeze()
         gc.freeze = gc.unfreeze = lambda: None
+        if isinstance(script, str):
+            # The engine would take the variables of this test for those of the script.
+            counters._LIBRARIES += (str(Path(__file__).parent),)
         # The engine runs the exit handlers, and those of this process would delete its temporary folders.
         atexit._clear()
         channel = Channel(self._other_end.fileno(), self._other_end.fileno())

@@ -15,8 +15,8 @@ from .traits import TRAITS
 from .warm_up import warm_up
 
 _MIN_RIGHT = 0.9
-# The schedule of `--traits`. The trainer that joins writes the results.
-_CHURN = Schedule(1, ((1, "resume"), (2, "join"), (6, "replace"), (7, "kill")))
+# The schedule of `--traits`.
+_CHURN = Schedule(1, ((2, "join"), (5, "kill"), (7, "resume")))
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -24,6 +24,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--count", type=int, default=200, help="run the seeds below this number")
     parser.add_argument("--seeds", type=int, nargs="+", help="run these seeds instead")
     parser.add_argument("--traits", nargs="*", help="run each of these traits by itself instead, or all; join several with +")
+    parser.add_argument("--split", choices=["shard", "pipeline"], help="split the models of --traits")
     parser.add_argument("--journal", type=Path, help="append each outcome to this file, and skip the scripts that it has")
     parser.add_argument("--seconds", type=float, default=math.inf, help="start no script after this time")
     parser.add_argument("--no-shrink", action="store_true", help="print a failure as it was drawn")
@@ -46,6 +47,7 @@ def main() -> int:
     keys = arguments.seeds or range(arguments.count)
     if arguments.traits is not None:
         keys = arguments.traits or list(TRAITS)
+    schedule = _CHURN if arguments.split is None else Schedule(1, split=arguments.split)
     warm_up()
     deadline, cpu_seconds = time.monotonic() + arguments.seconds, sum(os.times()[:4])
     with open(arguments.journal or os.devnull, "a+", buffering=1) as journal:
@@ -54,7 +56,9 @@ def main() -> int:
         for key in keys:
             if key in kinds or time.monotonic() > deadline:
                 continue
-            case = draw(key) if isinstance(key, int) else Case(tuple(key.split("+")), schedule=_CHURN)
+            case = draw(key) if isinstance(key, int) else Case(tuple(key.split("+")), schedule=schedule)
+            if not case.is_valid:
+                continue
             outcome = case.run()
             kinds[key] = outcome.kind
             journal.write(json.dumps({"key": key, "traits": case.names, **vars(outcome)}) + "\n")

@@ -4,6 +4,7 @@ import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
+from .results import TOLERANCE
 from .runner import Outcome, Schedule, compare
 from .source import DEFAULTS, Shape, write_script
 from .traits import TRAITS, Trait
@@ -34,6 +35,10 @@ class Case:
     shape: Shape = field(default_factory=Shape)
     schedule: Schedule = field(default_factory=Schedule)
 
+    def __str__(self) -> str:
+        settings = ", ".join(f"{name}={value}" for name, value in (vars(self.shape) | vars(self.schedule)).items() if value)
+        return f"{'+'.join(self.names)} with {settings}"
+
     @property
     def traits(self) -> list[Trait]:
         return [TRAITS[name] for name in self.names]
@@ -55,8 +60,9 @@ class Case:
     def run(self) -> Outcome:
         unsolved = [trait for trait in self.traits if not (self.shape.ranks and "needs-ranks" in trait.tags)]
         causes = [trait.cause for trait in unsolved if trait.cause is not None]
-        bound = {"tolerance": _HALF_TOLERANCE} if "half" in self.tags else {}
-        return compare(self.script(is_port=False), self.script(is_port=True), self.schedule, causes, **bound)
+        tolerance = _HALF_TOLERANCE if "half" in self.tags else TOLERANCE
+        scripts = self.script(is_port=False), self.script(is_port=True)
+        return compare(*scripts, self.schedule, causes, tolerance=tolerance, forks_stock="workers" in self.tags)
 
 
 def draw(seed: int) -> Case:

@@ -1,4 +1,4 @@
-"""Runs a script under stock PyTorch and as a job, each in forks of this process, and judges the job."""
+"""Runs a script under stock PyTorch and as a job, and judges the job."""
 
 import contextlib
 import gc
@@ -58,6 +58,7 @@ def compare(
     ignored: str | None = None,
     tolerance: float = TOLERANCE,
     before: str | None = None,
+    forks_stock: bool = True,
     **settings: object,
 ) -> Outcome:
     """Compares all files that two scripts write to their working directories.
@@ -65,6 +66,7 @@ def compare(
     Args:
         causes: Patterns for the warnings and errors that are true of the script.
         ignored: A pattern for the paths of files, and of values in them, that are not compared.
+        forks_stock: Whether the stock script needs a process of its own. A fork costs several times as much as a small script.
         before: A stock script that runs first in both directories.
         settings: Further settings of the job.
     """
@@ -74,6 +76,7 @@ def compare(
 
     with tempfile.TemporaryDirectory() as temporary:
         expected, actual = Path(temporary, "stock"), Path(temporary, "job")
+        run_alone = run_in_fork if forks_stock else run_here
         error = (before and (run_alone(before, expected) or run_alone(before, actual))) or run_alone(stock, expected)
         if error is not None:
             return Outcome("invalid", error)
@@ -90,11 +93,23 @@ def compare(
     return Outcome("right") if difference is None else Outcome("silent", difference)
 
 
-def run_alone(script: str, folder: Path) -> str | None:
+def run_here(script: str, folder: Path) -> str | None:
     """Runs a script in a folder as `python` would. Returns its traceback if it fails."""
     folder.mkdir(exist_ok=True)
-    path, errors = folder.with_suffix(".py"), folder.with_suffix(".errors")
+    path, cwd = folder.with_suffix(".py"), os.getcwd()
     path.write_text(script)
+    os.chdir(folder)
+    try:
+        runpy.run_path(str(path), run_name="__main__")
+    except (Exception, SystemExit):
+        return traceback.format_exc()
+    finally:
+        os.chdir(cwd)
+    return None
+
+
+def run_in_fork(script: str, folder: Path) -> str | None:
+    errors = folder.with_suffix(".errors")
     errors.write_text("the process has died")
     sys.stdout.flush()
     pid = os.fork()
@@ -107,12 +122,11 @@ def run_alone(script: str, folder: Path) -> str | None:
     try:
         os.setpgid(0, 0)
         gc.freeze()
-        os.chdir(folder)
-        sys.argv = [str(path)]
-        runpy.run_path(str(path), run_name="__main__")
-        os._exit(0)
-    except BaseException:
-        errors.write_text(traceback.format_exc())
+        del sys.argv[1:]
+        error = run_here(script, folder)
+        if error is None:
+            os._exit(0)
+        errors.write_text(error)
     finally:
         os._exit(1)
 

@@ -2,25 +2,22 @@
 
 import gc
 import importlib
-import os
 import tempfile
+from pathlib import Path
 
 import conftest  # noqa: F401
 
 from .cases import Case
+from .runner import run_here
 from .source import Shape
 
 
 def warm_up() -> None:
     for name in ("sharded", "staged"):
         importlib.import_module(f"gradmesh_engine.script.{name}")
-    gc.collect()
     gc.freeze()
-    case, cwd = Case(("adamw", "clip-norm"), Shape(micro_batch_size=4)), os.getcwd()
+    port = Case(("adamw", "clip-norm"), Shape(micro_batch_size=4)).script(is_port=True)
     with tempfile.TemporaryDirectory() as folder:
-        os.chdir(folder)
-        try:
-            exec(case.script(is_port=True), {"__name__": "__main__"})
-        finally:
-            os.chdir(cwd)
+        error = run_here(port, Path(folder, "port"))
+    assert error is None, error
     gc.collect()
