@@ -1,0 +1,44 @@
+"""The generator of scripts notices wrong jobs. `.ci/run generated` runs its seeded set."""
+
+import pytest
+from generated.cases import Case, draw, shrink
+from generated.runner import Schedule, compare
+from generated.source import known_slots
+from generated.traits import TRAITS
+
+
+def test_each_trait_fills_known_slots_and_excludes_known_tags():
+    tags = {"ranks", "micro-batches", "shard", "pipeline"}.union(*(trait.tags for trait in TRAITS.values()))
+    for trait in TRAITS.values():
+        assert trait.code and set(trait.code) <= known_slots() and trait.excludes <= tags, trait.name
+
+
+def test_each_trait_is_drawn():
+    assert {name for seed in range(1500) for name in draw(seed).names} == set(TRAITS)
+
+
+@pytest.mark.parametrize(
+    ("trait", "right", "wrong", "detail"),
+    [
+        ("adamw", "optimizer.step()", "optimizer.step(); model.last.bias.data += 0.001 * (job.step == 12)", "last.bias differs"),
+        ("growing-history", "optimizer, history", "optimizer", "history"),
+        ("checkpoint-of-each-epoch", "if job.is_main", "if job.is_main and epoch", "epoch-0.pt"),
+        ("noise-of-numpy", "np.random.normal", "np.random.RandomState(job.step).normal", "distinct"),
+    ],
+)
+def test_a_wrong_port_is_a_silent_difference(trait, right, wrong, detail):
+    case = Case((trait,), schedule=Schedule(2, ((5, "resume"),)))
+    outcome = compare(case.script(is_port=False), case.script(is_port=True).replace(right, wrong), case.schedule)
+    assert outcome.kind == "silent" and detail in outcome.detail
+
+
+@pytest.mark.parametrize(("trait", "accepted", "rejected"), [("mixup", "warned", "misleading"), ("group-added-later", "refused", "failed")])
+def test_a_message_counts_only_with_the_true_cause(trait, accepted, rejected):
+    case = Case((trait,))
+    assert case.run().kind == accepted
+    assert compare(case.script(is_port=False), case.script(is_port=True), case.schedule, ["batch normalization"]).kind == rejected
+
+
+def test_a_case_shrinks_to_its_cause():
+    case = Case(("adamw", "mixup", "tuples"), schedule=Schedule(3, ((2, "resume"),)))
+    assert shrink(case, lambda smaller: smaller.run().kind == "warned") == Case(("mixup",), schedule=Schedule(2))
