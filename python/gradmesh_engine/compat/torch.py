@@ -7,6 +7,7 @@ import contextlib
 import multiprocessing
 import signal
 import sys
+import traceback
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from typing import Any, NoReturn
@@ -21,6 +22,7 @@ from torch.utils.data._utils.collate import default_collate_fn_map
 from torch.utils.data.dataloader import _DatasetKind
 
 from ..errors import UsageError
+from .patching import replaced
 
 __all__ = ["BatchNorm", "Dropout"]
 
@@ -171,6 +173,26 @@ def intercepting_backward(on_backward: Callable[[Any, Callable[[], None]], None]
         yield
     finally:
         torch.autograd.backward = backward
+
+
+@contextlib.contextmanager
+def checking_gradient_inputs(check: Callable[[Any], None]) -> Iterator[None]:
+    """Calls `check` for each of the `inputs` of `torch.autograd.grad` and `backward`, unless those run inside another backward pass."""
+    run = torch.autograd._engine_run_backward  # type: ignore[attr-defined]
+
+    def checked(outputs: Any, gradients: Any, retains: bool, creates: bool, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        if torch._C._current_graph_task_id() == -1:
+            for tensor in inputs:
+                check(tensor)
+        return run(outputs, gradients, retains, creates, inputs, *args, **kwargs)
+
+    with replaced(torch.autograd, _engine_run_backward=checked):
+        yield
+
+
+def is_checkpointing() -> bool:
+    """Whether `torch.utils.checkpoint` is among the callers."""
+    return any(frame.f_globals.get("__name__") == "torch.utils.checkpoint" for frame, _ in traceback.walk_stack(sys._getframe()))
 
 
 def gloo_on(address: str, store: Any, rank: int, size: int, timeout: timedelta) -> Any:

@@ -14,7 +14,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from ..compat.torch import version_of
+from ..compat.torch import is_checkpointing, version_of
 from ..compat.torch_tensors import base_of, is_base_getter
 from ..data.batches import tensors_in
 from .calls import Arguments, Place, constant_like, intercept, map_tensors, outline_of, places_in, with_values
@@ -144,6 +144,8 @@ class _Tracer(TorchFunctionMode):
         self.segments.append(Segment(name, list(crossing)))
         if not any(tensor.is_floating_point() for tensor in crossing.values()):
             self.segments[-1].obstacle = "it gets no activations from the layers before it"
+        elif is_checkpointing():
+            self.segments[-1].obstacle = "it is called inside torch.utils.checkpoint"
         for place, tensor in crossing.items():
             self._mark(values[place])
             if base_of(tensor) is None:

@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 import torch
 from torch import nn
 
+from ..compat.torch import checking_gradient_inputs
 from ..compat.torch_distributed import local_tensor
 from ..errors import PeerLostError, UsageError
 from ..model.pretrained import Pretrained
@@ -23,7 +24,7 @@ from .collectives import Allreduce
 from .placement import DeferredMoves
 from .replica import Replica
 from .samples import MicroBatch
-from .sharded_objects import ShardedObjects
+from .sharded_objects import ShardedObjects, check_gradient_input
 from .split import Split
 
 
@@ -114,7 +115,7 @@ class ShardedSplit(Split):
         self._buffers_before = self.replica.read_buffers()
         # Once the micro-batch has succeeded, the group must last for the update.
         self._group.is_interruptible = False
-        with self._group.computing():
+        with self._group.computing(), checking_gradient_inputs(check_gradient_input):
             yield
 
     def backward_pass(self, weight: Callable[[], float]) -> contextlib.AbstractContextManager[None]:

@@ -261,6 +261,12 @@ class _Replaced(nn.Parameter):
         return function(*args, **kwargs)
 
 
+def check_gradient_input(tensor: Any) -> None:
+    """The graph has gathered copies instead of the sharded parameters, so those would get no gradient."""
+    if isinstance(tensor, DTensor | _Replaced):
+        raise UsageError("with --shard, torch.autograd.grad() and backward(inputs=...) cannot reach the parameters; use loss.backward()")
+
+
 def _roots_of(modules: list[nn.Module]) -> list[nn.Module]:
     """Returns the modules with parameters that no other one contains."""
     modules = [module for module in modules if next(module.parameters(), None) is not None]

@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+import re
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -10,6 +11,7 @@ from typing import Any, NoReturn
 import torch
 from torch import nn
 
+from ..compat.torch import checking_gradient_inputs
 from ..errors import PeerLostError, UsageError
 from ..model.pretrained import Pretrained
 from ..node.channel import Channel
@@ -75,9 +77,12 @@ class StagedSplit(Split):
 
     @contextlib.contextmanager
     def micro_batch(self) -> Iterator[None]:
-        if self._plan is not None:
-            self.staged.calls.begin_micro_batch(self.replica.add_gradients)
-        yield
+        if self._plan is None:
+            yield
+            return
+        self.staged.calls.begin_micro_batch(self.replica.add_gradients)
+        with checking_gradient_inputs(self.staged.calls.check_gradient_input):
+            yield
 
     def end_micro_batch(self, micro_batch: MicroBatch, loss: float, weight: float, is_last: bool) -> tuple[float, float]:
         """Returns the mean loss and the weight of the micro-batches that this stage has finished meanwhile, and has added already."""
@@ -113,8 +118,20 @@ class StagedSplit(Split):
         return values if self.peers.index == self.peers.count - 1 else {}
 
     def explain(self, error: BaseException) -> BaseException:
-        """The script may have failed on the placeholders that it gets once the generation has ended."""
-        return PeerLostError() if self._plan is not None and self.staged.calls.is_interrupted else error
+        """The script may have failed on the placeholders that stand for what other stages have."""
+        if isinstance(error, RuntimeError) and "refers to a single memory location" in str(error):
+            return UsageError(
+                "the script writes to a tensor without memory of its own, which under --pipeline the parameters of other stages are; "
+                "change only parameters whose grad is not None, or use --shard"
+            ).with_traceback(error.__traceback__)
+        if self._plan is None:
+            return error
+        if self.staged.calls.is_interrupted:
+            return PeerLostError()
+        if self.staged.calls.has_given_placeholders and re.search(r"\b(nan|finite)\b", str(error), re.IGNORECASE):
+            advice = "with --pipeline, all stages but the last get NaN as the model's output, so check step.loss after the inner loop"
+            return UsageError(f"{error}; {advice}").with_traceback(error.__traceback__)
+        return error
 
     def begin(self) -> None:
         self.staged.share_state_dict()

@@ -44,6 +44,8 @@ class StagedCalls:
         self._is_in_micro_batch = False
         # The mean loss and the weight of each micro-batch that has been finished since the last one ended.
         self._finished: list[tuple[float, float]] = []
+        # What the finished calls of the current micro-batch have been given.
+        self._arguments: list[Any] = []
         # Whether the generation has ended during the current micro-batch, which the script then finishes with placeholders.
         self.is_interrupted = False
 
@@ -56,6 +58,7 @@ class StagedCalls:
                 output = self._forward(proceed, arguments, is_training)
                 if not is_training:
                     return self._share(output, proceed, arguments)
+                self._arguments += tree_leaves(arguments)
                 if self._index == self._last:
                     return output
         except AbortedError:
@@ -65,6 +68,17 @@ class StagedCalls:
         leaves, structure = self._sketch(proceed, arguments)
         return tree_unflatten([_placeholder(leaf, self._device, is_training) for leaf in leaves], structure)
 
+    @property
+    def has_given_placeholders(self) -> bool:
+        return bool(self._arguments) and self._index < self._last
+
+    def check_gradient_input(self, tensor: Any) -> None:
+        """A backward pass to chosen tensors would end at the start of the last stage."""
+        if any(tensor is argument for argument in self._arguments):
+            raise UsageError("with --pipeline, no stage can compute the gradient of the model's input; use --shard")
+        if self._arguments and isinstance(tensor, nn.Parameter):
+            raise UsageError("with --pipeline, torch.autograd.grad() and backward(inputs=...) miss the earlier stages; use loss.backward()")
+
     def begin_micro_batch(self, add_gradients: Callable[[float], None]) -> None:
         """`add_gradients` takes the gradients of one micro-batch from this stage's parameters, and gets that micro-batch's weight."""
         self._is_in_micro_batch = True
@@ -73,6 +87,7 @@ class StagedCalls:
     def end_micro_batch(self, loss: float, weight: float, is_last: bool) -> list[tuple[float, float]]:
         """Returns the loss and the weight of the micro-batches that this stage has finished. With `is_last`, none remains unfinished."""
         self._is_in_micro_batch = False
+        self._arguments.clear()
         if self.is_interrupted:
             raise AbortedError
         self._schedule.end_micro_batch({"loss": loss, "weight": weight})
@@ -92,6 +107,7 @@ class StagedCalls:
         self._is_in_micro_batch = self.is_interrupted = False
         self._schedule.reset()
         self._finished.clear()
+        self._arguments.clear()
         self._borrowed_sums.clear()
         self.tied.reset()
 

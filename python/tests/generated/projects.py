@@ -32,7 +32,7 @@ def main(folder: Path, count: int) -> None:
         assert error is None, error
         # The files that the main trainer has written between two steps may be lost with it.
         kills = "job.is_main" not in case.script(is_port=True)
-        kill = Trait("kill", "loops", {"step_start": _KILL.format(marker=str(marker))} if kills else {}, set(), set(), None)
+        kill = Trait("kill", "loops", {"step_start": _KILL.format(marker=str(marker))} if kills else {})
         project.mkdir()
         (project / "train.py").write_text(write_script([*case.traits, kill], case.shape, is_port=True))
         print(project, flush=True)

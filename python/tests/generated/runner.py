@@ -140,7 +140,8 @@ def run_job(script: str, schedule: Schedule, folder: Path, **settings: object) -
         with LocalJob(script, schedule.trainers, checkpoint, cwd=folder, **settings) as job:
             job.has_unequal_shares = schedule.has_unequal_shares
             checkpoint = _run_until_stopped(job, events)
-            warnings += job.warnings
+            # A tiny model seldom has equal halves. That warning is about memory, and not about the result.
+            warnings += [warning for warning in job.warnings if "stages are very unequal" not in warning]
         if checkpoint is None:
             return warnings
 

@@ -2,7 +2,7 @@
 
 import re
 import textwrap
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 
@@ -14,14 +14,16 @@ class Trait:
         code: The code for each slot of the script.
         excludes: The tags of the traits and schedules that it cannot be combined with.
         cause: A pattern for the warning or error that is true of it, if a job may have another result than stock PyTorch.
+        split_causes: Such patterns that are true only under `shard` or `pipeline`.
     """
 
     name: str
     group: str
     code: dict[str, str]
-    tags: set[str]
-    excludes: set[str]
-    cause: str | None
+    tags: set[str] = field(default_factory=set)
+    excludes: set[str] = field(default_factory=set)
+    cause: str | None = None
+    split_causes: dict[str, str] = field(default_factory=dict)
 
 
 def _read(path: Path) -> list[Trait]:
@@ -31,7 +33,8 @@ def _read(path: Path) -> list[Trait]:
         fields = {key: textwrap.dedent(text).strip() for key, text in entries}
         tags, excludes = (set(fields.pop(key, "").split()) for key in ("tags", "excludes"))
         cause = fields.pop("cause", None)
-        traits.append(Trait(name, path.stem, fields, tags, excludes, cause))
+        split_causes = {split: fields.pop(split) for split in ("shard", "pipeline") if split in fields}
+        traits.append(Trait(name, path.stem, fields, tags, excludes, cause, split_causes))
     return traits
 
 
