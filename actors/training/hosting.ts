@@ -1,6 +1,7 @@
 /** What a node needs to run training jobs. */
 export { pinnedTo, workingProviders } from './engines/probe.ts'
 export { findRocmGpus } from './engines/pytorch/gpus.ts'
+export { importsGradmesh } from './engines/pytorch/source.ts'
 export { checkEngineModules } from './engines/registry.ts'
 export { integerInputOptions } from './job/integer-inputs.ts'
 export { trainingKind } from './job/kind.ts'

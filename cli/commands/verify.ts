@@ -1,9 +1,9 @@
-import { mkdtemp, rm } from 'node:fs/promises'
+import { mkdtemp, rm, stat } from 'node:fs/promises'
 import { join, relative, resolve } from 'node:path'
 import type { Command } from 'commander'
 import { projectFolder, projectOptions } from '../../actors/projects/options.ts'
 import { isScriptName, runsModule } from '../../actors/training/engines/pytorch/names.ts'
-import { jobOptions, type NodeService } from '../../actors/training/service-types.ts'
+import { jobOptions } from '../../actors/training/service-types.ts'
 import { AbortedError, GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { integer, type OptionValues, pick, string } from '../../common/options/index.ts'
 import { counted, plain } from '../../common/text/index.ts'
@@ -25,6 +25,7 @@ const verifyOptions = {
     defaultHelp: "that of this command's environment, or python3",
     help: 'the Python interpreter that runs the script'
   },
+  original: { type: string(), value: '<file>', help: 'also compare with the unported script, which runs under stock PyTorch' },
   steps: { type: integer(MIN_STEPS, 1000), value: '<n>', default: DEFAULTS.steps, help: 'the number of steps to compare' },
   trainers: { type: integer(2, 16), value: '<n>', default: DEFAULTS.trainers, help: 'the number of trainers in the run with failures' },
   ...pick(jobOptions, 'ranks'),
@@ -54,7 +55,12 @@ async function verifyScript(context: Context, given: string, args: string[], fla
   const { output, stateBase, cwd } = context
   const { checkScriptTravels, listProject } = await import('../../actors/projects/index.ts')
   const [project, script] = [projectFolder(cwd, given, flags.project), resolve(cwd, given)]
-  if (!runsModule(script)) await checkScriptTravels(project, relative(project, script), await listProject(project))
+  const entries = await listProject(project)
+  if (!runsModule(script)) await checkScriptTravels(project, relative(project, script), entries)
+  const { importsGradmesh } = await import('../../actors/training/hosting.ts')
+  // An unchanged script is its own original.
+  const unchanged = (await importsGradmesh(project, entries)) ? undefined : script
+  const original = flags.original === undefined ? unchanged : await originalAt(cwd, flags.original)
   // The gradients of all steps are stored, for which a temporary folder in memory may be too small.
   makeFolder(stateBase, 0o700)
   const folder = await mkdtemp(join(stateBase, 'verify-'))
@@ -62,9 +68,12 @@ async function verifyScript(context: Context, given: string, args: string[], fla
     // The node would warn of the trainer that is killed.
     const node = await context.startEmbedded({ trainers, python, signal, logger: nodeLogger(output, 'error') })
     const run = async (): Promise<Verdict> => {
-      const variables = [...(await sharedGpuVariables(node, python)), ...env]
+      const gpuVariables = await firstGpuVariables(python)
+      // A node with fewer GPUs than trainers has only CPU slots. Their scripts then share the first GPU.
+      const shared = (await node.status()).devices.some(({ kind }) => kind === 'gpu') ? [] : Object.entries(gpuVariables)
+      const variables = [...shared.map(([name, value]) => `${name}=${value}`), ...env]
       return await verify({
-        ...{ node, folder, python, steps, trainers, signal },
+        ...{ node, folder, python, steps, trainers, signal, original, gpuVariables },
         flags: { model: script, project, scriptArgs: args, ranks, env: variables },
         context: { ...runContext(context), env: context.env },
         onProgress: text => output.line(text)
@@ -78,21 +87,26 @@ async function verifyScript(context: Context, given: string, args: string[], fla
   }
 }
 
-/** A node with fewer GPUs than trainers has only CPU slots. Their scripts then share the first GPU. */
-async function sharedGpuVariables(node: NodeService, python: string): Promise<string[]> {
-  if ((await node.status()).devices.some(({ kind }) => kind === 'gpu')) return []
+async function originalAt(cwd: string, given: string): Promise<string> {
+  const path = resolve(cwd, given)
+  // The message below covers every reason for which the file cannot be found.
+  if ((await stat(path).catch(() => undefined))?.isFile()) return path
+  throw new InvalidParametersError(`--original ${given} is not a file; give the script as it was before its port`)
+}
+
+async function firstGpuVariables(python: string): Promise<Record<string, string>> {
   const [{ findGpus, onlyVisible }, { findRocmGpus }] = await Promise.all([
     import('../../mesh/index.ts'),
     import('../../actors/training/hosting.ts')
   ])
   const gpu = (await findGpus()).devices[0] ?? (await findRocmGpus(python)).devices[0]
-  if (gpu?.uuid === undefined) return []
-  return Object.entries(onlyVisible([{ id: gpu.id, uuid: gpu.uuid }])).map(([name, value]) => `${name}=${value}`)
+  if (gpu?.uuid === undefined) return {}
+  return onlyVisible([{ id: gpu.id, uuid: gpu.uuid }])
 }
 
 function showVerdict(context: Context, verdict: Verdict): void {
   const { output } = context
-  const { difference, failure, steps, device, logged, files, skippedFiles, lostVariables } = verdict
+  const { difference, original, failure, steps, device, logged, files, skippedFiles, lostVariables } = verdict
   output.record({ type: 'verdict', agrees: difference === null && failure === null, ...verdict })
   if (difference !== null) {
     output.line(plain(`the runs differ at step ${difference.step}, ${difference.place}: ${difference.object} ${difference.how}`))
@@ -103,6 +117,10 @@ function showVerdict(context: Context, verdict: Verdict): void {
   if (difference !== null) return
   for (const lost of lostVariables) output.warn(`on a trainer that joins or resumes, ${lost}; attach it if later steps depend on it`)
   if (skippedFiles.length > 0) output.line(plain(`not compared, because they differ between any two runs: ${skippedFiles.join(', ')}`))
+  if (original === null) output.line('not compared: the script before its port, which may train something else; pass it with --original')
+  else if (original.notCompared !== null) output.warn(`not compared with the original: ${original.notCompared}`)
+  else
+    output.line(`the script agrees with the original in ${original.steps} steps: the gradients, the weights and the optimizers' settings`)
   const compared = `the weights, the attached state, ${counted(logged.length, 'logged value')} and ${counted(files.length, 'file')}`
   output.line(`the runs agree in ${steps} steps on the ${device}: ${compared}`)
 }

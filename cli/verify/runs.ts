@@ -12,7 +12,7 @@ const POLL_INTERVAL_MS = 50
 
 /** What python/gradmesh_engine/verify/records.py reads. */
 export interface Plan {
-  role: 'reference' | 'first' | 'resumed'
+  role: 'port' | 'reference' | 'first' | 'resumed'
   steps: number
   killAfter?: number
   pauses?: number[]
@@ -30,6 +30,8 @@ export interface RunsInit {
 export class ObservedRun {
   /** Resolves once the job has ended and its files are saved. A failure is in the status, whose message then ends with the traceback. */
   readonly ended: Promise<JobStatus>
+  /** The values of the job's environment variables. */
+  readonly variables: Record<string, string>
   readonly #init: RunsInit
   readonly #job: string
   #hasEnded = false
@@ -47,12 +49,13 @@ export class ObservedRun {
     })
     folder!.begin({ job, spec, settings }, context.date(), resumed)
     const recorder = new RunRecorder(folder!, { service: node }, job, { signal, warn: context.warn })
-    return new ObservedRun(init, job, recorder, () => folder!.close())
+    return new ObservedRun(init, job, spec.env ?? {}, recorder, () => folder!.close())
   }
 
-  private constructor(init: RunsInit, job: string, recorder: RunRecorder, close: () => void) {
+  private constructor(init: RunsInit, job: string, variables: Record<string, string>, recorder: RunRecorder, close: () => void) {
     this.#init = init
     this.#job = job
+    this.variables = variables
     this.ended = this.#follow(recorder).finally(() => {
       this.#hasEnded = true
       close()

@@ -1,14 +1,14 @@
-/** Trains a script alone and then through failures, and has Python compare the two runs. */
+/** Compares a script with its original, and then its run in one process with one through failures. */
 import { execFile } from 'node:child_process'
+import { existsSync } from 'node:fs'
 import { mkdir, readdir, readFile } from 'node:fs/promises'
-import { createRequire } from 'node:module'
-import { delimiter, dirname, join, resolve } from 'node:path'
+import { join, resolve } from 'node:path'
 import { promisify } from 'node:util'
 import type { JobStatus } from '../../actors/training/service-types.ts'
 import { DeadlineError, GradmeshError, InvalidParametersError } from '../../common/index.ts'
 import { counted } from '../../common/text/index.ts'
-import type { RunFlags } from '../../library/commands.ts'
-import { ObservedRun, type RunsInit } from './runs.ts'
+import { compareWithOriginal, type Difference, type OriginalInit, type OriginalReport, pathWithEngine } from './original.ts'
+import { ObservedRun } from './runs.ts'
 
 /** One step each before the kill, with it, after the join, and after the resume. */
 export const MIN_STEPS = 4
@@ -16,10 +16,9 @@ export const MIN_STEPS = 4
 const MIN_PATIENCE_MS = 60_000
 const PATIENCE_FACTOR = 3
 
-export interface VerificationInit extends RunsInit {
-  flags: RunFlags
-  python: string
-  steps: number
+export interface VerificationInit extends OriginalInit {
+  /** The path of the unported script. */
+  original: string | undefined
   trainers: number
   onProgress(text: string): void
 }
@@ -27,7 +26,9 @@ export interface VerificationInit extends RunsInit {
 /** python/gradmesh_engine/verify/compare.py writes most of it. */
 export interface Verdict {
   steps: number
-  difference: { step: number; place: string; object: string; how: string; cause: string } | null
+  difference: Difference | null
+  /** It is null if the script was not compared with stock PyTorch. */
+  original: Pick<OriginalReport, 'steps' | 'notCompared'> | null
   /** Why the run with failures has not reached its end. */
   failure: string | null
   device: 'CPU' | 'GPU'
@@ -41,6 +42,14 @@ export interface Verdict {
 
 /** @throws InvalidParametersError if the script fails in one process, or is too short */
 export async function verify(init: VerificationInit): Promise<Verdict> {
+  if (init.original === undefined) return { ...(await compareWithItself(init)), original: null }
+  init.onProgress(`comparing up to ${init.steps} steps with the original under stock PyTorch`)
+  const { difference, device, ...original } = await compareWithOriginal(init, init.original)
+  if (difference === null) return { ...(await compareWithItself(init)), original }
+  return { steps: original.steps, difference, original, device, failure: null, logged: [], files: [], skippedFiles: [], lostVariables: [] }
+}
+
+async function compareWithItself(init: VerificationInit): Promise<Omit<Verdict, 'original'>> {
   const { folder, flags, onProgress } = init
   await mkdir(join(folder, 'records'))
   onProgress(`training up to ${init.steps} steps in one process`)
@@ -59,6 +68,7 @@ export async function verify(init: VerificationInit): Promise<Verdict> {
       `the script ends after ${counted(steps, 'step')}, but a kill, a join and a resume need ${MIN_STEPS}; give it more epochs or samples`
     )
   }
+  if (existsSync(join(folder, 'later-stages'))) init.context.warn('the script trains several times, and only its first stage is verified')
   const patienceMs = Math.max(MIN_PATIENCE_MS, PATIENCE_FACTOR * (performance.now() - started))
   const killAfter = Math.floor(steps / 3)
   const stopAfter = Math.max(killAfter + 2, Math.floor((2 * steps) / 3))
@@ -115,13 +125,14 @@ async function trainThroughFailures(
 }
 
 async function compare({ python, folder, context, signal }: VerificationInit, killAfter: number, isComplete: boolean) {
-  const packages = join(dirname(createRequire(import.meta.url).resolve('gradmesh/package.json')), 'python')
-  const env = { ...process.env, PYTHONPATH: [packages, process.env['PYTHONPATH']].filter(Boolean).join(delimiter) }
+  const env = { ...process.env, PYTHONPATH: pathWithEngine() }
   const args = ['-m', 'gradmesh_engine.verify', folder, String(killAfter), isComplete ? 'complete' : 'incomplete']
   await promisify(execFile)(python.includes('/') ? resolve(context.cwd, python) : python, args, { cwd: folder, env, signal }).catch(
     cause => {
       throw new GradmeshError(`the runs could not be compared: ${cause.stderr?.trim().split('\n').at(-1) || cause.message}`, { cause })
     }
   )
-  return JSON.parse(await readFile(join(folder, 'report.json'), 'utf8')) as Omit<Verdict, 'steps' | 'failure'> & { roles: string[] }
+  return JSON.parse(await readFile(join(folder, 'report.json'), 'utf8')) as Omit<Verdict, 'steps' | 'failure' | 'original'> & {
+    roles: string[]
+  }
 }

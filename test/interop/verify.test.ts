@@ -5,7 +5,7 @@ import { Cluster, ended, jsonLines } from '../processes/cluster.ts'
 import { findPython } from './programs.ts'
 
 const { path: python, skip } = findPython('torch')
-// Each of the 24 verifications starts six processes with PyTorch.
+// Each verification starts about six processes with PyTorch.
 t.setTimeout(3_600_000)
 const cluster = await Cluster.create(t, { fullSpeed: true })
 const project = join(cluster.folder, 'project')
@@ -39,12 +39,22 @@ const MISTAKES = {
 for (const [name, difference] of Object.entries(MISTAKES)) {
   t.test(`${name}.py passes, and its mistake is named`, { skip }, async t => {
     const right = await verify(`${name}.py`)
-    t.match(right, { code: 0, isClean: true, output: /the runs agree in 12 steps/ }, right.output)
+    t.match(right, { code: 0, isClean: true, output: /pass it with --original\nthe runs agree in 12 steps/ }, right.output)
     const wrong = await verify('--json', `${name}.py`, '--', 'wrong')
     t.match(wrong, { code: 1, isClean: true }, wrong.output)
     t.match(jsonLines(wrong.output), [{ type: 'verdict', agrees: false, difference }])
   })
 }
+
+t.test('a port is compared with its original', { skip }, async t => {
+  const args = ['warmup.py', '--original', 'warmup_original.py']
+  const wrong = await verify('--json', ...args, '--', 'summed')
+  t.match(wrong, { code: 1, isClean: true }, wrong.output)
+  t.match(jsonLines(wrong.output), [{ agrees: false, difference: { step: 1, object: 'the gradient', cause: /their scale/ } }])
+  t.match(await verify('warmup.py', '--original', 'missing.py'), { code: 2, output: /missing.py is not a file/ })
+  t.match(await verify('warmup.py', '--original', 'warmup.py'), { code: 2, output: /as it was before the port/ })
+  t.match(await verify(...args), { code: 0, isClean: true, output: /agrees with the original in 12 steps/ })
+})
 
 t.test('a script reads the data beside it and replaces its large results, and the originals stay', { skip }, async t => {
   mkdirSync(join(project, 'many'))

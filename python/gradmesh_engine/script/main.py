@@ -152,9 +152,9 @@ def _attach_to_trainer(process: _Process, objects: Sequence[Any], ranks: int | N
         stage = _lone_stage(objects, settings, check)
         job = Job(stage.state, stage.split, IdleTrainer(stage.state, process.files.output_dir), settings, check)
     elif verify.FOLDER_VARIABLE in os.environ:
-        from ..verify.observer import ObservedJob
+        from ..verify.observer import observed_job
 
-        job = ObservedJob(os.environ[verify.FOLDER_VARIABLE], **vars(_open_stage(process, objects, settings, check)))
+        job = observed_job(os.environ[verify.FOLDER_VARIABLE], _open_stage(process, objects, settings, check))
     else:
         job = Job(**vars(_open_stage(process, objects, settings, check)))
 
@@ -188,7 +188,7 @@ def _leave_stage(process: _Process) -> None:
     process.job.check_not_training()
     _check_may_train_again(process.settings)
     if process.stages > 0 and verify.FOLDER_VARIABLE in os.environ:
-        logger.warning("the script trains several times, and only its first stage is verified")
+        os.makedirs(os.path.join(os.environ[verify.FOLDER_VARIABLE], verify.LATER_STAGES), exist_ok=True)
         raise SystemExit
     if process.stages == process.settings.stage:
         assert isinstance(process.trainer, MeshTrainer)

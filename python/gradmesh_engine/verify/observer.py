@@ -1,5 +1,6 @@
 """A job that records what its script does, and brings about the failures that the command has planned."""
 
+import atexit
 import contextlib
 import dataclasses
 import itertools
@@ -23,10 +24,13 @@ from ..node.settings import Settings
 from ..script.job import Job
 from ..script.samples import Samples, StepLayout
 from ..script.split import Split
+from ..script.stages import Stage
 from ..script.state import ScriptState
 from ..script.step import Step, StepRunner
 from ..script.trainer import Trainer
 from ..step.noise import ConstantNoise
+from .gradients import follow_gradients
+from .port import PortRecorder
 from .records import Plan, Record
 from .values import Values, leaves
 from .variables import script_variables, unattached_values
@@ -101,10 +105,7 @@ class Observer:
             _wait_until((self._folder / f"continue-{step}").exists)
 
     def follow_reference(self, step: Step) -> None:
-        """Records how far a step's gradient is from that of the reference, and then replaces it with that.
-
-        Optimizers such as Adam amplify rounding errors until they look like mistakes. With the same gradients, all else must be equal.
-        """
+        """Records how far a step's gradient is from that of the reference, and then replaces it with that."""
         number, parameters = step.number + 1, {slot.name: slot.tensor for slot in self._attached.slots}
         path = self._folder / f"gradient-{number}.pt"
         if self._role == "reference":
@@ -113,23 +114,9 @@ class Observer:
             self.record(number, "gradient", {"loss": {"step.loss": step.loss}})
         elif path.exists():
             gradients, loss = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
-            errors = {name: _replace_gradient(parameter, gradients.get(name)) for name, parameter in parameters.items()}
-            worst = max(errors, key=lambda name: errors[name][0])
-            distance, norm = (math.hypot(*column) for column in zip(*errors.values(), strict=True))
-            error = distance / norm if 0 < distance < math.inf else distance
-            self.record(number, "gradient", {"loss": {"step.loss": step.loss}, "error": {worst: error}})
+            error, worst = follow_gradients(list(parameters.values()), [gradients.get(name) for name in parameters])
+            self.record(number, "gradient", {"loss": {"step.loss": step.loss}, "error": {list(parameters)[worst]: error}})
             step.loss = loss
-
-
-def _replace_gradient(parameter: torch.Tensor, expected: torch.Tensor | None) -> tuple[float, float]:
-    """Returns the norm of the change, and the larger of the two norms."""
-    actual = parameter.grad
-    parameter.grad = None if expected is None else torch.empty_like(parameter).copy_(expected)
-    old, new = (parameter.new_zeros(()).float() if gradient is None else gradient.float() for gradient in (actual, parameter.grad))
-    if not (old.isfinite().all() and new.isfinite().all()):
-        # Whether a scaled loss overflows depends on the division of the batch, and the script skips such a step.
-        return (0, 0) if not new.isfinite().all() else (math.inf, 0)
-    return float((old - new).norm()), max(float(old.norm()), float(new.norm()))
 
 
 def _wait_until(condition: Callable[[], bool]) -> None:
@@ -148,6 +135,24 @@ class ObservedRunner(StepRunner):
                 with self.observer.computing() if samples.layout.ranks is None and not step.is_trial else contextlib.nullcontext():
                     yield batch
         self.observer.follow_reference(step)
+
+
+class RecordedRunner(StepRunner):
+    recorder: PortRecorder
+
+    def run(self, step: Step, samples: Samples) -> Generator[Any, None, None]:
+        yield from self.recorder.watch_step(step, samples, super().run(step, samples))
+
+
+def observed_job(folder: str, stage: Stage) -> Job:
+    if Plan.read(Path(folder)).role != "port":
+        return ObservedJob(folder, **vars(stage))
+    job = Job(**vars(stage))
+    job.runner = runner = RecordedRunner(stage.state, stage.split, stage.trainer, stage.checks_loss)
+    runner.recorder = PortRecorder(Path(folder))
+    runner.recorder.install()
+    atexit.register(runner.recorder.summarize)
+    return job
 
 
 class ObservedJob(Job):

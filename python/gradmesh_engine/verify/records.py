@@ -11,7 +11,8 @@ import torch
 from .values import Values
 
 # The trainer of the reference run, one of the other run's first trainers, the one that joins after the kill, or one of the resumed job.
-Role = Literal["reference", "first", "joined", "resumed"]
+# The trainer of the run that is compared with the unported script is the `port`.
+Role = Literal["port", "reference", "first", "joined", "resumed"]
 
 
 @dataclass

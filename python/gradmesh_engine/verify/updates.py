@@ -1,0 +1,129 @@
+"""Watches the optimizer steps of any PyTorch program through global hooks, so that a port and its original are seen in the same way."""
+
+import contextlib
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from ..compat.torch import intercepting_backward, uncompiled, without_compiling
+from ..data.batches import tensors_in
+from ..step.noise import ConstantNoise
+from .values import Values, leaves
+from .variables import script_variables
+
+# These entries of a parameter group do not affect an update.
+_UNCOMPARED = ("params", "param_names", "initial_lr", "foreach", "fused")
+
+
+class UpdateWatcher(ABC):
+    """An update is a call of any optimizer's `step`. Dropout and other noise inside modules are constant while this watches."""
+
+    def __init__(self) -> None:
+        self.updates = 0
+        self.noise = ConstantNoise()
+        # Whether the forward passes belong to no update, as in the check of the loss.
+        self.is_in_trial = False
+        self._names: dict[int, str] = {}
+        self._calls: list[contextlib.ExitStack] = []
+        self._optimizer_depth = 0
+        # The first layer with parameters that has been called for this update, and the sum of the magnitudes of its inputs.
+        self._first_layer: nn.Module | None = None
+        self._input_sum = 0.0
+        self._patches = contextlib.ExitStack()
+
+    def install(self) -> None:
+        """Watches for the rest of the process."""
+        register_module_forward_pre_hook(self._enter_module)
+        register_module_forward_hook(self._leave_module, always_call=True)
+        register_optimizer_step_pre_hook(self._enter_optimizer)
+        register_optimizer_step_post_hook(self._leave_optimizer)
+        self._patches.enter_context(without_compiling())
+        self._patches.enter_context(intercepting_backward(self.run_backward))
+
+    @abstractmethod
+    def before_update(self, parameters: list[torch.Tensor], state: dict[str, Any]) -> None:
+        """Runs when an optimizer's gradients are complete."""
+
+    @abstractmethod
+    def after_update(self, weights: list[Any]) -> None: ...
+
+    def constant_noise(self) -> contextlib.AbstractContextManager[Any]:
+        return self.noise
+
+    def run_backward(self, _tensors: Any, run: Callable[[], None]) -> None:
+        with self.constant_noise():
+            run()
+
+    def name_of(self, parameter: torch.Tensor) -> str:
+        return self._names.get(id(parameter), f"one of shape {list(parameter.shape)}")
+
+    def _enter_module(self, module: nn.Module, inputs: Any) -> None:
+        self._calls.append(contextlib.ExitStack())
+        if len(self._calls) == 1:
+            self._calls[0].enter_context(self.constant_noise())
+            self._names = {id(parameter): name for name, parameter in uncompiled(module).named_parameters()} | self._names
+        if self.is_in_trial or not torch.is_grad_enabled():
+            return
+        if self._first_layer is None and list(module.parameters(recurse=False)):
+            self._first_layer = module
+        if module is self._first_layer:
+            self._input_sum += sum(float(tensor.detach().abs().sum()) for tensor in tensors_in(inputs) if tensor.dtype != torch.bool)
+
+    def _leave_module(self, *_: Any) -> None:
+        self._calls.pop().close()
+
+    def _enter_optimizer(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        # An optimizer may call the one that it wraps or extends.
+        self._optimizer_depth += 1
+        if self._optimizer_depth > 1:
+            return None
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if not callable(closure):
+            self._observe(optimizer)
+            return None
+
+        # Lightning computes its gradients in the closure.
+        def observed() -> Any:
+            loss = closure()
+            self._observe(optimizer)
+            return loss
+
+        return ((args[0], observed, *args[2:]), kwargs) if len(args) > 1 else (args, kwargs | {"closure": observed})
+
+    def _leave_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
+        self._optimizer_depth -= 1
+        if self._optimizer_depth == 0:
+            self.after_update(_weights_of(optimizer))
+            self.updates += 1
+
+    def _observe(self, optimizer: Optimizer) -> None:
+        groups = [{key: value for key, value in group.items() if key not in _UNCOMPARED} for group in optimizer.param_groups]
+        state = {
+            "settings": {"class": type(optimizer).__name__, **dict(leaves("param_groups", groups))},
+            "weights": _weights_of(optimizer),
+            "modules": _module_values(),
+            "inputs": self._input_sum,
+        }
+        self._first_layer, self._input_sum = None, 0.0
+        self.before_update(_parameters_of(optimizer), state)
+
+
+def _parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
+    """A port may leave out of its optimizer what stays frozen."""
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    return [parameter for parameter in parameters if parameter.requires_grad or parameter.grad is not None]
+
+
+def _weights_of(optimizer: Optimizer) -> list[Any]:
+    return [value for parameter in _parameters_of(optimizer) for _, value in leaves("", parameter)]
+
+
+def _module_values() -> Values:
+    """Returns the parameters and buffers of the modules in the script's variables, such as a moving average."""
+    modules = {name: uncompiled(value) for name, value in script_variables().items() if issubclass(type(value), nn.Module)}
+    return dict(leaves("", {name: dict([*module.named_parameters(), *module.named_buffers()]) for name, module in modules.items()}))
