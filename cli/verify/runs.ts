@@ -43,6 +43,7 @@ export class ObservedRun {
     const env = [...(flags.env ?? []), `${FOLDER_VARIABLE}=${init.folder}`, 'PYTHONBREAKPOINT=0']
     const { spec, folder, resumed } = await prepareRun(context, { ...flags, env, steps: plan.steps })
     spec.privateFolder = true
+    spec.joinsAtOnce = true
     const { job, settings } = await node.submit(spec, { signal }).catch(error => {
       folder!.abandon()
       throw error

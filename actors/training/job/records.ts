@@ -49,6 +49,7 @@ export const jobSpecSchema = z.strictObject({
   project: z.string().min(1).max(4096).optional(),
   timingOnly: z.literal(true).optional(),
   privateFolder: z.literal(true).optional(),
+  joinsAtOnce: z.literal(true).optional(),
   compiled: z.array(z.enum(COMPILED_SETTINGS)).max(COMPILED_SETTINGS.length).optional(),
   ...environmentShape(z)
 })

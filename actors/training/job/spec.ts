@@ -47,6 +47,8 @@ export interface JobSpec
   project?: string
   /** Whether that script's files go only to its run folder, so that the project and the folders around it stay as they are. */
   privateFolder?: true
+  /** A trainer joins without waiting for the end of a step. `mesh verify` needs that, because it holds the others until the vote. */
+  joinsAtOnce?: true
   /** Whether that script only takes enough steps for a verdict on its speed, under `allreduce`. The job then has no results. */
   timingOnly?: true
   /** The settings that are taken from a compiled Keras model or a module's file, instead of the fields of these names. @default none */

@@ -179,7 +179,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   /** Whether the loop waits for the next generation. It is undefined unless this trainer takes every step together with all others. */
   get paused(): boolean | undefined {
     const { rank, pause } = this.generation
-    return this.#rounds || this.#backups > 0 || rank < 0 ? undefined : pause.isReached
+    return this.#rounds || this.#backups > 0 || rank < 0 || this.#init.run.job.spec.joinsAtOnce ? undefined : pause.isReached
   }
 
   /** @param requested - the generation that the coordinator wants to pause, if any */
