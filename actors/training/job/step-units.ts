@@ -1,7 +1,7 @@
 import type { ScriptLoop } from '../engines/pytorch/schema.ts'
 import { MIN_SHARE } from './batch-sizes.ts'
 
-/** The equal pieces in which `--balance` hands out a full step: samples, or a script's ranks or groups of samples. */
+/** The equal pieces in which `--balance` hands out a full step: samples, or a script's ranks, batches or groups of samples. */
 export interface StepUnits {
   count: number
   /** The fewest that a trainer gets. */
@@ -9,8 +9,9 @@ export interface StepUnits {
 }
 
 /** @param samples - the samples of a full step */
-export function stepUnits(samples: number, { ranks, groupSize = 1 }: Pick<ScriptLoop, 'ranks' | 'groupSize'> = {}): StepUnits {
-  if (ranks !== undefined) return { count: Math.min(ranks, samples), least: 1 }
+export function stepUnits(samples: number, trainers: number, script: Partial<ScriptLoop> = {}): StepUnits {
+  const { ranks, wholeBatches = 0, groupSize = 1 } = script
+  if (ranks !== undefined || trainers <= wholeBatches) return { count: Math.min(ranks ?? wholeBatches, samples), least: 1 }
   return { count: Math.max(1, Math.floor(samples / groupSize)), least: Math.ceil(MIN_SHARE / groupSize) }
 }
 

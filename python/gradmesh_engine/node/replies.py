@@ -56,6 +56,8 @@ class ScriptLoop(TypedDict):
     ranks: NotRequired[int]
     # With `--balance`, a trainer's share of a step is a multiple of this many samples.
     groupSize: NotRequired[int]
+    # The number of a step's batches, if they stay whole on up to that many trainers.
+    wholeBatches: NotRequired[int]
     # The size of each batch, if a step accumulates several.
     wholeBatchSize: NotRequired[int]
 

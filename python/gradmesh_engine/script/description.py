@@ -18,7 +18,7 @@ from .samples import Samples, StepLayout
 from .split import Split
 from .stream import StreamSamples
 from .trainer import Limits
-from .whole_batches import describe_adaptation
+from .whole_batches import describe_adaptation, keeps_batches_whole
 
 
 def describe_model(split: Split, settings: Settings, frozen_sums: dict[str, float], initial: BinaryIO) -> ModuleDescription:
@@ -81,6 +81,8 @@ def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, su
         script["ranks"] = ranks
     elif samples.layout.batches > 1:
         script["wholeBatchSize"] = size.batch_size // samples.layout.batches
+    if keeps_batches_whole(samples.layout, samples.layout.accumulation):
+        script["wholeBatches"] = samples.layout.accumulation
     group_size = _group_size(attached.model, samples.layout)
     if group_size > 1:
         script["groupSize"] = group_size

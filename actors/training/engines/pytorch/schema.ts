@@ -435,6 +435,8 @@ export interface ScriptLoop {
   ranks?: number
   /** With `--balance`, a trainer's share of a step is a multiple of this many samples. */
   groupSize?: number
+  /** The number of a step's batches, if they stay whole on up to that many trainers. */
+  wholeBatches?: number
   /** The size of each batch, if a step accumulates several. */
   wholeBatchSize?: number
 }

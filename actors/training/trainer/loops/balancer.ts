@@ -1,6 +1,8 @@
 import { invariant } from '../../../../common/index.ts'
 import { transferName } from '../../collectives/collective.ts'
 import { scriptLoopOf } from '../../engines/pytorch/own-data.ts'
+import type { ScriptLoop } from '../../engines/pytorch/schema.ts'
+import { MIN_SHARE } from '../../job/batch-sizes.ts'
 import { apportion, type StepUnits, samplesOfShares, stepUnits } from '../../job/step-units.ts'
 import type { SessionInit } from '../session/session.ts'
 import type { Generation } from './generations-core.ts'
@@ -77,7 +79,7 @@ export class Balancer {
   constructor(init: BalancerInit, generation: Generation, total: number, before?: Balancer) {
     const { members, resume } = generation.record
     const script = scriptLoopOf(init.run.dataset)
-    const units = stepUnits(total, script)
+    const units = stepUnits(total, members.length, script)
     const even = apportion(units.count, new Array<number>(members.length).fill(1), units.least)
     const shares = samplesOfShares(even, units, total)
     const fixed = members.length === 1 || units.count <= units.least * members.length
@@ -93,11 +95,7 @@ export class Balancer {
     this.#logged = shares
     this.settlesAfter = resume.step + (fixed ? 0 : this.#rules.minSteps)
     if (fixed && members.length > 1 && generation.rank === 0) {
-      const kept = `${units.least * (script?.groupSize ?? 1)} of a step's ${total} samples`
-      const advice =
-        script?.ranks === undefined
-          ? `${kept}; raise ${script === undefined ? '--global-batch' : "the loader's batch size"}`
-          : `one of the ${script.ranks} ranks; raise --ranks and lower the loader's batch size`
+      const advice = describeLeast(script, total, members.length)
       init.reporter.warn(`--balance has no effect with ${members.length} trainers, because each trainer keeps at least ${advice}`)
     }
   }
@@ -194,4 +192,12 @@ export class Balancer {
     const message = `samples per step from step ${step} on: ${shown.map(({ text }) => text).join(', ')}${rest}`
     this.#init.reporter.event({ type: 'log', level: 'info', message, node: members[0].node })
   }
+}
+
+/** Names the smallest share, and how to make it a smaller part of the step. */
+function describeLeast(script: ScriptLoop | undefined, total: number, trainers: number): string {
+  if (script?.ranks !== undefined) return `one of the ${script.ranks} ranks; raise --ranks and lower the loader's batch size`
+  if (script?.wholeBatches === trainers) return `one of a step's ${trainers} batches; accumulate more and smaller ones`
+  const samples = Math.max(MIN_SHARE, script?.groupSize ?? 1)
+  return `${samples} of a step's ${total} samples; raise ${script === undefined ? '--global-batch' : "the loader's batch size"}`
 }

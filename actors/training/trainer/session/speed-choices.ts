@@ -39,7 +39,7 @@ export function choicesOf({ job, dataset, sizes }: TrainingRun, trainers: number
     hasGlobalBatch: spec.globalBatch !== undefined,
     minTrainers: trainersOf(spec).min,
     isTrial: spec.timingOnly === true,
-    ...(mayBalance && { balance: { isOn: spec.balance === true, ...stepUnits(globalBatch, script) } }),
+    ...(mayBalance && { balance: { isOn: spec.balance === true, ...stepUnits(globalBatch, trainers, script) } }),
     values: sizes.size,
     codecs,
     ...(mayStepLocally && { maxInterval: Math.floor(steps / MIN_ROUNDS) })

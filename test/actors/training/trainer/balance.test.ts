@@ -39,14 +39,15 @@ t.test('shares follow the weights, are rounded in favour of the step time, and k
   t.same(apportion(10, [1, 1, 1, 1]), [3, 3, 2, 2])
 })
 
-t.test("a script's shares are whole ranks or groups", async t => {
-  const sharesOf = (samples: number, script: Parameters<typeof stepUnits>[1]) => {
-    const units = stepUnits(samples, script)
+t.test("a script's shares are whole ranks, batches or groups", async t => {
+  const sharesOf = (samples: number, script: Parameters<typeof stepUnits>[2]) => {
+    const units = stepUnits(samples, 2, script)
     return samplesOfShares(apportion(units.count, [100, 1], units.least), units, samples)
   }
   t.same(sharesOf(24, { ranks: 4 }), [18, 6])
   t.same(sharesOf(4, { ranks: 4 }), [3, 1])
   t.same(sharesOf(12, { groupSize: 4 }), [8, 4])
+  t.same(sharesOf(32, { wholeBatches: 4 }), [24, 8])
   t.same(sharesOf(12, {}), [10, 2])
 })
 
