@@ -21,7 +21,7 @@ const CASES: Record<string, { args: string; cause?: string; remedied?: string }>
   'slow-host': { args: '--slowdown 3', cause: 'host' },
   'useless-host': { args: '--sample-ms 10 --slowdown 16', cause: 'host' },
   'slow-link': { args: '--sample-ms 60 --width 300', cause: 'link' },
-  'useless-link': { args: '--sample-ms 15 --width 450', cause: 'link' },
+  'useless-link': { args: '--sample-ms 25 --width 500', cause: 'link' },
   saving: { args: '--save-every 1', cause: 'saving', remedied: '--save-every 10' }
 }
 

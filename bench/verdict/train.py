@@ -29,7 +29,7 @@ class Layer(nn.Linear):
 
 class Samples(Dataset):
     def __len__(self):
-        return 16 * 700
+        return 16 * 1300
 
     def __getitem__(self, index):
         time.sleep(args.read_ms / 1000)
