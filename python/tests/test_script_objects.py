@@ -37,6 +37,27 @@ class Aliases(Problem):
         return [super().result(), self.slow]
 
 
+class LazyAliases(Aliases):
+    """Its average pairs up the tensors in its first update, which a trainer that joins has not run."""
+
+    def after_step(self):
+        if not hasattr(self.average, "aliases"):
+            self.average.aliases = list(zip(self.slow, self.live, strict=True))
+        for slow, fast in self.average.aliases:
+            slow.lerp_(fast, 0.3)
+
+
+class IntegerState(Problem):
+    """Its optimizer has state of another type than the parameter's."""
+
+    def after_step(self):
+        state = self.optimizer.state[self.model[0].bias]
+        state["count"] = state.get("count", torch.tensor([2**30])) + 1
+
+    def result(self):
+        return self.optimizer.state[self.model[0].bias]
+
+
 class Accumulating(Problem):
     """It steps after every third batch, and clears its gradients inside the inner loop."""
 
@@ -111,7 +132,7 @@ class Buffered(Problem):
         return self.model.state_dict()
 
 
-@pytest.mark.parametrize("kind", [Aliases, Accumulating, AccumulatingSums, Zeroing, Buffered])
+@pytest.mark.parametrize("kind", [Aliases, LazyAliases, IntegerState, Accumulating, AccumulatingSums, Zeroing, Buffered])
 def test_a_script_ends_like_a_plain_loop(kind):
     problem, expected = kind(), kind().plain()
     problem.steps_options = {"micro_batch_size": 3}

@@ -37,9 +37,20 @@ def load_state(target: Any, state: Any) -> None:
         return
     groups, states = list(target.param_groups), dict(target.state)
     target.load_state_dict(state)
+    _undo_casts(target, state)
     target.param_groups[:] = map(_updated, groups, target.param_groups)
     for key in states.keys() & target.state.keys():
         target.state[key] = _updated(states[key], target.state[key])
+
+
+def _undo_casts(optimizer: Optimizer, saved: Any) -> None:
+    """`load_state_dict` gives each tensor the type of its parameter, which would round the float32 moments of a 16-bit one."""
+    for group, saved_group in zip(optimizer.param_groups, saved.get("param_groups", []), strict=False):
+        for parameter, index in zip(group["params"], saved_group["params"], strict=False):
+            loaded = optimizer.state.get(parameter, {})
+            for key, value in saved.get("state", {}).get(index, {}).items():
+                if type(value) is type(loaded.get(key)) is torch.Tensor and value.dtype != loaded[key].dtype:
+                    loaded[key] = value.to(loaded[key].device)
 
 
 def _updated(old: Any, new: Any) -> Any:
@@ -77,7 +88,11 @@ class PlainObject:
 
     def __init__(self, target: Any, shared: Sequence[Any]) -> None:
         self.target, self._shared = target, shared
-        self._memory: set[int] = set()
+        # The tensors of all modules, of which the object may hold views, and their places in that list by their storages.
+        self._owned: list[torch.Tensor] = []
+        self._storages: dict[int, int] = {}
+        self._written: set[int] = set()
+        self._places = {id(value): place for place, value in enumerate(shared)}
         # The objects with `state_dict()` inside it, by their ids.
         self.members: dict[int, Any] = {}
         kind, _ = self.state_dict()["plain"]
@@ -86,24 +101,29 @@ class PlainObject:
             raise UsageError(f"attach() takes objects that hold tensors or numbers and can change, unlike this {name_of(self)}; {advice}")
 
     def state_dict(self) -> dict[str, Any]:
-        self.members = {}
-        self._find_memory()
-        return {"plain": self._read(self.target, {id(value) for value in self._shared})}
+        self._find_tensors()
+        return {"plain": self._read(self.target, set())}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._find_memory()
+        self._find_tensors()
+        self._written = set()
         self._write(self.target, state["plain"], name_of(self))
 
-    def _find_memory(self) -> None:
-        self._memory = {value.data_ptr() for value in self._shared if isinstance(value, torch.Tensor)} - {0}
-
-    def _is_alias(self, value: Any) -> bool:
-        return isinstance(value, torch.Tensor) and not value.is_sparse and value.data_ptr() in self._memory
+    def _find_tensors(self) -> None:
+        self.members = {}
+        self._read(self.target, set())
+        modules = [value for value in (*self._shared, *self.members.values()) if isinstance(value, nn.Module)]
+        self._owned = list({id(tensor): tensor for module in modules for tensor in (*module.parameters(), *module.buffers())}.values())
+        self._storages = {_storage_of(tensor): index for index, tensor in enumerate(self._owned) if _storage_of(tensor)}
 
     def _read(self, value: Any, seen: set[int]) -> tuple[str, Any]:
         """Returns the kind of a value and its contents."""
-        if id(value) in seen or self._is_alias(value) or (isinstance(value, Dataset | DataLoader) and value is not self.target):
+        if id(value) in seen or (isinstance(value, Dataset | DataLoader) and value is not self.target):
             return _LEFT_ALONE
+        if id(value) in self._places:
+            return "shared", self._places[id(value)]
+        if _storage_of(value) in self._storages:
+            return "view", (self._storages[_storage_of(value)], tuple(value.shape), value.stride(), value.storage_offset())
         is_numeric = type(value).__module__ == "numpy" and hasattr(value, "dtype") and value.dtype.kind in "biufc"
         if type(value) in _SCALARS or is_numeric or isinstance(value, set):
             return "value", value
@@ -131,13 +151,18 @@ class PlainObject:
         """A key such as a parameter is stored as its place among the shared objects, or else in its dictionary."""
         if type(key) in (*_SCALARS, tuple):
             return key
-        return next((("@shared", place) for place, value in enumerate(self._shared) if value is key), ("@index", index))
+        return ("@shared", self._places[id(key)]) if id(key) in self._places else ("@index", index)
 
     def _write(self, old: Any, state: tuple[str, Any], path: str) -> Any:
         """Returns the value that takes the place of `old`, which is `old` itself wherever that can be changed."""
         kind, contents = state
         if kind == "same":
             return old
+        if kind == "shared":
+            return self._shared[contents]
+        if kind == "view":
+            view = self._owned[contents[0]].detach().as_strided(*contents[1:])
+            return old if _storage_of(old) and old.data_ptr() == view.data_ptr() and _fits(old, view) else view
         if kind == "value":
             return self._write_value(old, contents)
         if kind in _SEQUENCES:
@@ -162,10 +187,10 @@ class PlainObject:
             old.update(new)
             return old
         # Several values may start as one tensor, or as a parameter, and have got their own since.
-        if self._is_alias(old):
-            return new
-        if isinstance(old, torch.Tensor) and not old.is_sparse:
-            self._memory.add(old.data_ptr())
+        if _storage_of(old):
+            if _storage_of(old) in self._storages or old.data_ptr() in self._written:
+                return new
+            self._written.add(old.data_ptr())
         return _updated(old, new)
 
     def _write_sequence(self, old: Any, states: list[Any], path: str) -> Any:
@@ -186,6 +211,12 @@ class PlainObject:
             key = keys.get(stored, stored)
             old[key] = self._write(before.get(key), state, f"{path}[{stored!r}]")
         return old
+
+
+def _storage_of(value: Any) -> int:
+    """Returns the address of an ordinary tensor's storage, or 0."""
+    is_ordinary = type(value) in (torch.Tensor, nn.Parameter) and value.layout == torch.strided
+    return int(value.untyped_storage().data_ptr()) if is_ordinary else 0
 
 
 def _generator_methods(value: Any) -> tuple[Any, Any] | None:
