@@ -1,6 +1,6 @@
 """The private names of PyTorch that the engine uses, and its patches. Those for split models are in torch_distributed.py.
 
-docs/reference/attach.md lists the patches, and python/tests/test_compat_torch.py has a test for each name.
+docs/reference/patches.md lists the patches, and python/tests/test_compat_torch.py has a test for each name.
 """
 
 import contextlib
