@@ -1,4 +1,4 @@
-"""Trains a head, then the whole model on other data, and then a new model. With --stock, it is the plain loop."""
+"""Trains a head, then the whole model on other data, and then a new model with a bad sample. With --stock, it is the plain loop."""
 
 import json
 import os
@@ -23,20 +23,26 @@ def die_once(job):
         time.sleep(1)
 
 
-def fit(model, count, batch_size, epochs, after_step=lambda _job: None):
+def fit(model, count, batch_size, epochs, after_step=lambda _job: None, overflows=False):
     inputs = torch.randn(count, 3)
+    scaler = torch.amp.GradScaler("cpu", enabled=overflows)
+    if overflows:
+        inputs[0] = torch.inf
     loader = DataLoader(TensorDataset(inputs, inputs.sum(1, keepdim=True).sin()), batch_size, shuffle=True)
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], 0.01, momentum=0.5)
     job, steps = None, 0
     if "--stock" not in sys.argv:
         import gradmesh
 
-        job = gradmesh.attach(model, optimizer)
+        job = gradmesh.attach(model, optimizer, scaler)
+        if job.is_main:
+            print("this line never runs")
     for _ in job.epochs(epochs) if job else range(epochs):
         for step in job.steps(loader) if job else ([batch] for batch in loader):
             for x, y in step:
-                (model(x) - y).square().mean().backward()
-            optimizer.step()
+                scaler.scale((model(x) - y).square().mean()).backward()
+            scaler.step(optimizer)
+            scaler.update()
             optimizer.zero_grad()
             steps += 1
             if job:
@@ -49,6 +55,6 @@ first = torch.nn.Sequential(torch.nn.Linear(3, 4).requires_grad_(False), torch.n
 has_trained = fit(first, 16, 4, 2) > 0
 fit(first.requires_grad_(True), 500, 5, 1, die_once)
 second = torch.nn.Linear(3, 1)
-fit(second, 9, 6, 3)
+fit(second, 9, 6, 3, overflows=True)
 weights = torch.cat([p.flatten() for p in (*first.parameters(), *second.parameters())])
 Path("weights.json").write_text(json.dumps(weights.tolist()))
