@@ -271,6 +271,22 @@ class LocalJob:
             trainer.load(state)
         self._connect_parts()
 
+    def join_after_reading_ahead(self, steps):
+        """Adds a trainer that follows the job in its stream for some steps before it gets the state."""
+        self._open(1, findings=self.loop["findings"])
+        joiner = self.trainers.pop()
+        try:
+            self._store([joiner])
+            for _ in range(steps):
+                joiner.request("seek", ahead=[self.epoch, self.position])
+                _replies([joiner])
+                self.run(1)
+        finally:
+            self.trainers.append(joiner)
+        joiner.load(self.checkpoint())
+        joiner.request("seek")
+        _replies([joiner])
+
     def kill(self, index=0):
         """Ends a trainer in the middle of a step, which the others then compute again."""
         self._compute()

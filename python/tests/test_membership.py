@@ -4,7 +4,7 @@ import pytest
 import torch
 from local_job import LocalJob, train
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 import gradmesh
 
@@ -36,10 +36,10 @@ def _script(loader, normalizes=False, micro_batch_size=None):
     return script
 
 
-def _stock(loader):
+def _stock(batches):
     model, optimizer = _model()
     losses = []
-    for ids in loader:
+    for ids in batches:
         loss = _loss(model, ids)
         loss.backward()
         losses.append(loss.item())
@@ -68,3 +68,35 @@ def test_a_continued_step_has_the_buffers_of_an_undisturbed_one(trainers, settin
         state, _ = job.finish()
     (expected, _), _ = train(script, trainers, **settings)
     torch.testing.assert_close(state, expected)
+
+
+class _Stream(IterableDataset):
+    def __len__(self):
+        return 24
+
+    def __iter__(self):
+        return iter(range(24))
+
+
+@pytest.mark.parametrize(("steps", "uses_step", "restarts"), [(2, False, 0), (2, True, 1), (4, False, 1), (6, False, 1)])
+def test_a_joiner_that_has_read_ahead_restarts_only_if_it_cannot_skip_steps(steps, uses_step, restarts):
+    loader = DataLoader(_Stream(), 4)
+
+    def script():
+        model, optimizer = _model()
+        job = gradmesh.attach(model, optimizer, check=False)
+        for _ in job.epochs(2, max_steps=100):
+            for number, step in enumerate(job.steps(loader), job.step if uses_step else 0):
+                assert number == step.number or not uses_step
+                for ids in step:
+                    _loss(model, ids).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        return model.state_dict()
+
+    with LocalJob(script) as job:
+        job.run(2).join_after_reading_ahead(steps)
+        assert job.run(1).have_equal_states()
+        job.kill(0)
+        torch.testing.assert_close(job.finish(), _stock([*loader, *loader])[0])
+    assert job.restarts == restarts

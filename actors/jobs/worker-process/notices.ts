@@ -1,7 +1,7 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import type { Priority } from '../../../mesh/index.ts'
 import type { Handle, ProcessContext } from '../../runtime/index.ts'
-import { Coordinator, type CoordinatorCalls, Node, type NodeCalls } from '../actors.ts'
+import { Coordinator, type CoordinatorCalls, type CoordinatorStatus, Node, type NodeCalls } from '../actors.ts'
 import type { Remedy, WorkerInit, WorkerNotice } from '../worker.ts'
 
 /** The longest delay of a timer. Files may have any size, and the node itself gives up on a transfer that makes no progress. */
@@ -42,10 +42,15 @@ export class Notices {
     return this.node.call('snapshot', { job: this.caller.job, priority, ...(id !== undefined && { id }) }, { deadline: FILES_TIMEOUT_MS })
   }
 
+  /** Returns the state of the job, unless its coordinator does not answer. */
+  jobStatus(): Promise<CoordinatorStatus | undefined> {
+    return this.#coordinator.call('status', null, { idempotent: true }).catch(() => undefined)
+  }
+
   /** Reports that the job's packages cannot be installed. That fails the job, unless it already runs and can do without this node. */
   async failToInstall(error: Error): Promise<undefined> {
     // A coordinator that does not answer fails the job later if no node can run it.
-    const status = await this.#coordinator.call('status', null, { idempotent: true }).catch(() => undefined)
+    const status = await this.jobStatus()
     const failsJob = error instanceof InvalidParametersError && status?.generation === 0
     this.fail(`on ${this.#self}, ${error.message}`, failsJob ? 'nothing' : 'elsewhere')
   }

@@ -142,6 +142,8 @@ export interface ScriptControl {
   jobStep?: number
   /** Brings `decisions` up to date with a state that the host has written to the arenas. */
   locate(): Promise<void>
+  /** Moves the script's loader to the position of its state, or `ahead` to that of a group which it has yet to join. */
+  seek?(options: { ahead?: [epoch: number, position: number]; isMain?: boolean }): Promise<void>
   /** Delivers the gradients of the latest step again. Only an engine that has this gets a {@link StepOptions.receiver}. */
   redeliver?(receiver: GradientReceiver): Promise<void>
   /** Lets the script run up to its first step, from the state in the arenas, and returns what it has found there as JSON. */

@@ -4,7 +4,7 @@ import type { GradientReceiver } from '../collectives/tensors/exchange.ts'
 import type { Batch, Outcome, ScriptControl, StepOptions, UpdateRule } from '../engines/engine.ts'
 import { type ExportArguments, type OpenedFile, PytorchEngine } from '../engines/pytorch/engine.ts'
 import { RESULT_FILE } from '../engines/pytorch/names.ts'
-import type { BatchSpec, Group, LoopDescription, Request, ScriptShare, SentScore, Status } from '../engines/pytorch/schema.ts'
+import type { BatchSpec, Group, LoopDescription, Request, ScriptShare, Seek, SentScore, Status } from '../engines/pytorch/schema.ts'
 import { placeOf } from '../engines/pytorch/shared-memory.ts'
 import { SCRIPT_LOOP } from '../job/loop-owner.ts'
 import { scriptOptimizer, withoutInterruptions } from './description.ts'
@@ -75,6 +75,10 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
 
   async locate(): Promise<void> {
     if (this.decisions === undefined || this.stale.has('optimizer')) await this.withState('locate', {})
+  }
+
+  async seek(options: Pick<Seek, 'ahead' | 'isMain'>): Promise<void> {
+    await this.call('seek', { ...options, ...this.takeStale() })
   }
 
   async redeliver(receiver: GradientReceiver): Promise<void> {

@@ -5,6 +5,7 @@ import { BatchStatistics } from '../trainer/loops/batch-statistics.ts'
 import type { SynchronousHooks, SynchronousHost } from '../trainer/loops/hooks.ts'
 import type { SessionInit } from '../trainer/session/session.ts'
 import { checkSkippedCode, skippedCode } from './epoch-end.ts'
+import { seeksSlowly } from './read-ahead.ts'
 import { startFromFirstTrainer } from './start.ts'
 
 /** What a script has decided after a step. */
@@ -15,6 +16,7 @@ const STOPS = 2
 /** Keeps a script in step with one generation. A script may end an epoch or the job early, and its trainer follows that decision. */
 export class SynchronousScript implements SynchronousHooks {
   readonly statistics: BatchStatistics | undefined
+  isBusy = false
   readonly #init: SessionInit
   readonly #host: SynchronousHost
   /** Without it, the script has a state of a fixed size, and takes no decisions. */
@@ -52,6 +54,19 @@ export class SynchronousScript implements SynchronousHooks {
     // The logs of a trainer that was the main one may be newer than their snapshot, and its successor will add to them.
     await (this.#wasMain ? folders?.save() : folders?.update())
     await this.#control?.locate()
+    await this.#seek()
+  }
+
+  /** Reading a stream up to the job's position can take hours, which must not count as the time of a step. */
+  async #seek(): Promise<void> {
+    const { run, reporter } = this.#init
+    if (!seeksSlowly(run) || run.finished || run.progress.position === 0) return
+    this.isBusy = true
+    await this.#control!.seek!({ isMain: this.#host.boundaries.evaluates }).catch(error => {
+      reporter.failed(error)
+      throw error
+    })
+    this.isBusy = false
   }
 
   /** It does not load the state again, because that would undo the first lines of the next step, which the script may already have run. */

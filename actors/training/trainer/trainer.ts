@@ -16,6 +16,7 @@ import { type JobRecord, jobRecord } from '../job/records.ts'
 import { splitOf } from '../job/split.ts'
 import { checkScript, remedyAfterLoading } from '../script/check.ts'
 import { ScriptFiles } from '../script/files.ts'
+import { readAhead } from '../script/read-ahead.ts'
 import { isOfOtherStage, latestStage, leaveStage, nextStage } from '../script/stages.ts'
 import { type ExchangeStrategy, strategyNamed } from '../strategies/index.ts'
 import { setMatmulThreads } from '../toolkit/matmul.ts'
@@ -406,6 +407,7 @@ export class Trainer implements CoordinatedTrainer {
     const { spec } = run.job
     const initialState = new InitialState(run, this.#node, saved)
     if (this.#record.script?.isUnchecked) await checkScript(run, initialState, this.#node)
+    else if (this.#generations.current === undefined) await readAhead(run, this.#node, saved)
     this.#record = run.job
     const [peers, coordinator] = [this.#peers, this.#coordinator]
     // The job may have saved more files while the script was starting.

@@ -143,6 +143,15 @@ class Locate(Request):
 
 
 @dataclass(kw_only=True)
+class Seek(Request):
+    """Lets a script that has taken no step run up to its loader, and read on to the position of its state."""
+
+    # The epoch and the position to read to instead. They are those of a group that this trainer has yet to join.
+    ahead: tuple[int, int] | None = None
+    is_main: bool = False
+
+
+@dataclass(kw_only=True)
 class Step(Request):
     """Computes micro-batch `index` of a step's `pieces`. A script gets one request for all of them."""
 

@@ -53,6 +53,8 @@ class ScriptLoop(TypedDict):
     maxSteps: int | None
     batchSize: int
     isStream: bool
+    # Whether a position in an epoch can be reached only by reading all samples before it.
+    seeksSlowly: NotRequired[bool]
     ranks: NotRequired[int]
     # With `--balance`, a trainer's share of a step is a multiple of this many samples.
     groupSize: NotRequired[int]
@@ -283,6 +285,7 @@ class Replies(TypedDict):
     start: Empty
     describe: LoopDescription
     locate: Status
+    seek: Empty
     redeliver: Empty
     step: StepReply
     update: Status

@@ -83,6 +83,8 @@ def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, su
         script["wholeBatchSize"] = size.batch_size // samples.layout.batches
     if keeps_batches_whole(samples.layout, samples.layout.accumulation):
         script["wholeBatches"] = samples.layout.accumulation
+    if samples.seeks_slowly:
+        script["seeksSlowly"] = True
     group_size = _group_size(attached.model, samples.layout)
     if group_size > 1:
         script["groupSize"] = group_size

@@ -75,6 +75,8 @@ class Job:
     @property
     def step(self) -> int:
         """The number of steps whose gradients are complete, over all epochs."""
+        # The script may keep the number, which a skip would leave wrong.
+        self._state.may_skip_steps = False
         return self._state.steps_taken
 
     @property
@@ -319,7 +321,7 @@ class Job:
         if self.runner.computing is not None:
             raise UsageError("call job.evaluate() between two steps, and not inside the loop over a step's micro-batches")
         randomness, on_gpu = self._state.randomness, self._state.attached.is_on_gpu
-        with randomness.set_aside(self.step, on_gpu):
+        with randomness.set_aside(self._state.steps_taken, on_gpu):
             return evaluate(function, Batches(loader, randomness.seed, self.trainer.is_on_mesh, on_gpu), self._evaluators())
 
     def gather(self, value: Any) -> list[Any]:
@@ -423,7 +425,7 @@ class Job:
             return
         values = self._split.values_to_log(values)
         if self.trainer.is_main:
-            self.trainer.logged.add(self.step, values)
+            self.trainer.logged.add(self._state.steps_taken, values)
 
     def _warn_of_early_main(self) -> None:
         frame = next((frame for frame in reversed(traceback.extract_stack()) if is_own(frame.filename)), None)
@@ -477,7 +479,7 @@ class Job:
         assert self._limits is not None
         max_steps = self._limits.max_steps
         has_stopped = self._wants_stop or self._state.has_stopped or self.trainer.is_stopped
-        return has_stopped or (max_steps is not None and self.step >= max_steps)
+        return has_stopped or (max_steps is not None and self._state.steps_taken >= max_steps)
 
     def _end_step_loop(self) -> None:
         """Runs as soon as it is known that the script has left its loop over steps."""

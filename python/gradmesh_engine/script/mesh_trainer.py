@@ -24,6 +24,7 @@ from ..node.protocol import (
     Redeliver,
     Reply,
     Request,
+    Seek,
     Squares,
     Start,
     Step,
@@ -157,6 +158,25 @@ class MeshTrainer(Trainer):
             self._describe(samples)
         elif not samples.matches(self._settings.found["data"]):
             raise IneligibleNodeError(OTHER_SAMPLES)
+        elif isinstance(self._requests.pending, Seek):
+            self._wait()
+            self._state.may_skip_steps = False
+
+    def _enters_loops_for(self, request: Seek) -> bool:
+        """A script that has had to restart does not read ahead again."""
+        return self._phase is Phase.SETTING_UP and not (request.ahead is not None and self._requests.is_restarted)
+
+    def _seek(self, request: Seek) -> None:
+        state = self._state
+        if self._samples is None or self._phase is not Phase.WAITING:
+            return
+        epoch, position = request.ahead or (state.position.epoch, state.position.samples)
+        if request.ahead is not None and not state.may_skip_steps:
+            self._restart("it uses job.step at the start of an epoch, and so cannot read its stream before it joins")
+        if epoch == state.epoch:
+            self._samples.seek(epoch, position)
+        elif request.ahead is not None:
+            self._restart("the job has begun another epoch")
 
     def _describe(self, samples: Samples) -> None:
         description = describe_loop(self._split, samples, self._limits, self._state.position.epoch, self._summary, {})
@@ -388,6 +408,9 @@ class MeshTrainer(Trainer):
                 self.is_main = request.is_main
             if isinstance(request, Step | Update):
                 self.is_main = request.is_main
+            if isinstance(request, Seek) and self._enters_loops_for(request):
+                self.is_main, self._state.may_skip_steps = request.is_main, request.ahead is not None
+                return request
             if isinstance(request, Describe | Step | Update | Export):
                 return request
             self._requests.reply(self._answer(request))
@@ -401,6 +424,8 @@ class MeshTrainer(Trainer):
             return self._replica.answer_group(request)
         if isinstance(request, Redeliver):
             self._replica.redeliver()
+        if isinstance(request, Seek):
+            self._seek(request)
         if isinstance(request, Locate):
             return Status(decisions=self._decisions())
         if isinstance(request, Digest):

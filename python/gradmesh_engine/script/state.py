@@ -50,6 +50,8 @@ class ScriptState:
         self.epoch: int | None = None
         # Whether the loaded state includes the effects of the code before the epoch's first step, which this script has yet to run.
         self.is_ahead_of_script = False
+        # Whether the script has entered its epoch only to read ahead, and can still take the state of any step in it.
+        self.may_skip_steps = False
 
     @property
     def settings(self) -> Settings:
@@ -135,7 +137,9 @@ class ScriptState:
             return False
         if (state.get(_DECISIONS_KEY, {}).get("stopped_with") == self._terms) != self.has_stopped:
             return False
-        return Position(**state["position"]) == self.position and (state["isInEpoch"] or self.epoch is None)
+        position = Position(**state["position"])
+        is_in_reach = position == self.position or (self.may_skip_steps and position.epoch == self.epoch)
+        return is_in_reach and (state["isInEpoch"] or self.epoch is None)
 
     def restore(self, state: dict[str, Any]) -> None:
         """Loads the result of `collect`, whose tensors may use the memory of the arena."""

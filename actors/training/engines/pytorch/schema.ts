@@ -106,6 +106,13 @@ export interface Describe extends Request {
 export interface Locate extends Request {
 }
 
+/** Lets a script that has taken no step run up to its loader, and read on to the position of its state. */
+export interface Seek extends Request {
+  /** The epoch and the position to read to instead. They are those of a group that this trainer has yet to join. */
+  ahead?: [number, number]
+  isMain?: boolean
+}
+
 /** Computes micro-batch `index` of a step's `pieces`. A script gets one request for all of them. */
 export interface Step extends Request {
   batch: BatchSpec
@@ -432,6 +439,8 @@ export interface ScriptLoop {
   maxSteps: number | null
   batchSize: number
   isStream: boolean
+  /** Whether a position in an epoch can be reached only by reading all samples before it. */
+  seeksSlowly?: boolean
   ranks?: number
   /** With `--balance`, a trainer's share of a step is a multiple of this many samples. */
   groupSize?: number
@@ -646,6 +655,7 @@ export interface Replies {
   start: Empty
   describe: LoopDescription
   locate: Status
+  seek: Empty
   redeliver: Empty
   step: StepReply
   update: Status
@@ -738,6 +748,7 @@ export interface Requests {
   start: Start
   describe: Describe
   locate: Locate
+  seek: Seek
   step: Step
   redeliver: Redeliver
   update: Update

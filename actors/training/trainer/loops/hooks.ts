@@ -23,6 +23,8 @@ export interface SynchronousHost {
 export interface SynchronousHooks {
   /** It is present if the ranks sum small vectors besides their gradients. */
   readonly statistics: BatchStatistics | undefined
+  /** Whether a hook is doing long work of its own. */
+  readonly isBusy?: boolean
   /** The ranks have connected. */
   connected(): Promise<void>
   /** The arenas hold the state that the generation's record names. */

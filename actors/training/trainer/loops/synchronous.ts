@@ -172,7 +172,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
 
   /** Whether this trainer is computing, evaluating, writing a checkpoint, or moving data in a native allreduce. */
   get busy(): boolean {
-    if (this.#init.deviceGroups?.busy) return true
+    if (this.#init.deviceGroups?.busy || this.#hooks.isBusy) return true
     return (this.#executor.computing && !this.#balancer?.waiting && !this.#awaitsEnd) || this.#native?.transferring === true
   }
 
