@@ -83,7 +83,8 @@ class Randomness:
         if not self.uses_own:
             return
         generators = self._generators_of(loader)
-        start = self._starts[0 if self.reads_any_epoch else epoch]
+        # A stream has no order, so its epochs have left the states as they were.
+        start = self._starts.setdefault(0 if self.reads_any_epoch else epoch, self.state_at(epoch)["generators"])
         may_change = not (is_drawn or self.reads_any_epoch)
         if may_change and torch.initial_seed() != self._epoch_seed:
             start.update(states_of({}))
@@ -154,8 +155,8 @@ class Randomness:
         """Continues in an epoch with the result of `state_at`."""
         self.seed = state["seed"]
         self._starts = {min(epoch, state["epoch"]): state["generators"]}
-        # A stream has no order, so its epochs have left the states as they were.
-        self._starts.setdefault(0 if self.reads_any_epoch else epoch, state["generators"])
+        if self.reads_any_epoch:
+            self._starts.setdefault(0, state["generators"])
         self._left = {}
         self.revision += 1
 
