@@ -215,13 +215,17 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         if start.step > 0 and self.job.is_split:
             raise UsageError("a split model cannot start from the Trainer's checkpoint; load only its weights, or use mesh train --resume")
         self.job.number_epochs_from(start.epoch)
-        state.global_step = start.step + self.job.step
+        self.job.follow_step(self.__set_step)
+
+    def __set_step(self, step: int) -> None:
+        state, start = self.state, self.__progress.start
+        state.global_step = start.step + step
         compat.set_first_step(self, start.step)
         if not self.__progress.is_loaded:
             compat.set_logged_step(self, state.global_step)
         if self.__progress.saved_step == state.global_step:
             last_file = os.path.join(self.__progress.checkpoint_at(state.global_step), "trainer_state.json")
-            self.__writes.do(lambda: None if os.path.exists(last_file) else self.__write_checkpoint())
+            self.__writes.do(lambda: None if os.path.exists(last_file) or self.job.step != step else self.__write_checkpoint())
 
     # A step
 

@@ -180,8 +180,8 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         epoch = None if epoch is None else start.epoch + epoch
         # A trainer that joins starts with Lightning's counters at zero.
         first_epoch = next(known for known in (epoch, self.__progress.epoch, self.__epoch_count) if known is not None)
-        compat.continue_at(trainer, first_epoch, start.step + job.step)
-        self.__loggers.is_resumed = self.__progress.step > start.step
+        compat.continue_in_epoch(trainer, first_epoch)
+        job.follow_step(self.__set_step)
         self.__loggers.first_step = start.step
         # The loggers start at the first step. A trainer that shares the folder would otherwise find theirs, and choose the next version.
         compat.set_rank(job.trainer.is_main)
@@ -282,6 +282,11 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
                 yield self.job.whole_batch(step, index * (ranks or 1)) if self.__hooks_with_batch else _NO_SAMPLES
         # Lightning asks for more batches than the job has only if the job ends early.
         self.__is_cut_short = True
+
+    def __set_step(self, step: int) -> None:
+        first = self.__progress.start.step
+        compat.continue_at_step(self.__trainer, first + step)
+        self.__loggers.is_resumed = self.__progress.step > first
 
     def __end_epoch(self, run_hooks: Callable[[], None]) -> None:
         """Takes the place of the end of Lightning's epoch, so that the job has ended before the callbacks' `on_train_end`."""

@@ -13,7 +13,7 @@ from receiver import counting_early_deliveries
 from test_accelerate import Run
 from torch import nn
 from torch.nn import functional
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset
 
 transformers = pytest.importorskip("transformers")
 accelerate = pytest.importorskip("accelerate")
@@ -230,3 +230,54 @@ def test_each_adapter_ends_like_the_cpu_on_a_node_with_several_gpus(tmp_path, mo
     assert_same(results[2], Run(accelerate.Accelerator).stock()["weights"])
     accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
     accelerate.state.GradientState._reset_state()
+
+
+class SampleStream(IterableDataset):
+    def __len__(self):
+        return len(samples()[0])
+
+    def __iter__(self):
+        return ({"inputs": inputs, "labels": label} for inputs, label in zip(*samples(), strict=True))
+
+
+class StreamClassifier(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layer = nn.Linear(4, 2)
+
+    def forward(self, inputs, labels):
+        return {"loss": functional.cross_entropy(self.layer(inputs), labels)}
+
+    def training_step(self, batch):
+        return self(**batch)["loss"] / (1 + self.global_step)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.3)
+
+
+def stream_with_lightning(is_stock):
+    quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False, "enable_model_summary": False}
+    strategy = "auto" if is_stock else gradmesh.lightning.Strategy()
+    model, trainer = StreamClassifier(), lightning.Trainer(max_epochs=1, accelerator="cpu", strategy=strategy, **quiet)
+    trainer.fit(model, DataLoader(SampleStream(), 4))
+    return {"weights": model.state_dict(), "step": trainer.global_step}
+
+
+def stream_with_hugging_face(is_stock):
+    quiet = {"disable_tqdm": True, "report_to": [], "use_cpu": True, "save_strategy": "no"}
+    arguments = TrainingArguments("out", num_train_epochs=1, per_device_train_batch_size=4, optim="sgd", learning_rate=0.3, **quiet)
+    trainer = (transformers.Trainer if is_stock else gradmesh.hf.Trainer)(StreamClassifier(), arguments, train_dataset=SampleStream())
+    trainer.train()
+    return {"weights": trainer.model.state_dict(), "step": trainer.state.global_step}
+
+
+@pytest.mark.parametrize("fit", [stream_with_lightning, stream_with_hugging_face])
+def test_a_joiner_that_has_read_its_stream_ahead_continues_at_the_groups_step(fit, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with LocalJob(lambda: fit(False)) as job:
+        job.run(2).join_after_reading_ahead(2)
+        assert job.run(1).have_equal_states()
+        job.kill_and_continue(0)
+        assert_same(job.finish(), fit(True))
+    assert job.restarts == 0

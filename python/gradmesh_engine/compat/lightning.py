@@ -103,11 +103,16 @@ def ending_epochs_with(trainer: Any, end_epoch: Callable[[Callable[[], None]], N
     return replaced(loop, on_advance_end=functools.partial(end_epoch, loop.on_advance_end))
 
 
-def continue_at(trainer: Any, epoch: int, step: int) -> None:
-    """Sets the counters of epochs and of optimizer steps."""
+def continue_in_epoch(trainer: Any, epoch: int) -> None:
+    """Sets the counters of epochs."""
     loop = trainer.fit_loop
     _advance(loop.epoch_progress.current, epoch)
     _advance(loop.epoch_progress.total, epoch)
+
+
+def continue_at_step(trainer: Any, step: int) -> None:
+    """Sets the counters of optimizer steps."""
+    loop = trainer.fit_loop
     _advance(loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total, step)
     loop.epoch_loop._batches_that_stepped = step
 

@@ -232,6 +232,11 @@ class Job:
         with self._state.randomness.set_aside(self.step, on_gpu=False):
             return samples.get(MicroBatch(epoch, samples.batches_at(epoch, step.index * samples.size.batch_size)[index]))
 
+    def follow_step(self, continue_at: Callable[[int], None]) -> None:
+        """For the adapters: calls a function with `step`, and again if this trainer skips steps because it has read its stream ahead."""
+        self.trainer.on_skip = continue_at
+        continue_at(self._state.steps_taken)
+
     def number_epochs_from(self, first: int) -> None:
         """For the adapters: gives the sampler's `set_epoch` the numbers of a training that the job continues."""
         if first > 0:

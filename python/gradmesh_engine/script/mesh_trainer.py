@@ -160,6 +160,8 @@ class MeshTrainer(Trainer):
             raise IneligibleNodeError(OTHER_SAMPLES)
         elif isinstance(self._requests.pending, Seek):
             self._wait()
+            if self._state.may_skip_steps:
+                self.on_skip(self._state.steps_taken)
             self._state.may_skip_steps = False
 
     def _enters_loops_for(self, request: Seek) -> bool:

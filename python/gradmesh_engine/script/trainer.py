@@ -71,6 +71,7 @@ class Trainer(ABC):
 
     def __init__(self, state: ScriptState) -> None:
         self._state = state
+        self.on_skip: Callable[[int], None] = lambda _step: None
         self.logged = LoggedValues()
         # A score that the code after the last epoch has reported.
         self.final_score: Score | None = None
