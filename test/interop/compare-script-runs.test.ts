@@ -63,7 +63,7 @@ t.test('a script', { ...options }, async t => {
     t.equal(read('notes.txt'), 'mine')
   })
 
-  // With gossip, the job ends before this replica's last step. A single trainer takes all its steps, and the outer update follows them.
+  // With gossip, this replica skips to its last step. A single trainer takes all its steps, and the outer update follows them.
   const asynchronous = ['gossip', { strategy: 'async-diloco', trainers: 1 }]
   for (const [script, name] of Object.entries({ 'hf.py': 'transformers', 'lit.py': 'pytorch_lightning' })) {
     await t.test(

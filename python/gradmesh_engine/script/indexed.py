@@ -89,7 +89,7 @@ class IndexedSamples(Samples):
 
     def end_epoch(self, epoch: int, goes_on: bool) -> None:
         super().end_epoch(epoch, goes_on)
-        if not goes_on or self._is_single_pass or self._randomness.reads_any_epoch:
+        if not goes_on or self._is_single_pass or self._randomness.reads_any_epoch or self._randomness.is_past(epoch):
             return
         order = self._order(epoch)
         if self._is_endless:

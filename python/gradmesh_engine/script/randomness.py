@@ -140,6 +140,10 @@ class Randomness:
                     generators[name + path] = generator
         return generators
 
+    def is_past(self, epoch: int) -> bool:
+        """Whether a later epoch's state has been loaded, as can happen while the last local step waits for its round."""
+        return min(self._starts) > epoch
+
     def state_at(self, epoch: int) -> dict[str, Any]:
         """Returns what another trainer needs to continue in this epoch."""
         known = 0 if self.reads_any_epoch else max(known for known in self._starts if known <= epoch)
