@@ -36,6 +36,8 @@ export interface HeartbeatReply {
   group?: Uint8Array
   /** The members of this generation should pause between two steps, because the next one is due. */
   pause?: number
+  /** With `pause`: the trainers that the next generation will add. */
+  joiners?: { trainer: string; endpoints: string[] }[]
   /** For an asynchronous job that has started: its initial trainers. */
   founders?: string[]
   /** For an asynchronous job: the checkpoint that the initial trainers restart from, if any. */

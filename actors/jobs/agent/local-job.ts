@@ -38,7 +38,7 @@ export interface AgentContext {
 
 /** What the other parts of a node may ask of a coordinator that runs on it. */
 export interface LocalCoordinator {
-  /** Forms a new generation once the present step has ended. Returns false if the job's workers cannot pause for that. */
+  /** Forms a new generation after the present step, unless a join is about to. Returns false if the job's workers cannot pause. */
   regroupBetweenSteps(): boolean
   readonly usage: CoordinatorUsage
   /** The live workers, or undefined while one that holds the job's state may not have sent a heartbeat yet. */

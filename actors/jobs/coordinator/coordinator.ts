@@ -35,7 +35,7 @@ import {
 import { collectStacks } from '../stacks/collect.ts'
 import { describeStack } from '../stacks/text.ts'
 import type { LastCheckpoint } from '../worker.ts'
-import { canPause } from './admission.ts'
+import { canPause, expectsJoiner, joinersOf } from './admission.ts'
 import { forkBefore } from './branches-core.ts'
 import { coordinatorStep, createCoordinator } from './core.ts'
 import { probeTargets } from './eviction.ts'
@@ -152,7 +152,10 @@ export class JobCoordinator implements LocalCoordinator {
     if (s.synchronous) {
       const { restarts } = this.#turns
       const reply: HeartbeatReply = restarts === undefined ? {} : { restarts }
-      if (s.pausing === s.group?.generation) reply.pause = s.pausing
+      if (s.pausing === s.group?.generation) {
+        reply.pause = s.pausing
+        reply.joiners = joinersOf(s, s.group).flatMap(({ ready, member: { trainer, endpoints } }) => (ready ? { trainer, endpoints } : []))
+      }
       if (s.group === undefined || s.group.generation <= request.generation) return reply
       if (this.#encoded?.of !== s.group) this.#encoded = { of: s.group, group: groupRecord.encode(s.group) }
       return { ...reply, group: this.#encoded.group }
@@ -192,7 +195,7 @@ export class JobCoordinator implements LocalCoordinator {
   regroupBetweenSteps(): boolean {
     const { group } = this.#state
     if (group === undefined || !canPause(this.#state, group)) return false
-    this.#state.pausing = group.generation
+    if (!expectsJoiner(this.#state, group, this.#env().now)) this.#state.pausing = group.generation
     return true
   }
 

@@ -265,6 +265,7 @@ export class Trainer implements CoordinatedTrainer {
 
   heartbeatAnswered(reply: HeartbeatReply): void {
     this.#synchronous?.announcePause(reply.pause)
+    this.#connectEarly(reply)
     const { group } = reply
     if (group !== undefined) void this.#node.accepts(group).then(isOfBranch => isOfBranch && this.group(group))
     const initialMembers = reply.founders
@@ -284,6 +285,14 @@ export class Trainer implements CoordinatedTrainer {
       this.#phase = 'training'
       this.#beginAsynchronous(this.#loaded, reply, initialMembers).catch(error => this.#node.fail(error, 'restart'))
     }
+  }
+
+  /** Opens the channels between the members and the joiners during the last step before the join. */
+  #connectEarly({ pause, joiners = [] }: HeartbeatReply): void {
+    const { latest, current } = this.#generations
+    if (latest === undefined || pause !== latest.generation || this.#loaded === undefined) return
+    this.#peers.allow([...latest.members, ...joiners].flatMap(({ trainer }) => (trainer === this.#peers.self ? [] : trainer)))
+    if (current !== undefined) for (const joiner of joiners) this.#peers.dial(joiner, this.#node.failed)
   }
 
   #message(from: string, message: TrainerMessage, logger: Logger): void {

@@ -51,7 +51,7 @@ async function connect(t: Test) {
       generation.end()
     }
     const run = { arenas, engine: { state: { isResizable: true } } }
-    const init = { run, peers, clock: systemClock, coordinator: { reportFault } } as unknown as SessionInit
+    const init = { run, peers, clock: systemClock, coordinator: { reportFault }, reporter: { event() {} } } as unknown as SessionInit
     const serve = (donor = new StateDonor(init, generation, arenas)) =>
       peers.on('message', (from, message) => message.type === 'piece' && donor.requested(from, message))
     t.teardown(() => Promise.all([generation.end(), stop()]))

@@ -2,6 +2,7 @@
 // sends more of them. A donor answers with the piece's length and then with its bytes, which are compressed if they are fewer than usual.
 import { setMaxListeners } from 'node:events'
 import { MalformedError, repeat } from '../../../../../common/index.ts'
+import { counted, bytes as formatBytes, time } from '../../../../../common/text/index.ts'
 import type { BulkChannel } from '../../../../../mesh/bulk/index.ts'
 import { transferName } from '../../../collectives/collective.ts'
 import { bytesOf, resizeOptimizer, type StateArenas } from '../../../engines/arenas.ts'
@@ -23,6 +24,8 @@ const OPENING_INTERVAL_MS = 50
 const MIN_SEND_PER_PACKING = 6
 /** A donor with more unacknowledged pieces sends further ones from its arenas, which takes no memory. */
 const MAX_PACKED = 4 * WINDOW
+/** A copy that takes this long is named in the job's log, because it holds up a step. */
+const LOGGED_COPY_MS = 2000
 
 /** Cuts a state into the pieces that all donors have in common, and those that may differ between them. */
 function piecesOf({ parameters, optimizer, state }: StateArenas, scaler: Float32Array = new Float32Array(0)) {
@@ -63,6 +66,8 @@ export async function fetchPieces(init: SessionInit, generation: Generation, don
 
   const { pieces, common } = piecesOf(run.arenas, run.scaler?.state)
   const watch = new SlowLinkWatch(init)
+  const began = clock.now()
+  let received = 0
   const receive = async (channel: BulkChannel, index: number): Promise<number> => {
     const piece = pieces[index]
     const length = await receiveLength(channel, index)
@@ -70,6 +75,7 @@ export async function fetchPieces(init: SessionInit, generation: Generation, don
     const bytes = isPacked ? new Uint8Array(length) : bytesOf(piece)
     await channel.receive(idOf(generation, index, 'bytes'), bytes, { signal })
     if (isPacked) await unpackFloats(bytes, piece, signal)
+    received += length
     return length
   }
   let next = 0
@@ -77,6 +83,12 @@ export async function fetchPieces(init: SessionInit, generation: Generation, don
     while (next < (channel.peer === donors[0] ? pieces.length : common)) await watch.during(receive(channel, next++))
   }
   await withEachDonor(channel => Promise.all(Array.from({ length: Math.ceil(WINDOW / donors.length) }, () => keepAsking(channel))))
+
+  const ms = clock.now() - began
+  if (ms < LOGGED_COPY_MS) return
+  const { node } = record.members[generation.rank]
+  const message = `${node} has copied the state from ${counted(donors.length, 'trainer')}: ${formatBytes(received)} in ${time(ms)}`
+  init.reporter.event({ type: 'log', level: 'info', message, node })
 }
 
 /** What a donor knows of one receiver. */
