@@ -20,8 +20,8 @@ const WINDOW = 16
 const OPENING = 2 ** 32
 /** A donor ignores requests until it has reached the starting state, so the opening is repeated. */
 const OPENING_INTERVAL_MS = 50
-/** Pieces are compressed as long as sending one takes this many times as long as that. On a fast link, the CPU would be the limit. */
-const MIN_SEND_PER_PACKING = 6
+/** One in this many pieces is compressed even on a fast link, to measure the time for that. The first ones run code that is still cold. */
+const TRIAL_INTERVAL = 16
 /** A donor with more unacknowledged pieces sends further ones from its arenas, which takes no memory. */
 const MAX_PACKED = 4 * WINDOW
 /** A copy that takes this long is named in the job's log, because it holds up a step. */
@@ -94,7 +94,10 @@ export async function fetchPieces(init: SessionInit, generation: Generation, don
 /** What a donor knows of one receiver. */
 interface Receiver {
   requested: Set<number>
-  packs: boolean
+  isRemote: boolean
+  /** When it first asked, and how many pieces it has acknowledged since. */
+  since: number
+  acknowledged: number
 }
 
 /** Answers the requests of {@link fetchPieces}. The arenas need no copy, because no step is committed until the receivers take part. */
@@ -123,7 +126,12 @@ export class StateDonor {
     const { whole, self, signal } = this.#generation
     if (generation !== whole.generation || !this.#generation.includes(from)) return
     const nodeOf = (trainer: string) => whole.members.find(member => member.trainer === trainer)?.node
-    const receiver = this.#receivers.get(from) ?? { requested: new Set(), packs: nodeOf(from) !== nodeOf(self) }
+    const receiver = this.#receivers.get(from) ?? {
+      requested: new Set(),
+      isRemote: nodeOf(from) !== nodeOf(self),
+      since: this.#init.clock.now(),
+      acknowledged: 0
+    }
     this.#receivers.set(from, receiver)
     if (receiver.requested.has(index)) return
     if (index !== OPENING && index >= this.#pieces.length) throw new MalformedError(`the state has no piece ${index}`)
@@ -139,21 +147,27 @@ export class StateDonor {
     const { signal } = this.#generation
     let bytes = bytesOf(this.#pieces[index])
     this.#open++
-    if (receiver.packs && this.#open <= MAX_PACKED) {
+    if (this.#packsFor(receiver)) {
       const began = clock.now()
       const packed = await packFloats(this.#pieces[index])
       this.#packingMs = Math.min(this.#packingMs, clock.now() - began)
       if (packed.length < bytes.length) bytes = packed
     }
     signal.throwIfAborted()
-    const began = clock.now()
     await Promise.all([
       this.#sendLength(channel, index, bytes.length),
       channel.send(idOf(this.#generation, index, 'bytes'), bytes, { signal })
     ])
     this.#open--
-    receiver.packs = clock.now() - began > MIN_SEND_PER_PACKING * this.#packingMs
+    receiver.acknowledged++
     return bytes.length
+  }
+
+  /** Compression pays as long as the link needs more time for a piece than the CPUs at its two ends do. */
+  #packsFor({ isRemote, since, acknowledged, requested }: Receiver): boolean {
+    if (!isRemote || this.#open > MAX_PACKED) return false
+    if (acknowledged === 0 || requested.size % TRIAL_INTERVAL === 0) return true
+    return (this.#init.clock.now() - since) / acknowledged > 2 * this.#packingMs
   }
 
   #sendLength(channel: BulkChannel, index: number, length: number): Promise<void> {
