@@ -60,8 +60,6 @@ class ScriptLoop(TypedDict):
     groupSize: NotRequired[int]
     # The number of a step's batches, if they stay whole on up to that many trainers.
     wholeBatches: NotRequired[int]
-    # The size of each batch, if a step accumulates several.
-    wholeBatchSize: NotRequired[int]
 
 
 class OwnDataInfo(TypedDict):

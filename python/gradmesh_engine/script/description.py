@@ -79,8 +79,6 @@ def describe_loop(split: Split, samples: Samples, limits: Limits, epoch: int, su
     }
     if ranks is not None:
         script["ranks"] = ranks
-    elif samples.layout.batches > 1:
-        script["wholeBatchSize"] = size.batch_size // samples.layout.batches
     if keeps_batches_whole(samples.layout, samples.layout.accumulation):
         script["wholeBatches"] = samples.layout.accumulation
     if samples.seeks_slowly:

@@ -446,8 +446,6 @@ export interface ScriptLoop {
   groupSize?: number
   /** The number of a step's batches, if they stay whole on up to that many trainers. */
   wholeBatches?: number
-  /** The size of each batch, if a step accumulates several. */
-  wholeBatchSize?: number
 }
 
 /** What the process has found in the datasets. The shapes are those of the first batch, if it has computed one. */

@@ -69,8 +69,8 @@ export class FirstStep {
     const offers = received.map(offer => check('offer for the first step', offerSchema, offer))
     const [replicas, ...others] = new Set(offers.flatMap(offer => offer.replicas || []))
     if (others.length > 0) return
-    const units = stepUnits(script.batchSize, script)
-    const least = Math.max(units.least * Math.ceil(script.batchSize / units.count), script.wholeBatchSize ?? 0)
+    const units = stepUnits(script.batchSize, record.members.length, script)
+    const least = units.least * Math.ceil(script.batchSize / units.count)
     this.#plan = planFirstStep([position, Math.min(position + script.batchSize, run.dataset.train.count)], offers, least)
     if (!this.#plan?.keeps) return
     this.#replicas = replicas
