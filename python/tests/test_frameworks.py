@@ -146,7 +146,7 @@ def test_lightning_ends_like_the_stock_one(options):
     [
         lambda: language_model(gradmesh.hf.Trainer, max_steps=3),
         lambda: run_lightning(gradmesh.lightning.Strategy("cpu"), max_steps=3),
-        lambda: Run(gradmesh.accelerate.Accelerator).script(),
+        lambda: Run(gradmesh.accelerate.Accelerator, TensorDataset(*samples(48))).script(),
     ],
 )
 def test_an_adapter_delivers_gradients_during_each_backward_pass(script):
