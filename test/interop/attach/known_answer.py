@@ -41,8 +41,6 @@ class Line(nn.Module):
         if self.training:
             pace(args.slow_while)
             time.sleep(0.2 if args.straggler == os.environ.get("GRADMESH_TEST_NODE") else 0.01)
-        else:
-            seen["validated"] = line_in(self.state_dict())
         return {"loss": nn.functional.mse_loss(self.linear(x), labels)}
 
 
@@ -55,8 +53,14 @@ optimizer = torch.optim.SGD(model.parameters(), RATE)
 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / STEPS)
 
 
+def note_validation():
+    """The model cannot note it, because another trainer may compute the only batch."""
+    seen["validated"] = line_in(model.state_dict())
+
+
 @torch.no_grad()
 def validate():
+    note_validation()
     loss = model.eval()(inputs, targets)["loss"].item()
     model.train()
     return loss
@@ -99,13 +103,18 @@ def accelerate():
 
 def transformers():
     from safetensors.torch import load_file
-    from transformers import TrainingArguments
+    from transformers import TrainerCallback, TrainingArguments
 
     from gradmesh.hf import Trainer
+
+    class Watch(TrainerCallback):
+        def on_evaluate(self, *_, **__):
+            note_validation()
 
     sizes = dict(num_train_epochs=EPOCHS, per_device_train_batch_size=BATCH, per_device_eval_batch_size=len(samples))
     arguments = TrainingArguments("saved", eval_strategy="epoch", save_strategy="epoch", max_grad_norm=0, use_cpu=True, **sizes)
     trainer = Trainer(model, arguments, train_dataset=samples, eval_dataset=samples, optimizers=(optimizer, scheduler))
+    trainer.add_callback(Watch)
     trainer.train()
     return trainer.state.global_step, load_file(f"saved/checkpoint-{STEPS}/model.safetensors")
 
@@ -127,8 +136,7 @@ def lightning():
             self.log("val_loss", self.model(**batch)["loss"])
 
         def on_validation_end(self):
-            # Another trainer may have computed the only batch.
-            seen["validated"] = line_in(self.state_dict())
+            note_validation()
 
         def configure_optimizers(self):
             return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
