@@ -67,9 +67,9 @@ const ORDER = [
 const SCRIPT_FILES = {
   checkpoint: ['packed-state', 'state-passages'],
   engines: ['description', 'engine'],
-  job: ['spec', 'submission'],
-  'trainer/loops': ['asynchronous', 'epoch-end', 'start', 'synchronous'],
-  trainer: ['check', 'files', 'simulated']
+  job: ['short-jobs', 'spec', 'submission'],
+  'trainer/loops': ['asynchronous', 'epoch-end', 'pace', 'start', 'synchronous'],
+  trainer: ['check', 'files', 'read-ahead', 'simulated', 'stages']
 }
 
 /** The imports that still point upwards. This list may only shrink. */
