@@ -1,6 +1,7 @@
 """Condenses samples of any type into a few values, by which trainers compare their data."""
 
 import dataclasses
+import functools
 import itertools
 import math
 import os
@@ -19,6 +20,7 @@ Fingerprint = list[list[Mark]]
 SAMPLES = 16
 _MAX_FIELDS = 16
 _MAX_VALUES = 2**18
+_FEW_VALUES = 64
 _MAX_DEPTH = 6
 
 
@@ -81,6 +83,18 @@ def _parts_of(value: Any) -> Iterable[Any]:
 
 
 def _mark_of_tensor(tensor: torch.Tensor) -> Mark:
+    if type(tensor) is torch.Tensor and tensor.layout == torch.strided and not tensor.is_nested and tensor.numel() <= _FEW_VALUES:
+        return _mark_of_few(tuple(tensor.flatten().tolist()), tensor.dtype)
+    return _computed_mark(tensor)
+
+
+@functools.lru_cache(SAMPLES * _MAX_FIELDS)
+def _mark_of_few(values: tuple[Any, ...], dtype: torch.dtype) -> Mark:
+    """The same samples are read again for each epoch and checkpoint."""
+    return _computed_mark(torch.tensor(values, dtype=dtype, device="cpu"))
+
+
+def _computed_mark(tensor: torch.Tensor) -> Mark:
     values = tensor.detach()
     if values.is_sparse:
         values = values.coalesce()
