@@ -19,6 +19,8 @@ from ..node.program import seed_generators
 from .batch_memory import CollateIntoMemory
 
 _Key = TypeVar("_Key", bound=Hashable)
+# The seeds of the workers follow from this many of their first batches.
+_SEEDING_BATCHES = 6
 
 
 class SeededIndices(list[Any]):
@@ -162,8 +164,9 @@ class BatchReader(Generic[_Key]):
                 for _ in range(len(self._reading)):
                     self._next()
                 return self._next()
-        # No other trainer and no other epoch starts its workers with this batch.
-        first = repr(self._indices_of(key).seeds[0]).encode()
+        # No other trainer and no other epoch starts its workers with these batches. The trials of the loss are the same on all.
+        batches = list(itertools.islice(wanted(), _SEEDING_BATCHES if self._has_workers else 0))
+        first = repr((self._indices_of(key).seeds[0], batches)).encode()
         self._worker_seeds.manual_seed(int.from_bytes(hashlib.blake2b(first, digest_size=8).digest(), "little"))
         self._start(wanted())
         try:
