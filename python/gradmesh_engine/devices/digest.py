@@ -17,7 +17,8 @@ def digest_of(tensors: Iterable[torch.Tensor], text: bytes = b"") -> str:
     sums: dict[torch.device, torch.Tensor] = {}
     position = 0
     for tensor in tensors:
-        flat = tensor.detach().contiguous().flatten()
+        # A contiguous tensor with fewer than two elements may have any stride.
+        flat = tensor.detach().contiguous().as_strided([tensor.numel()], [1])
         for chunk in flat.view(_INTEGERS.get(flat.element_size(), torch.int32)).split(_CHUNK):
             mixed = torch.arange(position, position + len(chunk), device=chunk.device).mul_(_STEP).add_(chunk)
             for factor in (_FIRST_FACTOR, _SECOND_FACTOR):

@@ -107,6 +107,11 @@ class BufferMerge:
         self.contribution = self._weighted_changes(weight) + (self.contribution if self._continues else 0)
         self.drop_step()
 
+    def rewind(self) -> None:
+        """Gives a later rank the buffers from before rank 0, which it would have on another trainer. Statistics do not affect it."""
+        if any(slot.name not in self._buffers.statistics for slot in self._buffers.slots):
+            self._buffers.load(self._before)
+
     def drop_step(self) -> None:
         self._buffers.load(self._before)
 

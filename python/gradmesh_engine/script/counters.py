@@ -112,6 +112,17 @@ class _Snapshot:
         self._undo.append(restore)
 
 
+def script_variables() -> dict[str, Any]:
+    """Returns the variables of the script's own functions among the callers. Inner ones hide outer ones."""
+    variables: dict[str, Any] = {}
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if is_own(frame.f_code.co_filename):
+            variables = {**frame.f_globals, **frame.f_locals, **variables}
+        frame = frame.f_back
+    return {name: value for name, value in variables.items() if not name.startswith("__")}
+
+
 def is_counter(value: Any) -> bool:
     return isinstance(value, numbers.Number) or _is_array(value)
 

@@ -1,5 +1,6 @@
 """Lets a script compute a few samples whole and in halves for the check of its loss, and agrees on the verdict with the other trainers."""
 
+import contextlib
 import dataclasses
 import itertools
 import math
@@ -57,6 +58,8 @@ class LossTrials:
         self._trainer = trainer
         self._remaining_attempts = _ATTEMPTS if is_enabled else 0
         self.graphs = LossGraphs()
+        # A mean whose factor is 0 in the first epoch does not change the graph later, and does not fit any other weighting.
+        self._may_gain_term = True
         # Whether the weighting has fitted so far, the others that have too, and the difference of two weights that counts.
         self._fits = False
         self._rivals: list[Weighting] = []
@@ -89,6 +92,9 @@ class LossTrials:
         if self._remaining_attempts > 0:
             yield from self._find_weighting(step)
         elif self._fits and number in self.graphs.due:
+            yield from self._check_again(step, step.whole.positions[: self._trial_size(step)])
+        elif self._fits and self._may_gain_term and step.whole.epoch > 0 and self.weighting != Weighting() and self._split.peers is None:
+            self._may_gain_term = False
             yield from self._check_again(step, step.whole.positions[: self._trial_size(step)])
 
     def is_in_doubt(self, values: Any, count: int) -> bool:
@@ -154,9 +160,23 @@ class LossTrials:
         for micro_batch, values in _read_trials(step.samples, MicroBatch(step.whole.epoch, positions), step.upcoming):
             if (yield from step.run_trial(check, effects, micro_batch, values)):
                 return None
+        self._warn_of_effects(effects)
+        return check, effects
+
+    @contextlib.contextmanager
+    def watching_effects(self) -> Iterator[None]:
+        """Encloses the script's code for a rank. Ranks have no trials, but each trainer sees only what its own ones change."""
+        if self._remaining_attempts == 0:
+            yield
+            return
+        effects = TrialEffects(self._split)
+        with effects.trial(undoes=False):
+            yield
+        self._warn_of_effects(effects)
+
+    def _warn_of_effects(self, effects: TrialEffects) -> None:
         for name in sorted(effects.changed):
             self._warn(f"the inner loop changes {name}, which thus depends on how a batch is divided; move that after the inner loop")
-        return check, effects
 
     def _find_weighting(self, step: TrialStep) -> Iterator[Any]:
         """Takes the weighting that another trainer has found, or else finds it."""

@@ -1,6 +1,5 @@
 """Notices a generator of the script from which its inner loop draws. All trainers would get the same numbers from it."""
 
-import sys
 from collections.abc import Generator
 from typing import Any
 
@@ -8,21 +7,24 @@ import torch
 
 from ..data.generators import state_of
 from ..errors import warn_of_result
+from .counters import script_variables
 
 # A script that draws in each step does so in its first ones.
 _WATCHED_STEPS = 3
 
 
 class OwnGenerators:
-    """Watches the instances of `torch.Generator` among the script's global variables."""
+    """Watches the instances of `torch.Generator` among the script's variables."""
 
     def __init__(self) -> None:
         self._remaining = _WATCHED_STEPS
 
     def watch(self, micro_batches: Generator[Any, None, None]) -> Generator[Any, None, None]:
         self._remaining -= 1
-        variables = vars(sys.modules["__main__"]) if self._remaining >= 0 else {}
+        variables = script_variables() if self._remaining >= 0 else {}
         found = {name: each for name, each in variables.items() if type(each) is torch.Generator and each is not torch.default_generator}
+        # They may hold the previous batch and its activations.
+        del variables
         before = {name: (generator.initial_seed(), state_of(generator)) for name, generator in found.items()}
         yield from micro_batches
         for name, (seed, state) in before.items():

@@ -215,6 +215,8 @@ class StepRunner:
                 weights = computation.weights = LossWeights(self._trials.weighting, samples.layout, batches, self._attached.is_causal)
             if is_cut and self._trials.watches_graph(step.number, step.index):
                 computation.on_losses = partial(self._trials.graphs.add, step.number, samples.layout.phases)
+            if (samples.layout.ranks or 1) > 1 and self.completed == 0 and index == 0:
+                computation.observer = self._trials.watching_effects()
             self._attached.kept.offer(weights.kept_factor(micro_batch))
             # Dropout depends only on the seed and the samples, so a resumed run repeats it.
             seed_generators(self._state.randomness.seed, micro_batch.epoch, micro_batch.positions, cuda=self._attached.is_on_gpu)
@@ -253,11 +255,12 @@ class StepRunner:
         losses: list[torch.Tensor] = []
 
         def on_backward(tensors: Any, run: Callable[[], None]) -> None:
-            if isinstance(tensors, torch.Tensor) and tensors.numel() == 1:
-                losses.append(tensors if computation.on_losses else tensors.detach())
-                if step.is_trial and attached.scales_loss and tensors.requires_grad:
-                    factor = _TRIAL_LOSS_SCALE / attached.loss_scale()
-                    tensors.register_hook(lambda gradient: gradient * factor)
+            for tensor in tensors if isinstance(tensors, list | tuple) else [tensors]:
+                if not isinstance(tensor, torch.Tensor) or tensor.numel() != 1:
+                    continue
+                losses.append(tensor if computation.on_losses else tensor.detach())
+                if step.is_trial and attached.scales_loss and tensor.requires_grad:
+                    tensor.register_hook(partial(torch.mul, other=_TRIAL_LOSS_SCALE / attached.loss_scale()))
             attached.kept.before_backward()
             if computation.runs_backward:
                 with self._split.backward_pass(computation.weight):
@@ -272,6 +275,8 @@ class StepRunner:
         with self._split.micro_batch():
             buffers = contextlib.nullcontext() if keeps_buffers else preserving_buffers(attached.model)
             with buffers, computation.observer, intercepting_backward(on_backward):
+                if micro_batch.rank:
+                    self._replica.buffer_merge.rewind()
                 yield values
             if computation.on_losses is not None:
                 computation.on_losses(losses)

@@ -30,11 +30,12 @@ class TrialEffects:
         self.changed: set[str] = set()
         self._objects: list[tuple[str, Any, str, Any]] = []
         self._parameters = [slot.tensor for slot in attached.slots]
-        if split.peers is not None:
-            return
         named = [(f"the attached {name_of(value)}", value) for value in attached.others if not isinstance(value, Optimizer)]
         if attached.model_state is not None:
             named.append(("buffers or extra state of the model", attached.model_state))
+        if split.peers is not None:
+            # Reading any other state may need the other parts.
+            named = [(name, value) for name, value in named if isinstance(value, torch.nn.Module) and not list(value.parameters())]
         for name, value in named:
             state = value.state_dict()
             # Under plain Python, a state need not be one that could travel.
@@ -45,7 +46,7 @@ class TrialEffects:
                 self._objects.append((name, value, digest, (copy.deepcopy(state, on_host), devices)))
 
     @contextlib.contextmanager
-    def trial(self) -> Iterator[None]:
+    def trial(self, undoes: bool = True) -> Iterator[None]:
         """Encloses the script's code for a trial."""
         norms = self._norms()
         yield
@@ -55,7 +56,8 @@ class TrialEffects:
         for name, value, digest, (state, devices) in self._objects:
             if PackedState(value.state_dict()).digest([]) != digest:
                 self.changed.add(name)
-                load_state(value, copy.deepcopy(state, {id(tensor): tensor.to(device, copy=True) for tensor, device in devices}))
+                if undoes:
+                    load_state(value, copy.deepcopy(state, {id(tensor): tensor.to(device, copy=True) for tensor, device in devices}))
 
     def _norms(self) -> torch.Tensor:
         return torch.stack([torch.linalg.vector_norm(p.detach(), dtype=torch.float32).to(self._live.device) for p in self._parameters])

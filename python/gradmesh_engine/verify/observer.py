@@ -21,6 +21,7 @@ from ..compat.torch import BatchNorm, without_compiling
 from ..data.reader import data_loader_in
 from ..node.program import python_generator_states
 from ..node.settings import Settings
+from ..script.counters import script_variables
 from ..script.job import Job
 from ..script.samples import Samples, StepLayout
 from ..script.split import Split
@@ -33,7 +34,7 @@ from .gradients import follow_gradients
 from .port import PortRecorder
 from .records import Plan, Record
 from .values import Values, leaves
-from .variables import script_variables, unattached_values
+from .variables import unattached_values
 
 # The steps are spread over this many epochs, so that the code between two epochs runs before and after each failure.
 _EPOCHS = 4

@@ -16,13 +16,13 @@ import torch
 from ..files.writes import Writes
 from ..node.program import seed_generators
 from ..node.settings import Settings
+from ..script.counters import script_variables
 from ..script.job import Job
 from ..script.main import run_as_main
 from ..step.loss_check import tolerance_of
 from .gradients import follow_gradients
 from .updates import UpdateWatcher
 from .values import STRICT_TOLERANCE, Values, agree, describe, describe_error, first_difference
-from .variables import script_variables
 
 # A script that makes this many backward passes without an update changes its weights by hand, and would train to its end.
 _MAX_BACKWARD_PASSES = 2000

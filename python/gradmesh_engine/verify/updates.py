@@ -12,9 +12,9 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, 
 
 from ..compat.torch import intercepting_backward, uncompiled, without_compiling
 from ..data.batches import tensors_in
+from ..script.counters import script_variables
 from ..step.noise import ConstantNoise
 from .values import Values, leaves
-from .variables import script_variables
 
 # These entries of a parameter group do not affect an update.
 _UNCOMPARED = ("params", "param_names", "initial_lr", "foreach", "fused")

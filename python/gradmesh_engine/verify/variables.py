@@ -1,32 +1,19 @@
 """Looks at the variables of a running script, to name its attached objects and to find the state that it has not attached."""
 
 import itertools
-import sys
 from collections import deque
 from collections.abc import Iterator
-from types import FrameType
 from typing import Any
 
 from torch import nn
 
-from ..script.counters import has_own_class, is_counter, is_own
+from ..script.counters import has_own_class, is_counter
 from .values import Values, leaves
 
 _MAX_DEPTH = 3
 # Larger containers are data. Of a module, this many tensors are enough to see that it has changed.
 _MAX_ITEMS = 32
 _MAX_VALUES = 2000
-
-
-def script_variables() -> dict[str, Any]:
-    """Returns the variables of the script's own functions among the callers. Inner ones hide outer ones."""
-    variables: dict[str, Any] = {}
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        if is_own(frame.f_code.co_filename):
-            variables = {**frame.f_globals, **frame.f_locals, **variables}
-        frame = frame.f_back
-    return {name: value for name, value in variables.items() if not name.startswith("__")}
 
 
 def unattached_values(variables: dict[str, Any], attached: list[Any]) -> Values:
