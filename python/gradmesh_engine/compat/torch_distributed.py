@@ -90,6 +90,18 @@ def reading_whole_tensors(whole: Callable[[torch.Tensor], torch.Tensor]) -> Iter
         yield
 
 
+def checking_assigned_data(on_other_memory: Callable[[], None]) -> contextlib.AbstractContextManager[Any]:
+    """Patches the attribute `data` of `DTensor`. An assignment to it leaves the local tensor as it is, and so has no effect."""
+    data: Any = torch.Tensor.data
+
+    def assign(tensor: DTensor, value: torch.Tensor) -> None:
+        if local_tensor(value).data_ptr() != local_tensor(tensor).data_ptr():
+            on_other_memory()
+        data.__set__(tensor, value)
+
+    return patched(DTensor, "data", property(data.__get__, assign))
+
+
 # FSDP2
 
 

@@ -51,7 +51,7 @@ class Exporter:
             raise UsageError(f"a module can be split only if copy.deepcopy() works on it, which fails: {error}") from error
         self._processors = processors
         # With the larger types first, every tensor is aligned.
-        tensors: dict[str, torch.Tensor] = self._model.state_dict(keep_vars=True)
+        tensors = {name: value for name, value in self._model.state_dict(keep_vars=True).items() if isinstance(value, torch.Tensor)}
         self._tensors = {name: tensors[name] for name in sorted(tensors, key=lambda name: -tensors[name].element_size())}
         # A tied tensor is known by its first name.
         self._names = {id(tensor): name for name, tensor in [*self._model.named_parameters(), *self._model.named_buffers()]}

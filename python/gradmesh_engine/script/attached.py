@@ -21,7 +21,7 @@ from ..model.pretrained import Pretrained, is_processor
 from ..model.quantized import is_wrapper
 from ..model.tensors import lay_out
 from .kept_gradients import KeptGradients, gradients_of, is_used
-from .model_state import ModelState
+from .model_state import ExtraStates, ModelState
 from .object_state import PlainObject, has_state_dict
 from .optimizer_watch import OptimizerWatch
 
@@ -102,8 +102,8 @@ class Attached:
             # A scaler creates its scale when it first scales a loss, which a trainer without samples does not do.
             self._scaler.scale(torch.zeros((), device=self.slots[0].tensor.device))
         self._strays: list[tuple[weakref.ref[nn.Module], list[float]]] = []
-        # It is set on a trainer that has the whole model.
-        self.model_state: ModelState | None = None
+        # It is set on a trainer.
+        self.model_state: ModelState | ExtraStates | None = None
         self.watch = OptimizerWatch(self.optimizers, {name: p for name, p in self.frozen.items() if p.requires_grad})
         parameters = self._placed_parameters if self.keeps_gradients else {}
         self.kept = KeptGradients(parameters, self.optimizers, self.loss_scale if self.scales_loss else None)
@@ -152,6 +152,11 @@ class Attached:
         for optimizer in self.optimizers:
             if isinstance(optimizer, torch.optim.LBFGS | torch.optim.SparseAdam):
                 raise UsageError(f"{type(optimizer).__name__} cannot take a step with the mean of dense gradients; use another optimizer")
+
+    def other_modules(self) -> list[nn.Module]:
+        """Returns the modules that are not trained, including those inside plain objects."""
+        members = [member for value in self.others if isinstance(value, PlainObject) for member in value.members.values()]
+        return [value for value in (*self.others, *members) if isinstance(value, nn.Module)]
 
     def _prepare(self, trained: list[nn.Module]) -> None:
         """A subclass may replace the parameters of the trained modules here, and those in the optimizers."""

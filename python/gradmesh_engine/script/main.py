@@ -33,6 +33,7 @@ from ..node.protocol import Message, from_message
 from ..node.replies import Agree
 from ..node.settings import PartSpec, Settings
 from ..parts import building
+from .aliases import warn_of_aliases
 from .asynchronous_trainer import AsynchronousTrainer
 from .attached import Attached
 from .files import ScriptFiles
@@ -237,6 +238,8 @@ def _open_split(process: _Process, objects: Sequence[Any], settings: Settings) -
     if settings.split is None or process.moves is None:
         attached = Attached(objects, places_frozen=settings.script_format > 1)
         return Split(attached, Replica(attached, settings, channel))
+    if settings.part is not None and settings.part["index"] == 0:
+        warn_of_aliases(objects)
     # Each of these modules takes a second to import.
     if settings.split["split"] == "pipeline":
         from .staged import StagedSplit

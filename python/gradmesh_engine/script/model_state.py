@@ -61,5 +61,29 @@ class ModelState:
         return entries
 
 
+class ExtraStates:
+    """What `get_extra_state()` returns. It stands for a `ModelState` in a split model, whose `state_dict()` needs all parts."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._layers = {
+            name: layer for name, layer in model.named_modules() if type(layer).set_extra_state is not nn.Module.set_extra_state
+        }
+
+    def state_dict(self) -> dict[str, Any]:
+        return {_extra_key(name): layer.get_extra_state() for name, layer in self._layers.items()}
+
+    changed = state_dict
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for name, layer in self._layers.items():
+            key = _extra_key(name)
+            if key in state:
+                layer.set_extra_state(state[key])
+
+
+def _extra_key(layer: str) -> str:
+    return f"{layer}._extra_state".lstrip(".")
+
+
 def _digest(name: str, value: Any) -> str:
     return PackedState({name: value}, origin="the model's state_dict()").digest([])

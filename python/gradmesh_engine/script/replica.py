@@ -20,7 +20,7 @@ from ..step.step_sum import TAIL, Buckets, StepSum, Totals
 from .attached import Attached
 from .buffer_merge import BufferMerge
 from .delivery import Delivery
-from .model_state import ModelState
+from .model_state import ExtraStates, ModelState
 from .overlap import Overlap
 from .packing import move_into
 from .sent_gradients import SentGradients
@@ -53,8 +53,8 @@ class Replica:
         self.buffers = LiveBuffers(attached.model, self._device)
         # Trainers of release 0.4.0 average all buffers, and may take part in a run that has begun with that release.
         self.buffer_merge = BufferMerge(self.buffers, averages_all=self._is_split or settings.script_format < 3)
-        if channel is not None and not self._is_split:
-            attached.model_state = ModelState(attached.model, self.buffers)
+        if channel is not None:
+            attached.model_state = ExtraStates(attached.model) if self._is_split else ModelState(attached.model, self.buffers)
         self.buffer_slots = self.buffers.slots
         self.sum = StepSum(self._slots, self.buffers.total)
         self.buckets = Buckets(self._slots, settings.buckets, settings.min_bucket_floats)

@@ -42,7 +42,7 @@ class ShardedAttached(Attached):
         self.frozen = {name: local_tensor(parameter) for name, parameter in self.frozen.items()}
 
     def _prepare(self, trained: list[nn.Module]) -> None:
-        modules = trained + [value for value in self.others if isinstance(value, nn.Module)]
+        modules = trained + self.other_modules()
         self.sharded = ShardedObjects(self.model, modules, self.optimizers, self.processors, *self._place)
 
     def hold_slots(self) -> None:
@@ -148,6 +148,11 @@ class ShardedSplit(Split):
 
     def explain(self, error: BaseException) -> BaseException:
         """The script may have failed on the zeros that it computes with once the group is broken."""
+        if isinstance(error, RuntimeError) and "mixed torch.Tensor and DTensor" in str(error):
+            return UsageError(
+                "with --shard, the script combines a sharded parameter with an ordinary tensor outside of the model; "
+                "attach a copy of the model as a module, make other copies after attach(), and compute terms of the loss in forward()"
+            ).with_traceback(error.__traceback__)
         return PeerLostError() if self._group.is_interruptible and self._group.is_broken else error
 
     def run_alone(self, on_model_call: Callable[[], None]) -> None:

@@ -16,7 +16,7 @@ from torch.distributed.fsdp import register_fsdp_forward_method
 from torch.distributed.tensor import DTensor, Shard
 
 from ..compat.torch import own_parameters, uncompiled
-from ..compat.torch_distributed import local_tensor, reading_whole_tensors
+from ..compat.torch_distributed import checking_assigned_data, local_tensor, reading_whole_tensors
 from ..compat.torch_tensors import get_total_norm, replacing_total_norm, tree_map_only
 from ..errors import UsageError
 from ..node.channel import bytes_of
@@ -84,6 +84,7 @@ class ShardedObjects:
         self.patches = contextlib.ExitStack()
         self.patches.enter_context(replacing_total_norm(self.total_norm))
         self.patches.enter_context(reading_whole_tensors(self.whole))
+        self.patches.enter_context(checking_assigned_data(_refuse_assignment))
 
     def piece_of(self, parameter: nn.Parameter) -> Piece:
         """Returns what this part holds of a sharded parameter."""
@@ -265,6 +266,10 @@ def check_gradient_input(tensor: Any) -> None:
     """The graph has gathered copies instead of the sharded parameters, so those would get no gradient."""
     if isinstance(tensor, DTensor | _Replaced):
         raise UsageError("with --shard, torch.autograd.grad() and backward(inputs=...) cannot reach the parameters; use loss.backward()")
+
+
+def _refuse_assignment() -> None:
+    raise UsageError("with --shard, an assignment to the .data of a parameter or a gradient has no effect; use .data.copy_() instead")
 
 
 def _roots_of(modules: list[nn.Module]) -> list[nn.Module]:

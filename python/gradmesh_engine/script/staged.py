@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 import torch
 from torch import nn
 
-from ..compat.torch import checking_gradient_inputs
+from ..compat.torch import checking_gradient_inputs, has_forward_hooks
 from ..errors import PeerLostError, UsageError
 from ..model.pretrained import Pretrained
 from ..node.channel import Channel
@@ -51,7 +51,7 @@ class StagedAttached(Attached):
         return super()._optimized() - self._foreign
 
     def _prepare(self, trained: list[nn.Module]) -> None:
-        modules = trained + [value for value in self.others if isinstance(value, nn.Module)]
+        modules = trained + self.other_modules()
         self.staged = StagedObjects(self.model, modules, self.optimizers, self.processors, *self._place)
         self._foreign = {id(parameter) for parameter in self.staged.foreign}
 
@@ -131,6 +131,9 @@ class StagedSplit(Split):
         if self.staged.calls.has_given_placeholders and re.search(r"\b(nan|finite)\b", str(error), re.IGNORECASE):
             advice = "with --pipeline, all stages but the last get NaN as the model's output, so check step.loss after the inner loop"
             return UsageError(f"{error}; {advice}").with_traceback(error.__traceback__)
+        if isinstance(error, LookupError) and any(map(has_forward_hooks, self.attached.model.modules())):
+            advice = "with --pipeline, the hooks of a layer run only on its own stage, so return what they collect from forward()"
+            return UsageError(f"{type(error).__name__}: {error}; {advice}").with_traceback(error.__traceback__)
         return error
 
     def begin(self) -> None:

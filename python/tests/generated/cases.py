@@ -61,6 +61,8 @@ class Case:
         unsolved = [trait for trait in self.traits if not (self.shape.ranks and "needs-ranks" in trait.tags)]
         causes = [trait.cause for trait in unsolved if trait.cause is not None]
         causes += [trait.split_causes[self.schedule.split] for trait in self.traits if self.schedule.split in trait.split_causes]
+        if {"other-denominator", "mean-term"} <= self.tags and not self.shape.ranks:
+            causes.append("a mean over something else than samples")
         tolerance = _HALF_TOLERANCE if "half" in self.tags else TOLERANCE
         scripts = self.script(is_port=False), self.script(is_port=True)
         return compare(*scripts, self.schedule, causes, tolerance=tolerance, forks_stock="workers" in self.tags)

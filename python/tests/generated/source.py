@@ -130,6 +130,7 @@ _RECORD_DRAWS = """\
 if not step.is_trial:
     with open("draws.txt", "a") as file:
         file.writelines(f"{step.number}/{int(i)} {float(value)}\\n" for i, value in zip(ids, $draw))"""
+_SLOT = re.compile(r"( *)(.*?)\$(\w+)")
 _LISTS = ("attach", "steps", "modules")
 
 
@@ -188,7 +189,7 @@ def _select(text: str, marks: dict[str, bool]) -> str:
 
 
 def _fill(text: str, slots: dict[str, str]) -> str:
-    while slot := re.search(r"^( *)(.*?)\$(\w+)", text, re.MULTILINE):
+    while slot := _SLOT.match(text, text.rfind("\n", 0, text.find("$")) + 1):
         indent, start, name = slot.groups()
         code, rest = slots.get(name, ""), text[slot.end() :]
         block = re.match(rf":\n((?:{indent} .*\n)+)", rest)
