@@ -1,0 +1,27 @@
+"""Small generated scripts for faults that the seeded set is too short to meet."""
+
+import pytest
+from generated.cases import Case
+from generated.runner import Schedule
+from generated.source import Shape
+
+SHARD, PIPELINE = Schedule(1, split="shard"), Schedule(1, split="pipeline")
+CASES = [
+    ("right", Case(("backward-of-a-list", "growing-history"))),
+    ("right", Case(("spectral-norm",), Shape(ranks=2), Schedule(1))),
+    ("warned", Case(("embedding-with-max-norm",), Shape(ranks=2))),
+    ("warned", Case(("sum", "term-of-later-epochs"))),
+    ("warned", Case(("noise-of-its-own-generator", "main-function"))),
+    ("right", Case(("reentrant-checkpointing", "extra-state"), schedule=Schedule(1, ((5, "resume"),), "pipeline"))),
+    ("refused", Case(("backward-to-inputs",), schedule=PIPELINE)),
+    ("refused", Case(("features-from-a-hook",), schedule=PIPELINE)),
+    ("warned", Case(("view-of-a-weight",), schedule=PIPELINE)),
+    ("refused", Case(("assigned-gradients",), schedule=SHARD)),
+    ("refused", Case(("rebound-weights",), schedule=SHARD)),
+]
+
+
+@pytest.mark.parametrize(("kind", "case"), CASES, ids=["+".join(case.names) for _, case in CASES])
+def test_the_job_is_right_or_names_the_cause(kind, case):
+    outcome = case.run()
+    assert outcome.kind == kind, outcome.detail
