@@ -14,7 +14,7 @@ CASES = [
     ("warned", Case(("noise-of-its-own-generator", "main-function"))),
     ("right", Case(("reentrant-checkpointing", "extra-state"), schedule=Schedule(1, ((5, "resume"),), "pipeline"))),
     ("refused", Case(("backward-to-inputs",), schedule=PIPELINE)),
-    ("refused", Case(("features-from-a-hook",), schedule=PIPELINE)),
+    ("refused", Case(("features-from-a-hook",), Shape(micro_batch_size=3), PIPELINE)),
     ("warned", Case(("view-of-a-weight",), schedule=PIPELINE)),
     ("refused", Case(("assigned-gradients",), schedule=SHARD)),
     ("refused", Case(("rebound-weights",), schedule=SHARD)),

@@ -54,9 +54,9 @@ def is_storable(value: object) -> bool:
     return isinstance(value, torch.Tensor) and value.dtype in _TYPE_NAMES and value.layout == torch.strided
 
 
-def check_storable(model: nn.Module) -> None:
+def check_storable(model: nn.Module, shares_extra_state: bool = False) -> None:
     for name, value in model.state_dict().items():
-        if not is_storable(value):
+        if not (is_storable(value) or (shares_extra_state and name.endswith("_extra_state"))):
             advice = "let get_extra_state() return a tensor" if name.endswith("_extra_state") else "keep its state in dense tensors"
             raise UsageError(f"'{name}' of the module's state_dict cannot be stored as safetensors; {advice}")
 

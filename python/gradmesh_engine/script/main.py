@@ -213,7 +213,7 @@ def _open_stage(process: _Process, objects: Sequence[Any], settings: Settings, c
     split.attached.frozen_values = frozen_values
     attached = split.attached
     if split.peers is not None:
-        check_storable(attached.model)
+        check_storable(attached.model, shares_extra_state=True)
     if split.peers is not None and attached.scales_loss and settings.has_local_steps:
         # A replacement copies the scaler of another replica, whose scale may differ from that of its own peers.
         raise UsageError("a split model cannot take local steps with a GradScaler; use bfloat16, or --strategy allreduce")
