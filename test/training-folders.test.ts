@@ -68,8 +68,8 @@ const SCRIPT_FILES = {
   checkpoint: ['packed-state', 'state-passages'],
   engines: ['description', 'engine'],
   job: ['short-jobs', 'spec', 'submission'],
-  'trainer/loops': ['asynchronous', 'epoch-end', 'pace', 'start', 'synchronous'],
-  trainer: ['check', 'files', 'read-ahead', 'simulated', 'stages']
+  'trainer/loops': ['asynchronous', 'epoch-end', 'pace', 'read-ahead', 'start', 'synchronous'],
+  trainer: ['check', 'files', 'simulated', 'stages']
 }
 
 /** The imports that still point upwards. This list may only shrink. */
