@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -9,6 +10,16 @@ import torch
 from gradmesh_engine.compat.torch import without_compiling
 from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.step import Step
+
+
+@dataclass
+class Work:
+    """What one trainer has computed in a step."""
+
+    operations: int = 0
+    tokens: int = 0
+    # What one of TRL's trainers has measured in each micro-batch.
+    metrics: list[dict[str, Any]] = field(default_factory=list)
 
 
 class LabelCounts:

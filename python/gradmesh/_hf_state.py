@@ -1,5 +1,6 @@
 """The state of Hugging Face's Trainer and of its callbacks, which a trainer needs when it joins or resumes."""
 
+import itertools
 import json
 import os
 from typing import Any
@@ -8,11 +9,13 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from gradmesh_engine.compat import transformers as compat
+from gradmesh_engine.compat import trl
 from gradmesh_engine.script.attached import FrameworkState
 from gradmesh_engine.script.job import Job
+from gradmesh_engine.script.main import job_settings
 
 from ._adapter import LoaderDraws, Start, takes_steps_together
-from ._hf_batches import sum_over_trainers
+from ._hf_batches import Work, sum_over_trainers
 from ._own_code import mentioned_names, own_classes
 from ._own_state import OwnState
 
@@ -22,9 +25,10 @@ _CONTROLS = {"should_training_stop", "should_epoch_stop", "should_save", "should
 class TrainerProgress(FrameworkState):
     """The logs have durations, and values of one trainer's samples. They count only once all trainers have taken the main one's."""
 
-    def __init__(self, trainer: Any, start: Start, attached: list[Any]) -> None:
+    def __init__(self, trainer: Any, start: Start, attached: list[Any], generates: bool) -> None:
         self._trainer = trainer
         self.start = start
+        self.shares_metrics = takes_steps_together() and not (generates or job_settings().is_split) and trl.collects_metrics(trainer)
         self.draws = LoaderDraws()
         callbacks = trainer.callback_handler.callbacks
         shared = [*attached, trainer.optimizer, trainer.model_wrapped, trainer.state, trainer.control, trainer.args]
@@ -40,9 +44,13 @@ class TrainerProgress(FrameworkState):
     def modules(self) -> list[Any]:
         return self.own.modules()
 
-    def add_work(self, job: Job, operations: int, tokens: int) -> None:
+    def add_work(self, job: Job, work: Work) -> None:
         """Counts this trainer's part of a step. All trainers must call it."""
         trainer = self._trainer
+        if self.shares_metrics:
+            for part in itertools.chain(*job.gather(work.metrics)):
+                trl.add_metrics(trainer, part)
+        operations, tokens = work.operations, work.tokens
         is_counted = hasattr(trainer.model, "num_parameters") or trainer.args.include_num_input_tokens_seen != "no"
         if is_counted and takes_steps_together():
             operations, tokens = sum_over_trainers(job, [operations, tokens])
@@ -74,6 +82,7 @@ class TrainerProgress(FrameworkState):
         optional = {
             "start": list(self.start) if self.start.step > 0 else None,
             "draws": self.draws.count,
+            "metrics": _to_json(trl.collected_metrics(trainer)) if self.shares_metrics else None,
             "own": self.own.state_dict(),
             "operations": [float(trainer.state.total_flos), float(trainer.current_flos)] if takes_steps_together() else None,
         }
@@ -99,6 +108,8 @@ class TrainerProgress(FrameworkState):
         self.start = Start(*state.get("start", ()))
         self.draws.count = state.get("draws", 0)
         self.own.load_state_dict(state.get("own", {}))
+        if "metrics" in state and self.shares_metrics:
+            trl.load_metrics(trainer, json.loads(state["metrics"]))
         if "operations" in state:
             trainer.state.total_flos, trainer.current_flos = state["operations"]
         self.is_loaded = True

@@ -1,6 +1,9 @@
 """Gives Lightning's hooks around a batch and around the preparation of data what they get in one process."""
 
 import itertools
+import os
+import tempfile
+import zlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -40,7 +43,10 @@ def checksums(values: Any) -> str:
 
 def prepare_once(trainer: Any, prepare_data: Callable[[], None]) -> None:
     """Prepares the data on the first trainer of a node, while the others on its machine wait. A second call could rewrite their files."""
-    marker = Path(job_settings().scratch, f"prepared-{next(_preparations)}")
+    if not any("prepare_data" in own_methods(owner) for owner in hook_owners(trainer)):
+        return prepare_data()
+    # The job's temporary folder does not outlast its processes, and the prepared files may not either.
+    marker = Path(tempfile.gettempdir(), f"prepared-{zlib.crc32(os.fsencode(job_settings().source))}-{next(_preparations)}")
 
     def effects() -> Any:
         return generator_states(), [{name: id(value) for name, value in vars(owner).items()} for owner in hook_owners(trainer)]

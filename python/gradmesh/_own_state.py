@@ -23,7 +23,7 @@ from gradmesh_engine.script.packing import PackedState
 from ._own_code import assigned_names, is_own, mentioned_names, own_classes
 
 _SCALARS = (type(None), bool, int, float, str)
-# A change is looked for in this many items of a container or values of a tensor, and down to this depth.
+# A change is looked for in this many items of a container or values of an array, and down to this depth.
 _WATCHED_ITEMS = 1024
 _WATCHED_DEPTH = 4
 _CLOCK_NAME = re.compile(r"time|start|begin|last|^_?(t\d?|tic)$")
@@ -168,14 +168,16 @@ class OwnState:
         """Returns a scalar as it is, and for anything else a tuple that changes with it."""
         if isinstance(value, _SCALARS):
             return value if value == value else ("nan",)
-        if id(value) in self._shared or depth == 0:
+        if id(value) in self._shared or isinstance(value, Dataset | DataLoader) or depth == 0:
             return ()
         if type(value) in (torch.Tensor, nn.Parameter) and value.layout == torch.strided and not value.is_meta:
             return (value.shape, repr(value.detach().sum().item()), repr(value.detach().flatten()[:8].tolist()))
         if isinstance(value, torch.Generator):
             return (hash(tuple(value.get_state().tolist())),)
         if type(value) is random.Random or type(value).__module__.partition(".")[0] == "numpy":
-            return (hash(pickle.dumps(value)),)
+            # An array may be a whole data set on the disk.
+            sample = value.flat[:: value.size // _WATCHED_ITEMS + 1] if hasattr(value, "flat") else value
+            return (hash(pickle.dumps(sample)),)
         if _has_state(value):
             return (id(value), self._fingerprint(value.state_dict(), depth))
         if isinstance(value, dict | list | tuple | set | deque):

@@ -6,7 +6,7 @@ import functools
 import itertools
 import math
 import os
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -19,18 +19,20 @@ from transformers.trainer_utils import get_last_checkpoint
 from gradmesh_engine.compat import transformers as compat
 from gradmesh_engine.compat.accelerate import leaving_streams_unprepared
 from gradmesh_engine.compat.patching import replaced
+from gradmesh_engine.compat.trl import collecting_apart
 from gradmesh_engine.errors import UsageError
 from gradmesh_engine.model.pretrained import is_processor
 from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.logged import numbers_in
 from gradmesh_engine.script.main import is_on_trainer, requested_ranks
 from gradmesh_engine.script.main_writes import MainWrites
+from gradmesh_engine.script.randomness import showing_script_seed
 from gradmesh_engine.script.samples import StepLayout
 from gradmesh_engine.script.step import Step
 
 from ._adapter import Start, Unchanged, agreed_checkpoint, count_batches_equally, has_earlier_format, warn_of_running_statistics
 from ._attach import attach
-from ._hf_batches import LabelCounts
+from ._hf_batches import LabelCounts, Work
 from ._hf_checks import check_trainer
 from ._hf_evaluation import divided_evaluation, is_stock
 from ._hf_generation import Generation
@@ -129,6 +131,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
                 compat.set_loader_batch_size(self, batch_size * self.__accumulation)
             else:
                 layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, sums_batches=not has_earlier_format())
+            changes.enter_context(showing_script_seed())
             changes.enter_context(leaving_streams_unprepared(self.accelerator))
             loader = self.__loader = self.__as_in_stock("get_train_dataloader")
         self.__layout = dataclasses.replace(layout, adapted=type(self).__name__ if isinstance(self, Unchanged) else None)
@@ -194,7 +197,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         processors = [*filter(is_processor, [self.processing_class, getattr(self.data_collator, "tokenizer", None)])][:1]
         optimizer = getattr(self.optimizer, "optimizer", self.optimizer)
         objects = [self.model, *_trained_losses(self), optimizer, self.lr_scheduler, *filter(None, [self.accelerator.scaler]), *processors]
-        self.__progress = TrainerProgress(self, self.__start, objects)
+        self.__progress = TrainerProgress(self, self.__start, objects, generates=self.__generation is not None)
         # The check would cut a prompt's group of completions.
         self.job = attach(*objects, self.__progress, check=self.__generation is None)
         self.__writes = MainWrites(self.job)
@@ -256,9 +259,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
 
     def __compute(self, step: Step, model: Any) -> None:
         training_step = functools.partial(self.__as_in_stock, "training_step")
-        # Both count by the step's attempt.
-        operations: Counter[int] = Counter()
-        tokens: Counter[int] = Counter()
+        by_attempt: dict[int, Work] = defaultdict(Work)
         for given in self.__writes.watch(step):
             if self.__generation is not None:
                 self.__generation.compute(step, given, training_step, model)
@@ -269,15 +270,19 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             (batch,), labels = self.__as_in_stock("get_batch_samples", iter([given]), 1, self.args.device)
             if labels is None or not self.__labels.is_used:
                 count_batches_equally(self.job, step, given)
-            with self.__labels.offering(step, labels, batches) as count, replaced(self, current_gradient_accumulation_steps=batches):
+            work = Work() if step.is_trial or computing.micro_batch.is_filler else by_attempt[step.attempts]
+            with (
+                self.__labels.offering(step, labels, batches) as count,
+                replaced(self, current_gradient_accumulation_steps=batches),
+                collecting_apart(self, work.metrics) if self.__progress.shares_metrics else contextlib.nullcontext(),
+            ):
                 training_step(model, batch, count)
-            if not (step.is_trial or computing.micro_batch.is_filler):
-                operations[step.attempts] += self.floating_point_ops(batch)
-                with replaced(self.state, num_input_tokens_seen=0):
-                    super()._track_num_input_tokens(batch)
-                    tokens[step.attempts] += self.state.num_input_tokens_seen
+            work.operations += self.floating_point_ops(batch)
+            with replaced(self.state, num_input_tokens_seen=0):
+                super()._track_num_input_tokens(batch)
+                work.tokens += self.state.num_input_tokens_seen
         if self.__generation is None:
-            self.__progress.add_work(self.job, operations[step.attempts], tokens[step.attempts])
+            self.__progress.add_work(self.job, by_attempt[step.attempts])
 
     def _track_num_input_tokens(self, *_: Any) -> None:
         """The Trainer's batches are empty, so the step has counted the tokens itself."""

@@ -38,7 +38,7 @@ from ._lightning_checks import check_trainer, hook_owners
 from ._lightning_hooks import checksums, hooks_with_batch, prepare_once
 from ._lightning_logs import Entry, LogRecorder, MainLoggers, merged, open_shared_runs, postpone_config_savers
 from ._lightning_state import TrainerProgress
-from ._own_code import own_methods
+from ._own_code import assigned_names, own_classes, own_methods
 
 _strategies: Any = compat.imported("strategies")
 # Lightning's loops get this in place of a batch. No precision converts its type.
@@ -192,6 +192,9 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         module, trainer = self.lightning_module, self.__trainer
         self.__changes.enter_context(compat.transferring_all_but(module, _NO_SAMPLES))
         self.__changes.enter_context(compat.timing_validation_with(trainer, self.reduce_boolean_decision))
+        classes = [kind for owner in hook_owners(trainer) for kind in own_classes(owner)]
+        self.__may_stop = takes_steps_together() and any("should_stop" in assigned_names(kind) for kind in classes)
+        self.__changes.enter_context(compat.around_validation(trainer, self.__follow_stop))
         self.__hooks_with_batch = hooks_with_batch(trainer)
         if self.__hooks_with_batch and (job.is_asynchronous or isinstance(data_loader_in(self.__loader).dataset, IterableDataset)):
             logger.warning(f"{min(self.__hooks_with_batch)} gets an empty tensor for the batch of a stream or of an asynchronous strategy")
@@ -208,6 +211,11 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         self.__normalization = SyncBatchNorm(module)
         for layer in self.__normalization.layers:
             self.__changes.callback(delattr, layer, "forward")
+
+    def __follow_stop(self) -> None:
+        """A script's hook may decide by the clock, or only on the main trainer."""
+        if self.__may_stop:
+            self.__trainer.should_stop = self.reduce_boolean_decision(self.__trainer.should_stop)
 
     def __end_job(self) -> None:
         assert self.job is not None
@@ -295,6 +303,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         # A further checkpoint could replace the best one that a resumed run will expect.
         if not self.__is_cut_short:
             run_hooks()
+            self.__follow_stop()
             self.__progress.epoch_logs = []
             # The epoch's means arrive after its validation.
             assert self.job is not None

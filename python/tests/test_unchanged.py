@@ -88,6 +88,7 @@ PREPARATIONS = {
 
 
 @pytest.mark.parametrize(("script", "calls"), PREPARATIONS.values(), ids=PREPARATIONS)
-def test_the_trainers_of_a_machine_prepare_their_data_one_at_a_time(script, calls):
+def test_the_trainers_of_a_machine_prepare_their_data_one_at_a_time(script, calls, tmp_path, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     with LocalJob(script, 2, adapts=True) as job:
         assert (job.cwd / "calls").read_text() == "x" * calls

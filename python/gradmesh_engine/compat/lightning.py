@@ -87,6 +87,19 @@ def timing_validation_with(trainer: Any, decide: Callable[[bool], bool]) -> Abst
     return replaced(loop, _should_check_val_fx=(lambda fetcher: decide(is_due(fetcher))) if is_timed else is_due)
 
 
+def around_validation(trainer: Any, action: Callable[[], None]) -> AbstractContextManager[None]:
+    """Calls `action` after each training batch, before and after any validation that follows it."""
+    loop = trainer.fit_loop.epoch_loop
+    end_batch = loop.on_advance_end
+
+    def end_with_action(*args: Any) -> None:
+        action()
+        end_batch(*args)
+        action()
+
+    return replaced(loop, on_advance_end=end_with_action)
+
+
 def transferring_all_but(module: Any, placeholder: Any) -> AbstractContextManager[None]:
     """Keeps a placeholder from the hooks that move a batch. The class is patched, because a script may copy or pickle its module."""
     call = module._call_batch_hook.__func__

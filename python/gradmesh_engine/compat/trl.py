@@ -1,6 +1,8 @@
-"""The private names of TRL's trainers that generate completions, and their patch."""
+"""The private names of TRL's trainers, and their patches."""
 
-from collections.abc import Callable
+import contextlib
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from .patching import replaced
@@ -24,3 +26,32 @@ def train_on_slices(
         for _ in range(slices):
             training_step()
     return trainer._buffered_inputs
+
+
+def collects_metrics(trainer: Any) -> bool:
+    """Whether a trainer lists values of each batch, and logs their means."""
+    return hasattr(trainer, "_total_train_tokens") and isinstance(getattr(trainer, "_metrics", {}).get("train"), defaultdict)
+
+
+def collected_metrics(trainer: Any) -> dict[str, Any]:
+    return {"lists": dict(sorted(trainer._metrics["train"].items())), "tokens": trainer._total_train_tokens}
+
+
+def load_metrics(trainer: Any, collected: dict[str, Any]) -> None:
+    trainer._metrics["train"] = defaultdict(list, collected["lists"])
+    trainer._total_train_tokens = collected["tokens"]
+
+
+@contextlib.contextmanager
+def collecting_apart(trainer: Any, parts: list[dict[str, Any]]) -> Iterator[None]:
+    """Appends what the trainer collects meanwhile to `parts`, instead of to its own values."""
+    with replaced(trainer, _metrics=trainer._metrics | {"train": defaultdict(list)}, _total_train_tokens=0):
+        yield
+        parts.append(collected_metrics(trainer))
+
+
+def add_metrics(trainer: Any, part: dict[str, Any]) -> None:
+    trainer._total_train_tokens += part["tokens"]
+    lists = trainer._metrics["train"]
+    for name, values in part["lists"].items():
+        lists[name] = [trainer._total_train_tokens] if name == "num_tokens" else lists[name] + values

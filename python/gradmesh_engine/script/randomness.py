@@ -1,6 +1,7 @@
 """Gives a script the same random numbers on every trainer, whatever each one has drawn meanwhile."""
 
 import contextlib
+import ctypes
 import functools
 import hashlib
 import random
@@ -18,6 +19,19 @@ from ..node.program import seed_generators
 
 # Runs a sampler for an epoch, and calls a function wherever a DataLoader would start its iterator.
 RunSampler = Callable[[int, Callable[[], None]], Iterator[Iterable[Any]]]
+# The script's own seed, for each that the end of a stage has put in its place.
+_script_seeds: dict[int, int] = {}
+
+
+@contextlib.contextmanager
+def showing_script_seed() -> Iterator[None]:
+    """Encloses code that derives an order from `torch.initial_seed()`, as Accelerate's sampler does."""
+    seed = torch.initial_seed()
+    if seed in _script_seeds:
+        set_initial_seed(ctypes.c_int64(_script_seeds[seed]).value)
+    yield
+    if seed in _script_seeds:
+        set_initial_seed(seed)
 
 
 class Randomness:
@@ -53,7 +67,10 @@ class Randomness:
         """Gives the code after the last epoch the global generators as the orders of an ordinary loop leave them."""
         set_states({}, self._starts[max(self._starts)])
         # A later stage takes its seed from there, and must not repeat this one's dropout and transforms.
-        set_initial_seed(random.Random(self.seed).getrandbits(32))
+        following = random.Random(self.seed).getrandbits(32)
+        own = torch.initial_seed()
+        _script_seeds[following] = _script_seeds.get(own, own)
+        set_initial_seed(following)
 
     def draw_before(self, epoch: int, draw: Callable[[], None]) -> None:
         """Advances PyTorch's generator for an epoch's order. All trainers that have finished the previous epoch must do the same."""

@@ -158,6 +158,8 @@ class StreamSamples(Samples):
         """Returns no samples at the end of the stream."""
         batch, known = next(self._batches, StreamBatch([])), self._reading.bookmark
         self._number += 1
+        if batch.begins_second_pass and self.layout.adapted is not None:
+            warn_of_result("the stream has started again within an epoch, which one process would have ended there; give it a __len__")
         own = batch.bookmark
         if own is not None and known is not None and (own["epoch"], own["number"]) == (known["epoch"], known["number"]):
             if count_differences(own["fingerprint"], known["fingerprint"]) > 0:

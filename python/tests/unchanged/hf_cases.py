@@ -29,6 +29,11 @@ class Mine(Trainer):
 
 train(Mine)
 """
+STREAM = """
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(texts * 3)
+"""
 RESUMING = """
 import os
 from transformers.trainer_utils import get_last_checkpoint
@@ -56,12 +61,8 @@ CASES = {
     "grouped by length": case('train(train_sampling_strategy="group_by_length", length_column_name="size")'),
     "rebalanced": case('train(train_sampling_strategy="batch_rebalance")'),
     "unseeded sampler": case('train(accelerator_config={"use_seedable_sampler": False}, eval_strategy="epoch")'),
-    "stream": case("""
-        class Stream(torch.utils.data.IterableDataset):
-            def __iter__(self):
-                return iter(texts * 3)
-        train(data=Stream(), max_steps=8)
-    """),
+    "stream": case(STREAM + "train(data=Stream(), max_steps=8)"),
+    "a stream that starts again": case(STREAM + "train(data=Stream(), max_steps=12)", "warned", "has started again"),
     "recomputed activations": case("""
         if "activation_checkpointing" in TrainingArguments.__dataclass_fields__:
             train(activation_checkpointing=True, activation_checkpointing_kwargs={"use_reentrant": True})

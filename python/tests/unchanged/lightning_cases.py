@@ -59,6 +59,12 @@ CASES = {
         torch.save([{name: float(row[name]) for name in row if row[name]} for row in csv.DictReader(open(path))], "rows.pt")
         os.remove(path)
     """),
+    "a stop on the main trainer": case("""
+        class Stopping(lightning.Callback):
+            def on_train_batch_end(self, trainer, *_):
+                trainer.should_stop = trainer.is_global_zero and trainer.global_step == 8
+        train(callbacks=[Stopping()])
+    """),
     "development run": case("train(fast_dev_run=4)"),
     "overfitting": case("train(overfit_batches=3, barebones=True)"),
     "every hook": case(

@@ -26,5 +26,5 @@ for name, model in models.items():
 Path("texts").mkdir()
 for split, count in [("train", 230), ("test", 20)]:
     starts = [random.randint(1, 18) for _ in range(count)]
-    rows = [{"text": " ".join(f"w{start + i}" for i in range(random.randint(5, 12))), "label": int(start > 9)} for start in starts]
+    rows = [{"text": " ".join(f"w{start + i}" for i in range(random.randint(5, 12))), "label": str(start > 9)} for start in starts]
     Path(f"texts/{split}.json").write_text("".join(json.dumps(row) + "\n" for row in rows))
