@@ -26,7 +26,8 @@ export interface Receipt {
   /** The branch of the job that this snapshot belongs to, unless that is the trunk. */
   branch?: string | undefined
   files: Map<string, Delivered>
-  replaced: { path: string; keptIn: string }[]
+  /** `restored` is what was put back, if only a discarded branch had replaced the file. */
+  replaced: { path: string; keptIn: string; restored?: Entry | undefined }[]
   /** The numbered folders that another job had taken, each with the path that this job got instead. */
   renumbered: [string, string][]
 }

@@ -71,7 +71,10 @@ export async function deliver(source: Snapshot | Map<string, Stored>, init: Deli
   const isOutdated = snapshot < receipt.snapshot && init.branch === receipt.branch
   if (isOutdated || files.size + receipt.files.size === 0) return { delivered: [], problems: [] }
   const numbered = source instanceof Map ? files : await withFreeNumbers(files, receipt, init)
-  return await new Delivery(init, { ...receipt, snapshot, branch: init.branch, submitted: init.since }, isFinal).run(numbered)
+  return await new Delivery(init, { ...receipt, snapshot, branch: init.branch, submitted: init.since }, isFinal).run(
+    numbered,
+    init.branch !== receipt.branch
+  )
 }
 
 class Delivery {
@@ -86,7 +89,7 @@ class Delivery {
     this.#isFinal = isFinal
   }
 
-  async run(files: ReadonlyMap<string, Stored>): Promise<Outcome> {
+  async run(files: ReadonlyMap<string, Stored>, changesBranch: boolean): Promise<Outcome> {
     const { project, note } = this.#init
     const { replaced } = this.#receipt
     const known = replaced.length
@@ -94,7 +97,8 @@ class Delivery {
     const refused: { path: string; reason: string }[] = []
     for (const path of [...this.#receipt.files.keys()].sort().reverse()) {
       // What cannot be removed stays, such as a folder to which the user has added files.
-      if (files.get(path)?.entry.type !== this.#receipt.files.get(path)!.version.type) await this.#withdraw(path).catch(() => {})
+      if (files.get(path)?.entry.type !== this.#receipt.files.get(path)!.version.type)
+        await this.#withdraw(path, changesBranch).catch(() => {})
     }
     for (const path of [...files.keys()].sort()) {
       const stored = files.get(path)!
@@ -104,7 +108,8 @@ class Delivery {
       else refused.push({ path, reason })
     }
     // The end of a job repeats what earlier deliveries have said, which a user of `--detach` has not seen.
-    for (const [folder, own] of Map.groupBy(replaced.slice(this.#isFinal ? 0 : known), ({ keptIn }) => keptIn))
+    const news = replaced.slice(this.#isFinal ? 0 : known).filter(({ restored }) => restored === undefined)
+    for (const [folder, own] of Map.groupBy(news, ({ keptIn }) => keptIn))
       note?.(`the job has replaced ${named(own.map(({ path }) => path))}; what was there is in ${folder}`)
     const problems = Array.from(
       Map.groupBy(refused, ({ reason }) => reason),
@@ -117,14 +122,29 @@ class Delivery {
     return { delivered, problems }
   }
 
-  /** Removes what the job has delivered and its script has deleted since, such as an old checkpoint. */
-  async #withdraw(path: string): Promise<void> {
+  /**
+   * Removes what the job has delivered and its script has deleted since, such as an old checkpoint.
+   *
+   * @param isDiscarded - whether another branch has delivered it. What the user had there then returns.
+   */
+  async #withdraw(path: string, isDiscarded: boolean): Promise<void> {
     const { project } = this.#init
     const { local, added } = this.#receipt.files.get(path)!
     const isInside = join(await realpath(dirname(join(project, path))), '/').startsWith(join(await realpath(project), '/'))
-    if (added !== undefined || !isInside || !isSameVersion(entryAt(project, path), local)) return
-    await (local.type === 'folder' ? rmdir : rm)(join(project, path))
+    if (!isInside || !isSameVersion(entryAt(project, path), local)) return
+    if (added !== undefined && !(isDiscarded && added.at !== undefined)) return
+    if (added?.at) await truncate(join(project, path), added.at)
+    else await (local.type === 'folder' ? rmdir : rm)(join(project, path))
     this.#receipt.files.delete(path)
+    const { replaced } = this.#receipt
+    const index = replaced.findLastIndex(entry => entry.path === path)
+    if (!isDiscarded || added?.at || index < 0) return
+    const first = join(replaced[index]!.keptIn, path)
+    let kept = first
+    for (let n = 2; entryOf(`${first}.${n}`) !== undefined; n++) kept = `${first}.${n}`
+    await cp(kept, join(project, path), { preserveTimestamps: true, verbatimSymlinks: true })
+    // The kept branch may still write this file, and may then replace it again.
+    replaced[index]!.restored = entryAt(project, path)
   }
 
   async #deliver(path: string, stored: Stored): Promise<undefined> {
@@ -146,7 +166,9 @@ class Delivery {
       local !== undefined &&
       local.type !== 'folder' &&
       entry.type !== 'folder' &&
-      ((await lstat(file)).ctimeMs < since || (await this.#isEarlierResult(local)))
+      ((await lstat(file)).ctimeMs < since ||
+        this.#receipt.replaced.some(({ restored }) => restored?.path === path && isSameVersion(restored, local)) ||
+        (await this.#isEarlierResult(local)))
     if (local !== undefined && !isOwn && !isOld && !isUnrecorded) throw new InvalidParametersError(CHANGED)
     const makeRoom = async (): Promise<void> => {
       // Copying a large file takes a while.

@@ -83,8 +83,11 @@ export class RelayFallback {
     const relayed = await this.#dialThrough(relays, peer, signal, isBehindNat, existing)
     // A channel keeps its connection, so a fault that has passed in the meantime must not leave it on the slow way.
     if (isBehindNat || !(await acceptsTcp(addresses, TCP_TIMEOUT_MS))) return relayed
+    // What has accepted may be another program, such as the dialer itself at a loopback address of the peer.
+    const better = await direct(signal).catch(() => undefined)
+    if (better === undefined || !better.direct) return relayed
     relayed.close().catch(error => relayed.abort(error))
-    return await direct(signal)
+    return better
   }
 
   async #dialThrough(

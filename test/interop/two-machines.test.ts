@@ -123,7 +123,7 @@ t.test('a stop on one side of a cut ends both, and the branch that got further i
   heal()
   const stepOf = async (host: Host) => Number(/"checkpoint":"(\d+)"/.exec(await host.output('sleep 2; mesh jobs --json'))?.[1])
   for (const host of [a, b]) await until(`the result on ${host.name}`, async () => (await stepOf(host)) >= reached - 1, TIMEOUT_MS)
+  await until('the files of the kept branch', () => a.read('project/last.json') === '"b"', TIMEOUT_MS)
   await a.output('mesh fetch two --out run', { cwd: 'project' })
   t.same(readdirSync(a.path('project/run/checkpoints')).map(Number), [await stepOf(b)])
-  t.equal(a.read('project/last.json'), '"b"')
 })

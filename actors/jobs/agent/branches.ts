@@ -17,8 +17,8 @@ import { publishStanding, renewStanding } from './standings.ts'
 import type { JobVoters } from './voters.ts'
 
 const CHECK_INTERVAL_MS = 200
-/** A worker that does not report its step in this time counts as lost. */
-const STATUS_TIMEOUT_MS = 10_000
+/** A worker that does not report its step in this time counts as lost. It is long, because the worker's branch may be discarded then. */
+const STATUS_TIMEOUT_MS = 120_000
 
 type BranchesInit = AgentContext & { files: Files; workers: LocalWorkers; voters: JobVoters; completion: JobCompletion }
 
@@ -71,7 +71,7 @@ export class Branches {
 
   /** A branch whose nodes are down is no rival, because nobody could continue it. One that has finished needs no continuing. */
   #rivals(job: LocalJob): [string, Standing][] {
-    const live = nodesSupporting(this.#init.mesh, [...(job.record.requires ?? []), BRANCHES_FEATURE])
+    const live = nodesSupporting(this.#init.mesh, job.record.requires)
     const finished = [...job.standings].filter(([, standing]) => standing.finished > 0 && this.#own(job).finished === 0)
     return rivalsOf(this.#own(job), new Map([...live.map(peer => [peer, job.standings.get(peer) ?? ON_TRUNK] as const), ...finished]))
   }
@@ -109,10 +109,12 @@ export class Branches {
     const { mesh, voters, runtime } = this.#init
     const [own, parting] = [this.#own(job), partingOf(job.lineage, standing.lineage)]
     const hasOwnFiles = [...job.files.keys()].some(name => (checkpointOf(name) ?? snapshotOf(name)) && !isShared(name, parting))
-    const hasDiverged = hasOwnFiles || voters.next(job).generation > parting.generation
+    // A side that has all trainers needs no new generation, so the snapshots of the last shared one may be its own too.
+    const wentOn = own.step > parting.step + 1 && !job.lineage.some(fork => fork.generation === parting.generation)
+    const hasDiverged = wentOn || hasOwnFiles || voters.next(job).generation > parting.generation
     job.isChangingBranch = true
     try {
-      if (hasDiverged) await this.#discard(job, parting)
+      if (hasDiverged) await this.#discard(job, { ...parting, generation: parting.generation - Number(wentOn) })
       this.#enter(job, afterGivingWay(own, standing))
       job.coordinator?.end()
       job.coordinator = undefined
@@ -132,7 +134,7 @@ export class Branches {
 
   async #discard(job: LocalJob, parting: Parting): Promise<void> {
     const { workers, files } = this.#init
-    await Promise.all([...job.workers.keys()].map(slot => workers.dismiss(job, slot)))
+    await workers.dismissAll(job)
     await files.discard(job, name => !isShared(name, parting))
     // Workers keep their working files in hidden folders, and make them again from the job's files.
     for (const entry of await readdir(job.folder, { withFileTypes: true }).catch(() => [])) {

@@ -20,6 +20,7 @@ interface Progress {
   running?: Promise<void> | undefined
   endedAt?: number
   isOver: boolean
+  branch: string
   said: Set<string>
 }
 
@@ -51,9 +52,12 @@ export class Deliveries {
     if (progress === undefined) {
       const isOver =
         job.kind.delivery?.(job.record) === undefined || (job.result !== undefined && !existsSync(join(job.folder, UNDELIVERED)))
-      progress = { isOver, said: new Set() }
+      progress = { isOver, branch: job.branch, said: new Set() }
       this.#progress.set(job, progress)
     }
+    // A job that has ended on this side of a cut may get the other side's files much later.
+    if (progress.branch !== job.branch && job.kind.delivery?.(job.record) !== undefined)
+      Object.assign(progress, { isOver: false, branch: job.branch, endedAt: undefined })
     if (progress.isOver) return
     const own = progress
     own.running ??= this.#deliver(job, own)

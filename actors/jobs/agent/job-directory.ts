@@ -137,7 +137,7 @@ export class JobDirectory {
     job.coordinator = undefined
     await this.#init.runtime.deactivate(Coordinator, job.record.job)
     await this.#init.completion.saveBranch(job)
-    await Promise.all([...job.workers.keys()].map(slot => this.#init.workers.dismiss(job, slot)))
+    await this.#init.workers.dismissAll(job)
     await this.#init.sharedFiles.finish(job)
     await job.journal.close()
     await this.#init.files.removeSecrets(job)

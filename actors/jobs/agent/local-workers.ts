@@ -29,6 +29,8 @@ export class LocalWorkers {
   readonly #init: LocalWorkersInit
   /** The starts that wait for shared files, by job and slot. */
   readonly #waiting = new Map<string, AbortController>()
+  /** The workers that have been dismissed and have not exited yet. */
+  readonly #exits = new Map<Promise<void>, LocalJob>()
 
   constructor(init: LocalWorkersInit) {
     this.#init = init
@@ -85,8 +87,16 @@ export class LocalWorkers {
     // Another caller may have stopped the worker meanwhile.
     if (local === undefined || job.workers.get(slot) !== local) return
     job.workers.delete(slot)
-    await this.#init.runtime.stop(job.kind.worker, `${job.record.job}/${slot}`)
+    const exit = this.#init.runtime.stop(job.kind.worker, `${job.record.job}/${slot}`)
+    this.#exits.set(exit, job)
+    await exit.finally(() => this.#exits.delete(exit))
     local.lease.release()
+  }
+
+  /** Resolves when no worker of the job runs on this node, including those that were already stopping. */
+  async dismissAll(job: LocalJob): Promise<void> {
+    const stopping = [...this.#exits].flatMap(([exit, of]) => (of === job ? [exit] : []))
+    await Promise.all([...stopping, ...[...job.workers.keys()].map(slot => this.dismiss(job, slot))])
   }
 
   /** Freezes the job's local workers in every generation before this one, and returns their progress. */

@@ -142,7 +142,8 @@ export class JobCoordinator implements LocalCoordinator {
     this.#leaving.delete(request.member.node)
     this.#step({ type: 'heartbeat', ...request })
     const s = this.#state
-    if (request.overdue !== undefined && this.#metrics.overdue(s.trainers).size === 0) void this.#logStacks()
+    const hangs = request.overdue !== undefined && s.trainers.has(request.member.trainer)
+    if (hangs && this.#metrics.overdue(s.trainers).size === 0) void this.#logStacks()
     this.#metrics.record(request, s.trainers)
     this.#turns.heard(request)
     const probe = probeTargets(s, request.member.slot)

@@ -58,10 +58,10 @@ export class ScriptProcess {
 /** Returns the line of the last exception, or else the last line. Libraries often print warnings after a traceback. */
 function causeIn(errors: string): string {
   const lines = errors.split(/[\r\n]/).map(line => line.replace(RANK_PREFIX, ''))
-  // Native code says what is wrong before faulthandler prints the stacks.
-  const crash = lines.findIndex(line => line.startsWith(FATAL_ERROR))
-  if (crash >= 0) lines.length = crash
   const start = lines.findLastIndex(line => line.startsWith(TRACEBACK))
+  // Native code says what is wrong before faulthandler prints the stacks.
+  const crash = lines.findIndex((line, i) => i > start && line.startsWith(FATAL_ERROR))
+  if (crash >= 0) lines.length = crash
   const exception = start < 0 ? undefined : lines.slice(start + 1).find(line => /^\S/.test(line))
   return (exception ?? lines.findLast(line => line.trim() !== '') ?? '').trim().slice(0, 1000)
 }
