@@ -140,7 +140,9 @@ class OwnState:
 
     def _storable(self, label: str, value: Any) -> Any:
         if _has_state(value):
-            stored = ("state", value.state_dict()) if self._initial_objects.get(label) is value else _ABSENT
+            # Another trainer would have no such object to load the state into.
+            is_new = self._initial_objects.get(label) is not value
+            stored = _ABSENT if is_new else ("state", value.state_dict())
         elif isinstance(value, deque):
             stored = ("deque", (list(value), value.maxlen))
         elif isinstance(value, set):

@@ -255,7 +255,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             with self.__progress.own.in_step():
                 self.__compute(step, model)
             self.__follow_main()
-        return torch.tensor(step.loss / self.current_gradient_accumulation_steps, device=self.args.device)
+        return torch.full((), step.loss / self.current_gradient_accumulation_steps, device=self.args.device)
 
     def __compute(self, step: Step, model: Any) -> None:
         training_step = functools.partial(self.__as_in_stock, "training_step")

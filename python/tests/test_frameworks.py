@@ -181,6 +181,7 @@ def test_the_names_that_an_adapter_adds_cannot_collide_with_those_of_its_framewo
 def test_the_trainer_has_each_private_method_that_the_adapter_overrides():
     """An override of a method that no longer exists would silently do nothing."""
     overridden = {"_run_epoch", "_finalize_training", "_load_rng_state", "_save_checkpoint", "_maybe_log_save_evaluate", "_evaluate"}
+    overridden |= {"_inner_training_loop", "_init_training_state", "_track_num_input_tokens"}
     assert overridden <= set(vars(transformers.Trainer)) & set(vars(gradmesh.hf.TrainerMixin))
     replaced = {"epoch", "steps_in_epoch", "resume_from_checkpoint", "epochs_trained", "train_dataloader", "steps_trained_in_current_epoch"}
     assert replaced <= set(inspect.signature(transformers.Trainer._run_epoch).parameters)

@@ -103,7 +103,7 @@ class _WandbRun:
         disabled = self.run
         config, summary = dict(disabled.config), dict(disabled.summary)
         self._methods["finish"]()
-        arguments = self._arguments | {"config": config, "allow_val_change": True}
+        arguments: dict[str, Any] = self._arguments | {"config": config, "allow_val_change": True}
         is_first = self._can_ask() and self._runs.is_first_writer(arguments["id"])
         if not is_first:
             arguments |= {"resume": "allow", "resume_from": None, "fork_from": None}

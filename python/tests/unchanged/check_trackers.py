@@ -13,6 +13,7 @@ import urllib.request
 
 import mlflow
 import pytest
+import torch.utils.tensorboard  # noqa: F401
 import wandb  # noqa: F401
 from generated.runner import Schedule, run_job
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
