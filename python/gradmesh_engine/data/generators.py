@@ -81,7 +81,7 @@ def _convert(state: Any, to_text: bool) -> Any:
     return [_convert(int(value), to_text) for value in state]
 
 
-def _set_state(generator: Any, state: Any) -> None:
+def set_state(generator: Any, state: Any) -> None:
     if hasattr(generator, "setstate"):
         generator.setstate(state)
     elif hasattr(generator, "set_state"):
@@ -105,7 +105,7 @@ def states_of(generators: Mapping[str, Any]) -> States:
 def set_states(generators: Mapping[str, Any], states: States) -> None:
     for name, generator in _with_globals(generators).items():
         if name in states:
-            _set_state(generator, states[name])
+            set_state(generator, states[name])
 
 
 @contextlib.contextmanager
@@ -138,4 +138,4 @@ def seeded(generators: Mapping[str, Any], *key: object) -> Iterator[None]:
         yield
     finally:
         for generator, state in states:
-            _set_state(generator, state)
+            set_state(generator, state)

@@ -118,9 +118,10 @@ class Job:
         self._limits = Limits(positive("the number of epochs", count), _optional_positive("max_steps", max_steps))
         state = self._state
         state.begin(count, max_steps)
+        # The trainer may add hooks that read the state, in which the gradients must count as used.
+        state.attached.watch.begin()
         self.trainer.begin(self._limits)
         self._is_training = True
-        state.attached.watch.begin()
         while state.position.epoch < count and not self._is_over and self.trainer.wait_for_epoch():
             state.epoch = epoch = state.position.epoch
             state.randomness.begin_epoch(epoch)

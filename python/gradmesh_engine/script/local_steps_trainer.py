@@ -21,9 +21,13 @@ class LocalStepsTrainer(MeshTrainer):
     def begin(self, limits: Limits) -> None:
         # The ids of the optimizers that have yet to take their last step.
         self._unfinished = {id(optimizer) for optimizer in self._attached.optimizers}
-        for optimizer in self._attached.optimizers:
-            optimizer.register_step_post_hook(self._after_optimizer)
+        self._hooks = [optimizer.register_step_post_hook(self._after_optimizer) for optimizer in self._attached.optimizers]
         super().begin(limits)
+
+    def leave_stage(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+        super().leave_stage()
 
     @property
     def _is_in_last_update(self) -> bool:

@@ -1,7 +1,6 @@
 """Reads and sets the state of a script's objects in place, so that the tensors and containers which the script holds stay the live ones."""
 
 import copy
-import random
 import sys
 from collections import deque
 from collections.abc import Sequence
@@ -13,6 +12,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
+from ..data.generators import is_generator, set_state, state_of
 from ..errors import UsageError
 from .counters import has_own_class
 
@@ -132,9 +132,8 @@ class PlainObject:
         if has_state_dict(value):
             self.members[id(value)] = value
             return "state", value.state_dict()
-        generator = _generator_methods(value)
-        if generator is not None:
-            return "generator", generator[0]()
+        if is_generator(value):
+            return "generator", state_of(value)
         seen = seen | {id(value)}
         for kind, sequence in _SEQUENCES.items():
             if isinstance(value, sequence):
@@ -171,11 +170,10 @@ class PlainObject:
             return self._write_dict(old if isinstance(old, dict) else {}, contents, path)
         if old is None:
             raise UsageError(f"{path} is an object that the script creates during training, so this trainer lacks it; create it before")
-        generator = _generator_methods(old)
         if kind == "state":
             load_state(old, contents)
-        elif generator is not None:
-            generator[1](contents)
+        elif kind == "generator":
+            set_state(old, contents)
         else:
             for name, item in contents.items():
                 object.__setattr__(old, name, self._write(getattr(old, name, None), item, f"{path}.{name}"))
@@ -217,15 +215,3 @@ def _storage_of(value: Any) -> int:
     """Returns the address of an ordinary tensor's storage, or 0."""
     is_ordinary = type(value) in (torch.Tensor, nn.Parameter) and value.layout == torch.strided
     return int(value.untyped_storage().data_ptr()) if is_ordinary else 0
-
-
-def _generator_methods(value: Any) -> tuple[Any, Any] | None:
-    """Returns the functions that read and set the state of a generator of PyTorch, Python or NumPy."""
-    if isinstance(value, random.Random):
-        return value.getstate, value.setstate
-    is_of_numpy = type(value).__module__.startswith("numpy.random")
-    if isinstance(value, torch.Generator) or (is_of_numpy and hasattr(value, "get_state")):
-        return value.get_state, value.set_state
-    if is_of_numpy and hasattr(value, "bit_generator"):
-        return lambda: value.bit_generator.state, lambda state: setattr(value.bit_generator, "state", state)
-    return None

@@ -68,11 +68,14 @@ class OptimizerWatch:
             warn_of_result(text)
 
     def _on_any_step(self, optimizer: Optimizer) -> None:
+        if optimizer in self._optimizers:
+            return
         mark_used(gradients_of(optimizer))
-        if not any(optimizer is known for known in (*self._optimizers, *self._strays)):
+        if optimizer not in self._strays:
             self._strays.append(optimizer)
 
     def _on_step(self, optimizer: Optimizer, *_: Any) -> None:
+        mark_used(gradients_of(optimizer))
         self.stepped.add(id(optimizer))
         if self._own_gradient is None:
             return
