@@ -66,7 +66,8 @@ class IndexedSamples(Samples):
             if self._randomness.reads_any_epoch:
                 raise UsageError("the sampler does not end, but an asynchronous strategy trains whole epochs; pass steps_per_epoch")
             self.summary.append("sampler: it seems to be endless, so the epoch lasts until max_steps, --steps or a break")
-        if reading.is_shared and data_loader.num_workers == 0:
+        # With ranks, plain Python must draw what the trainers do.
+        if (reading.is_shared or (layout.ranks is not None and not reading.is_legacy)) and data_loader.num_workers == 0:
             self._generators = self._dataset_generators()
         attributes = script_workers(data_loader) if reading.on_trainer else {}
         if self._randomness.reads_any_epoch:
