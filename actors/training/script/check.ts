@@ -15,8 +15,7 @@ import type { NodeClient } from '../trainer/network/node-client.ts'
 import type { TrainingRun } from '../trainer/run/run.ts'
 import type { InitialState } from '../trainer/session/initial-state.ts'
 import type { CheckedScript } from './description.ts'
-import { nextFinding } from './stages.ts'
-import { withCheckedScript } from './submission.ts'
+import { nextFinding, withCheckedScript } from './submission.ts'
 
 /** Another node may have the package, the file or the working GPU that these errors miss. */
 const LOCAL_ERROR = /^Python raised (ModuleNotFoundError|ImportError|FileNotFoundError|PermissionError)\b|CUDA|out of memory/

@@ -3,23 +3,15 @@
  * for it. docs/internals/attach.md describes the change from one to the next.
  */
 import { setTimeout as sleep } from 'node:timers/promises'
-import { CHECK_FINDING, type ScriptStage } from '../../jobs/records.ts'
+import type { ScriptStage } from '../../jobs/records.ts'
 import type { JobRecord } from '../job/records.ts'
 import type { Generation } from '../trainer/loops/generations-core.ts'
 import type { NodeClient } from '../trainer/network/node-client.ts'
 import type { TrainingRun } from '../trainer/run/run.ts'
 import type { CheckedScript } from './description.ts'
-import { withCheckedScript, withGivenSteps } from './submission.ts'
+import { nextFinding, stageNumber, withCheckedScript, withGivenSteps } from './submission.ts'
 
 const POLL_INTERVAL_MS = 250
-
-/** Returns the name of the finding that completes a record, or that moves a complete one to its next stage. */
-export function nextFinding({ script }: JobRecord): string {
-  if (!script?.isUnchecked) return `${CHECK_FINDING}${stageNumber(script) + 1}`
-  return script.followsStage ? `${CHECK_FINDING}${stageNumber(script)}` : CHECK_FINDING
-}
-
-const stageNumber = (script: JobRecord['script']) => script?.stage?.number ?? 1
 
 /** Returns the record of the latest stage that a job has begun. */
 export async function latestStage(record: JobRecord, node: NodeClient): Promise<JobRecord> {

@@ -4,6 +4,7 @@ import { mkdir, writeFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { promisify } from 'node:util'
 import { InvalidParametersError } from '../../../common/index.ts'
+import { CHECK_FINDING } from '../../jobs/records.ts'
 import { PRIVATE_FOLDER_FEATURE } from '../../projects/index.ts'
 import { parseModuleName, runsModule } from '../engines/pytorch/names.ts'
 import { ownDataset } from '../engines/pytorch/own-data.ts'
@@ -81,3 +82,11 @@ export function withCheckedScript(unchecked: JobRecord, finding: string) {
   }
   return { record, warnings: [...warnings, ...fitted.warnings], details: { parameters, model: summary, settings } }
 }
+
+/** Returns the name of the finding that completes a record, or that moves a complete one to its next stage. */
+export function nextFinding({ script }: JobRecord): string {
+  if (!script?.isUnchecked) return `${CHECK_FINDING}${stageNumber(script) + 1}`
+  return script.followsStage ? `${CHECK_FINDING}${stageNumber(script)}` : CHECK_FINDING
+}
+
+export const stageNumber = (script: JobRecord['script']) => script?.stage?.number ?? 1
