@@ -134,7 +134,7 @@ export async function run(args: string[], world: World): Promise<number> {
   return context.exitCode
 }
 
-/** Builds the command tree. docs/reference/cli.md is generated from it by scripts/cli-reference.ts. */
+/** Builds the command tree. scripts/cli-reference.ts generates the reference of the commands from it. */
 export function program(context: Context): Command {
   const root = new Command('mesh')
     .description('Run actors and train neural networks on a peer-to-peer mesh with no central driver.')

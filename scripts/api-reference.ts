@@ -17,7 +17,6 @@ import { inferenceOptions, trainOptions } from '../library/run-options.ts'
 import { packageEntries } from './entries.ts'
 import { root } from './steps.ts'
 
-const NOTICE = '<!-- This page is generated from the types. To update it, run: npm run docs -->'
 const COLUMNS = 140
 /** Longer types, which are usually inferred from a schema, are cut off. */
 const MAX_TYPE_LENGTH = 400
@@ -81,7 +80,7 @@ export async function apiReference(): Promise<Map<string, string>> {
 }
 
 function page(blocks: string[]): string {
-  return `${[NOTICE, ...blocks].filter(block => block !== '').join('\n\n')}\n`
+  return `${blocks.filter(block => block !== '').join('\n\n')}\n`
 }
 
 function sections(module: DeclarationReflection): string[] {

@@ -1,25 +1,22 @@
-// Generates docs/reference/cli.md from the command tree, so that the page always agrees with `mesh --help`.
-import { writeFileSync } from 'node:fs'
-import { join } from 'node:path'
+// Generates the site's reference of the commands from the command tree, so that the page always agrees with `mesh --help`.
 import type { Command, Option } from 'commander'
 import type { Context } from '../cli/context.ts'
 import { allCommands, program } from '../cli/program.ts'
 import { wrap } from '../common/text/index.ts'
 
-export const REFERENCE_PATH = join(import.meta.dirname, '..', 'docs', 'reference', 'cli.md')
-export const REGENERATE = 'node scripts/run.mjs scripts/cli-reference.ts'
+/** The short page that the site replaces with the reference. */
+export const CLI_PAGE = 'docs/reference/cli.md'
 
 const COLUMNS = 140
 /** These options are described once, at the top of the page. */
 const COMMON_OPTIONS = ['--json', '--node']
 
-/** Returns the text of docs/reference/cli.md. */
+/** Returns the reference as Markdown. */
 export function cliReference(): string {
   // The context is used only when a command runs.
   const commands = [...allCommands(program({} as Context))].filter(isRunnable)
   const common = COMMON_OPTIONS.flatMap(long => commands.flatMap(command => command.options).find(option => option.long === long) ?? [])
   const blocks = [
-    `<!-- This page is generated from cli/commands/. To update it, run: ${REGENERATE} -->`,
     '# Command-line reference',
     'This page lists every `mesh` command. `mesh COMMAND --help` prints the same information, and `mesh --version` prints the version.',
     commands.flatMap(command => bullet(`[\`${nameOf(command)}\`](#${nameOf(command).replaceAll(' ', '-')})`, command.description())),
@@ -77,9 +74,4 @@ function bullet(term: string, description: string): string[] {
 /** Formats help text as Markdown: flags and wildcards become code, and the names of pages become links. */
 function markdown(text: string): string {
   return text.replace(/--[a-z][a-z\d-]*|\*/g, '`$&`').replace(/docs\/(\w+\/([\w-]+\.md))/g, '[$2](../$1)')
-}
-
-if (process.argv[1] === import.meta.filename) {
-  writeFileSync(REFERENCE_PATH, cliReference())
-  console.log(`wrote ${REFERENCE_PATH}`)
 }

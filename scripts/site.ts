@@ -6,6 +6,7 @@ import { parse, stringify } from 'yaml'
 import { findFiles, read } from '../test/docs/markdown.ts'
 import { navigationOf, pagesIn } from './site/navigation.ts'
 import { MERMAID_PATH, sitePathOf, writePages } from './site/pages.ts'
+import { generateReferences } from './site/references.ts'
 import { installTools } from './site/tools.ts'
 import { fail, parseCommandLine, root } from './steps.ts'
 
@@ -18,10 +19,12 @@ if (positionals.length > 0) fail(USAGE)
 const folder = join(root, 'build', 'site')
 const source = join(folder, 'source')
 rmSync(source, { recursive: true, force: true })
-const broken = writePages(source)
+const references = await generateReferences()
+const textOf = (page: string) => references.get(page) ?? read(page)
+const broken = writePages(source, references)
 if (broken.length > 0) fail(`these links lead to no file:\n${broken.join('\n')}`, 1)
 
-const nav = navigationOf('docs/README.md')
+const nav = navigationOf('docs/README.md', textOf)
 const listed = new Set(pagesIn(nav))
 const unlisted = findFiles('docs/**/*.md').filter(page => !listed.has(sitePathOf(page)))
 if (unlisted.length > 0) fail(`add these pages to a table in the README.md of their folder: ${unlisted.join(', ')}`, 1)

@@ -1,8 +1,13 @@
 // Keeps the settings of a person's shell, and their own nodes and logins, away from the tests.
-import { mkdtempSync, readFileSync, rmSync } from 'node:fs'
+import { mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { root } from './steps.ts'
+
+/** The runner does not load the code that it tests, so test/cli/reference.test.ts compares this list with the command. */
+export const JOIN_FLAGS = `allow-host allow-origin allow-plugins allow-requirements announce behind-nat bulk-ports config cpus data-root
+  detach engine-module fabric gpus http http-host invite key label listen log-level max-upload mdns new-mesh
+  peer python relay relay-bandwidth relay-connections slurm slurm-job state-dir stop threads tls tls-cert
+  tls-key trust-state trusted-network`.split(/\s+/)
 
 /** The variables that change what `mesh` or the frameworks do, besides the flags of `mesh join`. */
 const SETTINGS = [
@@ -25,11 +30,7 @@ export function isolateEnvironment(): void {
   process.env['PYTEST_DISABLE_PLUGIN_AUTOLOAD'] = '1'
 }
 
-/** The generated reference gives the flags, so that the runner does not load the code that it tests. */
 function variablesOfJoin(): string[] {
-  const reference = readFileSync(join(root, 'docs/reference/cli.md'), 'utf8')
-  const section = reference.split(/^## /m).find(text => text.startsWith('mesh join\n'))!
-  const flags = [...section.matchAll(/^- `--(?:no-)?([\w-]+)/gm)].map(([, flag]) => flag!)
   // GRADMESH_PYTHON names the interpreter of the tests.
-  return flags.filter(flag => flag !== 'python').map(flag => `GRADMESH_${flag.toUpperCase().replaceAll('-', '_')}`)
+  return JOIN_FLAGS.filter(flag => flag !== 'python').map(flag => `GRADMESH_${flag.toUpperCase().replaceAll('-', '_')}`)
 }

@@ -10,11 +10,11 @@ export type Entry = string | { [title: string]: string | Entry[] }
  * Returns an index page and the pages of its folder that its tables and lists link to, in that order and with the links' texts as titles.
  * A link to another index page adds that page's entries, and a heading of the second level starts a group.
  */
-export function navigationOf(index: string): Entry[] {
+export function navigationOf(index: string, textOf = read): Entry[] {
   const folder = posix.dirname(sitePathOf(index))
   const listed = new Set([index])
   const entries: Entry[] = [sitePathOf(index)]
-  for (const section of read(index).split(/^(?=## )/m)) {
+  for (const section of textOf(index).split(/^(?=## )/m)) {
     const rows = section.match(/^(\||- ).*/gm) ?? []
     const pages: Entry[] = []
     for (const { text, target } of linksIn(index, rows.join('\n'))) {
@@ -22,7 +22,7 @@ export function navigationOf(index: string): Entry[] {
       const isInFolder = !posix.relative(folder, path).startsWith('..')
       if (listed.has(target) || !isInFolder || !path.endsWith('.md')) continue
       listed.add(target)
-      pages.push({ [text.replaceAll('`', '')]: posix.basename(target) === 'README.md' ? navigationOf(target) : path })
+      pages.push({ [text.replaceAll('`', '')]: posix.basename(target) === 'README.md' ? navigationOf(target, textOf) : path })
     }
     const heading = section.match(/^## (.*)/)?.[1]
     if (heading === undefined) entries.push(...pages)

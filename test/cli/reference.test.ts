@@ -1,11 +1,10 @@
-import { readFileSync } from 'node:fs'
 import t from 'tap'
-import { cliReference, REFERENCE_PATH, REGENERATE } from '../../scripts/cli-reference.ts'
+import { cliReference } from '../../scripts/cli-reference.ts'
+import { JOIN_FLAGS } from '../../scripts/test-environment.ts'
 
-t.test('docs/reference/cli.md matches the command tree', async t => {
-  t.equal(
-    readFileSync(REFERENCE_PATH, 'utf8'),
-    cliReference(),
-    `docs/reference/cli.md must be up to date; to regenerate it, run: ${REGENERATE}`
-  )
+t.test('the reference lists the flags of mesh join whose variables the runner hides', async t => {
+  const sections = cliReference().split(/^## /m)
+  const join = sections.find(text => text.startsWith('mesh join\n'))!
+  const flags = new Set(Array.from(join.matchAll(/^- `--(?:no-)?([\w-]+)/gm), ([, flag]) => flag))
+  t.same(JOIN_FLAGS, [...flags].sort(), 'JOIN_FLAGS in scripts/test-environment.ts is complete and sorted')
 })

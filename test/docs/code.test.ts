@@ -16,7 +16,7 @@ import { type Block, blocksOf, commandsOf, findFiles } from './markdown.ts'
 const PLACEHOLDER = /^[A-Z_]+$|\$/
 const SHELL_WORD = /(?:'[^']*'|"(?:\\.|[^"\\])*"|[^\s'"|&;<>()])+|[|&;<>()]/g
 
-const pages = ['README.md', ...findFiles('docs/**/*.md').filter(page => !page.startsWith('docs/reference/api/'))]
+const pages = ['README.md', ...findFiles('docs/**/*.md')]
 const blocks = pages.flatMap(blocksOf).filter(block => block.checked)
 const blocksIn = (...languages: string[]) => blocks.filter(block => languages.includes(block.language))
 const placeOf = (block: Block) => `${block.page}:${block.line}`

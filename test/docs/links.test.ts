@@ -1,11 +1,15 @@
 import { existsSync } from 'node:fs'
 import { join, posix } from 'node:path'
 import t from 'tap'
+import { CLI_PAGE, cliReference } from '../../scripts/cli-reference.ts'
 import { root } from '../../scripts/steps.ts'
-import { anchorsOf, findFiles, linksOf, read } from './markdown.ts'
+import { anchorsIn, findFiles, linksIn, linksOf, read } from './markdown.ts'
 
 const pages = findFiles('**/*.md')
-const anchors = new Map(pages.map(page => [page, anchorsOf(page)]))
+const anchors = new Map(pages.map(page => [page, anchorsIn(read(page))]))
+// A link to a command leads to its section on the site, and to the top of the short page in the repository.
+const commands = cliReference()
+anchors.set(CLI_PAGE, anchorsIn(commands))
 
 function leadsSomewhere(target: string, anchor: string | undefined): boolean {
   return anchor === undefined ? existsSync(join(root, target)) : anchors.get(target)?.has(anchor) === true
@@ -15,6 +19,7 @@ t.test('every relative link leads to a file and a heading', async t => {
   t.ok(pages.includes('docs/start/tutorial.md'), 'the pages were found')
   const dead = pages.flatMap(page =>
     linksOf(page)
+      .concat(page === CLI_PAGE ? linksIn(page, commands) : [])
       .filter(link => !leadsSomewhere(link.target, link.anchor))
       .map(link => `${page}: ${link.written}`)
   )

@@ -96,11 +96,9 @@ export function replaceLinks(page: string, markdown: string, destinationOf: (lin
 }
 
 /** Returns the anchors that GitHub and npm give to the headings of a page. A repeated heading gets a number. */
-export function anchorsOf(page: string): Set<string> {
+export function anchorsIn(markdown: string): Set<string> {
   const anchors = new Set<string>()
-  for (const [, heading] of read(page)
-    .replace(BLOCK, '')
-    .matchAll(/^#+ (.*)$/gm)) {
+  for (const [, heading] of markdown.replace(BLOCK, '').matchAll(/^#+ (.*)$/gm)) {
     const base = heading
       .toLowerCase()
       .replace(/[^\p{L}\p{N} _-]/gu, '')

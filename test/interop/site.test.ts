@@ -76,6 +76,13 @@ t.test('the site', { skip, timeout: 900_000 }, async t => {
     )
   })
 
+  await t.test('has the references of the commands and of the TypeScript API', async t => {
+    await page.goto(`${site}reference/cli.html`)
+    t.equal(await page.locator('h2#mesh-train').count(), 1)
+    await page.goto(`${site}reference/api/gradmesh.html`)
+    t.equal(await page.locator('h3#strategyeffect').count(), 1)
+  })
+
   await t.test('draws diagrams', async t => {
     await page.goto(`${site}internals/generations.html`)
     const diagram = page.locator('div.mermaid')
