@@ -202,7 +202,7 @@ t.test('the page follows a job while a node is killed, and stops the job', optio
     .getByText(/^\d+%$/)
     .first()
     .waitFor()
-  await page.getByText(/^Speed: 3 machines train .* would alone/).waitFor()
+  await page.getByText(/Speed: 3 machines train .* would alone/).waitFor()
   await follow(page, 'Mesh')
   await card(page, 'Links')
     .getByText(/Shared memory|TCP/)

@@ -97,7 +97,9 @@ export class SpeedModel {
     const mainMs = saving * this.#saveMs + evaluation * this.#evaluationMs
     if (isAlone) return samples / (workMs + mainMs)
     const stretch = maxOf(loads, ({ one, share }) => share * sampleMs(one, 0)) / maxOf(this.trainers, one => one.samples * sampleMs(one, 0))
-    return samples / (workMs + this.#awaited * mainMs + this.#unevenMs + link * this.#linkMs(machines, stretch, conditions))
+    // Random delays partly cancel out over the local steps of a round.
+    const unevenMs = this.#unevenMs / Math.sqrt(conditions.interval ?? 1)
+    return samples / (workMs + this.#awaited * mainMs + unevenMs + link * this.#linkMs(machines, stretch, conditions))
   }
 
   #updateMs(one: Measured): number {

@@ -1,10 +1,13 @@
 // The verdict on a job's speed. Jobs run in virtual time, bucket by bucket. bench/verdict.ts does the same with real scripts and links.
 import t from 'tap'
 import type { JobEvent, SpeedSettings } from '../../../../actors/jobs/types.ts'
+import { resolveSpec } from '../../../../actors/training/job/spec.ts'
 import { SpeedMeter } from '../../../../actors/training/job/speed/meter.ts'
 import type { Choices } from '../../../../actors/training/job/speed/report.ts'
 import { withVerdicts } from '../../../../actors/training/job/speed/with-verdicts.ts'
+import { choicesOf } from '../../../../actors/training/trainer/session/speed-choices.ts'
 import { createRng } from '../../../../common/index.ts'
+import { type JobFlags, jobSpec } from '../../../../library/job-spec.ts'
 
 const BATCH = 42
 const VALUES = 1_000_000
@@ -169,4 +172,18 @@ t.test('advice lowers --trainers, but --strategy auto keeps it', async t => {
   const actionOf = async (isTrial: boolean) =>
     (await verdictsOf({ ...healthy, hosts: { a: 100, b: 3000 }, choices: { minTrainers: 2, isTrial } }))[0].remedies[0].action
   t.same([await actionOf(false), await actionOf(true)], ['--exclude b --trainers 1', '--balance'])
+})
+
+t.test("only flags that suit the job's other settings are advised", async t => {
+  const allowed = (flags: JobFlags) => {
+    const given = jobSpec({ model: 'train.py', engine: 'pytorch', data: 'python:train_dataset', scriptArgs: [], ...flags }, '/')
+    const spec = resolveSpec({ ...given, batch: undefined, globalBatch: 16, epochs: 1 })
+    const run = { job: { spec }, dataset: { train: { count: 16_000 }, script: { ranks: flags.ranks } }, sizes: { size: VALUES } }
+    const { balance, codecs, maxInterval } = choicesOf(run as never, 2, false)
+    return [balance?.count, codecs.length, maxInterval]
+  }
+  t.same(allowed({}), [16, 2, 50])
+  t.same(allowed({ ranks: 4 }), [4, 2, undefined])
+  t.same(allowed({ deterministic: true, codec: 'fp16' }), [undefined, 0, 50])
+  t.same(allowed({ strategy: 'diloco' }), [undefined, 0, undefined])
 })
