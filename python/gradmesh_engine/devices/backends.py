@@ -21,6 +21,12 @@ POLL = timedelta(milliseconds=50)
 _LOOPBACK = "127.0.0.1"
 # PyTorch would end the process when NCCL loses a connection, and the trainer's state with it. The group is aborted instead.
 _WITHOUT_TEARDOWN = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_NCCL_ENABLE_MONITORING": "0", "TORCH_NCCL_DUMP_ON_TIMEOUT": "0"}
+_DEFAULTS = {
+    # NCCL otherwise connects each algorithm on its first use, and allocates for it while a backward pass fills the GPU.
+    "NCCL_RUNTIME_CONNECT": "0",
+    # After an error, PyTorch's watchdog sleeps four times this long. The default of 15 s would outlast the limit for an abort.
+    "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "250",
+}
 _Result = TypeVar("_Result")
 
 
@@ -65,6 +71,8 @@ def open_backend(meeting: str, rank: int, size: int, device: torch.device, timeo
         return gloo_on(own_address(spans_nodes), store, rank, size, timeout)
     # NCCL reads its variables once, so on a node with a trusted network all groups use that.
     os.environ.update(_WITHOUT_TEARDOWN if ADDRESS_VARIABLE in os.environ else {"NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"})
+    for name, value in _DEFAULTS.items():
+        os.environ.setdefault(name, value)
     # NCCL allocates outside of PyTorch's cache, which may hold all of the GPU's memory.
     torch.cuda.empty_cache()
     return dist.ProcessGroupNCCL(store, rank, size, dist.ProcessGroupNCCL.Options())
@@ -79,7 +87,29 @@ def library_for(device: torch.device) -> str:
     return name
 
 
-def in_thread(connect: Callable[[], _Result], check: Callable[[], None]) -> _Result:
+def form_group(open_group: Callable[[], Any], device: torch.device, check: Callable[[], None]) -> Any:
+    """Returns a group once it has finished a sum. If `check` raises meanwhile, the group is aborted as soon as that is possible."""
+    connected: Future[Any] = Future()
+
+    def connect() -> Any:
+        backend = open_group()
+        probe = torch.zeros(1, device=device)
+        # NCCL connects while it queues its first collective, and cannot be aborted until then.
+        work = backend.allreduce([probe])
+        connected.set_result(backend)
+        work.wait()
+        # With NCCL, only the stream has waited so far.
+        probe.item()
+        return backend
+
+    try:
+        return _in_thread(connect, check)
+    except BaseException:
+        connected.add_done_callback(lambda done: discard(done.result(), device))
+        raise
+
+
+def _in_thread(connect: Callable[[], _Result], check: Callable[[], None]) -> _Result:
     """Runs a function that waits for other members and cannot be interrupted. If `check` raises meanwhile, its thread is left behind."""
     outcome: Future[_Result] = Future()
 

@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from ..node.protocol import Group, from_message
 from ..node.replies import GroupProbe, GroupReply, OpenedGroup
-from .backends import POLL, Rendezvous, discard, in_thread, library_for, open_backend, wait_for
+from .backends import POLL, Rendezvous, discard, form_group, library_for, open_backend, wait_for
 from .transfers import Transfers
 
 
@@ -156,12 +156,9 @@ class DeviceGroup:
         span = self._span = _Span(abort_file, self._device)
 
         def connect() -> Any:
-            group = open_backend(invitation, self._rank, self._size, self._device, timeout, spans_nodes=True)
-            # NCCL connects only in its first collective, which cannot be aborted.
-            dist.all_reduce(torch.zeros(1, device=self._device), group=group)
-            return group
+            return open_backend(invitation, self._rank, self._size, self._device, timeout, spans_nodes=True)
 
-        self._group = span.group = in_thread(connect, span.check)
+        self._group = span.group = form_group(connect, self._device, span.check)
         span.check()
 
     def _close(self) -> None:

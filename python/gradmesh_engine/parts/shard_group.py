@@ -26,7 +26,7 @@ import torch
 import torch.distributed as dist
 
 from ..compat.torch_distributed import finished_work, mesh_of, set_timeout, start_all_gather, start_reduce_scatter
-from ..devices.backends import POLL, Rendezvous, discard, in_thread, open_backend, release, wait_for
+from ..devices.backends import POLL, Rendezvous, discard, form_group, open_backend, release, wait_for
 from ..errors import AbortedError, IneligibleNodeError, PeerLostError, UsageError
 from ..node.protocol import Join
 from .proposals import PROPOSAL_BITS, Address, Proposals
@@ -110,10 +110,7 @@ class ShardGroup(dist.ProcessGroup):
         warn_at = time.monotonic() + _SLOW_FIRST_SUM.total_seconds() if self.device.type == "cuda" else math.inf
 
         def open_group() -> Any:
-            backend = open_backend(members[0]["meeting"], self.rank(), self.size(), self.device, _CONNECTING, self.spans_nodes)
-            # NCCL connects only in its first collective, which cannot be aborted.
-            backend.allreduce([torch.zeros(1, device=self.device)]).wait()
-            return backend
+            return open_backend(members[0]["meeting"], self.rank(), self.size(), self.device, _CONNECTING, self.spans_nodes)
 
         def check() -> None:
             nonlocal warn_at
@@ -123,7 +120,7 @@ class ShardGroup(dist.ProcessGroup):
             self._check_connecting()
 
         try:
-            self._backend = in_thread(open_group, check)
+            self._backend = form_group(open_group, self.device, check)
         except RuntimeError as error:
             if _report_lost_connection(error):
                 raise AbortedError from None
