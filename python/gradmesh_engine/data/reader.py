@@ -2,6 +2,8 @@
 
 import collections
 import contextlib
+import faulthandler
+import functools
 import hashlib
 import itertools
 import multiprocessing
@@ -222,7 +224,16 @@ def trainer_workers(loader: DataLoader[Any], pinned: bool) -> dict[str, Any]:
     # The workers of a stream take over the tasks of those that have ended.
     tasks = (loader.prefetch_factor or 1) * (loader.num_workers if isinstance(loader.dataset, IterableDataset) else 1)
     collate = CollateIntoMemory(loader.collate_fn, batches_per_worker=tasks, pinned=pinned)
-    return {"collate_fn": collate, **forked_workers()}
+    return {"collate_fn": collate, "worker_init_fn": functools.partial(_start_worker, loader.worker_init_fn), **forked_workers()}
+
+
+def _start_worker(own_init: Callable[[int], None] | None, index: int) -> None:
+    # PyTorch has just replaced the handlers that print the Python stack after a native crash.
+    if faulthandler.is_enabled() and sys.__stderr__ is not None:
+        faulthandler.disable()
+        faulthandler.enable(sys.__stderr__)
+    if own_init is not None:
+        own_init(index)
 
 
 def script_workers(loader: DataLoader[Any]) -> dict[str, Any]:
