@@ -45,7 +45,8 @@ export function isOld(job: Versions, name: string): boolean {
   const { snapshotChain: chain = [] } = job
   if (snapshotOf(name) !== undefined) return name < (chain.at(-1) ?? '') && !chain.includes(name)
   const checkpoint = checkpointOf(name)
-  if (checkpoint === undefined) return false
+  // After a return to an earlier step, a job's last checkpoint may not be the one with the highest step.
+  if (checkpoint === undefined || checkpoint === job.result?.checkpoint) return false
   if (isSplitCheckpoint(checkpoint)) return checkpoint < (job.oldestKept ?? '')
   // A manifest arrives long before its state, and must not displace the last checkpoint that can be used.
   const newer = completeCheckpoints(job.files.keys()).filter(other => other > checkpoint)
