@@ -98,6 +98,8 @@ export type CoordinatorCalls = {
   gone(request: { trainer: string; reason?: string; leaves?: boolean }): void
   /** A node reports that the data or device of this slot cannot run the job. */
   unfit(request: { slot: string; reason: string; certain?: boolean }): void
+  /** A node reports an error in a step. It repeats the call until the job has ended, or the slot is to be left out. */
+  raised(request: { slot: string; message: string; step: number; mayBeLocal: boolean }): { isLeftOut: boolean }
   /** A trainer reports a broken channel, or peers that it cannot reach. */
   complain(report: PeerFailureReport): void
   /** Returns the next part for a worker of a job that is divided into parts. */

@@ -358,6 +358,8 @@ export const heartbeatSchema = z.object({
   paused: z.boolean().optional(),
   /** Set while the trainer has yet to copy the state that its generation starts from. */
   lacksState: z.boolean().optional(),
+  /** Why the trainer cannot take a step until the group changes. */
+  waits: z.string().max(2000).optional(),
   progress: progressSchema,
   /** For a part of a split model: the generation that applied or loaded its step, if it has a state. */
   origin: positive.optional(),

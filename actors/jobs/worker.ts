@@ -91,7 +91,15 @@ export type WorkerNotice =
    * failure says nothing about any that run on the other side of a partition. `certain` says that this device would fail again,
    * so that the job need not wait to retry it if it has no other.
    */
-  | { type: 'failed'; message: string; mends: Remedy; alone?: boolean; certain?: boolean }
+  | { type: 'failed'; message: string; mends: Remedy; alone?: boolean; certain?: boolean; inStep?: StepError }
+
+/** An error that casts no doubt on the state of other workers. The coordinator decides whether it fails the job. */
+export interface StepError {
+  /** The number of steps before the error. */
+  step: number
+  /** Whether the worker's host may be the cause. */
+  mayBeLocal: boolean
+}
 
 /**
  * What may fix a worker's failure:

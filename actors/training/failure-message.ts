@@ -31,6 +31,16 @@ export function isOutOfMemory(error: unknown): error is Error {
   return error instanceof Error && error.message.startsWith(OUT_OF_MEMORY)
 }
 
+/** Whether the user's Python code has raised an exception. */
+export function isException({ message }: Error): boolean {
+  return message.startsWith('Python raised ')
+}
+
+/** Whether that exception is one of a disk or a network. A wrong path raises a subclass of `OSError`, which has another name. */
+export function isSystemException({ message }: Error): boolean {
+  return /^Python raised (OSError|TimeoutError|Connection\w*Error): \[Errno /.test(message)
+}
+
 /** The flags that resume a failed job. A job that diverged would diverge again at the same learning rate, which a script sets itself. */
 export function resumeFlags(cause: string | undefined, spec: { lr: number; scriptArgs?: string[] }): string {
   return isDivergence(cause) && !loopOf(spec).callsOptimizer ? ` --lr ${Number((spec.lr / 10).toPrecision(6))}` : ''

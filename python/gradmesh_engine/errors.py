@@ -11,12 +11,15 @@ from typing import Any, Literal, TypedDict
 import torch
 from typing_extensions import NotRequired
 
-_RESOURCE_FAILURE = re.compile(r"out of memory|can't allocate memory|CUDA error: (?!device-side assert)|CUDNN_STATUS|CUBLAS_STATUS")
+_HOST_FULL = re.compile(r"out of memory|can't allocate memory")
+_DRIVER_ERROR = r"((CUDA|HIP)( driver)? error|Triton Error \[(CUDA|HIP)\]):"
+# A device-side assertion is a mistake in the model or its data, such as an index that is out of range.
+_DEVICE_FAILURE = re.compile(rf"{_DRIVER_ERROR}(?!.{{0,30}}device-side assert triggered)|(CUDNN|CUBLAS|HIPBLAS)_STATUS")
 _LOST_WORKER = re.compile(r"DataLoader worker \(pid.*\) (is killed|exited unexpectedly)")
 # A DataLoader raises a worker's error again with the worker's traceback as its message.
 _WORKER_ERROR = re.compile(r"Caught \w+ in DataLoader worker process \d+\.\nOriginal Traceback")
 _PRINTED_FRAME = re.compile(r'^  File "(.*)", line (\d+), in (.*)\n(?:  .*\n)*?(?=\S|  File )', re.MULTILINE)
-_DEVICE_FULL = re.compile(r"(CUDA|HIP) error: out of memory|STATUS_\w*ALLOC(ATION)?_FAILED")
+_DEVICE_FULL = re.compile(rf"{_DRIVER_ERROR}.{{0,30}}out of memory|STATUS_\w*ALLOC(ATION)?_FAILED")
 
 # On a trainer, its messages go to the job's log.
 logger = logging.getLogger("gradmesh")
@@ -47,6 +50,15 @@ class PeerLostError(BaseException):
     """The same has happened at a point from which this process cannot continue. A script's `except Exception` must not hide that."""
 
 
+class UndonePass(TypedDict):
+    """A script's inner loop has failed, and the arenas have the state before it."""
+
+    # Whether the script could compute smaller micro-batches.
+    canBeCut: bool
+    # The size of the micro-batch that it was computing.
+    samples: NotRequired[int]
+
+
 class Failure(TypedDict):
     """The reply to a request that has failed."""
 
@@ -55,6 +67,7 @@ class Failure(TypedDict):
     traceback: NotRequired[str]
     # Whether the resource that ran out is the memory of a GPU.
     isDeviceFull: NotRequired[bool]
+    undone: NotRequired[UndonePass]
 
 
 def log_to_node(notify: Callable[[str, Any], None]) -> None:
@@ -72,6 +85,11 @@ def log_to_node(notify: Callable[[str, Any], None]) -> None:
 def is_device_full(error: BaseException) -> bool:
     """Whether a GPU has run out of memory. PyTorch raises a plain RuntimeError if the host has."""
     return isinstance(error, torch.cuda.OutOfMemoryError) or (isinstance(error, RuntimeError) and bool(_DEVICE_FULL.search(str(error))))
+
+
+def is_device_faulty(error: BaseException) -> bool:
+    """Whether a GPU has failed, so that its memory cannot be trusted."""
+    return isinstance(error, RuntimeError) and bool(_DEVICE_FAILURE.search(str(error))) and not is_device_full(error)
 
 
 def is_lost_worker(error: BaseException) -> bool:
@@ -99,7 +117,7 @@ def describe_error(error: BaseException, source: str | None) -> Failure:
     summary = " ".join(cause.replace(prefix, "").split())[:1000]
     calls = " > ".join(f"{frame.filename.removeprefix(prefix)}:{frame.lineno} in {frame.name}" for frame in own[-6:])
     is_resource = isinstance(error, MemoryError | torch.cuda.OutOfMemoryError) or (
-        isinstance(error, RuntimeError) and _RESOURCE_FAILURE.search(summary) is not None
+        isinstance(error, RuntimeError) and bool(_HOST_FULL.search(summary) or _DEVICE_FAILURE.search(summary))
     )
     message = f"{summary} ({calls})" if calls else summary
     if isinstance(error, FileNotFoundError) and isinstance(error.filename, str) and not os.path.isabs(error.filename.removeprefix(prefix)):

@@ -9,6 +9,7 @@ import atexit
 import gc
 import json
 import math
+import multiprocessing
 import os
 import selectors
 import signal
@@ -179,6 +180,8 @@ class Trainer:
             time.sleep(_LIMIT_SECONDS)
 
         os.execve = restart
+        # A restart ends the workers of the script, and must not end those of other tests.
+        multiprocessing.process._children.clear()
         os.chdir(self._job.cwd)
         main.run_script(channel, received or [channel.receive_request()])
 

@@ -83,13 +83,22 @@ export class JobCompletion {
     this.#endOnce(job, async () => ended('skipped', reason))
   }
 
-  /** Ends a job that cannot continue. Its message names the newest checkpoint, if there is one, and the command that resumes from it. */
-  fail(job: LocalJob, cause: string): void {
+  /**
+   * Ends a job that cannot continue. Its message names the newest checkpoint, if there is one, and the command that resumes from it.
+   *
+   * @param holders - the trainers that are asked for a checkpoint first. One whose update has failed refuses.
+   */
+  fail(job: LocalJob, cause: string, holders: readonly GroupMember[] = []): void {
     this.#endOnce(job, async () => {
-      const reached = await this.#progress(job)
+      const written = await this.checkpoint(job, holders, { waitsForOthers: false }).catch(() => {
+        const message = 'no trainer could save a complete step after the error, so the steps since the last checkpoint are lost'
+        job.add({ type: 'log', level: 'warn', message, node: this.#init.mesh.peer })
+        return undefined
+      })
+      const reached = { ...(await this.#progress(job)), ...(written && { step: written.step, samples: written.samples }) }
       const { checkpoints } = job.kind
       const offered = offersOf(this.#init.mesh, job).flatMap(offer => offer.blocks.map(block => block.name))
-      const [checkpoint] = completeCheckpoints([...job.files.keys(), ...offered])
+      const checkpoint = written?.name ?? completeCheckpoints([...job.files.keys(), ...offered])[0]
       if (checkpoint === undefined || checkpoints === undefined) return { ...ended('failed', cause), ...reached }
       const message = checkpoints.failureMessage(job.record, cause.slice(0, MAX_CAUSE_LENGTH), checkpoint)
       return { ...ended('failed', message), ...reached, checkpoint }
@@ -115,13 +124,14 @@ export class JobCompletion {
    *
    * @param options.timeoutMs - the total time for all trainers that are tried
    * @param options.stopsAll - false if other trainers may have to continue the job
+   * @param options.waitsForOthers - false if the trainers cannot end their averaging round
    * @returns undefined if there are no trainers, or if the job's kind has no checkpoints
    * @throws the error of the last trainer that was tried
    */
   async checkpoint(
     job: LocalJob,
     trainers: readonly Pick<GroupMember, 'trainer' | 'node' | 'slot'>[],
-    { timeoutMs = TOTAL_CHECKPOINT_TIMEOUT_MS, stopsAll = true } = {}
+    { timeoutMs = TOTAL_CHECKPOINT_TIMEOUT_MS, stopsAll = true, waitsForOthers = true } = {}
   ): Promise<LastCheckpoint | undefined> {
     const id = job.record.job
     const ids = job.kind.checkpoints === undefined ? [] : trainers.map(t => t.trainer)
@@ -133,7 +143,7 @@ export class JobCompletion {
       const deadline = Math.min(CHECKPOINT_TIMEOUT_MS, until - performance.now())
       if (deadline <= 0) break
       try {
-        const request = { job: id, slot, unlessBlocked, stopsAll, waitMs: deadline / 2 }
+        const request = { job: id, slot, unlessBlocked, stopsAll, waitMs: waitsForOthers ? deadline / 2 : 0 }
         const written = await this.#init.runtime.at(Node, node, { node }).call('checkpoint', request, { deadline })
         if (written !== null) return written
         if (unlessBlocked) attempts.push({ trainer, unlessBlocked: false })

@@ -67,6 +67,11 @@ export function coordinatorActor(node: CoordinatorComponents): ActorType<Coordin
         if (!String(slot).startsWith(`${from}/`)) throw notYours(from)
         state.reportIneligible(slot, String(reason).slice(0, 2000), certain === true)
       },
+      raised: ({ state, from }, { slot, message, step, mayBeLocal }) => {
+        if (!String(slot).startsWith(`${from}/`)) throw notYours(from)
+        const error = { node: from, step: Number(step), mayBeLocal: mayBeLocal === true }
+        return { isLeftOut: state.reportError(error, String(message)) }
+      },
       complain: ({ state, from }, request) => {
         const report = check('peer failure report', peerFailureSchema, request)
         if (state.nodeOf(report.trainer) !== from) throw notYours(from)

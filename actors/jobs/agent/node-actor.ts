@@ -13,6 +13,7 @@ import { CHECKPOINT_TIMEOUT_MS, ended, type JobCompletion } from './completion.t
 import { agreeOn } from './findings.ts'
 import { type AgentContext, jobNamed, type LocalJob } from './local-job.ts'
 import type { LocalWorkers } from './local-workers.ts'
+import { settleStepError } from './step-errors.ts'
 import type { JobVoters } from './voters.ts'
 
 type NodeActorInit = AgentContext & {
@@ -142,6 +143,12 @@ async function handleNotice(init: NodeActorInit, job: LocalJob, slot: string, no
       return await init.completion.conclude(job, { ...ended('done', ''), step, samples, accuracy, loss, testLoss, score, dataWaitMs })
     }
     case 'failed':
+      if (notice.inStep !== undefined) {
+        settleStepError(init, job, { ...notice.inStep, slot, message: notice.message }).catch(error =>
+          init.logger.warn(`cannot report the error of ${slot}: ${error.message}`)
+        )
+        return
+      }
       if (notice.mends === 'nothing' && !(notice.alone && isCutOff(init.mesh, job))) return init.completion.fail(job, notice.message)
       job.add({ type: 'log', level: 'error', message: notice.message, node: init.mesh.peer })
       if (notice.mends !== 'elsewhere') return job.workers.get(slot)?.host.crash(notice.message)

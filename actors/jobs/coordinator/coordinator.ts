@@ -41,12 +41,14 @@ import { coordinatorStep, createCoordinator } from './core.ts'
 import { probeTargets } from './eviction.ts'
 import { composeGroup, quorumOf, votersOf } from './group.ts'
 import { awaitsState } from './heartbeats.ts'
+import { LostWork, loggedWork, startsOver } from './lost-work.ts'
 import { holders, training, working } from './members.ts'
 import { JobMetrics } from './metrics.ts'
 import { type Claim, type ClaimReply, PartClaims } from './parts.ts'
 import { lostStepsMessage } from './replica-state.ts'
 import { Roster } from './roster.ts'
 import type { CoordinatorEffect, CoordinatorEvent, CoordinatorState } from './state.ts'
+import { type HostError, judgeError, nodesFailingAt } from './step-errors.ts'
 import { TurnMeter } from './turn-meter.ts'
 import { hasStarted, nextRegister } from './voter-change.ts'
 
@@ -59,6 +61,8 @@ const PROPOSAL_TIMEOUT_MS = 3000
 const FREE_STARTUP_MS = 60_000
 /** The timeout for starting a worker is long because its node may first have to fetch large inputs. */
 const START_TIMEOUT_MS = 600_000
+/** An error is cut to this length, so that its hosts fit into the result too. */
+const MAX_ERROR_LENGTH = 1500
 /** `mesh doctor JOB` shows the others. */
 const MAX_LOGGED_STACKS = 6
 
@@ -83,6 +87,7 @@ export class JobCoordinator implements LocalCoordinator {
   readonly #ended = new AbortController()
   readonly #metrics = new JobMetrics()
   readonly #roster = new Roster()
+  readonly #lostWork = new LostWork()
   readonly #parts: PartClaims
   readonly #turns: TurnMeter
   #cancelTick: (() => void) | undefined
@@ -146,6 +151,8 @@ export class JobCoordinator implements LocalCoordinator {
     if (hangs && this.#metrics.overdue(s.trainers).size === 0) void this.#logStacks()
     this.#metrics.record(request, s.trainers)
     this.#turns.heard(request)
+    if (request.generation >= (s.group?.generation ?? 1) && !request.lacksState && s.trainers.has(request.member.trainer))
+      this.#lostWork.reached(request.progress.step, this.#node.clock.now())
     const probe = probeTargets(s, request.member.slot)
     if (probe !== undefined) return { probe }
     // A trainer in a later generation knows of a decision that this node has missed.
@@ -184,6 +191,7 @@ export class JobCoordinator implements LocalCoordinator {
     this.#node.voters.resumePoint(this.#job).then(
       start => {
         begun.start = start
+        if (initialMembers.length > 0) void this.#reportReturn(start.step)
       },
       ({ message }: Error) => {
         if (message !== this.#waits) this.#warn(`the job cannot start yet: ${message}`)
@@ -411,6 +419,7 @@ export class JobCoordinator implements LocalCoordinator {
     const stayed = new Set<string>()
     await Promise.all(slots.map(slot => this.#dismiss(slot, false).catch(() => stayed.add(slot))))
     this.#turns.stopped(this.#node.clock.now() - began)
+    this.#lostWork.forget()
     this.#step({ type: 'requeued', slots })
     for (const member of members) if (stayed.has(member.slot)) this.#step({ type: 'stayed', trainer: member.trainer })
   }
@@ -436,6 +445,29 @@ export class JobCoordinator implements LocalCoordinator {
       const message = `the job is saved at step ${saved.step}, so no work is lost`
       this.#job.add({ type: 'log', level: 'info', message, node: this.#node.mesh.peer })
     }
+  }
+
+  async #reportReturn(step: number): Promise<void> {
+    if (this.#job.kind.checkpoints === undefined) return
+    const work = this.#lostWork.hasHeard ? this.#lostWork : await loggedWork(this.#job.journal)
+    const message = work.returnTo(step)
+    if (message !== undefined) this.#warn(message)
+    else if (!work.hasHeard && this.#job.coordinatedElsewhere && this.#state.share.begun)
+      this.#warn(`no trainer has the job's state, so it continues from step ${step} and repeats any later steps`)
+  }
+
+  /** Returns whether the job continues without the trainer that has had an error. If the job cannot, it saves its state and fails. */
+  reportError(error: HostError, message: string): boolean {
+    const s = this.#state
+    if (this.#ended.signal.aborted || this.#job.ending || !this.#job.isOnBranch(error.node)) return false
+    const verdict = judgeError(s, error, this.#env().now)
+    if (verdict !== 'fail') return verdict === 'leave out'
+    const place = s.alive.length > 1 ? `; this happened on ${nodesFailingAt(s, error.step).join(' and ')}` : ''
+    // The checkpoint of a split model or an asynchronous job needs the trainer that has failed.
+    const canSave = s.synchronous && s.replica === undefined && error.step > 0
+    this.#node.completion.fail(this.#job, message.slice(0, MAX_ERROR_LENGTH) + place, canSave ? holders(s) : [])
+    this.end()
+    return false
   }
 
   /** Records that a slot cannot run the job. @param certain - whether another attempt would fail too */
@@ -507,6 +539,7 @@ export class JobCoordinator implements LocalCoordinator {
         const reason = isAlone ? `${group.reason}; decided without a majority` : group.reason
         this.#job.add({ type: 'generation', job: record.job, generation, members: group.members.map(m => m.trainer), reason })
         if (group.resume.lostSteps !== undefined) this.#warn(lostStepsMessage(group.resume))
+        else if (replica === undefined && before !== undefined && startsOver(group, before)) void this.#reportReturn(group.resume.step)
       }
       if (!this.#node.voters.learn(group)) return
       if (!hasStarted(group)) return await this.#propose(effect)

@@ -86,6 +86,7 @@ export function coordinatorStep(s: CoordinatorState, event: CoordinatorEvent, en
         activeAt: unchanged && event.busy === false ? known.activeAt : env.now,
         cannotSave: event.cannotSave,
         round: event.round,
+        waits: event.waits,
         leaves: known?.leaves ?? false
       })
       const { origin = 0, progress } = event
@@ -367,6 +368,8 @@ function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
 
 /** Updates the status of a job whose trainers need no change, or fails it if they are deadlocked. */
 function keepRunning(s: CoordinatorState, members: readonly GroupMember[], env: Env): CoordinatorEffect[] {
+  const waits = members.map(member => s.trainers.get(member.trainer)?.waits).find(reason => reason !== undefined)
+  if (waits !== undefined) return enter(s, 'running', waits, [])
   const stall = s.idles ? '' : stallMessage(s.pace, members, s.trainers, env.now)
   const unsaved = whyUnsaved(s)
   const effects = enter(s, 'running', stall || (unsaved === undefined ? '' : `no checkpoint can be written: ${unsaved}`), [])

@@ -56,6 +56,7 @@ export interface TrainerRecord {
   /** Why it could not write a checkpoint now, if it could not. */
   cannotSave?: string | undefined
   round?: Heartbeat['round']
+  waits?: Heartbeat['waits']
   /** Whether it has been asked to stop. */
   leaves: boolean
 }
@@ -132,6 +133,8 @@ export class CoordinatorState {
   /** The latest generation whose members are asked to pause between two steps. */
   pausing = 0
   failures = createFailures()
+  /** The latest error that each node has had in a step. */
+  errors = new Map<string, { step: number; at: number; isFirst: boolean }>()
   /** Stopped trainers, whose late heartbeats are ignored. */
   ended = new Set<string>()
   share: Share = { slots: [], fit: [] }
@@ -176,6 +179,7 @@ export type CoordinatorEvent =
       | 'paused'
       | 'lacksState'
       | 'round'
+      | 'waits'
       | 'awaitsStage'
     >)
   /** A trainer has exited. `reason` is set if it exited by itself and is being restarted. */

@@ -1,5 +1,7 @@
 import type { JobEvent } from '../types.ts'
 
+type LogEvent = Extract<JobEvent, { type: 'log' }>
+
 /** An event together with its origin. */
 export interface ReceivedEvent {
   event: JobEvent
@@ -21,8 +23,10 @@ export interface ReceivedEvent {
 export class EventFilter {
   /** The most samples, duplicates included, that were reported for each epoch. */
   readonly #epochs = new Map<number, number>()
-  /** The evaluations and checkpoints that were let through. */
+  /** The evaluations, checkpoints and tracebacks that were let through. */
   readonly #seen = new Set<string>()
+  /** The lines so far of a traceback that each node is reporting. */
+  readonly #tracebacks = new Map<string, LogEvent[]>()
   #state = ''
   #pause: { message: string; missing: string[]; time: number } | undefined
   #resumed = false
@@ -31,6 +35,7 @@ export class EventFilter {
   /** Returns the events to show in place of `received`: usually the event itself, and nothing if it is a repeat. */
   accept(received: ReceivedEvent): JobEvent[] {
     const { event } = received
+    if (event.type === 'log' && event.level === 'error' && event.printed === undefined) return this.#errorLine(event)
     const resumes = this.#endsPause(received)
     if (!this.#isNew(event, received.time)) return []
     if (!resumes || event.type === 'log') return [event]
@@ -40,6 +45,17 @@ export class EventFilter {
     ]
     const added = running.filter(made => this.#isNew(made, received.time))
     return event.type === 'generation' ? [event, ...added] : [...added, event]
+  }
+
+  /** Shows a traceback once, although all trainers may report it. Its lines arrive together, and only the last one is not indented. */
+  #errorLine(event: LogEvent): LogEvent[] {
+    const lines = [...(this.#tracebacks.get(event.node) ?? []), event]
+    if (event.message === 'Traceback (most recent call last):' || (lines.length > 1 && event.message.startsWith(' '))) {
+      this.#tracebacks.set(event.node, lines)
+      return []
+    }
+    this.#tracebacks.delete(event.node)
+    return lines.length === 1 || this.#isFirst(lines.map(line => line.message).join('\n')) ? lines : []
   }
 
   /** Whether an event proves that the job trains although it was reported as paused. */

@@ -128,6 +128,8 @@ export interface ScriptDecisions {
 
 /** The calls for an engine that runs a user's training loop. */
 export interface ScriptControl {
+  /** It is set from a failed pass until `locate`, if the state is that before the pass. `samples` is the size of the failed micro-batch. */
+  readonly undone?: { canBeCut: boolean; samples?: number | undefined } | undefined
   /** The decisions as of the script's latest step, or of {@link locate}. */
   readonly decisions: ScriptDecisions | undefined
   /** A score that the script has reported after its last epoch. */

@@ -73,8 +73,15 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
       throw new InvalidParametersError("the script trains again only on the main trainer; move that out of 'if job.is_main'")
   }
 
+  get undone(): ScriptControl['undone'] {
+    return this.python.undone
+  }
+
   async locate(): Promise<void> {
-    if (this.decisions === undefined || this.stale.has('optimizer')) await this.withState('locate', {})
+    // A script that has failed starts again now, and not within the time limit of a step.
+    const hasFailed = this.undone !== undefined
+    this.python.undone = undefined
+    if (hasFailed || this.decisions === undefined || this.stale.has('optimizer')) await this.withState('locate', {})
   }
 
   async seek(options: Pick<Seek, 'ahead' | 'isMain'>): Promise<void> {

@@ -243,6 +243,7 @@ export class Trainer implements CoordinatedTrainer {
     const overdue = this.#loaded?.run.watchdog.overdue
     const cannotSave = this.#loaded?.reporter.retries.problem
     const paused = this.#synchronous?.paused
+    const waits = this.#synchronous?.waits
     const roundEnd = this.#synchronous?.localSteps?.end
     const bytesReceived = this.#peers.payloadBytesReceived()
     return {
@@ -258,6 +259,7 @@ export class Trainer implements CoordinatedTrainer {
       ...(overdue !== undefined && { overdue }),
       ...(cannotSave !== undefined && { cannotSave }),
       ...(roundEnd && { round: roundEnd.isClosed ? 'closed' : 'open' }),
+      ...(waits && { waits }),
       ...latest,
       ...this.#activity.report(systemClock.now(), { step: progress.step, working, bytesReceived, ...latest })
     }

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 
 import torch
 
-from ..errors import AbortedError, UsageError, describe_error, is_device_full
+from ..errors import AbortedError, UndonePass, UsageError, describe_error, is_device_full
 from .protocol import Message as Message
 from .protocol import Place, Reply
 
@@ -96,8 +96,11 @@ class Channel:
     def reply(self, request: Message, result: Reply, payload: bytes = b"") -> None:
         self._send({"type": "reply", "id": request["callId"], "value": result}, payload)
 
-    def fail(self, request: Message, error: BaseException, source: str | None) -> None:
-        self._send({"type": "failed", "id": request["callId"], "error": describe_error(error, source)})
+    def fail(self, request: Message, error: BaseException, source: str | None, undone: UndonePass | None = None) -> None:
+        failure = describe_error(error, source)
+        if undone is not None:
+            failure["undone"] = undone
+        self._send({"type": "failed", "id": request["callId"], "error": failure})
 
     def keep_across_exec(self) -> None:
         for descriptor in self._descriptors:

@@ -22,7 +22,8 @@ from ..compat.interpreter import report_sigterm, run_exit_handlers, silence_argu
 from ..compat.torch import forbid_process_groups
 from ..compat.trackers import share_runs
 from ..compat.versions import PYTORCH
-from ..errors import IneligibleNodeError, PeerLostError, UsageError, logger
+from ..devices.own_gpu import check_gpu_is_used, keep_gpu_selection
+from ..errors import IneligibleNodeError, PeerLostError, UndonePass, UsageError, is_device_faulty, logger
 from ..files.machine_lock import machine_lock
 from ..model.blocks import recompute_activations
 from ..model.frozen import script_fingerprints
@@ -212,6 +213,8 @@ def _open_stage(process: _Process, objects: Sequence[Any], settings: Settings, c
     split = process.split = _open_split(process, objects, settings)
     split.attached.frozen_values = frozen_values
     attached = split.attached
+    if settings.device == "cuda":
+        check_gpu_is_used(attached.is_on_gpu)
     if split.peers is not None:
         check_storable(attached.model, shares_extra_state=True)
     if split.peers is not None and attached.scales_loss and settings.has_local_steps:
@@ -271,10 +274,27 @@ def run_script(channel: Channel, received: list[Message]) -> NoReturn:
         process.trainer.finish()
     except BaseException as error:
         failure = _recover(process, error)
+        undone = _undo_pass(process, failure)
         # A trainer that has lost its replica is restarted, so its script has not ended.
         if not isinstance(failure, PeerLostError):
             run_exit_handlers()
+        if undone is not None and isinstance(process.trainer, MeshTrainer):
+            process.trainer.fail_pass(failure, undone)
         requests.fail_forever(failure)
+
+
+def _undo_pass(process: _Process, error: BaseException) -> UndonePass | None:
+    """Gives the trainer the state before the inner loop that has failed. An error anywhere else may have left half an update."""
+    if process.job is None or not isinstance(process.trainer, MeshTrainer) or process.settings.split is not None or is_device_faulty(error):
+        return None
+    try:
+        undone = process.job.runner.undo_pass()
+        if undone is not None:
+            process.trainer.store_state()
+    except Exception as cause:
+        logger.warning("this trainer's state cannot be read after its error: %s", str(cause).partition("\n")[0])
+        return None
+    return undone
 
 
 def _recover(process: _Process, error: BaseException) -> BaseException:
@@ -304,6 +324,8 @@ def _run(process: _Process) -> None:
     if settings.deterministic:
         torch.use_deterministic_algorithms(True)
     forbid_process_groups()
+    if settings.device == "cuda":
+        keep_gpu_selection()
     if settings.split is not None:
         process.moves = DeferredMoves()
         building.defers_in_script = True

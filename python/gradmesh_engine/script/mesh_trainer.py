@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
 
-from ..errors import AbortedError, IneligibleNodeError, PeerLostError, UsageError, logger
+from ..errors import AbortedError, IneligibleNodeError, PeerLostError, UndonePass, UsageError, logger
 from ..model.architecture import architecture_metadata
 from ..node.channel import shared_tensor
 from ..node.protocol import (
@@ -464,9 +464,25 @@ class MeshTrainer(Trainer):
     def restart_from_here(self, reason: str) -> NoReturn:
         """Runs the script from the top, and continues with its present state."""
         if not self.is_stopped:
-            for arena in list(self._arenas.outdated):
-                self._arenas.store(arena)
+            self.store_state()
         self._restart(reason)
+
+    def store_state(self) -> None:
+        for arena in list(self._arenas.outdated):
+            self._arenas.store(arena)
+
+    def fail_pass(self, error: BaseException, undone: UndonePass) -> NoReturn:
+        """Reports an error after `store_state`. The trainer may then save that state, or have the script start again from it."""
+        self._requests.fail(error, undone)
+        while True:
+            request = self._requests.next()
+            self._follow_arena(request)
+            if isinstance(request, Group) and request.call == "close":
+                self._requests.reply(self._answer(request))
+            elif isinstance(request, Download) and not request.stale:
+                self._requests.reply({})
+            else:
+                self._restart("an error has ended its step")
 
     def _restart(self, reason: str = "the job continues from another step than this trainer's") -> NoReturn:
         logger.info(f"restarting the script, because {reason}")

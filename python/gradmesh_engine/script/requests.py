@@ -1,11 +1,14 @@
 """The requests of the trainer, which a script answers from inside its loops and therefore long after it has received them."""
 
 import json
+import multiprocessing
 import os
+import signal
 import sys
 import tempfile
 from typing import NoReturn
 
+from ..errors import UndonePass
 from ..node.channel import Channel
 from ..node.protocol import Join, Message, Place, Reply, Request, Start, parse_request
 
@@ -51,8 +54,8 @@ class Requests:
         self.next().message["cwd"] = self.opening.message["cwd"]
         self.opening, self._start = self.next(), None
 
-    def fail(self, error: BaseException) -> None:
-        self.channel.fail(self.next().message, error, self.opening.message["source"])
+    def fail(self, error: BaseException, undone: UndonePass | None = None) -> None:
+        self.channel.fail(self.next().message, error, self.opening.message["source"], undone)
         self.pending = None
 
     def fail_forever(self, error: BaseException) -> NoReturn:
@@ -76,9 +79,21 @@ class Requests:
             descriptor = os.dup(file.fileno())
         os.set_inheritable(descriptor, True)
         sys.stdout.flush()
+        _end_workers()
         self.channel.keep_across_exec()
         os.chdir(settings["cwd"])
         os.execve(sys.executable, sys.orig_argv, {**os.environ, RESTART_VARIABLE: str(descriptor)})
+
+
+def _end_workers() -> None:
+    """A loader's workers would not notice `execve`, which keeps their parent's id, and a forked one holds on to the GPU's memory."""
+    # PyTorch's handler raises an error when a worker is killed.
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    workers = multiprocessing.active_children()
+    for worker in workers:
+        worker.kill()
+    for worker in workers:
+        worker.join(timeout=1)
 
 
 def requests_before_restart() -> list[Message]:

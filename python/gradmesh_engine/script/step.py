@@ -12,7 +12,7 @@ import torch
 
 from ..compat.torch import intercepting_backward
 from ..data.weighting import Weighting
-from ..errors import AbortedError, UsageError
+from ..errors import AbortedError, UndonePass, UsageError
 from ..model.buffers import preserving_buffers
 from ..node.program import seed_generators
 from ..step.loss_check import LossCheck
@@ -21,6 +21,7 @@ from .collectives import Allreduce
 from .counters import restoring_counters
 from .loss_trials import LossTrials, TrialStep
 from .loss_weights import LossWeights
+from .pass_watch import PassWatch
 from .samples import MicroBatch, Samples
 from .split import Split
 from .state import ScriptState
@@ -113,6 +114,7 @@ class StepRunner:
         self._state, self._split, self._trainer = state, split, trainer
         self._attached, self._replica = split.attached, split.replica
         self._trials = LossTrials(state, split, trainer, checks_loss)
+        self._passes = PassWatch(split.attached, is_enabled=trainer.is_on_mesh and split.peers is None and not state.settings.volatile)
         self.computing: Computation | None = None
         # The number of steps that this process has taken.
         self.completed = 0
@@ -193,6 +195,7 @@ class StepRunner:
 
         self._attached.clear_gradients()
         replica.begin_step(share.is_local, share.by_tensor, share.continues)
+        self._passes.begin()
         self._is_divided = not is_only or count < len(whole.positions)
         trials = TrialStep(samples, whole, micro_batches, upcoming, partial(self._run_trial, step, samples, is_only))
         is_cut = self._trials.is_cut(samples, whole, batches, micro_batches)
@@ -236,6 +239,7 @@ class StepRunner:
         weights.correct_totals(totals, count)
         totals.samples = positions.end - positions.start
         replica.finish_step()
+        self._passes.end()
 
     def _micro_batches(self, samples: Samples, positions: Positions) -> list[MicroBatch]:
         epoch, start, end, pieces, replicas = positions
@@ -262,6 +266,8 @@ class StepRunner:
                 if step.is_trial and attached.scales_loss and tensor.requires_grad:
                     tensor.register_hook(partial(torch.mul, other=_TRIAL_LOSS_SCALE / attached.loss_scale()))
             attached.kept.before_backward()
+            if not step.is_trial:
+                self._passes.compare_values()
             if computation.runs_backward:
                 with self._split.backward_pass(computation.weight):
                     run()
@@ -278,6 +284,7 @@ class StepRunner:
                 if micro_batch.rank:
                     self._replica.buffer_merge.rewind()
                 yield values
+            self._passes.gathers |= computation.gathers
             if computation.on_losses is not None:
                 computation.on_losses(losses)
             self.computing = None
@@ -292,6 +299,23 @@ class StepRunner:
         self._replica.drop_step()
         self._split.drop_step()
         self._attached.clear_gradients()
+
+    def undo_pass(self) -> UndonePass | None:
+        """Returns to the state before the inner loop that an exception has ended. It returns None if that is impossible."""
+        computing = self.computing
+        if self._attached.watch.has_stepped or (computing is not None and computing.step.is_trial):
+            return None
+        # The device may be full.
+        self._attached.clear_gradients()
+        if not self._passes.can_undo():
+            return None
+        undone = UndonePass(canBeCut=not (self._passes.gathers or self._replica.buffer_merge.has_ranks))
+        if computing is not None:
+            computing.step.micro_batches.close()
+            undone["samples"] = len(computing.micro_batch.positions)
+            undone["canBeCut"] &= not computing.gathers
+        self._drop_step()
+        return undone
 
     def group(self) -> tuple[Allreduce, int] | None:
         """Returns how to sum values, if other trainers are at the same point of the script, and how many must take part, or 0."""

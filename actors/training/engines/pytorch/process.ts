@@ -75,6 +75,8 @@ type PendingStep = StepCallbacks & { failure?: { error: unknown }; sends?: Promi
 export class PythonProcess {
   /** Resizes the `optimizer` arena when a script asks for that, and returns its place. */
   onResize: ((floats: number, moving: number) => Place | undefined) | undefined
+  /** It is set if the latest failure has left the state of a script in the arenas. */
+  undone: Failure['undone']
   readonly #child: JobProcess
   readonly #socket: Duplex
   readonly #runsScript: boolean
@@ -282,6 +284,7 @@ export class PythonProcess {
       const message: PythonMessage = JSON.parse(bytes.toString('utf8', HEAD_BYTES, textEnd))
       const payload = bytes.subarray(textEnd, end)
       if (message.type === 'failed') {
+        this.undone = message.error.undone
         setTimeout(() => receive({ ...message, error: toWireError(this.#errorOf(message.error)) }), OUTPUT_DELAY_MS)
       } else if (message.type === 'reply') receive({ ...message, value: { result: message.value, payload } })
       else receive(message.type === 'call' ? { ...message, argument: { ...(message.argument as object), data: payload } } : message)

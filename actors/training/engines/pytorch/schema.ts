@@ -732,6 +732,14 @@ export interface Notices {
   logValues: LogValues
 }
 
+/** A script's inner loop has failed, and the arenas have the state before it. */
+export interface UndonePass {
+  /** Whether the script could compute smaller micro-batches. */
+  canBeCut: boolean
+  /** The size of the micro-batch that it was computing. */
+  samples?: number
+}
+
 /** The reply to a request that has failed. */
 export interface Failure {
   kind: 'usage' | 'ineligible' | 'aborted' | 'lost' | 'resource' | 'exception'
@@ -739,6 +747,7 @@ export interface Failure {
   traceback?: string
   /** Whether the resource that ran out is the memory of a GPU. */
   isDeviceFull?: boolean
+  undone?: UndonePass
 }
 
 export interface Requests {

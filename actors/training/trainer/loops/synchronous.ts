@@ -23,6 +23,7 @@ import { CommittedState } from './committed-state.ts'
 import type { DeviceGroups } from './devices/device-groups.ts'
 import { DriftCheck, type DriftInit } from './drift.ts'
 import { EpochAnnouncements } from './epoch-announcements.ts'
+import { handleFailedPass } from './failed-pass.ts'
 import type { Generation } from './generations-core.ts'
 import type { SynchronousHooks, SynchronousHost } from './hooks.ts'
 import { FirstStep } from './joining/first-step.ts'
@@ -69,6 +70,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   readonly strategyState: unknown
   /** It is present if local steps survive a change of the group. */
   readonly localSteps: LocalSteps | undefined
+  /** Why this trainer cannot take a step until the group changes. */
+  waits: string | undefined
   readonly #init: SynchronousInit
   readonly #strategy: ExchangeStrategy<any>
   readonly #rounds: boolean
@@ -179,6 +182,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
   /** Whether the loop waits for the next generation. It is undefined unless this trainer takes every step together with all others. */
   get paused(): boolean | undefined {
     const { rank, pause } = this.generation
+    if (this.waits !== undefined) return undefined
     return this.#rounds || this.#backups > 0 || rank < 0 || this.#init.run.job.spec.joinsAtOnce ? undefined : pause.isReached
   }
 
@@ -260,6 +264,11 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     } else if (!hasEnded || (this.#replica !== undefined && error instanceof CrashedError)) reporter.failed(error)
   }
 
+  async #passFailed(error: Error): Promise<undefined> {
+    if (this.#replica !== undefined) throw error
+    this.waits = await handleFailedPass(this.#init, this.generation, error, !this.#rounds && this.#backups === 0)
+  }
+
   /** The training loop. It returns when the job has finished or the generation has ended. */
   async #train(): Promise<void> {
     const { run } = this.#init
@@ -295,7 +304,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
         this.#executor.event({ type: 'idle', ...step })
         continue
       }
-      const sizes = await this.#compute(step, slice)
+      const sizes = await this.#compute(step, slice).catch(error => this.#passFailed(error))
       if (sizes === undefined) return
       this.generation.pause.contributed = step.step
 

@@ -2,7 +2,7 @@ import { mkdir, readFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { CrashedError, checkFormatVersion, InvalidParametersError } from '../../../../common/index.ts'
 import { writeAtomically } from '../../../../disk/index.ts'
-import type { Batch, Outcome, StepOptions } from '../../engines/engine.ts'
+import type { Batch, Outcome, ScriptControl, StepOptions } from '../../engines/engine.ts'
 import { isOutOfMemory } from '../../failure-message.ts'
 import { evaluationBatchSize } from '../../job/batch-sizes.ts'
 import { type ResolvedSpec, samplesPerTrainer } from '../../job/spec.ts'
@@ -27,7 +27,19 @@ export interface Pass {
   options: StepOptions
   /** Reads the batch once more, because an engine uses up a batch. It is absent if the engine cannot continue after an error. */
   readAgain: (() => Promise<Batch>) | undefined
+  script?: ScriptControl | undefined
   compute(batch: Batch, pieces: number, options: StepOptions): Promise<Outcome>
+}
+
+/** A share has not fitted, and the trainer's state is intact. A loop without generations handles it like any other crash. */
+export class ShareTooLargeError extends CrashedError {
+  /** Whether the next generation can compute the step in smaller micro-batches. Otherwise it needs more trainers. */
+  readonly isCut: boolean
+
+  constructor(message: string, { isCut, cause }: { isCut: boolean; cause: Error }) {
+    super(message, { cause })
+    this.isCut = isCut
+  }
 }
 
 /**
@@ -39,7 +51,7 @@ export interface Pass {
 export class MemoryLimit {
   /** Receives one message for training and one for evaluation, when a smaller size has worked for the first time. */
   onWarning: ((message: string) => void) | undefined
-  /** The number of replicas of a split model. The training loop sets it for each generation. */
+  /** The number of replicas. The training loop sets it for each generation. */
   replicas = 1
   readonly #init: MemoryLimitInit
   /** The most samples that a micro-batch, and an evaluation batch, may have. */
@@ -47,6 +59,9 @@ export class MemoryLimit {
   #evaluationLimit = Number.POSITIVE_INFINITY
   /** The largest micro-batch that has been computed. */
   #largest: number | undefined
+  /** The fewest replicas with which a share has fitted. */
+  #fewestReplicas: number | undefined
+  #canBeCut = true
 
   constructor(init: MemoryLimitInit) {
     this.#init = init
@@ -63,6 +78,10 @@ export class MemoryLimit {
     const { format, samples } = JSON.parse(text)
     checkFormatVersion(path, format, FILE_FORMAT)
     this.#trainingLimit = samples
+  }
+
+  get hasFitted(): boolean {
+    return this.#largest !== undefined
   }
 
   /** Returns how many micro-batches `count` samples need. It divides the `planned` ones further, so that their boundaries remain. */
@@ -83,10 +102,10 @@ export class MemoryLimit {
   /**
    * Computes a pass in micro-batches that fit.
    *
-   * @throws CrashedError if the pass cannot be repeated, so that the trainer must restart, or an error for which `isOutOfMemory` holds if
-   * a single sample does not fit
+   * @throws ShareTooLargeError if another generation must repeat the step, CrashedError if the trainer must restart, or an error for which
+   * `isOutOfMemory` holds if the device is too small
    */
-  async train({ batch: given, pieces: planned, options, readAgain, compute }: Pass): Promise<Outcome> {
+  async train({ batch: given, pieces: planned, options, readAgain, compute, script }: Pass): Promise<Outcome> {
     const { count } = given
     const { onReady, allreduce } = options
     // Other trainers cannot take back a bucket or a sum that they have received.
@@ -94,7 +113,7 @@ export class MemoryLimit {
     const watched: StepOptions = { ...options }
     if (onReady !== undefined) {
       watched.onReady = (...bucket) => {
-        // A device group gets no bucket of a size that has yet to fit, because all trainers of a node would otherwise restart at once.
+        // A device group gets no bucket of a size that has yet to fit, because all trainers of a node would otherwise repeat the step.
         if (options.keepGradients && readAgain !== undefined && sizeNow() > (this.#largest ?? 0)) return
         hasSent = true
         onReady(...bucket)
@@ -114,16 +133,21 @@ export class MemoryLimit {
       try {
         const outcome = await compute(batch, this.piecesOf(count, planned), watched)
         if (size > (this.#largest ?? 0)) this.#largest = size
+        if (count > 0) this.#fewestReplicas = Math.min(this.replicas, this.#fewestReplicas ?? this.replicas)
         if (size < first && !wasLimited) this.onWarning?.(`${this.#shortage(first, 'train on')}, so it ${accumulates(size)}`)
         return outcome
       } catch (error) {
         if (!isOutOfMemory(error)) throw error
         this.#throwIfSplit(error, size)
-        if (size === 1) throw tooSmall(error)
-        await this.#lower(Math.ceil(size / 2))
-        if (hasSent || readAgain === undefined) {
-          throw new CrashedError(`${this.#shortage(first, 'train on')}, so it restarts and ${accumulates(sizeNow())}`, { cause: error })
-        }
+        const undone = script?.undone
+        const failed = Math.min(size, undone?.samples ?? size)
+        this.#canBeCut &&= undone?.canBeCut ?? true
+        if (!this.#canBeCut) throw this.#indivisible(error, failed, undone !== undefined)
+        if (failed <= 1) throw tooSmall(error)
+        await this.#lower(Math.ceil(failed / 2))
+        const explain = (remedy: string) => `${this.#shortage(failed, 'train on')}, so it ${remedy} and ${accumulates(sizeNow())}`
+        if (readAgain === undefined && undone === undefined) throw new CrashedError(explain('restarts'), { cause: error })
+        if (readAgain === undefined || hasSent) throw new ShareTooLargeError(explain('repeats the step'), { isCut: true, cause: error })
         batch = await readAgain()
       }
     }
@@ -145,6 +169,14 @@ export class MemoryLimit {
         this.#evaluationLimit = Math.min(this.#evaluationLimit, Math.ceil(size / 2))
       }
     }
+  }
+
+  #indivisible(cause: Error, samples: number, hasState: boolean): CrashedError {
+    const reason = 'a batch cannot be cut with job.all_gather() or --ranks'
+    const needed = this.#fewestReplicas ?? 0
+    if (!hasState || this.replicas >= needed) return new CrashedError(`${cause.message}, and ${reason}`, { cause })
+    const message = `${this.#shortage(samples, 'train on')}, and ${reason}; the job waits until it has ${needed} trainers again`
+    return new ShareTooLargeError(message, { isCut: false, cause })
   }
 
   #throwIfSplit(cause: Error, samples: number): void {

@@ -329,7 +329,7 @@ export class TrainingRun {
       if (!strategyNamed(this.job.spec.strategy).synchronous) this.step.begin(this.#host.parameters)
       const readAgain = this.engine.loop.canRepeatBatch ? this.batches.rereader(batch) : undefined
       const compute = (batch: Batch, pieces: number, options: StepOptions) => this.#forwardBackward(batch, pieces, options, signal)
-      const pass = (options: StepOptions) => this.memory.train({ batch, pieces, options, readAgain, compute })
+      const pass = (options: StepOptions) => this.memory.train({ batch, pieces, options, readAgain, compute, script: this.engine.script })
       const outcome = await this.watchdog.watch(activity, this.scaler?.compute(batch, this.#host.gradients, options, pass) ?? pass(options))
       const loss = outcome.lossSum / outcome.denominator
       if (Number.isFinite(loss)) {

@@ -2,10 +2,11 @@ import pLimit from 'p-limit'
 import { InvalidParametersError, type Logger, systemClock } from '../../../../common/index.ts'
 import { saveCompiledCode } from '../../../../ipc/index.ts'
 import type { Heartbeat, Score } from '../../../jobs/records.ts'
+import type { StepError } from '../../../jobs/worker.ts'
 import { describeStack, grouped, readStacks } from '../../../jobs/worker-process/index.ts'
 import { type Handle, host } from '../../../runtime/index.ts'
 import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
-import { isDivergence, isOutOfMemory } from '../../failure-message.ts'
+import { isDivergence, isException, isOutOfMemory, isSystemException } from '../../failure-message.ts'
 import { SpeedMeter, type StepGroup } from '../../job/speed/meter.ts'
 import type { JobEvent } from '../../service-types.ts'
 import type { Evaluation } from '../definition.ts'
@@ -317,8 +318,10 @@ export class Reporter {
   /**
    * Reports that the trainer cannot continue. An error that every trainer would hit fails the job; any other restarts this trainer. So does
    * the divergence of a replica that is cut off, because the other replicas may be healthy. A device that is too small leaves the job.
+   *
+   * @param pass - set for an error in a forward and backward pass. It says whether the others would compute the same samples.
    */
-  failed(error: Error): void {
+  failed(error: Error, pass?: { othersRepeat: boolean }): void {
     if (this.#failedPermanently) return
     const permanent = this.#run.divergence.error ?? (error instanceof InvalidParametersError ? error : undefined)
     this.#failedPermanently = permanent !== undefined
@@ -328,7 +331,7 @@ export class Reporter {
     if (permanent === undefined && isOutOfMemory(error)) sending = this.#giveUpDevice(error)
     else if (permanent === undefined) sending = restart(error.message)
     else if (isolation === 'cut off') sending = restart(`the trainer is cut off from the others, so only it restarts: ${permanent.message}`)
-    else sending = this.#failJob(permanent, isolation === 'alone')
+    else sending = this.#failJob(permanent, isolation === 'alone', this.#stepErrorOf(permanent, pass))
     sending.catch(cause => this.#logger.error(`could not report this trainer's failure to its node (${cause.message}): ${error.message}`))
   }
 
@@ -341,11 +344,18 @@ export class Reporter {
     await this.#node.notify({ type: 'failed', message, mends: 'elsewhere', certain: true })
   }
 
-  async #failJob({ message }: Error, alone: boolean): Promise<void> {
+  /** Only code that the others repeat can show that an exception is no mistake of the script. Anywhere else, its type must show that. */
+  #stepErrorOf(error: Error, pass: { othersRepeat: boolean } | undefined): StepError | undefined {
+    const run = this.#run
+    if (run.divergence.error !== undefined || !(pass || isException(error)) || run.finished) return undefined
+    return { step: run.progress.step, mayBeLocal: pass?.othersRepeat ? isException(error) : isSystemException(error) }
+  }
+
+  async #failJob({ message }: Error, alone: boolean, inStep: StepError | undefined): Promise<void> {
     // The node ends the trainer when the job fails, so a checkpoint in progress and the last metrics have to reach it first.
     await this.#writing(async () => this.partSaver?.idle())
     await this.#flushing
-    await this.#node.notify({ type: 'failed', message, mends: 'nothing', ...(alone && { alone }) })
+    await this.#node.notify({ type: 'failed', message, mends: 'nothing', ...(alone && { alone }), ...(inStep && { inStep }) })
   }
 
   async #flush(): Promise<void> {

@@ -318,20 +318,20 @@ t.test('a member of a group that spans nodes restarts if its collective cannot b
   waiting.clear()
 })
 
-t.test('a pass that runs out of memory is repeated at first, and later restarts its trainer but leaves nobody in a collective', async t => {
+t.test('a pass that runs out of memory is repeated at first, and later in a new generation with the same trainers', async t => {
   const trainers = await openTrainers(t, 'a/gpu a/gpu a/gpu', inBuckets)
-  const [failing, ...others] = trainers
+  const [failing] = trainers
   passesOf(failing).afterBucket = async step => {
     if (step === 3) await until(() => passesOf(failing).early > 0)
     if (step === 1 || step === 3) throw new CrashedError(outOfMemoryMessage('in a test'))
     return false
   }
   await begin(trainers)
-  await until(() => failing.restarts.length > 0)
-  t.match(failing.restarts, [{ message: /too little device memory .* so it restarts/ }])
+  await until(() => failing.reported.length > 0)
+  t.same([failing.reported, failing.restarts], [['a step must be repeated in smaller micro-batches'], []])
   t.equal(failing.run.progress.step, 1)
   for (const { session } of trainers) session!.generation.end()
-  await train(t, others, inBuckets)
+  await train(t, trainers, inBuckets)
   t.equal(waiting.size, 0)
 })
 

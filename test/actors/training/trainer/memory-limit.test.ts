@@ -79,18 +79,21 @@ t.test('the boundaries of the planned micro-batches remain', async t => {
   t.same([run.memory.piecesOf(0, 3), run.memory.piecesOf(2, 3), run.memory.piecesOf(12, 3)], [0, 2, 3])
 })
 
-t.test('a step that has sent a bucket is not repeated, and the next trainer on that device starts with the smaller size', async t => {
-  const device = { fits: 10, sendsFirst: true, folder: t.testdir(), slot: 'node/gpu:0' }
-  const first = await open(t, device)
-  const error = await first.step().catch(error => error)
-  t.match(error, { name: 'CrashedError', message: /node\/gpu:0 .* so it restarts and accumulates micro-batches of at most 10/ })
-  t.notOk(isOutOfMemory(error), 'the device is not given up')
-  t.same(first.trained, [20])
+t.test(
+  'a step that has sent a bucket needs a new generation, and the next trainer on that device starts with the smaller size',
+  async t => {
+    const device = { fits: 10, sendsFirst: true, folder: t.testdir(), slot: 'node/gpu:0' }
+    const first = await open(t, device)
+    const error = await first.step().catch(error => error)
+    t.match(error, { isCut: true, message: /node\/gpu:0 .* so it repeats the step and accumulates micro-batches of at most 10/ })
+    t.notOk(isOutOfMemory(error), 'the device is not given up')
+    t.same(first.trained, [20])
 
-  const [again, other] = [await open(t, device), await open(t, { folder: device.folder, slot: 'node/gpu:1' })]
-  await Promise.all([again.step(), other.step()])
-  t.same([again.trained, again.warnings, other.trained], [[10, 10], [], [20]])
-})
+    const [again, other] = [await open(t, device), await open(t, { folder: device.folder, slot: 'node/gpu:1' })]
+    await Promise.all([again.step(), other.step()])
+    t.same([again.trained, again.warnings, other.trained], [[10, 10], [], [20]])
+  }
+)
 
 t.test('a device on which one sample does not fit is given up', async t => {
   const { step, trained } = await open(t, { fits: 0 })

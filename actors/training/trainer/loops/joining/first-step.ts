@@ -119,7 +119,10 @@ export class FirstStep {
       if (canKeep) history.kept = { step, positions, replicas }
       return outcome
     })
-    history.pass = pass.catch(() => {})
+    history.pass = pass.catch(() => {
+      // A trainer whose share may not have fitted takes no samples from a joiner.
+      history.share = 0
+    })
     return pass
   }
 

@@ -1,0 +1,35 @@
+"""Keeps a script on the GPU that its trainer has leased."""
+
+import os
+from typing import Any
+
+import torch
+
+from ..errors import IneligibleNodeError, logger
+
+_SELECTORS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
+
+
+def keep_gpu_selection() -> None:
+    """Ignores the script's own choice of a GPU, which would put all trainers of a machine on that one."""
+    environment: Any = type(os.environ)
+    leased = {name: os.environ.get(name) for name in _SELECTORS}
+    assign = environment.__setitem__
+
+    def assign_unless_selector(variables: Any, name: str, value: str) -> None:
+        # Once CUDA has read the variable, a change concerns only child processes.
+        if name in _SELECTORS and value not in ("", "-1", leased[name]) and not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            logger.warning(f"the script's {name}={value} is ignored, because the job gives each trainer its GPU")
+        else:
+            assign(variables, name, value)
+
+    environment.__setitem__ = assign_unless_selector
+
+
+def check_gpu_is_used(is_on_gpu: bool) -> None:
+    """After a fault of the driver, most scripts fall back to the CPU, and all other trainers would wait for this one."""
+    if is_on_gpu:
+        return
+    if (torch.version.cuda or torch.version.hip) and not torch.cuda.is_available():
+        raise IneligibleNodeError("PyTorch cannot use this trainer's GPU; check the driver with mesh doctor, or pass --device cpu")
+    logger.warning("the trainer has a GPU, but the script's model is on the CPU; move it before attach(), or pass --device cpu")
