@@ -7,10 +7,11 @@ import { runFaults } from '../test/chaos/faults.ts'
 import { type KillOptions, runKills } from '../test/chaos/kills.ts'
 import { integer } from '../test/chaos/options.ts'
 import { runScale } from '../test/chaos/scale.ts'
+import { runScript } from '../test/chaos/script.ts'
 import { Testbed } from '../test/chaos/testbed.ts'
 import { networkUnavailable } from '../test/hosts/index.ts'
 
-const RUNS = { faults: runFaults, kills: runKills, scale: runScale }
+const RUNS = { faults: runFaults, kills: runKills, scale: runScale, script: runScript }
 
 const program = new Command('npm run test:chaos --')
   .description('run real nodes in network namespaces under faults (docs/internals/chaos.md)')

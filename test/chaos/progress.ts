@@ -91,6 +91,14 @@ export class JobMonitor {
     return await client.job(this.#job)
   }
 
+  /** Waits for a failure that the run has caused, and returns the final status. */
+  async failure(): Promise<JobStatus> {
+    this.#stopped = true
+    const { client } = this.#fleet
+    await until('the job to fail', async () => (await client.job(this.#job)).state === 'failed', TIMEOUT_MS)
+    return await client.job(this.#job)
+  }
+
   async #poll(testbed: Testbed): Promise<void> {
     for (; !this.#stopped; await sleep(POLL_INTERVAL_MS)) {
       // A fault may hit the node during the call, and a new node does not know the job yet. The next poll makes up for it.
