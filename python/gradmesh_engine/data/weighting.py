@@ -106,7 +106,8 @@ class Weighting:
     @classmethod
     def decode(cls, fields: dict[str, Any]) -> "Weighting":
         denominator = fields["denominator"]
-        return cls(**fields | {"denominator": denominator and Denominator(**denominator)})
+        decoded: dict[str, Any] = {**fields, "denominator": denominator and Denominator(**denominator)}
+        return cls(**decoded)
 
 
 class CrossEntropyCalls(TorchFunctionMode):

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch.optim import Optimizer
@@ -11,7 +11,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from ..compat.torch import version_of
 
 # The gradients that an optimizer has used, each with its version at that time. They may be left from an earlier stage.
-_used: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+_used = cast(Any, WeakIdKeyDictionary)()
 
 
 def gradients_of(optimizer: Optimizer) -> list[torch.Tensor]:

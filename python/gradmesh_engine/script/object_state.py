@@ -17,7 +17,7 @@ from ..errors import UsageError
 from .counters import has_own_class
 
 _SCALARS = (type(None), bool, int, float, str, bytes)
-_SEQUENCES = {"list": list, "tuple": tuple, "deque": deque}
+_SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "deque": deque}
 # The state of something that is the same on all trainers, or that cannot travel, such as a function or an open file.
 _LEFT_ALONE = ("same", None)
 
@@ -137,7 +137,7 @@ class PlainObject:
         seen = seen | {id(value)}
         for kind, sequence in _SEQUENCES.items():
             if isinstance(value, sequence):
-                return kind, [self._read(item, seen) for item in value]  # type: ignore[attr-defined]
+                return kind, [self._read(item, seen) for item in value]
         if isinstance(value, dict):
             return "dict", {self._key(key, index): self._read(item, seen) for index, (key, item) in enumerate(value.items())}
         if value is self.target or isinstance(value, SimpleNamespace) or has_own_class(value):
