@@ -111,6 +111,8 @@ class BatchReader(Generic[_Key]):
         # Whether code of the script handles the batches in this process, where it may draw random numbers.
         self._handles_batches = not self._has_workers or type(loader) is not DataLoader
         self._batches: Iterator[Any] | None = None
+        # A subclass may keep its iterator in one of these, as that of ultralytics does.
+        self._unset = [name for name, value in vars(self._data_loader).items() if value is None and name not in self._attributes]
         # The batches that the loader has been given and has not delivered yet, and those that it may be given next.
         self._reading: collections.deque[tuple[_Key, SeededIndices]] = collections.deque()
         self._planned: Iterator[_Key] = iter(())
@@ -138,8 +140,8 @@ class BatchReader(Generic[_Key]):
         """Lets the loader's iterator run to its end, as it does in an ordinary loop."""
         self._planned = iter(())
         if self._batches is not None and not self._reading:
-            with loader_attributes(self._data_loader, self._attributes):
-                next(self._batches, None)
+            with loader_attributes(self._data_loader, self._attributes), contextlib.suppress(StopIteration):
+                _next_batch(self._batches)
         self._forget_iterator()
 
     def close(self) -> None:
@@ -188,7 +190,7 @@ class BatchReader(Generic[_Key]):
             self._reading[0][1].seed_batch()
         try:
             with loader_attributes(self._data_loader, self._attributes):
-                batch = next(self._batches)
+                batch = _next_batch(self._batches)
         except BaseException:
             self._forget_iterator()
             raise
@@ -208,12 +210,25 @@ class BatchReader(Generic[_Key]):
     def _forget_iterator(self) -> None:
         self._batches = None
         self._reading.clear()
+        for name in self._unset:
+            if isinstance(vars(self._data_loader).get(name), Iterator):
+                setattr(self._data_loader, name, None)
 
     def _misbehaves(self, amount: str) -> str:
         return (
             f"{type(self._loader).__name__} yields {amount} batches than its batch sampler gives, so the trainers cannot divide them; "
             "make its __iter__ yield one batch for each one of the DataLoader"
         )
+
+
+def _next_batch(batches: Iterator[Any]) -> Any:
+    """A loader that counts its batches itself does not expect its sampler to end, which Python reports as a RuntimeError."""
+    try:
+        return next(batches)
+    except RuntimeError as error:
+        if isinstance(error.__cause__, StopIteration):
+            raise StopIteration from None
+        raise
 
 
 def trainer_workers(loader: DataLoader[Any], pinned: bool) -> dict[str, Any]:
