@@ -213,6 +213,8 @@ class LocalJob:
     # Whether later trainers get larger shares of a step, as faster ones do.
     has_unequal_shares = False
 
+    sums_by_tensor = True
+
     def __init__(self, script, trainers=1, checkpoint=None, cwd=None, **settings):
         self._temporary = tempfile.TemporaryDirectory()
         self.script, self.folder = script, Path(self._temporary.name)
@@ -298,11 +300,11 @@ class LocalJob:
             trainer.kill()
         self._connect_parts()
 
-    def kill_and_continue(self, index=0):
-        """Like `kill`, but the others keep their gradients, and the first of them adds the lost share. That completes the step."""
+    def kill_and_continue(self, index=0, added=None):
+        """Like `kill`, but the others keep their gradients, and complete the step with `added`. By default, the first adds all."""
         lost = self._share(self.position, index)
         self.kill(index)
-        self._compute([lost, *[[0, 0]] * (len(self.replicas) - 1)])
+        self._compute(added or [lost, *[[0, 0]] * (len(self.replicas) - 1)])
         self._update()
 
     def checkpoint(self):
@@ -428,7 +430,7 @@ class LocalJob:
         return [position + size * edge**power // len(self.replicas) ** power for edge in (rank, rank + 1)]
 
     def _compute(self, added=None):
-        by_tensor = len(self.replicas) > 1 and self._split["split"] is None
+        by_tensor = self.sums_by_tensor and len(self.replicas) > 1 and self._split["split"] is None
         working, data = [], self.loop["data"]
         for trainer in self.trainers:
             rank = self.replicas.index(trainer.replica)

@@ -68,6 +68,10 @@ class Delivery:
         if self.is_active:
             self._transfers.pin(self._reducer.arena)
 
+    def terms(self) -> list[tuple[int, torch.Tensor]]:
+        """Returns what this trainer's gradients consist of, with the indices of their parameters."""
+        return [*self._earlier.items(), *self._last.items()]
+
     def take_sums(self) -> dict[int, torch.Tensor]:
         """Returns the weighted gradients of a finished pass. They move to the host, so that another pass fits the device."""
         sums, self._sent = self._earlier, {}

@@ -50,6 +50,8 @@ class Replica:
         self._start = torch.empty(0)
         self._device = self._slots[0].tensor.device
         self._is_split = settings.split is not None
+        # Trainers of release 0.4.0 would not understand the mark.
+        self._marks_overflow = attached.scales_loss and settings.script_format >= 3 and not (self._is_split or settings.volatile)
         self.buffers = LiveBuffers(attached.model, self._device)
         # Trainers of release 0.4.0 average all buffers, and may take part in a run that has begun with that release.
         self.buffer_merge = BufferMerge(self.buffers, averages_all=self._is_split or settings.script_format < 3)
@@ -188,6 +190,8 @@ class Replica:
         if not (self._is_in_place or self._delivery.is_active):
             self.allocate_sum()
             self.sum.zero_unused()
+        if self._marks_overflow and not (self._is_local or self._group.is_open or self.reducer.is_overlapping):
+            self._mark_overflow()
         if self._delivery.is_active:
             self.reducer.write_statistics(self.buffer_merge.contribution)
             self._delivery.finish_step()
@@ -196,6 +200,17 @@ class Replica:
             self.reducer.finish_step()
         elif self._has_arena_for_sum:
             self.sum.totals.write(self._arena)
+
+    def _mark_overflow(self) -> None:
+        """A codec could round an overflow away, or keep it in its residual for ever. It travels in the usage, which is never encoded."""
+        terms = self._delivery.terms() if self._delivery.is_active else [(index, self.sum.views[index]) for index in self.sum.used]
+        if not terms:
+            return
+        sums = torch.stack([term.detach().sum(dtype=torch.float32).to(self._device) for _, term in terms]).tolist()
+        self.sum.overflowed = {index for (index, _), total in zip(terms, sums, strict=True) if not math.isfinite(total)}
+        if not self._delivery.is_active:
+            for index in self.sum.overflowed:
+                self.sum.views[index].zero_()
 
     def _add_pass(self, earlier: _Pass) -> None:
         if not self._delivery.is_active:
@@ -227,15 +242,20 @@ class Replica:
                 slot.tensor.grad = None
         if weight == 0:
             return math.nan
+        usages: list[float] = []
         if is_own:
             used, loss_sum = step_sum.used, step_sum.totals.loss_sum
             self.buffer_merge.apply_own(weight)
         else:
             self._receive_sum(update)
-            used = {index for index, usage in enumerate(step_sum.array[step_sum.usage_range].tolist()) if usage > 0}
+            usages = step_sum.array[step_sum.usage_range].tolist()
+            used = {index for index, usage in enumerate(usages) if usage > 0}
             self.buffer_merge.apply_sum(step_sum.array[step_sum.buffer_range], weight)
             loss_sum = float(self._arena[-TAIL])
         self._give_gradients(used, weight)
+        for slot, usage in zip(self._slots, usages, strict=False):
+            if not math.isfinite(usage):
+                slot.tensor.grad = torch.full_like(slot.tensor, math.nan)
         return loss_sum / weight
 
     def _receive_sum(self, update: Update) -> None:

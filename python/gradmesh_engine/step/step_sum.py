@@ -75,6 +75,8 @@ class StepSum:
         self.totals = Totals()
         # The indices of the parameters that have got a gradient. The optimizer leaves the others alone.
         self.used: set[int] = set()
+        # Those of them whose gradients are not finite, if a script's loss scaler has to learn of that.
+        self.overflowed: set[int] = set()
         self._written: set[int] = set()
 
     def add(self, index: int, gradient: torch.Tensor, factor: float = 1) -> None:
@@ -118,9 +120,11 @@ class StepSum:
             usage.copy_(transfers.to_device(self.usage(all_used), usage.device))
 
     def usage(self, all_used: bool = False) -> torch.Tensor:
-        """Returns the step's weight for each parameter that was used, and 0 for the others."""
+        """Returns the step's weight for each parameter that was used, infinity if it has overflowed, and 0 for the others."""
         is_used = torch.tensor([all_used or index in self.used for index in range(len(self.slots))])
-        return is_used * float(self.totals.weight)
+        usage = is_used * float(self.totals.weight)
+        usage[list(self.overflowed)] = torch.inf
+        return usage
 
 
 class Buckets:
