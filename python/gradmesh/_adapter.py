@@ -1,4 +1,4 @@
-"""What the adapters of Hugging Face's Trainer and of Lightning share."""
+"""What the adapters of Hugging Face's Trainer, Lightning and Accelerate share."""
 
 import functools
 import itertools

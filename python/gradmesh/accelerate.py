@@ -4,7 +4,7 @@ import contextlib
 import functools
 import os
 import shutil
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +25,7 @@ from gradmesh_engine.script.main_writes import MainWrites
 from gradmesh_engine.script.samples import StepLayout
 from gradmesh_engine.script.step import Step
 
+from ._adapter import count_batches_equally
 from ._attach import attach
 
 
@@ -99,7 +100,14 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         )
         self.__training_loader = loader
         for step in self.job.steps_with(loader, layout):
+            step.micro_batches = self.__weighted(step, step.micro_batches)
             yield self.__writes.watch(step)
+
+    def __weighted(self, step: Step, micro_batches: Generator[Any, None, None]) -> Generator[Any, None, None]:
+        with contextlib.closing(micro_batches):
+            for batch in micro_batches:
+                count_batches_equally(self.job, step, batch)
+                yield batch
 
     # A step
 

@@ -360,8 +360,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         logged: list[tuple[int, int, list[Entry]]] = []
         self.__output: Any = None
         for batch in step:
-            if isinstance(self, Unchanged):
-                count_batches_equally(self.job, step, batch)
+            count_batches_equally(self.job, step, batch)
             batch = compat.to_device(self, batch)
             self.__connect_normalization(step)
             index = step.batch_index // (self.job.ranks or 1)

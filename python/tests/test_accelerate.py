@@ -48,7 +48,7 @@ class Run:
         self.reduction = reduction
 
     def backward(self, batch):
-        self.accelerator.backward(functional.cross_entropy(self.model(batch[0]), batch[1], reduction=self.reduction))
+        self.accelerator.backward(functional.cross_entropy(self.model(batch[0]).movedim(-1, 1), batch[1], reduction=self.reduction))
 
     def update(self):
         if self.accelerator.sync_gradients:
@@ -93,6 +93,18 @@ def test_accumulation_clipping_and_saved_states_equal_the_stock_ones(options, tm
     assert_same(alone, expected)
     assert_same(result, expected)
     assert warnings == []
+
+
+@pytest.mark.parametrize("reduction", ["mean", "sum"])
+def test_whole_and_cut_batches_count_equally_after_a_death(reduction, tmp_path, monkeypatch):
+    inputs, labels = samples(72)
+    dataset = TensorDataset(inputs.view(24, 3, 4), labels.masked_fill(torch.arange(72) % 7 < 2, -100).view(24, 3))
+    with LocalJob(lambda: Run(gradmesh.accelerate.Accelerator, dataset, reduction).script(), 3) as job:
+        job.kill_and_continue(2, added=[[8, 10], [10, 12]])
+        result = job.finish()
+    (tmp_path / "stock").mkdir()
+    monkeypatch.chdir("stock")
+    assert_same(result["weights"], Run(accelerate.Accelerator, dataset, reduction).stock()["weights"])
 
 
 class Validating(Run):

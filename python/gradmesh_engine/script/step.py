@@ -199,7 +199,8 @@ class StepRunner:
         self._is_divided = not is_only or count < len(whole.positions)
         trials = TrialStep(samples, whole, micro_batches, upcoming, partial(self._run_trial, step, samples, is_only))
         is_cut = self._trials.is_cut(samples, whole, batches, micro_batches)
-        if is_cut and not share.continues:
+        # A continued step may be the first to cut an accumulated batch. The weights of the whole ones do not depend on the verdict.
+        if is_cut and (not share.continues or (len(batches) > 1 and self._state.settings.script_format >= 3)):
             yield from self._trials.before_step(step.number, trials)
         is_first = bool(micro_batches) and micro_batches[0].positions.start == gathered.start
         replica.buffer_merge.plan(self._trials.buffer_rules(samples.layout), count / max(1, len(gathered)), is_first)
