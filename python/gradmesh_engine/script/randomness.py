@@ -5,13 +5,14 @@ import ctypes
 import functools
 import hashlib
 import random
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader
 
-from ..compat.torch import set_initial_seed
+from ..compat.torch import PERSISTENT_ITERATOR, set_initial_seed
 from ..data.generators import States, generators_in, preserving, seeded, set_states, state_of, states_of
 from ..data.order import Order
 from ..data.sampler import seed_samplers
@@ -19,6 +20,8 @@ from ..node.program import seed_generators
 
 # Runs a sampler for an epoch, and calls a function wherever a DataLoader would start its iterator.
 RunSampler = Callable[[int, Callable[[], None]], Iterator[Iterable[Any]]]
+# The loaders with persistent workers that any stage has used.
+_started: weakref.WeakSet[DataLoader[Any]] = weakref.WeakSet()
 # The script's own seed, for each that the end of a stage has put in its place.
 _script_seeds: dict[int, int] = {}
 
@@ -58,6 +61,8 @@ class Randomness:
         self._epoch_seed: int | None = None
         # The seeds with which the loader's generators were left, by name. Those of Python and NumPy only tell their states.
         self._left: dict[str, Any] = {}
+        # Whether an ordinary loop would have started the loader's persistent workers before the first epoch.
+        self._has_workers = False
 
     def begin(self) -> None:
         """Takes the global generators as they are before the first epoch."""
@@ -100,6 +105,10 @@ class Randomness:
         if not self.uses_own:
             return
         generators = self._generators_of(loader)
+        if loader.persistent_workers and not self._is_legacy:
+            if epoch == 0 and not is_drawn:
+                self._has_workers = loader in _started or getattr(loader, PERSISTENT_ITERATOR) is not None
+            _started.add(loader)
         # A stream has no order, so its epochs have left the states as they were.
         start = self._starts.setdefault(0 if self.reads_any_epoch else epoch, self.state_at(epoch)["generators"])
         may_change = not (is_drawn or self.reads_any_epoch)
@@ -116,7 +125,7 @@ class Randomness:
         if not self.uses_own:
             return self.order_from_job_seed(loader, epoch, run, keeps_all)
         for current in range(max(known for known in self._starts if known <= epoch), epoch + 1):
-            begin = functools.partial(run, current, functools.partial(_draw_worker_seed, loader, current))
+            begin = functools.partial(run, current, functools.partial(_draw_worker_seed, loader, current > 0 or self._has_workers))
             order = Order(begin, self._generators_of(loader), self._starts[current], keeps_all)
             order.edges(0, 1)
             # The script finds its own generators as an ordinary loop would have left them.
@@ -164,7 +173,8 @@ class Randomness:
     def state_at(self, epoch: int) -> dict[str, Any]:
         """Returns what another trainer needs to continue in this epoch."""
         known = 0 if self.reads_any_epoch else max(known for known in self._starts if known <= epoch)
-        return {"seed": self.seed, "epoch": known, "generators": dict(sorted(self._starts[known].items()))}
+        state = {"seed": self.seed, "epoch": known, "generators": dict(sorted(self._starts[known].items()))}
+        return state | ({"hasWorkers": True} if self._has_workers else {})
 
     def digest(self, epoch: int) -> bytes:
         """Returns a value that differs if another process would draw other numbers."""
@@ -175,6 +185,7 @@ class Randomness:
     def load(self, state: dict[str, Any], epoch: int) -> None:
         """Continues in an epoch with the result of `state_at`."""
         self.seed = state["seed"]
+        self._has_workers = state.get("hasWorkers", False)
         self._starts = {min(epoch, state["epoch"]): state["generators"]}
         if self.reads_any_epoch:
             self._starts.setdefault(0, state["generators"])
@@ -186,9 +197,9 @@ def samplers_of(loader: DataLoader[Any]) -> list[Any]:
     return [loader.batch_sampler, getattr(loader.batch_sampler, "sampler", None)]
 
 
-def _draw_worker_seed(loader: DataLoader[Any], epoch: int) -> None:
+def _draw_worker_seed(loader: DataLoader[Any], was_used: bool) -> None:
     """A DataLoader does this before it draws its order."""
-    if epoch == 0 or not loader.persistent_workers:
+    if not (was_used and loader.persistent_workers):
         torch.empty((), dtype=torch.int64, device="cpu").random_(generator=loader.generator)
 
 
