@@ -225,7 +225,7 @@ class LocalJob:
         saving = f"torch.save(local_job.script(), {str(self.folder / 'result.pt')!r})"
         (source / "train.py").write_text(script if isinstance(script, str) else f"import torch, local_job\n{saving}\n")
         self.settings = dict(source=str(source), file="train.py", scriptArgs=[], logEvery=1) | settings
-        self.notices, self.restarts, self.losses, self._findings = [], 0, [], {}
+        self.notices, self.restarts, self.losses, self.findings = [], 0, [], {}
         self.step, self.epoch, self.position = (0, 0, 0) if checkpoint is None else checkpoint["progress"]
         self.trainers = []
         self._stage_files = self.folder / "model/output-0/gradmesh-stages"
@@ -264,10 +264,10 @@ class LocalJob:
         return self.epoch >= limits["epochs"] or steps == limits["maxSteps"] or self.decisions["hasStopped"]
 
     def agree(self, name, value):
-        is_first = value is not None and name not in self._findings
+        is_first = value is not None and name not in self.findings
         if is_first:
-            self._findings[name] = value
-        return {"value": self._findings.get(name), "isFirst": is_first}
+            self.findings[name] = value
+        return {"value": self.findings.get(name), "isFirst": is_first}
 
     def join(self):
         """Adds a trainer, which gets the state of the first one."""

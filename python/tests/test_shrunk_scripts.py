@@ -12,6 +12,8 @@ CASES = [
     ("warned", Case(("embedding-with-max-norm",), Shape(ranks=2))),
     ("warned", Case(("sum", "term-of-later-epochs"))),
     ("warned", Case(("noise-of-its-own-generator", "main-function"))),
+    ("right", Case(("shuffled", "persistent-worker", "folds"), schedule=Schedule(1))),
+    ("warned", Case(("weight-penalty",), schedule=PIPELINE)),
     ("right", Case(("reentrant-checkpointing", "extra-state"), schedule=Schedule(1, ((5, "resume"),), "pipeline"))),
     ("refused", Case(("backward-to-inputs",), schedule=PIPELINE)),
     ("refused", Case(("features-from-a-hook",), Shape(micro_batch_size=3), PIPELINE)),

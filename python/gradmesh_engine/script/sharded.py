@@ -153,6 +153,11 @@ class ShardedSplit(Split):
                 "with --shard, the script combines a sharded parameter with an ordinary tensor outside of the model; "
                 "attach a copy of the model as a module, make other copies after attach(), and compute terms of the loss in forward()"
             ).with_traceback(error.__traceback__)
+        if isinstance(error, RuntimeError) and "require placement changes" in str(error):
+            return UsageError(
+                f"with --shard, PyTorch cannot apply {str(error).partition(':')[0]} in place to a result that spans the parts; "
+                "if an optimizer such as Adafactor does that, use one such as AdamW"
+            ).with_traceback(error.__traceback__)
         return PeerLostError() if self._group.is_interruptible and self._group.is_broken else error
 
     def run_alone(self, on_model_call: Callable[[], None]) -> None:

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from ..compat.torch import checking_gradient_inputs, has_forward_hooks
-from ..errors import PeerLostError, UsageError
+from ..errors import PeerLostError, UsageError, warn_of_result
 from ..model.pretrained import Pretrained
 from ..node.channel import Channel
 from ..node.protocol import Export, Join, Squares, Update
@@ -72,6 +72,8 @@ class StagedSplit(Split):
         super().__init__(attached, Replica(attached, settings, channel))
         self.staged = attached.staged
         self._own_squares = 0.0
+        # Only the last stage has a loss. One that is NaN only in later steps has another cause.
+        self._may_warn_of_nan = self._plan is not None and self.peers.index == self.peers.count - 1
         if self._plan is not None:
             intercept(attached.model, "", lambda _name, proceed, arguments: self.staged.calls.call(proceed, arguments))
 
@@ -86,6 +88,12 @@ class StagedSplit(Split):
 
     def end_micro_batch(self, micro_batch: MicroBatch, loss: float, weight: float, is_last: bool) -> tuple[float, float]:
         """Returns the mean loss and the weight of the micro-batches that this stage has finished meanwhile, and has added already."""
+        if math.isnan(loss) and weight > 0 and self._may_warn_of_nan:
+            self._may_warn_of_nan = False
+            warn_of_result(
+                "the loss is NaN; with --pipeline, the parameters of other stages hold NaN, so leave a penalty on the weights to "
+                "the optimizer"
+            )
         finished = [] if self._plan is None else self.staged.calls.end_micro_batch(loss, weight, is_last)
         total = sum(weight for _, weight in finished)
         return sum(loss * weight for loss, weight in finished if weight > 0) / total if total > 0 else math.nan, total
@@ -105,6 +113,7 @@ class StagedSplit(Split):
         return {} if self._plan is None else {"waitMs": self.staged.link.take_waited_ms()}
 
     def begin_update(self, update: Update) -> None:
+        self._may_warn_of_nan = False
         norm = math.nan if update.gradient_norm is None else update.gradient_norm
         denominator = update.denominator or math.inf
         self.staged.begin_update(norm / denominator, math.sqrt(self._own_squares) / denominator, self.attached.loss_scale())

@@ -136,14 +136,31 @@ def run_job(script: str, schedule: Schedule, folder: Path, **settings: object) -
     folder.mkdir(exist_ok=True)
     settings |= {} if schedule.split is None else {"split": {"split": schedule.split, "count": 2}}
     events, checkpoint, warnings = iter(schedule.events), None, []
+    findings: dict = {}
     while True:
         with LocalJob(script, schedule.trainers, checkpoint, cwd=folder, **settings) as job:
             job.has_unequal_shares = schedule.has_unequal_shares
-            checkpoint = _run_until_stopped(job, events)
+            job.findings |= findings
+            is_lost = schedule.split is not None and not findings and checkpoint is None and _loses_replica(job)
+            if is_lost:
+                findings = job.findings
+            else:
+                checkpoint = _run_until_stopped(job, events)
             # A tiny model seldom has equal halves. That warning is about memory, and not about the result.
             warnings += [warning for warning in job.warnings if "stages are very unequal" not in warning]
-        if checkpoint is None:
+        if checkpoint is None and not is_lost:
             return warnings
+
+
+def _loses_replica(job: LocalJob) -> bool:
+    """Takes the first step. If a split model fails in the check of its loss, a node starts its replica again without that check."""
+    try:
+        job.run(1)
+    except ScriptError as error:
+        if "another trainer of the replica was lost" not in str(error):
+            raise
+        return True
+    return False
 
 
 def _run_until_stopped(job: LocalJob, events: Iterator[tuple[int, str]]) -> dict | None:
