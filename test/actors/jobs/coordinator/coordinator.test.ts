@@ -36,7 +36,7 @@ function world(trainers: number, own: Environment = {}) {
   const timers = new Set<{ at: number; callback: () => void }>()
   const record = jobOf({ strategy: own.group === undefined ? 'gossip' : 'allreduce', trainers })
   const job = { record, outline: training.describe(record), group: own.group, workers: new Map() } as unknown as LocalJob
-  Object.assign(job, { lineage: [], isOnBranch: () => true })
+  Object.assign(job, { lineage: [], isOnBranch: () => true, kind: training, journal: { read: () => [] } })
   job.add = event => void (event.type === 'log' ? logged.push(event.message) : told.push(event.type))
   const call = async (method: string, request: { slot: string; leaves: boolean }) => {
     if (method === 'dismiss') await new Promise<void>(resolve => dismissed.push({ ...request, resolve }))

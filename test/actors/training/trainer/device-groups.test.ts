@@ -66,7 +66,7 @@ async function openTrainer(t: Test, given: Spec, slot: string, mesh: number, lan
     event: event => event.type === 'log' && log.push(`${event.level}: ${event.message}`),
     failed: error => restarts.push(error),
     epoch: (_, committed) => epochs.push(committed),
-    ...{ applied() {}, evaluation() {}, async finish() {} },
+    ...{ applied() {}, evaluation() {}, warn() {}, async finish() {} },
     ...{ evaluate: async () => undefined, checkpoint: async () => ({ name: '0', step: 0 }) }
   } satisfies Partial<Reporter> as unknown as Reporter
   const peers = new Peers(endpoint, peer, silentLogger)
