@@ -51,7 +51,7 @@ def _parts_of(value: Any) -> Mapping[Any, Any]:
     if isinstance(value, types.ModuleType | type | torch.Tensor) or type(value).__dictoffset__ == 0:
         return {}
     kind: type = type(value)
-    return {name: getattr(kind, name) for name in _generator_names_of(kind)} | vars(value)
+    return {**{name: getattr(kind, name) for name in _generator_names_of(kind)}, **vars(value)}
 
 
 @functools.cache

@@ -18,7 +18,7 @@ def keep_gpu_selection() -> None:
 
     def assign_unless_selector(variables: Any, name: str, value: str) -> None:
         # Once CUDA has read the variable, a change concerns only child processes.
-        if name in _SELECTORS and value not in ("", "-1", leased[name]) and not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        if name in _SELECTORS and value not in ("", "-1", leased[name]) and not torch.cuda.is_initialized():
             logger.warning(f"the script's {name}={value} is ignored, because the job gives each trainer its GPU")
         else:
             assign(variables, name, value)

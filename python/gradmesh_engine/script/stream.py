@@ -296,11 +296,13 @@ def _begins_at(batches: Iterator[StreamBatch], bookmark: Bookmark) -> bool:
 def _merged(batches: Iterator[StreamBatch], size: int, number: int) -> Iterator[StreamBatch]:
     """Fills up short batches. The first one has this number."""
     waiting: list[Any] = []
-    for samples, bookmark in batches:
+    has_restarted = False
+    for samples, bookmark, begins_second_pass in batches:
+        has_restarted |= begins_second_pass
         is_aligned = not waiting and bookmark is not None and bookmark["number"] == number
         waiting += samples
         if len(waiting) >= size:
-            yield StreamBatch(waiting[:size], bookmark if is_aligned else None)
-            waiting, number = waiting[size:], number + 1
+            yield StreamBatch(waiting[:size], bookmark if is_aligned else None, has_restarted)
+            waiting, number, has_restarted = waiting[size:], number + 1, False
     if waiting:
         yield StreamBatch(waiting)
