@@ -1,4 +1,5 @@
 // Runs five programs that do not import gradmesh from the installed wheel, on three hosts of which the main trainer's loses power.
+// GRADMESH_TEST_WHEEL may name a wheel that has been built already.
 import { execFileSync } from 'node:child_process'
 import { chmodSync, mkdtempSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
@@ -42,7 +43,8 @@ t.test("unchanged programs end with stock's weights and files", { skip: noPython
   const folder = mkdtempSync(join(tmpdir(), 'gm-unchanged-'))
   t.teardown(() => rmSync(folder, { recursive: true, force: true }))
   chmodSync(folder, 0o755)
-  const { python, env } = installInEnvironment(buildWheel('local', folder), folder, basePython)
+  const wheel = process.env.GRADMESH_TEST_WHEEL ?? buildWheel('local', folder)
+  const { python, env } = installInEnvironment(wheel, folder, basePython)
   const network = new Network(t, { python, folders: [folder], env: { PATH: env.PATH!, HF_HUB_OFFLINE: '1' } })
   // The slow links leave time to cut the power in the middle of a job.
   const hosts = ['a', 'b', 'c'].map(name => network.addHost(name, { megabits: 5 }))
@@ -65,8 +67,13 @@ t.test("unchanged programs end with stock's weights and files", { skip: noPython
       const isDue = () => latest('generation')?.members.length === 3 && latest('metrics')?.step >= 8
       await until('three trainers', () => isDue() || job.child.exitCode !== null, timeout)
       if (job.child.exitCode !== null) return void t.fail('the job has ended too early', { text: job.output() })
-      const main = evaluatorOf(latest('generation')!.job, latest('generation')!.members)!
-      const { host } = nodes.find(node => main.startsWith(node.peer))!
+      const id = latest('submitted')!.job
+      const { members } = await submitter.client.job(id)
+      const main = evaluatorOf(
+        id,
+        members.map(member => member.trainer)
+      )
+      const { host } = nodes.find(node => members.some(member => member.trainer === main && member.peer === node.peer))!
       host.powerOff()
       t.comment(`${host.name} has lost power at step ${latest('metrics')!.step}`)
 
