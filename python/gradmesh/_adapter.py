@@ -1,6 +1,5 @@
 """What the adapters of Hugging Face's Trainer, Lightning and Accelerate share."""
 
-import functools
 import itertools
 import os
 from typing import Any, NamedTuple
@@ -64,8 +63,7 @@ def count_batches_equally(job: Job, step: Step, values: Any) -> None:
     """Weights the current micro-batch for a framework that adds up the mean losses of its accumulated batches."""
     computing = job.runner.computing
     if computing is not None and not computing.micro_batch.is_filler and takes_steps_together():
-        read_whole = functools.partial(job.whole_batch, step, step.batch_index)
-        step.default_weight = computing.weights.weight_among_equals(computing.micro_batch, values, read_whole)
+        step.default_weight = computing.weights.weight_among_equals(computing.micro_batch, values, computing.read_whole)
 
 
 def agreed_checkpoint(path: Any) -> Any:

@@ -34,7 +34,7 @@ class Stream(IterableDataset):
 class Run:
     """An epoch has 10 batches, of which the last has one sample. The last of its 4 steps has only that batch."""
 
-    def __init__(self, kind, dataset=None, reduction="mean"):
+    def __init__(self, kind, dataset=None, reduction="mean", **loading):
         torch.manual_seed(0)
         project = accelerate.utils.ProjectConfiguration("project", automatic_checkpoint_naming=True, total_limit=2)
         self.accelerator = kind(cpu=not torch.cuda.is_available(), gradient_accumulation_steps=3, project_config=project)
@@ -42,7 +42,7 @@ class Run:
         optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
         scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
         order = torch.Generator().manual_seed(1)
-        loader = DataLoader(dataset or TensorDataset(*samples()), 4, shuffle=dataset is None, generator=order)
+        loader = DataLoader(dataset or TensorDataset(*samples()), 4, shuffle=dataset is None, generator=order, **loading)
         prepared = self.accelerator.prepare(model, optimizer, scheduler, loader, DataLoader(TensorDataset(*samples(11)), 4))
         self.model, self.optimizer, self.scheduler, self.loader, self.validation = prepared
         self.reduction = reduction
@@ -105,6 +105,25 @@ def test_whole_and_cut_batches_count_equally_after_a_death(reduction, tmp_path, 
     (tmp_path / "stock").mkdir()
     monkeypatch.chdir("stock")
     assert_same(result["weights"], Run(accelerate.Accelerator, dataset, reduction).stock()["weights"])
+
+
+def test_a_label_that_is_ignored_in_another_part_of_a_batch_changes_the_weight(tmp_path, monkeypatch):
+    inputs, labels = samples(72)
+    dataset = TensorDataset(inputs, labels.masked_fill(torch.arange(72) % 5 == 0, -100))
+
+    def note_start(_worker):
+        with (tmp_path / "starts").open("a") as starts:
+            starts.write(".")
+
+    with LocalJob(lambda: Run(gradmesh.accelerate.Accelerator, dataset, num_workers=1, worker_init_fn=note_start).script(), 2) as job:
+        job.run(8)
+        before = (tmp_path / "starts").read_text()
+        job.run(3)
+        assert (tmp_path / "starts").read_text() == before, "reading the whole batches starts no worker"
+        result = job.finish()
+    (tmp_path / "stock").mkdir()
+    monkeypatch.chdir("stock")
+    assert_same(result["weights"], Run(accelerate.Accelerator, dataset).stock()["weights"])
 
 
 class Validating(Run):

@@ -93,15 +93,12 @@ class Weighting:
         return self.scale * Denominator(labels is not None, shift).of(count, labels)
 
     def counts_samples(self, batch: Any) -> bool:
-        """Whether each sample counts as one, as far as this batch shows."""
+        """Whether each sample counts as one, also in the other parts of this batch, which may have ignored labels."""
         if self.sums_values or self.scale != 1:
             return False
         if self.denominator is None:
             return _token_labels(batch) is None
-        if not self.denominator.by_labels:
-            return True
-        labels = self.values_in(batch)
-        return bool(self.denominator == Denominator(by_labels=True) and labels.ndim == 1 and (labels >= 0).all())
+        return not self.denominator.by_labels
 
     @classmethod
     def decode(cls, fields: dict[str, Any]) -> "Weighting":

@@ -86,6 +86,8 @@ class Computation:
     # Whether it is this trainer's only one in the step, and whether it is the last.
     is_only: bool
     is_last: bool
+    # Reads the loader's batch of which it is a part.
+    read_whole: Callable[[], Any]
     runs_backward: bool = True
     # It gets the tensors on which the script has called `backward()`.
     on_losses: Callable[[list[torch.Tensor]], None] | None = None
@@ -116,6 +118,8 @@ class StepRunner:
         self._trials = LossTrials(state, split, trainer, checks_loss)
         self._passes = PassWatch(split.attached, is_enabled=trainer.is_on_mesh and split.peers is None and not state.settings.volatile)
         self.computing: Computation | None = None
+        # Whether an adapter has asked for the whole of a cut batch. The loader's workers then read those ahead too.
+        self._reads_whole = False
         # The number of steps that this process has taken.
         self.completed = 0
         # This trainer's samples in the latest step.
@@ -189,9 +193,17 @@ class StepRunner:
         gathered = whole.positions if share.gathered is None else samples.locate(positions.epoch, *share.gathered)
 
         def upcoming(start: int = 0) -> Iterator[MicroBatch]:
-            yield from micro_batches[start:]
+            yield from self._reads_for(micro_batches[start:], batches)
             for later in share.upcoming():
-                yield from self._micro_batches(samples, later)
+                yield from self._reads_for(self._micro_batches(samples, later), samples.batches_at(later.epoch, later.start))
+
+        def reads_after(index: int) -> Iterator[MicroBatch]:
+            return itertools.islice(upcoming(index), 1, None)
+
+        def read_whole(index: int) -> Any:
+            self._reads_whole = True
+            with self._state.randomness.set_aside(self._state.steps_taken, on_gpu=False), loading.running():
+                return samples.get(MicroBatch(positions.epoch, batches[step.batch_index]), partial(upcoming, index + 1))
 
         self._attached.clear_gradients()
         replica.begin_step(share.is_local, share.by_tensor, share.continues)
@@ -210,12 +222,12 @@ class StepRunner:
         for index, micro_batch in enumerate(micro_batches):
             is_last = index == len(micro_batches) - 1
             offset = micro_batch.positions.start - gathered.start
-            computation = Computation(step, micro_batch, weights, offset, len(gathered), is_only, is_last)
+            computation = Computation(step, micro_batch, weights, offset, len(gathered), is_only, is_last, partial(read_whole, index))
             step.batch_index = weights.batch_index(micro_batch)
             with loading.running():
-                values = samples.get(micro_batch, partial(upcoming, index + 1))
+                values = samples.get(micro_batch, partial(reads_after, index))
             if is_cut and self._trials.is_in_doubt(values, len(micro_batch.positions)):
-                yield from self._trials.settle(replace(trials, upcoming=partial(upcoming, index + 1)), micro_batch)
+                yield from self._trials.settle(replace(trials, upcoming=partial(reads_after, index)), micro_batch)
                 weights = computation.weights = LossWeights(self._trials.weighting, samples.layout, batches, self._attached.is_causal)
             if is_cut and self._trials.watches_graph(step.number, step.index):
                 computation.on_losses = partial(self._trials.graphs.add, step.number, samples.layout.phases)
@@ -241,6 +253,13 @@ class StepRunner:
         totals.samples = positions.end - positions.start
         replica.finish_step()
         self._passes.end()
+
+    def _reads_for(self, micro_batches: list[MicroBatch], batches: list[range]) -> Iterator[MicroBatch]:
+        """Lists what the loader will be asked for, given some micro-batches and the batches of their step."""
+        for own in micro_batches:
+            yield own
+            if self._reads_whole and len(batches) > 1 and own.positions not in batches and not own.is_filler:
+                yield from (MicroBatch(own.epoch, batch) for batch in batches if own.positions.start in batch)
 
     def _micro_batches(self, samples: Samples, positions: Positions) -> list[MicroBatch]:
         epoch, start, end, pieces, replicas = positions
@@ -335,8 +354,8 @@ class StepRunner:
         """Lets the script compute a batch for the check, and undoes that. Returns whether the script has called `job.all_gather`."""
         count = len(micro_batch.positions)
         weights = LossWeights(Weighting(), samples.layout, [micro_batch.positions], self._attached.is_causal)
-        computation = Computation(step, micro_batch, weights, 0, count, is_only, is_last=True, runs_backward=check.runs_backward)
-        computation.observer = effects.trial()
+        computation = Computation(step, micro_batch, weights, 0, count, is_only, is_last=True, read_whole=lambda: values)
+        computation.runs_backward, computation.observer = check.runs_backward, effects.trial()
         step.is_trial = True
         try:
             with restoring_counters(), check.trial(values, count) as trial:
