@@ -173,3 +173,34 @@ def test_data_that_are_drawn_in_each_epoch_let_a_trainer_join(is_repeatable):
         with LocalJob(problem.script, 2, checkpoint) as resumed:
             assert resumed.loop["data"] == job.loop["data"]
             assert_same(resumed.finish(), problem.plain())
+
+
+def test_a_script_may_close_its_data_at_the_end_of_each_epoch(tmp_path):
+    (tmp_path / "values").write_bytes(bytes(range(8)))
+
+    class Values:
+        def __init__(self, file):
+            self.file = file
+
+        def __len__(self):
+            return 8
+
+        def __getitem__(self, index):
+            self.file.seek(index)
+            return torch.tensor([float(self.file.read(1)[0])])
+
+    def script():
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        job = gradmesh.attach(model, optimizer)
+        for _ in job.epochs(2):
+            with (tmp_path / "values").open("rb") as file:
+                for step in job.steps(DataLoader(Values(file), 4)):
+                    for inputs in step:
+                        model(inputs).mean().backward()
+                    optimizer.step()
+        return job.step
+
+    with LocalJob(script, 2) as job:
+        assert job.run(4).have_equal_states()
+        assert job.finish() == 4

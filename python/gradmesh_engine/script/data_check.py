@@ -1,5 +1,6 @@
 """Finds out whether the trainers have the same data, also if the script changes them from one epoch to the next."""
 
+import contextlib
 import json
 from collections.abc import Callable
 from typing import Any
@@ -63,7 +64,11 @@ class DataCheck:
         if samples.has_state:
             # Its bookmarks have fingerprints.
             return json.dumps(state)
-        current = self._own if samples.read_again is None else self._read(samples.read_again)
+        current = self._own
+        if samples.read_again is not None:
+            # The script may have closed its files after its last step. A dataset that is still needed fails again in the next one.
+            with contextlib.suppress(Exception):
+                current = self._read(samples.read_again)
         if self._first["hasChanged"] or _differ(self._first["fingerprint"], current):
             return json.dumps(state | {"fingerprint": current})
         return None
