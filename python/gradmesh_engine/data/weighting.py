@@ -82,6 +82,14 @@ class Weighting:
     def values_in(self, batch: Any) -> Any:
         return functools.reduce(operator.getitem, self.labels, batch)
 
+    def applies_to(self, batch: Any) -> bool:
+        """A smaller batch lacks the values if they are in a list with an item for each sample."""
+        try:
+            self.values_in(batch)
+        except LookupError:
+            return False
+        return True
+
     def weight_of(self, batch: Any, count: int, is_causal: bool = False) -> float:
         if self.sums_values:
             return self.scale * float(self.values_in(batch).sum(dtype=torch.float32))

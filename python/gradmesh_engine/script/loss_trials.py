@@ -142,7 +142,7 @@ class LossTrials:
         if result is None or not result[0].trials:
             return
         check = result[0]
-        verdict = check.decide(candidates=[self.weighting, *self._rivals])
+        verdict = check.decide(candidates=[self.weighting, *_applicable(self._rivals, check)])
         if check.fitting:
             self.weighting, *self._rivals = check.fitting
         elif verdict.obstacle is not Obstacle.NO_SIGNAL:
@@ -198,7 +198,8 @@ class LossTrials:
         if check.trials:
             # Trainers of release 0.4.0 know neither of these.
             may_search = self._state.settings.script_format >= 3 and not any(trial.is_weight_stated for trial in check.trials)
-            verdict = check.decide(candidates=[*check.candidates(), *(summing_weightings(check.trials[0].batch) if may_search else ())])
+            candidates = [*check.candidates(), *(summing_weightings(check.trials[0].batch) if may_search else ())]
+            verdict = check.decide(candidates=_applicable(candidates, check))
             rivals = rivals_of(check, self._split.attached.is_causal) if may_search else []
             found = {
                 "fits": bool(check.fitting),
@@ -254,6 +255,10 @@ class LossTrials:
         self._rivals = [Weighting.decode(rival) for rival in found.get("rivals", [])]
         self._rules = found.get("buffers", {})
         self._remaining_attempts = 0
+
+
+def _applicable(weightings: list[Weighting], check: LossCheck) -> list[Weighting]:
+    return [weighting for weighting in weightings if all(weighting.applies_to(trial.batch) for trial in check.trials)]
 
 
 def _read_trials(samples: Samples, whole: MicroBatch, upcoming: Upcoming) -> list[tuple[MicroBatch, Any]]:
