@@ -14,6 +14,8 @@ CASES = [
     ("warned", Case(("noise-of-its-own-generator", "main-function"))),
     ("right", Case(("shuffled", "persistent-worker", "folds"), schedule=Schedule(1))),
     ("warned", Case(("weight-penalty",), schedule=PIPELINE)),
+    ("right", Case(("persistent-worker", "transform-with-its-own-generator"))),
+    ("right", Case(("own-generator", "break-after-a-step"), schedule=Schedule(1, ((2, "resume"),)))),
     ("right", Case(("reentrant-checkpointing", "extra-state"), schedule=Schedule(1, ((5, "resume"),), "pipeline"))),
     ("refused", Case(("backward-to-inputs",), schedule=PIPELINE)),
     ("refused", Case(("features-from-a-hook",), Shape(micro_batch_size=3), PIPELINE)),

@@ -13,7 +13,7 @@ from torch.utils import data
 from ..data import fingerprint
 from ..data.copies import copy_sample
 from ..data.fingerprint import Fingerprint, fingerprint_of
-from ..data.generators import generators_in, preserving, seeded
+from ..data.generators import generators_in, preserving, seeded, set_states, states_of
 from ..data.order import CHUNK_SAMPLES, Order
 from ..data.reader import BatchReader, SeededIndices, script_workers
 from ..data.sampler import DIGEST_SAMPLES, check_repeatable, check_unsharded
@@ -70,6 +70,8 @@ class IndexedSamples(Samples):
         if (reading.is_shared or (layout.ranks is not None and not reading.is_legacy)) and data_loader.num_workers == 0:
             self._generators = self._dataset_generators()
         attributes = script_workers(data_loader) if reading.on_trainer else {}
+        if reading.on_trainer and reading.is_shared and data_loader.num_workers == 1 and data_loader.worker_init_fn is None:
+            attributes["worker_init_fn"] = functools.partial(_seed_dataset, attributes.get("worker_init_fn"))
         if self._randomness.reads_any_epoch:
             attributes["persistent_workers"] = True
         self._reader = BatchReader(loader, self._indices_of, attributes)
@@ -90,11 +92,19 @@ class IndexedSamples(Samples):
 
     def end_epoch(self, epoch: int, goes_on: bool) -> None:
         super().end_epoch(epoch, goes_on)
-        if not goes_on or self._is_single_pass or self._randomness.reads_any_epoch or self._randomness.is_past(epoch):
+        if self._is_single_pass or self._randomness.reads_any_epoch or self._randomness.is_past(epoch):
+            return
+        taken = (self._step // self.layout.phases + 1) * self.layout.batches
+        is_plain = self._is_stock and self.data_loader.num_workers == 0 and self.layout.first_step == 0 and not self._reading.is_legacy
+        if is_plain and self._step + 1 < self.size.steps and self.size.count <= CHUNK_SAMPLES:
+            # A `RandomSampler` draws once more at its end, which a loop with `break` does not reach.
+            self._randomness.end_epoch(self.data_loader, epoch, self._draw(epoch, taken))
+            return
+        if not goes_on:
             return
         order = self._order(epoch)
         if self._is_endless:
-            order = self._draw(epoch, (self._step // self.layout.phases + 1) * self.layout.batches)
+            order = self._draw(epoch, taken)
         self._randomness.end_epoch(self.data_loader, epoch, order)
         if not self._is_endless:
             self._check_length(order, epoch)
@@ -253,6 +263,18 @@ class IndexedSamples(Samples):
         """Two passes at once could take twice the memory, or disturb each other. The pass that is trained must also come last."""
         for order in self._orders.values():
             order.rewind()
+
+
+def _seed_dataset(initialize: Callable[[int], None] | None, worker: int) -> None:
+    """A script with one worker need not seed its dataset's generators there, but a job has such a worker on each trainer."""
+    info = data.get_worker_info()
+    assert info is not None
+    generators = generators_in([info.dataset], depth=7)
+    with seeded(generators, info.seed):
+        states = states_of(generators)
+    set_states(generators, states)
+    if initialize is not None:
+        initialize(worker)
 
 
 def _marks_of(indices: list[Any]) -> list[fingerprint.Mark]:
