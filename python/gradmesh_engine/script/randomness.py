@@ -63,6 +63,8 @@ class Randomness:
         self._left: dict[str, Any] = {}
         # Whether an ordinary loop would have started the loader's persistent workers before the first epoch.
         self._has_workers = False
+        # Whether this process has had such a loader, and whether the script builds one for each epoch.
+        self._has_had_loader = self._renews_workers = False
 
     def begin(self) -> None:
         """Takes the global generators as they are before the first epoch."""
@@ -108,6 +110,9 @@ class Randomness:
         if loader.persistent_workers and not self._is_legacy:
             if epoch == 0 and not is_drawn:
                 self._has_workers = loader in _started or getattr(loader, PERSISTENT_ITERATOR) is not None
+            if self._has_had_loader and not self.reads_any_epoch:
+                self._renews_workers = loader not in _started
+            self._has_had_loader = True
             _started.add(loader)
         # A stream has no order, so its epochs have left the states as they were.
         start = self._starts.setdefault(0 if self.reads_any_epoch else epoch, self.state_at(epoch)["generators"])
@@ -125,7 +130,8 @@ class Randomness:
         if not self.uses_own:
             return self.order_from_job_seed(loader, epoch, run, keeps_all)
         for current in range(max(known for known in self._starts if known <= epoch), epoch + 1):
-            begin = functools.partial(run, current, functools.partial(_draw_worker_seed, loader, current > 0 or self._has_workers))
+            was_used = not self._renews_workers if current > 0 else self._has_workers
+            begin = functools.partial(run, current, functools.partial(_draw_worker_seed, loader, was_used))
             order = Order(begin, self._generators_of(loader), self._starts[current], keeps_all)
             order.edges(0, 1)
             # The script finds its own generators as an ordinary loop would have left them.
@@ -174,7 +180,8 @@ class Randomness:
         """Returns what another trainer needs to continue in this epoch."""
         known = 0 if self.reads_any_epoch else max(known for known in self._starts if known <= epoch)
         state = {"seed": self.seed, "epoch": known, "generators": dict(sorted(self._starts[known].items()))}
-        return state | ({"hasWorkers": True} if self._has_workers else {})
+        flags = {"hasWorkers": self._has_workers, "renewsWorkers": self._renews_workers}
+        return state | {name: True for name, is_set in flags.items() if is_set}
 
     def digest(self, epoch: int) -> bytes:
         """Returns a value that differs if another process would draw other numbers."""
@@ -186,6 +193,7 @@ class Randomness:
         """Continues in an epoch with the result of `state_at`."""
         self.seed = state["seed"]
         self._has_workers = state.get("hasWorkers", False)
+        self._renews_workers = state.get("renewsWorkers", False)
         self._starts = {min(epoch, state["epoch"]): state["generators"]}
         if self.reads_any_epoch:
             self._starts.setdefault(0, state["generators"])
