@@ -1,11 +1,18 @@
 /** The parts of a trainer that a simulated run uses as they are. */
 
 export { createArenas, initializeParameters, resizeArenas, resizeOptimizer, TAIL } from './engines/arenas.ts'
+export { TENSOR_BUCKETS } from './engines/default-buckets.ts'
 export { onnxEngine } from './engines/onnx.ts'
+export { checkBalance } from './job/checks.ts'
 export { checkSpec } from './job/records.ts'
+export { apportion, type StepUnits, samplesOfShares, stepUnits } from './job/step-units.ts'
 export { paceOf } from './script/pace.ts'
+export { withShortJobDefaults } from './script/short-jobs.ts'
 export { OpenedScript } from './script/simulated.ts'
 export { checkScriptStrategy } from './script/spec.ts'
+export { allowsSumsByTensor } from './strategies/sync/allreduce.ts'
 export { type BatchSlice, BatchSlices } from './trainer/loops/batch-slices.ts'
+export type { GradientsEvent } from './trainer/loops/rounds/open-round.ts'
+export { SplitPlanner, timingOf } from './trainer/loops/split-planner.ts'
 export { evaluateModel } from './trainer/run/evaluator.ts'
 export { OptimizerStep } from './trainer/run/optimizer-step.ts'

@@ -1,12 +1,9 @@
 // Predictions for nodes whose GPUs sum their gradients on the devices, so that only the node's sum crosses the network.
 import { defaultBucketCount } from '../../actors/training/engines/default-buckets.ts'
 import { InvalidParametersError } from '../../common/index.ts'
-import type { NetworkSpec } from '../simulator/index.ts'
+import { BACKWARD_SHARE, type NetworkSpec } from '../simulator/index.ts'
 import type { PlannedModel } from './models.ts'
 import { type PlanInit, type PlanRow, plan } from './plan.ts'
-
-/** The share of a step that its backward pass takes. */
-const BACKWARD_SHARE = 2 / 3
 
 /** The GPUs of each node. Speeds are in GB/s for each GPU. */
 export interface GpuNodes {

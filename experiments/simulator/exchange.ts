@@ -1,6 +1,7 @@
 import {
   type ArithmeticEffect,
   type ExchangeStrategy,
+  type Group,
   isArithmetic,
   runArithmetic,
   type StrategyEffect,
@@ -53,6 +54,21 @@ export class SimulatedExchange {
       return
     }
     return this.#step(trainer, event)
+  }
+
+  /** Starts a trainer's strategy in a new group from the last commit, and leaves it the parameters of its local steps. */
+  async resumeRound(trainer: SimulatedTrainer, group: Group): Promise<void> {
+    const { strategy, timeline } = this.#ports
+    const { arenas } = trainer.work
+    const { step, arenas: committed } = trainer.committed!
+    const local = arenas?.parameters.slice()
+    arenas?.parameters.set(committed!.parameters)
+    arenas?.state.set(committed!.state)
+    const effects = strategy.step(trainer.state, { type: 'group', group, step }, { now: timeline.now, random: trainer.random })
+    const { setup = [], steps = [] } = Object.groupBy(effects, effect => (effect.type === 'compute' ? 'steps' : 'setup'))
+    await this.#carryOut(trainer, setup, 0, timeline.now)
+    arenas?.parameters.set(local!)
+    await this.#carryOut(trainer, steps, 0, timeline.now)
   }
 
   /** Fails every transfer between `trainer` and a peer that has died. */

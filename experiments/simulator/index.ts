@@ -39,6 +39,7 @@ export { createDelays, type DelaySpec, type Delays, delayForms, parseDelay } fro
 export type { Evaluation } from './evaluate.ts'
 export { parseLinks, readLinks } from './links.ts'
 export { byteTime, framingOf, type NetworkSpec, networkForms, networkPresets, parseNetwork } from './network.ts'
+export { BACKWARD_SHARE } from './overlap.ts'
 export { type RealWorkloadInit, realWorkload, simulatedModel } from './real-workload.ts'
 export { rememberSamples } from './remember.ts'
 export { scriptWorkload, TRAINING_LOSS } from './script-workload.ts'

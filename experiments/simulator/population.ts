@@ -34,6 +34,8 @@ export interface Checkpoint extends Snapshot {
   strategy: unknown
 }
 
+const haveSameCommit = (ranks: SimulatedTrainer[]): boolean => ranks.every(t => t.committed!.step === ranks[0]!.committed!.step)
+
 /** Tracks the live trainers, applies churn and forms groups. It stands in for mesh membership and the job coordinator. */
 export class Population {
   readonly trainers = new Map<string, SimulatedTrainer>()
@@ -41,6 +43,8 @@ export class Population {
   /** The number of failures, departures and joins. */
   churned = 0
   generation = 0
+  /** Set while a generation only finishes an interrupted round: its last step, and the ranks among which its samples are divided. */
+  openRound: { until: number; ranks: readonly string[] } | undefined
   readonly #ports: PopulationPorts
   readonly #slots = new Map<number, { starts: number; random: Rng }>()
   #initialMembers: string[] = []
@@ -49,6 +53,8 @@ export class Population {
   #alive: SimulatedTrainer[] = []
   #ranks: string[] = []
   #regrouping = false
+  /** Whether a change of the group waits until all ranks have the same commit. */
+  #awaitsCommit = false
 
   constructor(ports: PopulationPorts) {
     this.#ports = ports
@@ -77,6 +83,12 @@ export class Population {
   /** The trainer names of the current generation, in rank order. */
   get ranks(): readonly string[] {
     return this.#ranks
+  }
+
+  /** Call it after each commit of a trainer. */
+  committed(): void {
+    if (!this.#awaitsCommit || !haveSameCommit(this.#alive.filter(t => t.grouped))) return
+    this.#regroupAt(this.#ports.timeline.now)
   }
 
   /** Starts a trainer in a slot. Every trainer gets a new name, even if it reuses a slot. */
@@ -129,8 +141,12 @@ export class Population {
     const layout = { members, size, tail, optimizer, statistics, matrices, tensors }
     const group = { job: 'simulation', generation: this.generation, self: trainer.name, rank: names.indexOf(trainer.name), ...layout }
     trainer.work.resize(init.strategy.arenas(trainer.state, group))
-    if (init.strategy.rounds === true) trainer.commit()
     const { era } = trainer
+    if (this.openRound !== undefined) {
+      timeline.at(timeline.now, () => (trainer.era === era ? exchange.resumeRound(trainer, group) : undefined))
+      return
+    }
+    if (init.strategy.rounds === true) trainer.commit()
     timeline.at(timeline.now, () => (trainer.era === era ? exchange.deliver(trainer, { type: 'group', group, step }) : undefined))
   }
 
@@ -143,7 +159,7 @@ export class Population {
   #applyChurn({ event, slot }: ChurnEvent): void {
     const { init, timeline } = this.#ports
     const { churn, detection = DEFAULT_DETECTION_MS, strategy } = init
-    const present = this.#alive.find(t => t.slot === slot)
+    const present = this.#alive.find(t => t.slot === slot && !t.leavesAfterRound)
     if (event === 'join') this.#pendingJoins--
     if (this.#ports.over() || (event === 'join') === (present !== undefined)) return
     this.churned++
@@ -158,6 +174,9 @@ export class Population {
       }
     } else if (event === 'leave' && !strategy.synchronous) {
       this.#leave(present!)
+    } else if (event === 'leave' && strategy.endsRounds) {
+      present!.leavesAfterRound = true
+      this.#regroupAt(timeline.now + detection)
     } else {
       this.#remove(present!)
       if (churn === undefined || !('mtbf' in churn)) return
@@ -224,23 +243,47 @@ export class Population {
     })
   }
 
+  #freeze(trainer: SimulatedTrainer): void {
+    const { init, timeline } = this.#ports
+    if (trainer.grouped) init.strategy.step(trainer.state, { type: 'freeze' }, { now: timeline.now, random: trainer.random })
+    trainer.cancelPending(timeline.now)
+  }
+
+  /** Lets the live ranks end their round at the furthest one's step. @returns whether a change of the group has to wait for them */
+  #finishRound(): boolean {
+    const ranks = this.#alive.filter(t => t.grouped)
+    if (!this.#ports.init.strategy.endsRounds || ranks.length === 0) return false
+    // Ranks that are a round behind catch up, unless they wait for a dead one.
+    if (!haveSameCommit(ranks)) return ranks.length === this.#ranks.length
+    const start = ranks[0]!.committed!.step
+    const until = Math.max(...ranks.map(t => t.step))
+    if (until === start) return false
+    this.openRound = { until, ranks: this.openRound?.ranks ?? this.#ranks }
+    for (const trainer of ranks) this.#freeze(trainer)
+    this.#group(ranks, start)
+    return true
+  }
+
   /** Forms a new synchronous group from the trainers alive at `time`. Those that are behind copy the state of the most advanced one. */
   #regroupAt(time: number): void {
     const { timeline, init, network } = this.#ports
     if (this.#regrouping) return
     this.#regrouping = true
     timeline.at(time, () => {
+      if (this.#ports.over()) return
+      this.#awaitsCommit = this.#finishRound()
+      if (!this.#awaitsCommit) for (const trainer of this.#alive.filter(t => t.leavesAfterRound)) this.#remove(trainer)
       this.#regrouping = false
       const members = [...this.#alive]
-      if (members.length === 0 || this.#ports.over()) return
-      for (const trainer of members) trainer.rollBack()
+      if (members.length === 0 || this.#awaitsCommit) return
+      this.openRound = undefined
+      for (const trainer of members) if (!init.strategy.endsRounds || trainer.step !== trainer.committed?.step) trainer.rollBack()
       const ranks = members.filter(t => t.grouped)
       const latest = ranks.length > 0 ? ranks.reduce((a, b) => (b.step > a.step ? b : a)).snapshot() : this.#ports.restoreCheckpoint()
       const step = latest?.step ?? 0
       let copying = 0
       for (const trainer of members) {
-        if (trainer.grouped) init.strategy.step(trainer.state, { type: 'freeze' }, { now: timeline.now, random: trainer.random })
-        trainer.cancelPending(timeline.now)
+        this.#freeze(trainer)
         if ((trainer.step === step && trainer.grouped) || latest === undefined) continue
         trainer.restore(latest)
         copying = network.latency[1] + 4 * (init.workload.size + init.workload.optimizer) * byteTime(network.gbps)
@@ -251,7 +294,8 @@ export class Population {
         // Start the group without trainers that died during the copy, and regroup again if the membership has changed.
         const still = members.filter(t => t.alive)
         if (still.length > 0) this.#group(still, step)
-        if (still.length < members.length || still.length < this.#alive.length) this.#regroupAt(timeline.now)
+        const hasChanged = still.length < members.length || still.length < this.#alive.length || still.some(t => t.leavesAfterRound)
+        if (hasChanged) this.#regroupAt(timeline.now)
       })
     })
   }

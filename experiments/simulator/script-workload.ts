@@ -35,6 +35,7 @@ export function scriptWorkload(init: ScriptWorkloadInit): Workload & { script: S
 
 class SimulatedScript implements ScriptLoop {
   readonly stepSamples: number
+  readonly units: ScriptLoop['units']
   hasStopped = false
   readonly #init: ScriptWorkloadInit
   /** The live replicas. The first is the main one, which logs. Trainers that all apply the same sum of gradients share one. */
@@ -47,6 +48,7 @@ class SimulatedScript implements ScriptLoop {
   constructor(init: ScriptWorkloadInit) {
     this.#init = init
     this.stepSamples = init.script.stepSamples
+    this.units = init.script.units
     this.#newest = new Replica(init, init.script.first.arenas, Promise.resolve(init.script.first), true)
   }
 

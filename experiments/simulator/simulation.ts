@@ -1,14 +1,16 @@
-import { type Progress, samplesOf } from '../../actors/jobs/records.ts'
+import { samplesOf } from '../../actors/jobs/records.ts'
 import { guardOf } from '../../actors/training/plugins/index.ts'
-import { type BatchSlice, BatchSlices, paceOf } from '../../actors/training/simulation.ts'
+import { type GradientsEvent, paceOf } from '../../actors/training/simulation.ts'
 import { overChannels } from '../../actors/training/strategies/index.ts'
 import { createRng, InvalidParametersError, MAX_TRAINERS } from '../../common/index.ts'
 import { type Accounts, countStaleness } from './accounts.ts'
 import { averageOf, type Evaluation, evaluateAll, type WeightedReplica } from './evaluate.ts'
 import { SimulatedExchange, traced } from './exchange.ts'
 import { framingOf, networkPresets, SimulatedNetwork } from './network.ts'
+import { type Overlap, overlapOf } from './overlap.ts'
 import { type Checkpoint, Population } from './population.ts'
 import { SamplePool, type SavedSamples } from './samples.ts'
+import { Shares } from './shares.ts'
 import { Timeline } from './timeline.ts'
 import type { SimulatedTrainer, Snapshot } from './trainer.ts'
 import type { SimulationInit, SimulationResult } from './types.ts'
@@ -61,6 +63,8 @@ class Simulation {
   readonly #exchange: SimulatedExchange
   readonly #population: Population
   readonly #pool: SamplePool
+  readonly #shares: Shares
+  readonly #overlap: Overlap | undefined
   #committed = 0
   #updates = 0
   #endTime: number | undefined
@@ -80,7 +84,7 @@ class Simulation {
     this.#synchronous = init.strategy.synchronous
     const state = init.strategy.create(init.options ?? {})
     this.#backups = init.strategy.backups?.(state) ?? 0
-    if ((init.strategy.stages?.(state) ?? 1) > 1)
+    if ((init.strategy.stages?.(state) ?? 1) > 1 && !init.overlap)
       throw new InvalidParametersError("'stages' applies only to real runs, because a simulated trainer computes all its gradients at once")
     this.#pool = new SamplePool(init.workload.samples, init.budget)
     const network = init.network ?? networkPresets['ideal']!
@@ -90,10 +94,12 @@ class Simulation {
       network: new SimulatedNetwork(network, init.trainers, `${init.seed}/network`),
       strategy: init.strategy,
       trainer: name => this.#population.trainers.get(name),
-      compute: (trainer, generation, step, time) => this.#compute(trainer, generation, step, time),
+      compute: (trainer, generation, step, time) => this.#compute(trainer, generation, step, Math.max(time, trainer.stepEndsAt)),
       apply: (trainer, step, scale, time, ranks) => this.#apply(trainer, step, scale, time, ranks),
       commit: (trainer, time) => {
+        trainer.lostSamples += this.#shares.lostInRound(trainer)
         trainer.commit()
+        this.#population.committed()
         this.#maybeSave(trainer)
         // The run ends with its last round, however long the slowest rank takes for its local steps.
         if (this.#endTime !== undefined) this.#endTime = Math.max(this.#endTime, time)
@@ -118,6 +124,8 @@ class Simulation {
       },
       restoreCheckpoint: () => this.#restoreCheckpoint()
     })
+    this.#shares = new Shares(init, this.#population, this.#backups)
+    this.#overlap = overlapOf(init, network)
   }
 
   async run(): Promise<SimulationResult> {
@@ -146,9 +154,11 @@ class Simulation {
       await script.finish(Float32Array.from(averageOf(this.#replicas(), size)))
       this.#reportLogged(time)
     }
+    const lostSamples = Math.max(0, ...population.alive.map(t => t.lostSamples))
     return {
       time,
-      samples,
+      samples: samples - lostSamples,
+      lostSamples,
       updates: Math.round(this.#updates),
       payload: sum(a => a.payload),
       wire: sum(a => a.wire),
@@ -178,18 +188,25 @@ class Simulation {
   // --- steps ---
 
   #compute(trainer: SimulatedTrainer, generation: number, step: number, time: number): void | Promise<void> {
-    const { batch, computeMs } = this.#init
+    const { batch, computeMs, churn, strategy } = this.#init
     if (this.#ended || trainer.leaving) return
+    const timeline = this.#timeline
+    const { era } = trainer
+    const { openRound } = this.#population
+    if (openRound !== undefined && step > openRound.until) return
+    if (this.#isReplayed(trainer, step)) {
+      const event = { ...trainer.localSteps.get(step)!.event, generation }
+      timeline.at(time, () => (trainer.era === era ? this.#deliverGradients(trainer, event) : undefined))
+      return
+    }
     trainer.hasModel = true
-    const share = this.#synchronous ? this.#shareOf(trainer) : undefined
+    const share = this.#synchronous ? this.#shares.next(trainer) : undefined
     const slice = this.#synchronous ? share : this.#sliceFromPool(trainer)
     if (slice === undefined) {
       trainer.waiting = { generation, step }
       return
     }
-    const timeline = this.#timeline
-    const { era } = trainer
-    const last = share !== undefined && !this.#init.excerpt && this.#after(trainer).position >= this.#init.budget
+    const last = share !== undefined && !this.#init.excerpt && this.#shares.after(trainer).position >= this.#init.budget
     trainer.slice = slice
     const part = (slice.end - slice.start) / batch
     if (part === 0 && this.#backups > 0) {
@@ -201,19 +218,45 @@ class Simulation {
     timeline.at(time, () => {
       if (trainer.era === era) trainer.accounts.computing(timeline.now, true)
     })
-    timeline.at(time + duration, () => {
+    const samples = slice.end - slice.start
+    this.#shares.computed(trainer, step, samples, duration)
+    trainer.sentBeforeStep = trainer.accounts.wire
+    const endComputing = () => (trainer.era === era ? trainer.accounts.computing(timeline.now, false) : undefined)
+    if (this.#overlap !== undefined) timeline.at(time + duration, endComputing)
+    const deliver = (): void | Promise<void> => {
       if (trainer.era !== era || !trainer.alive) return
-      trainer.accounts.computing(timeline.now, false)
-      const samples = slice.end - slice.start
-      const rate = trainer.work.rate(trainer.step)
-      const { sharers } = share ?? {}
-      return this.#exchange.deliver(trainer, {
-        ...{ type: 'gradients', generation, step, samples, rate },
-        ...(last ? { last } : {}),
-        ...(sharers === undefined ? {} : { sharers })
-      })
-    })
-    return trainer.work.gradients(slice, this.#init.strategy.ownRules)
+      if (this.#overlap === undefined) endComputing()
+      else if (timeline.now < this.#overlap.startsAt(step)) return void timeline.at(this.#overlap.startsAt(step), deliver)
+      const event: GradientsEvent = { type: 'gradients', generation, step, samples, rate: trainer.work.rate(trainer.step) }
+      if (last) event.last = true
+      if (share !== undefined) event.sharers = share.sharers
+      if (churn !== undefined && strategy.endsRounds) trainer.localSteps.set(step, { before: this.#shares.progressOf(trainer), event })
+      return this.#deliverGradients(trainer, event)
+    }
+    timeline.at(this.#overlap?.begin(step, time, duration) ?? time + duration, deliver)
+    return trainer.work.gradients(slice, strategy.ownRules)
+  }
+
+  /** Whether the trainer took this step before its round was interrupted, so that only its strategy has to repeat it. */
+  #isReplayed(trainer: SimulatedTrainer, step: number): boolean {
+    return this.#population.openRound !== undefined && step <= trainer.step
+  }
+
+  #deliverGradients(trainer: SimulatedTrainer, event: GradientsEvent): void | Promise<void> {
+    return this.#exchange.deliver(trainer, event.step === this.#population.openRound?.until ? { ...event, endsRound: true } : event)
+  }
+
+  /** Returns when a step ends whose sum has arrived. With overlap, what follows the backward pass counts as exchange. */
+  #endOfStep(trainer: SimulatedTrainer, step: number, time: number): number {
+    if (this.#overlap === undefined) return time
+    const { accounts, era } = trainer
+    const end = this.#overlap.end(step, time, accounts.wire - trainer.sentBeforeStep)
+    trainer.stepEndsAt = end
+    this.#timeline.at(Math.max(time, this.#overlap.computedAt(step)), () =>
+      trainer.era === era ? accounts.transfer(this.#timeline.now, true) : undefined
+    )
+    this.#timeline.at(end, () => (trainer.era === era ? accounts.transfer(end, false) : undefined))
+    return end
   }
 
   /** Returns an asynchronous trainer's next samples. A script takes them from the pool one whole batch at a time, as from a real ledger. */
@@ -236,42 +279,11 @@ class Simulation {
     return { epoch: samples.epoch, start, end, pieces: Math.ceil((end - start) / share), jobStep }
   }
 
-  /** Returns a rank's batch slice for its next step, or undefined if the run has no samples left. */
-  #shareOf(trainer: SimulatedTrainer): BatchSlice | undefined {
-    if (trainer.position >= this.#init.budget && trainer.returned === undefined) return undefined
-    return this.#sharesOf(trainer).next(this.#progressOf(trainer))
-  }
-
-  /** Returns the run's position after the trainer's current step. @param ranks - the ranks whose gradients count, if not all do */
-  #after(trainer: SimulatedTrainer, ranks?: readonly number[]): Pick<SimulatedTrainer, 'position' | 'returned'> {
-    const { epoch, position, returned } = this.#sharesOf(trainer).after(this.#progressOf(trainer), ranks)
-    return { position: Math.min(this.#init.budget, epoch * this.#init.workload.samples + position), returned }
-  }
-
-  #progressOf({ step, position, returned }: SimulatedTrainer): Progress {
-    const { samples } = this.#init.workload
-    // At an epoch boundary, returned samples still belong to the previous epoch.
-    const epoch = returned === undefined ? Math.floor(position / samples) : Math.ceil(position / samples) - 1
-    return { step, epoch, position: position - epoch * samples, ...(returned && { returned }) }
-  }
-
-  #sharesOf(trainer: SimulatedTrainer): BatchSlices {
-    const { batch, budget, workload } = this.#init
-    const { epoch } = this.#progressOf(trainer)
-    const { generation } = this.#population
-    if (trainer.shares?.generation !== generation || trainer.shares.epoch !== epoch) {
-      const { ranks } = this.#population
-      const count = Math.min(workload.samples, budget - epoch * workload.samples)
-      const spec = { ...(workload.script ? { globalBatch: workload.script.stepSamples } : { batch }), accumulate: 1 }
-      const init = { spec, count, world: ranks.length, rank: ranks.indexOf(trainer.name), backups: this.#backups }
-      trainer.shares = { generation, epoch, of: new BatchSlices(init) }
-    }
-    return trainer.shares.of
-  }
-
   #apply(trainer: SimulatedTrainer, step: number, scale: number, time: number, ranks?: readonly number[]): void | Promise<void> {
+    if (this.#isReplayed(trainer, step)) return
+    const end = this.#endOfStep(trainer, step, time)
     const { lossSum, denominator } = trainer.work.stepStatistics()
-    const count = () => this.#countStep(trainer, step, denominator > 0 ? lossSum / denominator : 0, time, ranks)
+    const count = () => this.#countStep(trainer, step, denominator > 0 ? lossSum / denominator : 0, end, ranks)
     const applying = trainer.work.apply(trainer.step, scale)
     return applying === undefined ? count() : applying.then(count)
   }
@@ -300,7 +312,7 @@ class Simulation {
   /** Counts a step's samples. A synchronous step counts when the first rank applies it. */
   #commit(trainer: SimulatedTrainer, ranks?: readonly number[]): void {
     if (this.#synchronous) {
-      Object.assign(trainer, this.#after(trainer, ranks))
+      Object.assign(trainer, this.#shares.after(trainer, ranks))
       if (trainer.slice !== undefined) trainer.uncommitted += trainer.slice.end - trainer.slice.start
       const committed = samplesUntil(trainer)
       if (committed <= this.#committed) return

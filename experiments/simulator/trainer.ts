@@ -1,5 +1,5 @@
 import type { Progress } from '../../actors/jobs/records.ts'
-import type { BatchSlices } from '../../actors/training/simulation.ts'
+import type { BatchSlices, GradientsEvent } from '../../actors/training/simulation.ts'
 import type { Range, StrategyEvent } from '../../actors/training/strategies/index.ts'
 import type { Rng } from '../../common/index.ts'
 import type { Accounts } from './accounts.ts'
@@ -31,6 +31,7 @@ export interface Snapshot {
   step: number
   position: number
   returned: Progress['returned']
+  lostSamples: number
   /** Absent if only sizes are simulated. */
   arenas?: { parameters: Float32Array; optimizer: Float32Array; state: Float32Array }
 }
@@ -47,6 +48,8 @@ export class SimulatedTrainer {
   readonly accounts: Accounts
   alive = true
   leaving = false
+  /** Whether it leaves as soon as the group has ended its round. */
+  leavesAfterRound = false
   /** Whether the trainer has been sent a group. */
   grouped = false
   /** Whether the trainer has the run's model state. A joining trainer has none until it receives it from a peer. */
@@ -64,6 +67,13 @@ export class SimulatedTrainer {
   committed: Snapshot | undefined
   /** The number of samples in this trainer's local steps since the last commit. */
   uncommitted = 0
+  /** The progress before each step since the last commit, and what the strategy was told, by step. */
+  readonly localSteps = new Map<number, { before: Progress; event: GradientsEvent }>()
+  /** The samples before `position` that were lost with other trainers' local steps. */
+  lostSamples = 0
+  /** For a sum that overlaps the backward pass: the bytes sent before the current step, and the time at which the last step ends. */
+  sentBeforeStep = 0
+  stepEndsAt = 0
   /** The time in ms until which the main thread is busy with arithmetic. */
   busyUntil = 0
   readonly inbox: StrategyEvent[] = []
@@ -89,15 +99,21 @@ export class SimulatedTrainer {
   }
 
   snapshot(): Snapshot {
-    const { step, position, returned } = this
-    if (this.work.arenas === undefined) return { step, position, returned }
+    const { step, position, returned, lostSamples } = this
+    if (this.work.arenas === undefined) return { step, position, returned, lostSamples }
     const { parameters, optimizer, state } = this.work.arenas
-    return { step, position, returned, arenas: { parameters: parameters.slice(), optimizer: optimizer.slice(), state: state.slice() } }
+    return {
+      step,
+      position,
+      returned,
+      lostSamples,
+      arenas: { parameters: parameters.slice(), optimizer: optimizer.slice(), state: state.slice() }
+    }
   }
 
   /** Restores a snapshot of this or another trainer. */
-  restore({ step, position, returned, arenas: saved }: Snapshot): void {
-    Object.assign(this, { step, position, returned, uncommitted: 0 })
+  restore({ step, position, returned, lostSamples, arenas: saved }: Snapshot): void {
+    Object.assign(this, { step, position, returned, lostSamples, uncommitted: 0 })
     const { arenas } = this.work
     if (arenas === undefined || saved === undefined) return
     const { outgoing, landing } = arenas
@@ -111,6 +127,7 @@ export class SimulatedTrainer {
   commit(): void {
     this.committed = this.snapshot()
     this.uncommitted = 0
+    this.localSteps.clear()
   }
 
   /** Discards the local steps since the last commit. */

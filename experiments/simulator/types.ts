@@ -24,6 +24,10 @@ export interface SimulationInit {
   excerpt?: boolean
   /** The virtual time to compute the gradients of `batch` samples at nominal speed. A smaller batch takes proportionally less. */
   computeMs: number
+  /** Whether the trainers divide `trainers` × `batch` samples, or a script's step, by their speeds, as with `--balance`. */
+  balance?: boolean
+  /** Whether an allreduce overlaps the backward pass where a script's does. It needs the workload's `tensors`. */
+  overlap?: boolean
   seed: string | number
   delay?: DelaySpec
   /** Required for the `trace` delay model. */
@@ -63,6 +67,8 @@ export interface SimulationResult {
   /** Virtual ms until the last sample was committed. */
   time: number
   samples: number
+  /** The samples of rounds that their trainers did not live to finish. `samples` leaves them out. */
+  lostSamples: number
   /** The number of model updates: the group's steps if synchronous, or else all trainers' steps divided by the gradients per update. */
   updates: number
   payload: number

@@ -1,3 +1,4 @@
+import type { OpenedScript } from '../../actors/training/simulation.ts'
 import type { ArenaSizes, Arenas, ExchangeStrategy, Group, Matrix } from '../../actors/training/strategies/index.ts'
 
 /** The positions [start, end) in an epoch's sample order. */
@@ -23,6 +24,7 @@ export interface Score {
 export interface ScriptLoop {
   /** The samples of one of its steps, which the trainers divide. */
   readonly stepSamples: number
+  readonly units?: OpenedScript['units']
   /** Whether it has ended the run before its last sample. */
   readonly hasStopped: boolean
   /** Returns the values that it has logged since the last call. */

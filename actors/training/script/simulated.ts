@@ -9,7 +9,8 @@ import { createArenas, type TrainerArenas } from '../engines/arenas.ts'
 import type { Engine, EngineContext, ScriptFolders } from '../engines/engine.ts'
 import { pytorchEngine } from '../engines/pytorch/definition.ts'
 import { codeFileName } from '../engines/pytorch/names.ts'
-import { OwnDataLoader, UNCHECKED_DATA } from '../engines/pytorch/own-data.ts'
+import { OwnDataLoader, ownDataset, scriptLoopOf, UNCHECKED_DATA } from '../engines/pytorch/own-data.ts'
+import type { ScriptLoop } from '../engines/pytorch/schema.ts'
 import { openProject } from '../engines/pytorch/source.ts'
 import { checkSpec } from '../job/records.ts'
 import type { JobSpec, ResolvedSpec } from '../job/spec.ts'
@@ -40,6 +41,8 @@ export class OpenedScript {
   stepSamples = 0
   samples = 0
   warnings: string[] = []
+  /** What decides the units in which `--balance` divides a step. */
+  units: Partial<ScriptLoop> | undefined
   readonly #init: ScriptInit
   readonly #spec: ResolvedSpec
   readonly #folder: string
@@ -128,6 +131,7 @@ export class OpenedScript {
     const { epochs, globalBatch, steps = Number.POSITIVE_INFINITY } = withScriptLoop(this.#spec, signature.data)
     this.epochSamples = signature.data.count
     this.stepSamples = globalBatch!
+    this.units = scriptLoopOf(ownDataset(signature.data))
     const taken = Math.min(steps, epochs * this.epochSteps)
     this.samples = Math.floor(taken / this.epochSteps) * this.epochSamples + (taken % this.epochSteps) * this.stepSamples
     if (this.samples === 0) throw new InvalidParametersError('the script has no samples to train on')

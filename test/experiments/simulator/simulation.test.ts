@@ -73,7 +73,7 @@ for (const name of kinds) {
     t.ok((a.final?.accuracy ?? 0) > 0.2, `accuracy ${a.final?.accuracy}`)
   })
 
-  t.test(`${name}: every sample is trained while trainers die, leave and join`, async t => {
+  t.test(`${name}: every sample is accounted for while trainers die, leave and join`, async t => {
     const churn = {
       events: [
         { time: 60, event: 'kill' as const, slot: 2 },
@@ -85,12 +85,13 @@ for (const name of kinds) {
     const a = await modelled(name, { churn, detection: 100, budget })
     const b = await modelled(name, { churn, detection: 100, budget })
     t.equal(a.hash, b.hash)
-    t.equal(a.samples, budget)
+    t.equal(a.samples + a.lostSamples, budget)
+    if (!strategyNamed(name).rounds) t.equal(a.lostSamples, 0)
     t.equal(a.churned, 3)
     t.notOk(a.incomplete)
     const born = await modelled(name, { churn: { mtbf: 3000, repair: 500 }, detection: 100, budget })
     t.ok(born.churned > 0)
-    t.equal(born.samples, budget)
+    t.equal(born.samples + born.lostSamples, budget)
     if (!strategyNamed(name).synchronous) t.ok(born.time < 2 * ((budget / 8 / 32) * 10), `in no more than the time of fewer: ${born.time}`)
   })
 }

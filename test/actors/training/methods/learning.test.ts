@@ -25,8 +25,8 @@ for (const [name, options, optimizer, lr] of runs) {
       { time: 80, slot: 3, event: 'join' as const }
     ]
     const run = { trainers: 3, batch: 32, budget: 12_000, computeMs: 1, seed: 1, churn: { events }, detection: 5 }
-    const { final, churned, samples } = await simulate({ strategy: strategyNamed(name), options, workload, ...run })
-    t.same({ churned, samples }, { churned: 2, samples: 12_000 })
+    const { final, churned, samples, lostSamples } = await simulate({ strategy: strategyNamed(name), options, workload, ...run })
+    t.same({ churned, samples: samples + lostSamples }, { churned: 2, samples: 12_000 })
     // Guessing scores 0.1.
     t.ok(final!.accuracy > 0.5, `the accuracy is ${final!.accuracy}`)
   })
