@@ -49,7 +49,7 @@ const settings: ExperimentSettings = {
 const cluster = await Cluster.create({ teardown: close => process.once('exit', close) }, { fullSpeed: true })
 const parts = values.parts.split(',')
 const strategies = parts.includes('simulation') ? settings.strategies : ASYNCHRONOUS
-const { runs } = await compare({ ...settings, strategies }, { python, out: join(cluster.folder, 'simulated') })
+const { runs } = await compare({ ...settings, strategies, baselines: false }, { python, out: join(cluster.folder, 'simulated') })
 
 await withLink(LINK, cluster.folder, async hosts => {
   // Shared memory would let the gradients bypass the link.

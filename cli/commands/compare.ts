@@ -56,6 +56,7 @@ export function compareCommand(context: Context): Command {
     .flag('--model <name>', 'a built-in model, as in mesh train', text)
     .flag('--data <uri>', 'the dataset, as in mesh train', text)
     .flag('--trainers <n>', 'number of trainers per run', integer(1, 4096))
+    .flag('--worker-size <n>', 'simulate mesh train --worker node, with n of the trainers on each node', integer(1, 4096))
     .flag('--batch <n>', 'batch size per trainer', integer(1, 1_000_000))
     .flag('--samples <n>', 'number of samples that each run trains on, over all epochs', integer(1, 1_000_000_000))
     .flag('--lr <rate>', 'learning rate', number({ above: 0, to: 1e6 }))
@@ -73,6 +74,8 @@ export function compareCommand(context: Context): Command {
       "tune a script's argument or a strategy's option, as in lr=0.001,0.01 or strategy-option.h=8,32; may be repeated",
       text
     )
+    .option('--baselines', 'also run one machine, and allreduce with the remedies for each condition (the default)')
+    .option('--no-baselines', 'run only the given strategies')
     .option('--real', 'train with real processes instead of simulating')
     .option('--beside-real', 'also run a small subset with real processes to check the simulation (the default for preset straggler)')
     .option('--no-beside-real', 'only simulate')
@@ -121,8 +124,8 @@ async function compareAction(context: Context, file: string | undefined, flags: 
       notes: flags.note,
       onProgress: progress => output.setLive(progressText(progress)),
       onRun: ({ spec, result: done, error }) => {
-        const { id: run, label, delay, seed, lr, purpose } = spec
-        const record = { type: 'run', run, label, delay, seed, lr, purpose }
+        const { id: run, label, delay, seed, lr, purpose, baselineFor } = spec
+        const record = { type: 'run', run, label, delay, seed, lr, purpose, baselineFor }
         output.record(error === undefined ? { ...record, time: done?.time, accuracy: done?.accuracy } : { ...record, error })
         if (error !== undefined) output.warn(`${nameOf(spec)} failed: ${error}`)
         else if (!output.live) {
@@ -158,8 +161,16 @@ async function experimentFrom(context: Context, file: string | undefined, flags:
   const { strategy: strategies, delay: delays, targetLoss: loss, targetAccuracy: accuracy } = flags
   const { seeds, model, data, trainers, batch, samples, lr, network, computeMs, tune, args, project } = flags
   const settings = { strategies, delays, seeds, model, data, trainers, batch, samples, lr, network, computeMs, tune, args, project }
+  const { baselines, workerSize } = flags
   const target = loss !== undefined ? { loss } : accuracy === undefined ? undefined : { accuracy }
-  const given: Partial<ExperimentSettings> = { ...settings, mode: flags.real ? 'real' : undefined, target, vary: varyOf(flags) }
+  const given: Partial<ExperimentSettings> = {
+    ...settings,
+    baselines,
+    workerSize,
+    mode: flags.real ? 'real' : undefined,
+    target,
+    vary: varyOf(flags)
+  }
   const score = Object.entries({ name: flags.score, higherIsBetter: flags.higherIsBetter, target: flags.target })
   if (score.some(([, value]) => value !== undefined)) given.score = Object.fromEntries(score.filter(([, value]) => value !== undefined))
   if (file !== undefined && isScriptName(file)) {

@@ -14,7 +14,7 @@ import type { Experiment, ExperimentSettings } from './types.ts'
 import { machineHere, versionsHere } from './versions.ts'
 
 export interface CompareOptions
-  extends Partial<Pick<CompareInit, 'besideReal' | 'commands' | 'notes' | 'onProgress' | 'onRun' | 'signal'>> {
+  extends Partial<Pick<CompareInit, 'besideReal' | 'commands' | 'mixesVersions' | 'notes' | 'onProgress' | 'onRun' | 'signal'>> {
   /** The folder for the report. Runs that are already stored in it are not repeated. @default runs/compare-NAME */
   out?: string
   /** The number of simulated runs, or of jobs on a mesh, to execute in parallel. @default the number of cores, or of the mesh's devices */
@@ -52,10 +52,12 @@ export async function compare(settings: ExperimentSettings, options: CompareOpti
   const versions = { ...versionsHere(), data: await checkInputs(experiment, signal) }
   const python = await pythonFor(experiment, options)
   const largest = Math.max(...experiment.strategies.map(({ trainers = experiment.trainers }) => trainers))
+  const warnings: string[] = []
   if (python !== undefined) {
     const profile = await profileScript(experiment, { python, digest: versions.data, out: resolve(out), signal })
     experiment = { ...experiment, batch: profile.batch, samples: profile.samples, computeMs: experiment.computeMs || profile.computeMs }
-    for (const warning of [...profile.warnings, ...longRoundWarnings(experiment)]) options.warn?.(warning)
+    warnings.push(...profile.warnings, ...longRoundWarnings(experiment))
+    for (const warning of warnings) options.warn?.(warning)
     jobs = options.jobs ?? parallelScripts(profile, largest, jobs)
   }
   const device = experiment.mode === 'real' && mesh === undefined ? await deviceFor(largest, embed, signal) : besideReal ? 'cpu' : undefined
@@ -71,6 +73,7 @@ export async function compare(settings: ExperimentSettings, options: CompareOpti
     real: (spec, signal) => realRun({ spec, versions, machine, start: local => embed({ ...local, device, python }), signal }),
     commands,
     notes,
+    warnings,
     now: () => performance.now(),
     signal
   }

@@ -25,14 +25,14 @@ import {
 import { experimentDefaults, type Subject, scriptKeys, subjectOf } from './subject.ts'
 import type { Experiment, ExperimentSettings, Target, Variant } from './types.ts'
 
-const variantKeys = ['strategy', 'label', 'options', 'trainers', 'batch', 'samples', 'lr', 'optimizer', 'args', 'vary']
+const variantKeys = ['strategy', 'label', 'options', 'trainers', 'batch', 'samples', 'lr', 'optimizer', 'args', 'vary', 'balance']
 const MAX_BATCH = 1_000_000
 const MAX_SAMPLES = 1_000_000_000
 
 /** The keys of an experiment file. {@link Experiment} and docs/reference/comparisons.md describe them. */
 const experimentKeys = [
   ...Object.keys(experimentDefaults),
-  ...['strategies', 'conditions', 'links', 'arithmetic', 'churn', 'testSamples', 'vary'],
+  ...['strategies', 'conditions', 'links', 'arithmetic', 'churn', 'testSamples', 'vary', 'baselines', 'workerSize'],
   ...scriptKeys
 ]
 
@@ -205,6 +205,10 @@ export function experimentOf(settings: Record<string, unknown>, name: string): E
   if (s['links'] !== undefined) experiment.links = text('links')
   if (s['churn'] !== undefined) experiment.churn = parseChurnSetting(s['churn'], name)
   if (conditions !== undefined) experiment.conditions = conditions
+  if (s['baselines'] !== undefined && typeof s['baselines'] !== 'boolean') throw invalid('baselines', 'true or false')
+  if (s['baselines'] === false) experiment.baselines = false
+  if (s['workerSize'] !== undefined && s['workerSize'] !== 1) experiment.workerSize = integer('workerSize', 1, MAX_TRAINERS)
+  checkWorkers(experiment, name)
   checkDelays(experiment, name)
   return experiment
 }
@@ -216,6 +220,21 @@ function checkKeysApply(given: Record<string, unknown>, subject: Subject, name: 
   if (decided === undefined) return
   const advice = decided === 'target' ? 'give its score a target, as with --target' : 'remove it, and give the script an argument after --'
   throw new InvalidParametersError(`${name}: '${decided}' does not apply to a script; ${advice}`)
+}
+
+function checkWorkers({ workerSize, mode, strategies, trainers: all }: Experiment, name: string): void {
+  if (workerSize === undefined) return
+  if (mode === 'real') throw new InvalidParametersError(`${name}: 'workerSize' applies only to simulated runs; remove it for real runs`)
+  for (const { label, trainers = all, balance, options } of strategies) {
+    if (trainers % workerSize !== 0)
+      throw new InvalidParametersError(
+        `${name}: the ${trainers} trainers of '${label}' must be a multiple of 'workerSize', which is ${workerSize}`
+      )
+    if (balance || Number(options['backup-workers']) > 0)
+      throw new InvalidParametersError(
+        `${name}: 'workerSize' cannot be combined with balancing or backup workers, as in '${label}'; remove one`
+      )
+  }
 }
 
 function checkDelays(experiment: Experiment, name: string): void {
@@ -238,7 +257,7 @@ function variants(value: unknown, subject: Subject, name: string): Variant[] {
     const record: Record<string, unknown> = typeof entry === 'string' ? { strategy: entry } : isRecord(entry) ? entry : {}
     checkKeys(record, variantKeys, `${name}, strategies`)
     checkKeysApply(defined(record), subject, `${name}, strategies`)
-    const { strategy, label, options = {}, trainers, batch, samples, lr, args, vary } = record
+    const { strategy, label, options = {}, trainers, batch, samples, lr, args, vary, balance = false } = record
     if (typeof strategy !== 'string')
       throw new InvalidParametersError(`${name}: each entry of 'strategies' must be a name or { strategy: NAME, … }`)
     if (!isRecord(options) || !Object.values(options).every(isValue)) {
@@ -255,10 +274,12 @@ function variants(value: unknown, subject: Subject, name: string): Variant[] {
     if (lr !== undefined && !(typeof lr === 'number' && lr > 0)) {
       throw new InvalidParametersError(`${name}: 'lr' of strategy '${strategy}' must be a number above 0`)
     }
+    if (typeof balance !== 'boolean') throw new InvalidParametersError(`${name}: 'balance' of strategy '${strategy}' must be true or false`)
     return {
-      label: typeof label === 'string' ? label.slice(0, 60) : labelOf(strategy, options as Variant['options']),
+      label: typeof label === 'string' ? label.slice(0, 60) : labelOf(strategy, options as Variant['options'], balance),
       strategy,
       options: options as Variant['options'],
+      ...(balance && { balance }),
       ...defined({ trainers, batch, samples, lr }),
       ...(args === undefined ? {} : { args: parseArguments(args, name) }),
       ...(vary === undefined ? {} : { vary: parseVary(vary, name) }),
@@ -271,9 +292,9 @@ function variants(value: unknown, subject: Subject, name: string): Variant[] {
   return list
 }
 
-function labelOf(strategy: string, options: Variant['options']): string {
+function labelOf(strategy: string, options: Variant['options'], balance: boolean): string {
   const text = Object.entries(options).map(([key, value]) => `${key}=${value}`)
-  return [isPlugin(strategy) ? pluginName(strategy) : strategy, ...text].join(' ').slice(0, 60)
+  return [...(balance ? ['balanced'] : []), isPlugin(strategy) ? pluginName(strategy) : strategy, ...text].join(' ').slice(0, 60)
 }
 
 function optimizer(value: unknown, name: string): OptimizerSpec {

@@ -1,4 +1,5 @@
-import { checkScriptStrategy } from '../../actors/training/simulation.ts'
+import type { JobSpec } from '../../actors/training/service-types.ts'
+import { checkBalance, checkScriptStrategy } from '../../actors/training/simulation.ts'
 import { openDataset } from '../../datasets/index.ts'
 import { buildNamedModel } from '../../models/index.ts'
 import { simulatedModel } from '../simulator/index.ts'
@@ -16,6 +17,8 @@ import type { Experiment } from './types.ts'
  */
 export async function checkInputs(experiment: Experiment, signal: AbortSignal): Promise<string> {
   for (const delay of experiment.delays) await loadEnvironment(environmentOf(experiment, delay), signal)
+  for (const { balance, strategy, options } of experiment.strategies)
+    checkBalance({ balance, strategy, strategyOptions: options, globalBatch: experiment.batch * experiment.trainers } as JobSpec)
   if (experiment.script !== undefined) {
     for (const spec of reportedRuns(experiment, new Map())) {
       checkScriptStrategy(scriptJobOf(spec))

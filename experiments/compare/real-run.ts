@@ -58,7 +58,14 @@ export async function jobOf(spec: RunSpec, signal: AbortSignal): Promise<JobSpec
   if (spec.churn !== undefined) throw new InvalidParametersError("'churn' applies only to simulated runs; remove it for real runs")
   if (spec.links !== undefined) throw new InvalidParametersError("'links' applies only to simulated runs; remove it for real runs")
   if (spec.args !== undefined) {
-    const job = checkSpec({ ...scriptJobOf(spec), trainers: spec.trainers, privateFolder: true, onSplit: 'continue', logEvery: 1 })
+    const job = checkSpec({
+      ...scriptJobOf(spec),
+      ...(spec.balance && { balance: true }),
+      trainers: spec.trainers,
+      privateFolder: true,
+      onSplit: 'continue',
+      logEvery: 1
+    })
     return withPluginPaths(job, path => resolve(path))
   }
   const { count } = (await openDataset(spec.data, { signal })).train
@@ -78,7 +85,7 @@ export async function jobOf(spec: RunSpec, signal: AbortSignal): Promise<JobSpec
     // The interval counts the steps of one trainer. The job always evaluates at the end as well.
     evaluateEvery: Math.max(1, Math.round(spec.samples / (spec.batch * spec.trainers * spec.evaluations))),
     ...(spec.testSamples === undefined ? {} : { evaluateSamples: spec.testSamples }),
-    batch: spec.batch,
+    ...(spec.balance ? { balance: true, globalBatch: spec.batch * spec.trainers } : { batch: spec.batch }),
     lr: spec.lr,
     optimizer: spec.optimizer,
     schedule: { policy: 'fixed' },

@@ -1,5 +1,6 @@
 import { join } from 'node:path'
 import { stringify } from 'yaml'
+import { runBaselines } from './baselines.ts'
 import { chanceAccuracy } from './chance.ts'
 import { settingsOf } from './experiment.ts'
 import { type Outcome, type RunBatch, runOnThreads } from './pool.ts'
@@ -8,7 +9,7 @@ import { writeReport } from './report/write.ts'
 import { reportedRuns } from './runs.ts'
 import { withScores } from './scores.ts'
 import { Store } from './store.ts'
-import { failuresOf, type Study } from './study.ts'
+import { failuresOf, resultsOf, type Study } from './study.ts'
 import { subjectOf } from './subject.ts'
 import type { Cell } from './summary.ts'
 import { tune, tunedRates } from './tuning.ts'
@@ -48,6 +49,10 @@ export interface CompareInit {
   commands: readonly string[]
   /** Further lines for the report. */
   notes: readonly string[]
+  /** Warnings for the report to repeat. */
+  warnings?: readonly string[]
+  /** Whether to keep stored runs that other versions of the software have made. */
+  mixesVersions?: boolean
   /** Replaces the assumptions that the report lists. */
   assumptions?: readonly string[]
   /** Returns a monotonic time in ms. */
@@ -74,16 +79,34 @@ export interface Comparison {
 
 /** Runs or resumes a comparison and writes its report. @throws AbortedError if interrupted; completed runs stay stored */
 export async function runComparison(init: CompareInit): Promise<Comparison> {
-  const store = new Store(init.out, init.versions, init.machine)
+  const store = new Store(init.out, init.mixesVersions ? { data: init.versions.data } : init.versions, init.machine)
   store.file('experiment.yaml', stringify(settingsOf(init.experiment)))
   const tuning = await tune(init.experiment, specs => execute(init, store, specs, 'tuning'))
-  const specs = reportedRuns(init.experiment, tunedRates(withScores(init.experiment, tuning).experiment, tuning))
+  const tuned = tunedRates(withScores(init.experiment, tuning).experiment, tuning)
+  const specs = reportedRuns(init.experiment, tuned)
   const { experiment, runs: reported } = withScores(init.experiment, await execute(init, store, specs, 'running'))
+  const hasBaselines = experiment.baselines !== false && reported.results.length > 0
+  const baselines = hasBaselines
+    ? await runBaselines({ experiment, tuned, reported, execute: (specs, phase) => execute(init, store, specs, phase) })
+    : undefined
   const validation = init.besideReal ? await runValidation(init, store) : undefined
-  const { commands, notes, assumptions = assumptionsOf(experiment), versions, machine, signal } = init
+  const { commands, notes, warnings, assumptions = assumptionsOf(experiment), versions, machine, signal } = init
   const chance = subjectOf(experiment).readsData ? await chanceAccuracy(experiment, signal) : undefined
-  const study: Study = { experiment, tuning, reported, validation, chance, commands, notes, assumptions, versions, machine }
-  const runs = [...tuning.results, ...reported.results]
+  const study: Study = {
+    experiment,
+    tuning,
+    reported,
+    baselines,
+    warnings,
+    validation,
+    chance,
+    commands,
+    notes,
+    assumptions,
+    versions,
+    machine
+  }
+  const runs = resultsOf(study)
   const failures = failuresOf(study)
   init.onProgress?.({ phase: 'reporting', done: runs.length, failed: failures.length, running: 0, total: runs.length + failures.length })
   const { cells, summary } = await writeReport(study, store, signal)

@@ -56,6 +56,8 @@ export function runOf(
     model: script ?? model,
     data,
     trainers: variant.trainers ?? experiment.trainers,
+    ...(variant.balance && { balance: true }),
+    ...(experiment.workerSize !== undefined && { workerSize: experiment.workerSize }),
     batch,
     samples,
     delay,
@@ -79,6 +81,12 @@ export function runOf(
   const id = words.map(part => part.replace(/[^\w.-]+/g, '-').slice(0, 40)).join('_')
   return { id, purpose, rate, label, ...parts, ...(choice && { choice }), ...(condition !== undefined && { condition }) }
 }
+
+/** Returns the part of a run's id that is equal for runs with the same settings, whatever their labels. */
+export const digestOf = ({ id }: RunSpec): string => id.slice(id.lastIndexOf('_') + 1)
+
+/** Returns the entry of the experiment's `delays` under which a run is reported. */
+export const conditionOf = (spec: RunSpec): string => spec.baselineFor ?? spec.condition ?? spec.delay
 
 function withChoice(given: Variant['options'], givenArgs: string[], choice: Choice = {}): { options: Variant['options']; args: string[] } {
   const options = { ...given }

@@ -46,18 +46,14 @@ export function withScores(experiment: Experiment, runs: Runs): { experiment: Ex
   const finals = results.flatMap(run => (isComparable(run) ? (run.score ?? []) : []))
   const worst = finals.length === 0 ? 0 : (measure.higherIsBetter ? Math.min : Math.max)(...finals)
   const target: ScoreTarget = { ...measure, score: experiment.score?.target ?? worst }
-  const timed = results.map(run => ({ ...run, timeToTarget: timeToTarget(sinceLastMiss(run.points, target), target) }))
+  const timed = results.map(run => ({ ...run, timeToTarget: timeToHold(run.points, target) }))
   return { experiment: { ...experiment, target }, runs: { ...runs, results: timed } }
 }
 
 /** One replica's value may touch the target early and lose it again, so only the last crossing counts. */
-function sinceLastMiss(points: Point[], target: ScoreTarget): Point[] {
-  return points.slice(
-    Math.max(
-      0,
-      points.findLastIndex(point => !reaches(point, target))
-    )
-  )
+export function timeToHold(points: Point[], target: ScoreTarget): number | undefined {
+  const lastMiss = points.findLastIndex(point => !reaches(point, target))
+  return timeToTarget(points.slice(Math.max(0, lastMiss)), target)
 }
 
 function measureOf({ score = {} }: Experiment, results: readonly RunResult[]): Omit<ScoreTarget, 'score'> {

@@ -4,12 +4,12 @@ import { OpenedScript } from '../../actors/training/simulation.ts'
 import { makeFolder } from '../../mesh/state/index.ts'
 import { type SimulationInit, scriptWorkload, strategyNamed } from '../simulator/index.ts'
 import { LoggedSeries } from './scores.ts'
-import { scriptJobOf } from './script.ts'
+import { optionsForSteps, scriptJobOf } from './script.ts'
 import type { RunResult, RunSpec } from './types.ts'
 
 /** The part of a simulation that depends on what it trains. */
 export interface Training {
-  init: Pick<SimulationInit, 'workload' | 'batch' | 'budget' | 'onLogged'>
+  init: Pick<SimulationInit, 'workload' | 'options' | 'overlap' | 'budget' | 'onLogged'>
   /** Returns further fields of the result, after the run. */
   result?(): Partial<RunResult>
 }
@@ -19,12 +19,29 @@ export async function scriptTraining(spec: RunSpec, options: { python: string; l
   const { python, signal } = options
   makeFolder(dirname(options.log))
   rmSync(options.log, { force: true })
-  const log = (_level: string, lines: string[]) => appendFileSync(options.log, `${lines.join('\n')}\n`)
+  const warnings = new Set<string>()
+  const log = (level: string, lines: string[]) => {
+    if (level === 'warn') warnings.add(lines.join(' '))
+    appendFileSync(options.log, `${lines.join('\n')}\n`)
+  }
   const script = await OpenedScript.open({ spec: scriptJobOf(spec), python, log, signal })
   const workload = scriptWorkload({ script, strategy: strategyNamed(spec.strategy), hasChurn: spec.churn !== undefined })
   const series = new LoggedSeries()
+  const fitted = optionsForSteps(spec.model, spec, Math.round((script.samples / script.epochSamples) * script.epochSteps))
+  // A node that is one worker exchanges its sum after the backward pass.
+  const overlap = spec.workerSize === undefined
   return {
-    init: { workload, batch: spec.batch, budget: script.samples, onLogged: (values, position) => series.add(values, position) },
-    result: () => ({ logged: series.result(spec.evaluations), reportedScore: script.score })
+    init: {
+      workload,
+      options: fitted.options,
+      overlap,
+      budget: script.samples,
+      onLogged: (values, position) => series.add(values, position)
+    },
+    result: () => ({
+      logged: series.result(spec.evaluations),
+      reportedScore: script.score,
+      warnings: [...script.warnings, ...fitted.warnings, ...warnings]
+    })
   }
 }

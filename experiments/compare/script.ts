@@ -4,7 +4,7 @@ import { existsSync, readFileSync, statSync } from 'node:fs'
 import { join, relative, resolve } from 'node:path'
 import { listPythonFiles, projectFolder } from '../../actors/projects/index.ts'
 import type { JobSpec } from '../../actors/training/service-types.ts'
-import { OpenedScript } from '../../actors/training/simulation.ts'
+import { checkSpec, OpenedScript, withShortJobDefaults } from '../../actors/training/simulation.ts'
 import { writeAtomicallySync } from '../../disk/index.ts'
 import { makeFolder } from '../../mesh/state/index.ts'
 import { scriptWorkload, strategyNamed } from '../simulator/index.ts'
@@ -128,12 +128,23 @@ async function timeSteps(script: OpenedScript, trainers: number, signal: AbortSi
   }
 }
 
+/** Returns the options that a real job gives its strategy if the script takes only `steps` steps, and that job's warnings. */
+export function optionsForSteps(
+  script: string,
+  { strategy, options }: Pick<RunSpec, 'strategy' | 'options'>,
+  steps: number
+): { options: RunSpec['options']; warnings: string[] } {
+  const job = checkSpec({ model: script, scriptArgs: [], strategy, strategyOptions: options })
+  const { spec, warnings } = withShortJobDefaults({ ...job, epochs: 1, batch: undefined, globalBatch: 1 }, steps)
+  return { options: spec.strategyOptions, warnings }
+}
+
 /** Warns of each variant whose trainers would exchange their models at most twice. */
-export function longRoundWarnings({ strategies, samples, batch, trainers }: Experiment): string[] {
+export function longRoundWarnings({ script, strategies, samples, batch, trainers }: Experiment): string[] {
   const steps = Math.ceil(samples / (batch * trainers))
   return strategies.flatMap(({ label, strategy: name, options, vary = {} }) => {
     const strategy = strategyNamed(name)
-    const h = strategy.localSteps?.(strategy.create(options)) ?? 1
+    const h = strategy.localSteps?.(strategy.create(optionsForSteps(script!, { strategy: name, options }, steps).options)) ?? 1
     if (2 * h < steps || h === 1 || `${STRATEGY_OPTION}h` in vary) return []
     return `${label} merges its replicas every ${h} steps, but the script takes only ${steps}; pass a lower --strategy-option h=N`
   })

@@ -34,7 +34,7 @@ export interface SimulatedRunOptions {
 async function modelTraining(spec: RunSpec, { dataRoots, signal }: SimulatedRunOptions): Promise<Training> {
   const { model, data, seed, optimizer, lr, testSamples } = spec
   const workload = await realWorkload({ model, data, dataset: await dataset(data, dataRoots), seed, optimizer, lr, testSamples, signal })
-  return { init: { workload, batch: spec.batch, budget: spec.samples } }
+  return { init: { workload, budget: spec.samples } }
 }
 
 /** Executes one simulated run. */
@@ -44,12 +44,16 @@ export async function simulatedRun(spec: RunSpec, options: SimulatedRunOptions):
   const environment = await loadEnvironment(spec, signal)
   const { delayTrace } = environment
   const training = script === undefined ? await modelTraining(spec, options) : await scriptTraining(spec, { ...script, signal })
+  const { workerSize = 1 } = spec
   const points: Point[] = []
   try {
     const result = await simulate({
       strategy: strategyNamed(spec.strategy),
       options: spec.options,
-      trainers: spec.trainers,
+      // The trainers of a node compute one batch together, so one simulated trainer stands for them.
+      trainers: spec.trainers / workerSize,
+      batch: spec.batch * workerSize,
+      balance: spec.balance,
       ...training.init,
       computeMs: delayTrace === undefined ? spec.computeMs : (delayTrace.mean * spec.batch) / spec.tracedBatch!,
       seed: spec.seed,
@@ -70,6 +74,8 @@ export async function simulatedRun(spec: RunSpec, options: SimulatedRunOptions):
     for (const own of accounts) for (const key of ['compute', 'exchange', 'idle'] as const) spent[key] += own[key]
     const total = spent.compute + spent.exchange + spent.idle
     const reached = timeToTarget(points, spec.target)
+    const { warnings = [], ...ofScript } = training.result?.() ?? {}
+    if (result.lostSamples > 0) warnings.push(`${result.lostSamples} samples were lost with the local steps of failed trainers`)
     return {
       spec,
       time: result.time,
@@ -86,7 +92,8 @@ export async function simulatedRun(spec: RunSpec, options: SimulatedRunOptions):
       points,
       staleness: addHistograms(accounts.map(own => own.staleness)),
       ...(total > 0 ? { utilisation: { compute: spent.compute / total, exchange: spent.exchange / total, idle: spent.idle / total } } : {}),
-      ...training.result?.(),
+      ...ofScript,
+      ...(warnings.length > 0 && { warnings }),
       churned: result.churned,
       hash: result.hash,
       wall: (performance.now() - start) / 1000,

@@ -20,15 +20,16 @@ const FORMAT_VERSION = 1
 export class Store {
   /** The absolute path of the output folder. */
   readonly path: string
-  readonly #versions: Versions
+  readonly #versions: Partial<Versions>
   readonly #machine: string
   readonly #digests = new Map<string, string>()
 
   /**
+   * @param versions - those that a stored result must have
    * @param machine - the description of the machine on which real runs are timed
    * @throws InvalidParametersError if the folder cannot be created
    */
-  constructor(path: string, versions: Versions, machine: string) {
+  constructor(path: string, versions: Partial<Versions>, machine: string) {
     this.path = path
     this.#versions = versions
     this.#machine = machine

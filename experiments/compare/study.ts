@@ -1,4 +1,5 @@
-import type { Experiment, RunFailure, Runs } from './types.ts'
+import type { Baselines } from './baselines.ts'
+import type { Experiment, RunFailure, RunResult, Runs } from './types.ts'
 import type { ValidationRow } from './validation.ts'
 import type { Versions } from './versions.ts'
 
@@ -8,6 +9,9 @@ export interface Study {
   tuning: Runs
   /** The runs at the configured and the tuned learning rates. */
   reported: Runs
+  baselines?: Baselines
+  /** What the check before the first run has found. Each run has its own warnings. */
+  warnings?: readonly string[]
   /** Real runs paired with their simulations. */
   validation?: { rows: ValidationRow[]; failures: RunFailure[] }
   /** The accuracy of always guessing the most frequent class. It is absent if the data has no classes. */
@@ -23,7 +27,11 @@ export interface Study {
   machine: string
 }
 
-/** Returns the runs of all phases that ended with an error. */
+/** Returns the completed runs. Those that the experiment names come first. */
+export const resultsOf = ({ tuning, reported, baselines }: Study): RunResult[] =>
+  [tuning, reported, baselines?.tuning, baselines?.runs].flatMap(runs => runs?.results ?? [])
+
+/** Returns the runs that ended with an error. The failure of an added baseline is only a warning. */
 export const failuresOf = ({ tuning, reported, validation }: Study): RunFailure[] => [
   ...tuning.failures,
   ...reported.failures,

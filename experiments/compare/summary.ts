@@ -1,5 +1,6 @@
 import { learningThreshold } from './chance.ts'
 import { metrics } from './metrics.ts'
+import { conditionOf } from './runs.ts'
 import { type Interval, interval } from './statistics.ts'
 import type { Choice, Experiment, RunFailure, RunResult } from './types.ts'
 
@@ -51,7 +52,7 @@ export function summarise(experiment: Experiment, results: readonly RunResult[],
     for (const { label } of experiment.strategies) {
       for (const rate of ['tuned', 'given'] as const) {
         const of = (spec: RunResult['spec']) =>
-          spec.purpose === 'run' && spec.label === label && (spec.condition ?? spec.delay) === delay && spec.rate === rate
+          spec.purpose === 'run' && spec.label === label && conditionOf(spec) === delay && spec.rate === rate
         const runs = results.filter(r => of(r.spec))
         const failed = failures.filter(f => of(f.spec)).length
         const { lr, choice } = runs[0]?.spec ?? failures.find(f => of(f.spec))?.spec ?? {}

@@ -41,6 +41,7 @@ export class Tally {
   /** The samples that each epoch committed. */
   readonly #committed = new Map<number, number>()
   #worst: number | undefined
+  readonly #warnings = new Set<string>()
 
   constructor(job: string, spec: RunSpec) {
     const strategy = strategyNamed(spec.strategy)
@@ -71,6 +72,9 @@ export class Tally {
       }
       case 'metrics':
         this.#step(event)
+        break
+      case 'log':
+        if (event.level === 'warn') this.#warnings.add(event.message)
         break
       case 'values':
         this.#values.push(event)
@@ -134,6 +138,7 @@ export class Tally {
       ...(this.#spec.args !== undefined && { logged: this.#logged() }),
       staleness: addHistograms([this.#staleness]),
       ...(busy > 0 ? { utilisation: { compute: this.#computeMs / busy, exchange: this.#exchangeMs / busy, idle: 0 } } : {}),
+      ...(this.#warnings.size > 0 && { warnings: [...this.#warnings] }),
       churned: 0
     }
   }

@@ -32,6 +32,8 @@ export interface Variant {
   label: string
   strategy: string
   options: Record<string, Value>
+  /** Whether the trainers divide each step by their speeds, as with `mesh train --balance`. */
+  balance?: boolean
   /** Further arguments for the script. */
   args?: string[]
   /** The values that tuning tries, by the names of a {@link Choice}. */
@@ -71,6 +73,10 @@ export interface Experiment {
   model: string
   data: string
   trainers: number
+  /** The trainers of each simulated node, which are one worker as with `mesh train --worker node`. @default 1 */
+  workerSize?: number
+  /** Whether one machine and the synchronous remedies for each condition run too. @default true */
+  baselines?: boolean
   /** Samples per step on each trainer. */
   batch: number
   /** Samples per run, over all epochs. */
@@ -139,6 +145,10 @@ export interface RunSpec {
   delay: string
   /** The name of the experiment's condition from which `delay`, `network`, `links` and `churn` come. */
   condition?: string
+  /** For a baseline that the comparison has added: the condition or delay model to which it belongs. */
+  baselineFor?: string
+  balance?: boolean
+  workerSize?: number
   seed: number
   lr: number
   optimizer: OptimizerSpec
@@ -201,6 +211,7 @@ export interface RunResult {
   /** Fractions of the trainers' time. */
   utilisation?: { compute: number; exchange: number; idle: number }
   churned: number
+  warnings?: string[]
   /** The digests of the files that `spec` names. */
   files?: string
   /** The machine and device type on which a real run was timed. */

@@ -32,6 +32,7 @@ export async function realPart(experiment: Experiment, signal: AbortSignal): Pro
   return {
     ...rest,
     mode: 'real',
+    workerSize: undefined,
     delays: ['constant', ...new Set(delays.filter(delay => /^straggler\b/.test(delay)))],
     strategies: [...new Set(ends)].map(variant => ({ ...variant, trainers: TRAINERS, samples })),
     seeds: experiment.seeds.slice(0, 1),

@@ -6,7 +6,7 @@ import { compare, formatPrediction, loadExperiment, plotPrediction, resultsCsv, 
 t.test('compare() trains, reports its progress, writes a report and resumes after an abort', async t => {
   const out = t.testdir()
   const settings = { strategies: ['allreduce', 'gossip'], model: 'mlp?hidden=4', data: 'digits?train=64&test=32', trainers: 2 }
-  const small = { ...settings, samples: 64, seeds: 1, evaluations: 2, lr: undefined }
+  const small = { ...settings, baselines: false, samples: 64, seeds: 1, evaluations: 2, lr: undefined }
   const stop = new AbortController()
   await t.rejects(compare(small, { out, jobs: 1, signal: stop.signal, onRun: () => stop.abort() }), { name: 'AbortedError' })
 

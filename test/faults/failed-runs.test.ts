@@ -154,7 +154,7 @@ t.test('mesh compare counts a run that diverged, real or simulated', async t => 
   for (const mode of [[], ['--real']]) {
     const out = join(cluster.folder, `out${mode}`)
     const more = ['--trainers', '2', '--samples', '512', '--seeds', '1', '--lr', '1000000', '--out', out]
-    const { code, output } = await mesh(cluster, 'compare', ...flags, ...more, ...mode)
+    const { code, output } = await mesh(cluster, 'compare', '--no-baselines', ...flags, ...more, ...mode)
     t.equal(code, 0, output)
     t.equal(output.match(/: diverged$/gm)?.length, 2, output)
   }

@@ -58,7 +58,7 @@ t.test('a killed comparison resumes, and its simulations give the same results a
   writeFileSync(trace, 'trainer,step,ms\n0,0,10\n1,0,30\n')
   const settings = { strategies: ['allreduce', mine], data: DATA, trainers: 4, samples: 400, seeds: 1, evaluations: 2 }
   writeFileSync(file, JSON.stringify({ ...settings, delays: [`trace:${trace}`] }))
-  const { records, jobs, adopted } = await killAndRepeat(['compare', file, '--on-mesh', '--out', out])
+  const { records, jobs, adopted } = await killAndRepeat(['compare', file, '--no-baselines', '--on-mesh', '--out', out])
   t.ok(adopted)
   t.same(
     jobs.map(({ kind, state }) => `${kind} ${state}`),
@@ -83,7 +83,7 @@ t.test('a node that does not allow plug-ins refuses their simulations', async t 
 
 t.test('a real run of a comparison trains on the nodes of the mesh', async t => {
   const flags = ['--strategy', 'allreduce', '--data', DATA, '--trainers', '2', '--samples', '200', '--seeds', '1']
-  const records = await run(['compare', ...flags, '--real', '--on-mesh', '--out', join(cluster.folder, 'real')])
+  const records = await run(['compare', ...flags, '--no-baselines', '--real', '--on-mesh', '--out', join(cluster.folder, 'real')])
   const status = await first.client.job(records[0].job)
   t.match(records, [{ type: 'started' }, { type: 'run', accuracy: status.accuracy }, { type: 'report', failed: 0 }])
   t.match(status, { state: 'done', samples: 200, spec: { trainers: 2 } })

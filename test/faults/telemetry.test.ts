@@ -68,7 +68,7 @@ t.test('mesh train has no telemetry', { skip }, async t => {
 
 t.test('mesh compare, whose sessions run in worker threads, has no telemetry even without the addon', { skip }, async t => {
   const runs = ['--strategy', 'allreduce', '--delay', 'constant', '--seeds', '1', '--trainers', '2', '--samples', '128', '--batch', '16']
-  const result = await runIsolated(t, [launcher, 'compare', '--model', 'mlp', '--data', DATA, ...runs], NO_ADDON)
+  const result = await runIsolated(t, [launcher, 'compare', '--no-baselines', '--model', 'mlp', '--data', DATA, ...runs], NO_ADDON)
   t.match(result, { failed: false, output: /report\.html/, telemetry: false })
 })
 

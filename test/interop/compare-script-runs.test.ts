@@ -12,7 +12,7 @@ t.setTimeout(options.timeout)
 t.test('a script', { ...options }, async t => {
   const { mesh, read, reference, folder } = await createProject(t, python)
   const compare = async (name: string, settings: object) => {
-    const common = { script: 'train.py', trainers: 2, seeds: 1, score: 'error', computeMs: 100 }
+    const common = { script: 'train.py', trainers: 2, seeds: 1, score: 'error', computeMs: 100, baselines: false }
     writeFileSync(join(folder, `${name}.yaml`), JSON.stringify({ ...common, ...settings }))
     const { code, output } = await mesh(`compare ${name}.yaml --python ${python} --out runs/${name}`)
     if (code !== 0) throw new Error(output)
@@ -32,15 +32,31 @@ t.test('a script', { ...options }, async t => {
     t.equal(read('notes.txt'), 'mine')
   })
 
-  await t.test('every sample is trained through a kill and a join, and the same seed gives the same run', { ...options }, async t => {
+  await t.test('training continues through a kill and a join, and the same seed gives the same run', { ...options }, async t => {
     writeFileSync(join(folder, 'churn.csv'), 'ms,event,slot\n650,kill,1\n700,join,1\n')
     const conditions = { churn: { churn: { trace: 'churn.csv' } } }
     const asynchronous = { strategy: 'async-diloco', options: DILOCO }
     const rows = await compare('churn', { conditions, strategies: [asynchronous, 'allreduce', { strategy: 'diloco', options: DILOCO }] })
-    for (const row of rows) t.match(row, { samples: '384', churned: '2', incomplete: 'false' })
+    for (const row of rows) t.match(row, { churned: '2', incomplete: 'false' })
+    t.same(
+      rows.map(row => Number(row.samples)),
+      [384, 384, 384 - DILOCO.h * 8],
+      "DiLoCo loses the dead trainer's round"
+    )
     isClose(t, rows[1]!.score, await reference('allreduce'), 'allreduce')
     const [repeated] = await compare('repeated', { conditions, strategies: [asynchronous] })
     t.same([repeated!.score, repeated!.trace], [rows[0]!.score, rows[0]!.trace])
+  })
+
+  await t.test('one machine and balanced allreduce equal a plain loop, and come after the given strategy', { ...options }, async t => {
+    const rows = await compare('baselines', { strategies: ['allreduce'], delays: ['straggler:3'], network: 'ideal', baselines: true })
+    t.match(rows, [
+      { label: 'allreduce', time_ms: String(24 * 300) },
+      { label: 'one machine', time_ms: String(24 * 200), baseline_for: 'straggler:3' },
+      { label: 'balanced allreduce', time_ms: String(3 * 300 + 21 * 150) }
+    ])
+    const plain = await reference('allreduce')
+    for (const row of rows) isClose(t, row.score, plain, row.label!)
   })
 
   await t.test("tuning finds the script's best argument, and a script may stop early", { ...options }, async t => {
@@ -64,7 +80,7 @@ t.test('a script', { ...options }, async t => {
   })
 
   // With gossip, this replica skips to its last step. A single trainer takes all its steps, and the outer update follows them.
-  const asynchronous = ['gossip', { strategy: 'async-diloco', trainers: 1 }]
+  const asynchronous = ['gossip', { strategy: 'async-diloco', trainers: 1, options: { h: 50 } }]
   for (const [script, name] of Object.entries({ 'hf.py': 'transformers', 'lit.py': 'pytorch_lightning' })) {
     await t.test(
       `${name} validates and saves the final model of an asynchronous job`,

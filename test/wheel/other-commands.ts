@@ -71,7 +71,7 @@ export async function useTools(lab: Lab): Promise<void> {
   await lab.run('mesh model show lenet.onnx', /431,080/, laptop)
   await lab.run('mesh simulate --model lenet --trainers 4 --network 10gbe', /allreduce/, laptop)
   await lab.run(
-    `mesh compare ${SMALL_JOB} --strategy allreduce --strategy gossip --trainers 2 --samples 400 --seeds 1`,
+    `mesh compare ${SMALL_JOB} --strategy allreduce --strategy gossip --trainers 2 --samples 400 --seeds 1 --no-baselines`,
     /report\.html/,
     laptop
   )

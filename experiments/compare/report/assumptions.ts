@@ -28,10 +28,18 @@ export function assumptionsOf(experiment: Experiment): string[] {
       ? 'Summing arrays and applying updates take no virtual time.'
       : `Arrays are summed at ${arithmetic} GB/s. Applying updates takes no virtual time.`,
     'Asynchronous trainers take their samples from one shared queue, as if the sample ledger were synchronized instantly.',
-    'Every trainer runs on its own node, so a hierarchical allreduce is a ring allreduce.',
+    placementText(experiment),
     'Evaluations take no virtual time.',
     ...logged
   ]
+}
+
+function placementText({ workerSize, script }: Experiment): string {
+  if (workerSize !== undefined)
+    return `The ${workerSize} trainers of a node are one worker, and their sum takes no time. Delays, network cards and failures are those of whole nodes.`
+  const placement = 'Every trainer runs on its own node, so a hierarchical allreduce is a ring allreduce.'
+  if (script === undefined) return placement
+  return `${placement} Where a real job's sum overlaps the backward pass, that pass takes two thirds of a step. Gradients are dense float32.`
 }
 
 function conditionText(name: string, { delay = 'constant', network, links, churn }: Condition): string {

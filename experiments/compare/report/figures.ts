@@ -14,7 +14,14 @@ import { speedup } from './speedup.ts'
 /** Returns the figure that answers the experiment's question most directly. */
 export function mainFigure(experiment: Experiment, figures: readonly Figure[]): Figure | undefined {
   const ofMetric = { time: 'time-to-target', accuracy: 'accuracy', loss: 'loss-by-samples', score: 'score-by-time' }[experiment.metric]
-  const preferred = ['speedup', ...(comparesCodecs(experiment) ? ['traffic'] : []), ofMetric, 'loss-by-time', 'time-to-target']
+  const preferred = [
+    'speedup',
+    ...(comparesCodecs(experiment) ? ['traffic'] : []),
+    ofMetric,
+    'loss-by-time',
+    'time-to-target',
+    'score-by-time'
+  ]
   return preferred.flatMap(name => figures.filter(figure => figure.name === name))[0]
 }
 

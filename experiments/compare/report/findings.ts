@@ -8,6 +8,7 @@ import { subjectOf } from '../subject.ts'
 import { type Cell, classifies, isComparable, primaryCells } from '../summary.ts'
 import { reaches } from '../target.ts'
 import type { Experiment } from '../types.ts'
+import { againstBaselines } from './against-baselines.ts'
 import { comparesCodecs, ranking, scaling, slowdown, traffic } from './rankings.ts'
 import { sensitivity, untunedMetric } from './sensitivity.ts'
 import { capitalised, counted, list, metricName, paragraph, shortList } from './wording.ts'
@@ -23,7 +24,7 @@ export interface Finding {
 /**
  * Returns the findings that a report leads with: three to five, or one more than it has conditions. They always cover the experiment's
  * metric and the learning rate. Runs that did not learn come first, because the rankings can hide them. Other metrics fill the remaining
- * places.
+ * places. The comparison of each condition with its baselines is added before the rankings.
  *
  * @param all - the cells for both configured and tuned learning rates
  */
@@ -62,7 +63,12 @@ export function findingsOf(study: Study, all: readonly Cell[]): Finding[] {
   ].filter(({ text }) => text !== '')
   const failures = [{ topic: 'Runs that did not learn', text: notLearned(study, all) }].filter(({ text }) => text !== '')
   const room = Math.max(MAX_FINDINGS - 1, hasManyConditions ? failures.length + delays.length : 0)
-  return [...[...failures, ...results].slice(0, room), { topic: 'Learning rate', text: sensitivity(study, all) }]
+  return [
+    ...failures,
+    ...againstBaselines(study, all),
+    ...results.slice(0, room - failures.length),
+    { topic: 'Learning rate', text: sensitivity(study, all) }
+  ]
 }
 
 /** Warns if a variant trains on another number of samples than its baseline, which alone changes its final accuracy and loss. */

@@ -21,7 +21,7 @@ const words = {
   throughput: { verb: 'trains on', better: 'faster', worse: 'slower' }
 }
 
-const meanOf = (metric: Metric, cell: Cell): number => interval([...bySeed(cell, metric.of).values()]).mean
+export const meanOf = (metric: Metric, cell: Cell): number => interval([...bySeed(cell, metric.of).values()]).mean
 
 /** Formats a contrast's ratio or difference with its unit. */
 export const changeText = (metric: Metric, { change }: Contrast): string => metric.formatChange(change) + metric.changeUnit

@@ -1,14 +1,16 @@
 import { stringify } from 'yaml'
 import { settingsOf } from '../experiment.ts'
-import { failuresOf, type Study } from '../study.ts'
+import { failuresOf, resultsOf, type Study } from '../study.ts'
 import { subjectOf } from '../subject.ts'
 import { type Cell, primaryCells } from '../summary.ts'
 import { targetText } from '../target.ts'
 import type { Experiment } from '../types.ts'
 import { validationText } from '../validation.ts'
+import { againstBaselines } from './against-baselines.ts'
 import type { Figure, Measure } from './drawing.ts'
 import { findingsOf, scopeOf } from './findings.ts'
 import { costTable, learningTable, replicaTable, type Table, validationTable } from './result-tables.ts'
+import { warningsOf } from './warnings.ts'
 
 export interface ReportInit {
   study: Study
@@ -29,12 +31,15 @@ export function html({ study, cells, figures, main }: ReportInit): string {
   const others = figures.filter(({ figure }) => figure.name !== main && figure.name !== 'learning-rate')
   const findings = findingsOf(study, cells).map(({ topic, text }) => `<li><strong>${escaped(topic)}.</strong> ${escaped(text)}</li>`)
   const learning = (of: readonly Cell[]) => learningTable(experiment, of)
+  const warnings = warningsOf(study).map(text => `<li>${escaped(text)}</li>`)
   const sections = [
     `<h1>${escaped(experiment.title)}</h1>`,
     experiment.question === '' ? '' : `<p class="question">${escaped(experiment.question)}</p>`,
     '<h2>Findings</h2>',
     `<ol>${findings.join('\n')}</ol>`,
+    warnings.length === 0 ? '' : `<h2>Warnings</h2><ul>${warnings.join('')}</ul>`,
     ...named(main),
+    ...againstBaselines(study, cells).map(({ topic, table }) => (table === undefined ? '' : tableElement(table, topic))),
     '<h2>Setup</h2>',
     `<p>${escaped(`${setting(experiment)} ${scopeOf(study, cells)}`)}</p>`,
     ...study.notes.map(note => `<p class="note">${escaped(note)}</p>`),
@@ -110,9 +115,10 @@ function setting({ strategies, trainers, batch, network, computeMs, mode, script
   return `The gradients are real. ${size} ${step}${scaled ? " A step's time is proportional to its batch size." : ''}`
 }
 
-function provenance({ experiment, versions, machine, tuning, reported }: Study): string {
+function provenance(study: Study): string {
+  const { experiment, versions, machine } = study
   // A run whose tuned rate is the configured one is listed twice.
-  const runs = new Map([...tuning.results, ...reported.results].map(run => [run.spec.id, run.wall]))
+  const runs = new Map(resultsOf(study).map(run => [run.spec.id, run.wall]))
   return [
     `gradmesh ${versions.gradmesh} (code ${versions.code})`,
     ...(subjectOf(experiment).needsPytorch ? [] : [`ONNX Runtime ${versions.onnxruntime}`]),

@@ -6,6 +6,7 @@ import type { RunResult } from '../types.ts'
 /** Returns one row per run. The column names are part of the released file format. */
 function rows(results: readonly RunResult[]): Record<string, CsvValue>[] {
   const hasConditions = results.some(({ spec }) => spec.condition !== undefined)
+  const hasBaselines = results.some(({ spec }) => spec.baselineFor !== undefined)
   return results.map(r => {
     const staleness = summariseHistogram(r.staleness)
     const stale = staleness.count > 0
@@ -52,7 +53,8 @@ function rows(results: readonly RunResult[]): Record<string, CsvValue>[] {
       node: r.versions.node,
       machine: r.machine ?? null,
       ...(hasConditions && { condition: r.spec.condition ?? null }),
-      ...(r.spec.args && { args: JSON.stringify(r.spec.args), score: r.score ?? null })
+      ...(r.spec.args && { args: JSON.stringify(r.spec.args), score: r.score ?? null }),
+      ...(hasBaselines && { baseline_for: r.spec.baselineFor ?? null })
     }
   })
 }

@@ -1,20 +1,22 @@
 import { join } from 'node:path'
 import { makeFolder } from '../../../mesh/state/index.ts'
 import type { Store } from '../store.ts'
-import type { Study } from '../study.ts'
+import { resultsOf, type Study } from '../study.ts'
 import { type Cell, summarise } from '../summary.ts'
+import { withBaselines } from './against-baselines.ts'
 import type { Figure } from './drawing.ts'
 import { figuresOf, mainFigure } from './figures.ts'
 import { findingsOf, scopeOf } from './findings.ts'
 import { renderPng, renderSvg } from './render.ts'
 import { html } from './report.ts'
 import { csv, parquet } from './tables.ts'
+import { warningsOf } from './warnings.ts'
 
-/** Returns the findings as numbered lines, and then the paragraph on the comparison's size and limits. */
+/** Returns the findings as numbered lines, the paragraph on the comparison's size and limits, and the warnings. */
 export function summaryOf(study: Study): string {
   const cells = cellsOf(study)
   const lines = findingsOf(study, cells).map(({ topic, text }, i) => `${i + 1}. ${topic}: ${text}`)
-  return [...lines, '', scopeOf(study, cells)].join('\n')
+  return [...lines, '', scopeOf(study, cells), ...warningsOf(study).map(text => `Warning: ${text}`)].join('\n')
 }
 
 const cellsOf = ({ experiment, reported, chance }: Study): Cell[] => summarise(experiment, reported.results, reported.failures, chance)
@@ -29,9 +31,11 @@ export async function writeReport(
   store: Pick<Store, 'path' | 'file'>,
   signal: AbortSignal
 ): Promise<{ cells: Cell[]; summary: string }> {
-  const { experiment, tuning, reported } = study
+  const { experiment, tuning } = study
   const cells = cellsOf(study)
-  const drawn = figuresOf(experiment, cells, tuning)
+  const baselines = withBaselines(study)
+  const all = [...cells, ...baselines.cells]
+  const drawn = figuresOf(baselines.experiment, all, tuning)
   const main = mainFigure(experiment, drawn)?.name
   const figures: { figure: Figure; svg: string }[] = []
   makeFolder(join(store.path, 'figures'))
@@ -44,11 +48,11 @@ export async function writeReport(
     store.file(join('figures', `${figure.name}.png`), await renderPng(svg))
     store.file(join('figures', `${figure.name}.vl.json`), `${JSON.stringify(figure.spec)}\n`)
   }
-  const runs = [...tuning.results, ...reported.results]
+  const runs = resultsOf(study)
   const summary = summaryOf(study)
   store.file('results.csv', csv(runs))
   store.file('results.parquet', parquet(runs))
   store.file('reading.txt', `${summary}\n`)
   store.file('report.html', html({ study, cells, figures, main }))
-  return { cells, summary }
+  return { cells: all, summary }
 }

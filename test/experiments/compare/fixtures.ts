@@ -9,7 +9,10 @@ import type { Versions } from '../../../experiments/compare/versions.ts'
 export const versions: Versions = { gradmesh: '0', code: 'c', onnxruntime: '1', node: '0' }
 
 export function experiment(settings: Record<string, unknown> = {}): Experiment {
-  return experimentOf({ strategies: ['allreduce', 'gossip'], seeds: 2, tuneSeeds: [1001], target: { loss: 1 }, ...settings }, 'a test')
+  return experimentOf(
+    { strategies: ['allreduce', 'gossip'], baselines: false, seeds: 2, tuneSeeds: [1001], target: { loss: 1 }, ...settings },
+    'a test'
+  )
 }
 
 /** Creates a result whose evaluations are 100 ms apart. */

@@ -111,7 +111,7 @@ t.test('all variants of a real comparison train on what the largest one has', as
   const strategies = '[{ strategy: allreduce, label: one, trainers: 1 }, { strategy: allreduce, label: two, trainers: 2 }]'
   const settings = `mode: real\nseeds: 1\nsamples: 20\ndata: digits?train=20&test=10\nstrategies: ${strategies}\n`
   writeFileSync(join(world.folder, 'x.yaml'), settings)
-  t.equal(await world.mesh('compare', 'x.yaml', '--json'), 0, world.stderr.text)
+  t.equal(await world.mesh('compare', 'x.yaml', '--no-baselines', '--json'), 0, world.stderr.text)
   t.same(
     started.map(({ options: { trainers, device } }) => [trainers, device]),
     [

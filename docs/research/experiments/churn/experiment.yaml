@@ -9,6 +9,7 @@ data: fashion-mnist
 trainers: 4
 batch: 64
 samples: 60000
+baselines: false
 strategies:
   # Recursive doubling needs the fewest round trips, which matters most for a model this small.
   - { strategy: allreduce, label: allreduce, options: { algorithm: recursive-doubling } }

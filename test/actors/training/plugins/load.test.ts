@@ -92,7 +92,7 @@ t.test('a comparison repeats only the runs of a plug-in whose imports have chang
   const started = async (strategies: string[]) => {
     const labels: string[] = []
     const onRun = ({ spec }: { spec: { label: string } }) => labels.push(spec.label)
-    return { labels, ...(await compare({ ...settings, strategies }, { out: join(folder, 'study'), jobs: 1, onRun })) }
+    return { labels, ...(await compare({ ...settings, strategies, baselines: false }, { out: join(folder, 'study'), jobs: 1, onRun })) }
   }
   const first = await started([write('throws.ts', failingStrategy("throw new Error('no')")), mine, 'allreduce'])
   t.same(first.labels, ['throws', 'imports', 'allreduce'])

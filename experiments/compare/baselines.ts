@@ -1,0 +1,138 @@
+/** The runs that a comparison adds by itself: what a user could do without any other strategy than allreduce. */
+import { parseDelay } from '../simulator/index.ts'
+import { conditionOf, digestOf, environmentOf, runOf, STRATEGY_OPTION } from './runs.ts'
+import { withScores } from './scores.ts'
+import { subjectOf } from './subject.ts'
+import { tune, tunedRates } from './tuning.ts'
+import type { Condition, Experiment, RunResult, RunSpec, Runs, TunedRate, Variant } from './types.ts'
+
+/** A link is slow if plain allreduce waits for it for more than this share of the time that it computes. */
+const SLOW_LINK_SHARE = 0.25
+/** The first loses next to nothing, and the second sends far less. */
+const CODECS = ['int8', 'powersgd:4']
+
+export interface Baselines {
+  /** The labels of each condition's baselines, plain allreduce first. They include those of the experiment's own variants that are one. */
+  labels: Record<string, string[]>
+  tuning: Runs
+  runs: Runs
+}
+
+/** A baseline of one condition, and the settings of that condition that it escapes. */
+interface Remedy {
+  variant: Variant
+  environment?: Condition
+}
+
+interface BaselinesInit {
+  /** A script's experiment must have the target of its reported runs. */
+  experiment: Experiment
+  tuned: ReadonlyMap<string, TunedRate>
+  reported: Runs
+  execute(specs: RunSpec[], phase: 'tuning' | 'running'): Promise<Runs>
+}
+
+/** Runs the baselines of every condition. All take the same steps as plain allreduce, so they share its tuned settings. */
+export async function runBaselines({ experiment, tuned, reported, execute }: BaselinesInit): Promise<Baselines> {
+  const plain = plainAllreduce(experiment)
+  const added = { ...experiment, strategies: experiment.strategies.includes(plain) ? [] : [plain] }
+  const tuning = await tune(added, specs => execute(specs, 'tuning'))
+  const settings = tuned.get(plain.label) ?? tunedRates(withScores(added, tuning).experiment, tuning).get(plain.label)
+  const labels = Object.fromEntries(experiment.delays.map(name => [name, [] as string[]]))
+  const known = [...reported.results, ...reported.failures]
+    .map(run => run.spec)
+    .filter(spec => spec.rate === 'tuned' || !tuned.has(spec.label))
+
+  const missingRuns = (name: string, remedy: Remedy): RunSpec[] => {
+    const specs = runsOf(experiment, name, remedy, settings)
+    const same = known.find(spec => conditionOf(spec) === name && digestOf(spec) === digestOf(specs[0]!))
+    labels[name] = [...new Set([...labels[name]!, (same ?? specs[0]!).label])]
+    if (same !== undefined) return []
+    known.push(...specs)
+    return specs
+  }
+  const run = (remediesOf: (name: string) => Remedy[]) => {
+    const specs = experiment.delays.flatMap(name => remediesOf(name).flatMap(remedy => missingRuns(name, remedy)))
+    return execute(specs, 'running')
+  }
+
+  const first = await run(name => [{ variant: plain }, ...uncompressed(experiment, plain, name)])
+  const second = await run(name => {
+    const own = [...reported.results, ...first.results].filter(({ spec }) => conditionOf(spec) === name && spec.label === labels[name]![0])
+    return own.some(waitsForLink) ? compressed(experiment, plain, name) : []
+  })
+  const runs = { results: [...first.results, ...second.results], failures: [...first.failures, ...second.failures] }
+  const { target } = experiment
+  const scored = 'score' in target ? { ...experiment, score: { ...target, target: target.score } } : experiment
+  return { labels, tuning, runs: withScores(scored, runs).runs }
+}
+
+/** Returns the experiment's own variant with plain allreduce, or else a new one that is like its first variant. */
+function plainAllreduce(experiment: Experiment): Variant {
+  const { strategies } = experiment
+  const sizes = strategies.map(variant => variant.trainers ?? experiment.trainers)
+  const trainers = sizes.includes(experiment.trainers) ? experiment.trainers : Math.max(...sizes)
+  const candidates = strategies.filter((_, i) => sizes[i] === trainers)
+  const isOption = (name: string) => name.startsWith(STRATEGY_OPTION)
+  const own = candidates.find(
+    ({ strategy, options, balance, vary = {} }) =>
+      strategy === 'allreduce' && !balance && Object.keys(options).length === 0 && !Object.keys(vary).some(isOption)
+  )
+  if (own !== undefined) return own
+  const { args, batch, samples, vary: all = {} } = candidates[0]!
+  const vary = Object.fromEntries(Object.entries(all).filter(([name]) => !isOption(name)))
+  return { label: 'plain allreduce', strategy: 'allreduce', options: {}, trainers, args, batch, samples, vary }
+}
+
+function uncompressed(experiment: Experiment, plain: Variant, name: string): Remedy[] {
+  const { workerSize = 1, network } = experiment
+  const { trainers = experiment.trainers, batch = experiment.batch } = plain
+  const { delay: text, links, churn } = environmentOf(experiment, name)
+  const delay = parseDelay(text)
+  const onMachines = (machines: number, label: string): Variant => ({
+    ...plain,
+    label,
+    trainers: machines * workerSize,
+    // A script divides its own batch.
+    ...(subjectOf(experiment).readsData && { batch: Math.round((batch * trainers) / (machines * workerSize)) })
+  })
+  const healthy = delay.model === 'straggler' && delay.factor > 1 ? trainers / workerSize - (delay.count ?? 1) : 0
+  const alone = { delay: healthy > 0 ? 'constant' : text, network, links: undefined, churn: undefined }
+  const remedies: Remedy[] = [{ variant: onMachines(1, 'one machine'), environment: alone }]
+  if (balances(experiment, plain, name)) remedies.push({ variant: { ...plain, label: 'balanced allreduce', balance: true } })
+  // These files name machines by their numbers, which would change.
+  const namesMachines = links !== undefined || (churn !== undefined && 'trace' in churn)
+  if (healthy > 1 && !namesMachines)
+    remedies.push({ variant: onMachines(healthy, 'allreduce without stragglers'), environment: { delay: 'constant' } })
+  return remedies
+}
+
+function compressed(experiment: Experiment, plain: Variant, name: string): Remedy[] {
+  const balance = balances(experiment, plain, name)
+  return CODECS.map(codec => ({
+    variant: { ...plain, label: `${balance ? 'balanced ' : ''}allreduce with ${codec}`, options: { codec }, balance }
+  }))
+}
+
+function balances(experiment: Experiment, { trainers = experiment.trainers }: Variant, name: string): boolean {
+  return trainers > 1 && experiment.workerSize === undefined && environmentOf(experiment, name).delay !== 'constant'
+}
+
+/** Trainers that exchange through shared memory report no traffic. */
+function waitsForLink({ bytes, utilisation }: RunResult): boolean {
+  return bytes > 0 && utilisation !== undefined && utilisation.exchange > SLOW_LINK_SHARE * utilisation.compute
+}
+
+/** The ids leave out the condition's name, so a run that several conditions share executes once. */
+function runsOf(experiment: Experiment, name: string, { variant, environment }: Remedy, tuned: TunedRate | undefined): RunSpec[] {
+  const { delay, network, links, churn, condition } = { ...environmentOf(experiment, name), ...environment }
+  const settings = { ...experiment, conditions: undefined, network, links, churn }
+  const { lr = variant.lr ?? experiment.lr, choice } = tuned ?? {}
+  const isTaken = experiment.strategies.some(({ label }) => label === variant.label)
+  const named = isTaken ? { ...variant, label: `${variant.label} (baseline)` } : variant
+  return experiment.seeds.map(seed => ({
+    ...runOf(settings, named, { purpose: 'run', rate: tuned ? 'tuned' : 'given', delay, seed, lr, choice }),
+    ...(condition !== undefined && { condition }),
+    baselineFor: name
+  }))
+}
