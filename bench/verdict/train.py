@@ -13,7 +13,7 @@ import gradmesh
 LAYERS = 4
 
 parser = argparse.ArgumentParser()
-for name, default in {"sample-ms": 40, "slowdown": 1, "width": 4, "read-ms": 0, "workers": 0, "save-every": 0}.items():
+for name, default in {"sample-ms": 40, "slowdown": 1, "width": 4, "read-ms": 0, "workers": 0, "save-every": 0, "steps": 1300}.items():
     parser.add_argument(f"--{name}", type=int, default=default)
 args = parser.parse_args()
 layer_seconds = args.sample_ms / 1000 / LAYERS * (args.slowdown if socket.gethostname() == "b" else 1)
@@ -29,7 +29,7 @@ class Layer(nn.Linear):
 
 class Samples(Dataset):
     def __len__(self):
-        return 16 * 1300
+        return 16 * args.steps
 
     def __getitem__(self, index):
         time.sleep(args.read_ms / 1000)
