@@ -17,6 +17,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--text", default="/usr/share/dictd/gcide.dict.dz")
 parser.add_argument("--steps", type=int, default=400)
 parser.add_argument("--lr", type=float, default=0.01)
+parser.add_argument("--decay-steps", type=int, default=1, help="the last steps, in which the rate falls linearly")
 args = parser.parse_args()
 
 
@@ -57,6 +58,10 @@ def read_sequences(count: int) -> torch.Tensor:
     return characters.view(count, -1)[torch.randperm(count, generator=torch.Generator().manual_seed(0))]
 
 
+def rate_factor(step: int) -> float:
+    return min(1, (step + 1) / WARM_UP_STEPS, max(1, args.steps - step) / args.decay_steps)
+
+
 @torch.no_grad()
 def validate() -> None:
     job.log({"validation loss": model(validation)})
@@ -66,7 +71,7 @@ sequences = read_sequences(VALIDATION_SEQUENCES + args.steps * BATCH)
 validation, training = sequences[:VALIDATION_SEQUENCES], sequences[VALIDATION_SEQUENCES:]
 model = Gpt()
 optimizer = torch.optim.AdamW(model.parameters(), args.lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
-scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(1, (step + 1) / WARM_UP_STEPS))
+scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, rate_factor)
 
 job = gradmesh.attach(model, optimizer, scheduler)
 validated = 0
@@ -74,7 +79,8 @@ for _ in job.epochs(1):
     for step in job.steps(DataLoader(TensorDataset(training), BATCH, shuffle=True)):
         for (batch,) in step:
             # In the first step of a round, the model is the one that the trainers have just merged, also if they are asynchronous.
-            if job.is_main and step.number % VALIDATION_STEPS == 0 and step.number > validated:
+            # A trainer that has fallen behind skips steps, and validates in the next one that it takes.
+            if job.is_main and step.number // VALIDATION_STEPS > validated // VALIDATION_STEPS:
                 validated = step.number
                 validate()
             model(batch).backward()
