@@ -31,5 +31,5 @@ def check_gpu_is_used(is_on_gpu: bool) -> None:
     if is_on_gpu:
         return
     if (torch.version.cuda or torch.version.hip) and not torch.cuda.is_available():
-        raise IneligibleNodeError("PyTorch cannot use this trainer's GPU; check the driver with mesh doctor, or pass --device cpu")
-    logger.warning("the trainer has a GPU, but the script's model is on the CPU; move it before attach(), or pass --device cpu")
+        raise IneligibleNodeError("PyTorch cannot use this trainer's GPU; check the driver with mesh doctor, or pass --where device=cpu")
+    logger.warning("the trainer has a GPU, but the script's model is on the CPU; move it before attach(), or pass --where device=cpu")
