@@ -24,7 +24,8 @@ def own_classes(value: Any) -> list[type]:
 def own_methods(value: Any) -> dict[str, Any]:
     """Returns the functions that the script has defined for an object, by name."""
     owners = reversed([value, *own_classes(value)])
-    return {name: item for owner in owners for name, item in vars(owner).items() if inspect.isfunction(item) and is_own(item)}
+    items = ((name, item.__func__ if inspect.ismethod(item) else item) for owner in owners for name, item in vars(owner).items())
+    return {name: item for name, item in items if inspect.isfunction(item) and is_own(item)}
 
 
 def mentioned_names(definition: Any) -> set[str]:

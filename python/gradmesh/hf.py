@@ -95,6 +95,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             self.__changes.callback(self.__reports.put_back)
             if self.__generation is not None or has_earlier_format():
                 change(replaced(self.args, gradient_accumulation_steps=1))
+            self.__overrides = {name: getattr(self, name) for name in _LOOP_METHODS}
             # The loop must reach these first, also if the script has derived its class from this one.
             change(replaced(self, **{name: functools.partial(vars(TrainerMixin)[name], self) for name in _LOOP_METHODS}))
             change(replaced(handler, on_epoch_begin=functools.partial(self.__begin_epoch, handler.on_epoch_begin)))
@@ -107,10 +108,10 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
                 self.__epochs, self.__is_in_loop = None, False
 
     def __as_in_stock(self, name: str, *args: Any) -> Any:
-        """Calls one of the `_LOOP_METHODS` as the script's class and its bases define it."""
+        """Calls one of the `_LOOP_METHODS` as the script defines it, in a class or on this object."""
         self.__is_in_loop = False
         try:
-            return getattr(type(self), name)(self, *args)
+            return self.__overrides[name](*args)
         finally:
             self.__is_in_loop = True
 
@@ -271,7 +272,9 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             if labels is None or not self.__labels.is_used:
                 count_batches_equally(self.job, step, given)
             work = Work() if step.is_trial or computing.micro_batch.is_filler else by_attempt[step.attempts]
+            is_last = step.batch_index // (self.job.ranks or 1) >= self.current_gradient_accumulation_steps - 1
             with (
+                replaced(self.accelerator.gradient_state, sync_gradients=is_last),
                 self.__labels.offering(step, labels, batches) as count,
                 replaced(self, current_gradient_accumulation_steps=batches),
                 collecting_apart(self, work.metrics) if self.__progress.shares_metrics else contextlib.nullcontext(),

@@ -134,6 +134,15 @@ CASES = {
     """,
         schedule=RESUMED,
     ),
+    "methods of the instance, and sync_gradients": case("""
+        trainer = create(data=classes)
+        training_step = trainer.training_step
+        def flipping(model, inputs, count):
+            return training_step(model, inputs | {"labels": 1 - inputs["labels"]} if trainer.accelerator.sync_gradients else inputs, count)
+        trainer.training_step = flipping
+        trainer.get_train_dataloader = lambda: torch.utils.data.DataLoader(classes[::-1], 4)
+        trainer.train()
+    """),
     "DeepSpeed": case('train(deepspeed="zero.json")', "refused", "deepspeed .*mesh run.*--shard"),
     "FSDP": case('train(fsdp="full_shard")', "refused", "fsdp .*mesh run.*--shard"),
     "LOMO": case('train(optim="lomo")', "refused", "steps during the backward pass"),
