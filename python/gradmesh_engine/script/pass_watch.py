@@ -5,8 +5,7 @@ import torch
 from ..compat.torch import version_of
 from .attached import Attached
 
-# A change through `.data` shows only in the values. Reading those waits for the device, so only the first passes do.
-_THOROUGH_PASSES = 2
+_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class PassWatch:
@@ -17,39 +16,35 @@ class PassWatch:
     """
 
     def __init__(self, attached: Attached, is_enabled: bool) -> None:
-        self._attached, self._can_undo = attached, is_enabled
+        self._attached, self._is_enabled = attached, is_enabled
         self.gathers = False
-        self._passes = 0
         self._versions: list[tuple[int, bool]] | None = None
-        self._norms: torch.Tensor | None = None
+        self._checksums: list[torch.Tensor] = []
 
     def begin(self) -> None:
-        if self._can_undo:
-            self._passes += 1
-            self._versions = self._read_versions()
-            self._norms = self._read_norms() if self._passes <= _THOROUGH_PASSES else None
-
-    def compare_values(self) -> None:
-        if self._norms is None:
-            return
-        norms = self._read_norms()
-        # After an exception, Lightning moves the model to the CPU, which rounds differently.
-        if norms.device == self._norms.device and not torch.allclose(self._norms, norms, rtol=1e-6):
-            self._can_undo = False
+        if self._is_enabled:
+            self._versions, self._checksums = self._read_versions(), self._start_checksums()
 
     def end(self) -> None:
-        self._versions = self._norms = None
+        self._versions, self._checksums = None, []
 
     def can_undo(self) -> bool:
         """Whether a pass is in progress, and has changed no parameter."""
-        self.compare_values()
-        return self._can_undo and self._versions == self._read_versions()
+        return self._versions == self._read_versions() and list(map(int, self._checksums)) == list(map(int, self._start_checksums()))
 
     def _read_versions(self) -> list[tuple[int, bool]]:
         return [(version_of(slot.tensor), slot.tensor.requires_grad) for slot in self._attached.slots]
 
-    def _read_norms(self) -> torch.Tensor:
-        tensors = [slot.tensor.detach() for slot in self._attached.slots if type(slot.tensor) is torch.nn.Parameter]
-        tensors = [tensor for tensor in tensors if tensor.is_floating_point() and tensor.element_size() > 1] or [torch.zeros(1)]
-        norms = [torch.linalg.vector_norm(tensor, dtype=torch.promote_types(tensor.dtype, torch.float32)) for tensor in tensors]
-        return torch.stack([norm.float().to(norms[0].device) for norm in norms])
+    def _start_checksums(self) -> list[torch.Tensor]:
+        """A change through `.data` shows only in the values. The sums stay on the device, so nothing waits for them until an exception.
+
+        A sum of integers is the same on the CPU, to which Lightning then moves the model.
+        """
+        sums = []
+        for slot in self._attached.slots:
+            tensor, kind = slot.tensor, _INTEGERS.get(slot.tensor.element_size())
+            if type(tensor) is torch.nn.Parameter and tensor.layout == torch.strided and kind is not None:
+                bits = tensor.detach().view(kind)
+                # Without a gradient to follow, a change reaches all rows, as that of a moving average does.
+                sums.append((bits if tensor.requires_grad or bits.dim() < 2 else bits[:1]).sum(dtype=kind))
+        return sums

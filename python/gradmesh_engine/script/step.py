@@ -286,8 +286,6 @@ class StepRunner:
                 if step.is_trial and attached.scales_loss and tensor.requires_grad:
                     tensor.register_hook(partial(torch.mul, other=_TRIAL_LOSS_SCALE / attached.loss_scale()))
             attached.kept.before_backward()
-            if not step.is_trial:
-                self._passes.compare_values()
             if computation.runs_backward:
                 with self._split.backward_pass(computation.weight):
                     run()
