@@ -8,8 +8,10 @@ import random
 import re
 import sys
 import time
+import zlib
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
+from numbers import Number
 from typing import Any
 
 import torch
@@ -17,15 +19,20 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from gradmesh_engine.errors import UsageError, warn_of_result
+from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.main import is_on_trainer, job_settings
 from gradmesh_engine.script.packing import PackedState
 
-from ._own_code import assigned_names, is_own, mentioned_names, own_classes
+from ._adapter import takes_steps_together
+from ._own_code import assigned_names, is_own, mentioned_names, own_classes, own_methods
 
 _SCALARS = (type(None), bool, int, float, str)
 # A change is looked for in this many items of a container or values of an array, and down to this depth.
 _WATCHED_ITEMS = 1024
 _WATCHED_DEPTH = 4
+# After each step, the trainers compare this many of a container's last items, and copy a value of up to this size if they differ.
+_COMPARED_ITEMS = 32
+_COPIED_FLOATS = 2**16
 _CLOCK_NAME = re.compile(r"time|start|begin|last|^_?(t\d?|tic)$")
 _CLOCK_STARTS = {time.time: time.time(), time.monotonic: time.monotonic()}
 _ABSENT = object()
@@ -49,6 +56,8 @@ class OwnState:
             self._find_holders(owners, model)
         self._initial = {label: self._fingerprint(value) for label, value in self._values()}
         self._initial_objects = {label: value for label, value in self._values() if _has_state(value)}
+        self._initial_marks = {label: _mark(value) for label, value in self._values()}
+        self._has_hooks = any(owner is not model or name.startswith("on_") for owner in owners for name in own_methods(owner))
         self._left_out: set[str] = set()
         self._blocks: Counter[str | None] = Counter()
         # The state is read while a trainer waits, which may be before or after the hooks at the start of a step.
@@ -100,6 +109,32 @@ class OwnState:
             return
         self._load(state.get("values", {}))
         self._loaded_after_start_hooks = copy.deepcopy(state["values"]) if state.get("isAfterStartHooks") else None
+
+    def take_from_main(self, job: Job) -> None:
+        """Makes the attributes equal that hold durations, or that only the main trainer updates. All trainers must call it."""
+        group = job.runner.group() if self._has_hooks and takes_steps_together() else None
+        if group is None or group[1] <= 1:
+            return
+        values = {label: value for label, value in self._values() if label not in self._left_out}
+        marks = {label: mark for label, value in values.items() if (mark := _mark(value)) != self._initial_marks.get(label)}
+        digest = torch.tensor(divmod(zlib.crc32(repr(marks).encode()), 2**16), dtype=torch.float64, device="cpu")
+        count, total, squares = group[0](torch.cat([digest**power for power in range(3)])).view(3, -1)
+        # The digests have no variance if they are equal, and the sums are NaN after a failure.
+        if not (count * squares > total**2).any():
+            return
+        all_marks, left_out = zip(*job.gather((marks, sorted(self._left_out))), strict=True)
+        self._left_out.update(*left_out)
+        unequal = {label for own in all_marks for label in own if any(other.get(label) != own[label] for other in all_marks)}
+        labels = sorted(unequal - self._left_out) if job.trainer.is_main else []
+        for label, stored in job.from_main({label: self._small(label, values.get(label, _ABSENT)) for label in labels}).items():
+            if stored is None:
+                self._leave_out(label, "differs between the trainers and cannot be copied in each step, so it starts anew on a new one")
+            elif not job.trainer.is_main:
+                self._set(label, *copy.deepcopy(stored))
+
+    def _small(self, label: str, value: Any) -> Any:
+        stored = self._storable(label, value)
+        return None if stored is _ABSENT or PackedState(stored).without_room().floats > _COPIED_FLOATS else stored
 
     @contextlib.contextmanager
     def in_step(self) -> Iterator[None]:
@@ -161,10 +196,13 @@ class OwnState:
         unchanged = {label: ("value", first) for label, first in self._initial.items() if isinstance(first, _SCALARS)}
         present = dict(self._values())
         for label, (kind, stored) in ({name: own for name, own in unchanged.items() if name in present} | values).items():
-            path, _, name = label.rpartition(".")
-            if path in self._holders and label not in self._left_out:
-                attributes = vars(self._holders[path][0])
-                attributes[name] = _restored(attributes.get(name), kind, stored)
+            self._set(label, kind, stored)
+
+    def _set(self, label: str, kind: str, stored: Any) -> None:
+        path, _, name = label.rpartition(".")
+        if path in self._holders and label not in self._left_out:
+            attributes = vars(self._holders[path][0])
+            attributes[name] = _restored(attributes.get(name), kind, stored)
 
     def _fingerprint(self, value: Any, depth: int = _WATCHED_DEPTH) -> Any:
         """Returns a scalar as it is, and for anything else a tuple that changes with it."""
@@ -186,6 +224,18 @@ class OwnState:
             items = itertools.islice(value.values() if isinstance(value, dict) else value, _WATCHED_ITEMS)
             return (len(value), *(self._fingerprint(item, depth - 1) for item in items))
         return (id(value), self._fingerprint(vars(value), depth - 1) if _is_helper(value) else None)
+
+
+def _mark(value: Any, depth: int = 0) -> str:
+    """Describes a value cheaply. It leaves out the tensors in containers, which unlike devices may round differently."""
+    if isinstance(value, (*_SCALARS, Number)):
+        return str(value)
+    if type(value) is torch.Tensor and value.dim() == 0 and depth == 0 and not value.is_meta:
+        return str(value.item())
+    if isinstance(value, dict | list | tuple | deque) and depth < 2:
+        items = itertools.islice(reversed(value.values() if isinstance(value, dict) else value), _COMPARED_ITEMS)
+        return repr([len(value), *(_mark(item, depth + 1) for item in items)])
+    return str(len(value)) if isinstance(value, set) else ""
 
 
 def _restored(current: Any, kind: str, stored: Any) -> Any:

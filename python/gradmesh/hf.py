@@ -201,6 +201,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         self.__progress = TrainerProgress(self, self.__start, objects, generates=self.__generation is not None)
         # The check would cut a prompt's group of completions.
         self.job = attach(*objects, self.__progress, check=self.__generation is None)
+        self.job.settle_state = self.__progress.own.take_from_main
         self.__writes = MainWrites(self.job)
         self.__labels = LabelCounts(is_used=True if self.job.is_split or has_earlier_format() else None)
         if self.job.is_split and self.args.load_best_model_at_end:

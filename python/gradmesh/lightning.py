@@ -150,6 +150,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         objects = [module, *self.optimizers, *schedulers, *scalers]
         self.__progress = TrainerProgress(trainer, self.__start(), objects)
         self.job = job = attach(*objects, self.__progress)
+        job.settle_state = self.__progress.own.take_from_main
         if job.is_split and _averagers(trainer):
             raise UsageError("Lightning cannot average the weights of a split model; remove the callback, or omit --shard and --pipeline")
         self.__writes, self.__recorder = MainWrites(job), LogRecorder(module)

@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from generated.runner import Schedule
 from local_job import LocalJob, ScriptError, train
 from unchanged import hf_cases, lightning_cases
 
@@ -92,3 +93,24 @@ def test_the_trainers_of_a_machine_prepare_their_data_one_at_a_time(script, call
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     with LocalJob(script, 2, adapts=True) as job:
         assert (job.cwd / "calls").read_text() == "x" * calls
+
+
+def test_all_trainers_have_what_a_callback_stores_on_the_main_one():
+    lines = """
+        import time
+        class Best(lightning.Callback):
+            best = 9
+            def __init__(self):
+                self.durations = []
+            def on_train_batch_end(self, trainer, module, outputs, *_):
+                self.durations.append(time.process_time())
+                if trainer.is_global_zero:
+                    self.best = min(self.best, -outputs["loss"])
+        best = Best()
+        train(callbacks=[best], max_epochs=2)
+        torch.save([best.best, len(best.durations)], "best.pt")
+    """
+    case = lightning_cases.case(lines, schedule=Schedule(2, ((8, "kill"),)))
+    case.check()
+    with LocalJob(case.script(), 2, adapts=True) as job:
+        assert job.run(2).have_equal_states()

@@ -56,6 +56,8 @@ class Job:
     def __init__(self, state: ScriptState, split: Split, trainer: Trainer, settings: Settings, checks_loss: bool) -> None:
         # `attach` sets it. It is told whether this job has trained before, and returns a stage unless the present one is the right one.
         self.open_stage: Callable[[bool], Stage | None] = lambda _has_trained: None
+        # For the adapters: it runs after the script's code between two steps, before the trainers can compare their states.
+        self.settle_state: Callable[[Job], None] = lambda _job: None
         self._enter(Stage(state, split, trainer, settings, checks_loss))
 
     def _enter(self, stage: Stage) -> None:
@@ -159,6 +161,7 @@ class Job:
         self._state.epoch = None
         if self._samples is not None:
             self._samples.close()
+        self.settle_state(self)
         self.trainer.end()
         self._state.attached.retire()
         self._state.randomness.leave()
@@ -203,6 +206,7 @@ class Job:
         self._has_steps = True
         trainer.report_logged()
         while state.epoch == state.position.epoch and not self._is_over:
+            self.settle_state(self)
             if not (loop.samples.seek(loop.epoch, state.position.samples) and self._wait_for_step()):
                 break
             state.data_check.before_step()
