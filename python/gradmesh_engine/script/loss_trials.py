@@ -19,7 +19,7 @@ from .split import Split
 from .state import ScriptState
 from .trainer import Trainer
 from .trial_effects import TrialEffects
-from .whole_batches import check_cut
+from .whole_batches import check_cut, harm_of_cut, may_take_turns, turns_warning
 
 # The name under which the trainers of a job agree on how micro-batches count.
 _WEIGHTING = "weighting"
@@ -67,6 +67,12 @@ class LossTrials:
         self._settling_attempts = _SETTLING_ATTEMPTS
         floats = [slot.name for slot in split.replica.buffer_slots if slot.tensor.is_floating_point()]
         self._rules: dict[str, Rule] = {} if is_enabled else dict.fromkeys(floats, "mean")
+        # Why a cut changes the result, or why that could not be checked.
+        self._harm: str | None = None
+        self._doubt: str | None = None
+        self._may_take_turns = False
+        # Whether the batches stay whole in the steps in which this trainer has looked for the weighting.
+        self._stays_whole: dict[int, bool] = {}
         self._warnings: set[str] = set()
         split.replica.buffer_merge.on_unmerged = lambda names: self._warn(unmerged_warning(names))
 
@@ -90,12 +96,31 @@ class LossTrials:
 
     def before_step(self, number: int, step: TrialStep) -> Iterator[Any]:
         if self._remaining_attempts > 0:
+            self._may_take_turns = may_take_turns(step.samples.layout, self._state.settings)
             yield from self._find_weighting(step)
+            if self._may_take_turns:
+                # The trials of only some trainers may have shown something, but all must divide the step in the same way.
+                stays_whole = self._remaining_attempts > 0 or self.takes_turns
+                self._stays_whole[self._state.position.step] = self._trainer.agree(f"whole_{number}", stays_whole)[0]
         elif self._fits and number in self.graphs.due:
             yield from self._check_again(step, step.whole.positions[: self._trial_size(step)])
         elif self._fits and self._may_gain_term and step.whole.epoch > 0 and self.weighting != Weighting() and self._split.peers is None:
             self._may_gain_term = False
             yield from self._check_again(step, step.whole.positions[: self._trial_size(step)])
+
+    @property
+    def takes_turns(self) -> bool:
+        """Whether the batches of the current step stay whole, however many trainers there are."""
+        return self._stays_whole.get(self._state.position.step, self._may_take_turns and bool(self._harm or self._doubt))
+
+    def report_turns(self, layout: StepLayout, is_cut: bool, has_idle_trainers: bool) -> None:
+        """A batch that should stay whole is still cut if it does not fit in the device's memory."""
+        if is_cut:
+            check_cut(layout, self._state.settings, self._harm)
+            if self._doubt is not None:
+                self._warn(_unchecked_warning(self._doubt))
+        elif has_idle_trainers and (self._harm or self._doubt):
+            self._warn(turns_warning(layout, self._harm, self._doubt), logger.warning)
 
     def is_in_doubt(self, values: Any, count: int) -> bool:
         """Whether the weightings that have fitted so far give a micro-batch different weights."""
@@ -146,7 +171,7 @@ class LossTrials:
         if check.fitting:
             self.weighting, *self._rivals = check.fitting
         elif verdict.obstacle is not Obstacle.NO_SIGNAL:
-            check_cut(step.samples.layout, self._state.settings, verdict, has_batch_norm=False)
+            check_cut(step.samples.layout, self._state.settings, verdict.mismatch)
             self._fits, self._rivals = False, []
             if self._trainer.agree("later_mismatch", True)[1]:
                 _report_loss(verdict)
@@ -208,17 +233,19 @@ class LossTrials:
                 "buffers": self._find_buffer_rules(check, effects),
             }
         check.has_batch_norm &= not step.samples.layout.syncs_batch_norm
-        check_cut(step.samples.layout, self._state.settings, verdict, check.has_batch_norm)
+        harm, doubt = harm_of_cut(verdict, check.has_batch_norm), verdict.obstacle and verdict.obstacle.value
+        if not self._may_take_turns:
+            check_cut(step.samples.layout, self._state.settings, harm)
         self._remaining_attempts -= 1
         is_final = verdict.obstacle is not Obstacle.NO_SIGNAL or self._remaining_attempts == 0
-        if is_final and self._propose(verdict.weighting, found):
+        if is_final and self._propose(verdict.weighting, found | {"harm": harm, "doubt": doubt}) and not self.takes_turns:
             _report(verdict, check)
 
     def give_up(self, reason: str) -> None:
         """Tells all trainers to do without the check."""
-        self._propose(Weighting())
-        if self._trainer.agree(_FAILED, True)[1]:
-            _warn_unchecked(reason)
+        self._propose(Weighting(), {"doubt": reason})
+        if self._trainer.agree(_FAILED, True)[1] and not self.takes_turns:
+            warn_of_result(_unchecked_warning(reason))
 
     def _find_buffer_rules(self, check: LossCheck, effects: TrialEffects) -> dict[str, Rule]:
         replica, settings = self._split.replica, self._state.settings
@@ -230,10 +257,10 @@ class LossTrials:
                 self._warn(unmerged_warning(averaged))
         return rules
 
-    def _warn(self, text: str) -> None:
+    def _warn(self, text: str, warn: Callable[[str], None] = warn_of_result) -> None:
         """Only the first trainer to find something warns of it."""
         if text not in self._warnings and self._trainer.agree(f"warned_{zlib.crc32(text.encode())}", True)[1]:
-            warn_of_result(text)
+            warn(text)
         self._warnings.add(text)
 
     def _trial_size(self, step: TrialStep) -> int:
@@ -253,6 +280,7 @@ class LossTrials:
         self.weighting = Weighting.decode(fields)
         self._fits, self._tolerance = found.get("fits", False), found.get("tolerance", 0)
         self._rivals = [Weighting.decode(rival) for rival in found.get("rivals", [])]
+        self._harm, self._doubt = found.get("harm"), found.get("doubt")
         self._rules = found.get("buffers", {})
         self._remaining_attempts = 0
 
@@ -282,7 +310,7 @@ def _read_trials(samples: Samples, whole: MicroBatch, upcoming: Upcoming) -> lis
 
 def _report_loss(verdict: Verdict) -> None:
     if verdict.obstacle is not None:
-        _warn_unchecked(verdict.obstacle.value)
+        warn_of_result(_unchecked_warning(verdict.obstacle.value))
     elif verdict.mismatch is not None:
         warn_of_result(
             f"the result depends on how a batch is divided among trainers and micro-batches: {verdict.mismatch}; if the samples of a "
@@ -308,8 +336,8 @@ def _report(verdict: Verdict, check: LossCheck) -> None:
         logger.info("dropout and other noise depend on how a batch is divided; with --ranks they do not")
 
 
-def _warn_unchecked(reason: str) -> None:
-    warn_of_result(
+def _unchecked_warning(reason: str) -> str:
+    return (
         f"it could not be checked whether the loss depends on how a batch is divided, because {reason}; "
         f"unless it is a mean over independent samples, {_USE_RANKS}"
     )

@@ -214,8 +214,14 @@ class StepRunner:
         # A continued step may be the first to cut an accumulated batch. The weights of the whole ones do not depend on the verdict.
         if is_cut and (not share.continues or (len(batches) > 1 and self._state.settings.script_format >= 3)):
             yield from self._trials.before_step(step.number, trials)
+        computed = count
+        if self._trials.takes_turns:
+            micro_batches = self._micro_batches(samples, positions)
+            is_only, computed = len(micro_batches) == 1, sum(len(own.positions) for own in micro_batches)
+            is_cut = self._trials.is_cut(samples, whole, batches, micro_batches)
+            self._trials.report_turns(samples.layout, is_cut, (positions.replicas or 1) > samples.layout.accumulation)
         is_first = bool(micro_batches) and micro_batches[0].positions.start == gathered.start
-        replica.buffer_merge.plan(self._trials.buffer_rules(samples.layout), count / max(1, len(gathered)), is_first)
+        replica.buffer_merge.plan(self._trials.buffer_rules(samples.layout), computed / max(1, len(gathered)), is_first)
         weights = LossWeights(self._trials.weighting, samples.layout, batches, self._attached.is_causal)
         totals = replica.sum.totals
 
@@ -238,7 +244,7 @@ class StepRunner:
             seed_generators(self._state.randomness.seed, micro_batch.epoch, micro_batch.positions, cuda=self._attached.is_on_gpu)
             with replica.last_micro_batch(computation.weight, share.reports_buckets) if is_last else contextlib.nullcontext():
                 loss, weight = yield from self._compute(computation, values)
-            replica.buffer_merge.end_micro_batch(len(micro_batch.positions) / max(1, count))
+            replica.buffer_merge.end_micro_batch(len(micro_batch.positions) / max(1, computed))
             # A batch without labels may have a loss of NaN.
             if weight > 0:
                 totals.add(loss * weight, weight)
@@ -271,6 +277,8 @@ class StepRunner:
         ranges = [range(max(own.start, batch.start), min(own.stop, batch.stop)) for own in ranges for batch in batches]
         if keeps_batches_whole(samples.layout, replicas):
             ranges = nearest_batches(samples.locate(epoch, start, end), batches, pieces)
+        elif self._trials.takes_turns:
+            ranges = nearest_batches(samples.locate(epoch, start, end), batches, pieces, turn=start // samples.size.batch_size)
         return [part for own in ranges if own for part in self._split.divide(MicroBatch(epoch, own), samples.layout.micro_batch_size)]
 
     def _compute(self, computation: Computation, values: Any) -> Generator[Any, None, tuple[float, float]]:

@@ -44,6 +44,8 @@ class Outcome:
 
     kind: Literal["right", "warned", "refused", "silent", "misleading", "failed", "invalid"]
     detail: str = ""
+    # For `warned`: where the files differ from stock's.
+    difference: str | None = None
 
     @property
     def is_acceptable(self) -> bool:
@@ -89,7 +91,7 @@ def compare(
         if not is_true(warning):
             return Outcome("misleading", f"{warning} ({difference or 'the result is right'})")
     if warnings:
-        return Outcome("warned", warnings[0])
+        return Outcome("warned", warnings[0], difference)
     return Outcome("right") if difference is None else Outcome("silent", difference)
 
 

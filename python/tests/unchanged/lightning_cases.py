@@ -2,6 +2,8 @@
 
 from functools import partial
 
+from generated.runner import Schedule
+
 from gradmesh_engine.compat.surface import LIGHTNING_HOOKS
 
 from .case import RESUMED, Case
@@ -125,7 +127,24 @@ CASES = {
     "a second call of the closure": case(
         "Module.optimizer_step = lambda self, epoch, index, optimizer, closure: [closure(), closure()]\ntrain()", "refused", "twice"
     ),
-    "batch normalization": case("train(Module(nn.BatchNorm1d(8)))", "refused", "batch normalization .*--ranks N"),
+    "batch normalization": case("train(Module(nn.BatchNorm1d(8)))", "warned", "stay whole.*batch normalization .*--ranks N"),
+    "in-batch negatives": case(
+        """
+        Module.loss = lambda self, batch: (self.layers(batch[0]) @ batch[0][:, :2].T).log_softmax(1).diag().mean().neg()
+        train(accumulate_grad_batches=2)
+        """,
+        "warned",
+        "stay whole, so only 2 .* differs by",
+        schedule=Schedule(2, ((1, "join"), (3, "replace"), (5, "resume")), has_unequal_shares=True),
+    ),
+    "a loss that cannot be checked": case(
+        """
+        Module.training_step = lambda self, batch, batch_idx: self.loss(batch) + batch[0][5, 0]
+        train()
+        """,
+        "warned",
+        "stay whole.*could not be checked",
+    ),
     "synchronized batch normalization": case("train(Module(nn.BatchNorm1d(8)), sync_batchnorm=True)"),
     "resuming from the job's own checkpoints": case(RESUMING + "resume(2)", schedule=RESUMED),
     "resuming after an epoch": case(RESUMING + "resume()", before=RESUMING + "resume(max_epochs=1)"),
