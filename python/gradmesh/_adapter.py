@@ -12,6 +12,7 @@ from gradmesh_engine.compat.torch import BatchNorm
 from gradmesh_engine.errors import UsageError, warn_of_result
 from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.main import agree, is_on_trainer, job_settings, requested_ranks
+from gradmesh_engine.script.samples import StepLayout
 from gradmesh_engine.script.step import Step
 
 _trainings = itertools.count()
@@ -29,9 +30,9 @@ class Start(NamedTuple):
     # The number of steps that are complete in that epoch.
     skipped: int = 0
 
-    def check(self, epochs: int, max_steps: int | None) -> None:
-        if self.step > 0 and (self.epoch >= epochs or (max_steps is not None and self.step >= max_steps)):
-            raise UsageError(f"the script resumes at step {self.step}, where its training ends; raise its limit, or remove that checkpoint")
+    def check(self, is_finished: bool) -> None:
+        if is_finished and job_settings().volatile:
+            raise UsageError(f"the script resumes at step {self.step}, where its training ends; raise its limit, or use allreduce")
         if self.skipped > 0 and job_settings().volatile:
             raise UsageError("an asynchronous strategy trains whole epochs, but the script resumes within one; use allreduce or diloco")
 
@@ -76,6 +77,24 @@ def agreed_checkpoint(path: Any) -> Any:
         return None
     # The job may have deleted it, to keep only its latest ones.
     return first if first != own and os.path.exists(first) else path
+
+
+def missing_checkpoint(path: Any) -> str | None:
+    """Returns the path if nothing is there. The job may have deleted it, and a trainer that gets the job's state can do without it."""
+    is_local = isinstance(path, str | os.PathLike) and "://" not in str(path)
+    return str(path) if is_on_trainer() and is_local and not os.path.exists(path) else None
+
+
+def check_replaced(missing: str | None, has_state_of_job: bool) -> None:
+    if missing is not None and not has_state_of_job:
+        raise UsageError(f"the script resumes from {missing}, which this trainer lacks; check the path, and keep it inside the project")
+
+
+def end_without_training(job: Job, loader: Any, layout: StepLayout) -> None:
+    """Ends a job whose script resumes where its training ends. A job has to reach its first step, which then has no samples."""
+    steps = job.steps_with(loader, layout)
+    next(steps, None)
+    job.end_loops()
 
 
 def has_earlier_format() -> bool:

@@ -8,6 +8,7 @@ import math
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -30,7 +31,17 @@ from gradmesh_engine.script.randomness import showing_script_seed
 from gradmesh_engine.script.samples import StepLayout
 from gradmesh_engine.script.step import Step
 
-from ._adapter import Start, Unchanged, agreed_checkpoint, count_batches_equally, has_earlier_format, warn_of_running_statistics
+from ._adapter import (
+    Start,
+    Unchanged,
+    agreed_checkpoint,
+    check_replaced,
+    count_batches_equally,
+    end_without_training,
+    has_earlier_format,
+    missing_checkpoint,
+    warn_of_running_statistics,
+)
 from ._attach import attach
 from ._hf_batches import LabelCounts, Work
 from ._hf_checks import check_trainer
@@ -67,6 +78,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
     __log_save_evaluate: Callable[[], None] | None = None
     # Whether the Trainer's loop is the caller. Otherwise the methods in `_LOOP_METHODS` are the stock ones.
     __is_in_loop = False
+    __missing_checkpoint: str | None = None
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         check_trainer(self)
@@ -74,6 +86,11 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             resume_from_checkpoint = get_last_checkpoint(self.args.output_dir) or True
         # The Trainer itself reports that there is no checkpoint.
         checkpoint = resume_from_checkpoint is True or agreed_checkpoint(resume_from_checkpoint)
+        self.__missing_checkpoint = missing_checkpoint(checkpoint)
+        if self.__missing_checkpoint is not None:
+            # A later one has the same frozen weights, and the same intervals for logs and checkpoints.
+            complete = (str(path.parent) for path in Path(self.args.output_dir).glob("checkpoint-*/trainer_state.json"))
+            checkpoint = max(complete, key=lambda path: (len(path), path), default=None)
         # The method of a subclass may take no arguments, or only named ones.
         if args:
             return super().train(checkpoint, *args, **kwargs)
@@ -214,13 +231,17 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
 
     def __continue_at_step(self) -> None:
         state, start = self.state, self.__progress.start
-        start.check(state.num_train_epochs, state.max_steps)
+        check_replaced(self.__missing_checkpoint, self.__progress.is_loaded)
+        is_finished = start.epoch >= state.num_train_epochs
+        start.check(is_finished)
         if start.skipped > 0 and isinstance(self.__loader.dataset, IterableDataset):
             raise UsageError("the script's checkpoint is in the middle of a stream; set ignore_data_skip, or use mesh train --resume")
         if start.step > 0 and self.job.is_split:
             raise UsageError("a split model cannot start from the Trainer's checkpoint; load only its weights, or use mesh train --resume")
         self.job.number_epochs_from(start.epoch)
         self.job.follow_step(self.__set_step)
+        if is_finished and self.__epoch is not None:
+            end_without_training(self.job, self.__loader, self.__layout)
 
     def __set_step(self, step: int) -> None:
         state, start = self.state, self.__progress.start

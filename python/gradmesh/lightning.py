@@ -28,7 +28,10 @@ from ._adapter import (
     Start,
     Unchanged,
     agreed_checkpoint,
+    check_replaced,
     count_batches_equally,
+    end_without_training,
+    missing_checkpoint,
     report_difference,
     takes_steps_together,
     warn_of_running_statistics,
@@ -114,7 +117,9 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             compat.set_rank(not is_on_trainer())
 
     def __resume(self, load: Callable[..., None], path: Any = None, **options: Any) -> None:
-        load(agreed_checkpoint(path), **options)
+        path = agreed_checkpoint(path)
+        self.__missing_checkpoint = missing_checkpoint(path)
+        load(None if self.__missing_checkpoint else path, **options)
         self.__resumed = compat.take_loaded_counters(self.__trainer)
 
     def __start(self) -> Start:
@@ -174,7 +179,9 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         self.__is_training, self.__is_cut_short = True, False
         epoch = next(self.__epochs, None)
         start = self.__progress.start
-        start.check(self.__epoch_count, max_steps)
+        check_replaced(self.__missing_checkpoint, self.__progress.epoch is not None)
+        is_finished = start.step > 0 and (start.epoch >= self.__epoch_count or start.step >= (max_steps or math.inf))
+        start.check(is_finished)
         if start.step > 0 and job.is_split:
             raise UsageError("a split model cannot start from Lightning's checkpoint; load only its weights, or use mesh train --resume")
         self.job.number_epochs_from(start.epoch)
@@ -186,7 +193,9 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         self.__loggers.first_step = start.step
         # The loggers start at the first step. A trainer that shares the folder would otherwise find theirs, and choose the next version.
         compat.set_rank(job.trainer.is_main)
-        if epoch is None:
+        if is_finished and epoch is not None:
+            end_without_training(job, self.__loader, self.__layout())
+        if is_finished or epoch is None:
             self.__end_job()
 
     def __prepare_hooks(self, job: Job) -> None:
@@ -261,6 +270,17 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
 
     # An epoch
 
+    def __layout(self) -> StepLayout:
+        batches, ranks = self.__trainer.num_training_batches, requested_ranks()
+        limits: dict[str, Any] = {}
+        if not isinstance(data_loader_in(self.__loader).dataset, IterableDataset):
+            limits["max_batches"] = batches * (ranks or 1) if batches < self.__batches else None
+        elif batches < self.__batches or not _has_length(self.__loader):
+            limits["steps_per_epoch"] = math.ceil(batches / self.__accumulation)
+        layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, shrinks_short_step=True, **limits)
+        adapted = "Lightning's Trainer" if isinstance(self, Unchanged) else None
+        return dataclasses.replace(layout, adapted=adapted, syncs_batch_norm=self.__normalization is not None)
+
     def __run_epoch(self) -> Iterator[Any]:
         if not self.__is_training:
             yield from self.__loader
@@ -270,18 +290,10 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if trainer.accumulate_grad_batches != self.__accumulation:
             raise UsageError("accumulate_grad_batches has changed, but the job's steps must keep their size; remove its scheduler")
         batches = trainer.num_training_batches
-        limits: dict[str, Any] = {}
-        if not isinstance(data_loader_in(self.__loader).dataset, IterableDataset):
-            limits["max_batches"] = batches * (ranks or 1) if batches < self.__batches else None
-        elif batches < self.__batches or not _has_length(self.__loader):
-            limits["steps_per_epoch"] = math.ceil(batches / self.__accumulation)
-        layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, shrinks_short_step=True, **limits)
-        adapted = "Lightning's Trainer" if isinstance(self, Unchanged) else None
-        layout = dataclasses.replace(layout, adapted=adapted, syncs_batch_norm=self.__normalization is not None)
         # Lightning completes a resumed epoch with the first batches of a new order.
         start = self.__progress.start
         skipped = start.skipped if trainer.current_epoch == start.epoch else 0
-        self.__steps = self.job.steps_with(self.__loader, layout)
+        self.__steps = self.job.steps_with(self.__loader, self.__layout())
         for step in self.__steps:
             self.__step = self.__writes.watch(step)
             self.__loggers.follow(self.job.trainer.is_main)

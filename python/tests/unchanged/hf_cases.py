@@ -143,6 +143,14 @@ CASES = {
         trainer.get_train_dataloader = lambda: torch.utils.data.DataLoader(classes[::-1], 4)
         trainer.train()
     """),
+    "a checkpoint that the job deletes": case(
+        'train(resume_from_checkpoint="out/checkpoint-2", num_train_epochs=3, save_steps=2, save_total_limit=1)',
+        before="train(max_steps=2, save_steps=2)",
+        schedule=RESUMED,
+    ),
+    "a checkpoint that never existed": case('train(resume_from_checkpoint="absent")', "refused", "resumes from absent"),
+    "a checkpoint that is finished": case("train(resume_from_checkpoint=True)", before="train()", schedule=Schedule(2)),
+    "a checkpoint that is at max_steps": case("train(resume_from_checkpoint=True, max_steps=2)", before="train(max_steps=2)"),
     "DeepSpeed": case('train(deepspeed="zero.json")', "refused", "deepspeed .*mesh run.*--shard"),
     "FSDP": case('train(fsdp="full_shard")', "refused", "fsdp .*mesh run.*--shard"),
     "LOMO": case('train(optim="lomo")', "refused", "steps during the backward pass"),

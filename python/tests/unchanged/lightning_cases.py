@@ -158,6 +158,17 @@ CASES = {
     """,
         schedule=RESUMED,
     ),
+    "a checkpoint that the job deletes": case(
+        RESUMING
+        + """
+import pathlib
+path = pathlib.Path("saved/last.ckpt")
+Loading.on_train_batch_end = lambda *_: path.unlink(missing_ok=True)
+train(Loading(), path, enable_checkpointing=False)
+""",
+        before=RESUMING + "resume(max_epochs=1)",
+    ),
+    "a checkpoint that is finished": case(RESUMING + "resume()", before=RESUMING + "resume()", schedule=Schedule(2)),
     "several devices": case('train(strategy="ddp", devices=2, num_nodes=2)', "refused", "--ranks 4"),
     "FSDP": case('train(strategy="fsdp")', "refused", "mesh run.*--shard"),
 }
