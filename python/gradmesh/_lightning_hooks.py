@@ -16,7 +16,8 @@ from gradmesh_engine.node.program import generator_states
 from gradmesh_engine.script.main import job_settings, one_at_a_time
 
 from ._lightning_checks import hook_owners
-from ._own_code import own_methods, reads_argument
+from ._own_code import assigned_names, mentioned_names, own_methods, reached_methods, uses_of_argument
+from ._own_state import is_clock_reading
 
 # The position of the batch among the arguments of a module's hook. A callback gets two more before them.
 _BATCH_POSITIONS = {"on_train_batch_start": 0, "on_train_batch_end": 1}
@@ -30,9 +31,38 @@ def hooks_with_batch(trainer: Any) -> set[str]:
         offset = 2 if isinstance(owner, compat.callbacks.Callback) else 0
         defined = _BATCH_POSITIONS if isinstance(owner, compat.callbacks.ThroughputMonitor) else own_methods(owner)
         for name, position in _BATCH_POSITIONS.items():
-            if name in defined and reads_argument(getattr(owner, name), position + offset):
+            if name in defined and uses_of_argument(getattr(owner, name), position + offset):
                 names.add(name)
     return names
+
+
+class BatchSettings:
+    """The attributes that the hooks around a batch may set and that its computation may read, such as the factor of a term of the loss."""
+
+    def __init__(self, trainer: Any) -> None:
+        module = trainer.lightning_module
+        self._places: list[tuple[Any, str]] = []
+        if trainer.accumulate_grad_batches == 1:
+            return
+        owners = [*hook_owners(trainer), *module.modules()]
+        hooks = reached_methods(owners, _BATCH_POSITIONS)
+        computation = reached_methods(owners, ["training_step", "forward", "on_before_batch_transfer", "on_after_batch_transfer"])
+        names = set().union(*map(mentioned_names, hooks)).difference(*map(assigned_names, computation))
+        read = set().union(*map(mentioned_names, computation))
+        for owner in [*owners, module.hparams] if names else []:
+            own = names & (read | mentioned_names(getattr(type(owner), "forward", None)))
+            self._places += [(owner, name) for name in sorted(own) if not isinstance(getattr(type(owner), name, None), property)]
+
+    def read(self) -> set[tuple[str, int, str]]:
+        """Returns the name, the owner and the value of each."""
+        found = set()
+        for owner, name in self._places:
+            value = getattr(owner, name, None)
+            if isinstance(value, int | float | str) and not is_clock_reading(name, value):
+                found.add((name, id(owner), str(value)))
+            elif type(value) is torch.Tensor:
+                found.add((name, id(owner), checksums(value)))
+        return found
 
 
 def checksums(values: Any) -> str:

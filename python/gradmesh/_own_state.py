@@ -170,7 +170,7 @@ class OwnState:
             for name in sorted(names & vars(holder).keys()):
                 value = vars(holder)[name]
                 is_shared = id(value) in self._shared and value is not None
-                if not (is_shared or isinstance(value, Dataset | DataLoader) or _is_clock_reading(name, value)):
+                if not (is_shared or isinstance(value, Dataset | DataLoader) or is_clock_reading(name, value)):
                     yield f"{label}.{name}", value
 
     def _storable(self, label: str, value: Any) -> Any:
@@ -269,7 +269,7 @@ def _is_helper(value: Any) -> bool:
     return is_plain and path.startswith(job_settings().source)
 
 
-def _is_clock_reading(name: str, value: Any) -> bool:
+def is_clock_reading(name: str, value: Any) -> bool:
     """The time of another machine would mean nothing here."""
     if not isinstance(value, float) or _CLOCK_NAME.search(name) is None:
         return False

@@ -38,8 +38,9 @@ from ._adapter import (
 )
 from ._attach import attach
 from ._lightning_checks import check_trainer, hook_owners
-from ._lightning_hooks import checksums, hooks_with_batch, prepare_once
+from ._lightning_hooks import BatchSettings, checksums, hooks_with_batch, prepare_once
 from ._lightning_logs import Entry, LogRecorder, MainLoggers, merged, open_shared_runs, postpone_config_savers
+from ._lightning_outputs import BatchOutputs
 from ._lightning_state import TrainerProgress
 from ._own_code import assigned_names, own_classes, own_methods
 
@@ -55,7 +56,7 @@ _SYNC_NEEDS = (
 
 
 class _StandIn:
-    """Stands for a loader. Lightning gets an empty tensor for each batch, and only the strategy sees the samples."""
+    """Stands for a loader. Lightning gets an empty tensor for each batch, while the script's hooks get the loader's own."""
 
     def __init__(self, loader: Any, count: int, iterate: Callable[[], Iterator[Any]]) -> None:
         self.loader, self._count, self._iterate = loader, count, iterate
@@ -64,7 +65,13 @@ class _StandIn:
         return self._count
 
     def __iter__(self) -> Iterator[Any]:
-        return self._iterate()
+        return self._iterate() if compat.is_the_caller() else iter(self.loader)
+
+    def __getattr__(self, name: str) -> Any:
+        # The job sets the sampler's epoch and keeps the loader's state.
+        if compat.is_the_caller() or name.startswith("_") or name in ("loader", "state_dict", "load_state_dict"):
+            raise AttributeError(name)
+        return getattr(self.loader, name)
 
     @property
     def dataset(self) -> Any:
@@ -210,6 +217,8 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             logger.warning(f"{min(self.__hooks_with_batch)} gets an empty tensor for the batch of a stream or of an asynchronous strategy")
             self.__hooks_with_batch = set()
         self.__watches_gradients = any("on_after_backward" in own_methods(owner) for owner in hook_owners(trainer))
+        self.__outputs = BatchOutputs(trainer, job)
+        self.__settings: BatchSettings | None = BatchSettings(trainer)
         self.__last_batch: tuple[int, int] | None = None
         self.__normalization: SyncBatchNorm | None = None
         warn_of_running_statistics(self, module, self.__accumulation)
@@ -357,21 +366,31 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if not step.is_complete:
             with progress.own.in_step():
                 self.__compute(step, args, kwargs)
+            self.__used_settings = self.__settings.read() if self.__settings else set()
+        elif self.__settings and (changed := self.__settings.read() - self.__used_settings):
+            self.__settings = None
+            report_difference(
+                self,
+                f"a hook changes '{min(changed)[0]}' between the accumulated batches of a step, which the trainers compute at once; "
+                "derive it from batch_idx in training_step, or from global_step",
+            )
         if progress.has_loaded_logs:
             progress.has_loaded_logs = False
             self.__recorder.log(progress.epoch_logs)
-        entries = self.__logged.get(self.__trainer.fit_loop.batch_idx % self.__accumulation, [])
+        index = self.__trainer.fit_loop.batch_idx % self.__accumulation
+        entries = self.__logged.get(index, [])
         self.__recorder.log(entries)
         of_epoch = [entry | {"weight": entry["size"]} for entry in entries if entry["options"].get("on_epoch")]
         progress.epoch_logs = merged(progress.epoch_logs + of_epoch)
         mean = torch.tensor(step.loss, device=self.root_device)
-        return {**self.__output, "loss": mean} if isinstance(self.__output, Mapping) else mean
+        return {**(self.__output if isinstance(self.__output, Mapping) else {}), **self.__outputs.of_batch(index), "loss": mean}
 
     def __compute(self, step: Step, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         assert self.job is not None
         module, first_index = self.lightning_module, self.__trainer.fit_loop.batch_idx
         logged: list[tuple[int, int, list[Entry]]] = []
         self.__output: Any = None
+        self.__outputs.begin_step()
         for batch in step:
             count_batches_equally(self.job, step, batch)
             batch = compat.to_device(self, batch)
@@ -390,11 +409,13 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             computing = self.job.runner.computing
             if not (step.is_trial or computing is None or computing.micro_batch.is_filler):
                 logged.append((step.attempts, index, self.__recorder.entries(batch, loss, step.weight)))
+                self.__outputs.add(computing, output)
         self.__connect_normalization(step)
         self.__loggers.follow(self.job.trainer.is_main)
         self.__gradients = [(parameter, parameter.grad) for parameter in module.parameters() if parameter.grad is not None]
         for parameter, _ in self.__gradients:
             parameter.grad = None
+        self.__outputs.gather(step)
         by_index: dict[int, list[Entry]] = {}
         for own in self.job.gather([(index, entries) for attempt, index, entries in logged if attempt == step.attempts]):
             for index, entries in own:

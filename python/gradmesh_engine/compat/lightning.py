@@ -30,6 +30,11 @@ def has_own_hook(value: Any, is_hook: Callable[[str], bool]) -> bool:
     return any(is_hook(name) and callable(item) for owner in (value, *classes) for name, item in vars(owner).items())
 
 
+def is_the_caller() -> bool:
+    """Whether Lightning itself has called the function that asks."""
+    return str(sys._getframe(2).f_globals.get("__name__")).partition(".")[0] in ("lightning", "lightning_fabric", "pytorch_lightning")
+
+
 def hook_names() -> set[str]:
     """Returns the methods that Lightning calls on a module, a data module or a callback."""
     hooks = imported("core.hooks")

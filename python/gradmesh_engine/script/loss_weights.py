@@ -33,6 +33,10 @@ class LossWeights:
         """Returns which of the step's batches a micro-batch belongs to."""
         return next(index for index, batch in enumerate(self._batches) if micro_batch.positions.start in batch)
 
+    def batch_size(self, micro_batch: MicroBatch) -> int:
+        """Returns the size of the batch that a micro-batch belongs to."""
+        return len(self._batches[self.batch_index(micro_batch)])
+
     def default_weight(self, micro_batch: MicroBatch, values: Any) -> float:
         """Returns what `step.weight` is unless the script sets it."""
         # DistributedDataParallel gives all ranks the same weight.

@@ -36,6 +36,16 @@ def resume(every=None, **options):
     saver = lightning.callbacks.ModelCheckpoint("saved", save_last=True, save_top_k=-1, every_n_train_steps=every)
     train(Loading(), "last", callbacks=[Counting(), saver], **options)
 """
+ANNEALING = """
+class Annealing(Module):
+    factor = calls = 1
+    def on_train_batch_start(self, batch, batch_idx):
+        self.calls += 1
+        self.factor = 1 / (1 + {})
+    def loss(self, batch):
+        return self.factor * super().loss(batch)
+train(Annealing(), accumulate_grad_batches=2)
+"""
 
 CASES = {
     "clipping after the backward pass": case(CLIPPING + "train(Clipping())"),
@@ -169,6 +179,30 @@ train(Loading(), path, enable_checkpointing=False)
         before=RESUMING + "resume(max_epochs=1)",
     ),
     "a checkpoint that is finished": case(RESUMING + "resume()", before=RESUMING + "resume()", schedule=Schedule(2)),
+    "a factor for each step": case(ANNEALING.format("self.global_step")),
+    "a factor for each accumulated batch": case(ANNEALING.format("batch_idx"), "refused", "changes 'factor' between"),
+    "a hook that reads the outputs": case(
+        """
+        class Scoring(Module):
+            total = 0
+            def training_step(self, batch, batch_idx):
+                return {"loss": self.loss(batch), "scores": self.layers(batch[0]), "unread": len(batch[0])}
+            def on_train_batch_end(self, outputs, batch, batch_idx):
+                self.total += nn.functional.cross_entropy(outputs["scores"], batch[1]).item()
+        torch.save(train(Scoring(), accumulate_grad_batches=2).model.total, "total.pt")
+        """,
+        schedule=Schedule(3, ((3, "kill"), (6, "kill"))),
+    ),
+    "a hook that reads the loader": case("""
+        class Reading(Module):
+            total = 0
+            def train_dataloader(self):
+                return DataLoader(dataset, 8)
+            def on_train_batch_end(self, *_):
+                loader = self.trainer.train_dataloader
+                self.total += sum(self.loss(batch).item() for batch in loader) / len(loader.sampler)
+        torch.save(train(Reading()).model.total, "total.pt")
+    """),
     "several devices": case('train(strategy="ddp", devices=2, num_nodes=2)', "refused", "--ranks 4"),
     "FSDP": case('train(strategy="fsdp")', "refused", "mesh run.*--shard"),
 }
