@@ -56,6 +56,16 @@ def test_the_trainer_of_such_a_project_is_left_alone():
     assert "is not adapted" in warning
 
 
+@pytest.mark.parametrize("script", [SETUP + PLAIN, lightning_cases.case("train(max_steps=2)").script()], ids=["plain", "lightning"])
+def test_the_first_step_names_an_unrelated_file_that_imports_gradmesh(script):
+    job = LocalJob(script)
+    (job.folder / "model/source/old.py").write_text("import os, gradmesh\n")
+    with pytest.raises(ScriptError, match="ended without"), job:
+        pass
+    (warning,) = (text for method, text in job.notices if method == "warn")
+    assert "old.py" in warning
+
+
 def test_a_module_runs_as_with_python_and_the_log_names_the_global_batch():
     with LocalJob(hf_cases.case("assert __spec__.name == 'train'\ntrain()").script(), adapts=True, file="-m train") as job:
         assert "adapted: Trainer; the global batch has 12 samples" in job.loop["summary"][0]

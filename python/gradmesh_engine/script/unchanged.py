@@ -1,11 +1,15 @@
 """Runs a script that does not import gradmesh: its Trainer is adapted, and any other loop is stopped at its first optimizer step."""
 
 import ast
+import functools
+import inspect
 import linecache
 import os
+import re
 import sys
 import traceback
 from collections.abc import Callable
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -17,6 +21,7 @@ from ..node.settings import Settings
 
 _FRAMEWORKS = {"transformers", "lightning", "pytorch_lightning"}
 _LIBRARIES = {*_FRAMEWORKS, "lightning_fabric", "torch", "accelerate"}
+_IMPORT = re.compile(rb"^[ \t]*(from +|import +([\w. ]+, *)*)gradmesh\b", re.MULTILINE)
 _PORT = (
     "call job = gradmesh.attach(model, optimizer), loop over job.epochs(n), job.steps(loader) and each step's batches, "
     "and step the optimizer after that inner loop (docs/train/attach.md)"
@@ -85,10 +90,24 @@ class UnchangedScript:
             self._fail(UsageError(f"{place}: each trainer would run this training loop alone; {remedy}, or use mesh run"))
         elif packages & _FRAMEWORKS:
             self._has_warned = True
-            logger.warning(
-                "each trainer runs this Trainer alone, because a project that imports gradmesh is not adapted; "
-                "use gradmesh.hf.Trainer or gradmesh.lightning.Strategy"
-            )
+            remedy = "use gradmesh.hf.Trainer or gradmesh.lightning.Strategy"
+            if self._unrelated_file is not None:
+                remedy = f"list {self._unrelated_file} in .meshignore if the script does not need it, or {remedy}"
+            logger.warning(f"each trainer runs this Trainer alone, because a project that imports gradmesh is not adapted; {remedy}")
+        elif self._unrelated_file is not None:
+            self._has_warned = True
+            logger.warning(f"each trainer runs this loop alone: {self._unrelated_file} imports gradmesh, but the script does not; {_PORT}")
+
+    @functools.cached_property
+    def _unrelated_file(self) -> str | None:
+        """A file of the project that imports gradmesh, unless the script has loaded such a file."""
+        project = Path(self._settings.source).resolve()
+        files = sorted(path for path in project.rglob("*.py") if path.is_file() and _IMPORT.search(path.read_bytes()))
+        loaded = (inspect.getattr_static(module, "__file__", None) for module in list(sys.modules.values()))
+        names = tuple(path.name for path in files)
+        if not files or any(isinstance(path, str) and path.endswith(names) and Path(path).resolve() in files for path in loaded):
+            return None
+        return str(files[0].relative_to(project))
 
 
 def _package_of(frame: FrameType) -> str:
