@@ -200,6 +200,9 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         self.__loggers.first_step = start.step
         # The loggers start at the first step. A trainer that shares the folder would otherwise find theirs, and choose the next version.
         compat.set_rank(job.trainer.is_main)
+        if is_finished:
+            # Lightning would have skipped its loop, whose end overwrites the last checkpoint.
+            self.__changes.enter_context(replaced(trainer.fit_loop, on_run_end=lambda: None))
         if is_finished and epoch is not None:
             end_without_training(job, self.__loader, self.__layout())
         if is_finished or epoch is None:
