@@ -90,7 +90,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         if self.__missing_checkpoint is not None:
             # A later one has the same frozen weights, and the same intervals for logs and checkpoints.
             complete = (str(path.parent) for path in Path(self.args.output_dir).glob("checkpoint-*/trainer_state.json"))
-            checkpoint = max(complete, key=lambda path: (len(path), path), default=None)
+            checkpoint = max(complete, key=lambda path: (len(str(path)), path), default=None)
         # The method of a subclass may take no arguments, or only named ones.
         if args:
             return super().train(checkpoint, *args, **kwargs)
