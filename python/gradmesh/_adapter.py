@@ -64,7 +64,9 @@ def count_batches_equally(job: Job, step: Step, values: Any) -> None:
     """Weights the current micro-batch for a framework that adds up the mean losses of its accumulated batches."""
     computing = job.runner.computing
     if computing is not None and not computing.micro_batch.is_filler and takes_steps_together():
-        step.default_weight = computing.weights.weight_among_equals(computing.micro_batch, values, computing.read_whole)
+        step.default_weight = computing.weights.weight_among_equals(
+            computing.micro_batch, values, step.default_weight, computing.read_whole
+        )
 
 
 def agreed_checkpoint(path: Any) -> Any:

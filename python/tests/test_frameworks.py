@@ -222,7 +222,11 @@ def test_each_adapter_ends_like_the_cpu_on_a_node_with_several_gpus(tmp_path, mo
     assert warnings == ([], [], [])
     trainers = [process for process in machine.processes() if len(process.steps) > 3]
     assert len(trainers) == 6 and not any(process.races for process in trainers)
-    assert [process.steps[2].waits <= 15 for process in trainers] == [True] * 6, [process.steps[2].waits for process in trainers]
+    for process in trainers:
+        lines = [event.line for event in process.steps[2].of_kind("sync")]
+        # Another thread waits for each bucket of gradients while the backward pass goes on.
+        for_buckets = sum(line.startswith("devices/transfers.py") for line in lines)
+        assert for_buckets <= 4 and len(lines) - for_buckets <= 15, " ".join(lines)
     (tmp_path / "stock").mkdir()
     monkeypatch.chdir("stock")
     assert_same(results[0], language_model(transformers.Trainer, max_steps=4))

@@ -52,8 +52,8 @@ class Denominator:
         if not self.by_labels or not is_index(target):
             return count
         labels = self.labels(target)
-        counted = labels[labels != IGNORED]
-        return len(counted) if self.weights is None else float(torch.tensor(self.weights)[counted.cpu()].sum())
+        counted = labels != IGNORED
+        return int(counted.sum()) if self.weights is None else float(torch.tensor(self.weights)[labels[counted].cpu()].sum())
 
     def __str__(self) -> str:
         if not self.by_labels:

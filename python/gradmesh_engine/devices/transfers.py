@@ -80,6 +80,8 @@ class Transfers:
         self._waiter = ThreadPoolExecutor(1, "gradmesh-downloads")
         self._downloads: list[Future[None]] = []
         self._writers: set[Any] = set()
+        # Whether copies have been queued that nothing waits for yet.
+        self._has_unawaited = False
         # For the address of each arena, its pinned range.
         self._pinned: dict[int, torch.Tensor] = {}
         self._refused: set[int] = set()
@@ -124,6 +126,8 @@ class Transfers:
         try:
             yield
         finally:
+            if self._has_unawaited:
+                self._await_copies(lambda: None)
             downloads, self._downloads = self._downloads, []
             self._writers.clear()
             wait(downloads)
@@ -141,10 +145,11 @@ class Transfers:
         self._start([(target, source)], then)
 
     def download_temporary(self, target: torch.Tensor, source: torch.Tensor) -> None:
-        """Like `download`, for a tensor on any device that the caller may drop at once."""
-        if source.device == self.device:
-            held = [source]
-            self.download(target, source, held.clear)
+        """Like `download`, for a tensor on any device that the caller may drop at once. `after_downloads` waits once for all of them."""
+        if self._stream is not None and source.device == self.device:
+            self.copied["fromDevice"] += 4 * source.numel()
+            self._queue([(target, source)])
+            source.record_stream(self._stream)
         else:
             self.copy(target, source, "fromDevice")
 
@@ -154,7 +159,9 @@ class Transfers:
 
     def after_downloads(self, then: Callable[[], None]) -> None:
         """Calls `then` in order with the earlier calls, without waiting for later kernels."""
-        if self._downloads:
+        if self._has_unawaited:
+            self._await_copies(then)
+        elif self._downloads:
             self._downloads.append(self._waiter.submit(then))
         else:
             then()
@@ -171,14 +178,24 @@ class Transfers:
             for target, source in pairs:
                 target.copy_(source)
             return then()
+        self._queue(pairs)
+        self._await_copies(then)
+
+    def _queue(self, pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
+        assert self._stream is not None
         self.note_writer()
         for writer in self._writers:
             self._stream.wait_stream(writer)
-        # A blocking event lets the waiting thread sleep instead of spin.
-        done = torch.cuda.Event(blocking=True)
         with torch.cuda.stream(self._stream):
             for target, source in pairs:
                 target.copy_(source, non_blocking=True)
+        self._has_unawaited = True
+
+    def _await_copies(self, then: Callable[[], None]) -> None:
+        self._has_unawaited = False
+        # A blocking event lets the waiting thread sleep instead of spin.
+        done = torch.cuda.Event(blocking=True)
+        with torch.cuda.stream(self._stream):
             done.record()
 
         def finish() -> None:

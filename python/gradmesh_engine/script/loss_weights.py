@@ -47,14 +47,15 @@ class LossWeights:
         batch = self._batches[self.batch_index(micro_batch)]
         return len(self._batches[0]) / len(batch) * denominator
 
-    def weight_among_equals(self, micro_batch: MicroBatch, values: Any, read_whole: Callable[[], Any]) -> float:
-        """Returns the weight with which the step's batches count equally, also if they have different numbers of labels."""
+    def weight_among_equals(self, micro_batch: MicroBatch, values: Any, default: float, read_whole: Callable[[], Any]) -> float:
+        """Turns the `default_weight` into one with which the step's batches count equally, whatever their numbers of labels."""
         size, batch = len(micro_batch.positions), self._batches[self.batch_index(micro_batch)]
-        own = self._weighting.weight_of(values, size, self._is_causal)
-        if len(self._batches) == 1 or micro_batch.rank is not None or own == 0:
-            return self.default_weight(micro_batch, values)
+        if len(self._batches) == 1 or micro_batch.rank is not None or default == 0:
+            return default
         if size == len(batch):
             return len(self._batches[0])
+        # Counting the labels again would wait for the device.
+        own = default * len(batch) / len(self._batches[0])
         is_per_sample = self._weighting.counts_samples(values)
         whole = len(batch) if is_per_sample else self._weighting.weight_of(read_whole(), len(batch), self._is_causal)
         return len(self._batches[0]) * own / max(own, whole)

@@ -8,7 +8,7 @@ from typing import Literal
 
 import torch
 
-from ..devices.transfers import Transfers
+from ..devices.transfers import Transfers, has_streams
 from ..errors import UsageError, examples, logger
 from ..model.live_buffers import LiveBuffers
 from ..node.channel import Channel, shared_tensor
@@ -270,13 +270,18 @@ class Replica:
     def _give_gradients(self, used: set[int], weight: float) -> None:
         # Peers may still read the arena while the script clips its gradients, and a device group uses its array again.
         is_spare = self.sum.array is not self._arena and not self._group.is_open
+        is_uploaded = self.sum.array is self._arena and has_streams(self._device)
         for index in used:
             parameter, total = self._slots[index].tensor, self.sum.views[index]
             if is_spare and (parameter.dtype, parameter.device) == (total.dtype, total.device) and parameter.is_contiguous():
                 # Views share one version, by which a later change of a single gradient is noticed.
                 parameter.grad = total.div_(weight).data
             else:
-                parameter.grad = torch.div(total.to(parameter.device), weight, out=torch.empty_like(parameter))
+                total = total.to(parameter.device, non_blocking=is_uploaded and parameter.device == self._device)
+                parameter.grad = torch.div(total, weight, out=torch.empty_like(parameter))
+        if is_uploaded:
+            # The trainer may write to the arena after the update.
+            torch.cuda.current_stream(self._device).synchronize()
         if is_spare or self.sum.array.device != self._device:
             self.sum.unbind()
 
