@@ -126,7 +126,8 @@ t.test('records have the keys that the documentation promises', async t => {
     'pack',
     'drain',
     'usage',
-    'answer'
+    'answer',
+    'stack'
   ]
   t.same(
     [...keys.keys()].filter(type => !seen.has(type) && !elsewhere.includes(type)),

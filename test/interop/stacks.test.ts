@@ -52,6 +52,8 @@ t.test('a job shows where it is stuck', { skip }, async t => {
     await until('the ranks', () => [0, 1, 2].every(rank => existsSync(host.path(`/tmp/ready${rank}`))))
     const text = await host.output('mesh doctor ranks')
     t.match(text, /is in\n {2}hält \(\/home\/user\/ranks\/ranks.py:4\)\n {2}<module> .*:8\)\n\n.*, .* are in\n {2}waits \(.*:6\)/)
+    const [first] = (await host.output('mesh doctor ranks --json')).split('\n')
+    t.same(Object.keys(JSON.parse(first)), ['type', 'job', 'of', 'frames'])
     await host.output('mesh stop ranks')
     t.match(await host.output('mesh doctor ranks'), /stopped.*\nthe job has no Python process/)
     t.equal((await host.run('mesh doctor ranks --gpu')).code, 2)
