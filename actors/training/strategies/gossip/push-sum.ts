@@ -417,9 +417,11 @@ function takeBack(state: GossipState, env: Env, effects: StrategyEffect[]): void
 
 /**
  * Resets the estimated mean weight after a failure. The failed trainer may have held nearly all the weight, which would stop all sending.
+ * The threshold is far above the one for sending, because the remaining weight is still to be divided among survivors and joiners.
  */
 function resetMeanAfterFailure(state: GossipState, before: readonly string[]): void {
-  if (state.weight < MIN_WEIGHT * state.mean && before.some(name => !state.neighbours.includes(name))) state.mean = state.weight
+  const hasLostPeer = before.some(name => !state.neighbours.includes(name))
+  if (hasLostPeer && state.weight < Math.sqrt(MIN_WEIGHT) * state.mean) state.mean = state.weight
 }
 
 /** Ends the pending share, which exactly one trainer now holds. This frees arena `outgoing` for the next share. */

@@ -242,6 +242,19 @@ t.test('after any number of failures, a joiner receives parameters and the survi
   t.ok(world.run(() => world.alive.every((x, i) => stateOf(x).nextShare > given[i] + 10), 100_000))
 })
 
+t.test('a survivor and a joiner keep sending, however little of the weight a failure has left', async t => {
+  for (let halvings = 1; halvings <= 60; halvings++) {
+    const world = quadratics(2, createRng(`${seed}/light/${halvings}`))
+    world.group(1, names(2), () => 0)
+    world.kill('t00')
+    stateOf(world.trainers.get('t01')!).weight *= 2 ** -halvings
+    world.add('t02')
+    world.group(1, ['t02'], () => 0, names(2))
+    tell(world, ['t00'])
+    t.ok(world.run(() => world.alive.every(x => stateOf(x).nextShare > 10), 100_000))
+  }
+})
+
 t.test('a leaving trainer hands over its weight, even if another is leaving too', async t => {
   for (let round = 0; round < 20; round++) {
     const world = quadratics(4, createRng(`${seed}/leave/${round}`))
