@@ -1,4 +1,4 @@
-// A complete engine: softmax regression in plain TypeScript. docs/internals/engines.md explains it. To train with it, run
+// A complete engine: softmax regression in plain TypeScript. See docs/internals/engines.md. To train with it, run
 //   mesh train --engine-module examples/softmax-engine.ts --engine softmax --model linear --data digits
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'

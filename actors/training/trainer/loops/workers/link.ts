@@ -1,4 +1,4 @@
-// The conversation between the leader of a node and one follower in an asynchronous job. docs/internals/asynchronous.md has its steps.
+// The conversation between the leader of a node and one follower in an asynchronous job. leader.ts and follower.ts are its two sides.
 import type { BatchRange } from '../../../../../datasets/index.ts'
 import type { BulkChannel } from '../../../../../mesh/bulk/index.ts'
 import type { Progress } from '../../../../jobs/records.ts'
