@@ -35,6 +35,7 @@ export interface ActorContext<S, E extends EventTable = EventTable> {
   state: S
   readonly actor: string
   readonly key: string
+  /** Writes the lines that `mesh logs` shows. */
   readonly logger: Logger
   /** The ownership term of a fenced actor, which increases with each new activation. It is 0 for a soft actor. */
   readonly epoch: number
@@ -156,7 +157,7 @@ export interface Definition<S, H extends CallHandlers<S, EventsOf<E>>, E extends
   idle?: number
   /** Lets turns interleave at each `await`, so that a call chain can return to the actor during a turn. @default false */
   reentrant?: boolean
-  /** The most messages that may wait in the mailbox. @default MAX_MAILBOX */
+  /** The most messages that may wait in the mailbox. @default 1024 */
   mailbox?: number
 }
 

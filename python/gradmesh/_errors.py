@@ -21,7 +21,7 @@ class NotFoundError(GradmeshError):
 
 
 class AuthenticationError(GradmeshError):
-    """The server refused the token or the host name."""
+    """The server refused the token, the host name or the certificate, or the token's role does not permit the call."""
 
 
 class TooLargeError(GradmeshError):
