@@ -61,7 +61,7 @@ t.test('a job shows where it is stuck', { skip }, async t => {
 
   await t.test('the warning, the timeout and a native crash have the stack', async t => {
     const job = host.start('mesh train train.py --trainers 1 --step-timeout 36s', { cwd: 'attached' })
-    await job.waitFor(/step [1-9]/)
+    await job.waitFor(/step \d\d/)
     host.write({ '/tmp/hang': '' })
     await job.waitFor(/was still .* after 36 s/)
     t.equal(job.output().match(/a loader worker of .* is in read_from_stale_mount \(\S+train.py:3\)/g)?.length, 2, job.output())

@@ -25,6 +25,8 @@ import { StepWaits } from './step-waits.ts'
 const MAX_QUEUED_EVENTS = 4096
 /** A test loss of this many times the first training loss gives a warning. */
 const SUSPICIOUS_GROWTH = 10
+/** A script's first steps are reported regardless of `logEvery`, because ten steps of a large model take minutes. */
+const FIRST_STEPS = 9
 
 type Metrics = Extract<JobEvent, { type: 'metrics' }>
 type StepTimes = Pick<Metrics, 'computeMs' | 'exchangeMs' | 'updateMs' | 'aheadMs' | 'saveMs'>
@@ -144,8 +146,11 @@ export class Reporter {
     w.dataWaitMs += step.dataWaitMs
     w.saveMs += step.saveMs
     w.steps++
-    if (step.step % this.#run.job.spec.logEvery !== 0 && !step.last) return
-    const elapsed = Math.max(performance.now() - w.since, 1e-3)
+    const isEarly = this.#run.job.script !== undefined && step.step <= FIRST_STEPS
+    if (step.step % this.#run.job.spec.logEvery !== 0 && !step.last && !isEarly) return
+    // The time before the first step includes the wait for the other trainers to start.
+    const windowMs = isEarly && step.step === 1 ? w.computeMs + w.exchangeMs + w.updateMs + w.dataWaitMs : performance.now() - w.since
+    const elapsed = Math.max(windowMs, 1e-3)
     const work = { samples: step.samples, loss: step.loss, samplesPerSecond: (w.trained / elapsed) * 1000 }
     this.latest.work = work
     const { copied, stageWaitMs } = this.#run.engine.device
