@@ -33,8 +33,10 @@ export async function showJob({
 }: ShowJobInit): Promise<JobView> {
   const { source, job, signal } = init
   const readLength = async () => {
-    const { spec, epochSize, stage = { number: 1, step: 0, epochs: 0, samples: 0 } }: JobStatus = await source.service.job(job, { signal })
-    return { epochs: stage.epochs + spec.epochs, steps: spec.steps && stage.step + spec.steps, epochSize }
+    const status: JobStatus = await source.service.job(job, { signal })
+    const { kind, spec, epochSize } = status
+    const stage = status.stage ?? { step: 0, epochs: 0 }
+    return { epochs: stage.epochs + spec.epochs, steps: spec.steps && stage.step + spec.steps, epochSize, reportsSteps: kind === undefined }
   }
   const view = createView({ job, ...(await readLength()) })
   const doubts = new Set<string>()
@@ -59,6 +61,12 @@ export async function showJob({
   output.endLive()
   for (const message of doubts) output.line(`warning, as above: ${plain(message)}`)
   return view
+}
+
+/** Says on the live line what the submission of a script is waiting for. */
+export function announceCheck<T>(output: Output, submission: Promise<T>): Promise<T> {
+  output.setLive('waiting for the script to reach its first step', true)
+  return submission.finally(() => output.clearLive())
 }
 
 /** Shows what a script prints on an embedded node while its submission waits for the check, which lasts until its first step. */

@@ -55,8 +55,9 @@ function seriesOf(event: JobEvent): string | undefined {
   return event.type === 'log' && event.printed?.isUnfinished ? event.node : undefined
 }
 
-/** Returns a 53-bit hash of the event that does not depend on the order of its fields. */
+/** Returns a 53-bit hash of the event that does not depend on the order of its fields, or on what a node calls the hosts. */
 function keyOf(event: JobEvent): number {
-  const text = JSON.stringify(Object.entries(event).sort(([a], [b]) => (a < b ? -1 : 1)))
+  const fields = Object.entries(event).filter(([name]) => name !== 'host' && name !== 'hosts')
+  const text = JSON.stringify(fields.sort(([a], [b]) => (a < b ? -1 : 1)))
   return hash32(text) * 2 ** 21 + (hash32(text, 1) >>> 11)
 }

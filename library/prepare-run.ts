@@ -244,11 +244,10 @@ function defaultOut(spec: JobSpec, date: Date): string {
     .toISOString()
     .replace(/[-:]|\..*$/g, '')
     .replace('T', '-')
-  return join(
-    'runs',
-    `${basename(spec.model)
-      .replace(/^-m /, '')
-      .replace(/[^\w.-]/g, '_')
-      .slice(0, 64)}-${data.slice(0, 64) || 'data'}-${time}`
-  )
+  const model = basename(spec.model)
+    .replace(/^-m /, '')
+    .replace(/[^\w.-]/g, '_')
+    .slice(0, 64)
+  if (spec.scriptArgs !== undefined) return join('runs', `${model}-${time}`)
+  return join('runs', `${model}-${data.slice(0, 64) || 'data'}-${time}`)
 }

@@ -7,7 +7,7 @@ export const resultOptions = group('Results and resuming', {
   out: {
     type: string(),
     value: '<dir>',
-    defaultHelp: 'runs/MODEL-DATA-TIME',
+    defaultHelp: 'runs/SCRIPT-TIME or runs/MODEL-DATA-TIME',
     common: true,
     help: 'the run folder or URL, for metrics, checkpoints and the model'
   },

@@ -145,7 +145,16 @@ export type JobEvent =
   /** Values that a script has passed to `job.log`. `time` counts milliseconds since 1970. */
   | { type: 'values'; job: string; step: number; values: Record<string, number>; time: number }
   /** The set of trainers has changed. An asynchronous job has only one generation, which is reported again after each change. */
-  | { type: 'generation'; job: string; generation: number; members: string[]; reason: string }
+  | {
+      type: 'generation'
+      job: string
+      generation: number
+      members: string[]
+      /** Each member's slot, as PEER/DEVICE, and the name of its host. Stored events may lack them. */
+      slots?: string[]
+      hosts?: string[]
+      reason: string
+    }
   | { type: 'epoch'; job: string; epoch: number; committed: number; duplicated: number }
   | { type: 'paused'; job: string; missing: string[]; message: string }
   | { type: 'resumed'; job: string }

@@ -1,6 +1,7 @@
 import type { Command } from 'commander'
 import { isInferenceJob } from '../../actors/inference/types.ts'
 import { isTorchrunJob } from '../../actors/torchrun/types.ts'
+import { isOwnData } from '../../actors/training/engines/pytorch/names.ts'
 import { DEFAULT_PRIORITY, type JobSpec, type JobStatus } from '../../actors/training/service-types.ts'
 import { count, percent, perSecond, plain, significant, table } from '../../common/text/index.ts'
 import type { Context } from '../context.ts'
@@ -51,15 +52,19 @@ export function jobTable(jobs: JobStatus[], columns: number): string[] {
 }
 
 function defaultName(job: JobStatus): string {
-  const { model, data } = job.spec
-  if (isInferenceJob(job)) return `${job.spec.task} ${model} on ${data}`
+  const { model, data, scriptArgs } = job.spec
+  const subject = data === undefined || isOwnData(data) ? model : `${model} on ${data}`
+  if (isInferenceJob(job)) return `${job.spec.task} ${subject}`
   if (isTorchrunJob(job)) return [job.spec.script, ...(job.spec.args ?? [])].join(' ').slice(0, 64)
-  return job.kind === undefined ? `${model} on ${data}` : `${job.kind} ${model ?? ''}`.trim()
+  if (scriptArgs !== undefined) return [model, ...scriptArgs].join(' ').slice(0, 64)
+  return job.kind === undefined ? subject : `${job.kind} ${model ?? ''}`.trim()
 }
 
 /** Returns the cells for the epoch and the step. Only training has those, so an inference job shows how much of its data is done. */
 function progress({ kind, spec, epoch, step, samples, epochSize }: JobStatus): [string, string] {
   if (kind !== undefined) return ['-', kind === 'inference' ? percent(samples / epochSize, 0) : '-']
+  // A script's length is unknown until it has run up to its first step.
+  if (spec.scriptArgs !== undefined && epochSize === 0) return ['-', '-']
   if (spec.steps === undefined) return [`${Math.min(epoch + 1, spec.epochs)}/${spec.epochs}`, count(step)]
   return [String(epoch + 1), `${count(step)}/${count(spec.steps)}`]
 }

@@ -5,7 +5,7 @@ import { ownPython } from '../../actors/training/engines/pytorch/names.ts'
 import type { FabricChoice, NodeStatus, StartNodeOptions } from '../../actors/training/service-types.ts'
 import { InvalidParametersError } from '../../common/index.ts'
 import { integer, label, number, oneOf, size, wrongValue } from '../../common/options/index.ts'
-import { plain, quote } from '../../common/text/index.ts'
+import { counted, plain, quote } from '../../common/text/index.ts'
 import { dataRoots } from '../../library/commands.ts'
 import type { HttpServer } from '../../web/index.ts'
 import { applyConfiguration } from '../configuration.ts'
@@ -29,7 +29,7 @@ import { fabrics, multiaddr, portRange } from '../parse.ts'
 import { peerAddress } from '../peer-address.ts'
 import { type PythonFlag, pythonOfNode } from '../python.ts'
 import { stopNode } from '../stop-node.ts'
-import { hostOf } from '../terminal/hosts.ts'
+import { hostOf, localNode } from '../terminal/hosts.ts'
 import { type Level, nodeLogger } from '../terminal/logger.ts'
 
 /** How long to wait for an invite from another node that is starting on this machine at the same time. */
@@ -259,9 +259,9 @@ async function startHttp(context: Context, node: LocalNode, flags: JoinFlags): P
 async function localInvite({ stateBase, output, mesh }: Context, timeoutMs: number, signal: AbortSignal): Promise<string | undefined> {
   for (let waited = 0; ; waited += POLL_MS) {
     try {
-      for await (const { name, client } of runningNodes({ base: stateBase, embedded: false, signal })) {
+      for await (const { client } of runningNodes({ base: stateBase, embedded: false, signal })) {
         const invite = await client.invite({ ttl: 600_000, signal })
-        output.line(`joining the mesh of node ${name}, which runs on this machine; use ${mesh} join --new-mesh to create a separate one`)
+        output.line(`joining the mesh that already runs on this machine; use ${mesh} join --new-mesh to create a separate one`)
         return invite
       }
     } catch (error) {
@@ -320,16 +320,17 @@ async function announce(context: Context, node: LocalNode, flags: JoinFlags): Pr
   })
   if (taken.length > 0) output.line(`this node is called ${basename(stateDir)}, beside ${taken.join(', ')} on this machine`)
   if (status.waiting) output.lines(waitingLines(status, flags, usesSlurm(context, flags)))
-  else output.line(`node ${plain(status.node)} ${founded ? 'has created' : 'has joined'} mesh ${status.mesh}`)
+  else output.line(`${localNode(status.node)} ${founded ? 'has created a' : 'has joined the'} mesh`)
   if (founded && flags.stateDir !== undefined && !flags.newMesh) {
     output.line(
       'a node with --state-dir does not join other nodes of this machine by itself; to add it to their mesh, restart it with --invite'
     )
   }
-  output.line(`peer ${status.peer}`)
-  for (const address of status.addresses) output.line(`listening on ${plain(address)}`)
+  const direct = status.addresses.filter(address => !address.includes('/p2p-circuit'))
+  const ports = new Set(direct.flatMap(address => /\/tcp\/(\d+)/.exec(address)?.[1] ?? []))
+  if (ports.size > 0) output.line(`listens on TCP port ${[...ports].join(' and ')}`)
   for (const { kind, name, threads } of status.devices.filter(d => d.providers.length > 0)) {
-    output.line(`trains on ${kind} ${plain(name)}${threads === undefined ? '' : ` with ${threads} threads`}`)
+    output.line(`trains on ${kind} ${plain(name)}${threads === undefined ? '' : ` with ${counted(threads, 'thread')}`}`)
   }
   if (flags.trustedNetwork !== undefined) output.line(`lets NCCL use ${plain(flags.trustedNetwork)}, without encryption`)
   if (invite !== undefined) output.line(`join from elsewhere, within 24 hours: ${joinElsewhere(context, flags)} --invite ${invite}`)
@@ -349,7 +350,7 @@ function waitingLines({ node, mesh }: NodeStatus, { key, peer = [], mdns, listen
   const search =
     methods.length > 0 ? `it ${methods.join(' and ')}` : 'without mDNS or --peer, it finds only members that it remembers or that dial it'
   return [
-    `node ${plain(node)} is waiting for other members of mesh ${mesh}`,
+    `${localNode(node)} is waiting for other members of mesh ${mesh}`,
     `${search}; until it reaches a member, new jobs use only this node`,
     `if members are running, give one's address with --peer and check the firewall${key === undefined ? '' : ' and the key file'}`
   ]
@@ -365,7 +366,7 @@ async function announceJoining({ output }: Context, node: LocalNode, signal: Abo
     if (status.waiting || others.length === 0) continue
     output.record({ type: 'connected', node: status.node, mesh: status.mesh, members: others.map(member => member.peer) })
     const more = others.length > 3 ? ` and ${others.length - 3} more` : ''
-    output.line(`node ${plain(status.node)} has joined mesh ${status.mesh} with ${others.slice(0, 3).map(hostOf).join(', ')}${more}`)
+    output.line(`${localNode(status.node)} has joined the mesh with ${others.slice(0, 3).map(hostOf).join(', ')}${more}`)
     return
   }
 }

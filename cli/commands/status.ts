@@ -22,7 +22,7 @@ export function statusLines(status: NodeStatus, columns: number): string[] {
   const { p50, p99, max } = status.eventLoopDelay
   const self = status.members.find(member => member.self)
   const summary = [
-    `node ${plain(status.node)}${self === undefined ? '' : ` on ${hostOf(self)}`}, release ${plain(status.version)}`,
+    `${status.node === 'node' ? 'the node' : `node ${plain(status.node)}`}${self === undefined ? '' : ` on ${hostOf(self)}`}, release ${plain(status.version)}`,
     `mesh ${status.mesh}`,
     // --peer does not need the id at the end of an address.
     ...status.addresses.map(address => `listening on ${plain(address.replace(/\/p2p\/\w+$/, ''))}`),

@@ -25,13 +25,14 @@ import { applyConfigurationFile } from '../configuration.ts'
 import { type Context, runContext } from '../context.ts'
 import { findNode, otherNode } from '../control/discover.ts'
 import { type Embedded, embed } from '../control/embedded.ts'
-import { showDuringCheck, showJob } from '../follow.ts'
+import { announceCheck, showDuringCheck, showJob } from '../follow.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, addNegations, atNode, checkEmbedded, nodeCommand, text } from '../options.ts'
 import { readyToResume } from '../ready-to-resume.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
 import { MODULE_FLAG, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
 import { dataLines } from '../terminal/data-summary.ts'
+import { localNode } from '../terminal/hosts.ts'
 import { copyLines, type JobView } from '../terminal/job-view.ts'
 import { ALL_TRAINERS_FLAG, noteOn, ScriptView } from '../terminal/script-view.ts'
 import { showSharing } from '../terminal/sharing.ts'
@@ -108,6 +109,7 @@ async function train(context: Context, flags: TrainFlags, remote: RemoteRun): Pr
           let submission = showSharing(target.service, context.output, spec, target.service.submit(spec, { signal }))
           if (target.embedded && spec.scriptArgs && context.output.live)
             submission = showDuringCheck(target.service, context.output, script, submission)
+          else if (spec.scriptArgs) submission = announceCheck(context.output, submission)
           const { job, warnings, data, model = [], settings } = await submission
           begun = true
           if (data !== undefined) context.output.lines(dataLines(data))
@@ -147,7 +149,7 @@ export async function chooseTarget(context: Context, flags: TrainFlags, spec: Jo
   if (!flags.embedded) {
     const found = await findNode({ base: context.stateBase, node: flags.node, embedded: flags.node !== undefined, signal })
     if (found !== undefined) {
-      context.output.line(`submitting the job to ${found.name === 'node' ? "this machine's node" : `node ${found.name}`}`)
+      context.output.line(`submitting the job to ${localNode(found.name)}`)
       if (flags.engineModule !== undefined)
         context.output.warn(`--engine-module applies only to local trainers; pass it to ${context.mesh} join`)
       if (flags.python !== undefined) context.output.warn(`--python applies only to local trainers; pass it to ${context.mesh} join`)

@@ -2,6 +2,7 @@ import { existsSync, readdirSync } from 'node:fs'
 import { isAbsolute, join, resolve } from 'node:path'
 import { InvalidParametersError, NotFoundError, UnreachableError } from '../../common/index.ts'
 import { EMBEDDED, SOCKET, socketPath } from '../../web/client/index.ts'
+import { localNode } from '../terminal/hosts.ts'
 import type { Output } from '../terminal/output.ts'
 import { ControlClient } from './client.ts'
 import { isUrl, loginFor, readLogins } from './logins.ts'
@@ -93,7 +94,7 @@ export async function otherNode(
     for await (const { name, client } of runningNodes({ base: stateBase, embedded: false })) {
       const known = await client.job(job).catch(() => undefined)
       if (known === undefined) continue
-      output.warn(`the node that was followed is gone; following through node ${name}`)
+      output.warn(`the node that was followed is gone; following through ${localNode(name)}`)
       return client
     }
   } catch (error) {
@@ -137,7 +138,7 @@ async function answering(folder: string, name: string, options: DiscoverOptions)
     signal?.throwIfAborted()
     if (isDead(error)) return undefined
     throw new UnreachableError(
-      `node ${name} runs on this machine and does not answer (${(error as Error).message}); try again, or stop its process`,
+      `${localNode(name)} is running but does not answer (${(error as Error).message}); try again, or stop its process`,
       { cause: error }
     )
   }

@@ -2,6 +2,7 @@ import { UnreachableError } from '../../common/index.ts'
 import { EMBEDDED } from '../../web/client/index.ts'
 import type { NodeConnector } from '../../web/server.ts'
 import type { Context } from '../context.ts'
+import { localNode } from '../terminal/hosts.ts'
 import { type FoundNode, runningNodes } from './discover.ts'
 
 /** How long a node may take to answer before another one is tried. */
@@ -20,12 +21,15 @@ export async function withFailover({ stateBase, output, mesh }: Context, first: 
       // A node that dies at this moment is skipped like any other dead node.
       const status = await found.client.status().catch(() => undefined)
       if (status === undefined || (status.mesh !== meshId && !EMBEDDED.test(current.name))) continue
-      if (found.folder !== current.folder) output.warn(`node ${current.name} does not answer; continuing through node ${found.name}`)
+      if (found.folder !== current.folder)
+        output.warn(`${localNode(current.name)} does not answer; continuing through ${localNode(found.name)}`)
       current = found
       meshId = status.mesh
       return
     }
-    throw new UnreachableError(`node ${current.name} does not answer, and no other node of its mesh runs here; start one with ${mesh} join`)
+    throw new UnreachableError(
+      `${localNode(current.name)} does not answer, and no other node of its mesh runs here; start one with ${mesh} join`
+    )
   }
   return async () => {
     try {

@@ -7,6 +7,11 @@ export function hostOf({ host, peer, addresses }: MemberStatus): string {
   return plain(host ?? (address === undefined ? shortPeerId(peer) : `${shortPeerId(peer)} (${address})`))
 }
 
+/** Names a node of this machine in a sentence. The first one is called `node`, which says nothing. */
+export function localNode(name: string): string {
+  return name === 'node' ? "this machine's node" : `node ${plain(name)}`
+}
+
 /** Names the hosts of peer ids for a command. It asks the node only when it meets an id for the first time. */
 export class HostLookup {
   readonly #service: Pick<NodeService, 'status'>

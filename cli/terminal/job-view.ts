@@ -1,5 +1,6 @@
 import type { JobEvent, JobState, JobStatus } from '../../actors/training/service-types.ts'
 import { bytes, count, counted, percent, perSecond, plain, shortPeerId, significant, time } from '../../common/text/index.ts'
+import { GroupView } from './group-view.ts'
 
 type Metrics = Extract<JobEvent, { type: 'metrics' }>
 
@@ -8,6 +9,11 @@ const PROGRESS_INTERVAL_MS = 2000
 
 /** The progress line lists the shares of at most this many trainers. */
 const MAX_LISTED_SHARES = 8
+
+const BEFORE_FIRST_STEP: Partial<Record<JobState, string>> = {
+  starting: 'waiting for the trainers to load the model and the data',
+  running: 'waiting for the first steps'
+}
 
 type StageTimes = { waitMs: number; computeMs: number }
 
@@ -19,7 +25,10 @@ export interface JobView {
   steps?: number
   /** The number of samples per epoch, or 0 while it is unknown. */
   epochSize: number
+  /** Whether it is a training job. The other kinds report no steps. */
+  reportsSteps?: boolean
   state: JobState
+  group: GroupView
   epoch: number
   step: number
   /** The score of a script's model, once the job has ended. */
@@ -42,10 +51,11 @@ export interface JobView {
   printedAt: number
 }
 
-export function createView(init: { job: string; epochs: number; steps?: number; epochSize: number; state?: JobState }): JobView {
+export function createView(init: Pick<JobView, 'job' | 'epochs' | 'steps' | 'epochSize' | 'reportsSteps'> & { state?: JobState }): JobView {
   return {
     ...init,
     state: init.state ?? 'starting',
+    group: new GroupView(),
     epoch: 0,
     step: 0,
     trainers: new Map(),
@@ -75,7 +85,8 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
     case 'generation': {
       view.size = event.members.length
       for (const trainer of view.trainers.keys()) if (!event.members.includes(trainer)) view.trainers.delete(trainer)
-      return always(`generation ${event.generation}: ${counted(event.members.length, 'trainer')} (${plain(event.reason)})`)
+      const change = view.group.observe(event)
+      return change === undefined ? [] : always(change)
     }
     case 'epoch': {
       const twice = event.duplicated === 0 ? '' : `, ${count(event.duplicated)} of them trained twice`
@@ -92,15 +103,17 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
     case 'state': {
       // A `paused` or `resumed` event may have reported this state already.
       const known = event.state === view.state && event.message === view.message
+      // The line that names the first trainers says that the job runs.
+      const hasStarted = view.state === 'starting' && event.state === 'running' && event.message === undefined
       view.state = event.state
       view.message = event.message
-      if (known) return []
+      if (known || hasStarted) return []
       const line = event.message === undefined || event.message === event.state ? event.state : `${event.state}: ${plain(event.message)}`
       return [...(event.state === 'done' ? stageLines(view.stages) : []), line].flatMap(always)
     }
     case 'log': {
       if (event.verdict !== undefined) return always(`speed: ${plain(event.message)}`)
-      const line = `${plain(event.host ?? shortPeerId(event.node))}: ${plain(event.message)}`
+      const line = `${view.group.shortName(event.host ?? shortPeerId(event.node))}: ${plain(event.message)}`
       return event.level === 'debug' ? [] : always(event.level === 'warn' ? `warning: ${line}` : line)
     }
     case 'checkpoint':
@@ -131,7 +144,7 @@ export function progressLine(view: JobView, columns = Number.POSITIVE_INFINITY):
   if (view.state === 'paused') return `paused: ${plain(view.message ?? 'too few trainers')}`
   // A running job has a message only while it is stalled, and then the last metrics are out of date.
   if (view.state === 'running' && view.message !== undefined) return `step ${view.step}  0 samples/s  ${plain(view.message)}`
-  if (view.trainers.size === 0) return view.message === undefined ? view.state : `${view.state}: ${plain(view.message)}`
+  if (view.trainers.size === 0) return stateLine(view)
   const metrics = [...view.trainers.values()]
   const rate = sum(metrics, m => m.samplesPerSecond)
   const left = timeLeft(view, metrics, rate)
@@ -155,6 +168,11 @@ export function progressLine(view: JobView, columns = Number.POSITIVE_INFINITY):
   }
   const line = fields(true).join('  ')
   return line.length <= columns ? line : fields(false).join(' ')
+}
+
+function stateLine({ state, message, reportsSteps }: JobView): string {
+  if (message !== undefined) return `${state}: ${plain(message)}`
+  return (reportsSteps && BEFORE_FIRST_STEP[state]) || state
 }
 
 function addStageTimes(stages: StageTimes[], { stage, stageWaitMs = 0, computeMs }: Metrics): void {

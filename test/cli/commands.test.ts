@@ -131,7 +131,7 @@ t.test('status shows members, devices, trainers and jobs', async t => {
   const { w, node } = await working(t)
   t.equal(await w.mesh('status'), 0)
   t.same(w.stdout.lines, [
-    'node node on alpha (10.0.0.1), release 0.2.0',
+    'the node on alpha (10.0.0.1), release 0.2.0',
     'mesh zMesh',
     'listening on /ip4/127.0.0.1/tcp/4001',
     'event loop delay (2 min): median 1.0 ms, p99 2.5 ms, max 11.0 ms',
@@ -277,7 +277,7 @@ t.test('stop, invite, revoke and leave', async t => {
     'invite-1800000',
     '{"type":"invite","invite":"invite-86400000","ttl":86400000}',
     '12D3KooWLost is no longer a member; anyone with a valid invite or the shared key can still join as a new node',
-    'node node has left its mesh'
+    "this machine's node has left its mesh"
   ])
   t.same(node.calls, ['stop', 'stop', 'stop', 'stop', 'leave'])
 })

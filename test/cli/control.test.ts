@@ -234,7 +234,7 @@ t.test('a node that runs and does not answer is not taken for none', async t => 
   const silent = createServer(() => {})
   await new Promise<void>(resolve => silent.listen(join(base, 'node', 'control.sock'), resolve))
   t.teardown(() => silent.close())
-  const refused = { name: 'UnreachableError', message: /node node runs on this machine and does not answer \(.*within 100 ms\)/ }
+  const refused = { name: 'UnreachableError', message: /this machine's node is running but does not answer \(.*within 100 ms\)/ }
   await t.rejects(findNode({ base, timeoutMs: 100 }), refused)
   await t.rejects(findNode({ base, node: 'node', timeoutMs: 100 }), refused)
   const other = new FakeNode({ stateDir: join(base, 'node-2') })

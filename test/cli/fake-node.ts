@@ -289,7 +289,15 @@ export function goodRun({ accuracy = 0.9812 }: { accuracy?: number } = {}): JobE
   })
   return [
     { type: 'state', job, state: 'starting' },
-    { type: 'generation', job, generation: 1, members: ['t0', 't1'], reason: 'first group' },
+    {
+      type: 'generation',
+      job,
+      generation: 1,
+      members: ['t0', 't1'],
+      slots: ['A/cpu:0', 'A/cpu:1'],
+      hosts: ['alpha', 'alpha'],
+      reason: 'start'
+    },
     { type: 'state', job, state: 'running' },
     ...[1, 2, 3, 4].flatMap(step => [metrics('t0', 0, step), metrics('t1', 1, step)]),
     { type: 'checkpoint', job, step: 4, name: '000004' },

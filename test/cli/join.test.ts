@@ -23,9 +23,8 @@ t.test('the first node creates a mesh, prints an invite and answers commands unt
   const done = world.mesh('join', '--cpus', '1')
   await world.stdout.shows('join from elsewhere')
   t.same(world.stdout.lines, [
-    'node node has created mesh zMesh',
-    'peer 12D3KooWFakeFakeA',
-    'listening on /ip4/127.0.0.1/tcp/4001',
+    "this machine's node has created a mesh",
+    'listens on TCP port 4001',
     'trains on cpu Processor',
     'join from elsewhere, within 24 hours: npx mesh join --invite invite-86400000'
   ])
@@ -127,7 +126,7 @@ t.test('a second node on the machine prints its name, and a node that joined pri
   const done = world.mesh('join')
   await world.stderr.shows('another mesh')
   t.equal(world.stdout.lines[0], 'this node is called node-1, beside node on this machine')
-  t.match(world.stdout.lines[1], /has joined mesh/)
+  t.match(world.stdout.lines[1], /has joined the mesh/)
   t.notMatch(world.stdout.text, /--invite/)
   t.equal(world.stdout.lines.at(-1), 'npx mesh invite prints an invite for others')
   t.equal(world.stderr.text, 'warning: another mesh is on this network\n')
@@ -144,11 +143,11 @@ t.test('a node that has reached no member says what it waits for, and says when 
   await world.stdout.shows('prints an invite')
   t.notMatch(world.stdout.text, /has joined/)
   t.match(world.stdout.lines, [
-    /^node node is waiting for other members of mesh zMesh/,
+    /^this machine's node is waiting for other members of mesh zMesh/,
     /dials \/ip4\/10.0.0.2\/tcp\/4001 and searches .* mDNS/
   ])
   waiting = false
-  await world.stdout.shows('node node has joined mesh zMesh with beta (10.0.0.2)')
+  await world.stdout.shows("this machine's node has joined the mesh with beta (10.0.0.2)")
   world.interrupt()
   t.equal(await done, 130)
 })
@@ -216,7 +215,7 @@ t.test('if no mesh is specified, a node asks the nodes on this machine for an in
   const done = world.mesh('join')
   await world.stdout.shows('join from elsewhere')
   t.equal(await seen.options!.neighbour!(true), 'invite-600000')
-  t.match(world.stdout.lines.at(-1), /^joining the mesh of node node, which runs on this machine; .* --new-mesh to create a separate one$/)
+  t.match(world.stdout.lines.at(-1), /^joining the mesh that already runs on this machine; .* --new-mesh to create a separate one$/)
   world.interrupt()
   await done
   const alone = joining(t)
@@ -230,7 +229,7 @@ t.test('if no mesh is specified, a node asks the nodes on this machine for an in
 /** Runs `mesh join` until its node has started, and returns the node's options. */
 async function optionsOf({ world, seen }: ReturnType<typeof joining>, ...args: string[]): Promise<StartNodeOptions | undefined> {
   const done = world.mesh('join', ...args)
-  await world.stdout.shows('zMesh')
+  await world.stdout.shows('invite')
   world.interrupt()
   await done
   return seen.options

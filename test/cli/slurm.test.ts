@@ -47,7 +47,7 @@ t.test('a node in a Slurm job derives its port, peers and folder from the job, a
       return new FakeNode({ stateDir: world.folder })
     }
     const done = world.mesh('join', ...args)
-    await world.stdout.shows('zMesh')
+    await world.stdout.shows('invite')
     for (const _ of args.includes('--no-slurm') ? [1] : [1, 2]) world.interrupt('SIGTERM')
     t.equal(await done, 0)
     return seen

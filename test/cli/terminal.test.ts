@@ -102,8 +102,7 @@ t.test("a job's events become lines, with progress every two seconds of the job'
   t.same(
     lines.map(line => `${line.live ? '!' : ' '} ${line.text}`).filter(text => !text.startsWith('! starting')),
     [
-      '! generation 1: 2 trainers (first group)',
-      '! running',
+      '! started 2 trainers on alpha',
       '  epoch 1/1  step 1  loss 2.000  1,000 samples/s  1 s left  2 trainers  25 % in exchange',
       '  epoch 1/1  step 3  loss 0.8333  2,000 samples/s  0 s left  2 trainers  25 % in exchange',
       '  checkpoint 000004 at step 4',

@@ -32,13 +32,13 @@ t.test('a small GPU accumulates its share of each step, beside a large one that 
   const warnings = output.split('\n').filter(line => line.includes('device memory'))
   t.equal(warnings.length, 1)
   t.match(warnings[0], /trainer gpu:1 .* to train on 32 samples at once, so it accumulates micro-batches of at most \d+;/)
-  t.notMatch(output, /generation 2/)
+  t.notMatch(output, /continuing with \d/)
 })
 
 t.test('a job fails without a restart if one sample does not fit', { skip }, async t => {
   const { code, output, hasModel, peakBytes } = await train(t, { gib: 0.003, data: 'fables?length=256' })
   t.same({ code, hasModel }, { code: 1, hasModel: false })
   t.match(output, /error: job \w+ failed: gpu:0 on .* is too small for this job: .* not even one sample fits; use a GPU with more/)
-  t.notMatch(output, /generation 2/)
+  t.notMatch(output, /continuing with \d/)
   t.ok(peakBytes <= 0.95 * 0.003 * 2 ** 30, "the arena has left room for CUDA's libraries")
 })

@@ -52,7 +52,7 @@ t.test('srun mesh join forms one mesh with the allocated devices, and its nodes 
     t.equal(labels['slurm-job'], job)
   }
   const other = await slurm.submit(`sbatch --nodelist=n10 --wrap 'srun mesh join --config node.yaml --no-mdns --slurm-job ${job}'`)
-  await slurm.shows(other, /node slurm-2-n10 has joined mesh/)
+  await slurm.shows(other, /node slurm-2-n10 has joined the mesh/)
   await slurm.sh(`scancel --signal=TERM ${job} ${other}`)
   t.equal(await slurm.outcome(other), 'COMPLETED 0')
   t.equal(await slurm.outcome(job), 'COMPLETED 0')

@@ -19,7 +19,7 @@ t.test('a detached node outlives its terminal, starts at boot, and stops on requ
   t.match(text, /--invite gm/)
   t.match(text, `${HOME}/${LOG}`)
   const { peer, mesh } = await client.status()
-  t.match(host.read(LOG), /^\d{4}-\S+Z .*has created mesh/m)
+  t.match(host.read(LOG), /^\d{4}-\S+Z .*has created a mesh/m)
   t.equal(statSync(host.path(LOG)).mode & 0o777, 0o600)
 
   host.powerOff()
@@ -32,7 +32,7 @@ t.test('a detached node outlives its terminal, starts at boot, and stops on requ
   // This is the shell and the environment that cron gives a command.
   await host.output(['env', '-i', `HOME=${HOME}`, 'PATH=/usr/bin:/bin', '/bin/sh', '-c', line!])
   t.match(await client.status(), { peer, mesh })
-  t.match(host.read(`${LOG}.1`), 'has created mesh', 'the log from before the power cut is kept')
+  t.match(host.read(`${LOG}.1`), 'has created a mesh', 'the log from before the power cut is kept')
 
   t.same(JSON.parse(await host.output('mesh join --stop --json')), { type: 'node-stopped', node: 'node' })
   t.match(host.read(LOG), 'closing the node')

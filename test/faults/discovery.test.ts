@@ -33,10 +33,14 @@ t.test('members query rarely, yet a node that was cut off and a late joiner find
 
   network.drop(c)
   const [first, second, cutOff] = [start(a), start(b), start(c)]
-  await Promise.all([first.prints('has joined mesh'), second.prints('has joined mesh'), cutOff.prints('is waiting for other members')])
+  await Promise.all([
+    first.prints('has joined the mesh'),
+    second.prints('has joined the mesh'),
+    cutOff.prints('is waiting for other members')
+  ])
   t.notMatch(cutOff.output(), /has joined/, 'a node that no member sees has not joined')
   network.heal(c)
-  await cutOff.prints('has joined mesh')
+  await cutOff.prints('has joined the mesh')
 
   // At a fixed ten seconds, three nodes send twelve queries in forty seconds. The bound grows if this process is late.
   const counters = [a, b, c].map(countQueries)
@@ -46,7 +50,7 @@ t.test('members query rarely, yet a node that was cut off and a late joiner find
   const [count, seconds] = [queries(), (performance.now() - began) / 1000]
   t.ok(count <= 1 + seconds / 10, `three members sent ${count} queries in ${Math.round(seconds)} s`)
 
-  await start(d).prints('has joined mesh')
+  await start(d).prints('has joined the mesh')
   const hosts = [a, b, c, d].map(host => `${host.name} (${host.address})`).join()
   const seen = async () => (await first.client.status()).members.map(member => member.host).sort()
   await until('the first node to name all four hosts', async () => (await seen()).join() === hosts)

@@ -61,7 +61,7 @@ t.test('an NVIDIA GPU without CUDA for ONNX Runtime', { skip, timeout: 900_000 }
     const settings = ['--batch', '16', '--epochs', '3', '--optimizer', 'sgd', '--momentum', '0', '--lr', '0.1', '--schedule', 'fixed']
     const { code, output } = await train('model', '--model', 'full.py', ...settings, '--where', 'device=gpu', '--env', 'FITS=5')
     t.equal(code, 0, 'the job finishes', { output })
-    t.same(output.match(/too little device memory.*?;|Traceback|generation 2/g), [
+    t.same(output.match(/too little device memory.*?;|Traceback|continuing with \d/g), [
       'too little device memory to train on 16 samples at once, so it accumulates micro-batches of at most 4;'
     ])
     const { tensors } = await readSafetensors(at('model/model.safetensors'))

@@ -25,7 +25,7 @@ t.test('a job waits for a second node, outlives the command that submitted it, a
   await until('it to say what it waits for', () => /waits for 2 devices: this mesh has 1/.test(train.output()) || undefined)
   await cluster.join('b')
   await until('steps', () => (/step 1\d/.test(train.output()) ? true : undefined))
-  t.match(train.output(), /generation 1: 2 trainers/)
+  t.match(train.output(), /started 2 trainers on /)
   train.child.kill('SIGKILL')
   await ended(train.child)
 

@@ -33,7 +33,7 @@ export async function followFirstScreen(lab: Lab): Promise<Printed[]> {
   await job.waitFor(/epoch 5: 12,000 samples committed/)
   const { code, text } = await job.ended
   assert.equal(code, 0, text)
-  assert.match(text, /generation 1: 3 trainers.*generation 2: 2 trainers/s)
+  assert.match(text, /started 3 trainers on node1, node2 and node3.*lost node1; continuing with 2 trainers/s)
   assert.equal(text.match(/epoch \d: 12,000 samples committed/g)?.length, 5, text)
   await assertOriginalWeights(lab)
   return printed

@@ -131,7 +131,7 @@ export async function endTheMesh(lab: Lab): Promise<void> {
   for (const host of [lab.node1, lab.node2]) host.powerOff()
   await job.waitFor(/mesh recover/)
   await lab.run('mesh recover long --force', /no longer waits for node/)
-  await job.waitFor(/generation \d+: 1 trainer/)
+  await job.waitFor(/continuing with 1 trainer/)
   await lab.run('mesh stop long', /stop/)
   await job.ended
   await lab.run('mesh revoke node2', /no longer a member/)

@@ -4,6 +4,7 @@ import { Job } from '../actors.ts'
 import { nodesSupporting } from '../compatibility.ts'
 import { quorumOf, votersOf } from '../coordinator/group.ts'
 import { composeVoterChange, hasStarted, hasTrainers, needsNewVoters, nextRegister } from '../coordinator/voter-change.ts'
+import { generationEvent } from '../events/generation-event.ts'
 import type { Files } from '../files/file-exchange.ts'
 import {
   branchOf,
@@ -314,7 +315,7 @@ export class JobVoters {
     })
     const group = groupRecord.decode(value)
     this.learn(group)
-    if (mine && hasTrainers(group)) job.add({ type: 'generation', job: id, generation, members: group.members.map(m => m.trainer), reason })
+    if (mine && hasTrainers(group)) job.add(generationEvent(id, generation, group.members, reason))
     return group
   }
 }

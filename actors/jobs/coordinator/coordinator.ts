@@ -16,6 +16,7 @@ import type { AgentContext, LocalCoordinator, LocalJob } from '../agent/local-jo
 import { LEAVE_TIMEOUT_MS } from '../agent/local-workers.ts'
 import type { JobVoters } from '../agent/voters.ts'
 import { nodesSupporting } from '../compatibility.ts'
+import { generationEvent } from '../events/generation-event.ts'
 import type { Files } from '../files/file-exchange.ts'
 import type { JobQueue } from '../queue/job-queue.ts'
 import {
@@ -387,7 +388,7 @@ export class JobCoordinator implements LocalCoordinator {
         void this.#propose(effect)
         break
       case 'members':
-        this.#job.add({ type: 'generation', job, generation: 1, members: effect.members, reason: effect.reason })
+        this.#job.add(generationEvent(job, 1, effect.members, effect.reason))
         break
       case 'fail':
         this.#node.completion.fail(this.#job, effect.message)
@@ -537,7 +538,7 @@ export class JobCoordinator implements LocalCoordinator {
       if (result.mine) {
         const isAlone = group.forced || this.#job.lineage.at(-1)?.generation === generation
         const reason = isAlone ? `${group.reason}; decided without a majority` : group.reason
-        this.#job.add({ type: 'generation', job: record.job, generation, members: group.members.map(m => m.trainer), reason })
+        this.#job.add(generationEvent(record.job, generation, group.members, reason))
         if (group.resume.lostSteps !== undefined) this.#warn(lostStepsMessage(group.resume))
         else if (replica === undefined && before !== undefined && startsOver(group, before)) void this.#reportReturn(group.resume.step)
       }

@@ -348,8 +348,8 @@ function regroup(s: CoordinatorState, env: Env): CoordinatorEffect[] {
     if (s.phase === 'waiting' || s.phase === 'starting') return []
     const message =
       replica === undefined
-        ? `every trainer of generation ${group.generation} is gone; waiting for a free device`
-        : `no replica of generation ${group.generation} is whole; waiting for trainers to replace the lost parts`
+        ? 'every trainer is gone; waiting for a free device'
+        : 'no replica of the model is whole; waiting for trainers to replace the lost parts'
     return enter(s, 'paused', message, [...new Set(lost.map(m => m.node))])
   }
   const reasons = [

@@ -110,9 +110,8 @@ export function whyUnsaved(s: CoordinatorState): string | undefined {
 
 /** Reports the trainers of an asynchronous job if they have changed. */
 export function reportMembers(s: CoordinatorState): CoordinatorEffect[] {
-  const members = working(s)
-    .map(m => m.trainer)
-    .sort()
+  const group = working(s).sort((a, b) => (a.trainer < b.trainer ? -1 : 1))
+  const members = group.map(m => m.trainer)
   const before = s.told
   const lost = before?.filter(t => !members.includes(t)).length ?? 0
   const joined = members.filter(t => !before?.includes(t)).length
@@ -125,7 +124,7 @@ export function reportMembers(s: CoordinatorState): CoordinatorEffect[] {
         ? 'the coordinator moved to another node'
         : 'start'
       : changes.filter(c => c !== '').join(', ')
-  return [{ type: 'members', members, reason }]
+  return [{ type: 'members', members: group, reason }]
 }
 
 /** Whether all members have left their generation for the next stage of their script. */

@@ -209,7 +209,7 @@ export type CoordinatorEffect =
   /** With a split model, `spare` lists the other live trainers, whose state the members may need. */
   | { type: 'propose'; generation: number; voters: string[]; members: GroupMember[]; spare?: GroupMember[]; reason: string }
   /** Reports that the trainers of an asynchronous job have changed, which needs no vote. */
-  | { type: 'members'; members: string[]; reason: string }
+  | { type: 'members'; members: GroupMember[]; reason: string }
   | { type: 'fail'; message: string }
   | { type: 'warn'; message: string }
   | { type: 'phase'; phase: CoordinatorState['phase']; message: string; missing: string[] }

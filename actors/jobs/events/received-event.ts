@@ -66,7 +66,14 @@ const eventSchema = z.discriminatedUnion('type', [
     worstLocalAccuracy: metric.optional()
   }),
   z.looseObject({ type: z.literal('values'), job: id, step: count, values: z.record(text, metric), time: z.number() }),
-  z.looseObject({ type: z.literal('generation'), job: id, generation: count, members: z.array(id).max(MAX_TRAINERS), reason: text }),
+  z.looseObject({
+    type: z.literal('generation'),
+    job: id,
+    generation: count,
+    members: z.array(id).max(MAX_TRAINERS),
+    slots: z.array(id).max(MAX_TRAINERS).optional(),
+    reason: text
+  }),
   z.looseObject({ type: z.literal('epoch'), job: id, epoch: count, committed: count, duplicated: count }),
   z.looseObject({ type: z.literal('paused'), job: id, missing: z.array(id).max(MAX_TRAINERS), message: text }),
   z.looseObject({ type: z.literal('resumed'), job: id }),

@@ -175,7 +175,7 @@ t.test('an asynchronous job starts once its initial trainers are ready, and late
   world.heartbeat('c', { generation: 1 })
   world.pass(100)
   t.same(
-    world.effects.filter(e => e.type === 'members'),
+    world.effects.filter(e => e.type === 'members').map(e => ({ ...e, members: e.members.map(m => m.trainer) })),
     [
       { type: 'members', members: ['t-a', 't-b'], reason: 'start' },
       { type: 'members', members: ['t-a'], reason: 'lost 1' },

@@ -128,7 +128,7 @@ t.test('a job whose nodes are workers starts with their leaders, and is saved wh
   give('cpu:0', 'cpu:1')
   world.pass(2000, [])
   beat('cpu:0', true)
-  t.match(beat('cpu:1', false), [{ type: 'phase' }, { type: 'members', members: ['cpu:0', 'cpu:1'] }])
+  t.match(beat('cpu:1', false), [{ type: 'phase' }, { type: 'members', members: [{ trainer: 'cpu:0' }, { trainer: 'cpu:1' }] }])
   t.same(world.state.initial, ['cpu:1'])
   beat('cpu:1', false, 1)
   t.equal(requeues(world.pass(1000, [])), 0)
