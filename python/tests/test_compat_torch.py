@@ -46,6 +46,14 @@ def test_the_base_classes_cover_all_layers_of_their_kind():
     assert subclasses(compat.Dropout) == {name for name in nn.modules.__all__ if "Dropout" in name}
 
 
+def test_memory_has_tensors_until_its_last_view_is_gone():
+    view = torch.zeros(4).data[1:]
+    storage = view.untyped_storage()
+    assert compat.has_tensors(storage)
+    del view
+    assert not compat.has_tensors(storage)
+
+
 def test_uncompiled_gives_the_module_itself():
     module = nn.Linear(2, 2)
     assert compat.uncompiled(torch.compile(module, backend="eager")) is module

@@ -1,5 +1,7 @@
 """A script delivers its gradients during the backward pass, delivers no others, and still ends like a plain loop."""
 
+import weakref
+
 import pytest
 import torch
 from local_job import LocalJob, train, train_through_churn
@@ -9,6 +11,8 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
+
+import gradmesh
 
 
 class InMicroBatches(Problem):
@@ -125,3 +129,27 @@ def test_sparse_and_dense_gradients_of_one_parameter_add_up():
             return super().loss(batch)
 
     assert_same(train(Mixed().script, 2)[0], Mixed().plain())
+
+
+def test_the_mean_gradient_takes_the_memory_of_the_trainers_own_unless_the_script_has_kept_that():
+    ways_to_keep = [torch.clone, lambda gradient: gradient, lambda gradient: gradient.data[:]]
+
+    def script():
+        torch.manual_seed(0)
+        model, inputs = nn.Linear(512, 512, bias=False), torch.randn(4 * len(ways_to_keep), 512)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        job, reused = gradmesh.attach(model, optimizer), []
+        for _ in job.epochs(1):
+            for step in job.steps(DataLoader(inputs, 4)):
+                for x in step:
+                    model(x).sum(1).mean().backward()
+                    kept, own = ways_to_keep[step.number](model.weight.grad), x.mean(0)
+                    storage = weakref.ref(model.weight.grad.untyped_storage())
+                reused.append(model.weight.grad.untyped_storage() is storage())
+                torch.testing.assert_close(kept[0], own)
+                torch.testing.assert_close(model.weight.grad, inputs.split(4)[step.number].mean(0).expand(512, 512))
+                optimizer.step()
+        return reused
+
+    with LocalJob(script, 2) as job:
+        assert job.finish() == [True, False, False]

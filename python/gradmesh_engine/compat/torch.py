@@ -51,6 +51,11 @@ def version_of(tensor: torch.Tensor) -> int:
     return tensor._version
 
 
+def has_tensors(storage: torch.UntypedStorage) -> bool:
+    """Whether any tensor still uses this memory."""
+    return bool(torch._C._storage_Use_Count(storage._cdata) > 1)
+
+
 def copy_all(pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
     """Copies the second tensor of each pair into the first. A GPU needs only a few kernels for that."""
     if pairs:

@@ -16,6 +16,7 @@ from ..node.protocol import BucketLimits, Group, Start, Update
 from ..node.replies import GroupReply
 from ..node.settings import Settings
 from ..step.reducer import Reducer
+from ..step.spare_memory import SpareMemory
 from ..step.step_sum import TAIL, Buckets, StepSum, Totals
 from .attached import Attached
 from .buffer_merge import BufferMerge
@@ -235,6 +236,7 @@ class Replica:
         """Gives the script the mean gradients and the buffers of the whole step, and returns the mean loss."""
         step_sum, weight = self.sum, update.denominator
         self._overlap.release()
+        memory = SpareMemory(self._delivery.terms())
         self._delivery.release()
         is_own = update.gradients == "device" and not self._group.is_open
         if not (is_own and self._is_in_place and weight > 0):
@@ -252,7 +254,7 @@ class Replica:
             used = {index for index, usage in enumerate(usages) if usage > 0}
             self.buffer_merge.apply_sum(step_sum.array[step_sum.buffer_range], weight)
             loss_sum = float(self._arena[-TAIL])
-        self._give_gradients(used, weight)
+        self._give_gradients(used, weight, memory)
         for slot, usage in zip(self._slots, usages, strict=False):
             if not math.isfinite(usage):
                 slot.tensor.grad = torch.full_like(slot.tensor, math.nan)
@@ -267,7 +269,7 @@ class Replica:
             self._transfers.pin(self._arena)
             self.sum.array.copy_(self._arena[:-TAIL])
 
-    def _give_gradients(self, used: set[int], weight: float) -> None:
+    def _give_gradients(self, used: set[int], weight: float, memory: SpareMemory) -> None:
         # Peers may still read the arena while the script clips its gradients, and a device group uses its array again.
         is_spare = self.sum.array is not self._arena and not self._group.is_open
         is_uploaded = self.sum.array is self._arena and has_streams(self._device)
@@ -278,7 +280,7 @@ class Replica:
                 parameter.grad = total.div_(weight).data
             else:
                 total = total.to(parameter.device, non_blocking=is_uploaded and parameter.device == self._device)
-                parameter.grad = torch.div(total, weight, out=torch.empty_like(parameter))
+                parameter.grad = torch.div(total, weight, out=memory.empty_like(index, parameter))
         if is_uploaded:
             # The trainer may write to the arena after the update.
             torch.cuda.current_stream(self._device).synchronize()
