@@ -66,8 +66,8 @@ class LiveBuffers:
             flat, dtype = values[run[0].slot.offset : run[-1].slot.end], run[0].data.dtype
             parts = (flat if dtype.is_floating_point else flat.round()).to(dtype).split([place.data.numel() for place in run])
             # Nothing can write to an expanded tensor.
-            pairs = [(place.data, part.view_as(place.data)) for place, part in zip(run, parts, strict=True) if not _is_expanded(place.data)]
-            copy_all(pairs)
+            pairs = [(place.data, part) for place, part in zip(run, parts, strict=True) if not _is_expanded(place.data)]
+            copy_all([(data, part if data.dim() == 1 else part.view_as(data)) for data, part in pairs])
 
     def covered(self) -> set[int]:
         """Returns the addresses of the buffers that a float32 array holds exactly."""
@@ -86,8 +86,8 @@ class LiveBuffers:
 
     def _follow_replacements(self) -> None:
         for place in self._places:
-            tensor = place.owners[0].tensor
-            if place.is_bound or tensor is None:
+            tensor = None if place.is_bound else place.owners[0].tensor
+            if tensor is None:
                 continue
             if tensor.shape == place.slot.shape and (tensor.dtype == place.data.dtype or place.data.is_floating_point()):
                 # The module may have assigned a part of its batch, which `load` must not overwrite.

@@ -74,10 +74,10 @@ class BufferMerge:
         """Whether any buffer is more than an average by the weights of the loss."""
         return bool(self._slots) and not self.has_ranks
 
-    def begin_step(self, continues: bool) -> None:
-        """With `continues`, the previous pass counts as that of another trainer."""
+    def begin_step(self, continues: bool, values: torch.Tensor) -> None:
+        """`values` has the buffers in float32. With `continues`, the previous pass counts as that of another trainer."""
         self._continues = continues
-        self._before = self._buffers.values()
+        self._before = values if values.dtype == self._buffers.dtype else self._buffers.values()
         self.plan({}, 0, is_first=False)
 
     def plan(self, rules: dict[str, Rule], share: float, is_first: bool) -> None:

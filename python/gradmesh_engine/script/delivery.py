@@ -42,7 +42,11 @@ class Delivery:
         self._usual_passes: Counter[int] = Counter()
         self._may_overlap = True
         self._limits: BucketLimits | None = None
+        self._targets: list[torch.Tensor] = []
         self.release()
+
+    def bind(self, arena: torch.Tensor) -> None:
+        self._targets = [slot.view(arena) for slot in self._slots]
 
     def release(self) -> None:
         """Frees the step's gradients."""
@@ -163,7 +167,7 @@ class Delivery:
 
     def _write(self, index: int, last: torch.Tensor | None) -> None:
         slot = self._slots[index]
-        target = slot.view(self._reducer.arena)
+        target = self._targets[index]
         if last is None:
             total = self._earlier[index]
         else:
@@ -187,9 +191,10 @@ class Delivery:
         self._channel.notify(method, argument)
 
 
-@torch.no_grad()
 def _weighted_sum(earlier: torch.Tensor | None, gradient: torch.Tensor, weight: float, out: torch.Tensor | None) -> torch.Tensor:
     """Returns `earlier + weight * gradient` in float32. It is sparse if both terms are. With dense terms, it is `out` if that is given."""
+    if gradient.requires_grad:
+        gradient = gradient.detach()
     if gradient.is_sparse:
         term = gradient.float() * weight
         return term if earlier is None else earlier + term

@@ -78,6 +78,7 @@ class Replica:
     def bind(self, request: Start) -> None:
         self.parameters = shared_tensor(request.parameters)
         self.reducer.arena = shared_tensor(request.gradients)
+        self._delivery.bind(self._arena)
 
     @property
     def _arena(self) -> torch.Tensor:
@@ -135,10 +136,11 @@ class Replica:
         self._overlap.release()
         self.reducer.keeps_sum = self._group.is_open
         self.reducer.begin_step()
-        self.buffer_merge.begin_step(continues)
+        self.buffer_merge.begin_step(continues, self.reducer.buffers_before)
         self._delivery.begin_step(by_tensor)
         if self._delivery.is_active:
-            self.sum.unbind()
+            if self.sum.array is not self._arena:
+                self.sum.unbind()
             if self._earlier_pass is not None:
                 self._delivery.start_from(self._earlier_pass.sums)
 
