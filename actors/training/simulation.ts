@@ -1,7 +1,7 @@
 /** The parts of a trainer that a simulated run uses as they are. */
 
 export { createArenas, initializeParameters, resizeArenas, resizeOptimizer, TAIL } from './engines/arenas.ts'
-export { TENSOR_BUCKETS } from './engines/default-buckets.ts'
+export { tensorBuckets } from './engines/default-buckets.ts'
 export { onnxEngine } from './engines/onnx.ts'
 export { checkBalance } from './job/checks.ts'
 export { checkSpec } from './job/records.ts'

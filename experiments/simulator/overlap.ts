@@ -1,4 +1,4 @@
-import { allowsSumsByTensor, TENSOR_BUCKETS } from '../../actors/training/simulation.ts'
+import { allowsSumsByTensor, tensorBuckets } from '../../actors/training/simulation.ts'
 import { byteTime, type NetworkSpec } from './network.ts'
 import type { SimulationInit } from './types.ts'
 
@@ -6,12 +6,14 @@ import type { SimulationInit } from './types.ts'
 export const BACKWARD_SHARE = 2 / 3
 
 /** Returns the model of a run's overlap, unless a real script would exchange its gradients in one piece. */
-export function overlapOf({ overlap, strategy, options = {}, workload }: SimulationInit, network: NetworkSpec): Overlap | undefined {
+export function overlapOf(init: SimulationInit, network: NetworkSpec): Overlap | undefined {
+  const { overlap, strategy, options = {}, workload, computeMs } = init
   if (!overlap || strategy.name !== 'allreduce' || !allowsSumsByTensor(options)) return undefined
   const sizes = (workload.tensors ?? []).map(tensor => tensor.size).reverse()
   const total = sizes.reduce((sum, size) => sum + size, 0)
   const { stages } = options
-  const full = stages === undefined ? Math.max(total / TENSOR_BUCKETS.count, TENSOR_BUCKETS.minFloats) : total / Number(stages)
+  const { count, minFloats } = tensorBuckets(total, computeMs)
+  const full = stages === undefined ? Math.max(total / count, minFloats) : total / Number(stages)
   const edges = [0]
   let floats = 0
   for (const size of sizes) {

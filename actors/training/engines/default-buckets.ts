@@ -5,7 +5,16 @@ export const MIN_BUCKET_FLOATS = (25 * 2 ** 20) / 4
 export const MAX_DEFAULT_BUCKETS = { onnx: 4, pytorch: 16 }
 
 /** Buckets that are summed tensor by tensor can be small, because those that wait for the network are summed together. */
-export const TENSOR_BUCKETS = { count: 32, minFloats: 2 ** 18 }
+const TENSOR_BUCKETS = { count: 32, minFloats: 2 ** 18 }
+/** A bucket costs about a millisecond of CPU time. A slow pass can afford smaller ones, which hide more of a slow link's time. */
+const SMALL_BUCKETS = { everyMs: 30, minFloats: 2 ** 14 }
+
+/** Returns the limits for a script with this many parameters, whose forward and backward pass take `passMs`. They change no sum. */
+export function tensorBuckets(floats: number, passMs: number): typeof TENSOR_BUCKETS {
+  // Each layout needs its own native plans, so the sizes are powers of two.
+  const affordable = 2 ** Math.ceil(Math.log2((floats * SMALL_BUCKETS.everyMs) / Math.max(1, passMs)))
+  return { ...TENSOR_BUCKETS, minFloats: Math.min(TENSOR_BUCKETS.minFloats, Math.max(SMALL_BUCKETS.minFloats, affordable)) }
+}
 
 /** Returns how many buckets an engine chooses for this many parameters. */
 export function defaultBucketCount(engine: keyof typeof MAX_DEFAULT_BUCKETS, floats: number): number {

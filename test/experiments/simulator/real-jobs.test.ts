@@ -102,3 +102,13 @@ t.test('a sum overlaps the backward pass, unless its codec has error feedback', 
   const options = { codec: 'sign' }
   t.equal(await stepMs(400, { options }), await stepMs(400, { options, overlap: false }))
 })
+
+t.test('the sum of a model below 1 MiB overlaps only a slow pass', async t => {
+  const tensors = [0, 1, 2, 3].map(i => ({ name: `layer${i}`, offset: i * 4e4, size: 4e4, shape: [200, 200] }))
+  const workload = { ...modelledWorkload({ size: 16e4, samples: 100 }), tensors }
+  const network = { ...parseNetwork('ideal'), gbps: 0.128 }
+  const stepMs = async (computeMs: number) =>
+    Math.round((await run('allreduce', { workload, network, computeMs, budget: 100, overlap: true })).time / 5)
+  t.equal(await stepMs(20), 20 + 40)
+  t.equal(await stepMs(600), 600 + 10)
+})

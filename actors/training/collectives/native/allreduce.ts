@@ -50,8 +50,12 @@ export class NativeBackend implements CollectiveBackend {
     this.#init = init
   }
 
+  get allShareMemory(): boolean {
+    return this.#shm?.ranks.length === this.#init.members.length
+  }
+
   get usesChannels(): boolean {
-    return !this.#allShareMemory() && this.#tcp === undefined
+    return !this.allShareMemory && this.#tcp === undefined
   }
 
   /** Whether data has moved over a native TCP connection within the last second or two. */
@@ -72,7 +76,7 @@ export class NativeBackend implements CollectiveBackend {
     try {
       this.#shm = await joinShmAllreduce(this.#init)
       // Only channels support a segment size.
-      if (!this.#allShareMemory() && spec.segment === undefined) {
+      if (!this.allShareMemory && spec.segment === undefined) {
         const partners = partnersOf({ algorithm: this.#acrossNodes(algorithm) ?? algorithm, rank, world, length })
         this.#tcp = await joinTcpAllreduce(this.#init, partners)
       }
@@ -123,7 +127,7 @@ export class NativeBackend implements CollectiveBackend {
     const { length } = init.range
     const ranks = this.#shm?.ranks ?? []
     const sumsOf = (algorithm: Algorithm) => sharedMemorySums(algorithm, ranks.length, length, init.buckets)
-    if (this.#allShareMemory()) return this.#inSharedMemory(sumsOf(init.algorithm), listener)
+    if (this.allShareMemory) return this.#inSharedMemory(sumsOf(init.algorithm), listener)
     const algorithm = this.#acrossNodes(init.algorithm)
     if (algorithm === undefined) return this.#overNetwork(init, listener)
     // The node sums its ranks, its first rank exchanges that sum with the other nodes, and the result is broadcast within the node.
@@ -143,7 +147,7 @@ export class NativeBackend implements CollectiveBackend {
    */
   sumOfPieces(algorithm: Algorithm, ranks = [...this.#init.members.keys()]): NativeSum | undefined {
     const { members, rank } = this.#init
-    if (this.#allShareMemory()) {
+    if (this.allShareMemory) {
       const slices = sumOrder(algorithm, members.length, 0)
       return withPlans(
         pieces => pieces.map(({ start, end, slice }) => ({ ...slices[slice]!, start, end })),
@@ -172,10 +176,6 @@ export class NativeBackend implements CollectiveBackend {
   close(): void {
     this.stop()
     this.#tcp?.sum?.close()
-  }
-
-  #allShareMemory(): boolean {
-    return this.#shm?.ranks.length === this.#init.members.length
   }
 
   /** Returns the part of `algorithm` that crosses the network, if this node's ranks can do the rest in shared memory. */

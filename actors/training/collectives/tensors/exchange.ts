@@ -8,6 +8,8 @@ import { Rounds } from './rounds.ts'
 
 /** Takes the gradients of a step from an engine, in any order. A parameter whose gradient has not come when the step ends has none. */
 export interface GradientReceiver {
+  /** Whether all ranks sum in shared memory. */
+  readonly sharesMemory: boolean
   /** The engine must not touch the ranges of these gradients again, until it is asked to deliver them again. */
   deliver(gradients: readonly DeliveredGradient[]): void
   /** Says that some of the delivered gradients were not final. */
@@ -20,6 +22,7 @@ export interface TensorExchangeInit {
   /** The parameters. What follows them in the array is summed in float32 when the step has ended. */
   tensors: readonly TensorRange[]
   links: Links
+  sharesMemory?: boolean
   /** The job's codec, which replaces the types of the gradients. */
   codec?: string | undefined
   nativeSum?(algorithm: Algorithm): NativeSum | undefined
@@ -38,6 +41,7 @@ export interface TensorExchangeInit {
 export class TensorExchange implements CollectiveBackend, GradientReceiver {
   /** It has receive buffers of its own. */
   readonly usesChannels = false
+  readonly sharesMemory: boolean
   /** The fraction of the latest step's gradients that came in its last delivery. */
   lastBucket = 1
   #deliveredFloats = 0
@@ -55,6 +59,7 @@ export class TensorExchange implements CollectiveBackend, GradientReceiver {
   constructor(init: TensorExchangeInit) {
     const offset = init.tensors.reduce((sum, { size }) => sum + size, 0)
     this.#init = init
+    this.sharesMemory = init.sharesMemory ?? false
     const parameters = init.tensors.map(tensor => ({ ...tensor, codec: init.codec }))
     this.#tensors = [...parameters, { offset, size: init.array.length - offset, shape: [] }]
     this.#offer = new Uint32Array(this.#tensors.length + 1)
@@ -66,6 +71,8 @@ export class TensorExchange implements CollectiveBackend, GradientReceiver {
     this.#deliveredFloats = floats + (this.#hasDelivered ? this.#deliveredFloats : 0)
     if (floats > 0) this.lastBucket = floats / this.#deliveredFloats
     this.#hasDelivered = true
+    // If all gradients come at once, the step is about to end, and one round can sum them with the rest of the array.
+    if (gradients.length === this.#init.tensors.length) return
     this.#mayProgress = true
     this.#wake()
   }

@@ -5,7 +5,7 @@ import { invariant } from '../../../../common/index.ts'
 import { withoutInterruptions } from '../../script/description.ts'
 import type { JobSpec } from '../../service-types.ts'
 import { resizeOptimizer } from '../arenas.ts'
-import { TENSOR_BUCKETS } from '../default-buckets.ts'
+import { tensorBuckets } from '../default-buckets.ts'
 import type {
   Batch,
   Engine,
@@ -80,10 +80,13 @@ export abstract class PytorchEngine implements Engine {
   protected readonly stale = new Set<ResidentArena>(['parameters', 'optimizer'])
   protected arenas: EngineArenas | undefined
   readonly #initial: number
+  readonly #isOnGpu: boolean
   readonly #inTurn = pLimit(1)
   #evaluated: { parameters: Float32Array; at: number } | undefined
   /** The connection to the replica's other parts in the latest generation. */
   #link: ReplicaLink | undefined
+  /** The duration of the latest forward and backward pass. */
+  #passMs = 0
   #closed = false
   #ownsProcess = true
 
@@ -92,6 +95,7 @@ export abstract class PytorchEngine implements Engine {
     this.python = python
     this.context = context
     this.report = report
+    this.#isOnGpu = description.isOnGpu
     this.layout = layoutOf(description.parameters)
     this.statistics = layoutOf(description.statistics)
     this.gradients = { buckets, choseBuckets, accumulates: true, tracksUsage, sumsLoss, forms: description.gradientForms }
@@ -151,11 +155,12 @@ export abstract class PytorchEngine implements Engine {
         summedPositions,
         continues: options.continues,
         reportsBuckets: onReady !== undefined,
-        byTensor: receiver && this.#bucketLimits(),
+        byTensor: receiver && this.#bucketLimits(receiver.sharesMemory),
         replicas: options.replicas,
         sumsGradients: sumGradients !== undefined
       }
       const { result } = await this.python.call('step', request, { onReady, receiver, allreduce, sumGradients, link })
+      this.#passMs = result.computeMs
       if (result.waitMs !== undefined) this.device.stageWaitMs = (this.device.stageWaitMs ?? 0) + result.waitMs
       return this.#outcomeOf(result)
     })
@@ -237,9 +242,12 @@ export abstract class PytorchEngine implements Engine {
     return { ...result, files: [RESULT_FILE, ...(result.files ?? [])] }
   }
 
-  #bucketLimits(): BucketLimits {
+  #bucketLimits(sharesMemory: boolean): BucketLimits {
     const stages = this.context.spec.strategyOptions?.['stages']
-    return stages === undefined ? TENSOR_BUCKETS : { count: Number(stages), minFloats: 1 }
+    if (stages !== undefined) return { count: Number(stages), minFloats: 1 }
+    if (!sharesMemory) return tensorBuckets(this.layout.total, this.#passMs)
+    // A sum in shared memory takes less time than a CPU needs to make sure that the script has left the sent gradients alone.
+    return this.#isOnGpu ? tensorBuckets(this.layout.total, 0) : { count: 1, minFloats: 1 }
   }
 
   #residentState({ isOnGpu }: ModuleDescription): ResidentState {

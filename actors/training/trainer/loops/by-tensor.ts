@@ -39,6 +39,7 @@ export function createTensorExchange(init: SumsInit): TensorExchange {
   const exchange: TensorExchange = new TensorExchange({
     ...commonFields(init),
     links: linksAmong([...generation.record.members.keys()], '', init),
+    sharesMemory: native.allShareMemory,
     codec: run.job.spec.strategyOptions['codec'] as string | undefined,
     nativeSum: algorithm => native.sumOfPieces(algorithm),
     redeliver: () => run.redeliver(exchange)

@@ -43,6 +43,7 @@ async function group(t: Test, path: 'channels' | 'tcp' | 'memory', codec?: strin
   const { signal } = ending
   const fault = (_trainer: string, error: Error) => void t.error(error)
   let nativeBytes = 0
+  const rounds = trainers.map(() => 0)
   const observer = { fault, sentNatively: (bytes: number) => (nativeBytes += bytes) }
   const channels = trainers.flatMap(a => trainers.flatMap(b => a.endpoint.channel(b.peer) ?? []))
   const bytesSoFar = () => channels.reduce((sum, channel) => sum + channel.statistics.payloadBytesReceived, nativeBytes)
@@ -63,6 +64,7 @@ async function group(t: Test, path: 'channels' | 'tcp' | 'memory', codec?: strin
       ...{ array, tensors, links, codec },
       nativeSum: algorithm => native.sumOfPieces(algorithm),
       redeliver: async () => deliver(delivered.splice(0), -1),
+      onStart: () => rounds[rank]++,
       onError: error => void t.error(error)
     })
     function deliver(gradients: DeliveredGradient[], factor = 1): void {
@@ -91,6 +93,7 @@ async function group(t: Test, path: 'channels' | 'tcp' | 'memory', codec?: strin
   const before = bytesSoFar()
   return {
     ranks,
+    rounds,
     /** Whether every rank holds a tensor's sum, as float64 gives it. */
     hasSum(index: number, tolerance = 3e-7): boolean {
       const [a, b, c] = ranks.map(({ own }) => rangeOf(own, index))
@@ -139,6 +142,16 @@ for (const [type, codec, bytesPerValue, tolerance] of [
     t.ok(ratio >= 1 && ratio < 1.02, `${ratio} times the bytes of a ring`)
   })
 }
+
+t.test('gradients that all come at once take one round', { skip }, async t => {
+  const { ranks, rounds, finish, hasSum } = await group(t, 'memory')
+  const all = tensors.map((_, index) => dense(index))
+  for (const rank of ranks) rank.deliver(all)
+  await setImmediate()
+  await finish()
+  for (const index of tensors.keys()) t.ok(hasSum(index))
+  t.same(rounds, [1, 1, 1])
+})
 
 t.test('a rank without a gradient adds zeros, and unlike types are not rounded', { skip }, async t => {
   const { ranks, finish, hasSum } = await group(t, 'tcp')
