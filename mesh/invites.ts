@@ -1,7 +1,7 @@
 import { encode } from '@ipld/dag-cbor'
 import { z } from 'zod'
 import { AdmissionError, checkFormatVersion, type Logger, NotFoundError, UnreachableError } from '../common/index.ts'
-import { type Authority, CLOCK_TOLERANCE_MS, type InviteTerms, parseInvite } from './admission/index.ts'
+import { type Authority, CLOCK_TOLERANCE_MS, encodeShortInvite, type InviteTerms, parseInvite, termsOf } from './admission/index.ts'
 import { decodeChecked } from './decode-checked.ts'
 import type { MeshRecord, Records } from './records/index.ts'
 import type { State } from './state/index.ts'
@@ -20,6 +20,8 @@ const storedSchema = z.object({
   once: z.boolean(),
   usedBy: z.string().max(64).nullable()
 })
+/** The record of a short invite also has the signed part that its token leaves out. */
+const grantSchema = z.object({ grant: z.instanceof(Uint8Array).optional() })
 
 /** An invite that has not expired. Times are in milliseconds since 1970. */
 export interface InviteInfo {
@@ -52,15 +54,16 @@ export class Invites {
     // Without the extra capacity, no node could be added and no invite withdrawn once jobs have filled the store.
     init.records.define(INVITE, { owner: 'first', kept: true, room: 2 })
     init.records.define(WITHDRAWAL, { owner: 'any', kept: true, room: 3 })
-    init.authority.checkInvitesWith((terms, peer) => this.#use(terms, peer))
+    init.authority.checkInvitesWith({ grantOf: id => this.#grantOf(id), use: (terms, peer) => this.#use(terms, peer) })
   }
 
   /** @param options.ttl - the lifetime in ms, one day by default */
-  create(addresses: string[], { ttl, once = false }: { ttl?: number; once?: boolean }): string {
+  create(addresses: string[], { ttl, once = false, short = false }: { ttl?: number; once?: boolean; short?: boolean }): string {
     const { authority } = this.#init
     const token = authority.invite(addresses, ttl, once)
-    this.#write(parseInvite(token, authority.now()), null)
-    return token
+    const invite = parseInvite(token, authority.now())
+    this.#write(termsOf(invite.grant), null, short ? invite.grant : undefined)
+    return short ? encodeShortInvite(invite, authority.identity.peer) : token
   }
 
   /** Returns the invites that a member would not refuse as expired, oldest first. */
@@ -80,7 +83,7 @@ export class Invites {
     const token = /^gm\d/.test(invite) ? parseInvite(invite, authority.now()) : undefined
     if (token !== undefined && token.mesh !== authority.mesh)
       throw new NotFoundError(`the invite is for mesh ${token.mesh}, this one is ${authority.mesh}`)
-    const found = token ?? this.list().find(({ id }) => id === invite)
+    const found = this.list().find(({ id }) => id === (token?.id ?? invite)) ?? token
     if (found === undefined)
       throw new NotFoundError(`no invite has the id '${invite.slice(0, 40)}'; give an id from mesh invite list, or the whole token`)
     records.put(WITHDRAWAL, found.id, new Uint8Array(0), { ttl: this.#lifetime(found) })
@@ -105,12 +108,18 @@ export class Invites {
     if (known === undefined) throw new AdmissionError(`the node that has created the invite has no record of it; ${advice}`)
     const problem = state.history.behind === undefined ? state.fault() : 'its state folder may be an old copy'
     if (problem !== undefined) throw new UnreachableError(`it cannot keep track of the invite's use at the moment: ${problem}`)
-    this.#write(terms, peer)
+    this.#write(terms, peer, this.#grantOf(terms.id))
   }
 
-  #write(terms: InviteTerms, usedBy: string | null): void {
+  #grantOf(id: string): Uint8Array | undefined {
+    const record = this.#init.records.get(INVITE, id)
+    return record && decodeChecked(grantSchema, record.payload, `the record of invite ${id} is malformed`).grant
+  }
+
+  #write(terms: InviteTerms, usedBy: string | null, grant: Uint8Array | undefined): void {
     const { id, issued, expiry, once } = terms
-    this.#init.records.put(INVITE, id, encode({ format: FORMAT_VERSION, issued, expiry, once, usedBy }), { ttl: this.#lifetime(terms) })
+    const payload = encode({ format: FORMAT_VERSION, issued, expiry, once, usedBy, ...(grant && { grant }) })
+    this.#init.records.put(INVITE, id, payload, { ttl: this.#lifetime(terms) })
   }
 
   #read({ key: id, author: issuer, payload }: MeshRecord): InviteInfo | undefined {

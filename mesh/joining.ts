@@ -1,5 +1,5 @@
 import { AbortedError, AdmissionError, GradmeshError, orAborted, orTimeout, UnreachableError } from '../common/index.ts'
-import { ClockSkewError, otherMesh } from './admission/index.ts'
+import { ClockSkewError, otherMesh, UNKNOWN_INVITE } from './admission/index.ts'
 import { peerOf } from './connections.ts'
 import type { Credentials } from './credentials.ts'
 import { mayBeFirewall } from './dialing.ts'
@@ -54,6 +54,10 @@ export async function joinByInvite(host: Host, credentials: Credentials, peers: 
   }
   const refused = refusal() ?? failures.find(error => error instanceof AdmissionError)
   if (refused !== undefined) throw refused
+  if (failures.some(error => error.message.endsWith(UNKNOWN_INVITE)))
+    throw new AdmissionError(
+      'no member that answers knows the invite; check that it was copied correctly, or ask for a new one (mesh invite)'
+    )
   const tried = credentials.addresses.map(address => address.split('/p2p/')[0]).join(', ') || 'none'
   throw new UnreachableError(`no member answers at the invite's addresses (${tried}); ${advice(blocked)}`, { cause: failures.at(-1) })
 

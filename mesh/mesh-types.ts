@@ -28,7 +28,7 @@ export interface MeshInit {
   behindNat?: boolean
   /** Multiaddrs of members to dial. They are dialed again whenever they are not connected. */
   peers?: string[]
-  /** A token like `gm1…`, or an empty string for none. @default the environment variable GRADMESH_INVITE */
+  /** A token from `mesh invite`, or an empty string for none. @default the environment variable GRADMESH_INVITE */
   invite?: string
   /** Path of a shared key file. */
   keyFile?: string
@@ -131,8 +131,9 @@ export interface Mesh extends Pick<Control, 'handle' | 'handleStream' | 'onNotif
    *
    * @param options.ttl - the lifetime in ms, one day by default
    * @param options.once - admit only one node, and only through this one
+   * @param options.short - return the short form, which release 0.4.0 cannot read, unless a live member runs that release
    */
-  invite(options?: { ttl?: number; once?: boolean }): string
+  invite(options?: { ttl?: number; once?: boolean; short?: boolean }): string
   /** Issues a certificate for a trainer process of this node. Pass it to `savedAuthority` together with the mesh's name. */
   certifyTrainer(peer: string): Uint8Array
   /** Signs `bytes` and attaches this node's certificate. */

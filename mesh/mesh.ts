@@ -466,7 +466,11 @@ export async function startMesh(init: MeshInit, options: { signal?: AbortSignal 
       },
       publishCapabilities: update => board.publish(update),
       onCapabilities: callback => board.on(callback),
-      invite: (options = {}) => invites.create(inviteAddresses(options.once === true), options),
+      invite({ ttl, once = false, short = false } = {}) {
+        // Release 0.4.0 can neither join with a short invite nor admit a node that has one.
+        const isMixed = mesh.alive().some(peer => board.get(peer)?.release?.startsWith('0.4.'))
+        return invites.create(inviteAddresses(once), { ttl, once, short: short && !isMixed })
+      },
       certifyTrainer(peer) {
         const certificate = authority.certifyTrainer(peer)
         const { trainers = [], devices } = board.get(identity.peer) as Capabilities

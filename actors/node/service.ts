@@ -79,8 +79,8 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
     return this.#init.mesh.withHostNames(message)
   }
 
-  async invite({ ttl, once }: CallOptions & { ttl: number; once?: boolean }): Promise<string> {
-    return this.#init.mesh.invite({ ttl, once })
+  async invite({ ttl, once, short }: CallOptions & { ttl: number; once?: boolean; short?: boolean }): Promise<string> {
+    return this.#init.mesh.invite({ ttl, once, short })
   }
 
   async invites(): Promise<InviteInfo[]> {

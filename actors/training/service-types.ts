@@ -257,8 +257,11 @@ export interface NodeService {
   removeJob(id: string, options?: CallOptions & { force?: boolean }): Promise<{ job: string; warnings: string[] }>
   /** Returns the rules by which the mesh deletes ended jobs, and the jobs that it keeps. `change` sets rules for all nodes first. */
   retention(change?: Partial<RetentionSettings>, options?: CallOptions): Promise<RetentionStatus>
-  /** Creates an invite with which other nodes can join the mesh. It is valid for `ttl` milliseconds, and with `once` for one node. */
-  invite(options: CallOptions & { ttl: number; once?: boolean }): Promise<string>
+  /**
+   * Creates an invite with which other nodes can join the mesh. It is valid for `ttl` milliseconds, and with `once` for one node. `short`
+   * asks for the short form, which release 0.4.0 cannot read.
+   */
+  invite(options: CallOptions & { ttl: number; once?: boolean; short?: boolean }): Promise<string>
   /** Returns the invites of all members that have not expired, oldest first. */
   invites(options?: CallOptions): Promise<InviteInfo[]>
   /**

@@ -303,7 +303,7 @@ async function announce(context: Context, node: LocalNode, flags: JoinFlags): Pr
   const { taken, founded, stateDir } = node
   const status = await node.status()
   // A new mesh needs an invite right away. Later ones come from `mesh invite`.
-  const invite = founded ? await node.invite({ ttl: 24 * 3_600_000 }) : undefined
+  const invite = founded ? await node.invite({ ttl: 24 * 3_600_000, short: !output.json }) : undefined
   if (invite !== undefined) node.access?.record?.({ action: 'mesh join', detail: node.access.describeInvite?.(invite), status: 200 })
   output.record({
     type: 'joined',

@@ -114,8 +114,8 @@ export class ControlClient implements NodeService {
   retention: NodeService['retention'] = (body, options) =>
     withRetention(body === undefined ? this.#get('/retention', options) : this.#post('/retention', { body, ...options }))
 
-  invite: NodeService['invite'] = async ({ ttl, once, signal }) => {
-    const created = await this.#post<{ invite: string; once?: true }>('/invite', { body: { ttl, once }, signal })
+  invite: NodeService['invite'] = async ({ ttl, once, short, signal }) => {
+    const created = await this.#post<{ invite: string; once?: true }>('/invite', { body: { ttl, once, short }, signal })
     if (!once || created.once) return created.invite
     throw new VersionError('the node runs a release that cannot limit an invite to one node; restart it with this release')
   }

@@ -32,6 +32,14 @@ export interface PresentedCredentials {
   claim?: { grant: Uint8Array; proof: Uint8Array }
 }
 
+/** What the mesh knows of its invites. */
+interface InviteRecords {
+  /** Returns the signed part of a short invite. */
+  grantOf(id: string): Uint8Array | undefined
+  /** Refuses a valid invite by throwing. It is the last step of an admission, so the node is admitted otherwise. */
+  use(terms: InviteTerms, peer: string): void
+}
+
 /** Holds the credentials of this process, verifies those of its peers, and issues certificates and invites. */
 export interface Authority {
   readonly identity: Identity
@@ -47,8 +55,7 @@ export interface Authority {
   verify(bytes: Uint8Array, peer: string): CertificateChain
   /** Verifies an invite and issues a node certificate to `peer`. @throws AdmissionError */
   admit(grant: Uint8Array, proof: Uint8Array, peer: string): CertificateChain
-  /** Lets `check` refuse a valid invite by throwing. It is the last step of {@link admit}, so the node is admitted otherwise. */
-  checkInvitesWith(check: (terms: InviteTerms, peer: string) => void): void
+  checkInvitesWith(records: InviteRecords): void
   /** Reissues a verified member's certificate with a shorter chain, if possible. A node whose chain is at the limit cannot admit nodes. */
   shorten(chain: CertificateChain): Uint8Array | undefined
   certifyTrainer(peer: string): Uint8Array
@@ -81,7 +88,7 @@ export function createAuthority(init: AuthorityInit): Authority {
   const revocations = new Map<string, number>()
   const retirements = new Map<string, (peer: string) => boolean>()
   let chain = init.chain
-  let checkInvite: Parameters<Authority['checkInvitesWith']>[0] = () => {}
+  let invites: InviteRecords | undefined
 
   const revoked = (peer: string) => revocations.get(peer)
   const retired: Retired = key => retirements.get(key)
@@ -107,13 +114,13 @@ export function createAuthority(init: AuthorityInit): Authority {
     verify: (bytes, peer) => verifyFor(bytes, peer, check()),
     admit(grant, proof, peer) {
       if (revoked(peer) !== undefined) throw new AdmissionError(`${peer} was revoked`)
-      const terms = verifyClaim(grant, proof, peer, check())
+      const terms = verifyClaim(grant, proof, peer, check(), invites?.grantOf)
       const issued = issue(peer, 'node', NODE_LIFETIME_MS)
-      checkInvite(terms, peer)
+      invites?.use(terms, peer)
       return issued
     },
-    checkInvitesWith(check) {
-      checkInvite = check
+    checkInvitesWith(records) {
+      invites = records
     },
     shorten({ leaf, links }) {
       if (leaf.role !== 'node' || chain === undefined || chain.links.length + 1 >= links.length || chain.leaf.expiry < leaf.expiry)

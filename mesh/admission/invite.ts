@@ -1,6 +1,6 @@
 import { createHash, randomBytes } from 'node:crypto'
 import { encode } from '@ipld/dag-cbor'
-import { AdmissionError } from '../../common/index.ts'
+import { AdmissionError, UnreachableError } from '../../common/index.ts'
 import { type Identity, identityFromSeed, peerFromKey, publicKeyOf, verifySignature } from '../identity/index.ts'
 import {
   type CertificateChain,
@@ -14,6 +14,7 @@ import {
   type Verification,
   verifyChain
 } from './certificate.ts'
+import { decodeShortInvite, SHORT_PREFIX, type ShortInvite } from './short-invite.ts'
 
 /** What the issuer of an invite has signed. Times are in milliseconds since 1970. */
 export interface InviteTerms {
@@ -28,17 +29,19 @@ export interface InviteTerms {
 }
 
 /**
- * The contents of a token like `gm1…`. The secret is the seed of a key that the invite names. A joining node proves that it has the secret
+ * The contents of a token. The secret is the seed of a key that the invite names. A joining node proves that it has the secret
  * by signing its own peer id with that key, so the secret never leaves its machine.
  */
-export interface Invite extends InviteTerms {
-  /** The multiaddrs of some members, including their peer ids. */
-  addresses: string[]
-  /** The signed public part, which a joining node presents. */
+export interface Invite extends ShortInvite {
+  id: string
+  /** What a joining node presents: the signed public part, or for a short token the public key by which members find that part. */
   grant: Uint8Array
-  secret: Uint8Array
 }
 
+/** The joining node recognizes this answer to a short invite, so its wording is part of the protocol. */
+export const UNKNOWN_INVITE = 'it has no record of the invite'
+
+const KEY_BYTES = 32
 const TOKEN_PREFIX = 'gm1'
 const MAX_TOKEN_LENGTH = 36 * 1024
 const MAX_ADDRESSES = 16
@@ -69,27 +72,18 @@ export function createInvite(
 /** Parses a token without verifying its signature, which members do. @throws AdmissionError if it is malformed or expired */
 export function parseInvite(token: string, now: number): Invite {
   const text = token.trim()
-  const version = /^gm([2-9]\d?)[\w-]{100}/.exec(text)?.[1]
-  if (version !== undefined) checkVersion('the invite', Number(version))
-  if (!text.startsWith(TOKEN_PREFIX) || text.length > MAX_TOKEN_LENGTH || !/^[\w-]+$/.test(text)) {
+  const version = /^gm([3-9]\d?)[\w-]{60}/.exec(text)?.[1]
+  if (version !== undefined) checkVersion('the invite', Number(version), 2)
+  if (text.length > MAX_TOKEN_LENGTH || !/^gm[12][\w-]*$/.test(text)) {
     throw new AdmissionError(
-      `the invite is malformed: it must start with '${TOKEN_PREFIX}' and contain only letters, digits, '-' and '_'; copy the whole token`
+      "the invite is malformed: it must start with 'gm1' or 'gm2' and contain only letters, digits, '-' and '_'; copy the whole token"
     )
   }
   try {
-    const [grant, secret, addresses] = decodeArray(Buffer.from(text.slice(TOKEN_PREFIX.length), 'base64url'), 3)
-    const valid =
-      grant instanceof Uint8Array &&
-      secret instanceof Uint8Array &&
-      secret.byteLength === 32 &&
-      Array.isArray(addresses) &&
-      addresses.length <= MAX_ADDRESSES &&
-      addresses.every(a => typeof a === 'string' && a.length <= 512)
-    if (!valid) throw new AdmissionError('its fields are invalid')
-    const { terms, key } = decodeGrant(grant)
-    if (identityFromSeed(secret).peer !== key) throw new AdmissionError('its secret does not match its key')
-    checkExpiry(terms.expiry, now)
-    return { ...terms, addresses, grant, secret }
+    const body = Buffer.from(text.slice(TOKEN_PREFIX.length), 'base64url')
+    const invite = text.startsWith(SHORT_PREFIX) ? readShort(body) : readLong(body)
+    checkExpiry(invite.expiry, now)
+    return invite
   } catch (error) {
     if (error instanceof UnsupportedVersionError) throw error
     if (error instanceof AdmissionError && error.message.startsWith('the invite expired')) throw error
@@ -97,13 +91,56 @@ export function parseInvite(token: string, now: number): Invite {
   }
 }
 
+function readLong(body: Uint8Array): Invite {
+  const [grant, secret, addresses] = decodeArray(body, 3)
+  const valid =
+    grant instanceof Uint8Array &&
+    secret instanceof Uint8Array &&
+    secret.byteLength === KEY_BYTES &&
+    Array.isArray(addresses) &&
+    addresses.length <= MAX_ADDRESSES &&
+    addresses.every(a => typeof a === 'string' && a.length <= 512)
+  if (!valid) throw new AdmissionError('its fields are invalid')
+  const { terms, key } = decodeGrant(grant)
+  if (identityFromSeed(secret).peer !== key) throw new AdmissionError('its secret does not match its key')
+  return { ...terms, addresses, grant, secret }
+}
+
+function readShort(body: Uint8Array): Invite {
+  const invite = decodeShortInvite(body)
+  const key = publicKeyOf(identityFromSeed(invite.secret).peer)
+  return { ...invite, id: idOf(key), grant: key }
+}
+
+function idOf(key: Uint8Array): string {
+  return createHash('sha256').update(key).digest('hex').slice(0, ID_LENGTH)
+}
+
+/** Returns the terms of a signed grant, without verifying them. */
+export function termsOf(grant: Uint8Array): InviteTerms {
+  return decodeGrant(grant).terms
+}
+
 /** Returns what a joining node presents to prove that it has the invite's secret. */
 export function claimInvite(invite: Invite, joiner: string): { grant: Uint8Array; proof: Uint8Array } {
   return { grant: invite.grant, proof: identityFromSeed(invite.secret).sign(claimOf(joiner, invite.grant)) }
 }
 
-/** Verifies the result of {@link claimInvite}. @throws AdmissionError that says what is wrong */
-export function verifyClaim(grant: Uint8Array, proof: Uint8Array, joiner: string, check: Verification): InviteTerms {
+/**
+ * Verifies the result of {@link claimInvite}.
+ *
+ * @param grantOf - finds the grant of a short invite, which is then verified like one that was presented
+ * @throws AdmissionError that says what is wrong, or UnreachableError if the grant may yet arrive
+ */
+export function verifyClaim(
+  presented: Uint8Array,
+  proof: Uint8Array,
+  joiner: string,
+  check: Verification,
+  grantOf?: (id: string) => Uint8Array | undefined
+): InviteTerms {
+  const grant = presented.byteLength === KEY_BYTES ? grantOf?.(idOf(presented)) : presented
+  if (grant === undefined) throw new UnreachableError(UNKNOWN_INVITE)
   if (grant.byteLength > MAX_GRANT_BYTES)
     throw new AdmissionError(`the invite has ${grant.byteLength} bytes; the limit is ${MAX_GRANT_BYTES}`)
   const { terms, key, payload, signature, chain } = decodeGrant(grant)
@@ -116,7 +153,7 @@ export function verifyClaim(grant: Uint8Array, proof: Uint8Array, joiner: string
   if (!verifySignature(issuer, Buffer.concat([GRANT_CONTEXT, payload]), signature))
     throw new AdmissionError('the invite has a wrong signature')
   if (issued > check.now + CLOCK_TOLERANCE_MS) throw new AdmissionError('the invite is from the future; set the clocks of both machines')
-  if (!verifySignature(key, claimOf(joiner, grant), proof))
+  if (!verifySignature(key, claimOf(joiner, presented), proof))
     throw new AdmissionError('the joining node does not hold the secret of its invite')
   return terms
 }
@@ -145,7 +182,7 @@ function decodeGrant(grant: Uint8Array) {
     Number.isSafeInteger(expiry) &&
     typeof once === 'boolean'
   if (!valid) throw new AdmissionError('the invite is malformed')
-  const id = createHash('sha256').update(key).digest('hex').slice(0, ID_LENGTH)
+  const id = idOf(key)
   const terms: InviteTerms = { id, mesh, issuer: peerFromKey(issuer), issued: issued as number, expiry: expiry as number, once }
   return { terms, key: peerFromKey(key), payload, signature, chain }
 }

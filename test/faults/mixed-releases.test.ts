@@ -55,6 +55,9 @@ t.test('a node of the previous release works with one of this release', { skip }
   await cluster.members(2)
   const { members, version } = await old.client.status()
   t.same([version, members.map(member => member.release).sort()], ['0.4.0', ['0.4.0', (await current.client.status()).version]])
+  await until('invites that the old node can use', async () =>
+    (await current.client.invite({ ttl: 60_000, short: true })).startsWith('gm1')
+  )
 
   for (const strategy of ['allreduce', 'local-sgd', 'gossip']) {
     // A new job with local steps needs upgraded nodes.

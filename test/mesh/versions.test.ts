@@ -71,7 +71,7 @@ t.test('newer key files, invites and certificates are refused, even if they have
   const raised = (payload: Uint8Array, version = 2) => encode([version, ...decode<unknown[]>(payload).slice(1), 'a new field'])
   const authority = newAuthority()
   const token = authority.invite([])
-  t.throws(() => parseInvite(token.replace('gm1', 'gm2'), Date.now()), newer)
+  t.throws(() => parseInvite(token.replace('gm1', 'gm3'), Date.now()), third)
   const [grant, ...rest] = decode<Uint8Array[]>(Buffer.from(token.slice(3), 'base64url'))
   const [payload, ...signed] = decode<Uint8Array[]>(grant!)
   const edited = `gm1${Buffer.from(encode([encode([raised(payload!, 3), ...signed]), ...rest])).toString('base64url')}`

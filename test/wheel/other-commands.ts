@@ -116,7 +116,7 @@ export async function shareWithPeople(lab: Lab): Promise<void> {
   await lab.run('mesh audit', /ada/, node2)
   await lab.run(`GRADMESH_HTTP_TOKEN=${SECRET} mesh token --actor counter/a`, /^\S{20,}$/m, node2)
   await server.interrupt()
-  const [invite] = /gm1\S+/.exec(await lab.run('mesh invite --once', /gm1/, node2))!
+  const [invite] = /gm2\S+/.exec(await lab.run('mesh invite --once', /gm2/, node2))!
   await lab.run('mesh invite list', /node2/, node2)
   await lab.run(`mesh invite withdraw ${invite}`, /withdr/, node2)
 }

@@ -76,10 +76,11 @@ export function nodeRoutes(): Hono<Env> {
   app.get('/retention', c => sendResult(c, c.var.node.retention(undefined, { signal: c.var.signal })))
   app.post('/retention', async c => sendResult(c, c.var.node.retention(await jsonBody(c), { signal: c.var.signal })))
   app.post('/invite', async c => {
-    const { ttl, once = false } = await jsonBody(c)
+    const { ttl, once = false, short = false } = await jsonBody(c)
     if (typeof ttl !== 'number' || !(ttl > 0)) throw new InvalidParametersError('an invite requires a positive ttl in milliseconds')
     if (typeof once !== 'boolean') throw new InvalidParametersError('"once" must be true or false')
-    const invite = await c.var.node.invite({ ttl, once, signal: c.var.signal })
+    if (typeof short !== 'boolean') throw new InvalidParametersError('"short" must be true or false')
+    const invite = await c.var.node.invite({ ttl, once, short, signal: c.var.signal })
     c.set('detail', c.var.node.access?.describeInvite?.(invite))
     return c.json({ invite, ...(once && { once }) })
   })

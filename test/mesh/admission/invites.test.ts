@@ -3,7 +3,7 @@ import { join } from 'node:path'
 import fc from 'fast-check'
 import t from 'tap'
 import { newKey, parseInvite, readKeyFile, writeKeyFile } from '../../../mesh/admission/index.ts'
-import { claimInvite, createInvite, verifyClaim } from '../../../mesh/admission/invite.ts'
+import { claimInvite, createInvite, termsOf, verifyClaim } from '../../../mesh/admission/invite.ts'
 import { createIdentity } from '../../../mesh/identity/index.ts'
 import { testSeed } from '../../seed.ts'
 import { admittedBy, folder, newAuthority } from '../fixtures.ts'
@@ -17,7 +17,7 @@ t.test('a token contains the addresses and the mesh, on one line without spaces'
   t.match(token, /^gm1[\w-]+$/)
   const invite = parseInvite(`  ${token}\n`, Date.now())
   t.equal(invite.mesh, founder.mesh)
-  t.equal(invite.issuer, founder.identity.peer)
+  t.equal(termsOf(invite.grant).issuer, founder.identity.peer)
   t.same(invite.addresses, [address])
   t.equal(Math.round((invite.expiry - Date.now()) / HOUR), 24)
 })
