@@ -31,6 +31,7 @@ import { addFlags, addNegations, atNode, checkEmbedded, nodeCommand, text } from
 import { readyToResume } from '../ready-to-resume.ts'
 import { type RemoteRun, withRemoteFiles } from '../remote-run.ts'
 import { MODULE_FLAG, SCRIPT_HELP, scriptNamed } from '../script-argument.ts'
+import { addScriptHelp } from '../script-help.ts'
 import { dataLines } from '../terminal/data-summary.ts'
 import { localNode } from '../terminal/hosts.ts'
 import { copyLines, type JobView } from '../terminal/job-view.ts'
@@ -59,6 +60,7 @@ export function trainCommand(context: Context): Command {
     .flag('--config <file>', 'read flags from this YAML file; those on the command line take precedence', text)
     .option(...ALL_TRAINERS_FLAG)
   addNegations(addFlags(command, withKindsInHelp(trainOptions)), trainOptions)
+  addScriptHelp(command, trainOptions)
   return command.action(async (script: string | undefined, args: string[]) => {
     await applyConfigurationFile(command, context.cwd)
     await withRemoteFiles(context, withScript(command.opts<TrainFlags>(), script, args), (local, remote) => train(context, local, remote))
