@@ -12,6 +12,8 @@ const GROWTH = 1.5
 const MIN_MS = 1000
 /** The number of recent exchanges among which the shortest ones are sought. */
 const KEPT_EXCHANGES = 64
+/** A step that has taken this many times as long as any other is left out, because one pause says nothing about the steps to come. */
+const PAUSE_FACTOR = 5
 
 /** The trainers that have taken a step together. */
 export interface StepGroup {
@@ -37,7 +39,8 @@ export type MeteredStep = Sums & { group: StepGroup; samples: number; bytesSent:
 
 function emptyWindow(since: number, bytesSent: number) {
   const sums = Object.fromEntries(SUMMED.map(name => [name, 0])) as Sums
-  return { since, bytesSent, sums, steps: 0, rounds: 0, exchanges: [] as number[], reportedMs: 0 }
+  const longest: (Sums & { ms: number })[] = []
+  return { since, until: since, bytesSent, sums, longest, steps: 0, rounds: 0, exchanges: [] as number[], reportedMs: 0 }
 }
 
 /** Adds up the times of one trainer's steps, and decides when to report them. */
@@ -74,6 +77,8 @@ export class SpeedMeter {
     this.#hasMeasured = true
     for (const name of SUMMED) window.sums[name] += step[name]
     window.exchanges[window.steps++ % KEPT_EXCHANGES] = step.exchangeMs
+    window.longest = [...window.longest, { ...step, ms: now - window.until }].sort((a, b) => b.ms - a.ms).slice(0, 2)
+    window.until = now
     if (group.followsRound) window.rounds++
     const ms = now - window.since
     const hadEnough = this.hasEnough
@@ -97,8 +102,12 @@ export class SpeedMeter {
   #report({ group, samples, bytesSent, isLast }: MeteredStep, now: number): SpeedReport {
     const window = this.#window
     const { steps, exchanges } = window
-    const { trained, ...times } = Object.fromEntries(SUMMED.map(name => [name, window.sums[name] / steps])) as Sums
     const choices = this.#choicesOf(group)
+    const [longest, second] = window.longest
+    // Only trainers that meet in every step see the same pause.
+    const hasPause = choices.meets === 'steps' && steps >= FIRST_STEPS && longest.ms > PAUSE_FACTOR * second.ms
+    const mean = (sum: number, inLongest: number) => (hasPause ? (sum - inLongest) / (steps - 1) : sum / steps)
+    const { trained, ...times } = Object.fromEntries(SUMMED.map(name => [name, mean(window.sums[name], longest[name])])) as Sums
     // Some trainer is the last in at least one of `size` steps. This is the middle of those steps, if it is this trainer.
     const least = exchanges.toSorted((a, b) => a - b)[Math.floor(exchanges.length / (2 * group.size))]
     return {
@@ -113,7 +122,7 @@ export class SpeedMeter {
       steps,
       samples: trained,
       bytes: Math.max(0, bytesSent - window.bytesSent) / steps,
-      stepMs: (now - window.since) / steps,
+      stepMs: mean(now - window.since, longest.ms),
       ...times,
       leastExchangeMs: choices.meets === 'steps' ? least : times.exchangeMs,
       lastBucket: group.lastBucket ?? 1,

@@ -24,6 +24,8 @@ interface Job extends SpeedSettings {
   saveMs?: number
   evaluateMs?: number
   noise?: number
+  /** The steps in which the second host stands still for a minute. */
+  pauses?: number[]
   steps?: number
   /** The trainers form a new group after this many steps, which takes ten seconds. */
   groupSteps?: number
@@ -62,7 +64,8 @@ function simulate(job: Job) {
     if (step % groupSteps === 0) now += 10_000
     const works = hosts.map((host, i) => {
       const [saveMs = 0, evaluateMs = 0] = i === 0 && step % 4 === 0 ? [job.saveMs, job.evaluateMs] : []
-      const computeMs = shares[i] * job.hosts[host] * Math.exp(noise * random.normal())
+      const pauseMs = i === 1 && job.pauses?.includes(step) ? 60_000 : 0
+      const computeMs = pauseMs + shares[i] * job.hosts[host] * Math.exp(noise * random.normal())
       const dataWaitMs = shares[i] * (job.readMs?.[host] ?? 0)
       const end = now + UPDATE_MS + saveMs + evaluateMs + dataWaitMs + computeMs
       // The backward pass is two thirds of the computation.
@@ -144,6 +147,13 @@ t.test('neither a link that the backward pass hides nor batches of unequal cost 
   t.notOk((await verdictsOf({ ...healthy, noise: 0.5 })).some(({ cause }) => cause === 'link'))
 })
 
+t.test('a host is not blamed for one pause, but for repeated ones', async t => {
+  const once = await verdictsOf({ ...healthy, steps: 60, pauses: [20] })
+  t.notOk(once.some(({ cause }) => cause !== undefined))
+  t.match(once.at(-1)!.message, /2\.9 times .* \(with all pauses and changes of trainers, 1\.7 times/)
+  t.match((await verdictsOf({ ...healthy, steps: 60, pauses: [20, 40] })).at(-1), { cause: 'host', host: 'b' })
+})
+
 t.test('the first verdict needs at most ten steps, and fewer if they are long', async t => {
   t.match(await verdictsOf({ ...healthy, steps: 11 }), [{ isFinal: false }, { isFinal: true }])
   t.match(await verdictsOf({ ...healthy, linkMs: 30_000, steps: 5 }), [{ isFinal: false }, { isFinal: true }])
@@ -152,7 +162,7 @@ t.test('the first verdict needs at most ten steps, and fewer if they are long', 
 t.test('a job whose trainers keep changing gets a verdict too, and the last one counts the changes', async t => {
   const job = { ...healthy, groupSteps: 6 }
   const [first, last] = await verdictsOf(job)
-  t.match([first, last], [{ isFinal: false }, { message: /2\.9 times .* \(with all changes of trainers, 1\.4 times/ }])
+  t.match([first, last], [{ isFinal: false }, { message: /2\.9 times .* \(with all pauses and changes of trainers, 1\.4 times/ }])
   t.ok(Math.abs(last.overallSpeedup! - simulate({ ...healthy, exclude: ['b', 'c'] }).stepMs / simulate(job).stepMs) < 0.05)
 })
 
