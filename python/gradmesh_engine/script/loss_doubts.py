@@ -19,7 +19,7 @@ _MAX_GRAPHS = 4
 # Counting more labels than this in every micro-batch would slow the job down.
 _MAX_WATCHED_LABELS = 2**17
 # The search for samples that tell two weightings apart reads at most this many parts of a step.
-_MAX_PARTS = 32
+MAX_PARTS = 32
 
 
 def rivals_of(check: LossCheck, is_causal: bool) -> list[Weighting]:
@@ -51,8 +51,8 @@ def rivals_of(check: LossCheck, is_causal: bool) -> list[Weighting]:
 def telling_samples(positions: range, near: int, size: int, weights_of: Callable[[range], Sequence[float]], gap: float) -> range | None:
     """Returns up to `size` samples whose halves some weightings put in proportions that differ by more than `gap`."""
     for half in dict.fromkeys([max(1, size // 2), 1]):
-        first = max(0, near - positions.start - half)
-        starts = [*range(first, len(positions) - half + 1, half)[:_MAX_PARTS]]
+        first = max(0, min(near - positions.start - half, len(positions) - MAX_PARTS * half))
+        starts = [*range(first, len(positions) - half + 1, half)[:MAX_PARTS]]
         parts = [(start, weights_of(positions[start : start + half])) for start in starts]
         spreads = {}
         for (start, left), (_, right) in itertools.pairwise(parts):

@@ -13,7 +13,7 @@ from ..data.weighting import Weighting, summing_weightings
 from ..errors import logger, warn_of_result
 from ..step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Obstacle, Verdict, is_small
 from .buffer_merge import Rule, find_rules, unmerged_warning
-from .loss_doubts import LossGraphs, rivals_of, telling_samples
+from .loss_doubts import MAX_PARTS, LossGraphs, rivals_of, telling_samples
 from .samples import MicroBatch, Samples, StepLayout
 from .split import Split
 from .state import ScriptState
@@ -131,24 +131,37 @@ class LossTrials:
 
     def settle(self, step: TrialStep, micro_batch: MicroBatch) -> Iterator[Any]:
         """Repeats the check with samples near that micro-batch which can rule out some of those weightings."""
-
-        def weights_of(positions: range) -> list[float]:
-            return self._weights_of(step.samples.get(MicroBatch(micro_batch.epoch, positions)), len(positions))
-
-        before = len(self._rivals)
+        before, is_harmless = len(self._rivals), False
         if self._split.peers is None:
-            positions = telling_samples(
-                step.whole.positions, micro_batch.positions.start, self._trial_size(step), weights_of, self._tolerance
-            )
+            positions = self._telling_samples(step, micro_batch.positions.start)
+            # All of the step's samples have been compared, and each weighting puts them in the same proportions.
+            is_harmless = positions is None and len(step.whole.positions) <= MAX_PARTS
             if positions is not None:
                 yield from self._check_again(step, positions)
         if len(self._rivals) < before:
             return
         self._settling_attempts -= 1
         if self._settling_attempts == 0 or self._split.peers is not None:
-            self._rivals = []
-        if not self.weighting.is_observed:
+            self._rivals, is_harmless = [], False
+        if not (self.weighting.is_observed or is_harmless):
             self._warn("it could not be checked what the mean loss divides by, because several counts fit; set step.weight to that")
+
+    def _settle_at_once(self, step: TrialStep) -> Iterator[Any]:
+        """The parts of a split model must run their trials together, which they cannot do in the middle of a step."""
+        while self._rivals and not self.weighting.is_observed:
+            before = len(self._rivals)
+            positions = self._telling_samples(step, step.whole.positions.start)
+            result = None if positions is None else (yield from self._run_trials(step, positions))
+            if result is not None:
+                self._narrow(step, result[0])
+            if len(self._rivals) == before:
+                return
+
+    def _telling_samples(self, step: TrialStep, near: int) -> range | None:
+        def weights_of(positions: range) -> list[float]:
+            return self._weights_of(step.samples.get(MicroBatch(step.whole.epoch, positions)), len(positions))
+
+        return telling_samples(step.whole.positions, near, self._trial_size(step), weights_of, self._tolerance)
 
     def _weights_of(self, values: Any, count: int) -> list[float]:
         is_causal = self._split.attached.is_causal
@@ -164,13 +177,15 @@ class LossTrials:
     def _check_again(self, step: TrialStep, positions: range) -> Iterator[Any]:
         has_failed, _ = self._trainer.agree(_FAILED, None)
         result = None if has_failed else (yield from self._run_trials(step, positions))
-        if result is None or not result[0].trials:
-            return
-        check = result[0]
+        if result is not None:
+            self._narrow(step, result[0])
+
+    def _narrow(self, step: TrialStep, check: LossCheck) -> None:
+        """Keeps the weightings that fit further trials too."""
         verdict = check.decide(candidates=[self.weighting, *_applicable(self._rivals, check)])
         if check.fitting:
             self.weighting, *self._rivals = check.fitting
-        elif verdict.obstacle is not Obstacle.NO_SIGNAL:
+        elif verdict.obstacle not in (Obstacle.NO_SIGNAL, Obstacle.RANDOM_LOADER):
             check_cut(step.samples.layout, self._state.settings, verdict.mismatch)
             self._fits, self._rivals = False, []
             if self._trainer.agree("later_mismatch", True)[1]:
@@ -182,7 +197,8 @@ class LossTrials:
         runs_backward = self._split.peers is None
         check = LossCheck([slot.tensor for slot in self._split.attached.slots], runs_backward, self._state.randomness.seed)
         effects = TrialEffects(self._split)
-        for micro_batch, values in _read_trials(step.samples, MicroBatch(step.whole.epoch, positions), step.upcoming):
+        batches, check.has_random_loader = _read_trials(step.samples, MicroBatch(step.whole.epoch, positions), step.upcoming)
+        for micro_batch, values in batches:
             if (yield from step.run_trial(check, effects, micro_batch, values)):
                 return None
         self._warn_of_effects(effects)
@@ -219,19 +235,21 @@ class LossTrials:
             self._propose(Weighting())
             return
         check, effects = result
-        verdict, found = Verdict(obstacle=Obstacle.RANDOM_LOADER), {}
-        if check.trials:
-            # Trainers of release 0.4.0 know neither of these.
-            may_search = self._state.settings.script_format >= 3 and not any(trial.is_weight_stated for trial in check.trials)
-            candidates = [*check.candidates(), *(summing_weightings(check.trials[0].batch) if may_search else ())]
-            verdict = check.decide(candidates=_applicable(candidates, check))
-            rivals = rivals_of(check, self._split.attached.is_causal) if may_search else []
-            found = {
-                "fits": bool(check.fitting),
-                "rivals": [dataclasses.asdict(rival) for rival in rivals],
-                "tolerance": check.tolerance(),
-                "buffers": self._find_buffer_rules(check, effects),
-            }
+        # Trainers of release 0.4.0 know neither of these.
+        may_search = self._state.settings.script_format >= 3 and not any(trial.is_weight_stated for trial in check.trials)
+        candidates = [*check.candidates(), *(summing_weightings(check.trials[0].batch) if may_search else ())]
+        verdict = check.decide(candidates=_applicable(candidates, check))
+        self.weighting, self._fits, self._tolerance = verdict.weighting, bool(check.fitting), check.tolerance()
+        self._rivals = rivals_of(check, self._split.attached.is_causal) if may_search else []
+        if peers is not None:
+            yield from self._settle_at_once(step)
+            verdict.weighting = self.weighting
+        found = {
+            "fits": self._fits,
+            "rivals": [dataclasses.asdict(rival) for rival in self._rivals],
+            "tolerance": self._tolerance,
+            "buffers": self._find_buffer_rules(check, effects),
+        }
         check.has_batch_norm &= not step.samples.layout.syncs_batch_norm
         harm, doubt = harm_of_cut(verdict, check.has_batch_norm), verdict.obstacle and verdict.obstacle.value
         if not self._may_take_turns:
@@ -289,8 +307,8 @@ def _applicable(weightings: list[Weighting], check: LossCheck) -> list[Weighting
     return [weighting for weighting in weightings if all(weighting.applies_to(trial.batch) for trial in check.trials)]
 
 
-def _read_trials(samples: Samples, whole: MicroBatch, upcoming: Upcoming) -> list[tuple[MicroBatch, Any]]:
-    """Returns a batch and its halves with their values, or nothing if the loader cannot give the same samples twice."""
+def _read_trials(samples: Samples, whole: MicroBatch, upcoming: Upcoming) -> tuple[list[tuple[MicroBatch, Any]], bool]:
+    """Returns a batch and its halves with their values, and whether the halves have other random values than the batch."""
     count = len(whole.positions)
     ranges = [slice(0, count // 2), slice(count // 2, count)]
     halves = [MicroBatch(whole.epoch, whole.positions[part]) for part in ranges]
@@ -301,11 +319,11 @@ def _read_trials(samples: Samples, whole: MicroBatch, upcoming: Upcoming) -> lis
 
     batch, variant, *parts = map(read, range(len(wanted)))
     # Padding can depend on the batch, so the halves are collated by themselves where that gives the same samples.
-    if not are_equal(batch, variant):
-        if not has_sample_rows(batch, count):
-            return []
+    is_random = not are_equal(batch, variant)
+    if is_random and has_sample_rows(batch, count):
+        is_random = False
         parts = [slice_batch(batch, count, part.start, part.stop) for part in ranges]
-    return [(whole, batch), *zip(halves, parts, strict=True)]
+    return [(whole, batch), *zip(halves, parts, strict=True)], is_random
 
 
 def _report_loss(verdict: Verdict) -> None:

@@ -96,6 +96,8 @@ class LossCheck:
         self.trials: list[Trial] = []
         self.noise = ConstantNoise()
         self.has_batch_norm = False
+        # Whether the loader may have given the parts other values than the whole, so that only a fit proves something.
+        self.has_random_loader = False
         # After `decide`: the weightings that the trials have not ruled out, the most plausible first.
         self.fitting: list[Weighting] = []
         self._parameters = parameters
@@ -136,6 +138,8 @@ class LossCheck:
         if self.fitting:
             return Verdict(self.fitting[0])
 
+        if self.has_random_loader:
+            return Verdict(obstacle=Obstacle.RANDOM_LOADER)
         draws_per_sample = self.noise.is_random or any(part.generators != whole.generators for part in parts)
         if draws_per_sample or any(_relative_error(repeated, rows[0]) > tolerance for repeated in rows[3:]):
             return Verdict(obstacle=Obstacle.RANDOM_LOSS)
