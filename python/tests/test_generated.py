@@ -32,9 +32,11 @@ def test_a_wrong_port_is_a_silent_difference(trait, right, wrong, detail):
     assert outcome.kind == "silent" and detail in outcome.detail
 
 
-@pytest.mark.parametrize(("trait", "accepted", "rejected"), [("mixup", "warned", "misleading"), ("group-added-later", "refused", "failed")])
-def test_a_message_counts_only_with_the_true_cause(trait, accepted, rejected):
-    case = Case((trait,))
+@pytest.mark.parametrize(
+    ("case", "accepted", "rejected"),
+    [(Case(("mixup",)), "warned", "misleading"), (Case(("unfreezing",), schedule=Schedule(1, split="pipeline")), "refused", "failed")],
+)
+def test_a_message_counts_only_with_the_true_cause(case, accepted, rejected):
     assert case.run().kind == accepted
     assert compare(case.script(is_port=False), case.script(is_port=True), case.schedule, ["batch normalization"]).kind == rejected
 

@@ -132,7 +132,19 @@ class Buffered(Problem):
         return self.model.state_dict()
 
 
-@pytest.mark.parametrize("kind", [Aliases, LazyAliases, IntegerState, Accumulating, AccumulatingSums, Zeroing, Buffered])
+class Observed(Problem):
+    def make_others(self):
+        return [Counting()]
+
+    def loss(self, batch):
+        self.others[0](batch[0])
+        return super().loss(batch)
+
+    def result(self):
+        return self.others[0].state_dict()
+
+
+@pytest.mark.parametrize("kind", [Aliases, LazyAliases, IntegerState, Accumulating, AccumulatingSums, Zeroing, Buffered, Observed])
 def test_a_script_ends_like_a_plain_loop(kind):
     problem, expected = kind(), kind().plain()
     problem.steps_options = {"micro_batch_size": 3}
@@ -178,11 +190,11 @@ def test_an_attached_module_that_the_inner_loop_changes_is_named():
             return [Counting()]
 
         def loss(self, batch):
-            self.others[0](batch[0])
+            self.others[0].temperature += 1
             return super().loss(batch)
 
         def result(self):
-            return int(self.others[0].calls)
+            return self.others[0].temperature
 
     calls, (warning,) = train(Centered().script, 2)
     assert calls == Centered().plain()

@@ -4,7 +4,7 @@ import pytest
 import torch
 from local_job import LocalJob, ScriptError, train
 from problems import Problem, assert_same, samples
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import gradmesh
 
@@ -85,3 +85,16 @@ def test_a_trainer_that_lacks_a_variable_of_an_earlier_stage_says_so():
     with LocalJob(script) as job, pytest.raises(ScriptError, match=r"skips the epochs of stage 1.*in an attached object"):
         job.finish_stage()
         job.run(1).join()
+
+
+def test_a_stage_may_begin_with_the_last_number_that_the_sampler_has_had():
+    def script(is_script):
+        problem, dataset = Problem(), TensorDataset(*samples())
+        problem.set_up()
+        loader = DataLoader(dataset, 8, sampler=DistributedSampler(dataset, 1, 0))
+        for number in (3, 3, 0):
+            loader.sampler.set_epoch(number)
+            fit(problem, gradmesh.attach(problem.model, problem.optimizer) if is_script else None, loader, 1)
+        return problem.result()
+
+    assert_same(script(True), script(False))

@@ -159,7 +159,7 @@ def test_layers_may_be_frozen_and_unfrozen():
     assert_same(train_through_churn(Unfreezing().script)[0], Unfreezing().plain())
 
 
-def test_a_parameter_that_joins_an_optimizer_later_is_refused():
+def test_a_parameter_that_another_file_gives_an_optimizer_later_is_refused():
     class Added(Unfreezing):
         def make_optimizer(self):
             return torch.optim.SGD(self.model[2].parameters(), 0.1)

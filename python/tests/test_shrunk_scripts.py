@@ -6,12 +6,18 @@ from generated.runner import Schedule
 from generated.source import Shape
 
 SHARD, PIPELINE = Schedule(1, split="shard"), Schedule(1, split="pipeline")
+CHURN = Schedule(1, ((2, "join"), (5, "kill"), (7, "resume")))
 CASES = [
     ("right", Case(("backward-of-a-list", "growing-history"))),
     ("right", Case(("spectral-norm",), Shape(ranks=2), Schedule(1))),
-    ("warned", Case(("embedding-with-max-norm",), Shape(ranks=2))),
+    ("right", Case(("embedding-with-max-norm", "center-in-the-criterion"), Shape(ranks=2))),
     ("warned", Case(("sum", "term-of-later-epochs"))),
-    ("warned", Case(("noise-of-its-own-generator", "main-function"))),
+    ("right", Case(("noise-of-its-own-generator", "main-function"))),
+    ("right", Case(("embedding-with-max-norm", "center-in-the-criterion", "group-added-later"), Shape(micro_batch_size=3), CHURN)),
+    ("right", Case(("stream", "folds"), schedule=Schedule(1))),
+    ("right", Case(("several-crops", "transform-with-its-own-generator"))),
+    ("right", Case(("dice-of-each-sample",), Shape(131, 20, 6))),
+    ("right", Case(("squared-error", "epochs-counted-from-one"), Shape(272, 20, 6), PIPELINE)),
     ("right", Case(("shuffled", "persistent-worker", "folds"), schedule=Schedule(1))),
     ("warned", Case(("weight-penalty",), schedule=PIPELINE)),
     ("right", Case(("persistent-worker", "transform-with-its-own-generator"))),

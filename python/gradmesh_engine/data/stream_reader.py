@@ -39,8 +39,8 @@ class StreamBatch(NamedTuple):
     samples: list[Any]
     # The place before this batch.
     bookmark: Bookmark | None = None
-    # Whether the stream has just started again for the first time.
-    begins_second_pass: bool = False
+    # How often the stream has started again in this epoch.
+    repetition: int = 0
 
     def fingerprint(self) -> Fingerprint:
         return fingerprint_of([self.samples[0], self.samples[-1]])
@@ -131,7 +131,7 @@ class StreamReader:
                 if workers == 0 and interval is not None and index % interval == 0:
                     state = copy.deepcopy(stream.state_dict())
                 states = [] if state is None else [*states, state]
-                yield batch._replace(begins_second_pass=(repetition, index) == (1, 1))
+                yield batch._replace(repetition=repetition)
             if index == 0:
                 raise UsageError(f"the stream gives no samples in epoch {epoch + 1}; its __iter__ must start from the beginning each time")
             index, states = 0, []

@@ -1,6 +1,7 @@
 """Copies the buffers of a script's model to and from a flat array, and leaves them in their own memory."""
 
 import itertools
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
@@ -25,18 +26,19 @@ class _Place:
 
 
 class LiveBuffers:
-    """It has the layout of `Buffers`.
+    """It has the layout of `Buffers`, unless it gets `further` ones from outside the model.
 
     Attributes:
         statistics: The names of those that belong to batch normalization.
         dtype: A type that holds the values of all of them.
     """
 
-    def __init__(self, model: nn.Module, device: torch.device) -> None:
+    def __init__(self, model: nn.Module, device: torch.device, further: Sequence[tuple[torch.Tensor, list[Owner]]] = ()) -> None:
         self.device = device
         shared = [(tensor, owners) for tensor, owners in buffer_owners(model) if is_shareable(tensor, owners)]
         unshared = [(owners[0], tensor) for tensor, owners in buffer_owners(model) if not any(tensor is other for other, _ in shared)]
         self._constants = [(owner, tensor, version_of(tensor)) for owner, tensor in unshared if owner.persistent]
+        shared += further
         shared.sort(key=lambda pair: str(pair[0].dtype))
         self.slots = lay_out([(owners[0].name, tensor) for tensor, owners in shared])
         self.total = total_of(self.slots)

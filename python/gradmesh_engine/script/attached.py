@@ -56,12 +56,13 @@ class Attached:
 
     Args:
         places_frozen: Whether a frozen parameter of an optimizer gets a slot too, so that the script can unfreeze it later.
+        adds_groups: Whether the model's other parameters get one too, so that the script can give them to an optimizer later.
     """
 
     # Whether a gradient that no optimizer has used outlasts its step. That needs the whole model.
     keeps_gradients = True
 
-    def __init__(self, objects: Sequence[Any], places_frozen: bool = True) -> None:
+    def __init__(self, objects: Sequence[Any], places_frozen: bool = True, adds_groups: bool = False) -> None:
         # A tokenizer has no state to share. It is only saved with the model.
         self.processors = [value for value in objects if is_processor(value)]
         self.framework = next((value for value in objects if isinstance(value, FrameworkState)), None)
@@ -82,6 +83,9 @@ class Attached:
         self.model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
         self._prepare(modules)
         named, optimized = list(self.model.named_parameters()), self._optimized()
+        self.adds_groups = adds_groups and self._places_frozen
+        if self.adds_groups:
+            optimized |= {id(p) for _, p in named if p.dtype in _PARAMETER_TYPES and not is_wrapper(p)}
         self.slots = lay_out([(name, p) for name, p in named if id(p) in optimized])
         self._placed = {id(slot.tensor) for slot in self.slots}
         self._placed_parameters = {slot.name: slot.tensor for slot in self.slots}

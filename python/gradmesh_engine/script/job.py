@@ -5,7 +5,7 @@ import math
 import os
 import traceback
 import zlib
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,7 +22,6 @@ from .counters import is_own
 from .decisions import Score
 from .evaluation import Batches, Evaluators, evaluate, gather
 from .indexed import IndexedSamples
-from .own_generators import OwnGenerators
 from .samples import MicroBatch, Samples, StepLayout
 from .split import Split
 from .stages import Stage
@@ -69,7 +68,6 @@ class Job:
         self.runner = StepRunner(state, split, trainer, stage.checks_loss)
         self._limits: Limits | None = None
         self._samples: Samples | None = None
-        self._own_generators = OwnGenerators()
         self._step_loop: _StepLoop | None = None
         # Whether the script is in its loop over epochs, has asked for steps in this epoch, and has called `stop`.
         self._is_training = self._has_steps = self._wants_stop = False
@@ -161,6 +159,7 @@ class Job:
         self._state.epoch = None
         if self._samples is not None:
             self._samples.close()
+            self._state.reading.end_stage(self._samples.data_loader)
         self.settle_state(self)
         self.trainer.end()
         self._state.attached.retire()
@@ -213,9 +212,10 @@ class Job:
             # The code around the inner loop must draw the same numbers on all trainers.
             seed_generators(state.randomness.seed, "step", self.step, cuda=state.attached.is_on_gpu)
             index = state.position.samples // loop.samples.size.batch_size
-            loop.step = Step(self.step, index, lambda step: self._run_step(step, loop.samples), index % layout.phases)
+            loop.step = Step(self.step, index, lambda step: self.runner.run(step, loop.samples), index % layout.phases)
             state.attached.kept.before_step()
             state.step_start.before_step(index)
+            self.runner.own_generators.before_step(index)
             try:
                 yield loop.step
             except GeneratorExit:
@@ -448,10 +448,6 @@ class Job:
                 "remove the condition, or move that code into the loop, under 'if epoch == 0 and job.is_main'"
             )
 
-    def _run_step(self, step: Step, samples: Samples) -> Generator[Any, None, None]:
-        micro_batches = self.runner.run(step, samples)
-        return self._own_generators.watch(micro_batches) if self.trainer.is_on_mesh else micro_batches
-
     def _wait_for_step(self) -> bool:
         """Runs when the script's code between two steps has ended. `mesh verify` pauses here."""
         return self.trainer.wait_for_step()
@@ -522,9 +518,8 @@ class Job:
             raise UsageError("phases need a dataset with indices and a synchronous strategy; let the optimizers take turns by step.number")
         is_drawn = state.is_ahead_of_script
         self.trainer.enter_steps()
-        if not is_drawn:
-            state.reading.follow_set_epoch(data_loader, state.position.epoch)
-        if not is_stream:
+        state.reading.follow_set_epoch(data_loader, state.position.epoch, is_drawn)
+        if not (is_stream and state.reading.is_legacy):
             state.randomness.follow_script(data_loader, state.position.epoch, is_drawn)
         if before is not None and before.loader is loader:
             before.layout = layout

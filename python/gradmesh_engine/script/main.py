@@ -34,6 +34,7 @@ from ..node.protocol import Message, from_message
 from ..node.replies import Agree
 from ..node.settings import PartSpec, Settings
 from ..parts import building
+from .added_groups import may_add_groups
 from .aliases import warn_of_aliases
 from .asynchronous_trainer import AsynchronousTrainer
 from .attached import Attached
@@ -141,7 +142,7 @@ def attach(objects: Sequence[Any], ranks: int | None = None, check: bool = True)
 
 
 def _lone_stage(objects: Sequence[Any], settings: Settings, check: bool) -> Stage:
-    attached = Attached(objects)
+    attached = Attached(objects, adds_groups=may_add_groups())
     state = ScriptState(attached, settings)
     return Stage(state, Split(attached, Replica(attached, settings, None)), LoneTrainer(state), settings, check)
 
@@ -239,7 +240,8 @@ def _open_stage(process: _Process, objects: Sequence[Any], settings: Settings, c
 def _open_split(process: _Process, objects: Sequence[Any], settings: Settings) -> Split:
     channel = process.requests.channel
     if settings.split is None or process.moves is None:
-        attached = Attached(objects, places_frozen=settings.script_format > 1)
+        adds_groups = settings.script_format >= 3 and not settings.volatile and may_add_groups()
+        attached = Attached(objects, places_frozen=settings.script_format > 1, adds_groups=adds_groups)
         return Split(attached, Replica(attached, settings, channel))
     if settings.part is not None and settings.part["index"] == 0:
         warn_of_aliases(objects)

@@ -1,36 +1,75 @@
-"""Notices a generator of the script from which its inner loop draws. All trainers would get the same numbers from it."""
+"""Gives each micro-batch its own numbers from the script's generators. All trainers would otherwise draw the same ones."""
 
-from collections.abc import Generator
-from typing import Any
+import contextlib
+import zlib
+from collections.abc import Iterator
 
 import torch
 
-from ..data.generators import state_of
-from ..errors import warn_of_result
+from ..data.generators import seeded
+from ..node.channel import bytes_of
 from .counters import script_variables
+from .state import ScriptState
 
-# A script that draws in each step does so in its first ones.
-_WATCHED_STEPS = 3
+# The generators are looked for in this many first steps, and at the start of each epoch.
+_SEARCHED_STEPS = 3
 
 
 class OwnGenerators:
-    """Watches the instances of `torch.Generator` among the script's variables."""
+    """Covers the instances of `torch.Generator` among the script's variables and the attributes of its model's layers.
 
-    def __init__(self) -> None:
-        self._remaining = _WATCHED_STEPS
+    One that the script has seeded or used above the inner loop is left alone, because the script may draw the same numbers again later.
+    """
 
-    def watch(self, micro_batches: Generator[Any, None, None]) -> Generator[Any, None, None]:
-        self._remaining -= 1
-        variables = script_variables() if self._remaining >= 0 else {}
-        found = {name: each for name, each in variables.items() if type(each) is torch.Generator and each is not torch.default_generator}
-        # They may hold the previous batch and its activations.
-        del variables
-        before = {name: (generator.initial_seed(), state_of(generator)) for name, generator in found.items()}
-        yield from micro_batches
-        for name, (seed, state) in before.items():
-            # A script that seeds it for each batch has decided which numbers it wants.
-            if found[name].initial_seed() == seed and not torch.equal(state_of(found[name]), state):
-                self._remaining = 0
-                warn_of_result(
-                    f"the inner loop draws from the generator '{name}', whose numbers repeat on each trainer; use the global one"
-                )
+    def __init__(self, state: ScriptState, is_sharded: bool) -> None:
+        self._state = state
+        # The parts of a sharded model may rely on equal numbers to skip the same layers.
+        self._may_seed = not (is_sharded or state.reading.is_legacy)
+        self._steps = 0
+        self._searches = False
+        self._found: dict[str, torch.Generator] = {}
+        self._at_start: dict[str, int] = {}
+
+    def before_step(self, index: int) -> None:
+        self._steps += 1
+        # With ranks, plain Python must draw what the trainers do.
+        is_needed = self._state.reading.on_trainer or self._state.settings.ranks is not None
+        self._searches = is_needed and (self._steps <= _SEARCHED_STEPS or index == 0)
+        self._search()
+        self._at_start = {name: _checksum(generator) for name, generator in self._found.items()}
+
+    def enter_inner_loop(self) -> None:
+        self._search()
+
+    def _search(self) -> None:
+        if not self._searches:
+            return
+        layers = self._state.attached.model.named_modules(prefix="model")
+        named = [(f"{path}.{key}", each) for path, layer in layers for key, each in vars(layer).items() if type(each) is torch.Generator]
+        named += script_variables().items()
+        names = {each: name for name, each in named if type(each) is torch.Generator and each is not torch.default_generator}
+        self._found = {name: generator for generator, name in names.items()}
+
+    @contextlib.contextmanager
+    def micro_batch(self, *key: object) -> Iterator[None]:
+        """Encloses the script's code for the micro-batch with this key."""
+        with contextlib.ExitStack() as stack:
+            for name, generator in self._found.items():
+                checksum = _checksum(generator)
+                if self._may_seed and checksum == self._at_start.get(name):
+                    stack.enter_context(seeded({name: generator}, self._state.randomness.seed, generator.initial_seed(), *key))
+                elif self._state.reading.on_trainer:
+                    stack.callback(self._warn_if_drawn, name, generator.initial_seed(), checksum)
+            yield
+
+    def _warn_if_drawn(self, name: str, seed: int, checksum: int) -> None:
+        generator = self._found[name]
+        # A script that seeds it for each batch has decided which numbers it wants.
+        if generator.initial_seed() == seed and _checksum(generator) != checksum:
+            self._state.attached.watch.warn(
+                f"the inner loop draws from the generator '{name}', whose numbers repeat on each trainer; use the global one"
+            )
+
+
+def _checksum(generator: torch.Generator) -> int:
+    return zlib.crc32(bytes_of(generator.get_state()))

@@ -153,7 +153,8 @@ class _Encoder:
         if isinstance(value, dict) and kind in _MAPPINGS:
             return [kind, *([self._encode(key, name), self._encode(item, key)] for key, item in value.items())]
         if isinstance(value, list | tuple) and kind in _SEQUENCES:
-            return [kind, *(self._encode(item, name) for item in value)]
+            # The state of a generator has hundreds of integers.
+            return [kind, *[item if type(item) is int else self._encode(item, name) for item in value]]
         if isinstance(value, set | frozenset) and kind in _SEQUENCES:
             return [kind, *(self._encode(item, name) for item in sorted(value, key=repr))]
         if type(value) is deque:

@@ -114,7 +114,7 @@ class Randomness:
                 self._renews_workers = loader not in _started
             self._has_had_loader = True
             _started.add(loader)
-        # A stream has no order, so its epochs have left the states as they were.
+        # In a run of release 0.4.0, the epochs of a stream leave the states as they were.
         start = self._starts.setdefault(0 if self.reads_any_epoch else epoch, self.state_at(epoch)["generators"])
         may_change = not (is_drawn or self.reads_any_epoch)
         if may_change and torch.initial_seed() != self._epoch_seed:
@@ -151,6 +151,17 @@ class Randomness:
         created = {name: each for name, each in self._generators_of(loader).items() if each is not order.generators.get(name)}
         self._starts[epoch + 1] = states | {name: state_of(generator) for name, generator in created.items()}
         self._starts = {known: states for known, states in self._starts.items() if known == 0 or abs(known - epoch) <= 2}
+
+    def end_stream_epoch(self, loader: DataLoader[Any], epoch: int, passes: int) -> None:
+        """A stream has no order, but its loader draws a seed for each pass, on which a model that is built afterwards depends."""
+
+        def run(_epoch: int, start: Callable[[], None]) -> Iterator[Iterable[Any]]:
+            for _ in range(1 if loader.persistent_workers else passes):
+                start()
+            yield [0]
+
+        if self.uses_own and not (self._is_legacy or self.is_past(epoch)):
+            self.end_epoch(loader, epoch, self.order(loader, epoch, run, keeps_all=False))
 
     def order_from_job_seed(self, loader: DataLoader[Any], epoch: int, run: RunSampler, keeps_all: bool = False) -> Order:
         """Returns an order that does not depend on the script's seeds."""

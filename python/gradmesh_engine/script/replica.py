@@ -10,7 +10,6 @@ import torch
 
 from ..devices.transfers import Transfers, has_streams
 from ..errors import UsageError, examples, logger
-from ..model.live_buffers import LiveBuffers
 from ..node.channel import Channel, shared_tensor
 from ..node.protocol import BucketLimits, Group, Start, Update
 from ..node.replies import GroupReply
@@ -25,6 +24,7 @@ from .model_state import ExtraStates, ModelState
 from .overlap import Overlap
 from .packing import move_into
 from .sent_gradients import SentGradients
+from .side_effects import SideEffects
 
 
 @dataclass
@@ -53,7 +53,8 @@ class Replica:
         self._is_split = settings.split is not None
         # Trainers of release 0.4.0 would not understand the mark.
         self._marks_overflow = attached.scales_loss and settings.script_format >= 3 and not (self._is_split or settings.volatile)
-        self.buffers = LiveBuffers(attached.model, self._device)
+        self.side_effects = SideEffects(attached, settings, self._device)
+        self.buffers = self.side_effects.buffers
         # Trainers of release 0.4.0 average all buffers, and may take part in a run that has begun with that release.
         self.buffer_merge = BufferMerge(self.buffers, averages_all=self._is_split or settings.script_format < 3)
         if channel is not None:
@@ -108,12 +109,12 @@ class Replica:
     def load(self, values: torch.Tensor) -> None:
         for slot in self._slots:
             _copy(slot.tensor.detach(), slot.view(values))
-        self.load_buffers(values[self.sum.buffer_range])
+        self.side_effects.load_stored(values[self.sum.buffer_range])
 
     def store(self, into: torch.Tensor) -> None:
         for slot in self._slots:
             _copy(slot.view(into), slot.tensor.detach())
-        into[self.sum.buffer_range] = self.read_buffers()
+        into[self.sum.buffer_range] = self.side_effects.stored_values()
 
     def read_buffers(self) -> torch.Tensor:
         return self.buffers.read(torch.empty(self.buffers.total, device=self._device))
@@ -137,6 +138,8 @@ class Replica:
         self.reducer.keeps_sum = self._group.is_open
         self.reducer.begin_step()
         self.buffer_merge.begin_step(continues, self.reducer.buffers_before)
+        if not continues:
+            self.side_effects.begin_step()
         self._delivery.begin_step(by_tensor)
         if self._delivery.is_active:
             if self.sum.array is not self._arena:
@@ -181,6 +184,7 @@ class Replica:
     def finish_step(self) -> None:
         """Delivers the step's sum after the last micro-batch, and gives the buffers their committed values again."""
         self.buffer_merge.finish_step(self.sum.totals.weight)
+        self.side_effects.contribute(self.buffer_merge.contribution)
         if self._earlier_pass is not None:
             self._add_pass(self._earlier_pass)
             self._earlier_pass = None
@@ -250,11 +254,13 @@ class Replica:
         if is_own:
             used, loss_sum = step_sum.used, step_sum.totals.loss_sum
             self.buffer_merge.apply_own(weight)
+            self.side_effects.apply(self.buffer_merge.contribution)
         else:
             self._receive_sum(update)
             usages = step_sum.array[step_sum.usage_range].tolist()
             used = {index for index, usage in enumerate(usages) if usage > 0}
             self.buffer_merge.apply_sum(step_sum.array[step_sum.buffer_range], weight)
+            self.side_effects.apply(step_sum.array[step_sum.buffer_range])
             loss_sum = float(self._arena[-TAIL])
         self._give_gradients(used, weight, memory)
         for slot, usage in zip(self._slots, usages, strict=False):

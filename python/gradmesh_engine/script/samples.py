@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -97,17 +97,25 @@ class Reading:
     digest: str = ""
     # What the script adds to the epoch when it calls `set_epoch` itself. It is part of the shared state too.
     epoch_offset: int = 0
-    # The number with which the latest epoch has left its sampler, perhaps in an earlier stage of the script.
-    left_epoch: ClassVar[int] = 0
+    # The number with which the latest epoch has left its sampler, and whether the script has given it that.
+    left_epoch: int = 0
+    is_numbered_by_script: bool = False
 
-    def follow_set_epoch(self, loader: DataLoader[Any], epoch: int) -> None:
-        """Looks whether the script has called `set_epoch` since the previous epoch."""
+    def follow_set_epoch(self, loader: DataLoader[Any], epoch: int, is_drawn: bool) -> None:
+        """Looks whether the script has called `set_epoch` since the previous epoch. With `is_drawn`, the loaded offset holds."""
         number = _epoch_of(loader)
-        if not self.is_legacy and number > 0 and number != Reading.left_epoch:
+        self.is_numbered_by_script = not self.is_legacy and number > 0 and number != self.left_epoch
+        if self.is_numbered_by_script and not is_drawn:
             self.epoch_offset = number - epoch
 
     def leave(self, loader: DataLoader[Any]) -> None:
-        Reading.left_epoch = _epoch_of(loader)
+        self.left_epoch = _epoch_of(loader)
+
+    def end_stage(self, loader: DataLoader[Any]) -> None:
+        """Takes back the job's own number, which a later stage could not tell from one of the script."""
+        if self.left_epoch > 0 and not self.is_numbered_by_script and _epoch_of(loader) == self.left_epoch:
+            for owner in _numbered_parts(loader):
+                owner.set_epoch(0)
 
     @property
     def is_shared(self) -> bool:
@@ -115,9 +123,13 @@ class Reading:
         return self.on_trainer and not self.is_legacy
 
 
-def _epoch_of(loader: DataLoader[Any]) -> int:
+def _numbered_parts(loader: DataLoader[Any]) -> list[Any]:
     owners = [loader.dataset] if isinstance(loader.dataset, IterableDataset) else samplers_of(loader)
-    numbers = (getattr(owner, "epoch", None) for owner in owners if hasattr(owner, "set_epoch"))
+    return [owner for owner in owners if hasattr(owner, "set_epoch")]
+
+
+def _epoch_of(loader: DataLoader[Any]) -> int:
+    numbers = (getattr(owner, "epoch", None) for owner in _numbered_parts(loader))
     return next((number for number in numbers if isinstance(number, int)), 0)
 
 

@@ -11,6 +11,7 @@ import torch
 from ..errors import AbortedError, UsageError
 from ..model.quantized import deep_copy
 from ..node.settings import Settings
+from .added_groups import add_saved_groups
 from .attached import Attached
 from .data_check import DataCheck
 from .decisions import Decisions
@@ -157,6 +158,8 @@ class ScriptState:
         self.decisions = Decisions.decode(state.get(_DECISIONS_KEY, {}))
         self.decisions.forget_other_than(self._settings.keep_best)
         for value, own in zip(self.attached.others, state["objects"], strict=True):
+            if self.attached.adds_groups and isinstance(value, torch.optim.Optimizer):
+                add_saved_groups(value, own, state["optimized"][self.attached.optimizers.index(value)], self.attached.model)
             if self._settings.split is None:
                 load_state(value, deep_copy(own))
                 continue

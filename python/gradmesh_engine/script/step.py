@@ -21,6 +21,7 @@ from .collectives import Allreduce
 from .counters import restoring_counters
 from .loss_trials import LossTrials, TrialStep
 from .loss_weights import LossWeights
+from .own_generators import OwnGenerators
 from .pass_watch import PassWatch
 from .samples import MicroBatch, Samples
 from .split import Split
@@ -117,6 +118,7 @@ class StepRunner:
         self._attached, self._replica = split.attached, split.replica
         self._trials = LossTrials(state, split, trainer, checks_loss)
         self._passes = PassWatch(split.attached, is_enabled=trainer.is_on_mesh and split.peers is None and not state.settings.volatile)
+        self.own_generators = OwnGenerators(state, is_sharded=split.divides_batches)
         self.computing: Computation | None = None
         # Whether an adapter has asked for the whole of a cut batch. The loader's workers then read those ahead too.
         self._reads_whole = False
@@ -130,6 +132,7 @@ class StepRunner:
         trainer = self._trainer
         step.has_begun = True
         self._attached.check_trained_are_placed()
+        self.own_generators.enter_inner_loop()
         self._enter(samples)
         self.own_samples = 0
         while isinstance(request := trainer.next_in_step(samples), Share):
@@ -304,9 +307,11 @@ class StepRunner:
         keeps_buffers = not (step.is_trial or micro_batch.is_filler or micro_batch.rank)
         self.computing = computation
         step.offset = 0 if self.group() is None else computation.offset
+        side_effects = self._replica.side_effects
+        draws = self.own_generators.micro_batch("trial" if step.is_trial else (micro_batch.epoch, micro_batch.positions))
         with self._split.micro_batch():
-            buffers = contextlib.nullcontext() if keeps_buffers else preserving_buffers(attached.model)
-            with buffers, computation.observer, intercepting_backward(on_backward):
+            buffers = contextlib.nullcontext() if keeps_buffers else preserving_buffers(side_effects.modules)
+            with buffers, computation.observer, draws, side_effects.micro_batch(step.is_trial), intercepting_backward(on_backward):
                 if micro_batch.rank:
                     self._replica.buffer_merge.rewind()
                 yield values

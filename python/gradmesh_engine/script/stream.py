@@ -80,6 +80,7 @@ class StreamSamples(Samples):
         self._opened: tuple[int, int] | None = None
         self._batches: Iterator[StreamBatch] = iter(())
         self._number, self._step = 0, -1
+        self._repetition = 0
         self._edges: list[int] = []
         # The latest bookmark that has been read, and the latest one that is not after the start of the step.
         self._latest: Bookmark | None = None
@@ -125,6 +126,7 @@ class StreamSamples(Samples):
     def end_epoch(self, epoch: int, goes_on: bool) -> None:
         """A DataLoader stops its workers when its iterator is freed."""
         super().end_epoch(epoch, goes_on)
+        self._randomness.end_stream_epoch(self.data_loader, epoch, self._repetition + 1)
         self._opened, self._batches = None, iter(())
 
     def close(self) -> None:
@@ -150,6 +152,7 @@ class StreamSamples(Samples):
                 logger.info("reading the stream from the start of the epoch, because its saved state leads to other samples")
         self._opened, self._step, self._latest = (seed, epoch), -1, None
         self._number = 0 if start is None else start["number"]
+        self._repetition = 0 if start is None else start["repetition"]
         self._batches = read(stream, start=start)
         if self._merges:
             self._batches = _merged(self._batches, self._batch_size, self._number)
@@ -158,8 +161,9 @@ class StreamSamples(Samples):
         """Returns no samples at the end of the stream."""
         batch, known = next(self._batches, StreamBatch([])), self._reading.bookmark
         self._number += 1
-        if batch.begins_second_pass and self.layout.adapted is not None:
+        if batch.repetition > 0 and self._repetition == 0 and self.layout.adapted is not None:
             warn_of_result("the stream has started again within an epoch, which one process would have ended there; give it a __len__")
+        self._repetition = max(self._repetition, batch.repetition)
         own = batch.bookmark
         if own is not None and known is not None and (own["epoch"], own["number"]) == (known["epoch"], known["number"]):
             if count_differences(own["fingerprint"], known["fingerprint"]) > 0:
@@ -296,13 +300,11 @@ def _begins_at(batches: Iterator[StreamBatch], bookmark: Bookmark) -> bool:
 def _merged(batches: Iterator[StreamBatch], size: int, number: int) -> Iterator[StreamBatch]:
     """Fills up short batches. The first one has this number."""
     waiting: list[Any] = []
-    has_restarted = False
-    for samples, bookmark, begins_second_pass in batches:
-        has_restarted |= begins_second_pass
+    for samples, bookmark, repetition in batches:
         is_aligned = not waiting and bookmark is not None and bookmark["number"] == number
         waiting += samples
         if len(waiting) >= size:
-            yield StreamBatch(waiting[:size], bookmark if is_aligned else None, has_restarted)
-            waiting, number, has_restarted = waiting[size:], number + 1, False
+            yield StreamBatch(waiting[:size], bookmark if is_aligned else None, repetition)
+            waiting, number = waiting[size:], number + 1
     if waiting:
         yield StreamBatch(waiting)

@@ -53,11 +53,14 @@ class TrialEffects:
         self.buffers.append(self._live.values().cpu())
         if not torch.allclose(norms, self._norms(), rtol=1e-6, equal_nan=True):
             self.changed.add("parameters of the model")
+        # The trainers combine the changes of these buffers, also of those in other attached modules.
+        self._live.load(self.buffers[0])
         for name, value, digest, (state, devices) in self._objects:
             if PackedState(value.state_dict()).digest([]) != digest:
                 self.changed.add(name)
                 if undoes:
                     load_state(value, copy.deepcopy(state, {id(tensor): tensor.to(device, copy=True) for tensor, device in devices}))
+        self._live.load(self.buffers[-1])
 
     def _norms(self) -> torch.Tensor:
         return torch.stack([torch.linalg.vector_norm(p.detach(), dtype=torch.float32).to(self._live.device) for p in self._parameters])
