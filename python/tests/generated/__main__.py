@@ -21,6 +21,7 @@ _CHURN = Schedule(1, ((2, "join"), (5, "kill"), (7, "resume")))
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m generated", description=__doc__)
     parser.add_argument("--count", type=int, default=200, help="run the seeds below this number")
+    parser.add_argument("--first", type=int, default=0, help="begin with this seed; several processes may share a journal")
     parser.add_argument("--min-right", type=float, default=0.9, help="fail if a smaller share of those is right")
     parser.add_argument("--seeds", type=int, nargs="+", help="run these seeds instead")
     parser.add_argument("--traits", nargs="*", help="run each of these traits by itself instead, or all; join several with +")
@@ -44,7 +45,7 @@ def report_failure(key: int | str, case: Case, outcome: Outcome, arguments: argp
 
 def main() -> int:
     arguments = parse_arguments()
-    keys = arguments.seeds or range(arguments.count)
+    keys = arguments.seeds or range(arguments.first, arguments.count)
     if arguments.traits is not None:
         keys = arguments.traits or list(TRAITS)
     schedule = _CHURN if arguments.split is None else Schedule(1, split=arguments.split)
@@ -52,7 +53,7 @@ def main() -> int:
     deadline, cpu_seconds = time.monotonic() + arguments.seconds, sum(os.times()[:4])
     with open(arguments.journal or os.devnull, "a+", buffering=1) as journal:
         journal.seek(0)
-        kinds = {entry["key"]: entry["kind"] for entry in map(json.loads, journal)}
+        kinds = {entry["key"]: entry["kind"] for entry in map(json.loads, journal) if entry["key"] in keys}
         for key in keys:
             if key in kinds or time.monotonic() > deadline:
                 continue
