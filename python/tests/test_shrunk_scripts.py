@@ -17,7 +17,10 @@ CASES = [
     ("right", Case(("stream", "folds"), schedule=Schedule(1))),
     ("right", Case(("several-crops", "transform-with-its-own-generator"))),
     ("right", Case(("dice-of-each-sample",), Shape(131, 20, 6))),
-    ("right", Case(("squared-error", "epochs-counted-from-one"), Shape(272, 20, 6), PIPELINE)),
+    (
+        "right",
+        Case(("squared-error", "epochs-counted-from-one"), Shape(272, 20, 6), Schedule(1, ((5, "replace"), (8, "join")), "pipeline")),
+    ),
     ("right", Case(("shuffled", "persistent-worker", "folds"), schedule=Schedule(1))),
     ("warned", Case(("weight-penalty",), schedule=PIPELINE)),
     ("right", Case(("persistent-worker", "transform-with-its-own-generator"))),

@@ -13,6 +13,7 @@ from ..data.weighting import Weighting, summing_weightings
 from ..errors import logger, warn_of_result
 from ..step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Obstacle, Verdict, is_small
 from .buffer_merge import Rule, find_rules, unmerged_warning
+from .indexed import IndexedSamples
 from .loss_doubts import MAX_PARTS, LossGraphs, rivals_of, telling_samples
 from .samples import MicroBatch, Samples, StepLayout
 from .split import Split
@@ -133,7 +134,7 @@ class LossTrials:
         """Repeats the check with samples near that micro-batch which can rule out some of those weightings."""
         before, is_harmless = len(self._rivals), False
         if self._split.peers is None:
-            positions = self._telling_samples(step, micro_batch.positions.start)
+            positions = self._telling_samples(step, step.whole.positions, micro_batch.positions.start)
             # All of the step's samples have been compared, and each weighting puts them in the same proportions.
             is_harmless = positions is None and len(step.whole.positions) <= MAX_PARTS
             if positions is not None:
@@ -150,18 +151,26 @@ class LossTrials:
         """The parts of a split model must run their trials together, which they cannot do in the middle of a step."""
         while self._rivals and not self.weighting.is_observed:
             before = len(self._rivals)
-            positions = self._telling_samples(step, step.whole.positions.start)
+            positions = self._telling_samples(step, self._samples_around(step), step.whole.positions.start)
             result = None if positions is None else (yield from self._run_trials(step, positions))
             if result is not None:
                 self._narrow(step, result[0])
             if len(self._rivals) == before:
                 return
 
-    def _telling_samples(self, step: TrialStep, near: int) -> range | None:
+    def _samples_around(self, step: TrialStep) -> range:
+        """A small step may have no sample that tells the weightings apart. A stream cannot read those of other steps."""
+        samples, own = step.samples, step.whole.positions
+        if not isinstance(samples, IndexedSamples) or len(own) >= MAX_PARTS:
+            return own
+        later = samples.batch_at(step.whole.epoch, min(self._state.position.samples + MAX_PARTS, samples.size.count - 1))
+        return range(0 if own.start < MAX_PARTS else own.start, max(own.stop, later.stop))
+
+    def _telling_samples(self, step: TrialStep, among: range, near: int) -> range | None:
         def weights_of(positions: range) -> list[float]:
             return self._weights_of(step.samples.get(MicroBatch(step.whole.epoch, positions)), len(positions))
 
-        return telling_samples(step.whole.positions, near, self._trial_size(step), weights_of, self._tolerance)
+        return telling_samples(among, near, self._trial_size(step), weights_of, self._tolerance)
 
     def _weights_of(self, values: Any, count: int) -> list[float]:
         is_causal = self._split.attached.is_causal
