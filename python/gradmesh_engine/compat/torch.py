@@ -221,3 +221,16 @@ def forbid_process_groups() -> None:
 
     if torch.distributed.is_available():
         torch.distributed.init_process_group = refuse  # type: ignore[assignment]
+
+
+def ignore_repeated_groups(optimizer: torch.optim.Optimizer, added: list[set[torch.Tensor]]) -> None:
+    """Patches an optimizer's `add_param_group`, which would raise an error for a group with one of these sets of parameters."""
+    original = optimizer.add_param_group
+
+    def add_param_group(param_group: dict[str, Any]) -> None:
+        given = param_group["params"]
+        param_group["params"] = [given] if isinstance(given, torch.Tensor) else list(given)
+        if {item[1] if isinstance(item, tuple) else item for item in param_group["params"]} not in added:
+            original(param_group)
+
+    vars(optimizer)["add_param_group"] = add_param_group

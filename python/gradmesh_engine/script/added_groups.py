@@ -5,10 +5,10 @@ import linecache
 import traceback
 from typing import Any
 
-import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from ..compat.torch import ignore_repeated_groups
 from .counters import is_own
 
 _METHOD = "add_param_group"
@@ -50,17 +50,5 @@ def add_saved_groups(optimizer: Optimizer, saved: dict[str, Any], names: list[st
         optimizer.param_groups.append({"params": [model.get_parameter(name) for name in names[start:end]]})
         start = end
     if len(optimizer.param_groups) > known:
-        _ignore_repeats(optimizer, [set(group["params"]) for group in optimizer.param_groups[known:]])
-
-
-def _ignore_repeats(optimizer: Optimizer, added: list[set[torch.Tensor]]) -> None:
-    """A trainer that joins runs the code at the top of its epoch, although its state has the groups from there already."""
-    original = optimizer.add_param_group
-
-    def add_param_group(param_group: dict[str, Any]) -> None:
-        given = param_group["params"]
-        param_group["params"] = [given] if isinstance(given, torch.Tensor) else list(given)
-        if {item[1] if isinstance(item, tuple) else item for item in param_group["params"]} not in added:
-            original(param_group)
-
-    setattr(optimizer, _METHOD, add_param_group)
+        # A trainer that joins runs the code at the top of its epoch, although its state has the groups from there already.
+        ignore_repeated_groups(optimizer, [set(group["params"]) for group in optimizer.param_groups[known:]])

@@ -59,8 +59,9 @@ class LossTrials:
         self._trainer = trainer
         self._remaining_attempts = _ATTEMPTS if is_enabled else 0
         self.graphs = LossGraphs()
-        # A mean whose factor is 0 in the first epoch does not change the graph later, and does not fit any other weighting.
+        # A mean over samples that is 0 at first does not change the graph later, and does not fit any other weighting.
         self._may_gain_term = True
+        self._has_own_weights = False
         # Whether the weighting has fitted so far, the others that have too, and the difference of two weights that counts.
         self._fits = False
         self._rivals: list[Weighting] = []
@@ -105,9 +106,10 @@ class LossTrials:
                 self._stays_whole[self._state.position.step] = self._trainer.agree(f"whole_{number}", stays_whole)[0]
         elif self._fits and number in self.graphs.due:
             yield from self._check_again(step, step.whole.positions[: self._trial_size(step)])
-        elif self._fits and self._may_gain_term and step.whole.epoch > 0 and self.weighting != Weighting() and self._split.peers is None:
+        elif self._fits and self._may_gain_term and step.whole.epoch > 0 and self._split.peers is None:
             self._may_gain_term = False
-            yield from self._check_again(step, step.whole.positions[: self._trial_size(step)])
+            if self._has_own_weights or self.weighting != Weighting():
+                yield from self._check_again(step, step.whole.positions[: self._trial_size(step)])
 
     @property
     def takes_turns(self) -> bool:
@@ -255,6 +257,7 @@ class LossTrials:
             verdict.weighting = self.weighting
         found = {
             "fits": self._fits,
+            "hasOwnWeights": self._split.attached.framework is None and any(trial.weight != trial.count for trial in check.trials),
             "rivals": [dataclasses.asdict(rival) for rival in self._rivals],
             "tolerance": self._tolerance,
             "buffers": self._find_buffer_rules(check, effects),
@@ -308,6 +311,7 @@ class LossTrials:
         self._fits, self._tolerance = found.get("fits", False), found.get("tolerance", 0)
         self._rivals = [Weighting.decode(rival) for rival in found.get("rivals", [])]
         self._harm, self._doubt = found.get("harm"), found.get("doubt")
+        self._has_own_weights = found.get("hasOwnWeights", False)
         self._rules = found.get("buffers", {})
         self._remaining_attempts = 0
 
