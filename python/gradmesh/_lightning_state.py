@@ -30,7 +30,7 @@ class TrainerProgress(FrameworkState):
         self.draws = LoaderDraws()
         declaring = [callback for callback in trainer.callbacks if "state_dict" in own_methods(callback)]
         others = [owner for owner in hook_owners(trainer) if not any(owner is callback for callback in declaring)]
-        self.own = OwnState(others, trainer.lightning_module, [trainer, *attached, *declaring])
+        self.own = OwnState(others, trainer.lightning_module, [trainer, *attached], declaring)
         self._folders = project_folders()
         # What `training_step` has logged in this epoch, and whether Lightning has yet to get that.
         self.epoch_logs: list[Entry] = []

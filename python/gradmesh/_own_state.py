@@ -1,4 +1,4 @@
-"""Shares the attributes of a script's callbacks and subclasses, which have no `state_dict()` for them, or else names them."""
+"""Shares the attributes and variables of a script's callbacks and subclasses, which have no `state_dict()` for them, or else names them."""
 
 import contextlib
 import copy
@@ -6,12 +6,13 @@ import itertools
 import pickle
 import random
 import re
-import sys
 import time
 import zlib
+from argparse import Namespace
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from numbers import Number
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -25,6 +26,7 @@ from gradmesh_engine.script.packing import PackedState
 
 from ._adapter import takes_steps_together
 from ._own_code import assigned_names, is_own, mentioned_names, own_classes, own_methods
+from ._own_variables import Attributes, is_project_class, outer_variables
 
 _SCALARS = (type(None), bool, int, float, str)
 # A change is looked for in this many items of a container or values of an array, and down to this depth.
@@ -45,19 +47,24 @@ class OwnState:
         owners: The objects whose classes the script may have written.
         model: Its layers count too, with the attributes that those classes assign, such as the rate of a dropout.
         shared: Objects that the job shares already, and to which an attribute may refer.
+        declaring: Further owners, whose attributes the job shares already.
     """
 
-    def __init__(self, owners: Iterable[Any], model: nn.Module, shared: Iterable[Any]) -> None:
+    def __init__(self, owners: Iterable[Any], model: nn.Module, shared: Iterable[Any], declaring: Sequence[Any] = ()) -> None:
         owners = list(owners)
-        self._shared = {id(value) for value in (*owners, *shared, *model.modules(), *model.parameters(), *model.buffers())}
+        self._shared = {id(value) for value in (*owners, *declaring, *shared, *model.modules(), *model.parameters(), *model.buffers())}
         # Each object under a name that is the same on all trainers, with the attributes to look at.
-        self._holders: dict[str, tuple[Any, set[str]]] = {}
+        self._holders: dict[str, Attributes] = {}
         if is_on_trainer():
             self._find_holders(owners, model)
+            outer = outer_variables([*owners, *declaring])
+            mentioned = {name for variables in outer.values() for name in variables.names}
+            for label, variables in outer.items():
+                self._add_attributes(label, variables, mentioned)
         self._initial = {label: self._fingerprint(value) for label, value in self._values()}
         self._initial_objects = {label: value for label, value in self._values() if _has_state(value)}
         self._initial_marks = {label: _mark(value) for label, value in self._values()}
-        self._has_hooks = any(owner is not model or name.startswith("on_") for owner in owners for name in own_methods(owner))
+        self._has_hooks = any(own is not model or name.startswith("on_") for own in (*owners, *declaring) for name in own_methods(own))
         self._left_out: set[str] = set()
         self._blocks: Counter[str | None] = Counter()
         # The state is read while a trainer waits, which may be before or after the hooks at the start of a step.
@@ -72,20 +79,23 @@ class OwnState:
             self._add_holder(name if numbers[name] == 1 else f"{name}[{numbers[name]}]", owner)
         assigned = {name for owner in owners for kind in own_classes(owner) for name in assigned_names(kind)} - {"training"}
         for path, layer in model.named_modules(prefix="model"):
-            known = next((names for holder, names in self._holders.values() if holder is layer), set())
+            known = next((holder.names for holder in self._holders.values() if holder.namespace is vars(layer)), set())
             names = {name for name in assigned - known if isinstance(vars(layer).get(name, _ABSENT), _SCALARS)}
             if names:
-                self._holders[path] = (layer, names)
+                self._holders[path] = Attributes(vars(layer), names)
 
-    def _add_holder(self, label: str, holder: Any) -> None:
-        names = {name for kind in own_classes(holder) for name in mentioned_names(kind)}
+    def _add_holder(self, label: str, holder: Any, mentioned: Iterable[str] = ()) -> None:
+        """`mentioned` has the names in the code that uses the object."""
+        names = {name for kind in own_classes(holder) for name in mentioned_names(kind)}.union(mentioned)
         names.difference_update(*(assigned_names(kind) for kind in type(holder).__mro__ if not is_own(kind)))
-        self._holders[label] = (holder, names)
-        for name in sorted(names & vars(holder).keys()):
-            value = vars(holder)[name]
+        self._add_attributes(label, Attributes(vars(holder), names), names)
+
+    def _add_attributes(self, label: str, attributes: Attributes, mentioned: set[str]) -> None:
+        self._holders[label] = attributes
+        for name, value in attributes.read().items():
             if id(value) not in self._shared and _is_helper(value):
                 self._shared.add(id(value))
-                self._add_holder(f"{label}.{name}", value)
+                self._add_holder(f"{label}.{name}", value, mentioned)
 
     def modules(self) -> list[nn.Module]:
         """Returns the modules that are shared if they change, such as a moving average."""
@@ -166,9 +176,8 @@ class OwnState:
             warn_of_result(f"{label} {reason}; if the training depends on it, check the script with mesh verify")
 
     def _values(self) -> Iterator[tuple[str, Any]]:
-        for label, (holder, names) in self._holders.items():
-            for name in sorted(names & vars(holder).keys()):
-                value = vars(holder)[name]
+        for label, holder in self._holders.items():
+            for name, value in holder.read().items():
                 is_shared = id(value) in self._shared and value is not None
                 if not (is_shared or isinstance(value, Dataset | DataLoader) or is_clock_reading(name, value)):
                     yield f"{label}.{name}", value
@@ -201,8 +210,8 @@ class OwnState:
     def _set(self, label: str, kind: str, stored: Any) -> None:
         path, _, name = label.rpartition(".")
         if path in self._holders and label not in self._left_out:
-            attributes = vars(self._holders[path][0])
-            attributes[name] = _restored(attributes.get(name), kind, stored)
+            holder = self._holders[path]
+            holder.write(name, _restored(holder.read().get(name), kind, stored))
 
     def _fingerprint(self, value: Any, depth: int = _WATCHED_DEPTH) -> Any:
         """Returns a scalar as it is, and for anything else a tuple that changes with it."""
@@ -263,10 +272,9 @@ def _has_state(value: Any) -> bool:
 
 
 def _is_helper(value: Any) -> bool:
-    """Whether a value is a plain object of one of the project's classes."""
-    path = getattr(sys.modules.get(type(value).__module__), "__file__", None) or ""
+    """Whether a value is a namespace, or a plain object of one of the project's classes."""
     is_plain = hasattr(value, "__dict__") and not (_has_state(value) or isinstance(value, Dataset | dict | list | type))
-    return is_plain and path.startswith(job_settings().source)
+    return is_plain and (type(value) in (Namespace, SimpleNamespace) or is_project_class(type(value)))
 
 
 def is_clock_reading(name: str, value: Any) -> bool:

@@ -48,6 +48,11 @@ train(Annealing(), accumulate_grad_batches=2)
 """
 
 CASES = {
+    "variables outside a callback": case("""
+        steps = []
+        train(callbacks=[lightning.callbacks.LambdaCallback(on_train_batch_end=lambda trainer, *_: steps.append(trainer.global_step))])
+        torch.save(steps, "steps.pt")
+    """),
     "clipping after the backward pass": case(CLIPPING + "train(Clipping())"),
     "such clipping with accumulation": case(CLIPPING + "train(Clipping(), accumulate_grad_batches=2)", "refused", "on_before_optimizer"),
     "limits": case("""
