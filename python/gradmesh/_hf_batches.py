@@ -1,25 +1,13 @@
-"""Counts the labels, tokens and operations of the batches that Hugging Face's Trainer computes on one trainer."""
+"""Finds out whether a loss uses the number of labels that Hugging Face's Trainer offers it."""
 
 import contextlib
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 
 from gradmesh_engine.compat.torch import without_compiling
-from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.step import Step
-
-
-@dataclass
-class Work:
-    """What one trainer has computed in a step."""
-
-    operations: int = 0
-    tokens: int = 0
-    # What one of TRL's trainers has measured in each micro-batch.
-    metrics: list[dict[str, Any]] = field(default_factory=list)
 
 
 class LabelCounts:
@@ -33,8 +21,8 @@ class LabelCounts:
         self.is_used = is_used
 
     @contextlib.contextmanager
-    def offering(self, step: Step, labels: Any, batches: int) -> Iterator[Any]:
-        """Yields the number for a step whose `batches` are all like this one. The weight makes up for those that are not."""
+    def offering(self, step: Step, labels: Any, number: Any) -> Iterator[Any]:
+        """Yields the `number`. If the loss uses it, the micro-batch counts by its own `labels`."""
 
         def use() -> None:
             self.is_used = True
@@ -45,11 +33,11 @@ class LabelCounts:
         elif self.is_used is None and isinstance(labels, torch.Tensor):
             self.is_used = False
             with without_compiling():
-                yield _reporting_use(labels * batches, use)
+                yield _reporting_use(number, use)
         else:
             if self.is_used is not False:
                 use()
-            yield labels * batches
+            yield number
 
 
 def _reporting_use(number: torch.Tensor, report: Callable[[], None]) -> torch.Tensor:
@@ -64,10 +52,3 @@ def _reporting_use(number: torch.Tensor, report: Callable[[], None]) -> torch.Te
             return result.as_subclass(torch.Tensor) if isinstance(result, cls) else result
 
     return number.as_subclass(Watched)
-
-
-def sum_over_trainers(job: Job, values: list[float]) -> list[int]:
-    """If the group changes meanwhile, the other trainers are taken to have the same values."""
-    group = job.runner.group()
-    means = job.mean(torch.tensor(values, dtype=torch.float64), weight=1).tolist()
-    return [round(mean * (1 if group is None else group[1])) for mean in means]

@@ -1,6 +1,5 @@
 """The state of Hugging Face's Trainer and of its callbacks, which a trainer needs when it joins or resumes."""
 
-import itertools
 import json
 import os
 from typing import Any
@@ -15,7 +14,7 @@ from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.main import job_settings
 
 from ._adapter import LoaderDraws, Start, takes_steps_together
-from ._hf_batches import Work, sum_over_trainers
+from ._hf_work import Work
 from ._own_code import mentioned_names, own_classes
 from ._own_state import OwnState
 
@@ -44,19 +43,14 @@ class TrainerProgress(FrameworkState):
     def modules(self) -> list[Any]:
         return self.own.modules()
 
-    def add_work(self, job: Job, work: Work) -> None:
-        """Counts this trainer's part of a step. All trainers must call it."""
+    def add_work(self, work: Work) -> None:
         trainer = self._trainer
-        if self.shares_metrics:
-            for part in itertools.chain(*job.gather(work.metrics)):
-                trl.add_metrics(trainer, part)
-        operations, tokens = work.operations, work.tokens
-        is_counted = hasattr(trainer.model, "num_parameters") or trainer.args.include_num_input_tokens_seen != "no"
-        if is_counted and takes_steps_together():
-            operations, tokens = sum_over_trainers(job, [operations, tokens])
-            self._shared_tokens += tokens
-        trainer.current_flos += float(operations)
-        trainer.state.num_input_tokens_seen += tokens
+        for part in work.metrics:
+            trl.add_metrics(trainer, part)
+        if takes_steps_together():
+            self._shared_tokens += work.tokens
+        trainer.current_flos += float(work.operations)
+        trainer.state.num_input_tokens_seen += work.tokens
 
     def take_control_from_main(self, job: Job) -> None:
         """A script's callback may decide by the clock, or only on the main trainer. All trainers must call it."""

@@ -20,7 +20,6 @@ from transformers.trainer_utils import get_last_checkpoint
 from gradmesh_engine.compat import transformers as compat
 from gradmesh_engine.compat.accelerate import leaving_streams_unprepared
 from gradmesh_engine.compat.patching import replaced
-from gradmesh_engine.compat.trl import collecting_apart
 from gradmesh_engine.errors import UsageError
 from gradmesh_engine.model.pretrained import is_processor
 from gradmesh_engine.script.job import Job
@@ -43,12 +42,14 @@ from ._adapter import (
     warn_of_running_statistics,
 )
 from ._attach import attach
-from ._hf_batches import LabelCounts, Work
+from ._hf_batches import LabelCounts
 from ._hf_checks import check_trainer
 from ._hf_evaluation import divided_evaluation, is_stock
 from ._hf_generation import Generation
 from ._hf_reports import MainReports
 from ._hf_state import TrainerProgress
+from ._hf_terms import AuxiliaryTerms
+from ._hf_work import Work, WorkCounter
 
 if TYPE_CHECKING:
     _Base = transformers.Trainer
@@ -221,6 +222,9 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         self.job.settle_state = self.__progress.own.take_from_main
         self.__writes = MainWrites(self.job)
         self.__labels = LabelCounts(is_used=True if self.job.is_split or has_earlier_format() else None)
+        self.__work = WorkCounter(
+            self, self.__progress.shares_metrics, super()._track_num_input_tokens, lambda given: self.__with_label_count(given)[0]
+        )
         if self.job.is_split and self.args.load_best_model_at_end:
             raise UsageError("the Trainer writes no checkpoints of a split model; replace load_best_model_at_end with --keep-best")
         if self.job.is_split and self.__generation is not None:
@@ -238,6 +242,8 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             raise UsageError("the script's checkpoint is in the middle of a stream; set ignore_data_skip, or use mesh train --resume")
         if start.step > 0 and self.job.is_split:
             raise UsageError("a split model cannot start from the Trainer's checkpoint; load only its weights, or use mesh train --resume")
+        counts_labels = self.__generation is None and (self.model_accepts_loss_kwargs or self.compute_loss_func is not None)
+        self.__terms = AuxiliaryTerms(self.job, self.__labels, self.__count_labels if counts_labels else None)
         self.job.number_epochs_from(start.epoch)
         self.job.follow_step(self.__set_step)
         if is_finished and self.__epoch is not None:
@@ -290,24 +296,27 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
             computing = self.job.runner.computing
             assert computing is not None
             batches = computing.weights.summed_batches
-            (batch,), labels = self.__as_in_stock("get_batch_samples", iter([given]), 1, self.args.device)
+            batch, labels = self.__with_label_count(given)
             if labels is None or not self.__labels.is_used:
                 count_batches_equally(self.job, step, given)
             work = Work() if step.is_trial or computing.micro_batch.is_filler else by_attempt[step.attempts]
             is_last = step.batch_index // (self.job.ranks or 1) >= self.current_gradient_accumulation_steps - 1
             with (
                 replaced(self.accelerator.gradient_state, sync_gradients=is_last),
-                self.__labels.offering(step, labels, batches) as count,
+                self.__terms.offering(computing, labels) as count,
                 replaced(self, current_gradient_accumulation_steps=batches),
-                collecting_apart(self, work.metrics) if self.__progress.shares_metrics else contextlib.nullcontext(),
+                self.__work.counting(work, computing, batch),
             ):
                 training_step(model, batch, count)
-            work.operations += self.floating_point_ops(batch)
-            with replaced(self.state, num_input_tokens_seen=0):
-                super()._track_num_input_tokens(batch)
-                work.tokens += self.state.num_input_tokens_seen
         if self.__generation is None:
-            self.__progress.add_work(self.job, by_attempt[step.attempts])
+            self.__progress.add_work(self.__work.total(by_attempt[step.attempts]))
+
+    def __with_label_count(self, given: Any) -> tuple[Any, Any]:
+        (batch,), labels = self.__as_in_stock("get_batch_samples", iter([given]), 1, self.args.device)
+        return batch, labels
+
+    def __count_labels(self, given: Any) -> float:
+        return float(self.__with_label_count(given)[1] or 0)
 
     def _track_num_input_tokens(self, *_: Any) -> None:
         """The Trainer's batches are empty, so the step has counted the tokens itself."""

@@ -28,6 +28,7 @@ from gradmesh_engine.compat.lightning import hook_names  # noqa: E402
 CASES = {f"{case.program}: {name}": case for cases in (hf_cases, lightning_cases) for name, case in cases.CASES.items()}
 # The slow step `unchanged` of .ci/run has all cases.
 USUAL = ["hf: own training_step and a moving average", "hf: DeepSpeed", "lightning: clipping after the backward pass"]
+USUAL += ["hf: an auxiliary loss in cut batches", "hf: variables outside a callback"]
 HAS_ALL = bool(os.environ.get("GRADMESH_TEST_ALL_CASES"))
 
 ACCELERATE = """

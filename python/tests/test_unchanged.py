@@ -2,9 +2,11 @@
 
 import pytest
 import torch
-from generated.runner import Schedule
+from generated.results import first_difference
+from generated.runner import Schedule, run_in_fork
 from local_job import LocalJob, ScriptError, train
 from unchanged import hf_cases, lightning_cases
+from unchanged.case import IGNORED
 
 pytest.importorskip("transformers")
 pytest.importorskip("pytorch_lightning")
@@ -89,6 +91,54 @@ def test_a_script_that_exits_on_sigterm_is_lost_and_not_done():
     handler = "import signal, sys\nsignal.signal(signal.SIGTERM, lambda *_: sys.exit())\n"
     with pytest.raises(AssertionError, match="process has died"):
         train(SETUP + handler + PORTED + "        signal.raise_signal(signal.SIGTERM)\n")
+
+
+SFT = """
+import datasets, tokenizers, transformers, trl
+words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(word): word for word in range(16)}, "0"))
+tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="0", pad_token="0")
+data = datasets.Dataset.from_list([{"input_ids": row[mask].tolist()} for row, mask in zip(tokens, masks)])
+sizes = dict(per_device_train_batch_size=6, gradient_accumulation_steps=2, max_steps=3, include_num_input_tokens_seen="all")
+arguments = trl.SFTConfig("out", **sizes, optim="sgd", learning_rate=0.1, logging_steps=1, use_cpu=True, bf16=False)
+trl.SFTTrainer(create().model, arguments, train_dataset=data, processing_class=tokenizer).train()
+"""
+
+
+@pytest.mark.parametrize("lines", ["train(max_steps=3, include_num_input_tokens_seen='non_padding')", SFT], ids=["Trainer", "TRL"])
+def test_the_statistics_are_stocks_with_cut_batches_and_if_the_group_changes_right_after_a_step(lines, tmp_path):
+    if lines is SFT:
+        pytest.importorskip("trl.trainer.sft_trainer")
+    script, stock, folder = hf_cases.case(lines).script(), tmp_path / "stock", tmp_path / "job"
+    assert run_in_fork(script, stock) is None
+    folder.mkdir()
+    with LocalJob(script, 3, cwd=folder, adapts=True) as job:
+        job.run(1).interrupts_sums = True
+        job.run(1).interrupts_sums = False
+        job.finish()
+        assert job.warnings == []
+    assert first_difference(stock, folder, ignored=rf"{IGNORED}|README") is None
+
+
+def test_without_an_auxiliary_loss_a_trainer_reads_only_its_own_batches():
+    lines = """
+        class Mine(Trainer):
+            def compute_loss(self, model, inputs, num_items_in_batch):
+                return model(**inputs, num_items_in_batch=num_items_in_batch.clamp(min=1)).loss
+        class Noting(list):
+            def __getitem__(self, index):
+                with open("reads", "a") as file:
+                    file.write("x")
+                return super().__getitem__(index)
+        train(Mine, Noting(texts * 2))
+    """
+    with LocalJob(hf_cases.case(lines).script(), 2, adapts=True) as job:
+        (job.run(2).cwd / "reads").unlink()
+        assert (job.run(1).cwd / "reads").read_text() == "x" * 12
+
+
+def test_an_auxiliary_loss_is_named_with_ranks():
+    _, warnings = train(hf_cases.case(hf_cases.PER_SAMPLE + "train(Mine, max_steps=1)").script(), adapts=True, ranks=2)
+    assert len(warnings) == 1 and "counts by each batch's labels" in warnings[0]
 
 
 PREPARATIONS = {

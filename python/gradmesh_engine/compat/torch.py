@@ -184,6 +184,31 @@ def intercepting_backward(on_backward: Callable[[Any, Callable[[], None]], None]
         torch.autograd.backward = backward
 
 
+def scaling_losses(factor_of: Callable[[torch.Tensor], float]) -> contextlib.AbstractContextManager[None]:
+    """Multiplies each loss by a factor before its backward pass. An enclosing `intercepting_backward` gets the product."""
+    backward = torch.autograd.backward
+
+    def scaled(loss: Any) -> Any:
+        factor = factor_of(loss) if isinstance(loss, torch.Tensor) else 1
+        return loss if factor == 1 else loss * factor
+
+    def scaling(tensors: Any, *args: Any, **kwargs: Any) -> None:
+        if torch._C._current_graph_task_id() == -1:
+            tensors = [*map(scaled, tensors)] if isinstance(tensors, list | tuple) else scaled(tensors)
+        backward(tensors, *args, **kwargs)
+
+    return replaced(torch.autograd, backward=scaling)
+
+
+def divides_by(node: Any, divisor: torch.Tensor) -> bool:
+    """Whether a node of the autograd graph is a division by this number. It does not run the hooks of saved tensors."""
+    saved = node._raw_saved_other.data if node.name() == "DivBackward0" else None
+    if not (isinstance(saved, torch.Tensor) and saved.dim() == divisor.dim() == 0 and saved.device == divisor.device):
+        return False
+    # Comparing the values waits for the GPU. Under a dispatch mode, `item` fails for a tensor that stands for a Python number.
+    return saved.data_ptr() == divisor.data_ptr() or saved.tolist() == divisor.tolist()
+
+
 @contextlib.contextmanager
 def checking_gradient_inputs(check: Callable[[Any], None]) -> Iterator[None]:
     """Calls `check` for each of the `inputs` of `torch.autograd.grad` and `backward`, unless those run inside another backward pass."""

@@ -107,6 +107,13 @@ def load_running_losses(trainer: Any, state: dict[str, Any]) -> None:
     trainer._tr_loss.fill_(state["losses"][1])
 
 
+def run_training_forward(trainer: Any, batch: Any) -> None:
+    """Does what `training_step` does before its backward pass."""
+    trainer.model_wrapped.train()
+    with trainer.compute_loss_context_manager():
+        trainer.compute_loss(trainer.model_wrapped, trainer._prepare_inputs(batch))
+
+
 def replaying_predictions(trainer: Any, predictions: Iterator[Any]) -> contextlib.AbstractContextManager[None]:
     """Gives the Trainer's evaluation predictions that have been computed and preprocessed already."""
     return replaced(trainer, prediction_step=lambda *_, **__: next(predictions), preprocess_logits_for_metrics=None)

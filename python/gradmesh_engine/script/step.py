@@ -89,6 +89,8 @@ class Computation:
     is_last: bool
     # Reads the loader's batch of which it is a part.
     read_whole: Callable[[], Any]
+    # The results of the runner's `measure_batch` for all batches of the step.
+    measures: list[float] = field(default_factory=list)
     runs_backward: bool = True
     # It gets the tensors on which the script has called `backward()`.
     on_losses: Callable[[list[torch.Tensor]], None] | None = None
@@ -122,6 +124,8 @@ class StepRunner:
         self.computing: Computation | None = None
         # Whether an adapter has asked for the whole of a cut batch. The loader's workers then read those ahead too.
         self._reads_whole = False
+        # While an adapter sets this, each trainer begins a step of several batches by calling it for all of them.
+        self.measure_batch: Callable[[Any], float] | None = None
         # The number of steps that this process has taken.
         self.completed = 0
         # This trainer's samples in the latest step.
@@ -166,7 +170,23 @@ class StepRunner:
         self._state.decisions.empty_steps += 1
         self._complete(step, samples)
 
+    def latest_batches(self) -> list[MicroBatch]:
+        """Returns the loader's batches in the step whose inner loop has begun last."""
+        samples, epoch, position = self._latest
+        return [MicroBatch(epoch, batch) for batch in samples.batches_at(epoch, position)]
+
+    def read_again(self) -> Iterator[tuple[Any, int]]:
+        """Right after the inner loop: yields all batches of the step with their sizes."""
+        samples, batches = self._latest[0], self.latest_batches()
+        for index, batch in enumerate(batches):
+            with loading.running():
+                values = samples.get(batch, batches[index + 1 :].copy)
+            seed_generators(self._state.randomness.seed, batch.epoch, batch.positions, cuda=self._attached.is_on_gpu)
+            yield values, len(batch.positions)
+        self._seed_update()
+
     def _enter(self, samples: Samples) -> None:
+        self._latest: tuple[Samples, int, int] = (samples, self._state.position.epoch, self._state.position.samples)
         self._state.step_start.enter_inner_loop()
         self._attached.kept.take()
         self._attached.clear_gradients()
@@ -182,7 +202,10 @@ class StepRunner:
         if position.samples >= samples.size.count:
             position.epoch, position.samples = position.epoch + 1, 0
         step.is_complete = True
-        # The code after the inner loop must draw the same numbers on all trainers.
+        self._seed_update()
+
+    def _seed_update(self) -> None:
+        """The code after the inner loop must draw the same numbers on all trainers."""
         seed_generators(self._state.randomness.seed, "update", self._state.steps_taken, cuda=self._attached.is_on_gpu)
 
     def _compute_share(self, step: Step, samples: Samples, share: Share) -> Iterator[Any]:
@@ -198,7 +221,9 @@ class StepRunner:
         def upcoming(start: int = 0) -> Iterator[MicroBatch]:
             yield from self._reads_for(micro_batches[start:], batches)
             for later in share.upcoming():
-                yield from self._reads_for(self._micro_batches(samples, later), samples.batches_at(later.epoch, later.start))
+                own, all_batches = self._micro_batches(samples, later), samples.batches_at(later.epoch, later.start)
+                yield from self._measured(own, all_batches)
+                yield from self._reads_for(own, all_batches)
 
         def reads_after(index: int) -> Iterator[MicroBatch]:
             return itertools.islice(upcoming(index), 1, None)
@@ -227,11 +252,13 @@ class StepRunner:
         replica.buffer_merge.plan(self._trials.buffer_rules(samples.layout), computed / max(1, len(gathered)), is_first)
         weights = LossWeights(self._trials.weighting, samples.layout, batches, self._attached.is_causal)
         totals = replica.sum.totals
+        measures = list(self._measure(samples, self._measured(micro_batches, batches), upcoming))
 
         for index, micro_batch in enumerate(micro_batches):
             is_last = index == len(micro_batches) - 1
             offset = micro_batch.positions.start - gathered.start
             computation = Computation(step, micro_batch, weights, offset, len(gathered), is_only, is_last, partial(read_whole, index))
+            computation.measures = measures
             step.batch_index = weights.batch_index(micro_batch)
             with loading.running():
                 values = samples.get(micro_batch, partial(reads_after, index))
@@ -262,6 +289,18 @@ class StepRunner:
         totals.samples = positions.end - positions.start
         replica.finish_step()
         self._passes.end()
+
+    def _measured(self, micro_batches: list[MicroBatch], batches: list[range]) -> list[MicroBatch]:
+        if self.measure_batch is None or len(batches) == 1 or not micro_batches:
+            return []
+        return [MicroBatch(micro_batches[0].epoch, batch) for batch in batches]
+
+    def _measure(self, samples: Samples, batches: list[MicroBatch], upcoming: Callable[[], Iterator[MicroBatch]]) -> Iterator[float]:
+        for index, batch in enumerate(batches):
+            assert self.measure_batch is not None
+            with loading.running():
+                values = samples.get(batch, partial(itertools.chain, batches[index + 1 :], upcoming()))
+            yield self.measure_batch(values)
 
     def _reads_for(self, micro_batches: list[MicroBatch], batches: list[range]) -> Iterator[MicroBatch]:
         """Lists what the loader will be asked for, given some micro-batches and the batches of their step."""

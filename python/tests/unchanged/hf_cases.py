@@ -29,6 +29,14 @@ class Mine(Trainer):
 
 train(Mine)
 """
+AUXILIARY = """
+class Mine(Trainer):
+    def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+        loss, outputs = super().compute_loss(model, inputs, True, num_items_in_batch)
+        loss += {}
+        return loss
+"""
+PER_SAMPLE = AUXILIARY.format("outputs.logits.square().mean()")
 STREAM = """
 class Stream(torch.utils.data.IterableDataset):
     def __iter__(self):
@@ -45,6 +53,51 @@ CASES = {
     "own training_step and a moving average": case(OWN_STEP, schedule=RESUMED),
     "a loss that ignores the number of labels": case(OWN_LOSS, schedule=CUT),
     "cut batches": case("train()", schedule=CUT),
+    "an auxiliary loss": case(PER_SAMPLE + "train(Mine, dataloader_num_workers=1)"),
+    "an auxiliary loss that a cut changes": case(PER_SAMPLE + "train(Mine)", "warned", "stay whole", schedule=CUT),
+    "an auxiliary loss in cut batches": case(AUXILIARY.format("model.lm_head.weight.square().mean()") + "train(Mine)", schedule=CUT),
+    "an auxiliary loss that begins later": case(
+        AUXILIARY.format("outputs.logits.square().mean() if self.state.global_step > 3 else 0") + "train(Mine)", "warned", "it began"
+    ),
+    "an auxiliary loss whose first samples have equally many labels": case(
+        PER_SAMPLE + "train(Mine, texts[:1] * 12 + texts, train_sampling_strategy='sequential', max_steps=3)",
+        "warned",
+        "adds a term",
+        schedule=CUT,
+    ),
+    "an auxiliary loss of a mixture of experts": case("""
+        from transformers import MixtralConfig, MixtralForCausalLM
+        sizes = dict(vocab_size=16, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=2, num_key_value_heads=2)
+        train(model=MixtralForCausalLM(MixtralConfig(**sizes, output_router_logits=True, router_aux_loss_coef=0.1, initializer_range=0.3)))
+    """),
+    "variables outside a callback": case(
+        """
+        import argparse
+        steps, options = 0, argparse.Namespace(decay=1.0)
+        def count():
+            global steps
+            steps += 1
+        def main():
+            total = 0
+            class Shrinking(TrainerCallback):
+                seen, calls = [], 0
+                def on_step_end(self, args, state, control, model, **_):
+                    nonlocal total
+                    count()
+                    total += steps
+                    options.decay *= 0.99
+                    Shrinking.calls += 1
+                    self.seen.append(total)
+                    model.lm_head.weight.data.mul_(options.decay)
+            train(callbacks=[Shrinking()])
+            torch.save([steps, total, Shrinking.seen, Shrinking.calls], "variables.pt")
+        main()
+        """,
+        schedule=RESUMED,
+    ),
+    "variables that count batches": case(
+        "seen = []" + AUXILIARY.format("seen.append(1) or 0") + "train(Mine)", "warned", r"__main__\.seen changes while a batch"
+    ),
     "optimizer": case("""
         train(optim="adamw_torch", optim_args="unused=1", learning_rate=0.01, adam_beta1=0.8, adam_beta2=0.9, adam_epsilon=1e-3,
               weight_decay=0.1, lr_scheduler_type="polynomial", lr_scheduler_kwargs={"power": 2}, warmup_steps=2, max_grad_norm=0.3,

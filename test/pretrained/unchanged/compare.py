@@ -9,6 +9,6 @@ from unchanged.case import IGNORED
 stock, job = map(Path, sys.argv[1:])
 # Each process begins an event file of its own.
 names = [{path.relative_to(run) for path in run.rglob("*") if "tfevents" not in path.name} for run in (stock, job)]
-# A model card has times and rounded losses. A trainer that dies just after a step takes its statistics of that step with it.
-ignored = rf"{IGNORED}|tfevents|README\.md|:(total_flos|num_tokens|entropy|mean_token_accuracy)$"
+# A model card has times and rounded losses.
+ignored = rf"{IGNORED}|tfevents|README\.md"
 print(sorted(map(str, names[0] ^ names[1])) or first_difference(stock, job, ignored=ignored) or "equal")
