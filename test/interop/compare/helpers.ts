@@ -10,11 +10,11 @@ export const OUTER_RULE = join(import.meta.dirname, '../../../examples/outer_rul
 export const DILOCO = { h: 4, 'outer-lr': 0.7, 'outer-momentum': 0.5 }
 
 /** Makes a project with train.py, and with a file that the script reads and then overwrites. */
-export async function createProject(t: Test, python: string) {
+export async function createProject(t: Test, python: string, scripts = ['train.py', 'hf.py', 'lit.py']) {
   const cluster = await Cluster.create(t, { fullSpeed: true })
   const folder = join(cluster.folder, 'project')
   mkdirSync(folder)
-  for (const name of ['train.py', 'hf.py', 'lit.py']) copyFileSync(join(import.meta.dirname, name), join(folder, name))
+  for (const name of scripts) copyFileSync(join(import.meta.dirname, name), join(folder, name))
   writeFileSync(join(folder, 'notes.txt'), 'mine')
   return {
     cluster,
