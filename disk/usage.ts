@@ -39,3 +39,11 @@ export async function freeBytesOf(path: string): Promise<number | undefined> {
   const disk = await statfs(path).catch(() => undefined)
   return disk === undefined || disk.blocks === 0 ? undefined : disk.bavail * disk.bsize
 }
+
+/** Returns how full the disk that has this path is, if its file system reports that. As in `df`'s percentage, root's reserve does not count. */
+export async function spaceOf(path: string): Promise<{ usedBytes: number; totalBytes: number } | undefined> {
+  const disk = await statfs(path).catch(() => undefined)
+  if (disk === undefined || disk.blocks === 0) return undefined
+  const usedBytes = (disk.blocks - disk.bfree) * disk.bsize
+  return { usedBytes, totalBytes: usedBytes + disk.bavail * disk.bsize }
+}

@@ -23,6 +23,7 @@
 import { active } from './addon.ts'
 import { checked } from './kernels/checked.ts'
 
+export { type Activity, readActivity } from './activity.ts'
 export { builtParts, kernelLevels, type Level, loadPart, type NativeReport, nativeReport, type Part } from './addon.ts'
 export { type Arena, arenaOf, arenasAvailable, createArena, liveMappings, openArena, type SharedArena } from './arena.ts'
 export { CIPHER_KEY_BYTES, type Cipher, createCipher, MAX_TEXT_BYTES, NodeCipher, SEALING_BYTES, sealedBytes } from './cipher.ts'

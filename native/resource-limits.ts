@@ -86,7 +86,7 @@ function memoryOf({ version, path }: Cgroup): { limit: number; used: number } {
   return { limit: Math.min(...limits.map(parseLimit)), used: Math.max(0, usage - reclaimable) }
 }
 
-function cpuQuotaOf({ version, path }: Cgroup): number {
+export function cpuQuotaOf({ version, path }: Cgroup): number {
   const [quota, period] =
     version === 2
       ? readOrEmpty(path, 'cpu.max').split(' ')

@@ -152,6 +152,8 @@ export type NodeCalls = {
   stays(argument: null): boolean
   /** Returns what the jobs that have workers on this node use. Any node may call this, and checks the answer. */
   resources(argument: null): unknown
+  /** Measures how busy this node's machine is. Any node may call this, and checks the answer. */
+  machine(argument: null): unknown
   /** Returns the Python stacks of a job's workers on this node. Any node may call this, and checks the answer. */
   stacks(request: { job: string }): unknown
   /** Delivers a notice from one of the node's own trainers. */

@@ -82,6 +82,27 @@ export interface JobResources {
   gpuUtilization?: number
 }
 
+/** What all programs use of a node's machine, or of its container. A part is absent if the system does not report it. */
+export interface MachineUse {
+  /** The cores that the node may use, and the share of their time in which they were busy, in [0, 1]. */
+  cpu?: { cores: number; utilization: number }
+  /** The files that the kernel caches do not count. */
+  memory: { usedBytes: number; totalBytes: number }
+  /** The disk that has the node's state folder. */
+  disk?: { usedBytes: number; totalBytes: number }
+  /** The loopback interface and RDMA do not count. */
+  network?: { receivedBytesPerSecond: number; sentBytesPerSecond: number }
+  /** The node's NVIDIA GPUs, with the ids of its devices. */
+  gpus: { id: string; memoryBytes?: number; utilization?: number }[]
+}
+
+/** A live node's measurement, or the reason why there is none. */
+export interface NodeUse {
+  peer: string
+  use?: MachineUse
+  problem?: string
+}
+
 /** An event in a job's log. Epochs are numbered from 0 in all events. */
 export type JobEvent =
   | {

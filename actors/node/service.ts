@@ -1,6 +1,6 @@
 import { InvalidParametersError, NotFoundError } from '../../common/index.ts'
 import { type LinkReport, LinkTester, type LinkTesterInit, type MeasureLinksOptions } from '../../mesh/index.ts'
-import { drainStatus, JobService, type NodeAgent, releaseOf, version } from '../jobs/index.ts'
+import { collectMachineUse, drainStatus, JobService, type NodeAgent, releaseOf, version } from '../jobs/index.ts'
 import { OTHER_PROGRAM } from '../jobs/types.ts'
 import type { RecentDelay } from '../jobs/worker-process/index.ts'
 import { type ActorService, type Deployments, parseAddress, type RecoverOptions, type Recovery } from '../runtime/index.ts'
@@ -15,6 +15,7 @@ import type {
   MemberStatus,
   NodeService,
   NodeStatus,
+  NodeUse,
   RestoreOptions,
   RestoreResult,
   Revocation,
@@ -69,6 +70,10 @@ export class Service extends JobService<JobStatus> implements Omit<NodeService, 
       waiting: mesh.isWaiting(),
       problems: [...mesh.problems(), ...(await retention.warnings())]
     }
+  }
+
+  resources(): Promise<NodeUse[]> {
+    return collectMachineUse(this.#init)
   }
 
   measureLinks(options?: MeasureLinksOptions): Promise<LinkReport> {

@@ -25,7 +25,7 @@ import {
 import { nativeReport } from '../../native/index.ts'
 import { inferenceKind, modelActor, servingKind } from '../inference/hosting.ts'
 import { Model } from '../inference/model-actor-type.ts'
-import { type AgentInit, featuresOf, NodeAgent, STORE_FEATURE, version } from '../jobs/index.ts'
+import { type AgentInit, featuresOf, MACHINE_USE_FEATURE, NodeAgent, STORE_FEATURE, version } from '../jobs/index.ts'
 import { RecentDelay } from '../jobs/worker-process/index.ts'
 import {
   Actors,
@@ -213,7 +213,7 @@ async function run(
     {
       state,
       release: version,
-      features: [...featuresOf(kinds), MODEL_FEATURE, STORE_FEATURE],
+      features: [...featuresOf(kinds), MODEL_FEATURE, STORE_FEATURE, MACHINE_USE_FEATURE],
       devices,
       fabrics,
       logger,

@@ -20,6 +20,7 @@ import type {
   JobFile,
   JobRecovery,
   JobStacks,
+  NodeUse,
   OutputPiece,
   PersonUsage,
   RetentionSettings,
@@ -205,6 +206,8 @@ export interface NodeService {
   /** Manages named tokens, and reads the log of administrative actions. Every node of gradmesh's own has it. */
   readonly access?: AccessService
   status(options?: CallOptions): Promise<NodeStatus>
+  /** Measures each live node's use of CPU, GPUs, memory, disk and network for a second. */
+  resources?(options?: CallOptions): Promise<NodeUse[]>
   /** Tests the links between pairs of members, as `mesh doctor --mesh` does. It fills each link for a moment. */
   measureLinks(options?: MeasureLinksOptions): Promise<LinkReport>
   /** Returns the id of the job that a person means by `name`. Only a node in this process has it. @internal */

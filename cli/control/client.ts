@@ -13,6 +13,7 @@ import type {
   JobStatus,
   NodeService,
   NodeStatus,
+  NodeUse,
   OutputPiece,
   RestoreResult,
   Revocation,
@@ -136,6 +137,7 @@ export class ControlClient implements NodeService {
   }
   recover: NodeService['recover'] = (actor, { force, signal }) =>
     this.#post(`/actors/${encodeURIComponent(actor)}/recover`, { body: { force }, signal })
+  resources: NonNullable<NodeService['resources']> = options => this.#get<NodeUse[]>('/resources', options).catch(explainMissingRoute)
   stacks: NonNullable<NodeService['stacks']> = (id, options) => this.#post(`${jobPath(id)}/stacks`, options)
   recoverJob: NodeService['recoverJob'] = (id, { force, signal }) => this.#post(`${jobPath(id)}/recover`, { body: { force }, signal })
 

@@ -55,6 +55,11 @@ export function nodeRoutes(): Hono<Env> {
   const managed = async (c: RequestContext) => managedJob(c, await requestedJob(c))
   app.get('/ping', c => c.json({ pid: process.pid }))
   app.get('/status', c => sendResult(c, c.var.node.status({ signal: c.var.signal })))
+  app.get('/resources', c => {
+    const resources = c.var.node.resources?.({ signal: c.var.signal })
+    if (resources === undefined) throw new NotFoundError('this node does not measure the use of machines')
+    return sendResult(c, resources)
+  })
   app.post('/links', async c => sendResult(c, c.var.node.measureLinks({ ...(await jsonBody(c)), signal: c.var.signal })))
   app.get(`${JOB}/output`, async c => sendLines(c, await started(outputOf(c, await requestedJob(c)))))
   app.post(`${JOB}/stop`, async c => sendResult(c, c.var.node.stop(await managed(c), { caller: c.var.caller, signal: c.var.signal })))

@@ -5,6 +5,7 @@ import { Coordinator, Node, type NodeCalls } from '../actors.ts'
 import type { Files } from '../files/file-exchange.ts'
 import { completeCheckpoints } from '../files/offers.ts'
 import { checkCoordinatorHost } from '../job-actor.ts'
+import { MachineMeter } from '../machine-use.ts'
 import { groupRecord } from '../records.ts'
 import type { Resources } from '../resources.ts'
 import { localStacks } from '../stacks/collect.ts'
@@ -29,11 +30,12 @@ const RECORD_TIMEOUT_MS = 3000
 
 /**
  * Defines the actor through which a node is controlled. Only the node that hosts a job's coordinator may start and stop the job's
- * workers. That node and this one may request a checkpoint. Any node may call `stays`, `resources` and `stacks`. The other calls are for
- * this node's own workers.
+ * workers. That node and this one may request a checkpoint. Any node may call `stays`, `resources`, `machine` and `stacks`. The other
+ * calls are for this node's own workers.
  */
 export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
   const { mesh, runtime, jobs, workers, stopping } = init
+  const meter = new MachineMeter(init)
   const checkLocal = (peer: string) => {
     if (peer !== mesh.peer) throw new UnreachableError(`this is node ${mesh.peer}, not ${peer}`)
   }
@@ -106,6 +108,7 @@ export function nodeActor(init: NodeActorInit): ActorType<NodeCalls> {
       },
       stays: () => !stopping.aborted,
       resources: () => init.resources.local,
+      machine: () => meter.measure(),
       stacks: (_, { job }) => localStacks(jobNamed(jobs, job)),
       notice: ({ from }, { job, slot, notice }) => {
         checkLocal(from)

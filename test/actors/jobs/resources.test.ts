@@ -1,8 +1,11 @@
 // starts processes
+import { execFileSync } from 'node:child_process'
 import { linkSync, symlinkSync, truncateSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import t from 'tap'
+import { MachineMeter, measureRates } from '../../../actors/jobs/machine-use.ts'
 import { combineSamples } from '../../../actors/jobs/resources.ts'
+import type { Clock } from '../../../common/index.ts'
 import { diskUsage } from '../../../disk/index.ts'
 import { measureGpus } from '../../../mesh/index.ts'
 
@@ -21,4 +24,41 @@ t.test("a folder's size counts each file once, and neither the holes of a file n
   symlinkSync(join(root, 'data'), join(root, 'job/data'))
   truncateSync(join(root, 'job/sparse'), 1e9)
   t.equal(await diskUsage(join(root, 'job'), join(root, 'missing')), 5300)
+})
+
+/** Returns a clock on which each timer takes two seconds, without any real wait. */
+function lateClock(): Clock {
+  let now = 0
+  return {
+    now: () => now,
+    setTimer(_, callback) {
+      now += 2000
+      callback()
+      return () => {}
+    }
+  }
+}
+
+t.test("a machine's rates use the time that has really passed, and are never negative", async t => {
+  const readings = [
+    { cpu: { cores: 4, busySeconds: 10 }, network: { receivedBytes: 100, sentBytes: 900 } },
+    { cpu: { cores: 4, busySeconds: 16 }, network: { receivedBytes: 700, sentBytes: 5 } }
+  ]
+  t.same(await measureRates(lateClock(), () => readings.shift()!), {
+    cpu: { cores: 4, utilization: 0.75 },
+    network: { receivedBytesPerSecond: 300, sentBytesPerSecond: 0 }
+  })
+})
+
+t.test('a node reports the GPUs that it offers, and its disk as df does', async t => {
+  const folder = t.testdir()
+  writeFileSync(join(folder, 'nvidia-smi'), "#!/bin/sh\nprintf 'GPU-a, 1, 100\\nGPU-b, 1024, 40\\n'\n", { mode: 0o755 })
+  const path = process.env['PATH']
+  process.env['PATH'] = `${folder}:${path}`
+  t.teardown(() => void Object.assign(process.env, { PATH: path }))
+  const mesh = { capabilities: () => ({ devices: [{ id: 'cpu:0' }, { id: 'gpu:0', uuid: 'GPU-b' }] }) }
+  const { gpus, disk } = await new MachineMeter({ mesh, clock: lateClock(), folder: join(folder, 'jobs') } as never).measure()
+  t.same(gpus, [{ id: 'gpu:0', memoryBytes: 2 ** 30, utilization: 0.4 }])
+  const percent = Number(/(\d+)%/.exec(execFileSync('df', ['-P', folder], { encoding: 'utf8' }))![1])
+  t.ok(Math.abs((100 * disk!.usedBytes) / disk!.totalBytes - percent) < 5, 'df rounds up, and other tests write meanwhile')
 })
