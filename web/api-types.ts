@@ -12,8 +12,10 @@ export type {
   JobSpec,
   JobState,
   JobStatus,
+  MachineUse,
   MemberStatus,
   NodeStatus,
+  NodeUse,
   TrainerStatus
 } from '../actors/training/service-types.ts'
 
@@ -150,6 +152,19 @@ export interface JobSummary {
   test?: TestReport
   /** Why `test` cannot be read, for example because the node that has the results is down. */
   testError?: string
+}
+
+/** The last value that a script has logged under a name. */
+export interface LoggedValue {
+  name: string
+  value: number | null
+  step: number
+}
+
+/** An element of the response of `GET /v1/values`. A job is absent until the server has read its events. */
+export interface JobValues {
+  job: string
+  values: LoggedValue[]
 }
 
 export interface JobLogLine {

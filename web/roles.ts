@@ -8,6 +8,8 @@ const READ = [
   'GET /v1/ping',
   'GET /v1/status',
   'GET /v1/links',
+  'GET /v1/resources',
+  'GET /v1/values',
   'GET /metrics',
   'GET /v1/jobs',
   'GET /v1/jobs/*',

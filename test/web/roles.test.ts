@@ -13,7 +13,7 @@ import { serveWithTokens } from './people.ts'
 
 const JOB = '/v1/jobs/job-1'
 const READ = [
-  ...['server', 'ping', 'status', 'links', 'jobs', 'retention', 'actors', 'deployments', 'processes', 'policy'].map(
+  ...['server', 'ping', 'status', 'links', 'resources', 'values', 'jobs', 'retention', 'actors', 'deployments', 'processes', 'policy'].map(
     name => `GET /v1/${name}`
   ),
   ...['', '/events', '/summary', '/series', '/logs', '/output', '/files', '/files/x'].map(rest => `GET ${JOB}${rest}`),

@@ -168,6 +168,11 @@ t.test("each of a script's values has a curve of its own", async t => {
   ])
 })
 
+t.test("a trainer's mean times count each step once, however often it reports", async t => {
+  const history = historyOf([metrics('a', 1, { computeMs: 910 }), metrics('a', 100, { computeMs: 10 })])
+  t.equal(history.summary().trainers[0].mean.computeMs, (910 + 99 * 10) / 100)
+})
+
 t.test('the history follows trainers that join and die', async t => {
   const start = [
     generation(1, 'a', 'b'),

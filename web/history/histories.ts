@@ -1,6 +1,6 @@
 import { setTimeout as sleep } from 'node:timers/promises'
 import { isFinal, type JobEvent, type JobStatus, type NodeService } from '../../actors/training/service-types.ts'
-import { type Logger, NotFoundError } from '../../common/index.ts'
+import { AbortedError, type Logger, NotFoundError } from '../../common/index.ts'
 import { JobHistory } from './job-history.ts'
 
 /**
@@ -31,6 +31,7 @@ export class Histories {
   readonly #feed: HistoryFeed
   readonly #logger: Logger | undefined
   readonly #entries = new Map<string, Entry>()
+  #isClosed = false
 
   constructor(feed: HistoryFeed, logger?: Logger) {
     this.#feed = feed
@@ -49,7 +50,18 @@ export class Histories {
     return entry
   }
 
+  /** Reads all of a job's events so far, and does not keep them. Calls for one job must not overlap. */
+  async readOnce(job: string): Promise<JobHistory> {
+    if (this.#isClosed) throw new AbortedError('the server is closing')
+    const key = `${job}/once`
+    const { history, loaded, idle } = this.#open(key, job, undefined)
+    clearTimeout(idle)
+    await loaded.finally(() => this.#drop(key))
+    return history
+  }
+
   close(): void {
+    this.#isClosed = true
     for (const key of this.#entries.keys()) this.#drop(key)
   }
 

@@ -4,6 +4,7 @@ import type {
   JobLogs,
   JobSummary,
   Link,
+  LoggedValue,
   Metric,
   Series,
   SeriesQuery,
@@ -43,7 +44,7 @@ interface Trainer {
   index: number
   last: MetricsEvent
   links?: Record<string, string>
-  /** The sums and counts of its finite values, in the order of TRAINER_METRICS. */
+  /** The sums of its finite values over its steps, and the numbers of those steps, in the order of TRAINER_METRICS. */
   sums: Float64Array
   counts: Float64Array
 }
@@ -57,6 +58,7 @@ export class JobHistory {
   readonly #training = new MetricTable<TrainerMetric | 'jobSamplesPerSecond'>()
   readonly #tests = new MetricTable<TestMetric>()
   readonly #userMetrics = new Map<UserMetric, MetricTable<'value'>>()
+  readonly #lastValues = new Map<string, LoggedValue>()
   readonly #trainers = new Map<string, Trainer>()
   /** The trainers of the latest generation. */
   #members: Set<string> | undefined
@@ -158,6 +160,10 @@ export class JobHistory {
     return (query.metrics ?? [...METRICS, ...this.#userMetrics.keys()]).flatMap(seriesOf).filter(({ x }) => x.length > 0)
   }
 
+  lastValues(): LoggedValue[] {
+    return [...this.#lastValues.values()]
+  }
+
   logs(): JobLogs {
     return { lines: this.#log, total: this.#logged }
   }
@@ -187,6 +193,8 @@ export class JobHistory {
       trainer = { index: this.#trainers.size, last: event, sums: zeros(), counts: zeros() }
       this.#trainers.set(event.trainer, trainer)
     }
+    // A report is a mean over the steps since the previous one, and reports are more frequent at the start and around checkpoints.
+    const steps = Math.max(1, event.step - trainer.last.step)
     trainer.last = event
     trainer.links = event.links ?? trainer.links
     this.#startedAt ??= event.time
@@ -197,8 +205,8 @@ export class JobHistory {
       const value = event[TRAINER_METRICS[i]]
       this.#training.set(TRAINER_METRICS[i], value)
       if (!Number.isFinite(value)) continue
-      trainer.sums[i] += value as number
-      trainer.counts[i]++
+      trainer.sums[i] += steps * (value as number)
+      trainer.counts[i] += steps
     }
     this.#training.set('jobSamplesPerSecond', this.#throughput(event))
   }
@@ -210,6 +218,7 @@ export class JobHistory {
       this.#userMetrics.set(`metrics/${name}`, table)
       table.addRow({ ...this.#position, step })
       table.set('value', value)
+      this.#lastValues.set(name, { name, value, step })
     }
   }
 

@@ -6,6 +6,7 @@ import type { JobStatus, JobSummary, Metric, SeriesQuery, SeriesResponse, TestRe
 import { requestedJob } from '../callers.ts'
 import type { Histories } from '../history/histories.ts'
 import { isUserMetric, type JobHistory, METRICS } from '../history/job-history.ts'
+import { LastValues } from '../history/last-values.ts'
 import { type Env, type RequestContext, sendResult } from '../http.ts'
 import type { JobReader } from './node.ts'
 
@@ -16,6 +17,7 @@ const TEST_REPORT = 'test.json'
 /** Returns the routes that summarize a job's events. */
 export function historyRoutes(readerOf: (c: RequestContext) => JobReader, histories: Histories): Hono<Env> {
   const reports = new WeakMap<JobHistory, TestReport | undefined>()
+  const lastValues = new LastValues(histories)
   const open = async (c: RequestContext) => {
     const status = await readerOf(c).job(await requestedJob(c), { signal: c.var.signal })
     return { status, ...(await histories.get(status.job, c.req.query('earlier') === 'true' ? status.resumes : undefined)) }
@@ -38,6 +40,12 @@ export function historyRoutes(readerOf: (c: RequestContext) => JobReader, histor
     return sendResult(c, { series: history.series(query) } satisfies SeriesResponse)
   })
   app.get('/jobs/:job/logs', async c => sendResult(c, (await open(c)).history.logs()))
+  app.get('/values', async c => {
+    const { node, signal } = c.var
+    const { jobs, members } = node === undefined ? { jobs: await readerOf(c).jobs({ signal }), members: [] } : await node.status({ signal })
+    const alive = members.filter(({ state }) => state === 'alive').map(({ peer }) => peer)
+    return sendResult(c, lastValues.of(jobs, new Set(alive)))
+  })
   app.get('/links', async c => {
     const running = (await readerOf(c).jobs({ signal: c.var.signal })).filter(({ state }) => state === 'running')
     const links = await Promise.all(running.map(async ({ job }) => (await histories.get(job)).history.links(job)))
