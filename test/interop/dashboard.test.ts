@@ -34,7 +34,7 @@ async function serve(cluster: Cluster, args: string[], port = '0') {
 
 /** Opens a page. `problems` collects its exceptions, its violations of the security policy, and its requests to other origins. */
 async function open(t: Test, url: string): Promise<{ page: Page; problems: string[] }> {
-  const page = await browser.newPage({ viewport: { width: 1280, height: 900 } })
+  const page = await browser.newPage({ viewport: { width: 1440, height: 900 } })
   t.teardown(() => page.close())
   page.setDefaultTimeout(90_000)
   const problems: string[] = []
@@ -74,6 +74,18 @@ async function writeRun(
 const card = (page: Page, name: string): Locator => page.getByRole('region', { name, exact: true })
 const follow = (page: Page, name: string): Promise<void> => page.getByRole('link', { name, exact: true }).click()
 const press = (page: Page, name: string): Promise<void> => page.getByRole('button', { name, exact: true }).click()
+
+/** Returns the texts in one column of a card's table. */
+async function readColumn(table: Locator, title: string): Promise<string[]> {
+  await table.getByText(title, { exact: true }).and(table.locator('th button')).waitFor()
+  const index = (await table.locator('th').allInnerTexts()).indexOf(title)
+  return await table.locator(`tr:not(.note) td:nth-child(${index + 1})`).allInnerTexts()
+}
+
+/** Counts the tables and the reasons that are wider than their room. */
+function countCutOff(page: Page): Promise<number> {
+  return page.evaluate("[...document.querySelectorAll('.scroll, .note p')].filter(box => box.scrollWidth > box.clientWidth).length")
+}
 
 /** Points at a fraction of a chart's width, once its data has arrived, and returns the tooltip's text. */
 async function readChart(page: Page, title: string, fraction: number): Promise<string> {
@@ -137,7 +149,11 @@ t.test('finished runs are shown without a node', options, async t => {
   await follow(page, 'Compare')
   t.match(await readChart(page, 'Training loss', 0.5), `diverged 100 ${MARKUP} raw 11`, 'the runs share a chart')
   t.match(await card(page, 'Training loss').innerText(), 'NaN or infinite: 3')
-  t.same((await card(page, 'Results').locator('th').allInnerTexts()).slice(5), ['lr'], 'only the setting that differs is listed')
+  t.same(
+    (await card(page, 'Results').locator('th').allInnerTexts()).slice(2),
+    ['lr', 'Test loss', 'Accuracy', 'Duration'],
+    'only the setting that differs is listed'
+  )
 
   await page.setViewportSize({ width: 360, height: 700 })
   await until('the page to fit', () => page.evaluate<boolean>('document.documentElement.scrollWidth <= 360'))
@@ -148,6 +164,51 @@ t.test('finished runs are shown without a node', options, async t => {
   t.ok(await card(page, 'Training loss').isVisible(), 'the charts stay while the server is away')
   await serve(cluster, [runs], new URL(server.url).port)
   await page.getByRole('alert').waitFor({ state: 'detached' })
+  t.same(problems, [])
+})
+
+t.test("scripts' arguments and logged values are columns that sort, and nothing is cut off", options, async t => {
+  const cluster = await Cluster.create(t)
+  const runs = join(cluster.folder, 'runs')
+  const reason = `RuntimeError: ${'the shapes cannot be multiplied, '.repeat(12)}see ${'/folder'.repeat(50)}`
+  const perClass = Object.fromEntries(Array.from({ length: 40 }, (_, i) => [`recall_of_class_${i}`, 0.5]))
+  for (const [name, lr, loss] of [
+    ['a', '0.01', null],
+    ['b', '3e-4', 0.75],
+    ['c', '0.002', 0.25]
+  ] as const) {
+    await writeRun(join(runs, name), { name, lr: 1, trainers: 1, steps: 3, loss: () => 1 })
+    const script = spec({ name, model: 'train.py', scriptArgs: ['--tag', MARKUP, '--lr', lr] })
+    await writeFile(join(runs, name, 'config.json'), JSON.stringify({ spec: script }))
+    const events = [
+      { type: 'values', step: 1, values: { ...perClass, eval_loss: 9 } },
+      { type: 'values', step: 3, values: { eval_loss: loss } },
+      ...(loss === null ? [{ type: 'state', state: 'failed', message: reason }] : [])
+    ]
+    await appendFile(join(runs, name, 'metrics.jsonl'), events.map(event => `${JSON.stringify(event)}\n`).join(''))
+  }
+  const { page, problems } = await open(t, (await serve(cluster, [runs])).dashboard)
+  const finished = card(page, 'Finished')
+  for (const text of [reason, 'NaN', '0.75', '0.25']) await finished.getByText(text, { exact: true }).waitFor()
+  t.equal(await countCutOff(page), 0)
+  await press(page, '--lr')
+  t.same(await readColumn(finished, '--lr'), ['3e-4', '0.002', '0.01'])
+  await press(page, 'eval_loss')
+  t.same(await readColumn(finished, 'eval_loss'), ['0.25', '0.75', 'NaN'])
+
+  await page.getByRole('button', { name: /Show \d+ more columns/ }).click()
+  t.same(await readColumn(finished, '--tag'), [MARKUP, MARKUP, MARKUP])
+  await press(page, 'Show only the columns that fit')
+  await page.getByLabel('Columns').fill('lr class_39')
+  await page.getByLabel('Filter').fill('lr=3e-4')
+  await page.reload()
+  t.same(await readColumn(finished, 'recall_of_class_39'), ['0.5'], 'the URL holds the columns and the filter')
+
+  await follow(page, 'Compare')
+  await press(page, 'eval_loss')
+  t.same(await readColumn(card(page, 'Results'), '--lr'), ['0.002', '3e-4', '0.01'])
+  t.notMatch(await card(page, 'Results').innerText(), /--tag|scriptArgs/)
+  t.equal(await countCutOff(page), 0)
   t.same(problems, [])
 })
 
@@ -183,7 +244,7 @@ t.test('a million points of 100 trainers are reduced, and zooming finds a single
 t.test('the page follows a job while a node is killed, and stops the job', options, async t => {
   const cluster = await Cluster.create(t)
   const first = await cluster.join('first')
-  await cluster.join('second')
+  const second = await cluster.join('second')
 
   const victim = await cluster.join('third')
   await cluster.members(3)
@@ -203,18 +264,25 @@ t.test('the page follows a job while a node is killed, and stops the job', optio
     .first()
     .waitFor()
   await page.getByText(/Speed: 3 machines train .* would alone/).waitFor()
+  t.equal(await countCutOff(page), 0)
   await follow(page, 'Mesh')
   await card(page, 'Links')
     .getByText(/Shared memory|TCP/)
     .first()
     .waitFor()
 
-  await victim.kill()
-  await card(page, 'Nodes')
-    .getByRole('row')
-    .filter({ hasText: victim.peer.slice(-6) })
-    .getByText('dead')
+  const rowOf = (name: string) =>
+    card(page, 'Nodes')
+      .getByRole('row')
+      .filter({ hasText: `/${name} (` })
+  await rowOf('third')
+    .getByText(/% of [\d.]+ core/)
     .waitFor()
+  t.match(await rowOf('third').innerText(), /(\s+[\d.]+ \w+ of [\d.]+ \w+){2}\s+in\s.*bit\/s\s+out\s.*bit\/s/)
+  t.equal(await countCutOff(page), 0)
+
+  await victim.kill()
+  await rowOf('third').getByText('dead', { exact: true }).waitFor()
   await card(page, 'Nodes').getByRole('link', { name: MARKUP }).first().click()
   await follow(page, 'Timeline')
   await card(page, 'Events').getByText('left or died').first().waitFor()
@@ -234,6 +302,13 @@ t.test('the page follows a job while a node is killed, and stops the job', optio
   await page.getByRole('heading', { level: 1 }).getByText('stopped').waitFor()
   t.equal(await state(), 'stopped')
 
+  await first.client.drain(second.peer)
+  await follow(page, 'Mesh')
+  await rowOf('second').getByText('draining').waitFor()
+  await card(page, 'Nodes')
+    .getByText(/is not running; start it/)
+    .waitFor()
+
   // One machine cannot run 100 nodes, so the page gets copies of a real member, with links between all of them.
   const status: NodeStatus = await first.client.status()
   const self = status.members.find(member => member.self)!
@@ -243,7 +318,17 @@ t.test('the page follows a job while a node is killed, and stops the job', optio
   )
   await page.route('**/v1/status', route => route.fulfill({ json: { ...status, members } }))
   await page.route('**/v1/links', route => route.fulfill({ json: links }))
-  await follow(page, 'Mesh')
+  const use = { memory: { usedBytes: 1, totalBytes: 2 }, gpus: [{ id: 'gpu:0', utilization: 0.97, memoryBytes: 2 ** 30 }] }
+  await page.route('**/v1/resources', route =>
+    route.fulfill({
+      json: [
+        { peer: 'peer0', use },
+        { peer: 'peer1', problem: 'no answer' }
+      ]
+    })
+  )
+  await card(page, 'Nodes').getByText('no answer', { exact: true }).waitFor()
+  t.match(await readColumn(card(page, 'Nodes'), 'GPUs'), [/gpu:0\s+97%\s+1 GiB/, '–'])
   await card(page, 'Links').getByText('100 of 4,950').waitFor()
   await page.getByLabel('Filter nodes').fill('host42')
   await follow(page, 'host42')
@@ -271,7 +356,7 @@ t.test('a resumed run is one row with one curve, and a test shows its accuracy, 
   t.same([second.resumes, second.testLoss], [{ job: first.job, step: first.step }, second.loss])
   const { page, problems } = await open(t, (await serve(cluster, ['--node', node])).dashboard)
 
-  const finished = card(page, 'Finished').locator('tbody tr')
+  const finished = card(page, 'Finished').locator('tbody tr:not(.note)')
   await finished.filter({ hasText: 'test ·' }).getByText('%').waitFor()
   t.equal(await finished.count(), 2)
   await finished
@@ -360,7 +445,7 @@ t.test(
 )
 
 t.test(
-  "the list shows a script's loss and score, from a node and from its run folder",
+  "the list shows a script's arguments, loss, score and logged values, from a node and from its run folder",
   { ...options, skip: skip || python.skip },
   async t => {
     const cluster = await Cluster.create(t)
@@ -378,14 +463,17 @@ for epoch in job.epochs(1):
         for x in step:
             (0 * model(x) + 1.25).mean().backward()
         optimizer.step()
+    job.log({"bleu": 31.5})
     job.score(0.625, "f1", higher_is_better=True)
 `
     )
-    await ended(cluster.command(['train', script, '--node', node, '--out', join(runs, 'one')]).child)
+    await ended(cluster.command(['train', script, '--node', node, '--out', join(runs, 'one'), '--', '--depth', '4']).child)
     for (const source of [['--node', node], [runs]]) {
       const { page, problems } = await open(t, (await serve(cluster, source)).dashboard)
       await card(page, 'Finished').getByText('f1 0.625').waitFor()
       t.match(await card(page, 'Finished').innerText(), /Training loss\s+Score[\s\S]*\s1\.250*\s+f1 0\.625/i)
+      t.same(await readColumn(card(page, 'Finished'), 'bleu'), ['31.5'])
+      t.same(await readColumn(card(page, 'Finished'), '--depth'), ['4'])
       t.same(problems, [])
     }
   }

@@ -1,7 +1,8 @@
 import t from 'tap'
 import { axisTicks, nearest, paddedRange, smooth } from '../../web/dashboard/app/curves.ts'
-import { bytes, duration, number } from '../../web/dashboard/app/format.ts'
+import { bitRate, bytes, duration, number } from '../../web/dashboard/app/format.ts'
 import { differingSettings, earlierJobs, latestOfRuns, remainingOf } from '../../web/dashboard/app/runs.ts'
+import { parseArguments, sortKeyOf } from '../../web/dashboard/app/script-arguments.ts'
 
 t.test('smoothing is not biased towards zero, and it continues after a gap', async t => {
   t.same(smooth([4, null, 1], 0.5), [4, null, 2])
@@ -33,6 +34,7 @@ t.test('a missing value, a diverged value and zero look different', async t => {
   t.same([undefined, null, 0, 0.123456, 1234.5, 1.5e-5, 2_500_000].map(number), ['–', 'NaN', '0', '0.1235', '1,235', '1.5e-5', '2.5M'])
   t.same([0.25, 59.99, 3725, 90_000].map(duration), ['0.3s', '1m', '1h 2m', '1d 1h'])
   t.same([0, 1536, 2 ** 30].map(bytes), ['0 B', '1.5 KiB', '1 GiB'])
+  t.same([0, 1543, 124_999_000].map(bitRate), ['0 bit/s', '12.3 kbit/s', '1 Gbit/s'])
 })
 
 const job = (id: string, fields = {}, spec = {}): any => ({ job: id, step: 10, finished: 1, ...fields, spec: { model: 'mlp', ...spec } })
@@ -53,4 +55,23 @@ t.test('the list shows the settings that differ between the runs of one model, a
     [30, 10]
   )
   t.equal(remainingOf(job('a', { ...running, samplesPerSecond: 0 })), undefined)
+})
+
+t.test("a script's arguments are split as argparse and Hydra would, and numbers sort as numbers", async t => {
+  const parse = (line: string) => Object.fromEntries(parseArguments(line.split(' ')))
+  t.strictSame(parse('fit --lr=3e-4 data --amp -b 8 --shift -0.5 --layers 64 32 --lr 0.1 -- --raw'), {
+    arguments: 'fit data --raw',
+    '--lr': '3e-4, 0.1',
+    '--amp': 'true',
+    '-b': '8',
+    '--shift': '-0.5',
+    '--layers': '64 32'
+  })
+  t.strictSame(parse('--config-name big model.depth=4 +tag= --set a=1'), {
+    '--config-name': 'big',
+    'model.depth': '4',
+    tag: '',
+    '--set': 'a=1'
+  })
+  t.strictSame(['3e-4', '3e-4, 0.1', '64 32', '', undefined].map(sortKeyOf), [0.0003, 0.1, '64 32', '', undefined])
 })

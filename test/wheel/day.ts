@@ -76,10 +76,15 @@ async function openDashboard(lab: Lab): Promise<void> {
     page.on('pageerror', error => errors.push(error))
     assert.equal((await page.goto(link!))?.status(), 200)
     await page.getByRole('link', { name: 'Jobs', exact: true }).click()
+    await page.getByRole('button', { name: '--epochs', exact: true }).first().waitFor()
     await page.getByRole('link', { name: 'resumed' }).click()
     await page.locator('canvas').first().waitFor()
     await page.getByRole('link', { name: 'Mesh', exact: true }).click()
     for (const name of ['node1', 'node2', 'node3']) await page.getByRole('row', { name }).first().waitFor()
+    await page
+      .getByText(/% of [\d.]+ core/)
+      .first()
+      .waitFor()
     assert.deepEqual(errors, [])
   } finally {
     await browser.close()

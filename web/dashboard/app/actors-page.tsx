@@ -2,10 +2,11 @@
 import type { VNode } from 'preact'
 import type { ActorStatus, DeploymentStatus, LogLine, ProcessStatus } from '../../api-types.ts'
 import { usePoll } from './client.ts'
-import { Badge, Card, Empty, Loaded, matches, numberColumn, Search, Table, textColumn } from './components.tsx'
+import { Badge, Card, Empty, Loaded, matches, Search } from './components.tsx'
 import { bytes, count, dateTime, duration, type HostName, shortId } from './format.ts'
 import { LogView } from './log-view.tsx'
 import { link } from './route.ts'
+import { numberColumn, Table, textColumn } from './table.tsx'
 
 /** Listing actors or processes asks every node, so this page polls less often than the others. */
 const POLL = { everyMs: 4000 }

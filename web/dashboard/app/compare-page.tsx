@@ -2,13 +2,16 @@
 import type { VNode } from 'preact'
 import type { JobStatus, JobSummary } from '../../api-types.ts'
 import { jobPath, usePollAll } from './client.ts'
-import { Badge, Card, colorOf, Empty, matches, Notice, numberColumn, Search, Swatch, Table, textColumn } from './components.tsx'
-import { duration, elapsedOf, isFinished, jobName, number, percent, taskOf } from './format.ts'
+import { Badge, Card, colorOf, Empty, matches, Notice, Search, Swatch } from './components.tsx'
+import { duration, elapsedOf, isFinished, jobName, taskOf } from './format.ts'
 import { describeJob } from './jobs-page.tsx'
 import { MetricCharts } from './metric-charts.tsx'
 import { link, setQuery } from './route.ts'
+import { chosenColumns, resultColumns, settingColumns, useLoggedValues, valueColumns } from './run-columns.tsx'
 import { latestOfRuns, namesThatDiffer } from './runs.ts'
+import { argumentsOf } from './script-arguments.ts'
 import { settingsOf } from './settings.ts'
+import { numberColumn, Table } from './table.tsx'
 
 /** Without a selection in the URL, the page shows this many of the latest runs. */
 const DEFAULT_RUNS = 5
@@ -34,7 +37,14 @@ export function ComparePage({ jobs, query }: { jobs: JobStatus[]; query: URLSear
     })
   )
   const settings = new Map(selected.map(job => [job, settingsOf(job)]))
-  const differing = namesThatDiffer([...settings.values()]).filter(name => name !== 'name' && name !== 'resume')
+  const differing = namesThatDiffer([...settings.values()]).filter(name => !['name', 'resume', 'scriptArgs'].includes(name))
+  const args = new Map(selected.map(job => [job, argumentsOf(job)]))
+  const inputs = [
+    ...settingColumns('argument', namesThatDiffer([...args.values()]), args),
+    ...settingColumns('setting', differing, settings)
+  ]
+  const values = useLoggedValues(selected)
+  const columnSearch = query.get('columns') ?? ''
   // An empty value keeps an empty selection apart from the default one.
   const select = (run: string[]): void => setQuery({ run: run.length > 0 ? run : '' })
 
@@ -43,6 +53,8 @@ export function ComparePage({ jobs, query }: { jobs: JobStatus[]; query: URLSear
     <>
       <div class="heading">
         <h1>Compare runs</h1>
+        <span class="end" />
+        <Search label="Columns by name" value={columnSearch} setting="columns" />
       </div>
       {missing.length > 0 && <Notice>This server does not know these runs: {missing.join(', ')}</Notice>}
       <div class="sidebar-layout">
@@ -69,12 +81,13 @@ export function ComparePage({ jobs, query }: { jobs: JobStatus[]; query: URLSear
           <Empty title="No runs are selected">Select runs from the list to overlay their curves.</Empty>
         ) : (
           <div class="stack">
-            <Card title="Results" aside={<small>with the settings that differ</small>}>
+            <Card title="Results" aside={<small>with the arguments and settings that differ</small>}>
               <Table<JobStatus>
                 rows={selected}
                 columns={[
                   {
                     title: 'Run',
+                    class: 'name',
                     sort: jobName,
                     cell: ({ job }) => (
                       <a href={link(['jobs', job])}>
@@ -83,10 +96,10 @@ export function ComparePage({ jobs, query }: { jobs: JobStatus[]; query: URLSear
                     )
                   },
                   { title: 'State', cell: job => <Badge state={job.state} /> },
-                  numberColumn('Accuracy', job => job.accuracy, percent),
-                  numberColumn('Test loss', job => job.testLoss, number),
-                  numberColumn('Duration', elapsedOf, duration),
-                  ...differing.map(name => textColumn<JobStatus>(name, job => settings.get(job)?.get(name), 'code'))
+                  ...chosenColumns(columnSearch, inputs),
+                  ...resultColumns(selected),
+                  ...chosenColumns(columnSearch, valueColumns(selected, values)),
+                  numberColumn('Duration', elapsedOf, duration)
                 ]}
               />
             </Card>

@@ -1,8 +1,7 @@
 // The building blocks that all pages share.
 import type { ComponentChildren, VNode } from 'preact'
-import { useState } from 'preact/hooks'
 import type { Polled } from './client.ts'
-import { count, percent } from './format.ts'
+import { percent } from './format.ts'
 import { setQuery } from './route.ts'
 
 interface Parent {
@@ -69,7 +68,7 @@ export function Loaded<T>({ from: { value, error }, children }: { from: Polled<T
 const TONES = {
   good: ['done', 'alive'],
   active: ['running', 'starting', 'busy'],
-  warning: ['paused', 'stopping', 'suspect'],
+  warning: ['paused', 'stopping', 'suspect', 'draining', 'drained'],
   bad: ['failed', 'dead', 'cannot write']
 }
 
@@ -142,80 +141,4 @@ export function matches(search: string, ...texts: (string | undefined)[]): boole
     .toLowerCase()
     .split(/\s+/)
     .every(word => text.includes(word))
-}
-
-export interface Column<T> {
-  title: string
-  cell: (row: T) => ComponentChildren
-  /** The value to sort by. A column without it cannot be sorted. */
-  sort?: (row: T) => string | number | null | undefined
-  /** `number` aligns to the right, `wide` wraps its text, `tight` is as narrow as possible, and `minor` is hidden on a narrow screen. */
-  class?: string
-}
-
-export function numberColumn<T>(title: string, get: (row: T) => number | null | undefined, format = count, extraClass = ''): Column<T> {
-  return { title, cell: row => format(get(row)), sort: get, class: `number ${extraClass}` }
-}
-
-export function textColumn<T>(title: string, get: (row: T) => string | undefined, className?: string): Column<T> {
-  return { title, cell: row => get(row) || '–', sort: get, class: className }
-}
-
-const PAGE_ROWS = 100
-const collator = new Intl.Collator('en', { numeric: true })
-
-/** A sortable table. It renders a long list in parts, so that the page stays responsive. A column may be false to leave it out. */
-export function Table<T>(props: { rows: T[]; columns: (Column<T> | false)[]; rowKey?: (row: T) => string }): VNode {
-  const [order, setOrder] = useState<{ title: string; sign: number }>()
-  const [limit, setLimit] = useState(PAGE_ROWS)
-  const columns = props.columns.filter(column => column !== false)
-  const sort = columns.find(column => column.title === order?.title)?.sort
-  const compare = (a: T, b: T): number => {
-    const [x, y] = [sort?.(a), sort?.(b)]
-    // Rows without a value come last in both directions.
-    if (x === undefined || x === null || y === undefined || y === null)
-      return Number(y !== undefined && y !== null) - Number(x !== undefined && x !== null)
-    return (order?.sign ?? 1) * (typeof x === 'number' && typeof y === 'number' ? x - y : collator.compare(String(x), String(y)))
-  }
-  const rows = sort === undefined ? props.rows : props.rows.toSorted(compare)
-  return (
-    <div class="scroll">
-      <table>
-        <thead>
-          <tr>
-            {columns.map(({ title, sort, class: className }) => {
-              const sign = order?.title === title ? order.sign : 0
-              return (
-                <th key={title} scope="col" class={className} aria-sort={sign === 0 ? undefined : sign > 0 ? 'ascending' : 'descending'}>
-                  {sort === undefined ? (
-                    title
-                  ) : (
-                    <button type="button" onClick={() => setOrder({ title, sign: -sign || 1 })}>
-                      {title}
-                    </button>
-                  )}
-                </th>
-              )
-            })}
-          </tr>
-        </thead>
-        <tbody>
-          {rows.slice(0, limit).map((row, index) => (
-            <tr key={props.rowKey?.(row) ?? index}>
-              {columns.map(column => (
-                <td key={column.title} class={column.class}>
-                  {column.cell(row)}
-                </td>
-              ))}
-            </tr>
-          ))}
-        </tbody>
-      </table>
-      {rows.length > limit && (
-        <button type="button" class="more" onClick={() => setLimit(limit * 3)}>
-          Show more ({count(limit)} of {count(rows.length)})
-        </button>
-      )}
-    </div>
-  )
 }

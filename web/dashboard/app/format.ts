@@ -26,6 +26,13 @@ export const bytes = formatter(value => {
   return `${Number((value / 1024 ** power).toFixed(1))} ${['B', 'KiB', 'MiB', 'GiB', 'TiB'][power]}`
 })
 
+/** Formats bytes per second in the unit in which links are rated. */
+export const bitRate = formatter(value => {
+  const bits = Number(Math.round(8 * value).toPrecision(3))
+  const power = Math.min(3, Math.floor(Math.log10(Math.max(bits, 1)) / 3))
+  return `${bits / 1000 ** power} ${['', 'k', 'M', 'G'][power]}bit/s`
+})
+
 /** Formats a number of seconds with its two largest units. */
 export const duration = formatter(value => {
   if (value < 59.95) return `${Number(Math.max(value, 0).toFixed(1))}s`
@@ -65,6 +72,17 @@ export function taskOf({ kind, spec }: JobStatus): string {
 /** Whether a job is one of `mesh run`, whose script reports no steps, samples or metrics. */
 export function isTorchrunJob(job: JobStatus): boolean {
   return job.kind === 'script'
+}
+
+/** Whether a job trains with a script's own loop. */
+export function hasOwnLoop(job: JobStatus): boolean {
+  return taskOf(job) === 'train' && job.spec.scriptArgs !== undefined
+}
+
+/** Returns a job's model, or the name of its script. */
+export function programOf(job: JobStatus): string | undefined {
+  if (isTorchrunJob(job)) return (job.spec as { script?: string }).script
+  return hasOwnLoop(job) ? job.spec.model.split('/').at(-1) : job.spec.model
 }
 
 /** Returns the completed fraction of a job, if it is known. */

@@ -3,7 +3,7 @@ import type { VNode } from 'preact'
 import { useRef, useState } from 'preact/hooks'
 import type { JobFile, JobLogs, JobStatus, JobSummary } from '../../api-types.ts'
 import { jobPath, type PollOptions, request, usePoll } from './client.ts'
-import { Badge, Card, Empty, Loaded, Notice, numberColumn, Progress, Stats, Table, textColumn } from './components.tsx'
+import { Badge, Card, Empty, Loaded, Notice, Progress, Stats } from './components.tsx'
 import {
   bytes,
   count,
@@ -25,7 +25,9 @@ import { LogView } from './log-view.tsx'
 import { MetricCharts } from './metric-charts.tsx'
 import { link } from './route.ts'
 import { earlierJobs, reasonOf, remainingOf } from './runs.ts'
+import { argumentsOf } from './script-arguments.ts'
 import { settingsOf } from './settings.ts'
+import { numberColumn, Table, textColumn } from './table.tsx'
 import { TestResults } from './test-results.tsx'
 import { Timeline } from './timeline.tsx'
 import { Trainers, trainerIdentities } from './trainers.tsx'
@@ -77,7 +79,7 @@ export function JobPage({ job, jobs, tab, query, hasNode, hostName, mayStop }: P
     return (
       <Card title="Settings">
         <Table<[string, string]>
-          rows={[...settingsOf(job)]}
+          rows={[...argumentsOf(job), ...settingsOf(job)]}
           columns={[textColumn('Name', ([name]) => name, 'code'), textColumn('Value', ([, value]) => value, 'code wide')]}
         />
       </Card>
@@ -152,7 +154,11 @@ function Headline({ job, hasNode }: { job: JobStatus; hasNode: boolean }): VNode
         ['Test loss', number(job.testLoss)],
         ['Test accuracy', percent(job.accuracy)],
         ['Step', training && count(job.step), steps === undefined ? undefined : `of ${count(steps)}`],
-        ['Epoch', training && count(Math.min(job.epoch + 1, epochs)), steps === undefined ? `of ${count(epochs)}` : undefined],
+        [
+          'Epoch',
+          training && job.step > 0 && count(Math.min(job.epoch + 1, epochs)),
+          steps === undefined ? `of ${count(epochs)}` : undefined
+        ],
         ['Samples', !running || !training ? count(job.samples) : false, training ? undefined : `of ${count(job.epochSize)}`],
         ['Throughput', running && count(job.samplesPerSecond), 'samples/s'],
         [training ? 'Trainers' : 'Workers', job.members.length > 0 && count(job.members.length)],

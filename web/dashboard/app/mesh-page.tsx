@@ -1,28 +1,17 @@
 // Shows the nodes of the mesh, their devices and health, and the links between the trainers on them.
 import type { VNode } from 'preact'
-import type { JobStatus, Link, MemberStatus, NodeStatus } from '../../api-types.ts'
+import type { JobStatus, Link, MemberStatus, NodeStatus, NodeUse } from '../../api-types.ts'
 import { usePoll } from './client.ts'
-import {
-  Badge,
-  Card,
-  colorOf,
-  Empty,
-  Loaded,
-  matches,
-  Notice,
-  numberColumn,
-  Search,
-  Stats,
-  Swatch,
-  Table,
-  textColumn,
-  toneOf
-} from './components.tsx'
+import { Badge, Card, colorOf, Empty, Loaded, matches, Notice, Search, Stats, Swatch, toneOf } from './components.tsx'
 import { bytes, count, type HostName, isFinished, jobName, milliseconds, shortId, transportName } from './format.ts'
+import { machineColumns } from './machine-columns.tsx'
 import { Legend } from './metric-charts.tsx'
 import { link, setQuery } from './route.ts'
+import { numberColumn, Table, textColumn } from './table.tsx'
 
 const TRANSPORTS = ['stream', 'rdma', 'shm']
+/** A node sets this label when it shuts down cleanly. */
+const STOPPING_LABEL = 'gradmesh.draining'
 const MAX_LABELLED_NODES = 16
 
 function transportColor(transport: string): string {
@@ -40,8 +29,23 @@ function devicesOf({ devices }: MemberStatus): string {
 
 function labelsOf({ labels }: MemberStatus): string {
   return Object.entries(labels)
+    .filter(([name]) => name !== STOPPING_LABEL)
     .map(([name, value]) => `${name}=${value}`)
     .join(' ')
+}
+
+/** Returns the state that `mesh status` shows. */
+function healthOf({ state, labels, storageFault, drain }: MemberStatus): string {
+  if (state === 'dead' && labels[STOPPING_LABEL] !== undefined) return 'stopped'
+  if (storageFault !== undefined) return 'cannot write'
+  if (drain === undefined || state !== 'alive') return state
+  return drain.waits.length === 0 ? 'drained' : 'draining'
+}
+
+function notesOn({ state, storageFault, drain, devices }: MemberStatus, use?: NodeUse): string {
+  const filled = devices.filter(({ filled }) => filled && state === 'alive').map(({ id }) => `another program has filled ${id}`)
+  const drained = drain === undefined || state === 'left' ? [] : ['it takes no jobs until you run mesh drain with --undo', ...drain.waits]
+  return [storageFault, ...drained, ...filled, use?.problem].filter(Boolean).join('; ')
 }
 
 interface Props {
@@ -53,6 +57,8 @@ interface Props {
 
 export function MeshPage({ status, jobs, query, hostName }: Props): VNode {
   const links = usePoll<Link[]>('links', { everyMs: 3000 })
+  const resources = usePoll<NodeUse[]>('resources', { everyMs: 2000 })
+  const uses = new Map(resources.error ? [] : resources.value?.map(node => [node.peer, node]))
   const search = query.get('search') ?? ''
   const selected = query.get('node') ?? undefined
   const members = status.members.toSorted(
@@ -71,7 +77,7 @@ export function MeshPage({ status, jobs, query, hostName }: Props): VNode {
   const troubled = ({ state, storageFault }: MemberStatus): number =>
     Number(state === 'dead' || state === 'suspect' || storageFault !== undefined)
   const found = members.filter(member =>
-    matches(search, hostName(member.peer), member.peer, member.node, member.state, devicesOf(member), labelsOf(member))
+    matches(search, hostName(member.peer), member.peer, member.node, healthOf(member), devicesOf(member), labelsOf(member))
   )
   const transports = [...new Set(links.value?.map(({ transport }) => transport))].sort()
 
@@ -89,6 +95,7 @@ export function MeshPage({ status, jobs, query, hostName }: Props): VNode {
       {status.problems?.map(problem => (
         <Notice key={problem}>{problem}</Notice>
       ))}
+      {resources.error && !resources.error.disconnected && <Notice>The use of the machines is unknown: {resources.error.message}</Notice>}
       <Stats
         items={[
           ['Nodes alive', count(alive.length), `of ${count(members.filter(({ state }) => state !== 'left').length)}`],
@@ -99,6 +106,68 @@ export function MeshPage({ status, jobs, query, hostName }: Props): VNode {
           ['Event loop delay', milliseconds(status.eventLoopDelay.p99), 'p99']
         ]}
       />
+      <Card
+        title="Nodes"
+        aside={
+          <span class="end">
+            <Search label="Filter nodes" value={search} />
+          </span>
+        }
+      >
+        <Table<MemberStatus>
+          rows={found.toSorted((a, b) => troubled(b) - troubled(a))}
+          rowKey={({ peer }) => peer}
+          note={member => notesOn(member, uses.get(member.peer))}
+          columns={[
+            {
+              title: 'Host',
+              class: 'name',
+              sort: ({ peer }) => hostName(peer),
+              cell: ({ peer, self, node, release, addresses }) => (
+                <>
+                  <a href={link(['mesh'], { node: peer })} title={[peer, ...addresses].join('\n')}>
+                    {hostName(peer)}
+                  </a>
+                  <small>{[node !== 'node' && node, release, self && 'this node'].filter(Boolean).join(' · ')}</small>
+                </>
+              )
+            },
+            { title: 'Health', sort: healthOf, cell: member => <Badge state={healthOf(member)} /> },
+            {
+              title: 'In use',
+              sort: busy,
+              cell: member =>
+                member.state === 'alive' && (
+                  <span class="slots" role="img" aria-label={`${busy(member)} of ${member.devices.length} devices are in use`}>
+                    {member.devices.map(({ id, name, free, filled }) => (
+                      <span
+                        key={id}
+                        title={`${id}: ${name}${filled ? ', filled by another program' : ''}`}
+                        class={free === false ? 'used' : undefined}
+                      />
+                    ))}
+                  </span>
+                )
+            },
+            ...machineColumns(uses),
+            {
+              title: 'Jobs',
+              class: 'minor wraps',
+              cell: ({ peer }) => active.filter(job => job.members.some(member => member.peer === peer)).map(({ job }) => jobLink(job))
+            },
+            { ...textColumn('Devices', devicesOf, 'minor wide'), rank: 0 },
+            members.some(labelsOf) && { ...textColumn('Labels', labelsOf, 'minor code wide'), rank: 1 },
+            {
+              ...textColumn(
+                'Transports',
+                ({ fabrics }) => [...new Set(fabrics.map(({ kind }) => transportName(kind)))].join(', '),
+                'minor wide'
+              ),
+              rank: 2
+            }
+          ]}
+        />
+      </Card>
       <div class="columns">
         <Card
           title="Topology"
@@ -148,70 +217,6 @@ export function MeshPage({ status, jobs, query, hostName }: Props): VNode {
           </div>
         </Card>
       </div>
-      <Card
-        title="Nodes"
-        aside={
-          <span class="end">
-            <Search label="Filter nodes" value={search} />
-          </span>
-        }
-      >
-        <Table<MemberStatus>
-          rows={found.toSorted((a, b) => troubled(b) - troubled(a))}
-          rowKey={({ peer }) => peer}
-          columns={[
-            {
-              title: 'Host',
-              class: 'name',
-              sort: ({ peer }) => hostName(peer),
-              cell: ({ peer, self, node, addresses }) => (
-                <>
-                  <a href={link(['mesh'], { node: peer })} title={[peer, ...addresses].join('\n')}>
-                    {hostName(peer)}
-                  </a>
-                  <small>{[node, shortId(peer), self && 'this node'].filter(Boolean).join(' · ')}</small>
-                </>
-              )
-            },
-            {
-              title: 'Health',
-              class: 'name',
-              sort: ({ state }) => state,
-              cell: ({ state, storageFault }) => (
-                <>
-                  <Badge state={storageFault === undefined ? state : 'cannot write'} />
-                  {storageFault !== undefined && <small>{storageFault}</small>}
-                </>
-              )
-            },
-            {
-              title: 'In use',
-              sort: busy,
-              cell: member =>
-                member.state === 'alive' && (
-                  <span class="slots" role="img" aria-label={`${busy(member)} of ${member.devices.length} devices are in use`}>
-                    {member.devices.map(({ id, name, free, filled }) => (
-                      <span
-                        key={id}
-                        title={`${id}: ${name}${filled ? ', filled by another program' : ''}`}
-                        class={free === false ? 'used' : undefined}
-                      />
-                    ))}
-                  </span>
-                )
-            },
-            textColumn('Devices', devicesOf, 'minor'),
-            {
-              title: 'Jobs',
-              class: 'minor',
-              cell: ({ peer }) => active.filter(job => job.members.some(member => member.peer === peer)).map(({ job }) => jobLink(job))
-            },
-            textColumn('Transports', ({ fabrics }) => [...new Set(fabrics.map(({ kind }) => transportName(kind)))].join(', '), 'minor'),
-            textColumn('Labels', labelsOf, 'minor code'),
-            textColumn('Release', ({ release }) => release, 'minor')
-          ]}
-        />
-      </Card>
     </>
   )
 }
@@ -251,7 +256,9 @@ function Topology({ members, links, selected, hostName }: TopologyProps): VNode 
           stroke-width={Math.max(0.05, Math.min(1.5, 8 / Math.sqrt(group.length)))}
         />
       ))}
-      {members.map(({ peer, state }) => {
+      {members.map(member => {
+        const { peer } = member
+        const state = healthOf(member)
         const { x, y } = positions.get(peer) ?? { x: 0, y: 0 }
         const side = Math.abs(x) < 20 ? 0 : Math.sign(x)
         return (

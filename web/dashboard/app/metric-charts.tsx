@@ -267,7 +267,8 @@ function viewOf(
   const ownPanels = [...new Set(all.map(series => series.metric).filter(isUserMetric))].map(
     (metric): Panel => ({ title: metric, metrics: { [metric]: metric }, format: number })
   )
-  const panels = [...layout, ...ownPanels].map(panel => {
+  // A script's own values follow the other results, ahead of the rates and times.
+  const panels = layout.toSpliced(layout.indexOf(RATE), 0, ...ownPanels).map(panel => {
     const metrics = Object.entries(panel.metrics) as [Metric, string][]
     const log = settings.log && panel !== ACCURACY
     const curves = metrics.flatMap(([metric, label], index) =>

@@ -4,7 +4,7 @@ import { progressOf, taskOf } from './format.ts'
 import { settingsOf } from './settings.ts'
 
 /** These settings differ between any two runs, or the list already shows them. */
-const UNLISTED_SETTINGS = ['name', 'resume', 'model', 'strategy']
+const UNLISTED_SETTINGS = ['name', 'resume', 'model', 'strategy', 'scriptArgs']
 
 /** Leaves out the jobs that a later job has resumed from their last checkpoint. */
 export function latestOfRuns(jobs: JobStatus[]): JobStatus[] {

@@ -3,9 +3,10 @@ import type { VNode } from 'preact'
 import { useLayoutEffect, useMemo, useRef, useState } from 'preact/hooks'
 import type { ClassReport, Mistake, TestReport } from '../../../actors/inference/types.ts'
 import type { JobSummary } from '../../api-types.ts'
-import { Card, Choice, Empty, numberColumn, Stats, Table, textColumn } from './components.tsx'
+import { Card, Choice, Empty, Stats } from './components.tsx'
 import { count, number, percent } from './format.ts'
 import { RocCurve } from './roc-curve.tsx'
+import { numberColumn, Table, textColumn } from './table.tsx'
 
 /** A larger confusion matrix is drawn as an image, with one pixel per cell. */
 const MAX_TABLE_CLASSES = 24

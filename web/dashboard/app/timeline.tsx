@@ -1,9 +1,10 @@
 // Shows when each trainer took part in a job, and lists the job's events.
 import type { VNode } from 'preact'
 import type { JobSummary, TimelineEntry } from '../../api-types.ts'
-import { Card, Choice, Empty, numberColumn, Table, toneOf } from './components.tsx'
+import { Card, Choice, Empty, toneOf } from './components.tsx'
 import { count, plural, timeOfDay } from './format.ts'
 import type { Identity } from './metric-charts.tsx'
+import { numberColumn, Table } from './table.tsx'
 
 const MAX_NAMED_TRAINERS = 4
 

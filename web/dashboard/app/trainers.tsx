@@ -1,9 +1,10 @@
 // Shows where each trainer of a job spends its time.
 import type { VNode } from 'preact'
 import type { JobSummary, TrainerSummary } from '../../api-types.ts'
-import { Card, Choice, colorOf, Empty, numberColumn, Swatch, Table, textColumn } from './components.tsx'
+import { Card, Choice, colorOf, Empty, Swatch } from './components.tsx'
 import { count, type HostName, milliseconds, number, transportName } from './format.ts'
 import { type Identity, Legend, PHASES } from './metric-charts.tsx'
+import { numberColumn, Table, textColumn } from './table.tsx'
 
 /** Numbers a job's trainers in the order in which they joined. Unlike a rank, that number does not change with the generation. */
 export function trainerIdentities({ timeline, trainers }: JobSummary, hostName?: HostName): Map<string, Identity> {
@@ -53,6 +54,7 @@ export function Trainers({ summary, trainers, live, query }: Props): VNode {
         columns={[
           {
             title: 'Trainer',
+            class: 'name trainer',
             sort: label,
             cell: row => (
               <span title={row.trainer}>
@@ -75,16 +77,19 @@ export function Trainers({ summary, trainers, live, query }: Props): VNode {
             ...numberColumn<TrainerSummary>(label, row => row[period][metric], milliseconds),
             cell: (row: TrainerSummary) => (
               <>
-                {milliseconds(row[period][metric])} <small>{Math.round((100 * (row[period][metric] ?? 0)) / (total(row) || 1))}%</small>
+                <div>
+                  {row[period][metric] === undefined ? '–' : `${Math.round((100 * (row[period][metric] ?? 0)) / (total(row) || 1))}%`}
+                </div>
+                <small>{milliseconds(row[period][metric])}</small>
               </>
             )
           })),
           numberColumn('Samples/s', row => row[period].samplesPerSecond, count),
           summary.metrics.includes('share') && numberColumn('Samples/step', row => row[period].share, count),
-          summary.metrics.includes('staleness') && numberColumn('Staleness', row => row[period].staleness, number),
-          numberColumn('Loss', row => row[period].loss, number),
+          summary.trainers.some(({ mean }) => mean.staleness) && numberColumn('Staleness', row => row[period].staleness, number),
+          { ...numberColumn<TrainerSummary>('Loss', row => row[period].loss, number), rank: 0 },
           numberColumn('Step', row => row.step),
-          textColumn('Channels', channels)
+          { ...textColumn('Channels', channels, 'wide'), rank: 1 }
         ]}
       />
     </Card>
