@@ -11,7 +11,8 @@ import { launchChromium } from './chromium.ts'
 import { findProgram, findPython } from './programs.ts'
 
 const { path: command, skip } = findProgram('chromium')
-const options = { skip, timeout: 300_000 }
+// tap marks the options of a test that TAP_GREP skips, so tests cannot share them.
+const options = () => ({ skip, timeout: 300_000 })
 const MARKUP = '<img src=x onerror=alert(1)><b>bold</b>'
 const TOKEN = 'the-token-of-the-dashboard-test'
 
@@ -96,7 +97,7 @@ async function readChart(page: Page, title: string, fraction: number): Promise<s
   return (await card(page, title).locator('.tooltip').innerText()).replace(/\s+/g, ' ')
 }
 
-t.test('finished runs are shown without a node', options, async t => {
+t.test('finished runs are shown without a node', options(), async t => {
   const cluster = await Cluster.create(t)
   const runs = join(cluster.folder, 'runs')
   await writeRun(join(runs, 'a #1'), { name: MARKUP, lr: 0.1, trainers: 2, steps: 21, loss: step => 22 - step })
@@ -167,7 +168,7 @@ t.test('finished runs are shown without a node', options, async t => {
   t.same(problems, [])
 })
 
-t.test("scripts' arguments and logged values are columns that sort, and nothing is cut off", options, async t => {
+t.test("scripts' arguments and logged values are columns that sort, and nothing is cut off", options(), async t => {
   const cluster = await Cluster.create(t)
   const runs = join(cluster.folder, 'runs')
   const reason = `RuntimeError: ${'the shapes cannot be multiplied, '.repeat(12)}see ${'/folder'.repeat(50)}`
@@ -212,7 +213,7 @@ t.test("scripts' arguments and logged values are columns that sort, and nothing 
   t.same(problems, [])
 })
 
-t.test('a million points of 100 trainers are reduced, and zooming finds a single step again', options, async t => {
+t.test('a million points of 100 trainers are reduced, and zooming finds a single step again', options(), async t => {
   const cluster = await Cluster.create(t)
   const run = join(cluster.folder, 'large')
   await writeRun(run, { name: 'large', lr: 0.1, trainers: 100, steps: 10_000, loss: step => (step === 5000 ? 77 : 1) })
@@ -241,7 +242,7 @@ t.test('a million points of 100 trainers are reduced, and zooming finds a single
   t.same(problems, [])
 })
 
-t.test('the page follows a job while a node is killed, and stops the job', options, async t => {
+t.test('the page follows a job while a node is killed, and stops the job', options(), async t => {
   const cluster = await Cluster.create(t)
   const first = await cluster.join('first')
   const second = await cluster.join('second')
@@ -337,7 +338,7 @@ t.test('the page follows a job while a node is killed, and stops the job', optio
   t.same(problems, [])
 })
 
-t.test('a resumed run is one row with one curve, and a test shows its accuracy, its ROC curve and its mistakes', options, async t => {
+t.test('a resumed run is one row with one curve, and a test shows its accuracy, its ROC curve and its mistakes', options(), async t => {
   const cluster = await Cluster.create(t)
   const { client } = await cluster.join('first')
   const node = join(cluster.folder, 'first')
@@ -372,7 +373,7 @@ t.test('a resumed run is one row with one curve, and a test shows its accuracy, 
   t.same(problems, [])
 })
 
-t.test('only the owner of a job and admins are offered Stop', options, async t => {
+t.test('only the owner of a job and admins are offered Stop', options(), async t => {
   const { node, server, person } = await serveWithTokens(t, { events: [] })
   node.jobs = async () => [await node.job('job-1')]
   const people = { rita: 'read', bob: 'submit', alice: 'submit', olga: 'admin' } as const
@@ -386,7 +387,7 @@ t.test('only the owner of a job and admins are offered Stop', options, async t =
   t.same(offered, ['alice', 'olga'])
 })
 
-t.test("a chart's axis is wide enough for its labels", options, async t => {
+t.test("a chart's axis is wide enough for its labels", options(), async t => {
   const cluster = await Cluster.create(t)
   const run = join(cluster.folder, 'slow')
   await writeRun(run, { name: 'slow', lr: 0.1, trainers: 1, steps: 10, loss: () => 1 })
@@ -411,7 +412,7 @@ const python = findPython('torch')
 
 t.test(
   'the page of a script shows its output and its files, and no figures that it lacks',
-  { ...options, skip: skip || python.skip },
+  { ...options(), skip: skip || python.skip },
   async t => {
     const cluster = await Cluster.create(t)
     const { client } = await cluster.join('first', ['--python', python.path])
@@ -446,7 +447,7 @@ t.test(
 
 t.test(
   "the list shows a script's arguments, loss, score and logged values, from a node and from its run folder",
-  { ...options, skip: skip || python.skip },
+  { ...options(), skip: skip || python.skip },
   async t => {
     const cluster = await Cluster.create(t)
     await cluster.join('first', ['--python', python.path])
