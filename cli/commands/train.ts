@@ -211,8 +211,8 @@ async function followInto(
     }
   })
   const { step, loss, accuracy, score, dataWaitMs, spec: submitted } = await target.service.job(job, { signal })
-  // The last metrics can be several steps older than a failure, and a resumed run that was already complete has none.
-  if (view.state === 'failed' || view.step === 0) view.step = Math.max(view.step, step)
+  // The last metrics can be several steps older than a failure or a script's `break`, and a resumed run that was complete has none.
+  if (view.state === 'failed' || view.step === 0 || loopOf(submitted).name === 'script') view.step = Math.max(view.step, step)
   Object.assign(view, { dataWaitMs, score, trainingLoss: evaluated ? undefined : loss })
   // The result is that of the exported model, which need not be the last one that was evaluated.
   if (view.state === 'done' && !loopOf(submitted).scoresModel && (submitted.keepBest ?? submitted.earlyStop) !== undefined)
