@@ -15,6 +15,7 @@ import {
 export const MAX_EPOCHS = 1_000_000
 /** The batch size of each trainer in a job that gives neither `batch` nor `globalBatch`. */
 export const DEFAULT_BATCH = 32
+export const DEFAULT_LOG_EVERY = 10
 
 const timeLimit = duration(1000, 7 * 86_400_000)
 const timeout = valueType(
@@ -221,5 +222,5 @@ export const progressOptions = group('Evaluation, checkpoints and metrics', {
     appliesTo: NOT_SCRIPTS,
     help: 'with --resume, begin the unfinished epoch again, so that the data or the seed may change'
   },
-  logEvery: { type: integer(1), value: '<steps>', default: 10, to: 'spec', help: 'report metrics at this interval' }
+  logEvery: { type: integer(1), value: '<steps>', default: DEFAULT_LOG_EVERY, to: 'spec', help: 'report metrics at this interval' }
 })

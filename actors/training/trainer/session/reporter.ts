@@ -7,6 +7,7 @@ import { describeStack, grouped, readStacks } from '../../../jobs/worker-process
 import { type Handle, host } from '../../../runtime/index.ts'
 import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
 import { isDivergence, isException, isOutOfMemory, isSystemException } from '../../failure-message.ts'
+import { DEFAULT_LOG_EVERY } from '../../job/options/training.ts'
 import { SpeedMeter, type StepGroup } from '../../job/speed/meter.ts'
 import type { JobEvent } from '../../service-types.ts'
 import type { Evaluation } from '../definition.ts'
@@ -25,8 +26,6 @@ import { StepWaits } from './step-waits.ts'
 const MAX_QUEUED_EVENTS = 4096
 /** A test loss of this many times the first training loss gives a warning. */
 const SUSPICIOUS_GROWTH = 10
-/** A script's first steps are reported regardless of `logEvery`, because ten steps of a large model take minutes. */
-const FIRST_STEPS = 9
 
 type Metrics = Extract<JobEvent, { type: 'metrics' }>
 type StepTimes = Pick<Metrics, 'computeMs' | 'exchangeMs' | 'updateMs' | 'aheadMs' | 'saveMs'>
@@ -146,8 +145,10 @@ export class Reporter {
     w.dataWaitMs += step.dataWaitMs
     w.saveMs += step.saveMs
     w.steps++
-    const isEarly = this.#run.job.script !== undefined && step.step <= FIRST_STEPS
-    if (step.step % this.#run.job.spec.logEvery !== 0 && !step.last && !isEarly) return
+    const { logEvery } = this.#run.job.spec
+    // By default, a script also reports each step of its first interval, which takes a large model minutes.
+    const isEarly = this.#run.job.script !== undefined && logEvery === DEFAULT_LOG_EVERY && step.step < logEvery
+    if (step.step % logEvery !== 0 && !step.last && !isEarly) return
     // The time before the first step includes the wait for the other trainers to start.
     const windowMs = isEarly && step.step === 1 ? w.computeMs + w.exchangeMs + w.updateMs + w.dataWaitMs : performance.now() - w.since
     const elapsed = Math.max(windowMs, 1e-3)
