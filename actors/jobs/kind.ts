@@ -79,6 +79,8 @@ export interface JobDelivery {
   snapshot: string[]
   /** The branch that the snapshot belongs to, unless that is the trunk. */
   branch?: string | undefined
+  /** Whether the job has had branches, and has ended on one without any snapshot. */
+  keptNoFiles?: boolean
   /** Adds a line to the job's log, unless that has it already. */
   log(level: 'info' | 'warn', message: string): void
 }

@@ -36,6 +36,7 @@ async function deliverOnNode(record: ScriptRecord, job: JobDelivery): Promise<bo
   if (job.hasEnded) await keepLocalFiles({ ...init, receipt: `${record.job}-local` }, job)
   const newest = snapshotOf(`snapshots/${basename(job.snapshot.at(-1) ?? '')}`)
   const { isFinal, snapshot, branch } = await readReceipt(project, record.job)
+  if (job.keptNoFiles && snapshot !== '' && branch !== job.branch) return await deliverIfFree(async () => Snapshot.EMPTY, init, job)
   if (newest === undefined || (isFinal && branch === job.branch && snapshot >= newest)) return true
   return await deliverIfFree(() => Snapshot.read(job.snapshot), init, job)
 }

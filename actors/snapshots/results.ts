@@ -68,6 +68,8 @@ export class ScriptResults {
   #claim: Claim | undefined
   /** The branch of the files that were listed last. */
   #branch: string | undefined
+  /** Whether {@link follow} has found a snapshot. */
+  #hasSeenFiles = false
 
   /** @param source - its service may be replaced if a node goes away */
   constructor(source: { service: Service }, job: string, out: string, options: ResultsOptions = {}) {
@@ -90,7 +92,11 @@ export class ScriptResults {
     let scratch: string | undefined
     try {
       const names = await this.#names(signal)
-      if (snapshotChain(names).length === 0) return { written: [], delivered: [] }
+      if (snapshotChain(names).length === 0) {
+        // This undoes the deliveries of a discarded branch. On the same branch, the empty snapshot is outdated and changes nothing.
+        if (this.#hasSeenFiles && names.length > 0) await this.#deliverWhenFree(Snapshot.EMPTY, this.#deliveryTo(destination!))
+        return { written: [], delivered: [] }
+      }
       await mkdir(this.#out, { recursive: true })
       if (this.#claim === undefined) scratch = await mkdtemp(join(this.#out, '.snapshot-'))
       const snapshot = await this.#downloadAvailable(names, scratch ?? this.#claim!.folder)
@@ -137,6 +143,7 @@ export class ScriptResults {
       if (this.#claim === undefined || (chain.at(-1) ?? '') <= delivered) return
       // A snapshot is tried once, because a failure may have taken long.
       delivered = chain.at(-1)!
+      this.#hasSeenFiles = true
       await deliver(await this.#download(chain, this.#claim.folder, signal), this.#deliveryTo(destination), false)
     }
     while (!signal.aborted) {

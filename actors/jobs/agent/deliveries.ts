@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import { NotFoundError, repeat } from '../../../common/index.ts'
 import type { Files } from '../files/file-exchange.ts'
 import type { JobDelivery } from '../kind.ts'
-import { snapshotChain } from '../snapshot-names.ts'
+import { snapshotChain, snapshotOf } from '../snapshot-names.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
 
 const INTERVAL_MS = 1000
@@ -75,6 +75,7 @@ export class Deliveries {
     // The folder may not exist yet, or the disk may be full. Only a restart needs the marker.
     if (!hasEnded && !existsSync(marker)) await writeFile(marker, '').catch(() => {})
     await job.cleanup
+    await files.discovered(job)
     const held = isSubmitter ? snapshotChain(files.held(job).keys()).at(-1) : undefined
     const state = `${hasEnded} ${held} ${job.branch}`
     const log: JobDelivery['log'] = (level, message) => {
@@ -87,7 +88,13 @@ export class Deliveries {
       try {
         const branch = job.branch || undefined
         const snapshot = held === undefined ? [] : await files.snapshotPaths(job)
-        if ((await job.kind.delivery?.(job.record)?.({ folder: job.folder, hasEnded, isSubmitter, snapshot, branch, log })) === false)
+        // The snapshot may belong to the next branch, whose first delivery must undo this one's.
+        if (job.isChangingBranch || (job.branch || undefined) !== branch) return
+        const keptNoFiles = isSubmitter && hasEnded && job.standings.size > 0 && !files.list(job).some(({ name }) => snapshotOf(name))
+        if (
+          (await job.kind.delivery?.(job.record)?.({ folder: job.folder, hasEnded, isSubmitter, snapshot, branch, keptNoFiles, log })) ===
+          false
+        )
           return
       } catch (error) {
         if (error instanceof NotFoundError) return

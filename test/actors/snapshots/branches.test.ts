@@ -1,10 +1,15 @@
-import { existsSync, readFileSync, writeFileSync } from 'node:fs'
+import { createReadStream, existsSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
-import t from 'tap'
+import t, { type Test } from 'tap'
+import { Deliveries } from '../../../actors/jobs/agent/deliveries.ts'
 import { deliver } from '../../../actors/snapshots/delivery.ts'
+import { deliveryOf } from '../../../actors/snapshots/node-delivery.ts'
+import { ScriptResults } from '../../../actors/snapshots/results.ts'
 import { Snapshot, type Stored } from '../../../actors/snapshots/snapshot.ts'
 import { entryOf } from '../../../actors/snapshots/written-files.ts'
+import { silentLogger, systemClock } from '../../../common/index.ts'
+import { until } from '../runtime/meshes.ts'
 
 t.test("the kept branch's delivery undoes that of a discarded one", async t => {
   const folder = t.testdir({ project: { 'best.pt': 'mine', 'table.txt': 'old\n' } })
@@ -27,3 +32,53 @@ t.test("the kept branch's delivery undoes that of a discarded one", async t => {
   t.same(await deliverOn('b', 2, { other: 'b' }), ['mine', 'old\n', false])
   t.same(await deliverOn('b', 3, { 'best.pt': 'best of b' }), ['best of b', 'old\n', false])
 })
+
+/** Returns a project, and a snapshot that replaces its `best.pt` and adds a file. */
+async function projectAndSnapshot(t: Test) {
+  const folder = t.testdir({ project: { 'best.pt': 'mine' }, 'best.pt': 'best of a', new: 'a' })
+  const project = join(folder, 'project')
+  await sleep(20)
+  const names = ['best.pt', 'new']
+  const changed = names.map(name => ({
+    entry: { ...entryOf(join(folder, name))!, path: `project/${name}` },
+    file: join(folder, name),
+    offset: 0
+  }))
+  const { name } = await Snapshot.EMPTY.write({ folder, generation: 2 }, { changed, removed: [] })
+  const contents = () => names.map(name => existsSync(join(project, name)) && readFileSync(join(project, name), 'utf8'))
+  return { folder, project, since: Date.now(), name, contents }
+}
+
+for (const [branch, expected, claim] of [
+  ['b', ['mine', false], 'undoes its delivery if the kept branch has no snapshot'],
+  ['a', ['best of a', 'a'], 'keeps its delivery if the snapshot is only unavailable']
+] as const) {
+  t.test(`a command ${claim}`, async t => {
+    const { folder, project, since, name, contents } = await projectAndSnapshot(t)
+    const file = { name, cid: 'c', bytes: 1, branch: 'a' }
+    const service = { job: async () => ({ finished: 1 }), files: async () => [file], file: () => createReadStream(join(folder, name)) }
+    const results = new ScriptResults({ service }, 'job', join(folder, 'run'), { destination: { project, since } })
+    results.follow()
+    await until('the delivery', () => existsSync(join(project, 'new')))
+    Object.assign(file, { name: 'model.safetensors', branch })
+    await results.fetch()
+    t.same(contents(), expected)
+  })
+
+  t.test(`a node ${claim}`, async t => {
+    const { folder, project, since, name, contents } = await projectAndSnapshot(t)
+    const record = { job: 'job', submitter: 'self', submitted: since, spec: { project } }
+    const job = { record, folder, kind: { delivery: deliveryOf }, branch: 'a', result: {}, standings: new Map([['self', {}]]), add() {} }
+    writeFileSync(join(folder, 'undelivered'), '')
+    const held = new Map([[name, { name }]])
+    const files = { discovered() {}, held: () => held, list: () => [...held.values()], snapshotPaths: () => [join(folder, name)] }
+    const node = { mesh: { peer: 'self' }, clock: systemClock, logger: silentLogger, jobs: new Map([['job', job]]), files }
+    const deliveries = new Deliveries(node as unknown as ConstructorParameters<typeof Deliveries>[0])
+    await deliveries.settle()
+    t.same(contents(), ['best of a', 'a'])
+    held.clear()
+    job.branch = branch
+    await deliveries.settle()
+    t.same(contents(), expected)
+  })
+}
