@@ -21,6 +21,7 @@ import { quote } from '../common/text/index.ts'
 import { writeAtomically, writeAtomicallySync } from '../disk/index.ts'
 import { makeFolder } from '../mesh/state/index.ts'
 import { followBranch } from './run-branch.ts'
+import { jobOf, newestCheckpoint } from './run-checkpoints.ts'
 import { PRINTED_FOLDER, saveScriptOutput } from './script-output.ts'
 import { TensorBoardWriter } from './tracking/tensorboard.ts'
 
@@ -234,10 +235,13 @@ export class RunFolder {
 
   /** Downloads the checkpoints that the folder's job has written since it was last followed. */
   static async catchUp(path: string, service: NodeService, job: string, options: SyncOptions = {}): Promise<void> {
-    const steps = (await service.files(job, options)).map(({ name }) =>
-      Number(/^checkpoints\/(\d+)(-\d+)?\/manifest.json$/.exec(name)?.[1] ?? -1)
-    )
-    if (Math.max(-1, ...steps) <= stepOf(newestCheckpoint(path))) return
+    const files = await service.files(job, options)
+    const manifests = files.map(file => file.name).filter(name => name.startsWith(`${CHECKPOINTS}/`) && basename(name) === MANIFEST)
+    const newest = manifests.sort().at(-1)
+    if (newest === undefined) return
+    const discarded = await followBranch(path, job, files, async () => (await service.job(job, options)).forks ?? [])
+    // The folder may have higher steps, from a history that the job has abandoned.
+    if (discarded.length === 0 && existsSync(join(path, newest))) return
     const folder = RunFolder.resume(path)
     try {
       await folder.sync(service, job, options)
@@ -353,16 +357,6 @@ function* linesOf(path: string): Generator<string[]> {
   }
 }
 
-/** Returns the job that a line of metrics belongs to. */
-function jobOf(line: string): unknown {
-  try {
-    return JSON.parse(line).job
-  } catch {
-    // The line was truncated when the writing process was killed.
-    return undefined
-  }
-}
-
 /** @throws InvalidParametersError when the folder holds no run, MalformedError when a newer release wrote it */
 export function readConfig(path: string): RunConfig {
   let config: unknown
@@ -400,17 +394,6 @@ export function earlierRun(path: string): { config: RunConfig; checkpoint: strin
 /** The step of a checkpoint, or -1 without one. */
 function stepOf(checkpoint: string | undefined): number {
   return checkpoint === undefined ? -1 : Number.parseInt(basename(checkpoint), 10)
-}
-
-/** The complete checkpoint with the highest name; names begin with the step, padded to one width. */
-function newestCheckpoint(path: string): string | undefined {
-  const folder = join(path, CHECKPOINTS)
-  if (!existsSync(folder)) return undefined
-  return readdirSync(folder)
-    .filter(name => existsSync(join(folder, name, MANIFEST)))
-    .sort((a, b) => a.localeCompare(b, 'en', { numeric: true }))
-    .map(name => join(folder, name))
-    .at(-1)
 }
 
 /** Writes a file atomically and durably. @param content - the file's text, in parts */

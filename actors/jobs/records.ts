@@ -12,6 +12,7 @@ import { DEFAULT_PRIORITY, DEFAULT_SLICE } from './queue/limits.ts'
 import { restartsSchema } from './queue/types.ts'
 import type { AnyJobStatus, CommonSpec } from './types.ts'
 
+export * from './abandoned-checkpoints.ts'
 export * from './branch-lineage.ts'
 export * from './checkpoint-names.ts'
 export * from './progress.ts'

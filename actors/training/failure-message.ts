@@ -46,9 +46,9 @@ export function resumeFlags(cause: string | undefined, spec: { lr: number; scrip
   return isDivergence(cause) && !loopOf(spec).callsOptimizer ? ` --lr ${Number((spec.lr / 10).toPrecision(6))}` : ''
 }
 
-/** Adds the name of a checkpoint, and the command that resumes from it, to the cause of a failure. */
+/** Adds the name of a checkpoint, and the command that resumes from it, to the cause of a failure. It replaces earlier advice. */
 export function withResumeAdvice(cause: string, checkpoint: string, command: string): string {
-  return `${cause}${ADVICE}${checkpoint}; resume from it with: ${command}`
+  return `${causeOf(cause)}${ADVICE}${checkpoint}; resume from it with: ${command}`
 }
 
 /** The cause in the message of a failed job, without the advice that {@link withResumeAdvice} added. */

@@ -2,6 +2,7 @@ import { randomBytes } from 'node:crypto'
 import { readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { repeat } from '../../../common/index.ts'
+import { keptNames } from '../abandoned-checkpoints.ts'
 import { Coordinator } from '../actors.ts'
 import { branchOf, type Fork, isShared, type Parting, partingOf, TRUNK } from '../branch-lineage.ts'
 import { BRANCHES_FEATURE, nodesSupporting, releaseOf, supports } from '../compatibility.ts'
@@ -101,7 +102,7 @@ export class Branches {
     const hosts = [...job.workers.values()].map(worker => worker.host).filter(host => host.ready)
     const answers = await Promise.allSettled(hosts.map(host => host.call('status', null, mesh.peer, { deadline: STATUS_TIMEOUT_MS })))
     const live = answers.map(answer => (answer.status === 'fulfilled' ? (answer.value as WorkerState).progress.step : 0))
-    return Math.max(Number.parseInt(completeCheckpoints(job.files.keys())[0] ?? '0', 10), ...live)
+    return Math.max(Number.parseInt(completeCheckpoints(keptNames(job.files.values()))[0] ?? '0', 10), ...live)
   }
 
   /** The standing is published last, so a node that dies on the way gives way again after its restart. */
@@ -159,7 +160,9 @@ export class Branches {
     else if (result.state !== 'done' && this.#own(job).finished === 0) {
       const { checkpoint, ...start } = await files.beginning(job)
       const samples = samplesOf(start, job.outline.epochSize)
-      completion.publishResult(job, { ...result, branch, step: start.step, samples, checkpoint })
+      const advises = result.state === 'failed' && checkpoint !== undefined
+      const message = (advises && job.kind.checkpoints?.failureMessage(job.record, result.message, checkpoint)) || result.message
+      completion.publishResult(job, { ...result, message, branch, step: start.step, samples, checkpoint })
     }
   }
 }

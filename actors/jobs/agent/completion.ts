@@ -1,4 +1,5 @@
 import { encode } from 'cborg'
+import { keptNames } from '../abandoned-checkpoints.ts'
 import { Coordinator, Job, Node } from '../actors.ts'
 import { evaluatorsOf } from '../coordinator/group.ts'
 import { completeCheckpoints, offersOf } from '../files/offers.ts'
@@ -97,8 +98,8 @@ export class JobCompletion {
       })
       const reached = { ...(await this.#progress(job)), ...(written && { step: written.step, samples: written.samples }) }
       const { checkpoints } = job.kind
-      const offered = offersOf(this.#init.mesh, job).flatMap(offer => offer.blocks.map(block => block.name))
-      const checkpoint = written?.name ?? completeCheckpoints([...job.files.keys(), ...offered])[0]
+      const offered = offersOf(this.#init.mesh, job).flatMap(offer => offer.blocks)
+      const checkpoint = written?.name ?? completeCheckpoints(keptNames([...job.files.values(), ...offered]))[0]
       if (checkpoint === undefined || checkpoints === undefined) return { ...ended('failed', cause), ...reached }
       const message = checkpoints.failureMessage(job.record, cause.slice(0, MAX_CAUSE_LENGTH), checkpoint)
       return { ...ended('failed', message), ...reached, checkpoint }

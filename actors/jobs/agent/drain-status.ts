@@ -2,6 +2,7 @@
 
 import { counted } from '../../../common/text/index.ts'
 import { DRAINING } from '../../runtime/index.ts'
+import { keptNames } from '../abandoned-checkpoints.ts'
 import { checkpointFiles } from '../checkpoint-names.ts'
 import { nodesSupporting } from '../compatibility.ts'
 import { majority } from '../coordinator/group.ts'
@@ -65,11 +66,11 @@ function uncopiedFiles(view: View, peer: string): string[] {
 export function needsCopy({ mesh }: Pick<View, 'mesh'>, job: LocalJob, peer: string): boolean {
   const others = nodesSupporting(mesh, job.record.requires).filter(other => other !== peer)
   if (others.length === 0) return false
-  const offers = offersOf(mesh, job)
+  const offers = offersOf(mesh, job).filter(({ holder }) => holder === peer || others.includes(holder))
   const heldBy = (nodes: string[]) =>
     offers.flatMap(({ holder, blocks }) => (nodes.includes(holder) ? blocks.map(block => block.name) : []))
   const [own, elsewhere] = [heldBy([peer]), heldBy(others)]
-  const [newest] = completeCheckpoints([...own, ...elsewhere])
+  const [newest] = completeCheckpoints(keptNames(offers.flatMap(({ blocks }) => blocks)))
   const inputs = (job.outline.inputs ?? []).map(block => block.name)
   const needed = [...inputs, ...(newest === undefined ? [] : checkpointFiles(newest, [...own, ...elsewhere]))]
   return needed.some(name => own.includes(name) && !elsewhere.includes(name))

@@ -11,6 +11,7 @@ import type { Account, Saving } from '../queue/types.ts'
 import {
   type AnyJobRecord,
   type Block,
+  type FileWithHistory,
   type GroupMember,
   type GroupRecord,
   type JobResult,
@@ -71,7 +72,7 @@ export class LocalJob {
   /** The job's workers on this node, by slot. */
   readonly workers = new Map<string, LocalWorker>()
   /** The files that this node holds and offers to other nodes, by name. */
-  readonly files = new Map<string, Block>()
+  readonly files = new Map<string, Block & FileWithHistory>()
   /** For a split model, the oldest checkpoint that is still needed. `Files` keeps it up to date. */
   oldestKept: string | undefined
   /** The chain of the newest snapshot that this node holds. `Files` keeps it up to date. */

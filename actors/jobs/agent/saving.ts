@@ -1,5 +1,6 @@
 import { orAborted, pause } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
+import { keptNames } from '../abandoned-checkpoints.ts'
 import { Coordinator, Node } from '../actors.ts'
 import { checkpointFiles } from '../checkpoint-names.ts'
 import { majority } from '../coordinator/group.ts'
@@ -89,7 +90,7 @@ export async function copyBeforeShutdown(job: LocalJob, staying: readonly string
   if (job.result !== undefined || job.workers.size > 0 || staying.length === 0) return
   const offers = offersOf(mesh, job).filter(({ holder }) => staying.includes(holder))
   const elsewhere = new Set(offers.flatMap(({ blocks }) => blocks.map(block => block.name)))
-  const known = [...job.files.keys(), ...elsewhere]
+  const known = keptNames([...job.files.values(), ...offers.flatMap(({ blocks }) => blocks)])
   const [newest] = completeCheckpoints(known)
   const inputs = (job.outline.inputs ?? []).map(block => block.name)
   const saved = newest === undefined ? [] : checkpointFiles(newest, known)

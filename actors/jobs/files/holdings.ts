@@ -1,12 +1,13 @@
 import type { Dirent } from 'node:fs'
-import { readdir, rm } from 'node:fs/promises'
+import { readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { encode } from 'cborg'
 import pLimit from 'p-limit'
 import { systemClock } from '../../../common/index.ts'
+import { historyOf, keptNames } from '../abandoned-checkpoints.ts'
 import type { AgentContext, LocalJob } from '../agent/local-job.ts'
 import { lastRecordTtl } from '../agent/record-expiry.ts'
-import { checkpointOf, isSplitCheckpoint } from '../checkpoint-names.ts'
+import { checkpointOf, isSplitCheckpoint, MANIFEST_FILE } from '../checkpoint-names.ts'
 import { type Block, RECORD_TTL_MS } from '../records.ts'
 import { snapshotChain } from '../snapshot-names.ts'
 import type { ContentStore } from '../store/content-store.ts'
@@ -40,7 +41,9 @@ export class Holdings {
   /** Adds a file that is in the job's folder. */
   async add(job: LocalJob, block: Block): Promise<void> {
     await this.#store(job.folder, block)
-    job.files.set(block.name, block)
+    const isManifest = block.name === `checkpoints/${checkpointOf(block.name)}/${MANIFEST_FILE}`
+    const history = isManifest ? historyOf(await readFile(pathOf(job.folder, block.name), 'utf8')) : undefined
+    job.files.set(block.name, { ...block, ...(history && { history }) })
   }
 
   async #store(folder: string, block: Block): Promise<void> {
@@ -154,7 +157,9 @@ export class Holdings {
     job.snapshotChain = snapshotChain(job.files.keys())
     if (![...job.files.keys()].some(name => isSplitCheckpoint(checkpointOf(name) ?? ''))) return
     const offers = liveOffers(this.#init.mesh, job)
-    const holdings = [new Set(job.files.keys()), ...offers.map(({ blocks }) => new Set(blocks.map(block => block.name)))]
+    const held = [[...job.files.values()], ...offers.map(({ blocks }) => blocks)]
+    const kept = new Set(keptNames(held.flat()))
+    const holdings = held.map(blocks => new Set(blocks.map(block => block.name).filter(name => kept.has(name))))
     job.oldestKept = oldestKept(holdings, job.result !== undefined)
   }
 

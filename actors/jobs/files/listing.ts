@@ -1,4 +1,5 @@
 import type { Mesh } from '../../../mesh/index.ts'
+import { withoutAbandoned } from '../abandoned-checkpoints.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { checkpointOf, isSplitCheckpoint } from '../checkpoint-names.ts'
 import type { Block } from '../records.ts'
@@ -17,7 +18,8 @@ export function listFiles(mesh: Mesh, job: LocalJob): Block[] {
   for (const { holder, blocks } of offersOf(mesh, job)) {
     if (alive.has(holder) || holder === mesh.peer) continue
     const known = { files, result: job.result, oldestKept: job.oldestKept, snapshotChain: available }
-    for (const block of blocks) if (!files.has(block.name) && !isOld(known, block.name)) files.set(block.name, block)
+    for (const block of withoutAbandoned([...files.values(), ...blocks]))
+      if (!files.has(block.name) && !isOld(known, block.name)) files.set(block.name, block)
   }
   const complete = completeCheckpoints(files.keys())
   const isUsable = (checkpoint = '') => !isSplitCheckpoint(checkpoint) || complete.includes(checkpoint)
@@ -25,11 +27,12 @@ export function listFiles(mesh: Mesh, job: LocalJob): Block[] {
   const isCurrent = (name: string) => snapshotOf(name) === undefined || snapshots.includes(name)
   return [...files.values()]
     .filter(({ name }) => isUsable(checkpointOf(name)) && isCurrent(name))
+    .map(({ name, cid, bytes }) => ({ name, cid, bytes }))
     .sort((a, b) => (a.name < b.name ? -1 : 1))
 }
 
-/** Returns the files that this node or another live node holds, by name. */
+/** Returns the files that this node or another live node holds, by name, without abandoned checkpoints. */
 export function heldFiles(mesh: Mesh, job: LocalJob): Map<string, Block> {
   const blocks = [...liveOffers(mesh, job).flatMap(offer => offer.blocks), ...job.files.values()]
-  return new Map(blocks.map(block => [block.name, block]))
+  return new Map(withoutAbandoned(blocks).map(block => [block.name, block]))
 }

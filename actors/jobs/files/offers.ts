@@ -1,6 +1,7 @@
 import { z } from 'zod'
 import { checkFormatVersion, MalformedError, UnreachableError } from '../../../common/index.ts'
 import type { Mesh } from '../../../mesh/index.ts'
+import { type FileWithHistory, historySchema } from '../abandoned-checkpoints.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { CHECKPOINT_NAME, checkpointFiles, checkpointOf, MANIFEST_FILE, PART_FILE, STATE_FILE } from '../checkpoint-names.ts'
 import type { JobKind } from '../kind.ts'
@@ -12,7 +13,13 @@ const OFFER_FORMAT = 1
 const MAX_OFFERED_FILES = 512
 const offerSchema = z
   .array(
-    z.object({ name: z.string(), cid: z.string().max(128), bytes: z.int().nonnegative().max(MAX_FILE_BYTES), branch: branchId.optional() })
+    z.object({
+      name: z.string(),
+      cid: z.string().max(128),
+      bytes: z.int().nonnegative().max(MAX_FILE_BYTES),
+      branch: branchId.optional(),
+      history: historySchema.optional()
+    })
   )
   .max(MAX_OFFERED_FILES)
 
@@ -47,7 +54,7 @@ function isOfHistory(job: OfferedJob, { name, branch = TRUNK }: OfferedBlock): b
 }
 
 /** Returns every node's latest offer for a job, including the offers of nodes that are down, but without the files of other branches. */
-export function offersOf({ records }: Pick<Mesh, 'records'>, job: OfferedJob): { holder: string; blocks: Block[] }[] {
+export function offersOf({ records }: Pick<Mesh, 'records'>, job: OfferedJob): { holder: string; blocks: (Block & FileWithHistory)[] }[] {
   return records
     .list('job-files')
     .filter(r => r.key.startsWith(`${job.record.job}/`))

@@ -1,6 +1,7 @@
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Clock } from '../../../common/index.ts'
+import { keptNames } from '../abandoned-checkpoints.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { checkpointFiles, checkpointOf, isSplitCheckpoint, STATE_FILE } from '../checkpoint-names.ts'
 import { snapshotOf } from '../snapshot-names.ts'
@@ -49,7 +50,7 @@ export function isOld(job: Versions, name: string): boolean {
   if (checkpoint === undefined || checkpoint === job.result?.checkpoint) return false
   if (isSplitCheckpoint(checkpoint)) return checkpoint < (job.oldestKept ?? '')
   // A manifest arrives long before its state, and must not displace the last checkpoint that can be used.
-  const newer = completeCheckpoints(job.files.keys()).filter(other => other > checkpoint)
+  const newer = completeCheckpoints(keptNames(job.files.values())).filter(other => other > checkpoint)
   if (newer.some(other => isShortLived(job, `checkpoints/${other}/${STATE_FILE}`))) return true
   return newer.length >= (job.result === undefined ? OFFERED_CHECKPOINTS : OFFERED_CHECKPOINTS_ENDED)
 }

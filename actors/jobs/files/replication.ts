@@ -3,6 +3,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import pLimit from 'p-limit'
 import { NotFoundError, rendezvousOrder } from '../../../common/index.ts'
 import type { MeshRecord } from '../../../mesh/index.ts'
+import { keptNames } from '../abandoned-checkpoints.ts'
 import type { LocalJob } from '../agent/local-job.ts'
 import { checkpointOf, isSplitCheckpoint } from '../checkpoint-names.ts'
 import { nodesSupporting } from '../compatibility.ts'
@@ -91,7 +92,7 @@ export class Replication {
     let activeAt = performance.now()
     for (let pollMs = MIN_POLL_MS; ; pollMs = Math.min(MAX_POLL_MS, pollMs + 1)) {
       const live = nodesSupporting(mesh, job.record.requires).filter(peer => peer !== mesh.peer && (nodes?.includes(peer) ?? true))
-      if (offersOf(mesh, job).some(({ holder, blocks }) => live.includes(holder) && covers(blocks, names))) return true
+      if (offersOf(mesh, job).some(({ holder, blocks }) => live.includes(holder) && covers(job, blocks, names))) return true
       for (const block of awaited.filter(block => store.isBeingRead(block))) {
         store.markAwaited(block)
         activeAt = performance.now()
@@ -178,7 +179,7 @@ export class Replication {
       return job.result === undefined || !job.kind.secretFiles?.includes(name)
     }
     const byName = new Map(missing.map(block => [block.name, block]))
-    return [...byName.values()].filter(({ name }) => isCurrent(name) && !isOld(job, name))
+    return [...byName.values()].filter(({ name }) => held.includes(name) && isCurrent(name) && !isOld(job, name))
   }
 
   #retryLater(job: LocalJob): void {
@@ -208,8 +209,9 @@ function groupOf(job: LocalJob, name: string): Group {
 }
 
 /** Whether an offer has each of these files, or a complete later version of it. */
-function covers(offer: readonly Block[], names: readonly string[]): boolean {
-  const offered = offer.map(block => block.name)
+function covers(job: LocalJob, offer: readonly Block[], names: readonly string[]): boolean {
+  const kept = new Set(keptNames([...job.files.values(), ...offer]))
+  const offered = offer.map(block => block.name).filter(name => kept.has(name))
   const [newestCheckpoint = ''] = completeCheckpoints(offered)
   const newestSnapshot = snapshotChain(offered).at(-1) ?? ''
   return names.every(name => {

@@ -32,6 +32,8 @@ export interface SavedStrategy {
 /** The manifest fields that depend on the strategy. An asynchronous job gives the progress of the whole job, not that of one trainer. */
 export interface CheckpointExtra extends Partial<Progress>, Pick<SavedRun, 'strategy' | 'taken'> {
   generation?: number
+  /** The step at which that generation began. */
+  generationStart?: number
   /** For a synchronous job, the initial world size. `founders` is the stored name. */
   founders?: number
   /** For an asynchronous job, the encoded sample ledger in base64. */
@@ -39,8 +41,8 @@ export interface CheckpointExtra extends Partial<Progress>, Pick<SavedRun, 'stra
 }
 
 /** Returns the additional manifest fields of a synchronous job. */
-export function synchronousManifestFields({ generation, founders, algorithm }: GroupRecord): CheckpointExtra {
-  return { generation, founders, strategy: { name: algorithm, version: STRATEGY_STATE_VERSION } }
+export function synchronousManifestFields({ generation, founders, algorithm, resume }: GroupRecord): CheckpointExtra {
+  return { generation, generationStart: resume.step, founders, strategy: { name: algorithm, version: STRATEGY_STATE_VERSION } }
 }
 
 /** A checkpoint as its manifest describes it. */

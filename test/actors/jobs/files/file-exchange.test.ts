@@ -5,8 +5,9 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import { decode } from 'cborg'
 import t, { type Test } from 'tap'
 import type { LocalJob } from '../../../../actors/jobs/agent/local-job.ts'
-import { checkpointFiles } from '../../../../actors/jobs/checkpoint-names.ts'
+import { checkpointFiles, checkpointName } from '../../../../actors/jobs/checkpoint-names.ts'
 import { Files } from '../../../../actors/jobs/files/file-exchange.ts'
+import { completeCheckpoints } from '../../../../actors/jobs/files/offers.ts'
 import { ContentStore } from '../../../../actors/jobs/store/content-store.ts'
 import { STORE_FEATURE } from '../../../../actors/jobs/store/protocol.ts'
 import { NotFoundError, silentLogger } from '../../../../common/index.ts'
@@ -165,6 +166,30 @@ t.test('a file comes as one stream from a node that has no store', async t => {
   reader.mesh.request = () => Promise.reject(new Error('the holder does not serve pieces'))
   await save(holder, ['model.onnx'])
   t.ok((await buffer(reader.files.read(reader.job, 'model.onnx'))).equals(readFileSync(join(holder.job.folder, 'model.onnx'))))
+})
+
+t.test('the checkpoints of an abandoned history do not supersede those that the job has written since', async t => {
+  const [kept, returned] = await readerAndHolder(t)
+  const write = async ({ job, files }: Party, step: number, generation: number, generationStart: number, count = 2) => {
+    const names = checkpointFiles(checkpointName(step)).slice(-count)
+    mkdirSync(dirname(join(job.folder, names[0]!)), { recursive: true })
+    for (const name of names)
+      writeFileSync(join(job.folder, name), JSON.stringify({ step, epoch: 0, position: 0, generation, generationStart }))
+    await files.offer(job, names)
+  }
+  const listed = ({ job, files }: Party) => completeCheckpoints(files.list(job).map(file => file.name)).map(Number)
+  const start = async () => (await kept.files.beginning(kept.job)).step
+  for (const step of [50, 60, 70, 80]) await write(returned, step, 1, 0)
+  await write(kept, 5, 2, 80)
+  t.equal(await start(), 80, 'a trainer that was left behind proves no return')
+  await write(kept, 20, 3, 10, 1)
+  t.equal(await start(), 80, 'nor does an incomplete checkpoint')
+  await write(kept, 20, 3, 10)
+  t.same([await start(), listed(kept)], [20, [20, 5]])
+  await write(returned, 30, 4, 25)
+  t.equal(await start(), 30, 'a node with four higher steps offers its new checkpoint')
+  kept.mesh.alive = () => ['a']
+  t.same(listed(kept), [30, 20, 5], 'the offer of a node that is down is treated alike')
 })
 
 async function save({ job, files }: Party, names: readonly string[], bytes = 300_000): Promise<void> {
