@@ -1,11 +1,12 @@
 // starts processes
 // Opens the PyTorch runs among the fixtures of test/upgrade.
-import { readdirSync } from 'node:fs'
+import { readdirSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
-import t from 'tap'
+import t, { type Test } from 'tap'
 import { readSafetensors } from '../../actors/training/checkpoint/safetensors.ts'
 import { readConfig } from '../../library/run-folder.ts'
-import { assertResumes, mesh, unpack } from '../upgrade/fixtures.ts'
+import { type Cluster, jsonLines, Watch } from '../processes/cluster.ts'
+import { assertResumes, mesh, startNode, unpack } from '../upgrade/fixtures.ts'
 import { findPython } from './programs.ts'
 
 const python = findPython('torch')
@@ -22,9 +23,9 @@ const STOPPED_RUNS = [
   { name: 'module', what: "model's file with its own dataset", python }
 ]
 
-for (const { name, what, python } of STOPPED_RUNS) {
-  t.test(`a ${what} that release 0.3.0 stopped within an epoch reaches that release's weights`, { skip: python.skip }, async t => {
-    const cluster = await unpack(t, '0.3.0')
+for (const { name, what, python, release } of ['0.3.0', '0.4.0'].flatMap(release => STOPPED_RUNS.map(run => ({ ...run, release })))) {
+  t.test(`a ${what} that release ${release} stopped within an epoch reaches that release's weights`, { skip: python.skip }, async t => {
+    const cluster = await unpack(t, release)
     const run = join(cluster.folder, 'runs', name)
     const stoppedAt = Math.max(...readdirSync(join(run, 'checkpoints')).map(Number))
     t.ok(stoppedAt > 12 && stoppedAt < 24, `the run was stopped at step ${stoppedAt}`)
@@ -48,3 +49,39 @@ for (const { name, what, python } of STOPPED_RUNS) {
     t.ok(difference < 1e-5, `the weights differ by ${difference}`)
   })
 }
+
+/** Compares the last file of growing.py with the release's. It has the state of every step, and the files of every epoch. */
+function assertSummary(t: Test, cluster: Cluster, run: string): void {
+  const paths = [join(run, 'project-files/summary.json'), join(cluster.folder, 'resumed/growing.json')]
+  const [found, released] = paths.map((path): number[] => JSON.parse(readFileSync(path, 'utf8')))
+  t.equal(found.length, 36 * 3 + 3 * (96 + 16))
+  const difference = Math.max(...released.map((value, i) => Math.abs(value - found[i])))
+  t.ok(difference < 1e-5, `the values differ by ${difference}`)
+}
+
+t.test("a run of 0.4.0 keeps its script's growing state, ranks and files on more trainers", { skip: python.skip }, async t => {
+  const cluster = await unpack(t, '0.4.0')
+  const run = join(cluster.folder, 'runs/growing')
+  const events = await mesh(cluster, 'train', '--resume', run, '--trainers', '2', '--python', python.path)
+  t.ok(events.find(event => event.type === 'metrics').step > 15, 'it did not start over')
+  assertSummary(t, cluster, run)
+})
+
+t.test('a state folder of 0.4.0 continues that script, and keeps the device time of a deleted job', { skip: python.skip }, async t => {
+  const cluster = await unpack(t, '0.4.0')
+  const { client } = await startNode(cluster, 'script-node', ['--python', python.path])
+  const node = ['--node', join(cluster.folder, 'script-node')]
+  const { job } = await client.job('growing')
+  const watch = new Watch(client, job)
+  await watch.over
+  t.equal(watch.events.filter(event => event.type === 'metrics' && event.step === 14).length, 1, 'it continued within the epoch')
+  const run = join(cluster.folder, 'fetched')
+  await mesh(cluster, 'fetch', job, '--out', run, ...node)
+  assertSummary(t, cluster, run)
+
+  const [released] = jsonLines(readFileSync(join(cluster.folder, 'usage.jsonl'), 'utf8'))
+  const [usage] = await mesh(cluster, 'usage', ...node)
+  t.match(usage, { owner: released.owner, jobs: 2 })
+  t.ok(usage.deviceSeconds >= released.deviceSeconds)
+  t.ok(usage.deviceSeconds > (await client.job(job)).deviceSeconds!, 'the deleted job counts')
+})

@@ -4,13 +4,22 @@ import { once } from 'node:events'
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import type { Test } from 'tap'
-import { Cluster, jsonLines } from '../processes/cluster.ts'
+import { Cluster, type ClusterNode, jsonLines } from '../processes/cluster.ts'
+
+const DAY_MS = 86_400_000
 
 /** Returns a cluster without nodes whose folder holds what `release` wrote. */
 export async function unpack(t: Test, release: string): Promise<Cluster> {
   const cluster = await Cluster.create(t)
   execFileSync('tar', ['--no-same-owner', '-xzf', join(import.meta.dirname, `release-${release}.tar.gz`), '-C', cluster.folder])
   return cluster
+}
+
+/** Starts a stored node with its clock set to a day after the fixture was written, because job records expire. */
+export async function startNode(cluster: Cluster, folder = 'state/gradmesh/node', flags: string[] = []): Promise<ClusterNode> {
+  const offset = Number(readFileSync(join(cluster.folder, 'written-at'), 'utf8')) + DAY_MS - Date.now()
+  const clock = `--import=data:text/javascript,const%20now=Date.now;Date.now=()=>now()+(${offset})`
+  return await cluster.join(folder, flags, { address: '127.0.0.1', enter: [], env: { NODE_OPTIONS: clock } })
 }
 
 /** Runs the `mesh` command and returns the JSON lines that it printed. */

@@ -5,16 +5,7 @@ import { join } from 'node:path'
 import pLimit from 'p-limit'
 import t, { type Test } from 'tap'
 import { type Cluster, type ClusterNode, jsonLines, until } from '../processes/cluster.ts'
-import { assertResumes, mesh, unpack } from './fixtures.ts'
-
-const DAY_MS = 86_400_000
-
-/** Starts the stored node with its clock set to so long after the fixture was written, because job records expire. */
-async function startNode(cluster: Cluster, elapsedMs: number) {
-  const offset = Number(readFileSync(join(cluster.folder, 'written-at'), 'utf8')) + elapsedMs - Date.now()
-  const clock = `--import=data:text/javascript,const%20now=Date.now;Date.now=()=>now()+(${offset})`
-  return await cluster.join('state/gradmesh/node', [], { address: '127.0.0.1', enter: [], env: { NODE_OPTIONS: clock } })
-}
+import { assertResumes, mesh, startNode, unpack } from './fixtures.ts'
 
 /** Checks the actor, the policy and the jobs that the state folder of every release has. */
 async function assertStateFolder(t: Test, cluster: Cluster, { client }: ClusterNode): Promise<void> {
@@ -37,13 +28,13 @@ async function assertStateFolder(t: Test, cluster: Cluster, { client }: ClusterN
 
 t.test('a state folder of 0.1.0 keeps its actors, policy and jobs', async t => {
   const cluster = await unpack(t, '0.1.0')
-  await assertStateFolder(t, cluster, await startNode(cluster, DAY_MS))
+  await assertStateFolder(t, cluster, await startNode(cluster))
 })
 
-for (const release of ['0.2.0', '0.3.0']) {
+for (const release of ['0.2.0', '0.3.0', '0.4.0']) {
   t.test(`a state folder of ${release} also keeps its partitions and typed values`, async t => {
     const cluster = await unpack(t, release)
-    const node = await startNode(cluster, DAY_MS)
+    const node = await startNode(cluster)
     await assertStateFolder(t, cluster, node)
     const call = (address: string, method: string) => node.client.actors.call(address, method, null, { deadline: 60_000 })
     const keys = Array.from({ length: 1000 }, (_, i) => i)
@@ -55,7 +46,7 @@ for (const release of ['0.2.0', '0.3.0']) {
   })
 }
 
-for (const release of ['0.1.0', '0.2.0', '0.3.0']) {
+for (const release of ['0.1.0', '0.2.0', '0.3.0', '0.4.0']) {
   t.test(`run folders of ${release} resume with allreduce and with gossip`, async t => {
     const cluster = await unpack(t, release)
     await assertResumes(t, cluster, 'allreduce', ['--steps', '50'])
@@ -63,7 +54,7 @@ for (const release of ['0.1.0', '0.2.0', '0.3.0']) {
   })
 }
 
-for (const release of ['0.2.0', '0.3.0']) {
+for (const release of ['0.2.0', '0.3.0', '0.4.0']) {
   t.test(`a run of ${release} with an ONNX file resumes from the copy in its folder`, async t => {
     await assertResumes(t, await unpack(t, release), 'onnx')
   })

@@ -3,14 +3,14 @@
 # Usage: write-fixture.sh CHECKOUT_OF_THE_RELEASE ARCHIVE.tar.gz
 # From 0.2.0 on, the checkout needs its native addon, and GRADMESH_PYTHON must name a Python with PyTorch and onnx.
 # From 0.3.0 on, that Python also needs transformers and accelerate.
-# The keys in the state folder belong to a throwaway mesh of one node.
+# The keys in the state folders belong to throwaway meshes of one node.
 set -euo pipefail
 release=$(realpath "$1")
 archive=$(realpath "$2")
 sources=$(realpath "$(dirname "$0")/stopped-runs")
 folder=$(mktemp -d)
 cd "$folder"
-export XDG_STATE_HOME=$PWD/state ORT_DISABLE_TELEMETRY=1
+export XDG_STATE_HOME=$PWD/state ORT_DISABLE_TELEMETRY=1 GRADMESH_MDNS=0
 mesh() { node "$release/cli/launcher.mjs" "$@"; }
 version=$(node -p "require('$release/package.json').version")
 digits=(--data 'digits?train=400&test=100' --batch 8 --lr 0.02)
@@ -44,7 +44,7 @@ for (let i = 0; i < 400; i++) console.log([i % 11 ? i % 37 : '', ['red', 'green'
 write_stopped_run() {
   local name=$1 flags=(--trainers 1 --python "$GRADMESH_PYTHON")
   # A folder of its own keeps the other files out of a script's project.
-  mkdir "$name"
+  mkdir -p "$name" resumed
   cp "$sources/$name.py" "$name"
   STEP_SECONDS=0.5 env -C "$name" node "$release/cli/launcher.mjs" train "${@:2}" "${flags[@]}" --log-every 1 --out "$PWD/runs/$name" &
   local command=$!
@@ -60,7 +60,6 @@ write_stopped_run() {
 }
 
 write_stopped_runs() {
-  mkdir resumed
   contents+=(resumed)
   # Release 0.3.0 stores these two options for a script and ignores them.
   local ignored=()
@@ -68,6 +67,28 @@ write_stopped_runs() {
   write_stopped_run script script.py "${ignored[@]}"
   write_stopped_run trainer trainer.py
   write_stopped_run module --model module.py:build --epochs 3 --batch 8 --lr 0.02
+}
+
+# Adds a stopped run of growing.py, and a state folder whose node was stopped under that script and has the device time of a deleted job.
+write_growing_script() {
+  write_stopped_run growing growing.py --ranks 2
+  cp growing/resumed/project-files/summary.json resumed/growing.json
+  contents+=(script-node usage.jsonl)
+  local on=(--node "$PWD/script-node")
+  STEP_SECONDS=0.5 node "$release/cli/launcher.mjs" join --cpus 1 --listen /ip4/127.0.0.1/tcp/0 --state-dir script-node --python "$GRADMESH_PYTHON" &
+  node=$!
+  until mesh status "${on[@]}" >/dev/null 2>&1; do sleep 0.2; done
+  mesh train "${model[@]}" "${on[@]}" --epochs 100000 --checkpoint-every 10000000 --name deleted --detach
+  until mesh usage "${on[@]}" --json | grep -q '"deviceSeconds":[1-9]'; do sleep 0.5; done
+  mesh stop deleted "${on[@]}"
+  mesh rm deleted "${on[@]}"
+  mkdir project
+  cp "$sources/growing.py" project
+  (cd project && mesh train growing.py "${on[@]}" --ranks 2 --log-every 1 --name growing --detach)
+  until grep -qs '"step":15,' "$(dirname script-node/jobs/*/snapshots)/events.jsonl"; do sleep 0.1; done
+  mesh usage "${on[@]}" --json >usage.jsonl
+  kill -TERM $node
+  wait $node
 }
 
 # Adds a state with the values that JSON lacks, and so many actors of one type that they move into partitions.
@@ -99,6 +120,8 @@ JS
   mesh call many/typed putTyped
 }
 
+trap 'kill ${node-} 2>/dev/null || true' EXIT
+[[ $version = 0.[123].0 ]] || write_growing_script
 mesh train "${model[@]}" --trainers 2 --steps 30 --out runs/allreduce
 mesh train "${model[@]}" --trainers 2 --epochs 1 --strategy gossip --out runs/gossip
 [ "$version" = 0.1.0 ] || write_runs_of_own_models
@@ -106,7 +129,6 @@ mesh train "${model[@]}" --trainers 2 --epochs 1 --strategy gossip --out runs/go
 
 node "$release/cli/launcher.mjs" join --cpus 1 --no-mdns --listen /ip4/127.0.0.1/tcp/0 &
 node=$!
-trap 'kill $node 2>/dev/null || true' EXIT
 until mesh status >/dev/null 2>&1; do sleep 0.2; done
 cat >counter.ts <<'TS'
 import { actor } from 'gradmesh'
