@@ -125,5 +125,11 @@ t.test('a stop on one side of a cut ends both, and the branch that got further i
   for (const host of [a, b]) await until(`the result on ${host.name}`, async () => (await stepOf(host)) >= reached - 1, TIMEOUT_MS)
   await until('the files of the kept branch', () => a.read('project/last.json') === '"b"', TIMEOUT_MS)
   await a.output('mesh fetch two --out run', { cwd: 'project' })
-  t.same(readdirSync(a.path('project/run/checkpoints')).map(Number), [await stepOf(b)])
+  // A node lists an old checkpoint for another minute, and both branches share those from before the cut.
+  const [fork] = JSON.parse(a.read('project/run/.branch.json')).lineage
+  const steps = readdirSync(a.path('project/run/checkpoints')).map(Number)
+  t.same(
+    steps.filter(step => step > fork.step),
+    [await stepOf(b)]
+  )
 })

@@ -17,7 +17,7 @@ export function listFiles(mesh: Mesh, job: LocalJob): Block[] {
   const available = snapshotChain(files.keys())
   for (const { holder, blocks } of offersOf(mesh, job)) {
     if (alive.has(holder) || holder === mesh.peer) continue
-    const known = { files, result: job.result, oldestKept: job.oldestKept, snapshotChain: available }
+    const known = { files, result: job.result, branch: job.branch, oldestKept: job.oldestKept, snapshotChain: available }
     for (const block of withoutAbandoned([...files.values(), ...blocks]))
       if (!files.has(block.name) && !isOld(known, block.name)) files.set(block.name, block)
   }

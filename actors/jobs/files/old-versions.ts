@@ -3,6 +3,7 @@ import { join } from 'node:path'
 import type { Clock } from '../../../common/index.ts'
 import { keptNames } from '../abandoned-checkpoints.ts'
 import type { LocalJob } from '../agent/local-job.ts'
+import { TRUNK } from '../branch-lineage.ts'
 import { checkpointFiles, checkpointOf, isSplitCheckpoint, STATE_FILE } from '../checkpoint-names.ts'
 import { snapshotOf } from '../snapshot-names.ts'
 import type { ContentStore } from '../store/content-store.ts'
@@ -24,7 +25,7 @@ const LARGE_GRACE_PERIOD_MS = 2000
 const OPENING_MS = 5000
 const MIN_READ_BYTES_PER_MS = 20_000
 
-type Versions = Pick<LocalJob, 'files' | 'result' | 'oldestKept' | 'snapshotChain'> & Partial<Pick<LocalJob, 'outline'>>
+type Versions = Pick<LocalJob, 'files' | 'result' | 'oldestKept' | 'snapshotChain'> & Partial<Pick<LocalJob, 'outline' | 'branch'>>
 
 /**
  * Returns the oldest checkpoint that the job of a split model keeps. A node cannot tell that from its own files, because it may hold only
@@ -47,7 +48,8 @@ export function isOld(job: Versions, name: string): boolean {
   if (snapshotOf(name) !== undefined) return name < (chain.at(-1) ?? '') && !chain.includes(name)
   const checkpoint = checkpointOf(name)
   // After a return to an earlier step, a job's last checkpoint may not be the one with the highest step.
-  if (checkpoint === undefined || checkpoint === job.result?.checkpoint) return false
+  const isLast = checkpoint === job.result?.checkpoint && (job.result?.branch ?? TRUNK) === (job.branch ?? TRUNK)
+  if (checkpoint === undefined || isLast) return false
   if (isSplitCheckpoint(checkpoint)) return checkpoint < (job.oldestKept ?? '')
   // A manifest arrives long before its state, and must not displace the last checkpoint that can be used.
   const newer = completeCheckpoints(keptNames(job.files.values())).filter(other => other > checkpoint)

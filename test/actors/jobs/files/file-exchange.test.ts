@@ -30,6 +30,9 @@ t.test('only the newest checkpoint of an ended job is offered', async t => {
   holder.job.result = { state: 'done', message: '', step: 3, samples: 3, finished: 0 }
   await holder.files.sweep()
   t.same(offered(), names.slice(4))
+  holder.job.result = { ...holder.job.result, state: 'stopped', checkpoint: '1', branch: 'a' }
+  await holder.files.offer(holder.job, [])
+  t.same(offered(), names.slice(4), 'a stop on another branch does not name a checkpoint of this one')
 })
 
 t.test('a reader gets the new content of a file that its holder rewrites during the request', async t => {
