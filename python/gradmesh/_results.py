@@ -25,9 +25,11 @@ class Run:
     """A training run that has finished. `out` and `model` are the paths of its folder and its model on the server."""
 
     job: str
+    """The id of its job."""
     out: str
     model: str
     step: int
+    """The number of steps that were trained."""
     accuracy: float | None
     """The accuracy on the test split, from 0 to 1, if there is such a split and the loss defines correct predictions."""
     score: float | None = None
@@ -36,7 +38,7 @@ class Run:
 
 @dataclass(frozen=True)
 class JobStatus:
-    """The state of a job. `raw` has all keys of `mesh jobs --json`."""
+    """A job's `state`, `message`, `step`, `epoch`, `samples`, `loss` and `accuracy`. `raw` has all keys of `mesh jobs --json`."""
 
     job: str
     state: str
@@ -66,7 +68,10 @@ class JobStatus:
 
 @dataclass(frozen=True, eq=False)
 class Report:
-    """The result of a test. A metric is None if it does not apply to the model. `raw` has all keys of `mesh test --json`."""
+    """The result of a test, with `loss`, `accuracy`, `auc`, `mae`, `rmse`, `r2` and `perplexity`.
+
+    A metric is None if it does not apply to the model. `raw` has all keys of `mesh test --json`.
+    """
 
     samples: int
     loss: float
