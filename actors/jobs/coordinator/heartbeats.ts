@@ -1,3 +1,5 @@
+import type { GroupMember } from '../records.ts'
+import { slotName } from './members.ts'
 import type { CoordinatorState } from './state.ts'
 
 /** A trainer without a heartbeat for this long counts as lost. A dead process or node is detected much sooner. */
@@ -10,13 +12,22 @@ function heardFromAll({ group, trainers }: CoordinatorState): boolean {
   return group?.members.every(m => trainers.has(m.trainer)) ?? false
 }
 
+/** Whether the member's node is alive and its device is in use, by no trainer that this coordinator has heard from. */
+function seemsToRun({ alive, share, trainers }: CoordinatorState, { node, slot }: GroupMember): boolean {
+  const isReplaced = [...trainers.values()].some(e => e.member.slot === slot)
+  return alive.includes(node) && !isReplaced && share.slots.some(given => !given.free && slotName(given) === slot)
+}
+
 /** Whether a new coordinator still waits for heartbeats. It does not wait for trainers whose nodes are known to be gone. */
-export function isListening({ group, trainers, gone, ended, listenUntil }: CoordinatorState, now: number): boolean {
+export function isListening(s: CoordinatorState, now: number): boolean {
+  const { group, trainers, gone, ended, listenUntil } = s
+  if (now >= listenUntil + HEARTBEAT_TIMEOUT_MS) return false
   const expected = group?.members.filter(m => !gone.includes(m.node)) ?? []
-  // A healthy trainer that is left out would lose its local steps, so it gets as much time as under the previous coordinator.
+  const silent = expected.filter(m => !trainers.has(m.trainer) && !ended.has(m.trainer))
+  // A healthy trainer may still wait for the previous coordinator's reply. If it were left out, it would lose its local steps, restart its
+  // script and copy the state, so it gets as much time as under that coordinator.
   const hasLocalSteps = [...trainers.values()].some(e => e.round === 'open')
-  const isSilent = expected.some(m => !trainers.has(m.trainer) && !ended.has(m.trainer))
-  if (hasLocalSteps && isSilent) return now < listenUntil + HEARTBEAT_TIMEOUT_MS
+  if (silent.some(m => hasLocalSteps || seemsToRun(s, m))) return true
   return now < listenUntil && (expected.length === 0 || expected.some(m => !trainers.has(m.trainer)))
 }
 

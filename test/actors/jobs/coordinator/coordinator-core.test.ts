@@ -27,6 +27,26 @@ t.test('a new coordinator does not wait for a trainer whose node is dead, but do
   }
 })
 
+t.test('a new coordinator waits longer for a silent trainer whose device is still in use', async t => {
+  const { group } = running(['a', 'b', 'c']).state
+  const sizesOfGroups = (isFree: boolean, silentSeconds: number) => {
+    const world = new World(['a', 'b'])
+    const share = { ...world.state.share, slots: world.state.share.slots.map(slot => ({ ...slot, free: isFree })) }
+    world.step({ type: 'learned', group: group! })
+    world.step({ type: 'view', alive: world.nodes, gone: ['c'], share })
+    world.heartbeat('a', { generation: 1 })
+    for (let second = 0; second < silentSeconds; second++) {
+      world.pass(1000)
+      world.heartbeat('a', { generation: 1 })
+    }
+    world.heartbeat('b', { generation: 1 })
+    return proposals(world.effects).map(proposal => proposal.type === 'propose' && proposal.members.length)
+  }
+  t.same(sizesOfGroups(false, 4), [2])
+  t.same(sizesOfGroups(false, 9), [1], 'but not for ever')
+  t.same(sizesOfGroups(true, 4), [1], 'and not for one that has released its device')
+})
+
 t.test('the first generation waits for all trainers and includes all of them', async t => {
   const world = new World(['a', 'b'])
   world.pass(2000)
