@@ -28,5 +28,6 @@ lightning.seed_everything(0)
 inputs = torch.randn(56, 4)
 training, held_out = (TensorDataset(part, (part[:, 0] > 0).long()) for part in inputs.split(40))
 trainer = lightning.Trainer(max_epochs=3)
-trainer.fit(Classifier(0.01), DataLoader(training, 8, shuffle=True), DataLoader(held_out, 8))
+# A comparison would shuffle with its own seed, and end at another loss than this script alone.
+trainer.fit(Classifier(0.01), DataLoader(training, 8), DataLoader(held_out, 8))
 print(f"\n{trainer.callback_metrics['val_loss'].item()}")
