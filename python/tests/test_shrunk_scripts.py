@@ -10,9 +10,10 @@ CHURN = Schedule(1, ((2, "join"), (5, "kill"), (7, "resume")))
 CASES = [
     ("right", Case(("backward-of-a-list", "growing-history"))),
     ("right", Case(("spectral-norm",), Shape(ranks=2), Schedule(1))),
-    ("right", Case(("embedding-with-max-norm", "center-in-the-criterion"), Shape(ranks=2))),
+    ("right", Case(("embedding-with-max-norm", "center-in-the-criterion", "mean-teacher"), Shape(ranks=2))),
     ("warned", Case(("stated-weight", "mean-teacher"))),
     ("warned", Case(("queue-in-a-buffer", "divided-validation"), Shape(ranks=2))),
+    ("right", Case(("class-weights", "batch-of-its-own-class"), Shape(732, 24, 8))),
     ("warned", Case(("sum", "term-of-later-epochs"))),
     ("right", Case(("noise-of-its-own-generator", "main-function"))),
     ("right", Case(("embedding-with-max-norm", "center-in-the-criterion", "group-added-later"), Shape(micro_batch_size=3), CHURN)),

@@ -2,7 +2,7 @@
 
 import functools
 import operator
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -76,6 +76,8 @@ class Weighting:
     sums_values: bool = False
     # Whether a call of PyTorch's cross-entropy has shown the denominator.
     is_observed: bool = False
+    # Whether each micro-batch's own call has to show it, because the labels are not a tensor of the batch.
+    follows_calls: bool = False
     # It puts the weights into the unit of another weighting, which other trainers may still use.
     scale: float = 1
 
@@ -116,17 +118,37 @@ class Weighting:
 
 
 class CrossEntropyCalls(TorchFunctionMode):
-    """While it is active, it records the labels and options of every mean cross-entropy that any code computes."""
+    """While it is active, it records the labels and options of every mean cross-entropy that any code computes.
 
-    def __init__(self) -> None:
+    Args:
+        on_first: Gets what the first call divides by.
+    """
+
+    def __init__(self, on_first: Callable[[float], None] | None = None) -> None:
         super().__init__()
+        self._on_first = on_first
         self._calls: list[tuple[torch.Tensor, int, torch.Tensor | None]] = []
 
     def __torch_function__(self, function: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         options = kwargs or {}
         if function in (functional.cross_entropy, functional.nll_loss) and options.get("reduction") == "mean" and is_index(args[1]):
             self._calls.append((args[1], options["ignore_index"], options["weight"]))
+            if self._on_first is not None and len(self._calls) == 1:
+                self._on_first(self.first_total())
         return function(*args, **options)
+
+    def first_total(self) -> float:
+        """Returns what the first call has divided by, or 0 if there was none."""
+        if not self._calls:
+            return 0
+        labels, ignored, weights = self._calls[0]
+        counted = labels[labels != ignored].long()
+        return len(counted) if weights is None else float(weights[counted].sum(dtype=torch.float32))
+
+    @property
+    def is_uneven(self) -> bool:
+        """Whether the first call has had class weights or ignored labels."""
+        return any(weights is not None or bool((labels == ignored).any()) for labels, ignored, weights in self._calls[:1])
 
     def denominator(self, target: Any) -> Denominator | None:
         """Returns the denominator of the first call that used the labels in `target`."""

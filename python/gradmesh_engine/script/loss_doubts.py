@@ -27,7 +27,7 @@ def rivals_of(check: LossCheck, is_causal: bool) -> list[Weighting]:
 
     They all agree on a batch unless it can tell them apart. A trainer may therefore change to one of them without telling the others.
     """
-    if not check.fitting or check.fitting[0].is_sum:
+    if not check.fitting or check.fitting[0].is_sum or check.fitting[0].follows_calls:
         return []
     chosen, *others = check.fitting
     whole, *parts = check.trials
@@ -36,7 +36,7 @@ def rivals_of(check: LossCheck, is_causal: bool) -> list[Weighting]:
         return sum(weighting.weight_of(part.batch, part.count, is_causal) for part in parts)
 
     def is_plausible(other: Weighting) -> bool:
-        if other.is_sum or total(other) == 0:
+        if other.is_sum or other.follows_calls or total(other) == 0:
             return False
         if not other.labels:
             return other.denominator is not None or not chosen.is_observed

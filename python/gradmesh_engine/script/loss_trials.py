@@ -249,6 +249,9 @@ class LossTrials:
         # Trainers of release 0.4.0 know neither of these.
         may_search = self._state.settings.script_format >= 3 and not any(trial.is_weight_stated for trial in check.trials)
         candidates = [*check.candidates(), *(summing_weightings(check.trials[0].batch) if may_search else ())]
+        # An adapter needs the weight before the loss is computed.
+        if may_search and self._split.attached.framework is None:
+            candidates = _with_calls(candidates, check)
         verdict = check.decide(candidates=_applicable(candidates, check))
         self.weighting, self._fits, self._tolerance = verdict.weighting, bool(check.fitting), check.tolerance()
         self._rivals = rivals_of(check, self._split.attached.is_causal) if may_search else []
@@ -320,6 +323,14 @@ def _applicable(weightings: list[Weighting], check: LossCheck) -> list[Weighting
     return [weighting for weighting in weightings if all(weighting.applies_to(trial.batch) for trial in check.trials)]
 
 
+def _with_calls(candidates: list[Weighting], check: LossCheck) -> list[Weighting]:
+    """Adds the weighting that watches each micro-batch's calls. That takes time, so it comes first only if others would fit by chance."""
+    if candidates[0].is_observed or all(trial.calls.first_total() == 0 for trial in check.trials):
+        return candidates
+    watching = Weighting(is_observed=True, follows_calls=True)
+    return [watching, *candidates] if check.trials[0].calls.is_uneven else [*candidates, watching]
+
+
 def _read_trials(samples: Samples, whole: MicroBatch, upcoming: Upcoming) -> tuple[list[tuple[MicroBatch, Any]], bool]:
     """Returns a batch and its halves with their values, and whether the halves have other random values than the batch."""
     count = len(whole.positions)
@@ -352,6 +363,8 @@ def _report_loss(verdict: Verdict) -> None:
         logger.info("the loss is a sum over the batch, so its parts are added")
     elif verdict.weighting.denominator is not None:
         logger.info(f"the loss is a mean over {verdict.weighting.denominator}, which weight its parts")
+    elif verdict.weighting.follows_calls:
+        logger.info("the loss is a mean over the labels of its cross-entropy, which weight its parts")
     elif verdict.weighting.sums_values:
         logger.info(f"the loss divides by the sum of the batch's item {verdict.weighting.labels}, which weights its parts")
 

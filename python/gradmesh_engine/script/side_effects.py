@@ -31,8 +31,9 @@ class SideEffects:
 
     def __init__(self, attached: Attached, settings: Settings, device: torch.device) -> None:
         has_places = settings.script_format >= 3 and not settings.volatile
-        others = _other_buffers(attached) if has_places else []
-        embeddings = _limited_embeddings(attached.model) if has_places else {}
+        named = nn.ModuleDict({f"{type(module).__name__}:{index}": module for index, module in enumerate(attached.other_modules())})
+        others = _other_buffers(named, attached.model) if has_places else []
+        embeddings = _limited_embeddings(nn.ModuleList([attached.model, named])) if has_places else {}
         marks = [_placeholder(name, torch.empty(layer.num_embeddings), device) for name, layer in embeddings.items()]
         if settings.split is not None or settings.has_local_steps:
             others, embeddings = [_placeholder(owners[0].name, tensor, device) for tensor, owners in others], {}
@@ -95,9 +96,8 @@ class SideEffects:
             slot.tensor.zero_()
 
 
-def _other_buffers(attached: Attached) -> list[tuple[torch.Tensor, list[Owner]]]:
-    known = set(map(id, attached.model.buffers()))
-    named = nn.ModuleDict({f"{type(module).__name__}:{index}": module for index, module in enumerate(attached.other_modules())})
+def _other_buffers(named: nn.Module, model: nn.Module) -> list[tuple[torch.Tensor, list[Owner]]]:
+    known = set(map(id, model.buffers()))
     found = [(tensor, owners) for tensor, owners in buffer_owners(named) if id(tensor) not in known and owners[0].persistent]
     ordinary = [(tensor, owners) for tensor, owners in found if type(tensor) is torch.Tensor and not tensor.is_meta]
     return [(tensor, owners) for tensor, owners in ordinary if tensor.numel() <= _MAX_VALUES and is_shareable(tensor, owners)]

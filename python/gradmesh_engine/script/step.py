@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from ..compat.torch import intercepting_backward
-from ..data.weighting import Weighting
+from ..data.weighting import CrossEntropyCalls, Weighting
 from ..errors import AbortedError, UndonePass, UsageError
 from ..model.buffers import preserving_buffers
 from ..node.program import seed_generators
@@ -269,6 +269,8 @@ class StepRunner:
                 computation.on_losses = partial(self._trials.graphs.add, step.number, samples.layout.phases)
             if (samples.layout.ranks or 1) > 1 and self.completed == 0 and index == 0:
                 computation.observer = self._trials.watching_effects()
+            elif self._trials.weighting.follows_calls:
+                computation.observer = CrossEntropyCalls(partial(setattr, step, "default_weight"))
             self._attached.kept.offer(weights.kept_factor(micro_batch))
             # Dropout depends only on the seed and the samples, so a resumed run repeats it.
             seed_generators(self._state.randomness.seed, micro_batch.epoch, micro_batch.positions, cuda=self._attached.is_on_gpu)

@@ -165,7 +165,9 @@ def _combine(rows: torch.Tensor, parts: list[Trial], weighting: Weighting) -> to
     """Returns what a step would make of the parts' values."""
     if weighting.is_sum:
         return rows.sum(0)
-    if weighting.denominator is None and not weighting.sums_values:
+    if weighting.follows_calls:
+        weights = rows.new_tensor([part.calls.first_total() for part in parts])
+    elif weighting.denominator is None and not weighting.sums_values:
         weights = rows.new_tensor([part.weight for part in parts])
     else:
         weights = rows.new_tensor([weighting.weight_of(part.batch, part.count) for part in parts])
