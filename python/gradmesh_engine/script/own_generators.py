@@ -1,6 +1,7 @@
 """Gives each micro-batch its own numbers from the script's generators. All trainers would otherwise draw the same ones."""
 
 import contextlib
+import sys
 import zlib
 from collections.abc import Iterator
 
@@ -8,7 +9,8 @@ import torch
 
 from ..data.generators import seeded
 from ..node.channel import bytes_of
-from .counters import script_variables
+from .counters import is_own, script_variables
+from .source_calls import calling_files, may_rewind
 from .state import ScriptState
 
 # The generators are looked for in this many first steps, and at the start of each epoch.
@@ -18,7 +20,7 @@ _SEARCHED_STEPS = 3
 class OwnGenerators:
     """Covers the instances of `torch.Generator` among the script's variables and the attributes of its model's layers.
 
-    One that the script has seeded or used above the inner loop is left alone, because the script may draw the same numbers again later.
+    One that the script rewinds, or uses above the inner loop, is left alone, because the script may rely on drawing the same numbers again.
     """
 
     def __init__(self, state: ScriptState, is_sharded: bool) -> None:
@@ -28,6 +30,7 @@ class OwnGenerators:
         self._steps = 0
         self._searches = False
         self._found: dict[str, torch.Generator] = {}
+        self._rewound: set[str] = set()
         self._at_start: dict[str, int] = {}
 
     def before_step(self, index: int) -> None:
@@ -49,18 +52,25 @@ class OwnGenerators:
         named += script_variables().items()
         names = {each: name for name, each in named if type(each) is torch.Generator and each is not torch.default_generator}
         self._found = {name: generator for generator, name in names.items()}
+        if self._found:
+            modules = {sys.modules.get(type(layer).__module__) for layer in self._state.attached.model.modules()}
+            files = [*calling_files(), *filter(is_own, (getattr(module, "__file__", None) or "<" for module in modules))]
+            aliases = [(names[each], name.rpartition(".")[2]) for name, each in named if type(each) is torch.Generator and each in names]
+            self._rewound = {name for name, alias in aliases if any(may_rewind(path, alias) for path in files)}
 
     @contextlib.contextmanager
     def micro_batch(self, *key: object) -> Iterator[None]:
         """Encloses the script's code for the micro-batch with this key."""
+        free = {}
         with contextlib.ExitStack() as stack:
             for name, generator in self._found.items():
                 checksum = _checksum(generator)
-                if self._may_seed and checksum == self._at_start.get(name):
-                    stack.enter_context(seeded({name: generator}, self._state.randomness.seed, generator.initial_seed(), *key))
+                if self._may_seed and name not in self._rewound and checksum == self._at_start.get(name):
+                    free[name] = generator
                 elif self._state.reading.on_trainer:
                     stack.callback(self._warn_if_drawn, name, generator.initial_seed(), checksum)
-            yield
+            with seeded(free, self._state.randomness.seed, *key):
+                yield
 
     def _warn_if_drawn(self, name: str, seed: int, checksum: int) -> None:
         generator = self._found[name]
