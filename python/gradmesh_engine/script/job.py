@@ -31,6 +31,8 @@ from .step import Step, StepRunner
 from .stream import StreamSamples
 from .trainer import Limits, LoneTrainer, Trainer
 
+# A script with short epochs may accumulate its gradients over several of them.
+_MAX_ACCUMULATED_STEPS = 8
 _UNFINISHED_STEP = "a step ended before its last micro-batch; loop over each step with 'for batch in step', to the end"
 
 
@@ -140,7 +142,8 @@ class Job:
                     raise UsageError(f"epoch {epoch + 1} ended without a step; loop over job.steps(loader) in each epoch")
                 state.skip_rest_of_epoch()
             state.epoch = None
-            if not state.attached.has_used_gradients() and state.position.epoch == min(2, count) and self.runner.completed == self.step:
+            is_overdue = state.position.epoch == count or (state.position.epoch >= 2 and state.steps_taken > _MAX_ACCUMULATED_STEPS)
+            if not state.attached.has_used_gradients() and is_overdue and self.runner.completed == self.step:
                 raise UsageError("no optimizer used the gradients of any step; call optimizer.step() after the inner loop")
         self.end_loops()
 

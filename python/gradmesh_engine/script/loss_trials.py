@@ -11,7 +11,7 @@ from typing import Any
 from ..data.batches import are_equal, has_sample_rows, slice_batch
 from ..data.weighting import Weighting, summing_weightings
 from ..errors import logger, warn_of_result
-from ..step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Obstacle, Verdict, is_small
+from ..step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Obstacle, Trial, Verdict, is_small
 from .buffer_merge import Rule, find_rules, unmerged_warning
 from .indexed import IndexedSamples
 from .loss_doubts import MAX_PARTS, LossGraphs, rivals_of, telling_samples
@@ -105,11 +105,11 @@ class LossTrials:
                 stays_whole = self._remaining_attempts > 0 or self.takes_turns
                 self._stays_whole[self._state.position.step] = self._trainer.agree(f"whole_{number}", stays_whole)[0]
         elif self._fits and number in self.graphs.due:
-            yield from self._check_again(step, step.whole.positions[: self._trial_size(step)])
+            yield from self._check_for_new_term(step)
         elif self._fits and self._may_gain_term and step.whole.epoch > 0 and self._split.peers is None:
             self._may_gain_term = False
             if self._has_own_weights or self.weighting != Weighting():
-                yield from self._check_again(step, step.whole.positions[: self._trial_size(step)])
+                yield from self._check_for_new_term(step)
 
     @property
     def takes_turns(self) -> bool:
@@ -185,11 +185,25 @@ class LossTrials:
                 weights.append(weights[0])
         return weights
 
-    def _check_again(self, step: TrialStep, positions: range) -> Iterator[Any]:
+    def _check_for_new_term(self, step: TrialStep) -> Iterator[Any]:
+        """A mean over samples does not show in halves whose weights follow their sizes, so it then takes other ones."""
+        for start in range(min(_ATTEMPTS, len(step.whole.positions) - 1)):
+            parts = yield from self._check_again(step, step.whole.positions[start : start + self._trial_size(step)])
+            if not (parts and self._fits) or self._split.attached.framework is not None:
+                return
+            first, second = (part.weight_under(self.weighting) / part.count for part in parts)
+            counts_samples = first == second == 1 and self.weighting.scale == 1 and not self._has_own_weights
+            if counts_samples or not math.isclose(first, second, rel_tol=0.2):
+                return
+
+    def _check_again(self, step: TrialStep, positions: range) -> Generator[Any, None, list[Trial]]:
+        """Returns the trials of the halves."""
         has_failed, _ = self._trainer.agree(_FAILED, None)
         result = None if has_failed else (yield from self._run_trials(step, positions))
-        if result is not None:
-            self._narrow(step, result[0])
+        if result is None:
+            return []
+        self._narrow(step, result[0])
+        return result[0].trials[1:]
 
     def _narrow(self, step: TrialStep, check: LossCheck) -> None:
         """Keeps the weightings that fit further trials too."""

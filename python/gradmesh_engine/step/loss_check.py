@@ -79,6 +79,13 @@ class Trial:
     # The states in which it has left the generators of Python and NumPy.
     generators: object = None
 
+    def weight_under(self, weighting: Weighting) -> float:
+        if weighting.follows_calls:
+            return self.calls.first_total()
+        if weighting.denominator is None and not weighting.sums_values:
+            return self.weight
+        return weighting.weight_of(self.batch, self.count)
+
 
 class LossCheck:
     """Observes the trials of a whole batch and of its two parts, in that order. A fourth one may repeat the whole batch.
@@ -165,12 +172,7 @@ def _combine(rows: torch.Tensor, parts: list[Trial], weighting: Weighting) -> to
     """Returns what a step would make of the parts' values."""
     if weighting.is_sum:
         return rows.sum(0)
-    if weighting.follows_calls:
-        weights = rows.new_tensor([part.calls.first_total() for part in parts])
-    elif weighting.denominator is None and not weighting.sums_values:
-        weights = rows.new_tensor([part.weight for part in parts])
-    else:
-        weights = rows.new_tensor([weighting.weight_of(part.batch, part.count) for part in parts])
+    weights = rows.new_tensor([part.weight_under(weighting) for part in parts])
     # The mean of a part without labels is NaN.
     counted = weights > 0
     return weights[counted] / weights.sum() @ rows[counted]
