@@ -3,7 +3,8 @@
 // folder are checked instead. It needs micromamba and UCX, and for aarch64 also qemu-user-static.
 //
 // The check `day` needs root, iproute2, nftables, curl and Chromium instead, and builds its wheel from the addon that this machine has
-// compiled. With --record, it follows only the README's first screen, and rewrites its recording.
+// compiled. Its Python needs transformers, datasets and accelerate, and it downloads MiniLM from Hugging Face. With --record, it follows
+// only the README's first screen, and rewrites its recording.
 import assert from 'node:assert/strict'
 import { execFile, execFileSync } from 'node:child_process'
 import {

@@ -1,27 +1,31 @@
-// Follows the first screen of the README on three machines, and cuts the power of the first one during the job.
+// Follows the first screen of the README. Its Trainer script runs on two machines, and its loop on three, of which the first loses power.
 import assert from 'node:assert/strict'
 import { COLUMNS, type Printed } from '../../scripts/release/recording.ts'
 import { blocksOf, commandsOf, patched } from '../docs/markdown.ts'
+import type { Host } from '../hosts/index.ts'
 import type { Lab } from './lab.ts'
+import { assertLearned, cacheModel, trainUnchanged } from './trainer-script.ts'
 
 /** The 500 steps of the tutorial's script change its weights by about 1. */
 const ROUNDING = 1e-4
 
 /**
- * Asserts that the job ends with the weights of the tutorial's script before its port.
+ * Asserts that the loop ends with the weights of the tutorial's script before its port.
  *
  * @returns what the terminal of `mesh train` showed
  */
 export async function followFirstScreen(lab: Lab): Promise<Printed[]> {
   const { node1, node2, node3 } = lab
-  const [, diff, commands] = blocksOf('README.md')
-  // The page says to leave this flag out on a machine without GPUs.
-  const [create, accept, train] = commandsOf(commands!).map(command => command.replace(' --gpus 4', '')) as [string, string, string]
+  const [, trainer, commands, diff] = blocksOf('README.md')
+  const [create, accept, train] = commandsOf(commands!) as [string, string, string]
   const script = tutorialFile('train.py')
   node3.write({ 'project/train.py': script, 'project/compare.py': tutorialFile('compare.py') })
   const original = node3.output('python train.py && mv model.pt original.pt', { cwd: 'project' })
   const [, token] = await lab.start(create, node1).waitFor(/--invite (\S+)\s/)
-  await Promise.all([original, ...[node2, node3].map(host => host.start(accept.replace('TOKEN', token!)).waitFor(/trains on/))])
+  const join = (host: Host) => host.start(accept.replace('TOKEN', token!)).waitFor(/trains on/)
+  await Promise.all([original, join(node3), cacheModel(lab, trainer!.code, [node1, node3])])
+  await trainUnchanged(lab, trainer!.code, train)
+  await Promise.all([assertLearned(lab), join(node2)])
   node3.write({ 'project/train.py': patched(script, diff!) })
 
   const printed = [now(`node3$ ${train}\r\n`)]

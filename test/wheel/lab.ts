@@ -8,6 +8,7 @@ const COMMAND_TIMEOUT_MS = 600_000
 
 /** Three machines and a laptop, on which a wheel is installed. Commands run in the project on `node3`, unless they name another host. */
 export class Lab {
+  readonly python: string
   readonly network: Network
   readonly node1: Host
   readonly node2: Host
@@ -19,7 +20,8 @@ export class Lab {
   /** @param folder - the folder in which the environment was created */
   constructor({ python, env }: Environment, folder: string) {
     assert.equal(networkUnavailable(), undefined)
-    this.network = new Network(undefined, { python, folders: [folder], env: { PATH: env['PATH']!, TERM: 'xterm' } })
+    this.python = python
+    this.network = new Network(undefined, { python, folders: [folder], env: { PATH: env['PATH']!, TERM: 'xterm', HF_HUB_OFFLINE: '1' } })
     this.node1 = this.network.addHost('node1', LINK)
     this.node2 = this.network.addHost('node2', LINK)
     this.node3 = this.network.addHost('node3', LINK)
