@@ -196,8 +196,8 @@ export function MeshPage({ status, jobs, query, hostName }: Props): VNode {
                   <Table<Link>
                     rows={rows}
                     columns={[
-                      textColumn('From', ({ from }) => hostName(from)),
-                      textColumn('To', ({ to }) => hostName(to)),
+                      textColumn('From', ({ from }) => hostName(from), 'wraps'),
+                      textColumn('To', ({ to }) => hostName(to), 'wraps'),
                       {
                         title: 'Transport',
                         sort: row => row.transport,
@@ -207,7 +207,7 @@ export function MeshPage({ status, jobs, query, hostName }: Props): VNode {
                           </>
                         )
                       },
-                      { title: 'Job', cell: ({ job }) => jobLink(job) },
+                      { title: 'Job', class: 'wraps', cell: ({ job }) => jobLink(job) },
                       numberColumn('Channels', row => row.channels)
                     ]}
                   />

@@ -92,6 +92,7 @@ export function Trainers({ summary, trainers, live, query }: Props): VNode {
           { ...textColumn('Channels', channels, 'wide'), rank: 1 }
         ]}
       />
+      <p class="footnote">The shares add up over these phases only. An exchange includes the wait for slower trainers.</p>
     </Card>
   )
 }
