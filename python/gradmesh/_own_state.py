@@ -62,7 +62,7 @@ class OwnState:
             for label, variables in outer.items():
                 self._add_attributes(label, variables, mentioned)
         self._initial = {label: self._fingerprint(value) for label, value in self._values()}
-        self._initial_objects = {label: value for label, value in self._values() if _has_state(value)}
+        self._initial_objects = {label: value for label, value in self._values() if _has_state(value) or _is_array(value)}
         self._initial_marks = {label: _mark(value) for label, value in self._values()}
         self._has_hooks = any(own is not model or name.startswith("on_") for own in (*owners, *declaring) for name in own_methods(own))
         self._left_out: set[str] = set()
@@ -187,6 +187,8 @@ class OwnState:
             # Another trainer would have no such object to load the state into.
             is_new = self._initial_objects.get(label) is not value
             stored = _ABSENT if is_new else ("state", value.state_dict())
+        elif _is_array(value) and self._initial_objects.get(label) is value:
+            stored = ("contents", value)
         elif isinstance(value, deque):
             stored = ("deque", (list(value), value.maxlen))
         elif isinstance(value, set):
@@ -226,7 +228,9 @@ class OwnState:
         if type(value) is random.Random or type(value).__module__.partition(".")[0] == "numpy":
             # An array may be a whole data set on the disk.
             sample = value.flat[:: value.size // _WATCHED_ITEMS + 1] if hasattr(value, "flat") else value
-            return (hash(pickle.dumps(sample)),)
+            # An open .npz file or a vectorized lambda cannot be pickled.
+            with contextlib.suppress(TypeError, AttributeError, pickle.PicklingError):
+                return (hash(pickle.dumps(sample)),)
         if _has_state(value):
             return (id(value), self._fingerprint(value.state_dict(), depth))
         if isinstance(value, dict | list | tuple | set | deque):
@@ -252,6 +256,12 @@ def _restored(current: Any, kind: str, stored: Any) -> Any:
     if kind == "state":
         current.load_state_dict(stored)
         return current
+    if kind == "contents":
+        if not _is_array(current) or (current.shape, current.dtype) != (stored.shape, stored.dtype):
+            return stored
+        with torch.no_grad():
+            current[...] = stored
+        return current
     builders: dict[str, Callable[[], Any]] = {"deque": lambda: deque(*stored), "set": lambda: set(stored), "value": lambda: stored}
     value = builders[kind]()
     if not isinstance(current, type(value)):
@@ -265,6 +275,10 @@ def _restored(current: Any, kind: str, stored: Any) -> Any:
     else:
         return value
     return current
+
+
+def _is_array(value: Any) -> bool:
+    return (isinstance(value, torch.Tensor) and value.layout == torch.strided) or type(value).__name__ == "ndarray"
 
 
 def _has_state(value: Any) -> bool:

@@ -53,6 +53,16 @@ CASES = {
         train(callbacks=[lightning.callbacks.LambdaCallback(on_train_batch_end=lambda trainer, *_: steps.append(trainer.global_step))])
         torch.save(steps, "steps.pt")
     """),
+    "a view of a global tensor, and an open file of arrays": case("""
+        import numpy, tempfile
+        file = tempfile.TemporaryFile()
+        numpy.savez(file, step=1.0)
+        file.seek(0)
+        data, counts = numpy.load(file), torch.zeros(2)
+        first = counts[:1]
+        train(callbacks=[lightning.callbacks.LambdaCallback(on_train_batch_end=lambda *_: counts.add_(float(data["step"])))])
+        torch.save(first.tolist(), "first.pt")
+    """),
     "clipping after the backward pass": case(CLIPPING + "train(Clipping())"),
     "such clipping with accumulation": case(CLIPPING + "train(Clipping(), accumulate_grad_batches=2)", "refused", "on_before_optimizer"),
     "limits": case("""
