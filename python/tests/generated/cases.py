@@ -63,6 +63,8 @@ class Case:
         causes += [trait.split_causes[self.schedule.split] for trait in self.traits if self.schedule.split in trait.split_causes]
         if {"other-denominator", "mean-term"} <= self.tags and not self.shape.ranks:
             causes.append("a mean over something else than samples")
+        if causes and "batch-draws" in self.tags:
+            causes.append("could not be checked .* the loader draws random numbers")
         tolerance = _HALF_TOLERANCE if "half" in self.tags else TOLERANCE
         scripts = self.script(is_port=False), self.script(is_port=True)
         return compare(*scripts, self.schedule, causes, tolerance=tolerance, forks_stock="workers" in self.tags)
