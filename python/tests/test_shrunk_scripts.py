@@ -16,6 +16,7 @@ CASES = [
     ("right", Case(("class-weights", "batch-of-its-own-class"), Shape(732, 24, 8))),
     ("warned", Case(("masked-mean", "mean-teacher"), Shape(1011, 20, 6), Schedule(has_unequal_shares=True))),
     ("right", Case(("accumulation",), Shape(count=24, ranks=3), Schedule(1))),
+    ("right", Case(("padding", "transform-with-its-own-generator"), Shape(micro_batch_size=2), Schedule(1))),
     ("warned", Case(("sum", "term-of-later-epochs"))),
     ("right", Case(("noise-of-its-own-generator", "main-function"))),
     ("right", Case(("embedding-with-max-norm", "center-in-the-criterion", "group-added-later"), Shape(micro_batch_size=3), CHURN)),

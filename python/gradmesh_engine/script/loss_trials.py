@@ -358,7 +358,8 @@ def _read_trials(samples: Samples, whole: MicroBatch, upcoming: Upcoming) -> tup
     batch, variant, *parts = map(read, range(len(wanted)))
     # Padding can depend on the batch, so the halves are collated by themselves where that gives the same samples.
     is_random = not are_equal(batch, variant)
-    if is_random and has_sample_rows(batch, count):
+    # A tensor whose first dimension is time may have as many rows as the whole batch by chance.
+    if is_random and all(map(has_sample_rows, [batch, *parts], [count, count // 2, count - count // 2])):
         is_random = False
         parts = [slice_batch(batch, count, part.start, part.stop) for part in ranges]
     return [(whole, batch), *zip(halves, parts, strict=True)], is_random
