@@ -17,6 +17,7 @@ CASES = [
     ("warned", Case(("masked-mean", "mean-teacher"), Shape(1011, 20, 6), Schedule(has_unequal_shares=True))),
     ("right", Case(("accumulation",), Shape(count=24, ranks=3), Schedule(1))),
     ("right", Case(("padding", "transform-with-its-own-generator"), Shape(micro_batch_size=2), Schedule(1))),
+    ("warned", Case(("embedding-with-max-norm", "divided-validation"))),
     ("warned", Case(("sum", "term-of-later-epochs"))),
     ("right", Case(("noise-of-its-own-generator", "main-function"))),
     ("right", Case(("embedding-with-max-norm", "center-in-the-criterion", "group-added-later"), Shape(micro_batch_size=3), CHURN)),

@@ -15,7 +15,7 @@ from torch.utils.data import IterableDataset
 
 from ..compat.interpreter import is_left_on_purpose
 from ..data.reader import data_loader_in
-from ..errors import UsageError, examples
+from ..errors import UsageError
 from ..node.program import seed_generators
 from ..node.settings import Settings
 from . import collectives
@@ -336,7 +336,7 @@ class Job:
             raise UsageError("call job.evaluate() between two steps, and not inside the loop over a step's micro-batches")
         randomness, on_gpu = self._state.randomness, self._state.attached.is_on_gpu
         evaluators = self._evaluators()
-        watch = contextlib.nullcontext() if evaluators is None else self._watching_buffers()
+        watch = contextlib.nullcontext() if evaluators is None else self._split.replica.side_effects.divided_evaluation()
         with randomness.set_aside(self._state.steps_taken, on_gpu), watch:
             return evaluate(function, Batches(loader, randomness.seed, self.trainer.is_on_mesh, on_gpu), evaluators)
 
@@ -466,19 +466,6 @@ class Job:
             has_left_steps = self._step_loop is None and self._has_steps and self._state.epoch == self._state.position.epoch
             tensor = collectives.mean(group[0], tensor, weight, group[1] or None, name, has_left_steps)
         return tensor if isinstance(value, torch.Tensor) else tensor.tolist()
-
-    @contextlib.contextmanager
-    def _watching_buffers(self) -> Iterator[None]:
-        buffers = self._split.replica.buffers
-        before = buffers.values()
-        yield
-        is_same = buffers.values().isclose(before, 0, 0, equal_nan=True).cpu()
-        names = [slot.name for slot in buffers.slots if not slot.view(is_same).all()]
-        if names:
-            self._state.attached.watch.warn(
-                f"the evaluation changes the buffer {examples(names)}, but each trainer computes only some of its batches; "
-                "call model.eval() before it, and change buffers only in training mode"
-            )
 
     def _evaluators(self) -> Evaluators | None:
         """The parts of a replica must compute the same batches. Those of a pipeline could not agree on which are missing."""

@@ -11,7 +11,9 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from ..errors import examples
 from ..model.buffers import Owner, buffer_owners, is_shareable
+from ..model.frozen import absolute_sum
 from ..model.live_buffers import LiveBuffers
 from ..node.settings import Settings
 from .attached import Attached
@@ -30,6 +32,7 @@ class SideEffects:
     """
 
     def __init__(self, attached: Attached, settings: Settings, device: torch.device) -> None:
+        self._warn = attached.watch.warn
         has_places = settings.script_format >= 3 and not settings.volatile
         named = nn.ModuleDict({f"{type(module).__name__}:{index}": module for index, module in enumerate(attached.other_modules())})
         others = _other_buffers(named, attached.model) if has_places else []
@@ -82,6 +85,19 @@ class SideEffects:
             yield
         for weight, rows, values in reversed(originals):
             weight[rows] = values
+
+    @contextlib.contextmanager
+    def divided_evaluation(self) -> Iterator[None]:
+        """Encloses code between two steps whose effects the trainers do not share."""
+        before, weights = self.buffers.values(), {layer: absolute_sum(layer.weight) for layer in self._marks}
+        yield
+        is_same = self.buffers.values().isclose(before, 0, 0, equal_nan=True).cpu()
+        names = [slot.name for slot in self.buffers.slots if not slot.view(is_same).all()]
+        cause = "but each trainer computes only some of its batches"
+        if names:
+            self._warn(f"the evaluation changes the buffer {examples(names)}, {cause}; call model.eval(), and change none in that mode")
+        if any(absolute_sum(layer.weight) != total for layer, total in weights.items()):
+            self._warn(f"the evaluation changes an embedding with max_norm, {cause}; evaluate in an ordinary loop on all trainers")
 
     def contribute(self, changes: torch.Tensor) -> None:
         """Marks this trainer's rows among its changes of the buffers."""
