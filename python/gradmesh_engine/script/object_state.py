@@ -38,6 +38,7 @@ def load_state(target: Any, state: Any) -> None:
     groups, states = list(target.param_groups), dict(target.state)
     target.load_state_dict(state)
     _undo_casts(target, state)
+    _restore_strides(target)
     target.param_groups[:] = map(_updated, groups, target.param_groups)
     for key in states.keys() & target.state.keys():
         target.state[key] = _updated(states[key], target.state[key])
@@ -51,6 +52,16 @@ def _undo_casts(optimizer: Optimizer, saved: Any) -> None:
             for key, value in saved.get("state", {}).get(index, {}).items():
                 if type(value) is type(loaded.get(key)) is torch.Tensor and value.dtype != loaded[key].dtype:
                     loaded[key] = value.to(loaded[key].device)
+
+
+def _restore_strides(optimizer: Optimizer) -> None:
+    """A saved tensor is contiguous, but a fused kernel expects the memory order of its parameter, such as `channels_last`."""
+    fused = (parameter for group in optimizer.param_groups if group.get("fused") for parameter in group["params"])
+    for parameter in fused:
+        loaded = optimizer.state.get(parameter, {})
+        for key, value in loaded.items():
+            if type(value) is torch.Tensor and value.shape == parameter.shape and value.stride() != parameter.stride():
+                loaded[key] = torch.empty_like(parameter, dtype=value.dtype).copy_(value)
 
 
 def _updated(old: Any, new: Any) -> Any:
