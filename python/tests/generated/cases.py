@@ -65,6 +65,8 @@ class Case:
             causes.append("a mean over something else than samples")
         if causes and "batch-draws" in self.tags:
             causes.append("could not be checked .* the loader draws random numbers")
+        if {"stream", "batch-draws"} <= self.tags and self.schedule.events:
+            causes.append("the data of epoch . differ|stream begins with other samples")
         tolerance = _HALF_TOLERANCE if "half" in self.tags else TOLERANCE
         scripts = self.script(is_port=False), self.script(is_port=True)
         return compare(*scripts, self.schedule, causes, tolerance=tolerance, forks_stock="workers" in self.tags)
