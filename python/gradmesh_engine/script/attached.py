@@ -112,6 +112,7 @@ class Attached:
         parameters = self._placed_parameters if self.keeps_gradients else {}
         self.kept = KeptGradients(parameters, self.optimizers, self.loss_scale if self.scales_loss else None)
         self._has_used_gradients = self.scales_loss or not self.keeps_gradients
+        self._weight_sum: float | None = None
 
     def keep_no_gradients(self) -> None:
         """Starts each step without gradients, as the trainers of release 0.4.0 do."""
@@ -198,7 +199,10 @@ class Attached:
         self.watch.after_step()
         if not self.keeps_gradients:
             self._check_none_are_kept()
-        self.has_used_gradients()
+        if not self.has_used_gradients():
+            # The script may update its parameters by hand, and clear their gradients only in the next inner loop.
+            before, self._weight_sum = self._weight_sum, sum(absolute_sum(slot.tensor) for slot in self.slots)
+            self._has_used_gradients = before not in (None, self._weight_sum)
 
     def has_used_gradients(self) -> bool:
         """Whether the script has ever used or cleared the gradients of a step."""
