@@ -225,6 +225,11 @@ class LossTrials:
         batches, check.has_random_loader = _read_trials(step.samples, MicroBatch(step.whole.epoch, positions), step.upcoming)
         for micro_batch, values in batches:
             if (yield from step.run_trial(check, effects, micro_batch, values)):
+                if check.has_batch_norm and not step.samples.layout.syncs_batch_norm:
+                    self._warn(
+                        "batch normalization sees only each trainer's samples, also with job.all_gather(), so the result depends on the "
+                        "number of trainers; to avoid that, use GroupNorm or LayerNorm"
+                    )
                 return None
         self._warn_of_effects(effects)
         return check, effects
