@@ -21,6 +21,7 @@ CASES = [
     ("right", Case(("fused-adam", "convolution-with-channels-last"), schedule=Schedule(1, ((4, "replace"),)))),
     ("warned", Case(("batch-norm", "gathered-negatives"))),
     ("right", Case(("update-by-hand", "zero-grad-before-backward"), schedule=Schedule(1))),
+    ("right", Case(("own-generator", "break-before-a-step"), Shape(count=24), Schedule(1))),
     ("warned", Case(("sum", "term-of-later-epochs"))),
     ("right", Case(("noise-of-its-own-generator", "main-function"))),
     ("right", Case(("embedding-with-max-norm", "center-in-the-criterion", "group-added-later"), Shape(micro_batch_size=3), CHURN)),

@@ -96,7 +96,8 @@ class IndexedSamples(Samples):
             return
         taken = (self._step // self.layout.phases + 1) * self.layout.batches
         is_plain = self._is_stock and self.data_loader.num_workers == 0 and self.layout.first_step == 0 and not self._reading.is_legacy
-        if is_plain and self._step + 1 < self.size.steps and self.size.count <= CHUNK_SAMPLES:
+        is_unfinished = self._step + 1 < self.size.steps or (self.is_left_by_break and self.loader is self.data_loader)
+        if is_plain and is_unfinished and self.size.count <= CHUNK_SAMPLES:
             # A `RandomSampler` draws once more at its end, which a loop with `break` does not reach.
             self._randomness.end_epoch(self.data_loader, epoch, self._draw(epoch, taken))
             return

@@ -141,6 +141,8 @@ class Samples(ABC):
     summary: list[str]
     # Whether the data are a stream that resumes from its state, and whether they are one that `seek` has to read from its start.
     has_state = seeks_slowly = False
+    # Whether the script has left its latest loop over steps without asking for another one.
+    is_left_by_break = False
     _reader: BatchReader[MicroBatch]
 
     def __init__(self, loader: Any, layout: StepLayout, reading: Reading) -> None:
