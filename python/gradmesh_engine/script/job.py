@@ -88,6 +88,9 @@ class Job:
         if self._limits is None and self.trainer.is_on_mesh:
             self._warn_of_early_main()
         self.trainer.was_asked_for_main = True
+        step = None if self._step_loop is None else self._step_loop.step
+        if step is not None and not step.has_begun and self._state.attached.framework is None:
+            step.has_skipped_main_code = not self.trainer.is_main
         return self.trainer.is_main
 
     @property

@@ -12,7 +12,7 @@ import torch
 
 from ..compat.torch import intercepting_backward
 from ..data.weighting import CrossEntropyCalls, Weighting
-from ..errors import AbortedError, UndonePass, UsageError
+from ..errors import AbortedError, UndonePass, UsageError, warn_of_result
 from ..model.buffers import preserving_buffers
 from ..node.program import seed_generators
 from ..step.loss_check import LossCheck
@@ -53,6 +53,8 @@ class Step:
         self.attempts = self.batch_index = 0
         self.loss = math.nan
         self.is_trial = self.has_begun = self.is_complete = False
+        # Whether `job.is_main` was false above the inner loop.
+        self.has_skipped_main_code = False
         self.default_weight: float = 0
         self.own_weight: float | None = None
         self.micro_batches = run(self)
@@ -139,7 +141,10 @@ class StepRunner:
         self.own_generators.enter_inner_loop()
         self._enter(samples)
         self.own_samples = 0
+        was_main_idle = False
         while isinstance(request := trainer.next_in_step(samples), Share):
+            # The main trainer has the first samples. Without any, it begins the step only when the others have finished it.
+            was_main_idle |= not trainer.is_main and request.positions.start == self._state.position.samples
             if not request.continues:
                 step.attempts += 1
                 self.own_samples = 0
@@ -150,6 +155,8 @@ class StepRunner:
             except AbortedError as error:
                 self._drop_step()
                 trainer.report_abort(error)
+        if was_main_idle and trainer.is_main and step.has_skipped_main_code:
+            warn_of_result(f"the main trainer changed before it had begun step {step.number + 1}, so its files from there may be missing")
         step.loss = trainer.complete_step(self._replica.install(request))
         self._split.begin_update(request)
         self._attached.kept.end_step(has_samples=request.denominator > 0)
