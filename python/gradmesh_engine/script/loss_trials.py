@@ -28,6 +28,8 @@ _WEIGHTING = "weighting"
 _ATTEMPTS = 3
 # A trainer tries this often to tell apart the weightings that have fitted equally well.
 _SETTLING_ATTEMPTS = 6
+# By this step, a term that starts at 0 has grown, such as the distance to a moving average.
+_LATER_STEP = 8
 # A trainer whose script has failed in a trial says so under this name.
 _FAILED = "failed_trial"
 _USE_RANKS = "pass --ranks N, so that each trainer computes whole batches"
@@ -62,6 +64,8 @@ class LossTrials:
         # A mean over samples that is 0 at first does not change the graph later, and does not fit any other weighting.
         self._may_gain_term = True
         self._has_own_weights = False
+        # The step from which on the weighting is checked once more.
+        self._confirmation: int | None = None
         # Whether the weighting has fitted so far, the others that have too, and the difference of two weights that counts.
         self._fits = False
         self._rivals: list[Weighting] = []
@@ -110,6 +114,9 @@ class LossTrials:
             self._may_gain_term = False
             if self._has_own_weights or self.weighting != Weighting():
                 yield from self._check_for_new_term(step)
+        elif self._fits and self._confirmation is not None and number >= self._confirmation:
+            self._confirmation = None
+            yield from self._check_for_new_term(step)
 
     @property
     def takes_turns(self) -> bool:
@@ -140,7 +147,9 @@ class LossTrials:
             # All of the step's samples have been compared, and each weighting puts them in the same proportions.
             is_harmless = positions is None and len(step.whole.positions) <= MAX_PARTS
             if positions is not None:
-                yield from self._check_again(step, positions)
+                parts = yield from self._check_again(step, positions)
+                # A loss scaler skips such a step, whatever its weights are.
+                is_harmless = self._split.attached.scales_loss and any(math.isinf(part.loss) for part in parts)
         if len(self._rivals) < before:
             return
         self._settling_attempts -= 1
@@ -279,6 +288,7 @@ class LossTrials:
             verdict.weighting = self.weighting
         found = {
             "fits": self._fits,
+            "isUneven": self.weighting.is_sum or any(trial.weight_under(self.weighting) != trial.count for trial in check.trials),
             "hasOwnWeights": self._split.attached.framework is None and any(trial.weight != trial.count for trial in check.trials),
             "rivals": [dataclasses.asdict(rival) for rival in self._rivals],
             "tolerance": self._tolerance,
@@ -336,6 +346,13 @@ class LossTrials:
         self._has_own_weights = found.get("hasOwnWeights", False)
         self._rules = found.get("buffers", {})
         self._remaining_attempts = 0
+        if self._split.peers is not None or self._split.attached.framework is not None:
+            return
+        if self.weighting.labels and not self.weighting.is_observed:
+            # Among many tensors, one may have fitted a few samples by chance.
+            self._confirmation = 0
+        elif found.get("isUneven") and self._state.position.epoch == 0:
+            self._confirmation = _LATER_STEP
 
 
 def _applicable(weightings: list[Weighting], check: LossCheck) -> list[Weighting]:

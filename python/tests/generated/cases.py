@@ -63,6 +63,8 @@ class Case:
         causes += [trait.split_causes[self.schedule.split] for trait in self.traits if self.schedule.split in trait.split_causes]
         if {"other-denominator", "mean-term"} <= self.tags and not self.shape.ranks:
             causes.append("a mean over something else than samples")
+        if {"changes-weights", "reads-weights"} <= self.tags:
+            causes.append("samples of a batch interact")
         if causes and "batch-draws" in self.tags:
             causes.append("could not be checked .* the loader draws random numbers")
         if {"stream", "batch-draws"} <= self.tags and self.schedule.events:
