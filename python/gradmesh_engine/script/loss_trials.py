@@ -27,9 +27,11 @@ _WEIGHTING = "weighting"
 # The check is made in up to this many steps, until their samples show something.
 _ATTEMPTS = 3
 # A trainer tries this often to tell apart the weightings that have fitted equally well.
-_SETTLING_ATTEMPTS = 6
+_SETTLING_ATTEMPTS = 6.0
+# An attempt counts only this much if the choice makes no difference to its step.
+_HARMLESS_ATTEMPT = 1 / 8
 # By this step, a term that starts at 0 has grown, such as the distance to a moving average.
-_LATER_STEP = 8
+_LATER_STEP = 4
 # A trainer whose script has failed in a trial says so under this name.
 _FAILED = "failed_trial"
 _USE_RANKS = "pass --ranks N, so that each trainer computes whole batches"
@@ -139,7 +141,7 @@ class LossTrials:
         own, *others = self._weights_of(values, count)
         return any(not math.isclose(own, other, rel_tol=4 * self._tolerance) for other in others)
 
-    def settle(self, step: TrialStep, micro_batch: MicroBatch) -> Iterator[Any]:
+    def settle(self, step: TrialStep, micro_batch: MicroBatch, values: Any) -> Iterator[Any]:
         """Repeats the check with samples near that micro-batch which can rule out some of those weightings."""
         before, is_harmless = len(self._rivals), False
         if self._split.peers is None:
@@ -151,9 +153,11 @@ class LossTrials:
                 # A loss scaler skips such a step, whatever its weights are.
                 is_harmless = self._split.attached.scales_loss and any(math.isinf(part.loss) for part in parts)
         if len(self._rivals) < before:
+            if self.is_in_doubt(values, len(micro_batch.positions)):
+                yield from self.settle(step, micro_batch, values)
             return
-        self._settling_attempts -= 1
-        if self._settling_attempts == 0 or self._split.peers is not None:
+        self._settling_attempts -= _HARMLESS_ATTEMPT if is_harmless else 1
+        if self._settling_attempts <= 0 or self._split.peers is not None:
             self._rivals, is_harmless = [], False
         if not (self.weighting.is_observed or is_harmless):
             self._warn("it could not be checked what the mean loss divides by, because several counts fit; set step.weight to that")

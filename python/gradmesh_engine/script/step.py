@@ -270,7 +270,7 @@ class StepRunner:
             with loading.running():
                 values = samples.get(micro_batch, partial(reads_after, index))
             if is_cut and self._trials.is_in_doubt(values, len(micro_batch.positions)):
-                yield from self._trials.settle(replace(trials, upcoming=partial(reads_after, index)), micro_batch)
+                yield from self._trials.settle(replace(trials, upcoming=partial(reads_after, index)), micro_batch, values)
                 weights = computation.weights = LossWeights(self._trials.weighting, samples.layout, batches, self._attached.is_causal)
             if is_cut and self._trials.watches_graph(step.number, step.index):
                 computation.on_losses = partial(self._trials.graphs.add, step.number, samples.layout.phases)
