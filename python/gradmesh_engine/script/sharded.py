@@ -158,6 +158,11 @@ class ShardedSplit(Split):
                 f"with --shard, PyTorch cannot apply {str(error).partition(':')[0]} in place to a result that spans the parts; "
                 "if an optimizer such as Adafactor does that, use one such as AdamW"
             ).with_traceback(error.__traceback__)
+        if isinstance(error, RuntimeError) and "out of bounds for storage of size 0" in str(error):
+            return UsageError(
+                "with --shard, the script uses weights that an earlier pass has freed, as a gradient penalty with create_graph=True does; "
+                "train it without --shard"
+            ).with_traceback(error.__traceback__)
         return PeerLostError() if self._group.is_interruptible and self._group.is_broken else error
 
     def run_alone(self, on_model_call: Callable[[], None]) -> None:
