@@ -27,6 +27,7 @@ CASES = [
     ("warned", Case(("stated-weight", "mean-teacher", "endless-sampler"))),
     ("right", Case(("masked-mean", "stream-with-set-epoch"), Shape(2493, 12, 4), Schedule(2, ((3, "resume"), (4, "join"))))),
     ("refused", Case(("gradient-penalty",), Shape(ranks=2), SHARD)),
+    ("warned", Case(("embedding-with-max-norm",), schedule=SHARD)),
     ("warned", Case(("sum", "term-of-later-epochs"))),
     ("right", Case(("noise-of-its-own-generator", "main-function"))),
     ("right", Case(("embedding-with-max-norm", "center-in-the-criterion", "group-added-later"), Shape(micro_batch_size=3), CHURN)),

@@ -11,7 +11,7 @@ from torch import nn
 
 from ..compat.torch import checking_gradient_inputs
 from ..compat.torch_distributed import local_tensor
-from ..errors import PeerLostError, UsageError
+from ..errors import PeerLostError, UsageError, examples, warn_of_result
 from ..model.pretrained import Pretrained
 from ..model.tensors import lay_out
 from ..node.channel import Channel
@@ -90,6 +90,11 @@ class ShardedSplit(Split):
         self._sharded, self._group = attached.sharded, attached.sharded.group
         self._group.when_broken = _refuse_early_call
         self._has_ranks = settings.ranks is not None
+        limited = [
+            name for name, layer in attached.model.named_modules() if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm
+        ]
+        if limited and self.peers.index == 0:
+            warn_of_result(f"with --shard, max_norm shortens only a copy of the rows of {examples(limited)}, and not the stored weights")
 
     def divide(self, samples: MicroBatch, size: int | None) -> list[MicroBatch]:
         """All parts get the same number of micro-batches. One without samples of its own computes another part's with the weight 0."""
