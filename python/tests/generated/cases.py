@@ -65,7 +65,8 @@ class Case:
             causes.append("a mean over something else than samples")
         if {"changes-weights", "reads-weights"} <= self.tags:
             causes.append("samples of a batch interact")
-        if "stream" in self.tags and self.schedule.split:
+        if self.schedule.split:
+            # A split model cannot repeat its trials for a later batch.
             causes.append("could not be checked .* several counts fit")
         if causes and "batch-draws" in self.tags:
             causes.append("could not be checked .* the loader draws random numbers")
