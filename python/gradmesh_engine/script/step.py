@@ -141,10 +141,10 @@ class StepRunner:
         self.own_generators.enter_inner_loop()
         self._enter(samples)
         self.own_samples = 0
-        was_main_idle = False
+        was_main_idle, positions = False, min(samples.size.batch_size, samples.size.count - self._state.position.samples)
         while isinstance(request := trainer.next_in_step(samples), Share):
-            # The main trainer has the first samples. Without any, it begins the step only when the others have finished it.
-            was_main_idle |= not trainer.is_main and request.positions.start == self._state.position.samples
+            # A main trainer without samples begins the step only when the others have finished it.
+            was_main_idle |= not trainer.is_main and request.positions.end - request.positions.start == positions
             if not request.continues:
                 step.attempts += 1
                 self.own_samples = 0
