@@ -141,10 +141,10 @@ class StepRunner:
         self.own_generators.enter_inner_loop()
         self._enter(samples)
         self.own_samples = 0
-        was_main_idle, positions = False, min(samples.size.batch_size, samples.size.count - self._state.position.samples)
+        was_ahead_of_main = False
         while isinstance(request := trainer.next_in_step(samples), Share):
-            # A main trainer without samples begins the step only when the others have finished it.
-            was_main_idle |= not trainer.is_main and request.positions.end - request.positions.start == positions
+            # If another trainer has the first samples, the main one may have none, and then begins the step last.
+            was_ahead_of_main |= not trainer.is_main and request.positions.start == self._state.position.samples
             if not request.continues:
                 step.attempts += 1
                 self.own_samples = 0
@@ -155,8 +155,8 @@ class StepRunner:
             except AbortedError as error:
                 self._drop_step()
                 trainer.report_abort(error)
-        if was_main_idle and trainer.is_main and step.has_skipped_main_code:
-            warn_of_result(f"the main trainer changed before it had begun step {step.number + 1}, so its files from there may be missing")
+        if was_ahead_of_main and trainer.is_main and step.has_skipped_main_code:
+            warn_of_result(f"the main trainer changed in step {step.number + 1}, so files from above that inner loop may be missing")
         step.loss = trainer.complete_step(self._replica.install(request))
         self._split.begin_update(request)
         self._attached.kept.end_step(has_samples=request.denominator > 0)
