@@ -28,6 +28,7 @@ CASES = [
     ("right", Case(("masked-mean", "stream-with-set-epoch"), Shape(2493, 12, 4), Schedule(2, ((3, "resume"), (4, "join"))))),
     ("refused", Case(("gradient-penalty",), Shape(ranks=2), SHARD)),
     ("warned", Case(("embedding-with-max-norm",), schedule=SHARD)),
+    ("warned", Case(("buffer-that-counts-samples", "gathered-negatives"), Shape(count=24))),
     ("warned", Case(("sum", "term-of-later-epochs"))),
     ("right", Case(("noise-of-its-own-generator", "main-function"))),
     ("right", Case(("embedding-with-max-norm", "center-in-the-criterion", "group-added-later"), Shape(micro_batch_size=3), CHURN)),

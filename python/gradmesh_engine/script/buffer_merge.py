@@ -56,12 +56,14 @@ class BufferMerge:
     Attributes:
         has_ranks: Whether only one trainer changes the buffers.
         on_unmerged: Gets the names of buffers whose values may not be those of an undivided batch.
+        change_per_sample: What one trial has shown, for a script that gathers rows and so gets no rules.
     """
 
     def __init__(self, buffers: LiveBuffers, averages_all: bool) -> None:
         self.averages_all = averages_all
         self.has_ranks = False
         self.on_unmerged: Callable[[list[str]], None] = lambda _names: None
+        self.change_per_sample: torch.Tensor | None = None
         self._buffers = buffers
         self._slots = [] if averages_all else [slot for slot in buffers.slots if slot.name not in buffers.statistics]
         self._reported: set[str] = set()
@@ -80,10 +82,11 @@ class BufferMerge:
         self._before = values if values.dtype == self._buffers.dtype else self._buffers.values()
         self.plan({}, 0, is_first=False)
 
-    def plan(self, rules: dict[str, Rule], share: float, is_first: bool) -> None:
+    def plan(self, rules: dict[str, Rule], share: float, is_first: bool, samples: int = 0) -> None:
         """Says which `share` of the step's samples this trainer has, and whether the first is among them."""
         self._rules, self._share, self._is_first = rules, share, is_first
         self._micro_batches = 0
+        self._samples = samples
         self._means: dict[str, torch.Tensor] = {}
 
     def end_micro_batch(self, share: float) -> None:
@@ -151,6 +154,10 @@ class BufferMerge:
         doubts = {"same": differs, "other": differs}
         if self._micro_batches > 1 or values is self._after:
             doubts["other"] = differs | (self._after != self._before)
+        elif self.change_per_sample is not None:
+            # Trainers with equal shares make the same change to a count of their own samples too.
+            rate = self.change_per_sample.to(values.device)
+            doubts["other"] = differs | ((rate >= 1) & (self._after - self._before == rate * self._samples))
         rules = {slot.name: self._rules.get(slot.name, "other") for slot in self._slots if slot.name not in self._reported}
         found = {slot.name: slot.view(doubts[rules[slot.name]]).any() for slot in self._slots if rules.get(slot.name) in doubts}
         if found and torch.stack(list(found.values())).any():

@@ -238,6 +238,7 @@ class LossTrials:
         batches, check.has_random_loader = _read_trials(step.samples, MicroBatch(step.whole.epoch, positions), step.upcoming)
         for micro_batch, values in batches:
             if (yield from step.run_trial(check, effects, micro_batch, values)):
+                self._split.replica.buffer_merge.change_per_sample = (effects.buffers[-1] - effects.buffers[0]) / len(micro_batch.positions)
                 if check.has_batch_norm and not step.samples.layout.syncs_batch_norm:
                     self._warn(
                         "batch normalization sees only each trainer's samples, also with job.all_gather(), so the result depends on the "

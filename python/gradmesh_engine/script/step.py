@@ -256,7 +256,7 @@ class StepRunner:
             is_cut = self._trials.is_cut(samples, whole, batches, micro_batches)
             self._trials.report_turns(samples.layout, is_cut, (positions.replicas or 1) > samples.layout.accumulation)
         is_first = bool(micro_batches) and micro_batches[0].positions.start == gathered.start
-        replica.buffer_merge.plan(self._trials.buffer_rules(samples.layout), computed / max(1, len(gathered)), is_first)
+        replica.buffer_merge.plan(self._trials.buffer_rules(samples.layout), computed / max(1, len(gathered)), is_first, computed)
         weights = LossWeights(self._trials.weighting, samples.layout, batches, self._attached.is_causal)
         totals = replica.sum.totals
         measures = list(self._measure(samples, self._measured(micro_batches, batches), upcoming))
