@@ -9,7 +9,7 @@ import torch.distributed as dist
 from split_replica import on_parts
 from torch import nn
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor import DTensor, Shard
+from torch.distributed.tensor import DTensor, Shard, debug
 from torch.overrides import TorchFunctionMode
 from torch.testing import assert_close
 
@@ -31,6 +31,9 @@ class SecondOfTwo(dist.ProcessGroup):
 def mesh():
     group = SecondOfTwo()
     yield compat.mesh_of(group, "cpu")
+    # Meshes of one shape count as equal, so these caches would hand this one to the trainers that later tests fork.
+    debug._clear_python_sharding_prop_cache()
+    debug._clear_fast_path_sharding_prop_cache()
 
 
 def gather_twice(output, own):
