@@ -68,10 +68,10 @@ t.test('an NVIDIA GPU without CUDA for ONNX Runtime', { skip, timeout: 900_000 }
     t.ok(errorOf(name => tensors.get(name)!.data) < 1e-6)
   })
 
-  await t.test('trains a script, which restarts with smaller micro-batches and gets the same result if it is full', async t => {
+  await t.test('trains a script, which repeats a step in smaller micro-batches and gets the same result if it is full', async t => {
     const { code, output } = await train('script', 'full.py', '--env', 'FITS=8')
     t.equal(code, 0, 'the job finishes', { output })
-    t.match(output, /16 samples at once, so it restarts and accumulates micro-batches of at most 8;/)
+    t.match(output, /16 samples at once, so it repeats the step and accumulates micro-batches of at most 8;/)
     t.ok(errorOf(name => valuesIn(at('script'))[name]) < 1e-6)
   })
 })
