@@ -12,6 +12,7 @@ export interface ActorCall {
   argument: unknown
   from: string
   deadline: number
+  idempotent?: boolean | undefined
   origin?: Origin | undefined
 }
 
@@ -44,8 +45,8 @@ export const CALL_LIMITS: Limits = { calls: 8192, bytes: 64 * 1024 * 1024 }
 export function callActor(
   peer: Pick<Peer<{ calls: ActorCalls }>, 'call'>,
   call: Omit<ActorCall, 'deadline'>,
-  { deadline = DEFAULT_DEADLINE, signal }: CallOptions = {}
+  { deadline = DEFAULT_DEADLINE, idempotent, signal }: CallOptions = {}
 ): Promise<any> {
   const subject = `${call.to.actor}/${call.to.key}.${call.method}`
-  return peer.call('call', { ...call, deadline }, { signal, timeoutMs: deadline, subject })
+  return peer.call('call', { ...call, deadline, idempotent }, { signal, timeoutMs: deadline, subject })
 }

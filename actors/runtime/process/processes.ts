@@ -42,8 +42,9 @@ export class Processes {
     const { process: definition } = type
     if (definition === undefined) throw new InvalidParametersError(`${type.name} does not run in a process of its own`)
     if (this.#hosts.has(name)) throw new InvalidParametersError(`${name} already runs on this node`)
-    const route = ({ to, method, argument, deadline, origin: { chain, trace } = {} }: ActorCall, { signal }: { signal: AbortSignal }) => {
-      const run = () => callable.call(to, method, argument, { signal, deadline, trace })
+    const route = (call: ActorCall, { signal }: { signal: AbortSignal }) => {
+      const { to, method, argument, deadline, idempotent, origin: { chain, trace } = {} } = call
+      const run = () => callable.call(to, method, argument, { signal, deadline, idempotent, trace })
       if (chain === undefined) return run()
       return inTurn({ actor: name, epoch: 0, chain, deadline: performance.now() + deadline, trace, ended: false }, run)
     }

@@ -7,6 +7,7 @@ import { callerStep, createCallers, MAX_CALLS } from '../../../actors/runtime/ca
 import { subscription } from '../../../actors/runtime/calls/events.ts'
 import { actor, event } from '../../../actors/runtime/index.ts'
 import { createRng, OutcomeUnknownError, UnreachableError } from '../../../common/index.ts'
+import { Echo, Relay } from './echo.ts'
 import { keyOn, Meshes, until } from './meshes.ts'
 
 const traceparent = '00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01'
@@ -84,6 +85,24 @@ t.test('if its node dies, a call fails with an unknown outcome, and an idempoten
   await t.rejects(held, OutcomeUnknownError)
   await again
   t.same(executed.slice(3), [`${key} again`])
+})
+
+t.test('an idempotent call from the process of an actor is executed elsewhere too', async t => {
+  const meshes = await Meshes.of(t, ['a', 'b', 'c'])
+  const [a, b, c] = meshes.runtimes
+  const [called, dead] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()]
+  const upper = () => {
+    called.resolve()
+    return dead.promise
+  }
+  b!.register(actor('relay', { calls: { upper } }))
+  for (const r of [a!, c!]) r.register(Relay)
+  a!.register(Echo)
+  const answer = a!.spawn(Echo, 'e', { greeting: 'hello' }).call('insist', keyOn(a!, 'relay', 'b'), 'a', { deadline: 60_000 })
+  await called.promise
+  meshes.kill('b')
+  dead.resolve()
+  t.equal(await answer, 'AGAIN')
 })
 
 t.test(

@@ -9,6 +9,7 @@ serve((context: ProcessContext<{ greeting: string }>) => ({
     pid: () => process.pid,
     crash: () => process.exit(3),
     relay: (_, text) => context.at(Relay, 'r').call('upper', text),
+    insist: (_, key) => context.at(Relay, key).call('upper', 'again', { idempotent: true }),
     origin: () => context.at(Relay, 'r').call('origin', null),
     loop: () => context.at(Relay, 'r').call('back', null),
     fail: () => {

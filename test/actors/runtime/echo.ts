@@ -6,6 +6,7 @@ export type EchoCalls = {
   pid(argument: null): number
   crash(argument: null): never
   relay(text: string): string
+  insist(key: string): string
   fail(argument: null): never
   hang(argument: null): never
   origin(argument: null): Origin
