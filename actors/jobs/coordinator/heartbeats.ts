@@ -31,9 +31,12 @@ export function isListening(s: CoordinatorState, now: number): boolean {
   return now < listenUntil && (expected.length === 0 || expected.some(m => !trainers.has(m.trainer)))
 }
 
-/** Whether a trainer that holds the model state may still appear. Its heartbeats may be going to a coordinator that has died. */
+/**
+ * Whether a trainer that holds the model state may still appear. Its heartbeats may be going to a coordinator that has died. Only for that
+ * long does the queue leave a silent trainer's device in the job's share, so this must hold while {@link isListening} does.
+ */
 export function awaitsState(s: CoordinatorState, now: number): boolean {
   if (heardFromAll(s)) return false
   const heard = [...s.trainers.values()].some(e => e.generation > 0)
-  return now < s.listenUntil + (heard ? 0 : HEARTBEAT_TIMEOUT_MS)
+  return isListening(s, now) || now < s.listenUntil + (heard ? 0 : HEARTBEAT_TIMEOUT_MS)
 }

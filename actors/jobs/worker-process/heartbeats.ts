@@ -54,7 +54,8 @@ export class Heartbeats {
     const { version } = this.lastReply
     try {
       const heartbeat = { ...this.#source.heartbeat(), ...(version !== undefined && { version }) }
-      const update = await this.#coordinator.call('enrol', heartbeat, { deadline: scaledByLoad(TIMEOUT_MS) })
+      // An idempotent call goes to the next coordinator as soon as this one is declared dead.
+      const update = await this.#coordinator.call('enrol', heartbeat, { deadline: scaledByLoad(TIMEOUT_MS), idempotent: true })
       const reply = update.version === this.lastReply.version ? { ...this.lastReply, ...update } : update
       if (reply.version !== undefined) this.lastReply = reply
       this.#source.onReply?.(reply, update)

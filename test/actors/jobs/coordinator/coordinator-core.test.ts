@@ -1,5 +1,5 @@
 import t from 'tap'
-import { HEARTBEAT_TIMEOUT_MS } from '../../../../actors/jobs/coordinator/heartbeats.ts'
+import { awaitsState, HEARTBEAT_TIMEOUT_MS } from '../../../../actors/jobs/coordinator/heartbeats.ts'
 import type { CoordinatorEffect } from '../../../../actors/jobs/coordinator/state.ts'
 import type { JobSpec } from '../../../../actors/training/service-types.ts'
 import { proposals, running, World } from './coordinator-world.ts'
@@ -37,6 +37,9 @@ t.test('a new coordinator waits longer for a silent trainer whose device is stil
     world.heartbeat('a', { generation: 1 })
     for (let second = 0; second < silentSeconds; second++) {
       world.pass(1000)
+      // The queue takes the device of a trainer that the coordinator no longer expects out of the share.
+      const slots = share.slots.filter(slot => isFree || slot.node === 'a' || awaitsState(world.state, world.now))
+      world.step({ type: 'view', alive: world.nodes, gone: ['c'], share: { ...share, slots } })
       world.heartbeat('a', { generation: 1 })
     }
     world.heartbeat('b', { generation: 1 })
