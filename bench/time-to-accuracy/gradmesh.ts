@@ -93,7 +93,8 @@ async function follow(command: ChildProcess, { place, trainers }: Setup, plan: P
     if (event.type === 'error') throw new Error(JSON.stringify(event))
     if (event.type === 'metrics') {
       // A trainer's first event has the mean times of all its steps so far.
-      if (!nodeOfTrainer.has(event.trainer)) started = Math.min(started, event.time - event.step * (event.computeMs + event.exchangeMs))
+      const stepMs = (event.dataWaitMs ?? 0) + event.computeMs + event.exchangeMs
+      if (!nodeOfTrainer.has(event.trainer)) started = Math.min(started, event.time - event.step * stepMs)
       nodeOfTrainer.set(event.trainer, event.node)
       samples = Math.max(samples, event.samples)
     }
