@@ -80,7 +80,6 @@ export class Leader {
   readonly #init: LeaderInit
   /** The first rank of each node. */
   readonly #nodes: Rank[]
-  /** It is absent if nodes of release 0.3.0 may take part in the job. */
   readonly #working: WorkingFolders
   /** Why the last snapshot of the working folders has failed, if it has. */
   #workingError: Error | undefined
