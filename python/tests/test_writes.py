@@ -200,3 +200,19 @@ def test_snapshots_take_little_of_the_time_of_a_script_that_writes_in_every_step
     steps = 100_000
     for written in (lambda step: [], lambda step: ["log"], lambda step: [f"{step}.png"]):
         assert 0 < 0.2 * len(saved_steps(written, steps)) < 0.05 * 0.01 * steps
+
+
+def test_a_restart_of_the_script_leaves_nothing_in_the_journal(tmp_path):
+    code = f"""
+import os, sys, types
+sys.path.insert(0, {str(STARTUP.parents[1])!r})
+if "GRADMESH_RESTARTED_SCRIPT" in os.environ:
+    sys.exit(print(os.pread(int(os.environ["GRADMESH_RESTARTED_SCRIPT"]), 4096, 0).decode()))
+from gradmesh_engine.script.requests import Requests
+channel = types.SimpleNamespace(keep_across_exec=lambda: None)
+Requests(channel, [dict(type="open", source=os.getcwd(), journal={str(tmp_path / "job/work/journal")!r})]).restart_script(None)
+"""
+    (tmp_path / "job/work/root/home").mkdir(parents=True)
+    output, records = journal_of(code, tmp_path, project="job/work/root/home/project")
+    assert json.loads(output)[-1]["stale"] == ["parameters", "optimizer"]
+    assert records == set()

@@ -74,7 +74,8 @@ class Requests:
         settings = self.opening.message
         earlier = [request.message | {"optimizer": state} for request in (self._start, self.joined) if request is not None]
         pending = self.next().message | {"stale": ["parameters", "optimizer"], "optimizer": state}
-        with tempfile.TemporaryFile("w", dir=os.path.dirname(settings["source"])) as file:
+        # In a private folder, a file next to the project would count as one that the script has written.
+        with tempfile.TemporaryFile("w", dir=os.path.dirname(settings.get("journal") or settings["source"])) as file:
             json.dump([settings, *earlier, pending], file)
             descriptor = os.dup(file.fileno())
         os.set_inheritable(descriptor, True)
