@@ -36,6 +36,12 @@ export class GroupView {
     return parts.length === 0 ? undefined : plain(`${parts.join('; ')}; continuing with ${size}`)
   }
 
+  /** Puts the name of a host before its message, unless the message has that name already. */
+  withSource(host: string, message: string): string {
+    const isNamed = ` ${message} `.replace(/[,;:] /g, ' ').includes(` ${host} `)
+    return isNamed ? plain(message) : `${this.shortName(host)}: ${plain(message)}`
+  }
+
   /** Drops the address from a name such as `gpu1 (10.0.0.2)`, unless another host of the job has the same hostname. */
   shortName(host: string): string {
     const isAmbiguous = [...this.#hosts.values()].some(other => other !== host && withoutAddress(other) === withoutAddress(host))

@@ -113,7 +113,7 @@ export function observe(view: JobView, event: JobEvent): { text: string; live: b
     }
     case 'log': {
       if (event.verdict !== undefined) return always(`speed: ${plain(event.message)}`)
-      const line = `${view.group.shortName(event.host ?? shortPeerId(event.node))}: ${plain(event.message)}`
+      const line = view.group.withSource(event.host ?? shortPeerId(event.node), event.message)
       return event.level === 'debug' ? [] : always(event.level === 'warn' ? `warning: ${line}` : line)
     }
     case 'checkpoint':

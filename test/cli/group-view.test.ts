@@ -41,3 +41,12 @@ t.test('the live line says what a training job waits for before its first step',
   t.equal(progressLine(view), 'waiting for the first steps')
   t.equal(progressLine({ ...view, reportsSteps: false }), 'running')
 })
+
+t.test('a line of the log names its host once', async t => {
+  const view = createView({ job: 'job', epochs: 1, epochSize: 10 })
+  const line = (message: string, node = 'A') =>
+    observe(view, eventWithHostNames({ type: 'log', level: 'info', message, node }, mesh))[0]?.text
+  for (const message of ['ant (10.0.0.1) has copied the state', 'a.pt is on ant (10.0.0.1); it stays']) t.equal(line(message), message)
+  t.equal(line('bee (10.0.0.2) is slow'), 'ant: bee (10.0.0.2) is slow')
+  t.equal(line('gpu10 is slow', 'gpu1'), 'gpu1: gpu10 is slow')
+})
