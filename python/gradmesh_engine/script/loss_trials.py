@@ -34,6 +34,7 @@ _HARMLESS_ATTEMPT = 1 / 8
 _LATER_STEP = 4
 # A trainer whose script has failed in a trial says so under this name.
 _FAILED = "failed_trial"
+_IN_PROPORTION = "so each micro-batch is weighted by its share of"
 _USE_RANKS = "pass --ranks N, so that each trainer computes whole batches"
 
 # Lists the micro-batches that the loader may read ahead.
@@ -402,13 +403,13 @@ def _report_loss(verdict: Verdict) -> None:
             "something else than samples, set step.weight to what it divides by"
         )
     elif verdict.weighting.is_sum:
-        logger.info("the loss is a sum over the batch, so its parts are added")
+        logger.info("the loss is a sum over the batch, so the gradients of all micro-batches are added")
     elif verdict.weighting.denominator is not None:
-        logger.info(f"the loss is a mean over {verdict.weighting.denominator}, which weight its parts")
+        logger.info(f"the loss is a mean over {verdict.weighting.denominator}, {_IN_PROPORTION} them")
     elif verdict.weighting.follows_calls:
-        logger.info("the loss is a mean over the labels of its cross-entropy, which weight its parts")
+        logger.info(f"the loss is a mean over the labels of its cross-entropy, {_IN_PROPORTION} them")
     elif verdict.weighting.sums_values:
-        logger.info(f"the loss divides by the sum of the batch's item {verdict.weighting.labels}, which weights its parts")
+        logger.info(f"the loss divides by the sum of the batch's item {verdict.weighting.labels}, {_IN_PROPORTION} that sum")
 
 
 def _report(verdict: Verdict, check: LossCheck) -> None:
