@@ -1,6 +1,7 @@
 import { NotFoundError, orAborted } from '../../../common/index.ts'
 import { sharedFetch } from '../../runtime/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
+import { checkpointOf, MANIFEST_FILE, STATE_FILE } from '../checkpoint-names.ts'
 import { supports } from '../compatibility.ts'
 import type { Block } from '../records.ts'
 import type { FetchOptions } from '../store/content-store.ts'
@@ -31,6 +32,8 @@ export class Fetcher {
     const isHere = () => job.files.get(block.name)?.cid === block.cid
     if (!isHere()) await this.#holdings.discovered(job)
     if (isHere()) return path
+    const manifest = this.#manifestFor(job, block)
+    if (manifest !== undefined) await this.fetch(job, manifest, options)
     await this.#transfer(job, block, path, options)
     await this.#holdings.add(job, block)
     this.#holdings.removeOld(job)
@@ -41,6 +44,16 @@ export class Fetcher {
   cancel(job: LocalJob): void {
     this.#cancellations.get(job)?.abort()
     this.#cancellations.delete(job)
+  }
+
+  /** Returns the manifest that belongs to a checkpoint's state, if this node has another one, which an interrupted copy has left. */
+  #manifestFor(job: LocalJob, state: Block): Block | undefined {
+    const folder = `checkpoints/${checkpointOf(state.name)}/`
+    const own = job.files.get(folder + MANIFEST_FILE)
+    if (own === undefined || state.name !== folder + STATE_FILE) return undefined
+    const offers = liveOffers(this.#init.mesh, job).filter(({ blocks }) => blocks.some(({ cid }) => cid === state.cid))
+    const manifests = offers.flatMap(({ blocks }) => blocks.filter(({ name }) => name === own.name))
+    return manifests.some(({ cid }) => cid === own.cid) ? undefined : manifests.at(-1)
   }
 
   async #transfer(job: LocalJob, block: Block, path: string, options: FileOptions): Promise<void> {

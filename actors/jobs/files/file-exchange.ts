@@ -173,7 +173,9 @@ export class Files {
 
   /** Returns the local path of a file, and fetches the file if necessary. @throws NotFoundError */
   async #find(job: LocalJob, name: string, options?: FileOptions): Promise<string> {
-    const offered = () => job.files.get(name) ?? this.list(job).find(f => f.name === name)
+    const isManifest = name === `checkpoints/${checkpointOf(name)}/${MANIFEST_FILE}`
+    const offered = () =>
+      (isManifest ? this.held(job).get(name) : undefined) ?? job.files.get(name) ?? this.list(job).find(f => f.name === name)
     for (let block = offered(); block !== undefined; ) {
       try {
         return await this.#fetcher.fetch(job, block, options)

@@ -1,7 +1,7 @@
 import type { Mesh } from '../../../mesh/index.ts'
 import { withoutAbandoned } from '../abandoned-checkpoints.ts'
 import type { LocalJob } from '../agent/local-job.ts'
-import { checkpointOf, isSplitCheckpoint } from '../checkpoint-names.ts'
+import { checkpointOf, isSplitCheckpoint, MANIFEST_FILE, STATE_FILE } from '../checkpoint-names.ts'
 import type { Block } from '../records.ts'
 import { snapshotChain, snapshotOf } from '../snapshot-names.ts'
 import { completeCheckpoints, liveOffers, offersOf } from './offers.ts'
@@ -33,6 +33,16 @@ export function listFiles(mesh: Mesh, job: LocalJob): Block[] {
 
 /** Returns the files that this node or another live node holds, by name, without abandoned checkpoints. */
 export function heldFiles(mesh: Mesh, job: LocalJob): Map<string, Block> {
-  const blocks = [...liveOffers(mesh, job).flatMap(offer => offer.blocks), ...job.files.values()]
-  return new Map(withoutAbandoned(blocks).map(block => [block.name, block]))
+  const [offers, own] = [liveOffers(mesh, job).map(offer => offer.blocks), [...job.files.values()]]
+  const files = new Map(withoutAbandoned([...offers.flat(), ...own]).map(block => [block.name, block]))
+  // A job that repeats steps can write two checkpoints of one name, and a manifest is valid only for the state that it was written with.
+  for (const blocks of [...offers, own]) {
+    for (const { name, cid } of blocks) {
+      const checkpoint = checkpointOf(name)
+      if (checkpoint === undefined || name !== `checkpoints/${checkpoint}/${STATE_FILE}` || files.get(name)?.cid !== cid) continue
+      const manifest = blocks.find(block => block.name === `checkpoints/${checkpoint}/${MANIFEST_FILE}`)
+      if (manifest !== undefined) files.set(manifest.name, manifest)
+    }
+  }
+  return files
 }

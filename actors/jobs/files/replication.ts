@@ -167,7 +167,8 @@ export class Replication {
     const missing = offers.filter(o => o.blocks.some(isMissing) && this.#replicates(job, o.holder)).flatMap(o => o.blocks.filter(isMissing))
     if (missing.length === 0) return []
     this.#holdings.updateOldestKept(job)
-    const held = [...heldFiles(mesh, job).keys()]
+    const files = heldFiles(mesh, job)
+    const held = [...files.keys()]
     const chain = snapshotChain(held)
     const [newest = ''] = completeCheckpoints(held)
     // Each part of a split model needs two copies of the same version, so a node also takes the one that another has completed.
@@ -178,7 +179,7 @@ export class Replication {
       if (group === 'snapshots') return chain.includes(name)
       return job.result === undefined || !job.kind.secretFiles?.includes(name)
     }
-    const byName = new Map(missing.map(block => [block.name, block]))
+    const byName = new Map(missing.map(block => [block.name, checkpointOf(block.name) ? (files.get(block.name) ?? block) : block]))
     return [...byName.values()].filter(({ name }) => held.includes(name) && isCurrent(name) && !isOld(job, name))
   }
 

@@ -195,6 +195,28 @@ t.test('the checkpoints of an abandoned history do not supersede those that the 
   t.same(listed(kept), [30, 20, 5], 'the offer of a node that is down is treated alike')
 })
 
+for (const use of ['resumes', 'replicates']) {
+  t.test(`a node that ${use} does not pair a state with the manifest of another checkpoint of that step`, async t => {
+    const [reader, holder] = await readerAndHolder(t)
+    const names = checkpointFiles(checkpointName(1))
+    const write = async ({ job, files }: Party, written: string[], position: number) => {
+      mkdirSync(dirname(join(job.folder, name)), { recursive: true })
+      for (const file of written) writeFileSync(join(job.folder, file), JSON.stringify({ step: 1, epoch: 0, position, file }))
+      await files.offer(job, written)
+    }
+    await write(reader, [name], 12)
+    await write(holder, names, 8)
+    if (use === 'resumes') {
+      t.match(await reader.files.beginning(reader.job), { step: 1, position: 8 })
+      await reader.files.checkpointPaths(reader.job, checkpointName(1))
+    } else {
+      reader.files.followLineage(reader.job)
+      t.ok(await holder.files.copied(holder.job, names))
+    }
+    for (const file of names) t.equal(JSON.parse(readFileSync(join(reader.job.folder, file), 'utf8')).position, 8)
+  })
+}
+
 async function save({ job, files }: Party, names: readonly string[], bytes = 300_000): Promise<void> {
   for (const name of names) {
     mkdirSync(dirname(join(job.folder, name)), { recursive: true })
