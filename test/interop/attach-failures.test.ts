@@ -23,10 +23,14 @@ t.test('a script that fails', { skip, timeout: TIMEOUT_MS }, async t => {
     return { code: child.exitCode, output: output() }
   }
 
-  async function train(fault: string, trainers: number) {
+  async function train(fault: string, trainers: number, file = 'faulty.py', ...flags: string[]) {
     const [project, marks] = ['project-', 'marks-'].map(prefix => mkdtempSync(join(cluster.folder, prefix))) as [string, string]
-    copyFileSync(script('faulty.py'), join(project, 'train.py'))
-    return { project, marks, ...(await mesh(project, 'train.py', '--trainers', `${trainers}`, '--out', 'runs/a', '--', fault, marks)) }
+    copyFileSync(script(file), join(project, 'train.py'))
+    return {
+      project,
+      marks,
+      ...(await mesh(project, 'train.py', '--trainers', `${trainers}`, '--out', 'runs/a', ...flags, '--', fault, marks))
+    }
   }
 
   function checkNothingIsLost(t: Test, marks: string): void {
@@ -71,6 +75,32 @@ t.test('a script that fails', { skip, timeout: TIMEOUT_MS }, async t => {
       t.equal(output.match(/Traceback/g)?.length, 1)
     })
   }
+
+  for (const [fault, trainers, strategy] of [
+    ['mistake', 2, 'gossip'],
+    ['main', 2, 'gossip'],
+    ['mistake', 2, 'downpour'],
+    ['mistake', 2, 'local-sgd'],
+    ['update', 1, 'local-sgd']
+  ] as const) {
+    await t.test(`saves before it fails: ${fault} with ${strategy}`, async t => {
+      const { code, output, marks, project } = await train(fault, trainers, 'faulty_counts.py', '--strategy', strategy)
+      t.equal(code, 1, output)
+      t.match(output, /ValueError: a mistake.*the last good checkpoint is \S*00000(0[2-9]|[12]\d)\d/)
+      writeFileSync(join(marks, 'fixed'), '')
+      const resumed = await mesh(project, '--resume', 'runs/a', '--trainers', '1')
+      t.equal(resumed.code, 0, resumed.output)
+      const { weights, seen } = resultIn(marks)
+      t.equal(weights.filter(weight => weight > 0).length, 800, 'every sample is in the model')
+      t.equal(seen, 200, 'the code above the inner loop counts once for each step')
+    })
+  }
+
+  await t.test('saves no torn state of an asynchronous job', async t => {
+    const { code, output } = await train('update', 1, 'faulty_counts.py', '--strategy', 'gossip')
+    t.equal(code, 1, output)
+    t.match(output, /no trainer could save a complete step.*failed: Python raised ValueError: a mistake/s)
+  })
 
   await t.test('reports the steps that die with its only trainer', async t => {
     const { code, output } = await train('dies', 1)

@@ -464,9 +464,10 @@ export class JobCoordinator implements LocalCoordinator {
     const verdict = judgeError(s, error, this.#env().now)
     if (verdict !== 'fail') return verdict === 'leave out'
     const place = s.alive.length > 1 ? `; this happened on ${nodesFailingAt(s, error.step).join(' and ')}` : ''
-    // The checkpoint of a split model or an asynchronous job needs the trainer that has failed.
-    const canSave = s.synchronous && s.replica === undefined && error.step > 0
-    this.#node.completion.fail(this.#job, message.slice(0, MAX_ERROR_LENGTH) + place, canSave ? holders(s) : [])
+    // The checkpoint of a split model needs the part that has failed, for which the others may still be waiting.
+    const withState = s.synchronous ? holders(s) : training(s)
+    const canSave = s.replica === undefined && error.step > 0
+    this.#node.completion.fail(this.#job, message.slice(0, MAX_ERROR_LENGTH) + place, canSave ? withState : [])
     this.end()
     return false
   }

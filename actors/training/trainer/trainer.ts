@@ -171,7 +171,7 @@ export class Trainer implements CoordinatedTrainer {
    * shut the trainer down afterwards. It never enters another generation, and it exits by itself after `STOP_TIMEOUT_MS`.
    *
    * @returns null if it declines because it seems to hang, in which case it is not stopped
-   * @throws GradmeshError if the trainer has no state yet, in which case it is not stopped, or if the run has diverged
+   * @throws GradmeshError if the trainer has no complete state, in which case it is not stopped, or if the run has diverged
    */
   async checkpoint({ unlessBlocked, stopsAll, waitMs }: CheckpointRequest): Promise<LastCheckpoint | null> {
     if (unlessBlocked && (await this.#loaded?.run.watchdog.isBlocked())) return null
@@ -183,6 +183,9 @@ export class Trainer implements CoordinatedTrainer {
       await this.#generationBegun()
       return await this.#stopWithReplica(run)
     }
+    const isTorn = reporter.isScriptTorn
+    if (isTorn && this.#synchronous?.localSteps?.committed.step === undefined)
+      throw new GradmeshError("this trainer's script has failed in the middle of an update")
     run.watchdog.stopping()
     const session = this.#asynchronous
     if (stopsAll && session !== undefined) await this.#stopTimeout.after(() => session.stopAll())
@@ -190,6 +193,7 @@ export class Trainer implements CoordinatedTrainer {
     const local = this.#synchronous?.localSteps
     if (local?.uncommitted)
       reporter.warn(`the trainers could not end their round, so the checkpoint lacks ${local.uncommitted} local steps`)
+    if (isTorn) await local?.committed.restoreAfterFailure()
     local?.undo()
     this.#asynchronous?.end()
     this.#phase = 'stopped'

@@ -76,6 +76,8 @@ class AsynchronousTrainer(MeshTrainer):
                 self._phase = Phase.UPDATING
             self._arenas.outdated = {"optimizer"}
             return update
+        if self._state.step_start.is_ahead:
+            self._load(["optimizer"])
         request = self._wait()
         self._skipped.is_skipping = self._is_behind
         if self._skipped.is_skipping:

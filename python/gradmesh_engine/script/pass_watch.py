@@ -11,12 +11,15 @@ _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 class PassWatch:
     """Watches the passes over this trainer's shares of the steps.
 
+    Args:
+        has_copy: Whether the script computes on a copy of the parameters, whose values are never saved.
+
     Attributes:
         gathers: Whether the script has called `job.all_gather` in any pass.
     """
 
-    def __init__(self, attached: Attached, is_enabled: bool) -> None:
-        self._attached, self._is_enabled = attached, is_enabled
+    def __init__(self, attached: Attached, is_enabled: bool, has_copy: bool) -> None:
+        self._attached, self._is_enabled, self._has_copy = attached, is_enabled, has_copy
         self.gathers = False
         self._versions: list[tuple[int, bool]] | None = None
         self._checksums: list[torch.Tensor] = []
@@ -40,6 +43,8 @@ class PassWatch:
 
         A sum of integers is the same on the CPU, to which Lightning then moves the model.
         """
+        if self._has_copy:
+            return []
         sums = []
         for slot in self._attached.slots:
             tensor, kind = slot.tensor, _INTEGERS.get(slot.tensor.element_size())

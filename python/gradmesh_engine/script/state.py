@@ -44,7 +44,7 @@ class ScriptState:
         self.data_check = DataCheck(settings.volatile, any(not type(each).__module__.startswith("torch.") for each in attached.others))
         self.position = Position(settings.first_step)
         self.decisions = Decisions(empty_steps=settings.first_step)
-        self.step_start = StepStart(attached, is_enabled=settings.source != "" and not (settings.volatile or is_legacy))
+        self.step_start = StepStart(attached, is_enabled=settings.source != "" and not is_legacy)
         if is_legacy:
             attached.keep_no_gradients()
         # A stop holds as long as the run has the arguments and the limits from which this is computed.

@@ -121,7 +121,7 @@ class StepRunner:
         self._state, self._split, self._trainer = state, split, trainer
         self._attached, self._replica = split.attached, split.replica
         self._trials = LossTrials(state, split, trainer, checks_loss)
-        self._passes = PassWatch(split.attached, is_enabled=trainer.is_on_mesh and split.peers is None and not state.settings.volatile)
+        self._passes = PassWatch(split.attached, is_enabled=trainer.is_on_mesh and split.peers is None, has_copy=state.settings.volatile)
         self.own_generators = OwnGenerators(state, is_sharded=split.divides_batches)
         self.computing: Computation | None = None
         # Whether an adapter has asked for the whole of a cut batch. The loader's workers then read those ahead too.

@@ -198,7 +198,12 @@ export class AsynchronousSession implements TrainingLoop {
       }
 
       // Run the forward and backward pass on a snapshot of the parameters, which updates from other trainers may change meanwhile.
-      const computed = await this.#computeNext(range)
+      const computed = await this.#computeNext(range).catch(error => {
+        // The job may still be saved, which must not wait for this step.
+        this.#range = undefined
+        executor.event({ type: 'idle', generation: GENERATION, step })
+        throw error
+      })
       if (computed === undefined) continue
       const { denominator, trained, computeMs } = computed
       this.#computed = { trained, computeMs }

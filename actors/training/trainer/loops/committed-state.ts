@@ -52,8 +52,18 @@ export class CommittedState {
 
   /** Undoes the local steps since the last commit, which no other rank shares. */
   rollBack(): void {
+    if (this.step !== this.#run.progress.step) this.#restore()
+  }
+
+  /** Replaces whatever a failed engine has left in the arenas, so that they can be saved. */
+  async restoreAfterFailure(): Promise<void> {
+    await this.#run.device.forgetFailure()
+    this.#restore()
+  }
+
+  #restore(): void {
     const copy = this.#copy
-    if (copy === undefined || copy.progress.step === this.#run.progress.step) return
+    if (copy === undefined) return
     this.#copy = undefined
     this.#run.device.overwrite(() => {
       resizeOptimizer(this.#run.arenas, copy.optimizer.length)

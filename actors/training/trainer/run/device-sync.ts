@@ -96,6 +96,13 @@ export class DeviceSync {
     await this.#pending
   }
 
+  /** Lets {@link overwrite} succeed after an update or a copy has failed. */
+  async forgetFailure(): Promise<void> {
+    await this.#pending?.catch(() => {
+      this.#pending = undefined
+    })
+  }
+
   /** Whether both arenas are up to date on the host. */
   get current(): boolean {
     return this.#stale.size === 0

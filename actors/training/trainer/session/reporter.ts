@@ -261,6 +261,12 @@ export class Reporter {
     return this.retries.insist(write, last)
   }
 
+  /** Whether a script has failed at a point where its state may hold a part of a step. */
+  get isScriptTorn(): boolean {
+    const { script } = this.#run.engine
+    return this.#failedPermanently && script !== undefined && script.undone === undefined
+  }
+
   /** Whether a checkpoint that has failed should be tried again. The parts of a split model must all save the same step, so they do not. */
   get isRetryDue(): boolean {
     return this.partSaver === undefined && this.retries.isDue
