@@ -105,6 +105,18 @@ def test_a_datasets_own_generator_gives_other_numbers_on_each_trainer_and_in_eac
     assert len(set(noted(tmp_path))) == 3 * 37
 
 
+@pytest.mark.parametrize("workers", [0, 1])
+def test_a_collate_function_draws_the_same_numbers_after_plain_tensors_as_after_any_dataset(workers):
+    def collate(batch):
+        inputs, labels = default_collate(batch)
+        return inputs + torch.rand_like(inputs) + random.random() + numpy.random.rand(), labels
+
+    def run(convert):
+        return with_loader(lambda _: DataLoader(convert(TensorDataset(*samples())), 8, num_workers=workers, collate_fn=collate)).script()
+
+    torch.testing.assert_close(run(lambda tensors: tensors), run(list), rtol=0, atol=0)
+
+
 def test_workers_outlive_a_wrong_guess_of_the_next_batches(tmp_path):
     loader = DataLoader(range(100), num_workers=1, worker_init_fn=lambda index: note(tmp_path, index))
     reader = BatchReader(loader, lambda key: SeededIndices([key], [(key,)]), {})

@@ -30,7 +30,7 @@ class SeededIndices(list[Any]):
 
     Args:
         indices: What the dataset is indexed with.
-        seeds: For each index, the key of its random numbers. Samples that have been read already need only one key for all.
+        seeds: For each index, the key of its random numbers. Samples beyond the last key continue with its numbers.
         collate_seed: The key of the random numbers after the last sample. Without it, those of that sample continue.
     """
 

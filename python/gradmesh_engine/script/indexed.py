@@ -167,7 +167,9 @@ class IndexedSamples(Samples):
 
     def _indices_of(self, micro_batch: MicroBatch) -> SeededIndices:
         epoch, positions, seed = micro_batch.epoch, micro_batch.positions, self._randomness.seed
-        seeds: list[tuple[object, ...]] = [(seed, "train", epoch, position) for position in positions]
+        # Seeding takes longer than indexing tensors. The code that handles the whole batch sees only the first seed and the last.
+        seeded_at = (positions[0], positions[-1]) if len(positions) > 2 and _only_indexes(self.data_loader) else positions
+        seeds: list[tuple[object, ...]] = [(seed, "train", epoch, position) for position in seeded_at]
         return SeededIndices(self._order(epoch).indices(positions), seeds, (seed, "variant") if micro_batch.is_variant else None)
 
     # The size of an epoch
@@ -264,6 +266,13 @@ class IndexedSamples(Samples):
         """Two passes at once could take twice the memory, or disturb each other. The pass that is trained must also come last."""
         for order in self._orders.values():
             order.rewind()
+
+
+def _only_indexes(loader: data.DataLoader[Any]) -> bool:
+    """Whether reading a sample runs none of the script's code, and so draws no random numbers."""
+    if type(loader) is not data.DataLoader or type(loader.dataset) is not data.TensorDataset:
+        return False
+    return all(type(tensor) is torch.Tensor for tensor in loader.dataset.tensors)
 
 
 def _seed_dataset(initialize: Callable[[int], None] | None, worker: int) -> None:
