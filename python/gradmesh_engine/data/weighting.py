@@ -51,8 +51,8 @@ class Denominator:
         # Mixup may turn the labels of some batches into probabilities.
         if not self.by_labels or not is_index(target):
             return count
-        labels = self.labels(target)
-        counted = labels != IGNORED
+        labels = shifted(target.long(), self.shift)
+        counted = labels >= 0 if self.ignored < 0 else (labels >= 0) & (labels != self.ignored)
         return int(counted.sum()) if self.weights is None else float(torch.tensor(self.weights)[labels[counted].cpu()].sum())
 
     def __str__(self) -> str:

@@ -67,7 +67,7 @@ class BufferMerge:
         self._buffers = buffers
         self._slots = [] if averages_all else [slot for slot in buffers.slots if slot.name not in buffers.statistics]
         self._reported: set[str] = set()
-        self._before = self._after = self.contribution = torch.empty(0)
+        self._before = self._after = self.contribution = torch.empty(0, device=buffers.device)
         self._continues = False
         self.plan({}, 1, is_first=True)
 
@@ -103,6 +103,8 @@ class BufferMerge:
 
     def finish_step(self, weight: float) -> None:
         """Computes the `contribution` of samples with this weight, and gives the buffers their committed values again."""
+        if not self._buffers.slots:
+            return
         self._after = self._buffers.values()
         for slot in self._slots:
             if slot.name in self._means:
@@ -136,6 +138,8 @@ class BufferMerge:
             self._apply(self._after)
 
     def apply_sum(self, total: torch.Tensor, weight: float) -> None:
+        if not self._buffers.slots:
+            return
         total = total.to(self._buffers.device)
         changes = total / (1 if self.has_ranks else weight)
         for slot in self._slots:

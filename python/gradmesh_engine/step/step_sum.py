@@ -1,6 +1,6 @@
 """Adds up the micro-batches of a step. Model files, parts of models and scripts all use this."""
 
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from itertools import pairwise
 
 import torch
@@ -29,7 +29,7 @@ class Totals:
         self.samples += samples
 
     def write(self, arena: torch.Tensor) -> None:
-        arena[-TAIL:] = torch.tensor(astuple(self))
+        arena[-TAIL:] = torch.tensor((self.loss_sum, self.weight, self.correct, self.samples))
 
     @classmethod
     def read(cls, arena: torch.Tensor) -> "Totals":
@@ -121,10 +121,10 @@ class StepSum:
 
     def usage(self, all_used: bool = False) -> torch.Tensor:
         """Returns the step's weight for each parameter that was used, infinity if it has overflowed, and 0 for the others."""
-        is_used = torch.tensor([all_used or index in self.used for index in range(len(self.slots))])
-        usage = is_used * float(self.totals.weight)
-        usage[list(self.overflowed)] = torch.inf
-        return usage
+        usage = [(all_used or index in self.used) * float(self.totals.weight) for index in range(len(self.slots))]
+        for index in self.overflowed:
+            usage[index] = torch.inf
+        return torch.tensor(usage)
 
 
 class Buckets:
