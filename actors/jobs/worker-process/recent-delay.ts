@@ -7,11 +7,16 @@ const WINDOW_MS = 120_000
 
 /** Measures this process's event loop delay over the last one to two minutes. Two histograms are reset in turn, and the older is read. */
 export class RecentDelay {
-  #older = monitorEventLoopDelay({ resolution: 1 })
-  #newer = monitorEventLoopDelay({ resolution: 1 })
+  #older: ReturnType<typeof monitorEventLoopDelay>
+  #newer: ReturnType<typeof monitorEventLoopDelay>
+  readonly #intervalMs: number
   readonly #cancel: () => void
 
-  constructor(clock: Clock = systemClock) {
+  /** @param intervalMs - the time between two samples, each of which wakes the process. An idle process reads 1 ms with any interval. */
+  constructor(clock: Clock = systemClock, intervalMs = 1) {
+    this.#intervalMs = intervalMs
+    this.#older = monitorEventLoopDelay({ resolution: intervalMs })
+    this.#newer = monitorEventLoopDelay({ resolution: intervalMs })
     this.#older.enable()
     this.#newer.enable()
     this.#cancel = repeat(clock, WINDOW_MS / 2, () => {
@@ -21,7 +26,7 @@ export class RecentDelay {
   }
 
   read(): EventLoopDelay {
-    const ms = (ns: number) => Math.round(ns / 1e4) / 100
+    const ms = (ns: number) => Math.max(0, Math.round(ns / 1e4) - 100 * (this.#intervalMs - 1)) / 100
     const histogram = this.#older
     return { p50: ms(histogram.percentile(50)), p99: ms(histogram.percentile(99)), max: ms(histogram.max) }
   }

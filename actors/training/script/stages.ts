@@ -23,7 +23,10 @@ export async function latestStage(record: JobRecord, node: NodeClient): Promise<
 /** Resolves when this trainer's script or that of another one has reached a further stage. */
 export async function nextStage(run: TrainingRun, node: NodeClient): Promise<ScriptStage> {
   for (;;) {
+    const before = run.progress.step
     await sleep(POLL_INTERVAL_MS, undefined, { ref: false })
+    // A trainer that still takes steps has not been left behind.
+    if (run.progress.step !== before && !run.finished) continue
     // A node that is ending this trainer does not answer.
     const { value } = await node.agree(nextFinding(run.job), null).catch(() => ({ value: null }))
     if (value !== null) return (value as CheckedScript).stage!

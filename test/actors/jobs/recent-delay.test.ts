@@ -23,3 +23,13 @@ t.test('an event-loop delay is reported for one minute', async t => {
   turn()
   t.equal(delay.read().max, 0)
 })
+
+t.test('the interval between samples does not count as a delay', async t => {
+  const delay = new RecentDelay(undefined, 100)
+  t.teardown(() => delay.end())
+  t.same(delay.read(), { p50: 0, p99: 0, max: 0 })
+  const isIdle = () => delay.read().max > 0 && delay.read().p50 < 50
+  // A busy machine may delay the first samples.
+  for (let samples = 0; samples < 100 && !isIdle(); samples++) await new Promise(resolve => setTimeout(resolve, 100))
+  t.ok(isIdle())
+})
