@@ -75,7 +75,9 @@ t.test('a script', { ...options }, async t => {
     const [best, other] = rowsOf(read('runs/sweep/results.csv'))
     isClose(t, best!.score, -(await reference('allreduce', '--lr', '0.05')), 'the best trial')
     t.match(other, { state: 'pruned', steps: '6' })
-    t.equal(readFileSync(join(best!.out!, 'project-files/notes.txt'), 'utf8'), 'minetrained')
+    // The code after the loops runs in each round, and a round continues with the files of the one before.
+    const notes = [best, other].map(trial => readFileSync(join(trial!.out!, 'project-files/notes.txt'), 'utf8'))
+    t.same(notes, ['minetrainedtrained', 'minetrained'])
     t.equal(read('notes.txt'), 'mine')
   })
 
