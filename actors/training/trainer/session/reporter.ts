@@ -111,6 +111,8 @@ export class Reporter {
     run.watchdog.onOverdue = text => this.warn(`the trainer ${node.slot} ${text}`)
     run.watchdog.onTimeout = async error => {
       for (const stack of grouped(await readStacks(node.slot, process.pid))) this.warn(describeStack(stack))
+      // The node ends this process when it hears of the failure.
+      await this.#flushing
       this.failed(error)
     }
     run.batches.onWarning = message => this.warn(message)
