@@ -326,10 +326,13 @@ export class TrainingRun {
       if (this.part !== undefined) signal?.throwIfAborted()
       this.divergence.throwIfDiverged()
       const options = { ...this.device.stepOptions, ...forEngine, allreduce: sum, ...onNode }
-      if (!strategyNamed(this.job.spec.strategy).synchronous) this.step.begin(this.#host.parameters)
+      const { synchronous } = strategyNamed(this.job.spec.strategy)
+      if (!synchronous) this.step.begin(this.#host.parameters)
+      // Only a new generation can repeat a pass that the script has undone.
+      const script = synchronous ? this.engine.script : undefined
       const readAgain = this.engine.loop.canRepeatBatch ? this.batches.rereader(batch) : undefined
       const compute = (batch: Batch, pieces: number, options: StepOptions) => this.#forwardBackward(batch, pieces, options, signal)
-      const pass = (options: StepOptions) => this.memory.train({ batch, pieces, options, readAgain, compute, script: this.engine.script })
+      const pass = (options: StepOptions) => this.memory.train({ batch, pieces, options, readAgain, compute, script })
       const outcome = await this.watchdog.watch(activity, this.scaler?.compute(batch, this.#host.gradients, options, pass) ?? pass(options))
       const loss = outcome.lossSum / outcome.denominator
       if (Number.isFinite(loss)) {
