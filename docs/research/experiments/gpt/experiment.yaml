@@ -1,26 +1,33 @@
 name: gpt
-title: A small GPT with seven strategies
-question: How much loss and time do local steps and asynchrony cost or save, with equal workers, a straggler, a slow link and churn?
+title: A small GPT with seven strategies and their baselines
+question: Do local steps or asynchrony beat one machine and the best synchronous remedy, and what do they cost in final loss?
 script: docs/research/experiments/gpt/train.py
 project: docs/research/experiments/gpt
-score: validation loss
+args: [--decay-steps, 160]
+# Tuning minimizes the time to this loss under the first condition. The final loss alone would favour the shortest interval.
+score: { name: validation loss, target: 2 }
+metric: time
 trainers: 4
 computeMs: 250
 network: 1ms/1gbps
 seeds: 3
 strategies:
   - allreduce
-  - { strategy: local-sgd, label: local SGD, options: { h: 20 } }
-  - { strategy: diloco, label: DiLoCo, options: { h: 20 } }
-  - { strategy: streaming-diloco, label: Streaming DiLoCo, options: { h: 20, fragments: 4, delay: 3 } }
+  - { strategy: local-sgd, label: local SGD }
+  - { strategy: diloco, label: DiLoCo, options: { outer-lr: 0.7 } }
+  - strategy: streaming-diloco
+    label: Streaming DiLoCo
+    options: { outer-lr: 0.7, fragments: 4, delay: 3 }
+    vary: { strategy-option.h: [20, 40] }
   - gossip
-  - { strategy: async-diloco, label: async DiLoCo, options: { h: 20, grace: 0 } }
-  - { strategy: decoupled-diloco, label: decoupled DiLoCo, options: { h: 20, fragments: 4 } }
+  - { strategy: async-diloco, label: async DiLoCo, options: { outer-lr: 0.7, dynamic: true } }
+  - { strategy: decoupled-diloco, label: decoupled DiLoCo, options: { outer-lr: 0.7, fragments: 4 } }
 vary:
-  lr: [0.005, 0.01, 0.02]
-  strategy-option.outer-lr: [0.35, 0.7]
+  lr: [0.0035, 0.007, 0.014]
+  strategy-option.h: [10, 20, 40]
+  strategy-option.outer-momentum: [0.3, 0.6, 0.9]
 conditions:
-  equal workers: {}
-  straggler: { delay: 'straggler:4' }
   slow link: { network: 50ms/0.005gbps }
-  churn: { churn: { trace: docs/research/experiments/gpt/churn.csv } }
+  straggler: { delay: 'straggler:4' }
+  random speeds: { delay: 'lognormal:0.5' }
+  equal workers: {}
