@@ -1,4 +1,5 @@
 /** Predicts the speed of strategies on a mesh that was measured. It chooses a strategy, and tells whether more nodes would help. */
+import { MIN_LOCAL_GAIN } from '../../actors/training/job/speed/remedies.ts'
 import { invariant, MAX_TRAINERS } from '../../common/index.ts'
 import { bitRate, bytes, count, milliseconds, percent } from '../../common/text/index.ts'
 import type { PlannedStrategy } from './communication-profile.ts'
@@ -59,8 +60,8 @@ export interface ScalingAnswer {
 
 /**
  * Lists the strategies to choose from, starting with those that change the result of training least. All are synchronous, so every sample
- * counts exactly once, and none has settings that need tuning. In the study docs/research/experiments/gpt, no tuned variant of DiLoCo
- * learned more per token than local SGD.
+ * counts exactly once, and none has settings that need tuning. In the study docs/research/experiments/gpt, int8 learns as much per sample
+ * as plain allreduce, and DiLoCo beats local SGD only with a tuned outer momentum.
  *
  * @param given - the user's strategy options, which every candidate keeps
  */
@@ -92,7 +93,7 @@ async function predict(
   return await simulate({ ...settings, batch: settings.batch * network.trainersPerNode, networks, strategies: [candidate] }, options)
 }
 
-/** Returns the first of the candidates that the network can keep up with. There must be at least one. */
+/** Returns the first of the candidates that the network can keep up with, unless its local steps gain too little. There must be one. */
 export async function choose(
   network: MeasuredNetwork,
   job: Omit<MeasuredJob, 'steps'>,
@@ -106,8 +107,12 @@ export async function choose(
     rows.push(...prediction.rows)
     if (prediction.rows.some(row => row.efficiency >= TARGET_EFFICIENCY)) break
   }
-  const best = Math.max(...rows.map(row => row.efficiency))
-  const index = rows.findIndex(row => row.efficiency >= (best >= TARGET_EFFICIENCY ? TARGET_EFFICIENCY : NEARLY_BEST * best))
+  const bestOf = (some: PlanRow[]) => Math.max(0, ...some.map(row => row.efficiency))
+  const exact = rows.filter((_, i) => among[i].strategy === 'allreduce')
+  const worthwhile = rows.filter(row => exact.includes(row) || row.efficiency >= MIN_LOCAL_GAIN * bestOf(exact))
+  const best = bestOf(worthwhile)
+  const enough = best >= TARGET_EFFICIENCY ? TARGET_EFFICIENCY : NEARLY_BEST * best
+  const index = rows.findIndex(row => worthwhile.includes(row) && row.efficiency >= enough)
   const [chosen, row, first] = [among[index], rows[index], rows[0]]
   invariant(chosen !== undefined && row !== undefined && first !== undefined, 'there is a candidate')
   const outlook = (of: PlanRow) =>
@@ -116,7 +121,9 @@ export async function choose(
   const verdict =
     best >= TARGET_EFFICIENCY
       ? `it is the closest to exact synchronous training that reaches ${target}`
-      : `nothing that suits this job reaches ${target}, and nothing is much faster`
+      : best < bestOf(rows)
+        ? 'local steps would not be fast enough to make up for the further steps that they need'
+        : `nothing that suits this job reaches ${target}, and nothing is much faster`
   const reasons = [
     `the model has ${count(parameters)} trainable parameters (${bytes(4 * parameters)})`,
     ...(index > 0 ? [outlook(first)] : []),

@@ -16,12 +16,16 @@ const chosenFor = async (...[links, steps = job.steps]: [ReturnType<typeof netwo
 t.test('a slower network gets a codec first, and then a longer interval', async t => {
   t.equal(await chosenFor(network(10_000)), 'allreduce')
   t.equal(await chosenFor(network(1000)), 'allreduce:codec=fp16')
-  t.equal(await chosenFor(network(250)), 'local-sgd:h=4+codec=fp16')
+  // With int8, a step computes for 100 of 132 ms, so no interval could make it 1.6 times as fast.
+  t.equal(await chosenFor(network(250)), 'allreduce:codec=int8')
+  // Here it computes for 100 of 260 ms, and 16 steps with one exchange in fp16 for 1,600 of 1,920 ms.
+  t.equal(await chosenFor(network(50)), 'local-sgd:h=16+codec=fp16')
 })
 
 t.test('a long round trip gets an interval, and so does a link that several trainers share', async t => {
-  t.match(await chosenFor(network(100_000, 60)), /^local-sgd:h=2/)
-  t.equal(await chosenFor(network(1000, 0.2, 8)), 'local-sgd:h=2')
+  // The two phases of an allreduce take one round trip, so computing for 80 % of the time needs at least 12 steps.
+  t.equal(await chosenFor(network(100_000, 300)), 'local-sgd:h=16')
+  t.equal(await chosenFor(network(250, 0.2, 8)), 'local-sgd:h=8')
 })
 
 t.test('a short job keeps twenty averaging rounds, and is told that one node would be faster', async t => {

@@ -4,6 +4,8 @@ import { maxOf, type SpeedModel, sumOf } from './model.ts'
 
 /** A remedy is worth naming if it makes the job this many times as fast. */
 export const MIN_GAIN = 1.2
+/** Local steps must be this many times as fast, because local SGD needs that many times the samples in docs/research/experiments/gpt. */
+export const MIN_LOCAL_GAIN = 1.6
 /** Of the settings that reach this share of the best gain, the one that changes least is advised. */
 const NEARLY_BEST = 0.85
 /** The time of a smaller exchange is mostly latency, which no codec shortens. */
@@ -24,7 +26,7 @@ export function flagRemedies(model: SpeedModel): SpeedRemedy[] {
   const intervals = model.speeds.size > 1 ? INTERVALS.filter(interval => interval <= maxInterval) : []
   const local = intervals.flatMap(interval => groups.map(group => ({ interval, ...group })))
   const first = simplestOf(model, exact, MIN_GAIN)
-  return [first, simplestOf(model, local, MIN_GAIN * (first?.gain ?? 1))].filter(remedy => remedy !== undefined)
+  return [first, simplestOf(model, local, MIN_LOCAL_GAIN * (first?.gain ?? 1))].filter(remedy => remedy !== undefined)
 }
 
 /** Returns the whole group, and then those without its slowest machines. */

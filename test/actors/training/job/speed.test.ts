@@ -159,6 +159,14 @@ t.test('the first verdict needs at most ten steps, and fewer if they are long', 
   t.match(await verdictsOf({ ...healthy, linkMs: 30_000, steps: 5 }), [{ isFinal: false }, { isFinal: true }])
 })
 
+t.test('local steps are not advised if the further samples that they need would use up their gain', async t => {
+  const job = { ...healthy, linkMs: 2100 }
+  const gain = simulate({ ...job, codec: 'bf16' }).stepMs / simulate({ ...job, interval: 512 }).stepMs
+  t.ok(gain > 1.25 && gain < 1.6, `they are ${gain} times as fast as a codec`)
+  const [{ remedies }] = await verdictsOf(job)
+  t.match(remedies, { length: 1, 0: { action: '--codec bf16' } })
+})
+
 t.test('a job whose trainers keep changing gets a verdict too, and the last one counts the changes', async t => {
   const job = { ...healthy, groupSteps: 6 }
   const [first, last] = await verdictsOf(job)
