@@ -52,6 +52,20 @@ export function againstBaselines(study: Study, own: readonly Cell[]): { topic: s
   })
 }
 
+/** Names the baseline that reaches the experiment's own target first, and the strategy that beats it by most. */
+export function bestBaselineAtTarget(study: Study, own: readonly Cell[], condition: string): string {
+  const { experiment, baselines } = study
+  const time = metricOf(experiment, 'time')
+  const here = [...primaryCells(own), ...withBaselines(study).cells].filter(cell => cell.delay === condition)
+  const ranked = fastestFirst(experiment, time, here)
+  const best = ranked.find(cell => baselines?.labels[condition]?.includes(cell.label))
+  if (best === undefined) return ''
+  const opening = `The best baseline is ${best.label} (${time.format(meanOf(time, best))})`
+  const [fastest] = ranked
+  if (meanOf(time, fastest) === meanOf(time, best)) return `${opening}, and no strategy beats it.`
+  return `${opening}, over which ${fastest.label} has the highest speedup, ${speedupText(experiment, { time, best }, fastest)}.`
+}
+
 /** Chooses targets that every run of the first baseline and of the strategy that ends best reaches. */
 function racesOf(experiment: Experiment, final: Metric, bases: Cell[], challenger: Cell | undefined): [early: Race, late: Race] {
   const { higherIsBetter } = final
@@ -91,11 +105,11 @@ function findingOf(experiment: Experiment, final: Metric, [early, late]: [Race, 
     `The best baseline at the early target is ${winner(early)}.`,
     `At the late target it is ${winner(late)}, which ends at ${final.format(meanOf(final, late.best))}.`,
     ...results,
-    ranked.length > MAX_NAMED ? 'No other strategy leads at either target.' : ''
+    ranked.length > MAX_NAMED ? 'The report has the other strategies, of which none is the fastest at either target.' : ''
   ])
 }
 
-function speedupText(experiment: Experiment, { time, best }: Race, cell: Cell): string {
+function speedupText(experiment: Experiment, { time, best }: Omit<Race, 'target'>, cell: Cell): string {
   if (!isComplete(experiment, time, cell)) return ''
   if (cell === best) return 'best baseline'
   return formatRatio(pairedRatio(bySeed(cell, time.of), bySeed(best, time.of)).ratio) + caveat(experiment, time, best, cell)

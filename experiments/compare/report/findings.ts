@@ -8,7 +8,7 @@ import { subjectOf } from '../subject.ts'
 import { type Cell, classifies, isComparable, primaryCells } from '../summary.ts'
 import { reaches } from '../target.ts'
 import type { Experiment } from '../types.ts'
-import { againstBaselines } from './against-baselines.ts'
+import { againstBaselines, bestBaselineAtTarget } from './against-baselines.ts'
 import { comparesCodecs, ranking, scaling, slowdown, traffic } from './rankings.ts'
 import { sensitivity, untunedMetric } from './sensitivity.ts'
 import { capitalised, counted, list, metricName, paragraph, shortList } from './wording.ts'
@@ -36,7 +36,11 @@ export function findingsOf(study: Study, all: readonly Cell[]): Finding[] {
   const under = (delay: string) => (delays.length > 1 ? ` (${delay})` : '')
   const ranked = (by: typeof metric, delay: string, more = ''): Finding => ({
     topic: capitalised(metricName(experiment, by)) + under(delay),
-    text: paragraph([ranking(experiment, cells, by, delay), by === 'time' ? '' : unequalSamples(experiment), more])
+    text: paragraph([
+      ranking(experiment, cells, by, delay),
+      by === 'time' ? bestBaselineAtTarget(study, all, delay) : unequalSamples(experiment),
+      more
+    ])
   })
   const quality = subjectOf(experiment).logsScore ? 'score' : classifies(study.reported.results) ? 'accuracy' : 'loss'
   const second = metric === 'time' ? quality : 'time'

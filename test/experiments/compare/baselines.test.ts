@@ -57,6 +57,16 @@ t.test('a finding names the best baseline at each target and the cost, and warni
   t.match(summary, /\nWarning: gossip and plain allreduce: a buffer differs$/)
 })
 
+t.test("the ranking by the experiment's own target names the best baseline too", async t => {
+  const summaryWith = async (gossip: number[]) => {
+    const losses: Record<string, number[]> = { gossip, 'plain allreduce': [4, 3, 2.5, 2], 'one machine': [5, 2, 1.8, 1.5] }
+    const settings = experiment({ strategies: ['gossip'], seeds: 1, metric: 'time', target: { loss: 2 } })
+    return summaryOf(await compared(settings, spec => ({ ...result({ spec, losses: losses[spec.label]! }), bytes: 0 })))
+  }
+  t.match(await summaryWith([2, 2, 1, 1]), 'The best baseline is one machine (0.2 s), over which gossip has the highest speedup, 2.00.')
+  t.match(await summaryWith([4, 3, 2, 1]), 'The best baseline is one machine (0.2 s), and no strategy beats it.')
+})
+
 t.test('an added allreduce is tuned, and the other baselines get its rate', async t => {
   const { baselines } = await compared(experiment({ strategies: ['gossip'], tune: true, metric: 'loss' }), spec =>
     result({ spec, losses: [2, 1 + Math.abs(spec.lr - 0.05)] })
