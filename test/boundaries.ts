@@ -60,6 +60,7 @@ export const modules: Record<string, Module> = {
       'service-types.ts',
       'job/split.ts',
       'job/effective-settings.ts',
+      'job/speed/remedies.ts',
       'trainer/device-hold.ts',
       'strategies/index.ts',
       'toolkit/api.ts',
