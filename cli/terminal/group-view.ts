@@ -13,7 +13,14 @@ const MAX_LISTED = 6
 /** The part of a generation's reason that counts trainers. */
 const COUNT = /^(lost|released|joined) (\d+)$/
 /** The reasons that concern only how the nodes agree with each other. */
-const INTERNAL = /^(new voters|a voter (left|is stopping)|an earlier vote was not completed|the coordinator moved to another node)$/
+const INTERNAL = new Set([
+  'new voters',
+  'a voter left',
+  'a voter is stopping',
+  'an earlier vote was not completed',
+  'the coordinator moved to another node',
+  'decided without a majority'
+])
 
 /** Describes the changes of a job's trainers by their hosts. */
 export class GroupView {
@@ -30,7 +37,7 @@ export class GroupView {
     for (const trainer of after ?? []) this.#hosts.set(nodeOf(trainer), trainer.host)
     const size = counted(event.members.length, 'trainer')
     if (event.reason === 'start') return `started ${size}${after === undefined ? '' : ` on ${this.#hostsOf(after)}`}`
-    const reasons = event.reason.split(/[,;] /).filter(reason => !INTERNAL.test(reason))
+    const reasons = event.reason.split(/[,;] /).filter(reason => !INTERNAL.has(reason))
     const changes = before && after ? this.#changes(before, after, event.reason) : []
     const parts = changes.length > 0 ? [...changes, ...reasons.filter(reason => !COUNT.test(reason))] : reasons.map(withUnit)
     return parts.length === 0 ? undefined : plain(`${parts.join('; ')}; continuing with ${size}`)
