@@ -28,7 +28,7 @@ export function jobTable(jobs: JobStatus[], columns: number): string[] {
     job.loss === undefined ? '-' : significant(job.loss),
     job.accuracy === undefined ? '-' : percent(job.accuracy),
     job.samplesPerSecond === undefined ? '-' : perSecond(job.samplesPerSecond),
-    `${job.members.length}/${trainers(job.spec)}`,
+    job.finished === undefined ? `${job.members.length}/${trainers(job.spec)}` : '-',
     String(job.spec.priority ?? DEFAULT_PRIORITY),
     `${count(job.deviceSeconds)} s`,
     plain((job.message ?? '').replace(/^stopped/, said => (owners.size > 1 && job.stoppedBy ? `${said} by ${job.stoppedBy}` : said)))
@@ -65,8 +65,9 @@ function progress({ kind, spec, epoch, step, samples, epochSize }: JobStatus): [
   if (kind !== undefined) return ['-', kind === 'inference' ? percent(samples / epochSize, 0) : '-']
   // A script's length is unknown until it has run up to its first step.
   if (spec.scriptArgs !== undefined && epochSize === 0) return ['-', '-']
-  if (spec.steps === undefined) return [`${Math.min(epoch + 1, spec.epochs)}/${spec.epochs}`, count(step)]
-  return [String(epoch + 1), `${count(step)}/${count(spec.steps)}`]
+  const current = Math.min(epoch + 1, spec.epochs)
+  if (spec.steps === undefined) return [`${current}/${spec.epochs}`, count(step)]
+  return [String(current), `${count(step)}/${count(spec.steps)}`]
 }
 
 function trainers({ trainers }: JobSpec): string {

@@ -154,6 +154,17 @@ t.test('status shows members, devices, trainers and jobs', async t => {
   t.same(w.stdout.records, [{ type: 'status', ...(await node.status()) }])
 })
 
+t.test('a job that ended at its last step shows its last epoch, and no trainers', async t => {
+  const { w, node } = await working(t)
+  const status = await node.status()
+  const [job] = status.jobs
+  status.jobs = [{ ...job, state: 'done', finished: 1, epoch: 1, step: 8, spec: { ...job.spec, epochs: 1, steps: 8 } }]
+  node.status = async () => status
+  t.equal(await w.mesh('status'), 0)
+  t.match(w.stdout.text, /done +1 +8\/8 /)
+  t.notMatch(w.stdout.text, '/all')
+})
+
 t.test('status fits 80 columns with long names, and points out a mix of releases and a wrong clock', async t => {
   const { w, node } = await working(t)
   const status = await node.status()
