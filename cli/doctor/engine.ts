@@ -32,7 +32,7 @@ export async function checkEngine(machine: Machine): Promise<Finding[]> {
   const gpus = await machine.gpus()
   const findings = [...gpus.devices.map(device => checkGpu(device, gpus)), ...checkDiscovery(gpus), ...checkDriver(gpus)]
   // WebGPU is tried without an NVIDIA GPU too, because it runs on GPUs of other makers.
-  for (const name of ['cpu', 'cuda', 'webgpu']) findings.push(await checkProvider(machine, name))
+  for (const name of ['cpu', 'cuda', 'webgpu']) findings.push(await checkProvider(machine, name, gpus))
   if (gpus.devices.length > 0) {
     const message = 'by default, two runs on a GPU with the same seed do not repeat bit for bit'
     const mend = 'add --deterministic to mesh train if you need identical bits; mesh doctor --gpu checks that the GPUs train correctly'
@@ -50,7 +50,7 @@ function checkGpu({ id, uuid = '', name, memory }: Device, { computeCapabilities
     check,
     standing: 'lacks',
     message: `${description}: CUDA 13 does not support compute capability ${capability.toFixed(1)}; it dropped Maxwell, Pascal and Volta`,
-    mend: `use a GPU of compute capability ${MIN_COMPUTE_CAPABILITY} (Turing) or newer, or train on the CPU with --cpus N`
+    mend: `for ONNX models, use a GPU of compute capability ${MIN_COMPUTE_CAPABILITY} (Turing) or newer, or train on the CPU with --cpus N`
   }
 }
 
@@ -67,19 +67,22 @@ function checkDriver({ driver }: GpuQuery): Finding[] {
   const check = 'gpu driver'
   if (Number.parseInt(driver, 10) >= MIN_DRIVER) return [{ check, standing: 'ok', message: `NVIDIA ${driver}` }]
   const message = `NVIDIA ${driver} is too old for CUDA 13, which needs driver ${MIN_DRIVER} or newer`
-  return [{ check, standing: 'lacks', message, mend: `install NVIDIA's driver ${MIN_DRIVER} or newer` }]
+  return [{ check, standing: 'lacks', message, mend: `for ONNX models, install NVIDIA's driver ${MIN_DRIVER} or newer` }]
 }
 
-async function checkProvider(machine: Machine, name: string): Promise<Finding> {
+async function checkProvider(machine: Machine, name: string, { devices }: GpuQuery): Promise<Finding> {
   const check = `provider ${name}`
   const why = await machine.tryProvider(name)
   if (why === undefined) {
     const processor = name === 'cpu' ? `: ${cpus()[0]?.model.trim() ?? 'an unnamed processor'}` : ''
-    return { check, standing: 'ok', message: `a session ran on it${processor}` }
+    return { check, standing: 'ok', message: `ONNX models run on it${processor}` }
   }
   if (name === 'cuda' && (machine.arch ?? process.arch) === 'arm64') {
     const message = 'onnxruntime-node has no CUDA provider for arm64, which includes Jetson and Grace machines'
-    return { check, standing: 'lacks', message, mend: 'train on the CPU with --cpus N, or use an x64 machine' }
+    return { check, standing: 'lacks', message, mend: 'train ONNX models on the CPU with --cpus N, or use an x64 machine' }
   }
-  return { check, standing: name === 'cpu' ? 'broken' : 'lacks', message: `no session runs on it: ${why}`, mend: fixes[name] }
+  if (name === 'cpu') return { check, standing: 'broken', message: `ONNX models do not run on it: ${why}`, mend: fixes[name] }
+  const message = 'ONNX models do not run on it, and PyTorch does not need it'
+  if (name === 'cuda' && devices.length === 0) return { check, standing: 'lacks', message, mend: 'it needs an NVIDIA GPU' }
+  return { check, standing: 'lacks', message: `${message}: ${why}`, mend: fixes[name] }
 }

@@ -53,6 +53,12 @@ t.test('a GPU whose provider fails is reported with the cause and the command th
   })
 })
 
+t.test('a machine without an NVIDIA GPU is not advised to install the CUDA provider', async t => {
+  const tryProvider = async (name: string) => (name === 'cuda' ? 'not found' : undefined)
+  const findings = await checkEngine({ ...good, gpus: async () => ({ devices: [] }), tryProvider })
+  t.match(findings[2], { check: 'provider cuda', message: /PyTorch does not need it$/, mend: /^it needs an NVIDIA GPU$/ })
+})
+
 t.test('a driver or a GPU that CUDA 13 does not support is named', async t => {
   const devices = ['Tesla V100', 'Tesla T4'].map((name, i) => ({ id: `gpu:${i}`, uuid: `GPU-${i}`, kind: 'gpu', name, providers: [] }))
   const withDriver = (driver: string) =>
