@@ -283,6 +283,7 @@ t.test('when the node that is followed dies, another one that knows the job is f
     alone.stderr.text,
     /^error: the node that was followed is gone; the job continues on the other nodes, or when that node restarts: mesh logs job-1/
   )
+  t.match(alone.stderr.text, 'mesh fetch job-1 --out FOLDER gets its results')
 })
 
 t.test('a job that fails or is stopped by another exits 1', async t => {

@@ -22,6 +22,8 @@ export function absentNodes(mesh: Members, job: Job): string[] {
 export function absentHistoryWarning(mesh: Members, job: Job): JobEvent | undefined {
   const absent = absentNodes(mesh, job)
   if (absent.length === 0) return undefined
-  const message = `the history of job ${job.record.job} may be incomplete: events recorded on ${absent.join(', ')} are available only while that node runs`
+  const message =
+    `the history of job ${job.record.job} may be incomplete: events recorded on ${absent.join(', ')} are available only while that node ` +
+    'runs, so the losses and counts here leave out its trainers'
   return { type: 'log', level: 'warn', message, node: mesh.peer, absent }
 }

@@ -232,7 +232,7 @@ export class TransportUpgrade {
       this.#wire.hold()
       // Until the peer answers, no frames are sent and the peer's key stays valid.
       const limit = 2 * (attempt.transport.limit ?? UPGRADE_TIMEOUT_MS)
-      const silent = `bulk: ${this.#peer} did not leave ${attempt.transport.kind} within ${limit / 1000} s; reconnect or exclude the peer`
+      const silent = `bulk: ${this.#peer} did not leave ${attempt.transport.kind} within ${limit / 1000} s`
       attempt.timer = setTimeout(() => this.#wire.fail(new UnreachableError(silent)), limit).unref()
     }
     this.#wire.sendNow(encodeFrame(attempt.left, attempt.number, attempt.ring?.received ?? 0))

@@ -154,7 +154,7 @@ export class WireChannel implements BulkChannel, WireSink {
   }
 
   end(error?: Error): void {
-    const closed = new UnreachableError(`bulk: ${this.peer} closed the channel; reconnect or exclude the peer`)
+    const closed = new UnreachableError(`bulk: ${this.peer} closed the channel`)
     this.#settle(error instanceof GradmeshError ? error : closed)
     const callbacks = [...this.#closeCallbacks]
     this.#closeCallbacks.clear()

@@ -404,5 +404,5 @@ export class Wire {
 }
 
 function brokenMessage(peer: string, why: string): string {
-  return `bulk: the channel to ${peer} broke: ${why}; reconnect or exclude the peer`
+  return `bulk: the channel to ${peer} broke: ${why}`
 }
