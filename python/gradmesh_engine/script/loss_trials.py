@@ -420,7 +420,9 @@ def _report(verdict: Verdict, check: LossCheck) -> None:
             f"trainers and micro-batches; to avoid that, {_USE_RANKS}"
         )
     elif check.noise.has_noise:
-        logger.info("dropout and other noise depend on how a batch is divided; with --ranks they do not")
+        logger.info(
+            "dropout and other noise depend on how a batch is divided; pass --ranks N if they must repeat on any number of trainers"
+        )
 
 
 def _unchecked_warning(reason: str) -> str:
