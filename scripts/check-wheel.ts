@@ -320,7 +320,7 @@ async function checkDay(folder: string): Promise<void> {
   assert.equal(named.split('-py3-')[0], basename(wheel).split('-py3-')[0], 'the README names another version')
   const lab = new Lab(installInEnvironment(wheel, folder, python), folder)
   try {
-    if (values.record) writeFileSync(join(root, 'docs', 'recording.svg'), animate(await followFirstScreen(lab)))
+    if (values.record) writeFileSync(join(root, 'docs', 'recording.svg'), animate(await followFirstScreen(lab, { simulateDevices: true })))
     else await spendDay(lab, report)
   } finally {
     lab.network.close()

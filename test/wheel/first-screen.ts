@@ -8,13 +8,15 @@ import { assertLearned, cacheModel, trainUnchanged } from './trainer-script.ts'
 
 /** The 500 steps of the tutorial's script change its weights by about 1. */
 const ROUNDING = 1e-4
+const SAMPLE_MS = 1
 
 /**
  * Asserts that the loop ends with the weights of the tutorial's script before its port.
  *
+ * @param options.simulateDevices - whether the script sleeps for each sample. The hosts share their cores, so computing cannot scale.
  * @returns what the terminal of `mesh train` showed
  */
-export async function followFirstScreen(lab: Lab): Promise<Printed[]> {
+export async function followFirstScreen(lab: Lab, { simulateDevices = false } = {}): Promise<Printed[]> {
   const { node1, node2, node3 } = lab
   const [, trainer, commands, diff] = blocksOf('README.md')
   const [create, accept, train] = commandsOf(commands!) as [string, string, string]
@@ -26,14 +28,16 @@ export async function followFirstScreen(lab: Lab): Promise<Printed[]> {
   await Promise.all([original, join(node3), cacheModel(lab, trainer!.code, [node1, node3])])
   await trainUnchanged(lab, trainer!.code, train)
   await Promise.all([assertLearned(lab), join(node2)])
-  node3.write({ 'project/train.py': patched(script, diff!) })
+  const ported = patched(script, diff!)
+  node3.write({ 'project/train.py': simulateDevices ? withDeviceTime(ported) : ported })
 
-  const printed = [now(`node3$ ${train}\r\n`)]
+  const printed = simulateDevices ? [remark(`the GPUs are simulated by a sleep of ${SAMPLE_MS} ms per sample`)] : []
+  printed.push(now(`node3$ ${train}\r\n`))
   const job = lab.start(`script -qec 'stty cols ${COLUMNS} && exec ${train}' /dev/null`)
   job.child.stdout.on('data', text => printed.push(now(text)))
   await job.waitFor(/epoch 1: 12,000 samples committed/)
   node1.powerOff()
-  printed.push({ ...now('node1, which created the mesh, loses power'), isRemark: true })
+  printed.push(remark('node1, which created the mesh, loses power'))
   await job.waitFor(/epoch 5: 12,000 samples committed/)
   const { code, text } = await job.ended
   assert.equal(code, 0, text)
@@ -51,6 +55,14 @@ export async function assertOriginalWeights(lab: Lab): Promise<void> {
 
 function tutorialFile(name: string): string {
   return blocksOf('docs/start/tutorial.md').find(block => block.file === name)!.code
+}
+
+function withDeviceTime(script: string): string {
+  return `import time\n${script.replace(/^( +)loss_fn\(/m, `$1time.sleep(len(x) * ${SAMPLE_MS / 1000})\n$&`)}`
+}
+
+function remark(text: string): Printed {
+  return { ...now(text), isRemark: true }
 }
 
 function now(text: string): Printed {
