@@ -1,12 +1,17 @@
 import { setTimeout as sleep } from 'node:timers/promises'
 import { isFinal, type JobEvent, type JobStatus, type NodeService } from '../actors/training/service-types.ts'
+import { AbortedError } from '../common/index.ts'
 import { plain } from '../common/text/index.ts'
 import { type FollowInit, followJob } from '../library/commands.ts'
+import type { Context } from './context.ts'
+import { otherNode } from './control/discover.ts'
 import { createView, type JobView, observe, progressLine } from './terminal/job-view.ts'
 import type { Output } from './terminal/output.ts'
 import { ScriptView } from './terminal/script-view.ts'
 
 const POLL_INTERVAL_MS = 100
+const RESTART_POLL_INTERVAL_MS = 1000
+const RESTART_TIMEOUT_MINUTES = 10
 /** A warning with this end says that a script may not get the result of stock PyTorch. It is repeated when the job ends. */
 const RESULT_MAY_DIFFER = '(the result may differ)'
 
@@ -61,6 +66,29 @@ export async function showJob({
   output.endLive()
   for (const message of doubts) output.line(`warning, as above: ${plain(message)}`)
   return view
+}
+
+/**
+ * Returns the node through which a job is followed once `lost` is gone: another one on this machine, or `lost` when it has restarted.
+ * Only a command in a terminal waits for a restart, because a program that runs the command may need its exit code to restart the node.
+ */
+export async function replaceNode(context: Context, lost: NodeService, job: string, signal: AbortSignal): Promise<NodeService | undefined> {
+  const { output, now } = context
+  const other = await otherNode(context, job)
+  if (other !== undefined || !output.live) return other
+  const deadline = now() + RESTART_TIMEOUT_MINUTES * 60_000
+  output.endLive()
+  output.warn(`the node that was followed is gone; waiting up to ${RESTART_TIMEOUT_MINUTES} minutes for it to be started again`)
+  output.line('the job does not need this command, which Ctrl-C ends')
+  while (now() < deadline) {
+    await sleep(RESTART_POLL_INTERVAL_MS, undefined, { signal }).catch(() => {
+      throw new AbortedError('interrupted')
+    })
+    if ((await lost.job(job, { signal }).catch(() => undefined)) === undefined) continue
+    output.line('the node is back')
+    return lost
+  }
+  return undefined
 }
 
 /** Says on the live line what the submission of a script is waiting for. */

@@ -11,7 +11,7 @@ export interface FollowInit {
   job: string
   /** Keep following until the job ends. @default true */
   live?: boolean
-  /** Finds another node on this machine to fail over to. */
+  /** Finds the node to fail over to. */
   next?(): Promise<NodeService | undefined>
   signal?: AbortSignal
 }

@@ -17,8 +17,7 @@ import { dashed, type OptionValues, pick, string, valuesFor } from '../../common
 import { bytes, counted, quote } from '../../common/text/index.ts'
 import { localOptions, PRINTED_FOLDER, resultOptions, saveScriptOutput } from '../../library/commands.ts'
 import type { Context, LocalMesh } from '../context.ts'
-import { otherNode } from '../control/discover.ts'
-import { showJob } from '../follow.ts'
+import { replaceNode, showJob } from '../follow.ts'
 import { withNode } from '../inference-run.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, atNode, checkEmbedded, nodeCommand } from '../options.ts'
@@ -109,7 +108,7 @@ async function run(context: Context, spec: ScriptSpec, flags: Flags): Promise<vo
     const source = { service }
     const results = new ScriptResults(source, job, out, { destination, warn: output.warn, note: noteOn(output), signal })
     results.follow()
-    const next = async () => (embedded === undefined ? otherNode(context, job) : undefined)
+    const next = async () => (embedded === undefined ? replaceNode(context, source.service, job, signal) : undefined)
     const script = new ScriptView(output, flags.allTrainers)
     const { state, message = 'no reason was given' } = await showJob({ source, job, output, script, next, signal, reportsFailure: true })
     // An embedded node deletes its files when it closes.

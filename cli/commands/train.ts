@@ -23,9 +23,9 @@ import { checkAccuracy, dataRoots, prepareRun, type RunFlags, RunRecorder, train
 import { withChosenStrategy } from '../auto-strategy.ts'
 import { applyConfigurationFile } from '../configuration.ts'
 import { type Context, runContext } from '../context.ts'
-import { findNode, otherNode } from '../control/discover.ts'
+import { findNode } from '../control/discover.ts'
 import { type Embedded, embed } from '../control/embedded.ts'
-import { announceCheck, showDuringCheck, showJob } from '../follow.ts'
+import { announceCheck, replaceNode, showDuringCheck, showJob } from '../follow.ts'
 import { INTERRUPTED, interruptible } from '../interrupt.ts'
 import { addFlags, addNegations, atNode, checkEmbedded, nodeCommand, text } from '../options.ts'
 import { readyToResume } from '../ready-to-resume.ts'
@@ -200,7 +200,7 @@ async function followInto(
     job,
     output: context.output,
     script,
-    next: async () => (target.embedded === undefined ? otherNode(context, job) : undefined),
+    next: async () => (target.embedded === undefined ? replaceNode(context, target.service, job, signal) : undefined),
     signal,
     reportsFailure: true,
     // A failed job advises fetching its files first. This command has them already and gives its own advice at the end.

@@ -286,6 +286,44 @@ t.test('when the node that is followed dies, another one that knows the job is f
   t.match(alone.stderr.text, 'mesh fetch job-1 --out FOLDER gets its results')
 })
 
+t.test('in a terminal, the command waits for its only node', async t => {
+  const waiting = async (t: Test) => {
+    const w = world(t, { isTTY: true })
+    await w.node('node', { events: goodRun().slice(0, 7) })
+    const exit = w.mesh('train', ...flags, '--out', 'out')
+    await w.stdout.shows('\r')
+    await w.kill('node')
+    await w.stderr.shows('waiting up to 10 minutes')
+    return { w, exit }
+  }
+
+  await t.test('and completes the run folder after a restart', async t => {
+    const { w, exit } = await waiting(t)
+    const restarted = await w.node('node', { events: goodRun(), files: goodFiles })
+    await restarted.submit(jobSpec({ model: 'lenet', data: 'digits' }, w.folder))
+    t.equal(await exit, 0)
+    const recorded = readFileSync(join(w.folder, 'out', 'metrics.jsonl'), 'utf8')
+    t.same(JSON.parse(`[${recorded.trim().replaceAll('\n', ',')}]`), goodRun())
+    t.ok(existsSync(join(w.folder, 'out', 'model.onnx')))
+  })
+
+  await t.test('until Ctrl-C', async t => {
+    const { w, exit } = await waiting(t)
+    w.interrupt()
+    t.equal(await exit, 130)
+    t.match(w.stdout.text, 'mesh fetch job-1 --out DIR')
+    t.notMatch(w.stderr.text, 'error')
+  })
+
+  await t.test('for ten minutes, and does not take a node of another mesh for it', async t => {
+    const { w, exit } = await waiting(t)
+    await w.node('node', { job: 'of another mesh' })
+    w.time += 600_000
+    t.equal(await exit, 1)
+    t.match(w.stderr.text, 'mesh fetch job-1 --out FOLDER gets its results')
+  })
+})
+
 t.test('a job that fails or is stopped by another exits 1', async t => {
   const failed = world(t)
   embedded(failed, { events: [...goodRun().slice(0, 6), { type: 'state', job: 'job-1', state: 'failed', message: 'loss is not finite' }] })
