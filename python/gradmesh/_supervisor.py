@@ -79,14 +79,32 @@ def environment(home: str) -> dict[str, str]:
     return env
 
 
+class _StopRequest:
+    """An event that SIGHUP and SIGTERM also set.
+
+    PySpark sends SIGHUP twice, and a handler that set a `threading.Event` would deadlock if the second signal interrupted it.
+    """
+
+    def __init__(self) -> None:
+        self._reader, self._writer = os.pipe()
+        os.set_blocking(self._writer, False)
+        signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
+        for number in (signal.SIGHUP, signal.SIGTERM):
+            signal.signal(number, lambda *_: None)
+
+    def set(self) -> None:
+        os.write(self._writer, b"\0")
+
+    def wait(self) -> None:
+        os.read(self._reader, 1)
+
+
 def supervise(settings: dict[str, Any]) -> None:
     # The caller waits only for the parent, and for the end of the output. The child stays in the process group of PySpark's daemon,
     # which gets SIGHUP when the executor ends.
     if os.fork() != 0:
         os._exit(0)
-    stop = threading.Event()
-    for number in (signal.SIGHUP, signal.SIGTERM):
-        signal.signal(number, lambda *_: stop.set())
+    stop = _StopRequest()
     host, port = settings["lifeline"]
     try:
         lifeline = socket.create_connection((host, port), _CONNECT_TIMEOUT_S)
@@ -131,7 +149,7 @@ def keep_alive(lifeline: socket.socket) -> None:
             lifeline.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
-def _watch(lifeline: socket.socket, stop: threading.Event) -> None:
+def _watch(lifeline: socket.socket, stop: _StopRequest) -> None:
     with suppress(OSError):  # A broken connection means the same as a closed one.
         lifeline.recv(1)
     stop.set()
@@ -149,7 +167,7 @@ def _find_command(of_driver: list[str], name: str) -> list[str]:
     return of_driver if is_here else ["mesh"]
 
 
-def _run_node(settings: dict[str, Any], folder: str, lifeline: socket.socket, stop: threading.Event) -> None:
+def _run_node(settings: dict[str, Any], folder: str, lifeline: socket.socket, stop: _StopRequest) -> None:
     command = [*_find_command(settings["command"], settings["name"]), "join", "--json", f"--state-dir={folder}", *settings["flags"]]
     pipe, env = subprocess.PIPE, environment(folder) | settings["env"]
     try:
@@ -174,7 +192,7 @@ def terminate(process: "subprocess.Popen[bytes]") -> None:
         process.wait()
 
 
-def _follow(node: "subprocess.Popen[bytes]", ready: str, lifeline: socket.socket, stop: threading.Event) -> None:
+def _follow(node: "subprocess.Popen[bytes]", ready: str, lifeline: socket.socket, stop: _StopRequest) -> None:
     """Reads the node's output to its end. Standard output holds the invite and the HTTP token, so only standard error is logged."""
     assert node.stdout is not None
     last_error = ["it printed nothing"]
