@@ -4,6 +4,7 @@ import { branchOf, isShared, type Lineage, partingOf, TRUNK } from '../actors/jo
 import type { JobFile } from '../actors/training/service-types.ts'
 import { checkFormatVersion } from '../common/index.ts'
 import { writeAtomically } from '../disk/index.ts'
+import { jobOf } from './run-checkpoints.ts'
 
 /** Says which history the checkpoints in a run's folder belong to. It exists only if the run's job has branched. */
 const BRANCH_FILE = '.branch.json'
@@ -24,8 +25,14 @@ export async function followBranch(run: string, job: string, files: JobFile[], l
   const lineage = await lineageOf()
   const parting = partingOf(known, lineage)
   const folders = (await readdir(join(run, 'checkpoints')).catch(() => [])).map(name => `checkpoints/${name}/`)
-  const discarded = folders.filter(folder => /\/\d+(-\d+)?\/$/.test(folder) && !isShared(folder, parting))
-  for (const folder of discarded) await rm(join(run, folder), { recursive: true })
+  const discarded: string[] = []
+  for (const folder of folders.filter(folder => /\/\d+(-\d+)?\/$/.test(folder) && !isShared(folder, parting))) {
+    // The folder of a resumed run also has the checkpoints of earlier jobs. One without a manifest is incomplete.
+    const writer = await readFile(join(run, folder, 'manifest.json'), 'utf8').then(jobOf, () => job)
+    if (writer !== job) continue
+    await rm(join(run, folder), { recursive: true })
+    discarded.push(folder)
+  }
   await writeAtomically(path, JSON.stringify({ formatVersion: FORMAT_VERSION, job, lineage }), { mode: 0o644 })
   return discarded
 }

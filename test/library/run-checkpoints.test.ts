@@ -1,4 +1,5 @@
-import { basename } from 'node:path'
+import { readdirSync } from 'node:fs'
+import { basename, join } from 'node:path'
 import t from 'tap'
 import { checkpointFiles, checkpointName, type Fork } from '../../actors/jobs/records.ts'
 import type { NodeService } from '../../actors/training/service-types.ts'
@@ -34,4 +35,12 @@ t.test('a run resumes from what its job has written after a return to an earlier
   t.equal(await resumeWith(run, { job: 'first', step: 50, generation: 1, generationStart: 0 }), 50)
   t.equal(await resumeWith(run, { job: 'first', step: 20, generation: 2, generationStart: 10 }), 20)
   t.equal(await resumeWith(run, { job: 'second', step: 30, generation: 1, generationStart: 20 }), 30)
+})
+
+t.test('a branch deletes no checkpoint of an earlier job of the run', async t => {
+  const run = t.testdir()
+  await resumeWith(run, { job: 'earlier', step: 40, generation: 1, generationStart: 0 })
+  const fork = { id: 'a', parent: '', generation: 1, step: 0, voters: [] }
+  await resumeWith(run, { job: 'later', step: 50, generation: 1, generationStart: 40 }, fork)
+  t.same(readdirSync(join(run, 'checkpoints')), ['00000040', '00000050'])
 })
