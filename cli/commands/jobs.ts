@@ -52,7 +52,9 @@ export function jobTable(jobs: JobStatus[], columns: number): string[] {
 }
 
 function defaultName(job: JobStatus): string {
-  const { model, data, scriptArgs } = job.spec
+  const { data, scriptArgs } = job.spec
+  // A resumed job has the run's packed copy of the code as its model.
+  const model = job.spec.model?.replace(/\.py\.json$/, '.py')
   const subject = data === undefined || isOwnData(data) ? model : `${model} on ${data}`
   if (isInferenceJob(job)) return `${job.spec.task} ${subject}`
   if (isTorchrunJob(job)) return [job.spec.script, ...(job.spec.args ?? [])].join(' ').slice(0, 64)

@@ -79,10 +79,10 @@ export function hasOwnLoop(job: JobStatus): boolean {
   return taskOf(job) === 'train' && job.spec.scriptArgs !== undefined
 }
 
-/** Returns a job's model, or the name of its script. */
+/** Returns a job's model, or the name of its script, which a resumed job has as a packed JSON file. */
 export function programOf(job: JobStatus): string | undefined {
   if (isTorchrunJob(job)) return (job.spec as { script?: string }).script
-  return hasOwnLoop(job) ? job.spec.model.split('/').at(-1) : job.spec.model
+  return hasOwnLoop(job) ? job.spec.model.replace(/^.*\/|\.json$/g, '') : job.spec.model
 }
 
 /** Returns the completed fraction of a job, if it is known. */
