@@ -36,8 +36,8 @@ export class GroupView {
     this.#trainers = after
     for (const trainer of after ?? []) this.#hosts.set(nodeOf(trainer), trainer.host)
     const size = counted(event.members.length, 'trainer')
-    if (event.reason === 'start') return `started ${size}${after === undefined ? '' : ` on ${this.#hostsOf(after)}`}`
     const reasons = event.reason.split(/[,;] /).filter(reason => !INTERNAL.has(reason))
+    if (reasons.join() === 'start') return `started ${size}${after === undefined ? '' : ` on ${this.#hostsOf(after)}`}`
     const changes = before && after ? this.#changes(before, after, event.reason) : []
     const parts = changes.length > 0 ? [...changes, ...reasons.filter(reason => !COUNT.test(reason))] : reasons.map(withUnit)
     return parts.length === 0 ? undefined : plain(`${parts.join('; ')}; continuing with ${size}`)

@@ -17,6 +17,7 @@ function follower() {
 
 t.test('a change of trainers names the hosts, and the devices if the host has others', async t => {
   const change = follower()
+  t.equal(follower()('A0', 'start; decided without a majority'), 'started 1 trainer on ant')
   t.equal(change('B0 B1 A0 A1', 'start'), 'started 4 trainers on ant and bee')
   t.equal(change('B0 B1', 'lost 2; decided without a majority'), 'lost ant; continuing with 2 trainers')
   t.equal(change('B0 C0', 'lost 1, joined 1'), 'lost gpu:1 on bee; cat joined; continuing with 2 trainers')

@@ -100,6 +100,36 @@ t.test('a script on two hosts with one port each survives a power cut of each, a
   t.comment(log.replace(/^(epoch|checkpoint) .*\n/gm, ''))
 })
 
+t.test(
+  'a resumed job starts although the other host is lost before its first step, and keeps the earlier checkpoints',
+  { skip },
+  async t => {
+    const { a, b, flags } = await startLab(t)
+    const waits = 'import os, time\nopen("/tmp/started", "w")\nwhile os.path.exists("/tmp/wait"):\n    time.sleep(0.1)\n'
+    a.write({ 'project/train.py': waits + SCRIPT })
+    await a.output('mesh train train.py --steps 4 --out runs/two', { cwd: 'project' })
+    const [earlier] = readdirSync(a.path('project/runs/two/checkpoints'))
+    for (const host of [a, b]) await host.output('rm -f /tmp/started && touch /tmp/wait')
+    const command = a.start('mesh train --resume runs/two --steps 100000', { cwd: 'project' })
+    await until('the script to start', () => existsSync(b.path('/tmp/started')), TIMEOUT_MS)
+    b.powerOff()
+    await a.output('rm /tmp/wait')
+    await trains(a, 'alone')
+    b.powerOn()
+    await b.output('rm -f /tmp/wait')
+    await startNode(b, flags(b))
+    await trains(b, 'together')
+    a.write({ '/tmp/end': '' })
+    const { code, text } = await command.ended
+    t.equal(code, 0, text)
+    t.match(text, /continues from step 4 on a/)
+    const { steps, counts } = JSON.parse(a.read('project/counts.json'))
+    t.same(counts, Array(40).fill(steps / STEPS_PER_EPOCH), 'each sample was applied once in each epoch')
+    t.ok(existsSync(a.path(`project/runs/two/checkpoints/${earlier}/manifest.json`)))
+    t.equal((await a.output('mesh jobs')).match(/ train\.py /g)?.length, 2, 'both jobs are listed under the name of the script')
+  }
+)
+
 t.test('a branch that finishes during a cut is the result of the command on the other side', { skip }, async t => {
   const { heal, a, b, cut, checkResults } = await startLab(t)
   const command = a.start('mesh train train.py --checkpoint-every 4', { cwd: 'project' })

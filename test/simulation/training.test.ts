@@ -4,7 +4,7 @@ import { coordinatorStep } from '../../actors/jobs/coordinator/core.ts'
 import { composeGroup } from '../../actors/jobs/coordinator/group.ts'
 import { StepsOnce } from './checkers/steps-once.ts'
 import { caught, passes } from './claims.ts'
-import { oneOfTwoDies, sidesContinue, twoMachines } from './scenarios/branches.ts'
+import { oneOfTwoDies, otherDiesDuringStart, sidesContinue, twoMachines } from './scenarios/branches.ts'
 import { nodesJoin, partsComeAndGo, startIsLost, trainersComeAndGo, votersHandOver } from './scenarios/training.ts'
 
 const STEPS_ONCE = 'no step is committed twice or by two generations'
@@ -20,6 +20,7 @@ t.test('nodes join between two steps, unless the trainers cannot pause', async t
 
 t.test('either of two machines continues alone, unless the job is to wait', async t => {
   passes(t, oneOfTwoDies(), 6)
+  passes(t, otherDiesDuringStart(), 12)
   caught(t, oneOfTwoDies({ onSplit: undefined }), 1, 'the survivor continues from its own state')
 })
 

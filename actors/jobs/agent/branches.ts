@@ -57,12 +57,13 @@ export class Branches {
   open(job: LocalJob, fork: Omit<Fork, 'id' | 'parent'>): void {
     const { mesh, voters } = this.#init
     const id = randomBytes(4).toString('hex')
-    const standing = withFork(this.#own(job), { ...fork, id })
+    const step = job.group === undefined ? (job.outline.resumes?.step ?? fork.step) : fork.step
+    const standing = withFork(this.#own(job), { ...fork, id, step })
     if (standing === undefined || job.isChangingBranch || voters.next(job).generation !== fork.generation) return
     const missing = voters.of(job).filter(voter => !fork.voters.includes(voter))
     this.#enter(job, standing)
     if (missing.length === 0) return
-    const cause = `${missing.join(', ')} cannot be reached, so the job continues from step ${fork.step} on ${mesh.peer}, as branch ${id}`
+    const cause = `${missing.join(', ')} cannot be reached, so the job continues from step ${step} on ${mesh.peer}, as branch ${id}`
     job.add({ type: 'log', level: 'warn', message: `${cause}; if both sides train, the one that gets further is kept`, node: mesh.peer })
   }
 

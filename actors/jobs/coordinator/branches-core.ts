@@ -48,7 +48,9 @@ export function forkBefore(s: CoordinatorState, { self, voters, needed, members 
   const returned = s.group?.members.filter(member => continues(member) && !voters.includes(member.node)) ?? []
   const isWhole = new Set(held.map(holder => holder.part)).size === (s.replica?.parts ?? 1)
   const isOneOfTwo = voters.length === 2 && reachable.includes(self)
-  const mayGoOn = onSplit === 'continue' ? reachable.length > 0 : onSplit === 'auto' && isOneOfTwo && isWhole
+  // Before the first generation there is no state to hold. Only the submitter is sure to have the job's files then.
+  const canStart = s.group === undefined && self === s.record.submitter
+  const mayGoOn = onSplit === 'continue' ? reachable.length > 0 : onSplit === 'auto' && isOneOfTwo && (isWhole || canStart)
   if (reachable.length < needed ? !mayGoOn : returned.length === 0) return undefined
   return { step, voters: [...new Set([...reachable, ...returned.map(member => member.node)])] }
 }

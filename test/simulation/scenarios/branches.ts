@@ -4,24 +4,25 @@ import { OneHistory } from '../checkers/one-history.ts'
 import { type TrainingProgramOptions, trainingProgram } from '../programs/training.ts'
 import type { Scenario } from '../scenario.ts'
 
+/** The first generation is decided before this time. */
 const FIRST_FAULT_MS = 4000
 const UNTIL_MS = 22_000
 
 /** Two machines die in turn, freeze and lose each other, in one direction or both. All faults end. */
-export function twoMachines(options: TrainingProgramOptions = {}): Scenario {
+export function twoMachines(options: TrainingProgramOptions = {}, { duringStart = false } = {}): Scenario {
   return {
-    name: 'two-machines',
+    name: duringStart ? 'two-machines-starting' : 'two-machines',
     nodes: [2, 2],
     boot: names => trainingProgram(names, 1, { onSplit: 'auto', ...options }),
     network: { minDelay: 0.5, meanDelay: 10, loss: 0.05, duplicate: 0.1, reorder: 0.3 },
     disk: { minDelay: 1, meanDelay: 10 },
-    from: FIRST_FAULT_MS,
+    from: duringStart ? 0 : FIRST_FAULT_MS,
     until: UNTIL_MS,
     end: UNTIL_MS + 2000,
     overtime: 70_000,
     troubles: {},
     script(world, random, names) {
-      for (let at = FIRST_FAULT_MS; at < UNTIL_MS; ) {
+      for (let at = FIRST_FAULT_MS * (duringStart ? random.float() : 1); at < UNTIL_MS; ) {
         const node = names[random.int(names.length)]!
         const from = names.filter(name => name === node || (names.length > 2 && random.float() < 0.3))
         const to = names.filter(name => !from.includes(name))
@@ -61,6 +62,15 @@ export function oneOfTwoDies(options: TrainingProgramOptions = {}): Scenario {
     end: 15_000,
     script: (world, random, names) => world.at(FIRST_FAULT_MS + 1000 * random.float(), () => world.crash(names[random.int(2)]!, false)),
     checkers: () => [new SurvivorGoesOn()]
+  }
+}
+
+/** The machine that has not submitted the job loses its power for good, around the time of the first generation. */
+export function otherDiesDuringStart(options: TrainingProgramOptions = {}): Scenario {
+  return {
+    ...oneOfTwoDies(options),
+    name: 'other-dies-during-start',
+    script: (world, random, names) => world.at(FIRST_FAULT_MS * random.float(), () => world.crash(names[1]!, false))
   }
 }
 

@@ -1,7 +1,7 @@
 import { outerSteps } from '../outer-steps.ts'
 import type { OwnWorld, Scenario } from '../scenario.ts'
 import { duellingProposers } from './agreement.ts'
-import { oneOfTwoDies, sidesContinue, twoMachines } from './branches.ts'
+import { oneOfTwoDies, otherDiesDuringStart, sidesContinue, twoMachines } from './branches.ts'
 import { callsUnderFaults } from './calls.ts'
 import { actorsThatSleep, forcedRecovery, ownersUnderFaults, partitionsThatMove, votersThatChange } from './fenced.ts'
 import { busyForLong, healing, oneGoes } from './membership.ts'
@@ -25,6 +25,8 @@ export const scenarios: { scenario: Scenario | OwnWorld; share: number }[] = [
   { scenario: partsComeAndGo(), share: 0.03 },
   { scenario: nodesJoin(), share: 0.005 },
   { scenario: twoMachines(), share: 0.04 },
+  { scenario: twoMachines({}, { duringStart: true }), share: 0.01 },
+  { scenario: otherDiesDuringStart(), share: 0.005 },
   { scenario: sidesContinue(), share: 0.01 },
   { scenario: oneOfTwoDies(), share: 0.005 },
   { scenario: startIsLost(), share: 0.002 },
