@@ -3,6 +3,7 @@ import { existsSync } from 'node:fs'
 import { readFile } from 'node:fs/promises'
 import { dirname, join, relative } from 'node:path'
 import ignore, { type Ignore } from 'ignore'
+import { decodeText } from '../../common/index.ts'
 
 /** It has Git's syntax, is for rules that are not to apply to Git, and takes precedence. */
 export const MESH_IGNORE = '.meshignore'
@@ -31,8 +32,8 @@ export class IgnoreRules {
   async read(folder: string, ...defaults: string[]): Promise<void> {
     if (this.#rules.has(folder)) return
     const paths = this.#files.map(name => join(folder, name)).filter(existsSync)
-    const texts = [...defaults, ...(await Promise.all(paths.map(path => readFile(path, 'utf8'))))]
-    if (texts.length > 0) this.#rules.set(folder, ignore({ ignorecase: false }).add(texts.flatMap(text => text.split(/\r?\n/))))
+    const texts = [...defaults, ...(await Promise.all(paths.map(path => readFile(path).then(decodeText))))]
+    if (texts.length > 0) this.#rules.set(folder, ignore({ ignorecase: false }).add(texts.flatMap(linesOf)))
   }
 
   /** @param path - an absolute path */
@@ -45,6 +46,11 @@ export class IgnoreRules {
     }
     return ignored
   }
+}
+
+/** A carriage return ends a line only in a file without line feeds, because macOS has a file `Icon\r` that rules often name. */
+function linesOf(text: string): string[] {
+  return text.split(text.includes('\n') ? /\r?\n/ : '\r')
 }
 
 /** Returns the folders from the root of the Git repository down to the parent of `folder`. There are none outside a repository. */
