@@ -160,7 +160,8 @@ class Sweep {
         if (problem !== undefined) throw new InvalidParametersError(problem)
       },
       onStart: (job, adopted) => onStart?.({ trial, round: round + 1, job, adopted }),
-      collect: async (job, signal) => end(await this.#store.collect(keys[round], { service, job, spec, date: date() }, { signal, warn })),
+      collect: async (job, signal) =>
+        end(await this.#store.collect(keys[round], { service, job, spec, date: date(), previous: keys[round - 1] }, { signal, warn })),
       onError: (error, job) => {
         if (problem !== undefined || (job === undefined && index === 0 && round === 0)) throw error
         end({ state: 'failed', job, message: error.message })

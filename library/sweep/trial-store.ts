@@ -82,10 +82,13 @@ export class TrialStore {
     return path && existsSync(path) ? path : undefined
   }
 
-  /** Follows a job to its end, and stores its metrics, its last checkpoint, its model and its result. */
+  /**
+   * Follows a job to its end, and stores its metrics, its last checkpoint, its model and its result. If the trial was already complete in
+   * the round with the key `previous`, the job trains no step, and that round's values still hold.
+   */
   async collect(
     key: string,
-    { service, job, spec, date }: { service: NodeService; job: string; spec: JobSpec; date: Date },
+    { service, job, spec, date, previous }: { service: NodeService; job: string; spec: JobSpec; date: Date; previous?: string },
     options: { signal: AbortSignal; warn(message: string): void }
   ): Promise<TrialResult> {
     const { signal, warn } = options
@@ -102,15 +105,16 @@ export class TrialStore {
         if (event.type === 'paused' || (event.type === 'log' && event.level === 'error')) warn(`job ${job}: ${event.message}`)
       }
       signal.throwIfAborted()
-      const { state, message = `the job was ${state}`, loss, accuracy, score } = await service.job(job, { signal })
+      const { state, message = `the job was ${state}`, loss, accuracy, score, step, resumes } = await service.job(job, { signal })
       if (!isFinal(state)) throw new UnreachableError(`the node stopped reporting job ${job} before it ended`)
       if (state !== 'done' && !isDivergence(message)) return { state: 'failed', job, message: causeOf(message) }
       let result: TrialResult = { state: 'diverged', job, message: causeOf(message) }
       if (state === 'done') {
         await folder.finish(service, job, true, options)
         const [model, checkpoint] = [folder.model, folder.checkpoint].map(file => file && relative(path, file))
-        result = { state: 'done', job, loss, accuracy, model, checkpoint }
-        if (loopOf(spec).scoresModel) result.logged = Object.fromEntries(logged)
+        const before = previous !== undefined && step === resumes?.step ? this.read(previous) : undefined
+        result = { ...before, state: 'done', job, loss: loss ?? before?.loss, accuracy, model, checkpoint }
+        if (loopOf(spec).scoresModel) result.logged = { ...before?.logged, ...Object.fromEntries(logged) }
         if (score !== undefined) result.reported = { name: score.name, higherIsBetter: score.higherIsBetter }
       }
       writeRunFile(join(path, RESULT), [`${JSON.stringify({ formatVersion: FORMAT_VERSION, ...result })}\n`])

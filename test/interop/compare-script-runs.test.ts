@@ -81,6 +81,16 @@ t.test('a script', { ...options }, async t => {
     t.equal(read('notes.txt'), 'mine')
   })
 
+  await t.test('a trial that is complete after the first round keeps its values', { ...options }, async t => {
+    const { code, output } = await mesh(
+      `sweep train.py --python ${python} --vary lr=0.0001,0.05 --halving 2 --min-budget 99 --out runs/short`
+    )
+    t.equal(code, 0, output)
+    const [best, other] = rowsOf(read('runs/short/results.csv'))
+    isClose(t, best!.score, -(await reference('allreduce', '--lr', '0.05')), 'the best trial')
+    t.ok(Number(best!.loss) > 0 && Number(best!.loss) < Number(other!.loss), `its training loss is ${best!.loss}`)
+  })
+
   // With gossip, this replica skips to its last step. A single trainer takes all its steps, and the outer update follows them.
   const asynchronous = ['gossip', { strategy: 'async-diloco', trainers: 1, options: { h: 50 } }]
   for (const [script, name] of Object.entries({ 'hf.py': 'transformers', 'lit.py': 'pytorch_lightning' })) {
