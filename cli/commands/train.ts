@@ -210,7 +210,9 @@ async function followInto(
       evaluated ||= event.type === 'evaluation'
     }
   })
-  const { step, loss, accuracy, score, dataWaitMs, spec: submitted } = await target.service.job(job, { signal })
+  const { step, loss, accuracy, score, dataWaitMs, resumes, spec: submitted } = await target.service.job(job, { signal })
+  if (view.state === 'done' && step === resumes?.step)
+    context.output.line(`no step was trained, because the run was complete at step ${step}; give it more epochs or steps to continue`)
   // The last metrics can be several steps older than a failure or a script's `break`, and a resumed run that was complete has none.
   if (view.state === 'failed' || view.step === 0 || loopOf(submitted).name === 'script') view.step = Math.max(view.step, step)
   Object.assign(view, { dataWaitMs, score, trainingLoss: evaluated ? undefined : loss })

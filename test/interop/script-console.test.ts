@@ -109,3 +109,31 @@ t.test('on two nodes', { skip }, async t => {
     t.match(await mesh('logs', 'chatty', '--trainer', 'x'), { code: 2, output: `use one of ${trainer}` })
   })
 })
+
+t.test('the final loss is the mean of all samples, however they were divided, and a run without a step has none', { skip }, async t => {
+  write(
+    'constant.py',
+    `import torch, gradmesh
+model = torch.nn.Embedding.from_pretrained(torch.tensor([[0.0], [0.0], [0.0], [8.0]]), freeze=False)
+optimizer = torch.optim.SGD(model.parameters(), lr=1e-9)
+job = gradmesh.attach(model, optimizer)
+for epoch in job.epochs(1):
+    for step in job.steps(torch.utils.data.DataLoader(range(4), batch_size=3)):
+        for x in step:
+            model(x).mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+`
+  )
+  const train = async (flag: string) => {
+    const args = ['train', 'constant.py', '--embedded', '--trainers', '2', '--python', python, flag, join(cluster.folder, 'constant')]
+    const { child, output } = cluster.command(args, {}, ['env', '-C', project])
+    await ended(child)
+    t.equal(child.exitCode, 0, output())
+    return output()
+  }
+  t.match(await train('--out'), /^training loss 2\.000$/m)
+  const resumed = await train('--resume')
+  t.match(resumed, 'no step was trained, because the run was complete at step 2')
+  t.notMatch(resumed, 'training loss')
+})

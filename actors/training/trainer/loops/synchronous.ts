@@ -433,6 +433,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       step: run.progress.step,
       samples: run.samples,
       loss: denominator > 0 ? lossSum / denominator : 0,
+      lossSamples: samples,
       ...((ranks?.includes(rank) ?? true) ? { ...this.#computed, exchangeMs } : { trained: 0, computeMs: 0, exchangeMs: 0 }),
       updateMs,
       saveMs: this.#boundaries.takeSaveMs(),

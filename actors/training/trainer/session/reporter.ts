@@ -36,6 +36,8 @@ export interface AppliedStep
     Pick<Metrics, 'rank' | 'epoch' | 'step' | 'samples' | 'loss' | 'share' | 'bytesSent' | 'staleness'> {
   /** The samples that this trainer processed in this step. */
   trained: number
+  /** The number of samples whose mean `loss` is, if it includes those of other trainers. */
+  lossSamples?: number
   /** Without it, the step does not count towards the verdict on the job's speed. */
   group?: StepGroup | undefined
   /** Whether the step ends an epoch, a ledger range or the run. It is logged regardless of `logEvery`, so that short runs log something. */
@@ -129,14 +131,14 @@ export class Reporter {
   applied(applied: AppliedStep): void {
     const { loss = applied.loss, ...scaling } = this.#run.scaler?.metrics() ?? {}
     const step = { ...applied, loss, ...this.#waits.separate(applied, this.#run) }
-    const { group, aheadMs = 0 } = step
+    const { group, aheadMs = 0, lossSamples = step.trained } = step
     const speed = group && this.#meter.add({ ...step, group, aheadMs, isLast: this.#run.finished }, performance.now())
     if (speed !== undefined) this.event({ type: 'log', level: 'debug', message: 'measured its steps', node: this.#node.peer, speed })
     if (this.#run.engine.script?.scalesLoss && !Number.isFinite(loss)) return
-    if (step.trained > 0 && Number.isFinite(step.loss)) {
+    if (lossSamples > 0 && Number.isFinite(step.loss)) {
       if (step.epoch > this.#epochLoss.epoch) this.#epochLoss = { epoch: step.epoch, sum: 0, samples: 0 }
-      this.#epochLoss.sum += step.loss * step.trained
-      this.#epochLoss.samples += step.trained
+      this.#epochLoss.sum += step.loss * lossSamples
+      this.#epochLoss.samples += lossSamples
     }
     const w = this.#window
     w.trained += step.trained
@@ -299,7 +301,8 @@ export class Reporter {
   ): Promise<void> {
     this.#run.scaler?.checkTrained(this.#run.progress.step)
     const { sum, samples: trained } = this.#epochLoss
-    const evaluation = tested ?? { loss: trained > 0 ? sum / trained : (this.latest.work?.loss ?? 0) }
+    const loss = trained > 0 ? sum / trained : this.latest.work?.loss
+    const evaluation = tested ?? { loss: loss ?? 0 }
     const names = await (this.partSaver?.export(parameters, evaluation, signal) ??
       this.#evaluator.call('exportModel', { parameters: evaluatorArgument(this.#run, parameters), evaluation }))
     if (names === undefined || this.#run.engine.script?.hasNextStage) return
@@ -312,7 +315,7 @@ export class Reporter {
     await this.#node.notify({
       type: 'finished',
       ...(Number.isFinite(score?.value) && { score }),
-      ...evaluation,
+      ...(tested ?? { loss }),
       testLoss: tested?.loss,
       samples,
       step,
