@@ -78,8 +78,8 @@ export async function replaceNode(context: Context, lost: NodeService, job: stri
   if (other !== undefined || !output.live) return other
   const deadline = now() + RESTART_TIMEOUT_MINUTES * 60_000
   output.endLive()
-  output.warn(`the node that was followed is gone; waiting up to ${RESTART_TIMEOUT_MINUTES} minutes for it to be started again`)
-  output.line('the job does not need this command, which Ctrl-C ends')
+  output.warn(`this command has lost its node; waiting up to ${RESTART_TIMEOUT_MINUTES} minutes for it to be started again`)
+  output.line('press Ctrl-C to stop waiting; that does not stop the job')
   while (now() < deadline) {
     await sleep(RESTART_POLL_INTERVAL_MS, undefined, { signal }).catch(() => {
       throw new AbortedError('interrupted')

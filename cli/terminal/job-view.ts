@@ -160,7 +160,7 @@ export function progressLine(view: JobView, columns = Number.POSITIVE_INFINITY):
       `loss ${significant(meanLoss(metrics))}`,
       ...(view.accuracy === undefined ? [] : [long ? `accuracy ${percent(view.accuracy)}` : `acc ${(100 * view.accuracy).toFixed(1)}%`]),
       `${perSecond(rate)}${long ? ' samples' : ''}/s`,
-      ...(left === undefined ? [] : [`${time(long || left < 60_000 ? left : Math.ceil(left / 60_000) * 60_000)} left`]),
+      ...(left === undefined ? [] : [`${time(left)} left`]),
       long ? counted(size, 'trainer') : `${size} tr`,
       long ? `${percent(exchange, 0)} in exchange` : `${Math.round(100 * exchange)}% exch`,
       ...(long ? [...stageWaits(metrics), ...shares(metrics), ...lossScaling(metrics)] : [])

@@ -398,7 +398,7 @@ class MeshTrainer(Trainer):
             self._follow_arena(request)
             if self._restore_output is not None and not isinstance(request, Describe):
                 self._restore_output()
-                self._restart("it has run up to its loader only to be checked")
+                self._restart("its first run was only a check")
             if isinstance(request, Start):
                 self._replica.bind(request)
             stale, request.stale = request.stale, []

@@ -41,7 +41,8 @@ export function judge(reports: Measured[], lifetime?: SpeedReport['lifetime']): 
     const [who, alone] = others.length > 0 ? [`${model.speeds.size} machines`, fastest] : [`${reports.length} trainers`, 'the fastest one']
     const early = isPreliminary ? 'until they first average, ' : ''
     clauses.push(`${early}${who} ${lifetime === undefined ? 'train' : 'trained'} ${comparison(speedup)} ${alone} would alone`)
-    if (overall && overall < NOTABLE_LOSS * speedup) clauses[0] += ` (with all pauses and changes of trainers, ${comparison(overall)} that)`
+    if (overall && overall < NOTABLE_LOSS * speedup)
+      clauses[0] += ` (with all pauses and changes of trainers, ${comparison(overall)} ${alone})`
   }
   if (finding !== undefined) clauses.push(finding.text + advice(finding.remedies))
   const verdict: SpeedVerdict = {
