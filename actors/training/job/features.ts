@@ -54,6 +54,9 @@ const GRACE_FEATURE = 'strategy:async-diloco.grace'
 /** The feature of a job whose trainers keep their local steps when the group changes. Those of release 0.4.0 undo them. */
 const LOCAL_STEPS_FEATURE = 'rounds:kept'
 
+/** The feature of a node that runs scripts of format 4. The trainers of release 0.5.0 exchange other values between two steps. */
+const SCRIPT_FORMAT_FEATURE = 'script:4'
+
 /** The submitting node does not load a plug-in, so it assumes that it has rounds. */
 function mayKeepLocalSteps(spec: JobSpec): boolean {
   return splitOf(spec) === undefined && (isPlugin(spec.strategy) || strategies.get(spec.strategy)?.endsRounds === true)
@@ -67,6 +70,7 @@ export function keepsLocalSteps({ spec, requires }: JobRecord): boolean {
 export function supportedFeatures(): string[] {
   return beyondBaseline([
     PRIVATE_FOLDER_FEATURE,
+    SCRIPT_FORMAT_FEATURE,
     GRACE_FEATURE,
     LOCAL_STEPS_FEATURE,
     ...Object.keys(jobSpecSchema.shape).map(field => `field:${field}`),
@@ -86,7 +90,7 @@ export function requiredFeatures(spec: JobSpec): string[] {
     ...(mayKeepLocalSteps(spec) ? [LOCAL_STEPS_FEATURE] : []),
     ...(pluginsOf(spec).length > 0 ? [PLUGINS_FEATURE] : []),
     ...(spec.engine === undefined ? [] : [`engine:${spec.engine}`]),
-    ...(spec.scriptArgs === undefined ? [] : [PRIVATE_FOLDER_FEATURE]),
+    ...(spec.scriptArgs === undefined ? [] : [PRIVATE_FOLDER_FEATURE, SCRIPT_FORMAT_FEATURE]),
     ...(spec.requirements === undefined ? [] : [REQUIREMENTS_FEATURE]),
     ...optimizerFeatures(spec.optimizer),
     ...withSettings(`schedule:${policy}`, givenKeys(settings))

@@ -17,7 +17,7 @@ import { withShortJobDefaults } from './short-jobs.ts'
 import { withScriptLoop } from './spec.ts'
 
 /** The `format` of the runs that this release starts. */
-export const SCRIPT_FORMAT = 3
+export const SCRIPT_FORMAT = 4
 
 const SYNTAX_CHECK = `
 import sys

@@ -354,7 +354,7 @@ export interface Settings {
   sendsGradients?: boolean
   buckets?: number
   minBucketFloats?: number
-  /** It is 1 for a run that release 0.3.0 has started, whose checkpoints have no place for frozen parameters. It is 2 for one of release 0.4.0. */
+  /** It is 1 for a run that release 0.3.0 has started, whose checkpoints have no place for frozen parameters. It is 2 for one of release 0.4.0, and 3 for one of release 0.5.0. */
   scriptFormat?: number
   /** Which of the script's loops over epochs the job is in, and the job's steps before that. */
   stage?: number
