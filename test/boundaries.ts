@@ -207,8 +207,6 @@ export const exemptions: [from: string, to: string][] = [
   ['actors/training/job/options/index.ts', 'actors/jobs/options.ts'],
   ['actors/training/service-types.ts', 'actors/jobs/queue/limits.ts'],
   ['actors/training/strategies/sharded/shard-messages.ts', 'actors/jobs/bytes.ts'],
-  ['actors/training/trainer/loops/asynchronous.ts', 'actors/jobs/coordinator/group.ts'],
-  ['actors/training/trainer/loops/boundaries.ts', 'actors/jobs/coordinator/group.ts'],
   ['cli/commands/compare.ts', 'experiments/compare/presets.ts'],
   ['cli/commands/compare.ts', 'experiments/compare/experiment.ts'],
   ['cli/commands/simulate.ts', 'experiments/simulate/communication-profile.ts'],

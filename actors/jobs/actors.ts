@@ -43,7 +43,7 @@ export interface HeartbeatReply {
   /** For an asynchronous job: the checkpoint that the initial trainers restart from, if any. */
   checkpoint?: string
   /** For an asynchronous job: every live trainer. One that `follows` only computes for the leader of its node. */
-  peers?: { trainer: string; node: string; endpoints: string[]; follows?: true }[]
+  peers?: { trainer: string; node: string; slot?: string; endpoints: string[]; follows?: true }[]
   /** The trainer's host was evicted. It may join again once it can exchange large packets with these trainers. */
   probe?: { trainer: string; endpoints: string[] }[]
   /** For an asynchronous job: the version of `founders`, `checkpoint` and `peers`. They are omitted if the trainer has this version. */

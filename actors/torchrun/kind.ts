@@ -2,7 +2,7 @@ import { MAX_TRAINERS } from '../../common/index.ts'
 import { specDefaults, withoutImplied } from '../../common/options/index.ts'
 import type { Device } from '../../mesh/index.ts'
 import { type JobKind, parseSpec } from '../jobs/index.ts'
-import { FRESH_START, SNAPSHOT_FILE } from '../jobs/records.ts'
+import { FRESH_START, ORIGINAL_FEATURE, SNAPSHOT_FILE } from '../jobs/records.ts'
 import {
   type EnvironmentSpec,
   environmentsFor,
@@ -44,7 +44,9 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
     otherFiles: /^((project|resume|requirements)\.safetensors|(environment|packages)\.json)$/,
     secretFiles: [VARIABLES_FILE],
     features:
-      python === undefined ? [] : [PYTHON_FEATURE, PRIVATE_FOLDER_FEATURE, ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])],
+      python === undefined
+        ? []
+        : [PYTHON_FEATURE, PRIVATE_FOLDER_FEATURE, ORIGINAL_FEATURE, ...(environments === undefined ? [] : [REQUIREMENTS_FEATURE])],
     checkpoints: {
       readStart: async () => FRESH_START,
       failureMessage: ({ job }, cause) => `${cause}; to get what it has saved, run: mesh fetch ${job} --out DIR`
@@ -61,7 +63,8 @@ export function scriptKind(devices: readonly Device[], python: string | undefine
     requiredFeatures: ({ requirements }) => [
       PYTHON_FEATURE,
       ...(requirements === undefined ? [] : [REQUIREMENTS_FEATURE]),
-      PRIVATE_FOLDER_FEATURE
+      PRIVATE_FOLDER_FEATURE,
+      ORIGINAL_FEATURE
     ],
     filesOf: ({ project, resume, requirements, share = [] }) => [project, resume, requirements, ...share],
     sharing: spec => spec,

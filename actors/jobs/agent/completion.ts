@@ -1,8 +1,8 @@
 import { encode } from 'cborg'
 import { keptNames } from '../abandoned-checkpoints.ts'
 import { Coordinator, Job, Node } from '../actors.ts'
-import { evaluatorsOf } from '../coordinator/group.ts'
 import { completeCheckpoints, offersOf } from '../files/offers.ts'
+import { mainOrder } from '../original.ts'
 import {
   decodeOrUndefined,
   FRESH_START,
@@ -135,10 +135,10 @@ export class JobCompletion {
     { timeoutMs = TOTAL_CHECKPOINT_TIMEOUT_MS, stopsAll = true, waitsForOthers = true } = {}
   ): Promise<LastCheckpoint | undefined> {
     const id = job.record.job
-    const ids = job.kind.checkpoints === undefined ? [] : trainers.map(t => t.trainer)
+    const ids = job.kind.checkpoints === undefined ? [] : mainOrder(job.record, trainers)
     const until = performance.now() + timeoutMs
     let last: unknown
-    const attempts = evaluatorsOf(id, ids).map(trainer => ({ trainer, unlessBlocked: ids.length > 1 }))
+    const attempts = ids.map(trainer => ({ trainer, unlessBlocked: ids.length > 1 }))
     for (const { trainer, unlessBlocked } of attempts) {
       const { node, slot } = trainers.find(t => t.trainer === trainer)!
       const deadline = Math.min(CHECKPOINT_TIMEOUT_MS, until - performance.now())

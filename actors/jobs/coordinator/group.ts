@@ -1,4 +1,5 @@
 import { rendezvousOrder, UnreachableError } from '../../../common/index.ts'
+import { mainOrder } from '../original.ts'
 import type { ReplicaLayout } from '../queue/types.ts'
 import { type AnyJobRecord, type GroupMember, type GroupRecord, replicaMembers, type Start, type VoterReport } from '../records.ts'
 import { chooseReplicas, type ReplicaChoice } from './replica-state.ts'
@@ -52,14 +53,10 @@ export function oneLossPauses(voters: number): boolean {
   return voters - 1 < majority(voters)
 }
 
-/** Returns the worker that reports for the whole group and writes its checkpoints, which is the first in rendezvous order. */
+/** Returns the worker that reports for the whole group and writes its checkpoints, in a job without an original. */
 export function evaluatorOf(job: string, trainers: readonly string[]): string | undefined {
-  return evaluatorsOf(job, trainers)[0]
-}
-
-/** Returns the evaluator, followed by its replacements in order. */
-export function evaluatorsOf(job: string, trainers: readonly string[]): string[] {
-  return rendezvousOrder(`${job}/evaluation`, trainers)
+  const workers = trainers.map(trainer => ({ trainer }))
+  return mainOrder({ job }, workers)[0]
 }
 
 type State = VoterReport['trainers'][number]

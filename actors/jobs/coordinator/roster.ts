@@ -14,7 +14,7 @@ export class Roster {
   tell(initialMembers: string[], { checkpoint }: Start, members: Listed[], version: string | undefined): HeartbeatReply {
     if (this.#initialMembers !== initialMembers || !sameMembers(this.#members, members)) {
       const peers = members
-        .map(({ trainer, node, endpoints, follows }) => ({ trainer, node, endpoints, ...(follows && { follows }) }))
+        .map(({ trainer, node, slot, endpoints, follows }) => ({ trainer, node, slot, endpoints, ...(follows && { follows }) }))
         .sort((a, b) => (a.trainer < b.trainer ? -1 : a.trainer > b.trainer ? 1 : 0))
       const said = { founders: initialMembers, ...(checkpoint === undefined ? {} : { checkpoint }), peers }
       // The version is a hash of the content, so it stays the same when another coordinator takes over.

@@ -10,6 +10,7 @@ import type { AgentContext, LocalCoordinator, LocalJob } from '../agent/local-jo
 import { describeOutdated } from '../compatibility.ts'
 import type { Share } from '../coordinator/state.ts'
 import type { JobKind } from '../kind.ts'
+import { originalNodeOf } from '../original.ts'
 import { checkRecord, decodeOrUndefined, RECORD_FORMAT, RECORD_TTL_MS, type Scheduling, schedulingOf } from '../records.ts'
 import { type CommonSpec, OTHER_PROGRAM } from '../types.ts'
 import { recentUsage, type Usage } from './account-core.ts'
@@ -147,7 +148,8 @@ export class JobQueue {
     const { slots, jobs } = this.#currentView()
     const all = [...slots.values()]
     const submitted = Date.now()
-    const coming: QueuedJob = { ...scheduling, requires, job: '', submitted, account: freshAccount(submitted), state: 'ready' }
+    const home = originalNodeOf({ submitter: this.#init.mesh.peer, requires })
+    const coming: QueuedJob = { ...scheduling, requires, home, job: '', submitted, account: freshAccount(submitted), state: 'ready' }
     const given = plan([...jobs.values(), coming], all, Date.now()).jobs.get('')?.slots ?? []
     return { slots: given.flatMap(name => slots.get(name) ?? []), all }
   }
@@ -339,6 +341,7 @@ function queued(job: LocalJob, readiness: Readiness): QueuedJob {
   return {
     ...demandOf(job.kind, job.record.spec, requires),
     requires,
+    home: originalNodeOf(job.record),
     job: id,
     submitted,
     ineligible: usage?.refused ?? account.unfit,

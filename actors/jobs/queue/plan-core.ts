@@ -282,7 +282,7 @@ function turnLengthOf({ saving, account }: QueuedJob): number {
 
 /**
  * Creates a job's claim. It prefers the slots that it holds, then free slots, then slots that are being released, then the slots of other
- * jobs, and finally those that other jobs have pinned. Rendezvous hashing orders the slots within each class.
+ * jobs, and finally those that other jobs have pinned. Within each class, those of its home come first, and rendezvous hashing orders the rest.
  */
 function claimOf(job: QueuedJob, priority: number, open: readonly QueueSlot[], pins: Pins, barred: Set<string>): Claim {
   const holders = new Map(open.map(s => [s.name, s.holder]))
@@ -291,7 +291,8 @@ function claimOf(job: QueuedJob, priority: number, open: readonly QueueSlot[], p
     if (pins.has(slot)) return holder === job.job ? -1 : 4
     return holder === job.job ? 0 : holder === undefined ? 1 : holder === '' ? 2 : 3
   }
-  const order = rendezvousOrder(`${job.job}/slots`, holders.keys()).sort((a, b) => grade(a) - grade(b))
+  const distance = (slot: string) => Number(!slot.startsWith(`${job.home}/`))
+  const order = rendezvousOrder(`${job.job}/slots`, holders.keys()).sort((a, b) => grade(a) - grade(b) || distance(a) - distance(b))
   const claim = { job, priority, order, barred, next: 0, held: open.filter(s => s.holder === job.job).length, got: [] }
   if (job.nodes === undefined) return claim
   const byName = new Map(open.map(slot => [slot.name, slot]))

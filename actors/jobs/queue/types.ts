@@ -111,6 +111,8 @@ export interface QueuedJob {
   exclude?: readonly string[] | undefined
   /** The features that a node's release must support. */
   requires?: readonly string[] | undefined
+  /** The node whose free slots the job takes first. */
+  home?: string | undefined
   /** Milliseconds since 1970. */
   submitted: number
   /** The job's time slice in milliseconds. */

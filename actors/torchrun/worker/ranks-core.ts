@@ -9,10 +9,11 @@ export interface Rank extends GroupMember {
   nodeRank: number
 }
 
-/** Numbers the members node by node, and in the order of their devices. */
-export function ranksOf(members: readonly GroupMember[]): Rank[] {
+/** Numbers the members node by node, and in the order of their devices. @param home - the node that comes first */
+export function ranksOf(members: readonly GroupMember[], home?: string): Rank[] {
   const indexOf = ({ slot }: GroupMember): number => Number(slot.slice(slot.lastIndexOf(':') + 1))
   const sorted = members.toSorted((a, b) => (a.node === b.node ? indexOf(a) - indexOf(b) : a.node < b.node ? -1 : 1))
+  sorted.sort((a, b) => Number(b.node === home) - Number(a.node === home))
   const nodes = [...Map.groupBy(sorted, member => member.node).values()]
   const placed = nodes.flatMap((own, nodeRank) => own.map((member, localRank) => ({ ...member, localRank, nodeRank })))
   return placed.map((member, rank) => ({ ...member, rank }))

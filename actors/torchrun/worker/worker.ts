@@ -5,7 +5,7 @@ import { FencedError, GradmeshError, UnreachableError } from '../../../common/in
 import { createIdentity } from '../../../mesh/index.ts'
 import { Coordinator } from '../../jobs/actors.ts'
 import type { FrozenState, LastCheckpoint, WorkerState } from '../../jobs/index.ts'
-import { FRESH_START, groupRecord } from '../../jobs/records.ts'
+import { FRESH_START, groupRecord, originalNodeOf } from '../../jobs/records.ts'
 import type { JobEvent } from '../../jobs/types.ts'
 import { Heartbeats, Notices, RecentDelay, ScriptOutput } from '../../jobs/worker-process/index.ts'
 import { openEnvironment, openPrivateFolder, PROJECT_FILE, warnOfOtherPackages } from '../../projects/index.ts'
@@ -63,7 +63,7 @@ export class Worker extends Notices {
   group(bytes: Uint8Array): void {
     const { generation, members } = groupRecord.decode(bytes)
     if (generation <= this.#generation) return
-    const ranks = ranksOf(members)
+    const ranks = ranksOf(members, originalNodeOf(this.#record))
     const isSame = membersOf(ranks) === membersOf(this.#ranks)
     this.#generation = generation
     this.#ranks = ranks

@@ -3,6 +3,7 @@
  * a schedule or one of their settings. They are derived from the code, so a new field or strategy needs no entry here.
  */
 
+import { ORIGINAL_FEATURE } from '../../jobs/records.ts'
 import { PRIVATE_FOLDER_FEATURE, REQUIREMENTS_FEATURE } from '../../projects/index.ts'
 import { type OptimizerSpec, optimizerNames, schedulePolicies, scheduleSettings, settingsOf } from '../optimizers/index.ts'
 import { isPlugin, PLUGINS_FEATURE, pluginsOf } from '../plugins/references.ts'
@@ -70,6 +71,7 @@ export function keepsLocalSteps({ spec, requires }: JobRecord): boolean {
 export function supportedFeatures(): string[] {
   return beyondBaseline([
     PRIVATE_FOLDER_FEATURE,
+    ORIGINAL_FEATURE,
     SCRIPT_FORMAT_FEATURE,
     GRACE_FEATURE,
     LOCAL_STEPS_FEATURE,
@@ -90,7 +92,7 @@ export function requiredFeatures(spec: JobSpec): string[] {
     ...(mayKeepLocalSteps(spec) ? [LOCAL_STEPS_FEATURE] : []),
     ...(pluginsOf(spec).length > 0 ? [PLUGINS_FEATURE] : []),
     ...(spec.engine === undefined ? [] : [`engine:${spec.engine}`]),
-    ...(spec.scriptArgs === undefined ? [] : [PRIVATE_FOLDER_FEATURE, SCRIPT_FORMAT_FEATURE]),
+    ...(spec.scriptArgs === undefined ? [] : [PRIVATE_FOLDER_FEATURE, ORIGINAL_FEATURE, SCRIPT_FORMAT_FEATURE]),
     ...(spec.requirements === undefined ? [] : [REQUIREMENTS_FEATURE]),
     ...optimizerFeatures(spec.optimizer),
     ...withSettings(`schedule:${policy}`, givenKeys(settings))

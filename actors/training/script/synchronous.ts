@@ -1,5 +1,5 @@
 import { AbortedError, InvalidParametersError } from '../../../common/index.ts'
-import { matesOf } from '../../jobs/records.ts'
+import { matesOf, originalNodeOf } from '../../jobs/records.ts'
 import type { ScriptControl, ScriptDecisions, StepOptions } from '../engines/engine.ts'
 import { BatchStatistics } from '../trainer/loops/batch-statistics.ts'
 import type { SynchronousHooks, SynchronousHost } from '../trainer/loops/hooks.ts'
@@ -49,12 +49,21 @@ export class SynchronousScript implements SynchronousHooks {
     const { job, folders } = this.#init.run
     const { whole, record, signal } = this.#host.generation
     const isFresh = whole.resume.from.length === 0 && whole.resume.checkpoint === undefined && job.resume === undefined
-    const trainers = record.members.map(member => member.trainer)
-    if (isFresh) await startFromFirstTrainer(this.#init, trainers, record.generation, signal)
+    if (isFresh) await startFromFirstTrainer(this.#init, this.#mainFirst(), record.generation, signal)
     // The logs of a trainer that was the main one may be newer than their snapshot, and its successor will add to them.
     await (this.#wasMain ? folders?.save() : folders?.update())
     await this.#control?.locate()
     await this.#seek()
+  }
+
+  /** Returns the ranks with that of the main trainer's replica first. Without an original they keep their order, as earlier releases expect. */
+  #mainFirst(): string[] {
+    const { whole, record } = this.#host.generation
+    const { evaluator } = this.#host.boundaries
+    const trainers = record.members.map(member => member.trainer)
+    if (originalNodeOf(this.#init.run.job) === undefined) return trainers
+    const replica = [evaluator, ...matesOf(whole, evaluator).map(member => member.trainer)]
+    return trainers.sort((a, b) => Number(replica.includes(b)) - Number(replica.includes(a)))
   }
 
   /** Reading a stream up to the job's position can take hours, which must not count as the time of a step. */

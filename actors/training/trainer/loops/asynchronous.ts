@@ -1,7 +1,6 @@
 import { AbortedError, hash32, pause } from '../../../../common/index.ts'
-import { evaluatorOf } from '../../../jobs/coordinator/group.ts'
 import { committedSamples, encodeLedger, type Ledger, sampleCounts } from '../../../jobs/ledger/index.ts'
-import { type Progress, samplesOf } from '../../../jobs/records.ts'
+import { mainOrder, originalNodeOf, type Progress, samplesOf } from '../../../jobs/records.ts'
 import type { CheckpointExtra, SavedRun } from '../../checkpoint/saved-run.ts'
 import { resizeArenas, sharedCopy } from '../../engines/arenas.ts'
 import { samplesPerWorker } from '../../job/spec.ts'
@@ -64,6 +63,8 @@ export class AsynchronousSession implements TrainingLoop {
   readonly #ledger: Ledger
   readonly #ledgerExecutor: LedgerExecutor
   readonly #known = new Map<string, PeerAddress>()
+  /** The coordinator's latest list, which also has this trainer. */
+  #listed = new Map<string, ListedTrainer>()
   readonly #steps = new JobSteps()
   readonly #epochReports: EpochReports
   readonly #stepsTaken: () => number
@@ -157,8 +158,9 @@ export class AsynchronousSession implements TrainingLoop {
     if (rank >= 0) await initialState.load()
     run.device.changed(run.device.isBlank ? ['parameters'] : undefined)
     await this.#connect()
+    const initialMembers = this.#group.members.map(member => member.trainer)
     await this.#hooks.acquireState({
-      initialMembers: this.#group.members.map(member => member.trainer),
+      initialMembers: originalNodeOf(run.job) === undefined ? initialMembers : this.#inMainOrder(initialMembers),
       hasLoopState: this.#hasLoopState,
       connected: () => this.#connected(),
       timeoutMs: CONNECT_TIMEOUT_MS
@@ -296,6 +298,7 @@ export class AsynchronousSession implements TrainingLoop {
   /** Updates the live trainers and the step of the furthest one. Call it with every heartbeat reply. */
   peers(trainers: readonly ListedTrainer[], step: number): void {
     const peers = this.#leader?.listed(trainers) ?? trainers
+    this.#listed = new Map(trainers.map(listed => [listed.trainer, listed]))
     this.#steps.setFurthest(step)
     // This is counted even while another trainer writes the checkpoints, because the furthest one may be dead when this one takes over.
     if (this.#started) this.#steps.count(this.#init.run.progress.step)
@@ -329,10 +332,10 @@ export class AsynchronousSession implements TrainingLoop {
     const lost = dead.filter(trainer => this.#ledgerExecutor.isBusy(trainer)).length
     if (lost === 0) return
     // Only one trainer warns. It must have trained already, because a joining trainer may never have heard from the lost ones.
-    const { run, reporter } = this.#init
+    const { reporter } = this.#init
     const { self } = this.#group
     const witnesses = this.#alive().filter(trainer => this.#ledger.indices.has(trainer))
-    if ((evaluatorOf(run.job.job, witnesses) ?? self) !== self) return
+    if ((this.#inMainOrder(witnesses)[0] ?? self) !== self) return
     reporter.warn(
       `${lost === 1 ? 'a trainer was' : `${lost} trainers were`} lost while training: ` +
         `up to ${lost * this.#ledger.spec.rangeSize} samples ` +
@@ -557,7 +560,12 @@ export class AsynchronousSession implements TrainingLoop {
   }
 
   #isEvaluator(): boolean {
-    return evaluatorOf(this.#init.run.job.job, this.#alive()) === this.#group.self
+    return this.#inMainOrder(this.#alive())[0] === this.#group.self
+  }
+
+  #inMainOrder(trainers: readonly string[]): string[] {
+    const workers = trainers.map(trainer => this.#listed.get(trainer) ?? { trainer })
+    return mainOrder(this.#init.run.job, workers)
   }
 
   #epochOver(epoch: number): void {

@@ -1,5 +1,4 @@
-import { evaluatorOf } from '../../../jobs/coordinator/group.ts'
-import { matesOf, replicaMembers } from '../../../jobs/records.ts'
+import { mainOrder, matesOf, replicaMembers } from '../../../jobs/records.ts'
 import { synchronousManifestFields } from '../../checkpoint/saved-run.ts'
 import type { BestModel } from '../run/best-model.ts'
 import { agreeOnBest, evaluateForBest, finishWithBest } from '../session/best-model-tasks.ts'
@@ -42,10 +41,7 @@ export class Boundaries {
     this.#generation = generation
     this.#parts = parts
     const candidates = init.run.part ? replicaMembers(whole).filter(m => m.part === 0) : record.members
-    this.evaluator = evaluatorOf(
-      record.job,
-      candidates.map(m => m.trainer)
-    )!
+    this.evaluator = mainOrder({ ...init.run.job, job: record.job }, candidates)[0]!
     this.evaluates = this.evaluator === self || matesOf(whole, self).some(m => m.trainer === this.evaluator)
   }
 

@@ -3,17 +3,14 @@
 import t from 'tap'
 import { JobCompletion } from '../../../../actors/jobs/agent/completion.ts'
 import type { AgentContext } from '../../../../actors/jobs/agent/local-job.ts'
-import { evaluatorsOf } from '../../../../actors/jobs/coordinator/group.ts'
+import { mainOrder } from '../../../../actors/jobs/original.ts'
 import { GradmeshError, silentLogger } from '../../../../common/index.ts'
 import { jobOf, localJob, memberOn } from '../../training/job/jobs.ts'
 
 t.test('the next trainer writes the checkpoint if the evaluator has no state yet, or hangs', async t => {
   const job = localJob(jobOf(), t.testdir())
   const trainers = ['a', 'b', 'c'].map(node => memberOn(node))
-  const order = evaluatorsOf(
-    job.record.job,
-    trainers.map(m => m.trainer)
-  ).map(trainer => trainer.slice(2))
+  const order = mainOrder(job.record, trainers).map(trainer => trainer.slice(2))
   const asked: string[] = []
   const completion = (able: string[], blocked: string[] = []) => {
     asked.length = 0

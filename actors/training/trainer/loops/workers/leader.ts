@@ -10,6 +10,7 @@ import { Link, type Order, shareOf, sharesAfter } from './link.ts'
 /** A trainer in the coordinator's list. */
 export interface ListedTrainer extends PeerAddress {
   node?: string
+  slot?: string
   follows?: boolean
 }
 
