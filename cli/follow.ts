@@ -23,6 +23,8 @@ export interface ShowJobInit extends FollowInit {
   rewrite?(event: JobEvent): JobEvent
   /** Receives each event before it is shown. */
   onEvent?(event: JobEvent): void
+  /** Selects the events whose lines the caller prints later. */
+  defers?(event: JobEvent): boolean
   /** Set it if the caller reports a failure of the job as its own error, so that the reason is not printed twice. */
   reportsFailure?: boolean
 }
@@ -33,6 +35,7 @@ export async function showJob({
   script = new ScriptView(output),
   rewrite,
   onEvent,
+  defers,
   reportsFailure,
   ...init
 }: ShowJobInit): Promise<JobView> {
@@ -61,6 +64,7 @@ export async function showJob({
     else if (before === undefined) output.endLive()
     else output.clearLive()
     if (reportsFailure && event.type === 'state' && event.state === 'failed') continue
+    if (defers?.(event)) continue
     for (const { text, live } of lines) if (live || !output.live) output.line(text)
   }
   output.endLive()

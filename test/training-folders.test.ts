@@ -39,6 +39,7 @@ const ORDER = [
   'job/effective-settings.ts',
   'engines/parts.ts',
   'job/split.ts',
+  'job/speed/wording.ts',
   'service-types.ts',
 
   // Models, and the jobs that train them.

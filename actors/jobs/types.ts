@@ -212,8 +212,14 @@ export interface SpeedVerdict {
   samplesPerSecond: number
   /** The throughput divided by an estimate of that machine's alone. On one machine, it is compared with the fastest trainer's. */
   speedup: number
-  /** At the end: the same ratio over all groups of trainers, including the changes between them. */
+  /** It is present if the fixed part of a step is unknown. The true ratio then lies between `speedup` and this. */
+  maxSpeedup?: number
+  /** At the end: the same ratio over all groups of trainers, including the changes between them. With `whole`, it is the ratio of that. */
   overallSpeedup?: number
+  /** For a script that is done: the time from the job's start to its end, and an estimate or a range for the fastest machine alone. */
+  whole?: { ms: number; aloneMs: number; maxAloneMs?: number }
+  /** The machines whose trainers have had no samples, if there are any. */
+  idle?: string[]
   /** What costs most, if anything costs much. */
   cause?: 'loader' | 'host' | 'link' | 'saving' | 'evaluation'
   /** The machine that has this cause, if only one has. */

@@ -45,7 +45,7 @@ class LargeState:
 torch.manual_seed(0)
 model = nn.Sequential(*(Layer(args.width, args.width) for _ in range(LAYERS)))
 optimizer = torch.optim.SGD(model.parameters(), 0.001)
-job = gradmesh.attach(model, optimizer, check=False)
+job = gradmesh.attach(model, optimizer)
 for _ in job.epochs(1):
     for step in job.steps(DataLoader(Samples(), 16, num_workers=args.workers)):
         for inputs in step:

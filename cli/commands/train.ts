@@ -12,12 +12,14 @@ import {
   loopOf,
   pluginsOf,
   resumeFlags,
+  type SpeedVerdict,
   usableTrainers,
+  withAddedTime,
   withResumeAdvice
 } from '../../actors/training/service-types.ts'
 import { GradmeshError, InvalidParametersError, MAX_SLOTS } from '../../common/index.ts'
 import { withKindsInHelp } from '../../common/options/index.ts'
-import { percent, quote, significant } from '../../common/text/index.ts'
+import { percent, plain, quote, significant } from '../../common/text/index.ts'
 import type { JobSource, RunFolder } from '../../library/commands.ts'
 import { checkAccuracy, dataRoots, prepareRun, type RunFlags, RunRecorder, trainOptions } from '../../library/commands.ts'
 import { withChosenStrategy } from '../auto-strategy.ts'
@@ -195,6 +197,7 @@ async function followInto(
 ): Promise<JobView> {
   const recorder = new RunRecorder(folder, target, job, { signal, ...options, warn: context.output.warn, note: noteOn(context.output) })
   let evaluated = false
+  let speed: { message: string; verdict: SpeedVerdict; at: number } | undefined
   const view = await showJob({
     source: target,
     job,
@@ -205,7 +208,10 @@ async function followInto(
     reportsFailure: true,
     // A failed job advises fetching its files first. This command has them already and gives its own advice at the end.
     rewrite: event => (event.type === 'state' && event.message !== undefined ? { ...event, message: causeOf(event.message) } : event),
+    // The last verdict also covers the time that the results need to get here.
+    defers: event => event.type === 'log' && event.verdict?.whole !== undefined,
     onEvent(event) {
+      if (event.type === 'log' && event.verdict?.whole) speed = { message: event.message, verdict: event.verdict, at: context.now() }
       recorder.record(event)
       evaluated ||= event.type === 'evaluation'
     }
@@ -220,6 +226,7 @@ async function followInto(
   if (view.state === 'done' && !loopOf(submitted).scoresModel && (submitted.keepBest ?? submitted.earlyStop) !== undefined)
     Object.assign(view, { accuracy, trainingLoss: undefined })
   await recorder.finish(view.state === 'done', target.embedded?.node)
+  if (speed !== undefined) context.output.line(`speed: ${plain(withAddedTime(speed, context.now() - speed.at))}`)
   return view
 }
 

@@ -20,6 +20,8 @@ def main() -> None:
     # The imports create half a million objects that live as long as the process, so the garbage collector need not visit them.
     gc.disable()
     try:
+        # This starts the script's clock, because plain Python would import torch too.
+        importlib.import_module("gradmesh_engine.waits")
         from gradmesh_engine.errors import log_to_node
         from gradmesh_engine.node.channel import Channel
         from gradmesh_engine.script import main as script

@@ -1,6 +1,7 @@
-"""Measures how long the training loop waits for its loader and for its files, so that the job can say what slows it down."""
+"""Measures how long the training loop works, and waits for its loader and its files, so that the job can say what slows it down."""
 
 import contextlib
+import os
 import threading
 import time
 from collections.abc import Iterator
@@ -32,5 +33,37 @@ class Stopwatch:
         return ms
 
 
+class ScriptClock:
+    """Counts the milliseconds that the main thread would also have needed under plain Python, with the machine's cores to itself."""
+
+    def __init__(self) -> None:
+        self._thread = threading.get_ident()
+        self._statistics: int | None = None
+        # Only Linux tells how long a thread has waited for a core.
+        with contextlib.suppress(OSError):
+            self._statistics = os.open("/proc/self/schedstat", os.O_RDONLY)
+        self._origin = 0.0
+        self.set(0)
+
+    def now(self) -> float:
+        queued_ns = 0
+        if self._statistics is not None:
+            queued_ns = int(os.pread(self._statistics, 64, 0).split()[1])
+        return (time.perf_counter_ns() - queued_ns) / 1e6 - self._origin
+
+    def set(self, ms: float) -> None:
+        """Returning to an earlier reading leaves out the time since. What other threads do is ignored."""
+        if threading.get_ident() == self._thread:
+            self._origin += self.now() - ms
+
+    @contextlib.contextmanager
+    def counting(self, times: int) -> Iterator[None]:
+        """Encloses work that one process would do this many times."""
+        started = self.now()
+        yield
+        self.set(started + times * (self.now() - started))
+
+
+script_clock = ScriptClock()
 loading = Stopwatch()
 saving = Stopwatch()

@@ -264,7 +264,7 @@ t.test('the page follows a job while a node is killed, and stops the job', optio
     .getByText(/^\d+%$/)
     .first()
     .waitFor()
-  await page.getByText(/Speed: 3 machines train .* would alone/).waitFor()
+  await page.getByText(/Speed: 3 machines train .* alone/).waitFor()
   t.equal(await countCutOff(page), 0)
   await follow(page, 'Mesh')
   await card(page, 'Links')

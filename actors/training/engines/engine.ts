@@ -12,6 +12,7 @@ import type { Optimizer, SchedulePosition } from '../optimizers/index.ts'
 import type { JobSpec } from '../service-types.ts'
 import type { DeviceExchange } from './device-exchange.ts'
 import type { ModelSizes, Part, ReplicaEngine } from './parts.ts'
+import type { ScriptTimes } from './pytorch/schema.ts'
 
 /** A batch of named tensors. An engine may transfer their buffers to another thread, so a batch is used only once. */
 export interface Batch extends DataBatch {
@@ -134,6 +135,8 @@ export interface ScriptControl {
   readonly decisions: ScriptDecisions | undefined
   /** A score that the script has reported after its last epoch. */
   readonly finalScore: Score | undefined
+  /** Once the script has ended: how long its own code outside the inner loop has taken. */
+  readonly outsideMs?: number | undefined
   /** Whether the script has a loss scaler, which skips a step whose loss is not finite. */
   readonly scalesLoss?: boolean | undefined
   /** Whether the script has answered its export by beginning another loop over epochs. */
@@ -294,6 +297,8 @@ export interface EngineDevice {
   stageWaitMs?: number | undefined
   /** How long the engine has waited for its own loader and files so far. All but `beforeStepMs` of that was part of a `computeMs`. */
   waits?: { dataMs: number; saveMs: number; beforeStepMs: number } | undefined
+  /** What a script's own code has needed in its latest step. */
+  times?: ScriptTimes | undefined
 }
 
 /** What checkpoints and other trainers have to know about an engine's state, besides its layout. */

@@ -16,6 +16,7 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
   readonly script: ScriptControl | undefined = this.state.isResizable ? this : undefined
   decisions: ScriptControl['decisions']
   finalScore: Score | undefined
+  outsideMs: number | undefined
   hasNextStage = false
   jobStep = 0
   readonly scalesLoss: boolean | undefined
@@ -49,13 +50,14 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
       saved = [RESULT_FILE, ...names]
     }
     try {
-      const { files, finalScore, hasNextStage } = await this.writeModel(args, () => this.takeStale(), onSaved)
+      const { files, finalScore, hasNextStage, outsideMs } = await this.writeModel(args, () => this.takeStale(), onSaved)
       if (hasNextStage) {
         // The result of the stage is among the script's files, and the other trainers need it to go on.
         await folders?.save({ waits: true })
         this.hasNextStage = true
         return files
       }
+      this.outsideMs = outsideMs
       this.finalScore = scoreOf(finalScore)
       return hasFiles ? [...files, ...((await folders?.finish()) ?? [])] : []
     } catch (error) {

@@ -46,6 +46,12 @@ def without_compiling() -> contextlib.AbstractContextManager[Any]:
     return stance
 
 
+def has_compiled() -> bool:
+    """Whether `torch.compile` has made a graph in this process."""
+    utilities = sys.modules.get("torch._dynamo.utils")
+    return utilities is not None and bool(utilities.counters["stats"]["unique_graphs"])
+
+
 def version_of(tensor: torch.Tensor) -> int:
     """Returns a number that rises with each change in place, except for those through `data`."""
     return tensor._version

@@ -18,6 +18,7 @@ from typing import Any, Protocol
 import torch
 
 from ..errors import AbortedError, UndonePass, UsageError, describe_error, is_device_full
+from ..waits import script_clock
 from .protocol import Message as Message
 from .protocol import Place, Reply
 
@@ -114,7 +115,9 @@ class Channel:
             self._writer.flush()
 
     def _receive(self) -> tuple[Message, bytes]:
+        started = script_clock.now()
         head = self._reader.read(_LENGTHS.size)
+        script_clock.set(started)
         if len(head) < _LENGTHS.size:
             os._exit(0)  # The node's process has ended.
         text, payload = _LENGTHS.unpack(head)

@@ -215,6 +215,17 @@ class Waits(TypedDict):
     beforeStepMs: float
 
 
+class ScriptTimes(TypedDict):
+    """The milliseconds that a script's own code has taken."""
+
+    # For each micro-batch of the step: its samples, those of the batch from which it was cut, and its time.
+    passes: list[tuple[int, int, float]]
+    # For each trial that was timed: its samples and its time.
+    trials: NotRequired[list[tuple[int, float]]]
+    # The time outside the inner loop since the script has started.
+    outsideMs: float
+
+
 class StepReply(Status):
     """See `Outcome` in actors/training/engines/engine.ts."""
 
@@ -224,6 +235,7 @@ class StepReply(Status):
     correct: int | None
     computeMs: float
     waits: NotRequired[Waits]
+    times: NotRequired[ScriptTimes]
     overflow: NotRequired[bool]
 
 
@@ -259,6 +271,8 @@ class ExportReply(TypedDict):
     finalScore: NotRequired[SentScore | None]
     # Whether a script has begun another loop over epochs, for which it expects a new request `open`.
     hasNextStage: NotRequired[bool]
+    # See `ScriptTimes`.
+    outsideMs: NotRequired[float]
 
 
 class LossSum(TypedDict):

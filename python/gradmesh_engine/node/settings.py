@@ -79,6 +79,8 @@ class Settings:
     # The job's limit of steps, and the number of steps between two reports.
     steps: int | None = None
     log_every: int = 1
+    # Whether the check of the loss also times its trials, for the verdict on the job's speed.
+    times_trials: bool = False
     # The values of `--keep-best` and `--early-stop`.
     keep_best: str | None = None
     early_stop: int | None = None

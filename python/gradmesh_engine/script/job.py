@@ -18,6 +18,7 @@ from ..data.reader import data_loader_in
 from ..errors import UsageError
 from ..node.program import seed_generators
 from ..node.settings import Settings
+from ..waits import script_clock
 from . import collectives
 from .counters import is_own
 from .decisions import Score
@@ -126,7 +127,8 @@ class Job:
         state.begin(count, max_steps)
         # The trainer may add hooks that read the state, in which the gradients must count as used.
         state.attached.watch.begin()
-        self.trainer.begin(self._limits)
+        with script_clock.counting(times=0):
+            self.trainer.begin(self._limits)
         self._is_training = True
         while state.position.epoch < count and not self._is_over and self.trainer.wait_for_epoch():
             state.epoch = epoch = state.position.epoch
@@ -168,7 +170,8 @@ class Job:
             self._samples.close()
             self._state.reading.end_stage(self._samples.data_loader)
         self.settle_state(self)
-        self.trainer.end()
+        with script_clock.counting(times=0):
+            self.trainer.end()
         self._state.attached.retire()
         self._state.randomness.leave()
 
@@ -212,6 +215,7 @@ class Job:
         self._has_steps = True
         trainer.report_logged()
         while state.epoch == state.position.epoch and not self._is_over:
+            started = script_clock.now()
             self.settle_state(self)
             if not (loop.samples.seek(loop.epoch, state.position.samples) and self._wait_for_step()):
                 break
@@ -223,6 +227,7 @@ class Job:
             state.attached.kept.before_step()
             state.step_start.before_step(index)
             self.runner.own_generators.before_step(index)
+            script_clock.set(started)
             try:
                 yield loop.step
             except GeneratorExit:

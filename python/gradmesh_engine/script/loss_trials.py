@@ -15,6 +15,7 @@ from ..step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Obstacle, Trial, 
 from .buffer_merge import Rule, find_rules, unmerged_warning
 from .indexed import IndexedSamples
 from .loss_doubts import MAX_PARTS, LossGraphs, rivals_of, telling_samples
+from .pass_times import TimedTrials
 from .samples import MicroBatch, Samples, StepLayout
 from .split import Split
 from .state import ScriptState
@@ -308,6 +309,21 @@ class LossTrials:
         is_final = verdict.obstacle is not Obstacle.NO_SIGNAL or self._remaining_attempts == 0
         if is_final and self._propose(verdict.weighting, found | {"harm": harm, "doubt": doubt}) and not self.takes_turns:
             _report(verdict, check)
+        if is_final and self._state.settings.times_trials and peers is None and not (self.takes_turns or effects.changed):
+            yield from self._time_trials(step, check, effects)
+
+    def _time_trials(self, step: TrialStep, check: LossCheck, effects: TrialEffects) -> Iterator[Any]:
+        """Repeats the sizes that the check has warmed up. A large model gets only the one that differs more from its micro-batches."""
+        whole, half = (trial.count for trial in check.trials[:2])
+        if is_small(self._split.attached.model):
+            sizes = [whole, half, whole, half]
+        else:
+            sizes = [half if len(step.own[0].positions) > half else whole]
+        wanted = [MicroBatch(step.whole.epoch, step.whole.positions[:size], is_variant=index >= 2) for index, size in enumerate(sizes)]
+        while wanted:
+            micro_batch = wanted.pop(0)
+            values = step.samples.get(micro_batch, lambda: itertools.chain(wanted.copy(), step.upcoming()))
+            yield from step.run_trial(TimedTrials(check), effects, micro_batch, values)
 
     def give_up(self, reason: str) -> None:
         """Tells all trainers to do without the check."""

@@ -34,7 +34,7 @@ from ..node.protocol import (
 from ..node.replies import Agree, DigestReply, ExportReply, LogValues, SentDecisions, SentScore, SquaresReply, Status, StepReply
 from ..node.settings import Settings
 from ..step.step_sum import Totals
-from ..waits import loading, saving
+from ..waits import loading, saving, script_clock
 from .collectives import Allreduce
 from .data_check import OTHER_SAMPLES
 from .decisions import Score
@@ -237,7 +237,9 @@ class MeshTrainer(Trainer):
         if not self.is_stopped:
             raise UsageError("the script ended without taking a step; loop over job.epochs() and job.steps()")
         self.report_logged()
-        self._requests.reply(ExportReply(files=self._result_files, finalScore=_encode_score(self.final_score)))
+        self._requests.reply(
+            ExportReply(files=self._result_files, finalScore=_encode_score(self.final_score), outsideMs=script_clock.now())
+        )
         # A new generation asks for the results again if this one ends before the job does.
         self._follow_arena(self._requests.next())
         self._requests.restart_script(self._arenas.place)
@@ -300,6 +302,7 @@ class MeshTrainer(Trainer):
             "rate": self._attached.rate(),
             "computeMs": 1000 * (time.perf_counter() - self._started),
             "waits": {"dataMs": loading.take(), "saveMs": saving.take(), "beforeStepMs": self._waited_ms},
+            "times": self.times.take(),
         }
 
     def report_abort(self, error: AbortedError) -> None:

@@ -16,12 +16,13 @@ from ..errors import AbortedError, UndonePass, UsageError, warn_of_result
 from ..model.buffers import preserving_buffers
 from ..node.program import seed_generators
 from ..step.loss_check import LossCheck
-from ..waits import loading
+from ..waits import loading, script_clock
 from .collectives import Allreduce
 from .counters import restoring_counters
 from .loss_trials import LossTrials, TrialStep
 from .loss_weights import LossWeights
 from .own_generators import OwnGenerators
+from .pass_times import TimedTrials
 from .pass_watch import PassWatch
 from .samples import MicroBatch, Samples
 from .split import Split
@@ -101,6 +102,8 @@ class Computation:
     # Whether the script has called `job.all_gather`, and the weights with which the gathered rows have got their gradients.
     gathers: bool = False
     gathered_weights: set[float] = field(default_factory=set)
+    # How long the script has needed for it.
+    ms: float = 0
 
     def weight(self) -> float:
         return self.weights.gradient_weight(self.micro_batch, self.step.weight)
@@ -136,6 +139,7 @@ class StepRunner:
     def run(self, step: Step, samples: Samples) -> Generator[Any, None, None]:
         """Yields this trainer's micro-batches, again after a failure, and then gives the parameters the gradients of all trainers."""
         trainer = self._trainer
+        trainer.times.outside_ms = script_clock.now()
         step.has_begun = True
         self._attached.check_trained_are_placed()
         self.own_generators.enter_inner_loop()
@@ -162,6 +166,7 @@ class StepRunner:
         self._attached.kept.end_step(has_samples=request.denominator > 0)
         self._attached.watch.after_inner_loop(self._is_divided)
         self._complete(step, samples)
+        script_clock.set(trainer.times.outside_ms)
 
     def leave_out(self, step: Step, samples: Samples) -> None:
         """Takes a step without samples. The job has begun it, but the script has left the loop before the inner one."""
@@ -283,6 +288,8 @@ class StepRunner:
             seed_generators(self._state.randomness.seed, micro_batch.epoch, micro_batch.positions, cuda=self._attached.is_on_gpu)
             with replica.last_micro_batch(computation.weight, share.reports_buckets) if is_last else contextlib.nullcontext():
                 loss, weight = yield from self._compute(computation, values)
+            uncut = len(batches[step.batch_index] if is_cut else micro_batch.positions)
+            self._trainer.times.add(len(micro_batch.positions), min(uncut, samples.layout.micro_batch_size or uncut), computation.ms)
             replica.buffer_merge.end_micro_batch(len(micro_batch.positions) / max(1, computed))
             # A batch without labels may have a loss of NaN.
             if weight > 0:
@@ -362,7 +369,11 @@ class StepRunner:
             with buffers, computation.observer, draws, side_effects.micro_batch(step.is_trial), intercepting_backward(on_backward):
                 if micro_batch.rank:
                     self._replica.buffer_merge.rewind()
+                started = script_clock.now()
                 yield values
+                # Reading the loss waits for the device.
+                scaled_loss = sum(loss.item() for loss in losses)
+                computation.ms = script_clock.now() - started
             self._passes.gathers |= computation.gathers
             if computation.on_losses is not None:
                 computation.on_losses(losses)
@@ -370,7 +381,7 @@ class StepRunner:
             if computation.gathered_weights and (computation.gathered_weights != {step.weight} or step.weight == 0):
                 raise UsageError("with job.all_gather(), step.weight must be above 0, and must be set before backward()")
             attached.check_no_optimizer_step()
-            loss = sum(loss.item() for loss in losses) / attached.loss_scale()
+            loss = scaled_loss / attached.loss_scale()
             return self._split.end_micro_batch(micro_batch, loss, computation.weight(), computation.is_last)
 
     def _drop_step(self) -> None:
@@ -421,6 +432,8 @@ class StepRunner:
                 trial.loss, _ = yield from self._compute(computation, values)
         finally:
             step.is_trial = False
+        if isinstance(check, TimedTrials):
+            self._trainer.times.add_trial(count, computation.ms)
         trial.weight = step.weight
         trial.is_weight_stated = step.own_weight is not None
         self._split.drop_step()

@@ -12,6 +12,7 @@ from ..step.step_sum import Totals
 from .collectives import Allreduce
 from .decisions import Score
 from .logged import LoggedValues
+from .pass_times import PassTimes
 from .samples import EpochSize, Samples
 from .state import ScriptState
 
@@ -73,6 +74,7 @@ class Trainer(ABC):
         self._state = state
         self.on_skip: Callable[[int], None] = lambda _step: None
         self.logged = LoggedValues()
+        self.times = PassTimes()
         # A score that the code after the last epoch has reported.
         self.final_score: Score | None = None
 

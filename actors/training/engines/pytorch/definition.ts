@@ -171,6 +171,7 @@ function scriptSettings(spec: JobSpec, script: EngineContext['script']) {
   const given = {
     scriptArgs,
     logEvery,
+    timesTrials: true,
     steps,
     ranks,
     keepBest,

@@ -275,7 +275,8 @@ export abstract class PytorchEngine implements Engine {
     }
   }
 
-  #outcomeOf({ lossSum, correct, copied, rate, decisions, waits, waitMs: _, ...rest }: StepReply): Outcome {
+  #outcomeOf({ lossSum, correct, copied, rate, decisions, waits, times, waitMs: _, ...rest }: StepReply): Outcome {
+    this.device.times = times
     if (waits !== undefined) {
       const total = (name: keyof typeof waits) => (this.device.waits?.[name] ?? 0) + waits[name]
       this.device.waits = { dataMs: total('dataMs'), saveMs: total('saveMs'), beforeStepMs: total('beforeStepMs') }

@@ -342,6 +342,8 @@ export interface Settings {
   /** The job's limit of steps, and the number of steps between two reports. */
   steps?: number
   logEvery?: number
+  /** Whether the check of the loss also times its trials, for the verdict on the job's speed. */
+  timesTrials?: boolean
   /** The values of `--keep-best` and `--early-stop`. */
   keepBest?: string
   earlyStop?: number
@@ -588,6 +590,16 @@ export interface Waits {
   beforeStepMs: number
 }
 
+/** The milliseconds that a script's own code has taken. */
+export interface ScriptTimes {
+  /** For each micro-batch of the step: its samples, those of the batch from which it was cut, and its time. */
+  passes: Array<[number, number, number]>
+  /** For each trial that was timed: its samples and its time. */
+  trials?: Array<[number, number]>
+  /** The time outside the inner loop since the script has started. */
+  outsideMs: number
+}
+
 /** See `Outcome` in actors/training/engines/engine.ts. */
 export interface StepReply extends Status {
   lossSum: number | string
@@ -596,6 +608,7 @@ export interface StepReply extends Status {
   correct: number | null
   computeMs: number
   waits?: Waits
+  times?: ScriptTimes
   overflow?: boolean
 }
 
@@ -630,6 +643,8 @@ export interface ExportReply {
   finalScore?: SentScore | null
   /** Whether a script has begun another loop over epochs, for which it expects a new request `open`. */
   hasNextStage?: boolean
+  /** See `ScriptTimes`. */
+  outsideMs?: number
 }
 
 export interface LossSum {

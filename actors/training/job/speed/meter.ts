@@ -1,3 +1,6 @@
+import type { ScriptTimes } from '../../engines/pytorch/schema.ts'
+import { sumOf } from './model.ts'
+import { PassSizes } from './pass-sizes.ts'
 import { type Choices, REPORT_FORMAT, type SpeedReport } from './report.ts'
 
 /** A group's first steps allocate memory, select kernels and copy the state to new trainers. */
@@ -30,12 +33,19 @@ export interface StepGroup {
   sharesBatch?: boolean
 }
 
-const SUMMED = ['trained', 'dataWaitMs', 'computeMs', 'saveMs', 'exchangeMs', 'aheadMs'] as const
+const OF_STEP = ['trained', 'dataWaitMs', 'computeMs', 'saveMs', 'exchangeMs', 'aheadMs'] as const
+const SUMMED = [...OF_STEP, 'passes', 'passSamples', 'uncutSamples', 'passMs', 'betweenMs'] as const
 
 type Sums = Record<(typeof SUMMED)[number], number>
 
 /** `samples` counts those of the whole job so far, and `bytesSent` those of this trainer. */
-export type MeteredStep = Sums & { group: StepGroup; samples: number; bytesSent: number; isLast: boolean }
+export interface MeteredStep extends Pick<Sums, (typeof OF_STEP)[number]> {
+  group: StepGroup
+  samples: number
+  bytesSent: number
+  isLast: boolean
+  script?: ScriptTimes | undefined
+}
 
 function emptyWindow(since: number, bytesSent: number) {
   const sums = Object.fromEntries(SUMMED.map(name => [name, 0])) as Sums
@@ -53,6 +63,11 @@ export class SpeedMeter {
   /** The end of this trainer's first warm-up. */
   #start = { at: 0, samples: 0 }
   #hasMeasured = false
+  readonly #sizes = new PassSizes()
+  /** The job's samples after this trainer's first step. */
+  #firstSamples: number | undefined
+  /** The latest `outsideMs` of its script. */
+  #outsideMs: number | undefined
   /** Whether the present group has been measured for long enough for a verdict. */
   hasEnough = false
 
@@ -64,8 +79,10 @@ export class SpeedMeter {
   }
 
   /** Records a step that has been applied at the time `now`. Returns a report if one is due. */
-  add(step: MeteredStep, now: number): SpeedReport | undefined {
+  add(metered: MeteredStep, now: number): SpeedReport | undefined {
+    const step = { ...metered, ...this.#addPasses(metered) }
     const { group } = step
+    this.#firstSamples ??= step.samples
     if (group.name !== this.#group.name) this.#group = { name: group.name, steps: 0 }
     if (++this.#group.steps <= WARM_UP_STEPS || group.isSettling) {
       this.#window = emptyWindow(now, step.bytesSent)
@@ -88,6 +105,17 @@ export class SpeedMeter {
     return this.#report(step, now)
   }
 
+  #addPasses({ script, trained, computeMs }: MeteredStep) {
+    const passes = script?.passes ?? (trained > 0 ? [[trained, trained, computeMs]] : [])
+    for (const [size, , ms] of passes) this.#sizes.add(size, ms)
+    for (const [size, ms] of script?.trials ?? []) this.#sizes.addTrial(size, ms)
+    // The clock of a script that restarts begins again.
+    const betweenMs = script === undefined ? 0 : Math.max(0, script.outsideMs - (this.#outsideMs ?? script.outsideMs))
+    this.#outsideMs = script?.outsideMs ?? this.#outsideMs
+    const [passSamples, uncutSamples, passMs] = [0, 1, 2].map(column => sumOf(passes, pass => Math.max(0, pass[column])))
+    return { passes: passes.length, passSamples, uncutSamples, passMs, betweenMs }
+  }
+
   #isDue({ group: { followsRound }, isLast }: MeteredStep, ms: number, hadEnough: boolean): boolean {
     const { reportedMs, rounds } = this.#window
     if (this.#isTrial) return isLast || this.hasEnough || ms >= GROWTH * reportedMs
@@ -107,7 +135,10 @@ export class SpeedMeter {
     // Only trainers that meet in every step see the same pause.
     const hasPause = choices.meets === 'steps' && steps >= FIRST_STEPS && longest.ms > PAUSE_FACTOR * second.ms
     const mean = (sum: number, inLongest: number) => (hasPause ? (sum - inLongest) / (steps - 1) : sum / steps)
-    const { trained, ...times } = Object.fromEntries(SUMMED.map(name => [name, mean(window.sums[name], longest[name])])) as Sums
+    const means = Object.fromEntries(SUMMED.map(name => [name, mean(window.sums[name], longest[name])])) as Sums
+    const { trained, passes, passSamples, uncutSamples, passMs, betweenMs, ...times } = means
+    const { modelShare, fixedShare } = this.#sizes.at(passSamples / passes)
+    const script = { passMs: modelShare * passMs, betweenMs, samples: passSamples, uncutSamples }
     // Some trainer is the last in at least one of `size` steps. This is the middle of those steps, if it is this trainer.
     const least = exchanges.toSorted((a, b) => a - b)[Math.floor(exchanges.length / (2 * group.size))]
     return {
@@ -127,7 +158,10 @@ export class SpeedMeter {
       leastExchangeMs: choices.meets === 'steps' ? least : times.exchangeMs,
       lastBucket: group.lastBucket ?? 1,
       lifetime: { samples: samples - this.#start.samples, ms: now - this.#start.at },
-      choices
+      choices,
+      ...(fixedShare !== undefined && { fixedShare }),
+      ...(this.#outsideMs !== undefined && { script }),
+      span: { started: performance.timeOrigin, firstSamples: this.#firstSamples!, lastSamples: samples }
     }
   }
 }

@@ -5,6 +5,8 @@ import type { Choices, Measured } from './report.ts'
 
 /** About what a CPU needs to encode and decode one value. It keeps a codec from being advised on a fast link. */
 const CODING_MS_PER_VALUE = 2e-6
+/** `--balance` corrects its shares until the times are equal. This many corrections come close to that. */
+const BALANCING_ROUNDS = 8
 
 /** The job's settings, and factors for the times that its user could shorten. */
 export interface Conditions extends SpeedSettings {
@@ -26,7 +28,7 @@ const ringFactor = (machines: number): number => (2 * (machines - 1)) / machines
 
 /**
  * A synchronous step lasts as long as its slowest trainer works, plus the part of the exchange that the backward pass does not hide, plus
- * what the main trainer does while the others wait. A trainer's time is taken to be proportional to its samples.
+ * what the main trainer does while the others wait. A pass has a fixed part, and the rest is proportional to its samples.
  */
 export class SpeedModel {
   /** The trainers that have had samples. */
@@ -49,9 +51,16 @@ export class SpeedModel {
   readonly #awaited: number
   /** The waiting that remains unexplained, such as that for batches of unequal cost. */
   readonly #unevenMs: number
+  /** The fixed fraction of a pass, for the trainers that have not measured theirs. */
+  readonly #fixedShare: number
 
-  /** @param reports - one for each trainer, of which at least one has had samples */
-  constructor(reports: Measured[]) {
+  /**
+   * @param reports - one for each trainer, of which at least one has had samples
+   * @param assumedShare - the fixed fraction of a pass, if no trainer has measured it
+   */
+  constructor(reports: Measured[], assumedShare = 0) {
+    const measured = reports.flatMap(one => one.fixedShare ?? [])
+    this.#fixedShare = measured.length > 0 ? Math.max(...measured) : assumedShare
     const trainers = reports.filter(one => one.samples > 0)
     const hosts = [...Map.groupBy(reports, one => one.host)]
     const speeds = hosts.map(([host, own]) => [host, sumOf(own, one => 1 / sampleMs(one))] as const)
@@ -84,11 +93,54 @@ export class SpeedModel {
     return this.#rateOf([trainer], 1, {}) / this.#rateOf(this.trainers, this.speeds.size, {})
   }
 
+  /**
+   * Estimates the samples per millisecond of the fastest machine alone or, on one machine, of the fastest trainer. For one trainer of a
+   * script, that is plain Python. `betweenMs` is the part of a sample's time that the script spends outside its inner loop.
+   */
+  alone(): { rate: number; betweenMs: number } {
+    const [fastest, ...others] = this.speeds.keys()
+    const own = this.trainers.filter(one => one.host === fastest)
+    const best = largest(own, one => -sampleMs(one))
+    const isOneTrainer = others.length === 0 || own.length === 1
+    const { script } = best
+    if (!isOneTrainer || !script?.samples) {
+      const gain = isOneTrainer ? this.gainAlone(best) : this.gain({ exclude: others })
+      return { rate: gain * this.rate, betweenMs: this.#betweenMs(best) / this.stepSamples }
+    }
+    const isAsynchronous = this.choices.meets === 'never'
+    const total = isAsynchronous ? script.uncutSamples : sumOf(this.trainers, one => one.script?.samples ?? one.samples)
+    const growth = total / script.samples
+    const samples = isAsynchronous ? growth * best.samples : this.stepSamples
+    const ms = script.passMs * this.#passFactor(best, growth) + growth * best.dataWaitMs + this.#betweenMs(best)
+    return { rate: samples / ms, betweenMs: this.#betweenMs(best) / samples }
+  }
+
+  /** Returns how long a trainer's script would need between two steps if it also ran the main trainer's code. */
+  #betweenMs(one: Measured): number {
+    const main = this.trainers.find(({ isMain }) => isMain) ?? one
+    const slowdown = Math.max(1, sampleMs(main, 0) / sampleMs(one, 0))
+    return Math.max(one.script?.betweenMs ?? 0, (main.script?.betweenMs ?? 0) / slowdown)
+  }
+
+  /** Returns the factor by which a trainer's passes would take longer with `growth` times its samples. */
+  #passFactor({ fixedShare = this.#fixedShare, script }: Measured, growth: number): number {
+    // A script's passes grow only to the size of its batches, and then become more.
+    const filled = script?.samples ? script.samples / script.uncutSamples : 0
+    const passes = filled >= 1 ? growth : Math.max(1, growth * filled)
+    return fixedShare * passes + (1 - fixedShare) * growth
+  }
+
+  /** Returns how long a trainer would need to read and compute a share. */
+  #shareMs(one: Measured, share: number, loader = 1): number {
+    const growth = share / one.samples
+    return Math.max(1e-6, one.computeMs * this.#passFactor(one, growth) + loader * growth * one.dataWaitMs)
+  }
+
   #rateOf(trainers: Measured[], machines: number, conditions: Conditions): number {
     const { loader, link = 1, saving = 1, evaluation = 1 } = conditions
     const isAlone = machines === 1 && (this.speeds.size > 1 || trainers.length < this.trainers.length)
     const shares = this.#sharesOf(trainers, conditions)
-    const loads = trainers.map((one, i) => ({ one, share: shares[i], ms: shares[i] * sampleMs(one, loader) + this.#updateMs(one) }))
+    const loads = trainers.map((one, i) => ({ one, share: shares[i], ms: this.#shareMs(one, shares[i], loader) + this.#updateMs(one) }))
     if (this.choices.meets === 'never') {
       return sumOf(loads, ({ one, share, ms }) => share / (ms + saving * one.saveMs + (isAlone ? 0 : link * one.exchangeMs)))
     }
@@ -96,7 +148,8 @@ export class SpeedModel {
     const workMs = maxOf(loads, ({ ms }) => ms)
     const mainMs = saving * this.#saveMs + evaluation * this.#evaluationMs
     if (isAlone) return samples / (workMs + mainMs)
-    const stretch = maxOf(loads, ({ one, share }) => share * sampleMs(one, 0)) / maxOf(this.trainers, one => one.samples * sampleMs(one, 0))
+    const stretch =
+      maxOf(loads, ({ one, share }) => this.#shareMs(one, share, 0)) / maxOf(this.trainers, one => one.samples * sampleMs(one, 0))
     // Random delays partly cancel out over the local steps of a round.
     const unevenMs = this.#unevenMs / Math.sqrt(conditions.interval ?? 1)
     return samples / (workMs + this.#awaited * mainMs + unevenMs + link * this.#linkMs(machines, stretch, conditions))
@@ -113,8 +166,11 @@ export class SpeedModel {
     if (!splitsAnew || meets === 'never' || !(hasGlobalBatch || balance)) return trainers.map(one => one.samples)
     const total = hasGlobalBatch ? this.stepSamples : sumOf(trainers, one => one.samples)
     if (units === undefined) return trainers.map(() => total / trainers.length)
-    const weights = trainers.map(one => (balance || units.isOn ? 1 / sampleMs(one, loader) : 1))
-    return apportion(units.count, weights, units.least).map(share => (share * total) / units.count)
+    const divide = (weights: number[]) => apportion(units.count, weights, units.least).map(share => (share * total) / units.count)
+    let shares = divide(trainers.map(() => 1))
+    for (let round = 0; (balance || units.isOn) && round < BALANCING_ROUNDS; round++)
+      shares = divide(trainers.map((one, i) => shares[i] / this.#shareMs(one, shares[i], loader)))
+    return shares
   }
 
   /**

@@ -57,9 +57,28 @@ export const reportSchema = z.object({
   lastBucket: z.number().positive().max(1),
   /** What the whole job has trained since this trainer has warmed up, in all of its groups. */
   lifetime: z.object({ samples: z.number(), ms: amount }),
-  choices: choicesSchema
+  choices: choicesSchema,
+
+  // Trainers of release 0.5.0 send none of the following.
+  /** The fraction of a pass that does not depend on its samples, if the trainer has timed two sizes. */
+  fixedShare: amount.max(1).optional(),
+  /** The time of a script's own code, the samples of its passes, and those of the batches from which they were cut. */
+  script: z.object({ passMs: amount, betweenMs: amount, samples: amount, uncutSamples: amount }).optional(),
+  /** When the trainer has started, in milliseconds since 1970, and the job's samples after its first step and after its latest. */
+  span: z.object({ started: amount, firstSamples: amount, lastSamples: amount }).optional()
 })
 
+/** What the main trainer adds when its script has ended. `outsideMs` is the time of all the script's code outside its inner loop. */
+export const endSchema = z.object({
+  format: z.literal(REPORT_FORMAT),
+  submitted: amount,
+  ended: amount,
+  stage: amount,
+  samples: amount,
+  outsideMs: z.number()
+})
+
+export type EndReport = z.infer<typeof endSchema>
 export type Choices = z.infer<typeof choicesSchema>
 export type SpeedReport = z.infer<typeof reportSchema>
 

@@ -1,12 +1,15 @@
 // Says in one sentence whether a job's machines pay, what costs most, and what would help.
 import { percent } from '../../../../common/text/index.ts'
 import type { SpeedRemedy, SpeedVerdict } from '../../../jobs/types.ts'
-import { type Conditions, largest, SpeedModel } from './model.ts'
+import { type Conditions, largest, SpeedModel, sumOf } from './model.ts'
 import { flagRemedies, MIN_GAIN } from './remedies.ts'
 import type { Measured, SpeedReport } from './report.ts'
+import { comparison, rounded, sidesOf, wholeClause } from './wording.ts'
 
 /** The speed over the whole job is named if it is below this share of the speed of a stable group. */
 const NOTABLE_LOSS = 0.9
+/** An estimate is given as a range if its ends differ by this factor. */
+const NOTABLE_RANGE = 1.1
 
 interface Finding {
   cause: NonNullable<SpeedVerdict['cause']>
@@ -15,15 +18,20 @@ interface Finding {
   remedies: SpeedRemedy[]
 }
 
-const rounded = (factor: number): string => factor.toFixed(factor < 9.95 ? 1 : 0)
+/** What is known at a job's end. */
+export interface Ending {
+  /** What it has trained in all of its groups. */
+  lifetime: SpeedReport['lifetime']
+  /** For a script that is done. Each stage has the reports of its longest group, and its samples after the first step. */
+  whole?: { ms: number; outsideMs: number; stages: { reports: Measured[]; samples: number }[] } | undefined
+}
 
 /**
  * Returns nothing for a single trainer at which nothing costs much.
  *
  * @param reports - one for each trainer of a group
- * @param lifetime - at the job's end, what it has trained in all of its groups
  */
-export function judge(reports: Measured[], lifetime?: SpeedReport['lifetime']): { message: string; verdict: SpeedVerdict } | undefined {
+export function judge(reports: Measured[], ending?: Ending): { message: string; verdict: SpeedVerdict } | undefined {
   if (!reports.some(one => one.samples > 0)) return undefined
   const model = new SpeedModel(reports)
   const isPreliminary = reports.some(one => one.awaitsRound)
@@ -32,37 +40,64 @@ export function judge(reports: Measured[], lifetime?: SpeedReport['lifetime']): 
   const finding = findings.length === 0 ? undefined : largest(findings, ({ remedies }) => remedies.at(-1)?.gain ?? 1)
   if (reports.length === 1 && finding === undefined) return undefined
 
-  const [fastest, ...others] = model.speeds.keys()
-  const best = largest(model.trainers, one => one.samples / (one.computeMs + one.dataWaitMs))
-  const speedup = 1 / (others.length > 0 ? model.gain({ exclude: others }) : model.gainAlone(best))
-  const overall = lifetime && (speedup * lifetime.samples) / lifetime.ms / model.rate
-  const clauses: string[] = []
-  if (reports.length > 1) {
-    const [who, alone] = others.length > 0 ? [`${model.speeds.size} machines`, fastest] : [`${reports.length} trainers`, 'the fastest one']
-    const early = isPreliminary ? 'until they first average, ' : ''
-    clauses.push(`${early}${who} ${lifetime === undefined ? 'train' : 'trained'} ${comparison(speedup)} ${alone} would alone`)
-    if (overall && overall < NOTABLE_LOSS * speedup)
-      clauses[0] += ` (with all pauses and changes of trainers, ${comparison(overall)} ${alone})`
-  }
-  if (finding !== undefined) clauses.push(finding.text + advice(finding.remedies))
+  const [fastest] = model.speeds.keys()
+  const idle = [...model.speeds.keys()].filter(host => !model.trainers.some(one => one.host === host))
+  const [speedup, maxSpeedup] = rangeOf(share => model.rate / new SpeedModel(reports, share).alone().rate)
+  const whole = ending?.whole && wholeOf(ending.whole)
+  const overall = whole ? whole.aloneMs / whole.ms : ending && (speedup * ending.lifetime.samples) / ending.lifetime.ms / model.rate
   const verdict: SpeedVerdict = {
-    isFinal: lifetime !== undefined,
+    isFinal: ending !== undefined,
     trainers: reports.length,
     machines: model.speeds.size,
     fastest,
     samplesPerSecond: 1000 * model.rate,
     speedup,
+    ...(maxSpeedup !== undefined && { maxSpeedup }),
     ...(overall !== undefined && { overallSpeedup: overall }),
+    ...(whole && reports.length > 1 && { whole }),
+    ...(idle.length > 0 && { idle }),
     ...(finding && { cause: finding.cause }),
     ...(finding?.host !== undefined && { host: finding.host }),
     remedies: [...new Set([...(finding?.remedies ?? []), ...findings.flatMap(({ remedies }) => remedies)])]
   }
+  const clauses = reports.length > 1 ? comparisons(verdict, isPreliminary) : []
+  if (idle.length > 0) clauses.push(`${idle.join(', ')} had no samples, because a step has too few to divide`)
+  if (finding !== undefined) clauses.push(finding.text + advice(finding.remedies))
   return { message: clauses.join('; '), verdict }
 }
 
-function comparison(speedup: number): string {
-  if (Math.abs(speedup - 1) <= 0.05) return 'about as fast as'
-  return speedup > 1 ? `${rounded(speedup)} times as fast as` : `${rounded(1 / speedup)} times slower than`
+/** Returns an estimate for passes that are all fixed, and one for passes that are proportional to their samples if that is much higher. */
+function rangeOf(estimate: (assumedShare: number) => number): [least: number, most?: number] {
+  const [least, most] = [estimate(1), estimate(0)]
+  return most > NOTABLE_RANGE * least ? [least, most] : [least]
+}
+
+function wholeOf({ ms, outsideMs, stages }: NonNullable<Ending['whole']>): SpeedVerdict['whole'] {
+  const [aloneMs, maxAloneMs] = rangeOf(share => {
+    const estimates = stages.map(({ reports, samples }) => {
+      const model = new SpeedModel(reports, share)
+      return { ...model.alone(), samples: samples + model.stepSamples }
+    })
+    const stepsMs = sumOf(estimates, ({ samples, rate }) => samples / rate)
+    // The steps include the code between them. The rest is the script's start and end.
+    return stepsMs + Math.max(0, outsideMs - sumOf(estimates, ({ samples, betweenMs }) => samples * betweenMs))
+  })
+  return { ms, aloneMs, ...(maxAloneMs !== undefined && { maxAloneMs }) }
+}
+
+function comparisons(verdict: SpeedVerdict, isPreliminary: boolean): string[] {
+  const { speedup, maxSpeedup, overallSpeedup: overall, isFinal, whole } = verdict
+  const [group, alone] = sidesOf(verdict)
+  const steps = `${comparison(speedup, maxSpeedup)} ${alone} alone`
+  const early = isPreliminary ? 'until they first average, ' : ''
+  const doubt = maxSpeedup === undefined ? [] : ['it is unknown how much of a step is independent of its samples']
+  if (whole !== undefined) return [wholeClause(verdict), `${early}their steps ran ${steps}`, ...doubt]
+  const clauses = [`${early}${group} ${isFinal ? 'trained' : 'train'} ${steps} (estimated)`]
+  if (overall && overall < NOTABLE_LOSS * speedup) {
+    const most = maxSpeedup && (maxSpeedup * overall) / speedup
+    clauses.push(`with all pauses and changes of trainers, they ran ${comparison(overall, most)} ${alone}`)
+  }
+  return [...clauses, ...doubt]
 }
 
 function advice([first, second]: SpeedRemedy[]): string {

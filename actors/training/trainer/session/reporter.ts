@@ -9,6 +9,7 @@ import type { CheckpointExtra } from '../../checkpoint/saved-run.ts'
 import { isDivergence, isException, isOutOfMemory, isSystemException } from '../../failure-message.ts'
 import { DEFAULT_LOG_EVERY } from '../../job/options/training.ts'
 import { SpeedMeter, type StepGroup } from '../../job/speed/meter.ts'
+import { type EndReport, REPORT_FORMAT } from '../../job/speed/report.ts'
 import type { JobEvent } from '../../service-types.ts'
 import type { Evaluation } from '../definition.ts'
 import type { NodeClient } from '../network/node-client.ts'
@@ -132,7 +133,8 @@ export class Reporter {
     const { loss = applied.loss, ...scaling } = this.#run.scaler?.metrics() ?? {}
     const step = { ...applied, loss, ...this.#waits.separate(applied, this.#run) }
     const { group, aheadMs = 0, lossSamples = step.trained } = step
-    const speed = group && this.#meter.add({ ...step, group, aheadMs, isLast: this.#run.finished }, performance.now())
+    const script = step.trained > 0 ? this.#run.engine.device.times : undefined
+    const speed = group && this.#meter.add({ ...step, group, aheadMs, script, isLast: this.#run.finished }, performance.now())
     if (speed !== undefined) this.event({ type: 'log', level: 'debug', message: 'measured its steps', node: this.#node.peer, speed })
     if (this.#run.engine.script?.scalesLoss && !Number.isFinite(loss)) return
     if (lossSamples > 0 && Number.isFinite(step.loss)) {
@@ -307,6 +309,7 @@ export class Reporter {
       this.#evaluator.call('exportModel', { parameters: evaluatorArgument(this.#run, parameters), evaluation }))
     if (names === undefined || this.#run.engine.script?.hasNextStage) return
     await this.#node.notify({ type: 'files', names })
+    this.#reportEnd(samples)
     await this.#flushing
     const { progress, engine, best } = this.#run
     const { step } = progress
@@ -321,6 +324,15 @@ export class Reporter {
       step,
       dataWaitMs: this.#run.batches.waitMs + (engine.device.waits?.dataMs ?? 0)
     })
+  }
+
+  #reportEnd(samples: number): void {
+    const { engine, job, part } = this.#run
+    const outsideMs = engine.script?.outsideMs
+    if (outsideMs === undefined || part !== undefined) return
+    const stage = job.script?.stage?.number ?? 0
+    const speed: EndReport = { format: REPORT_FORMAT, submitted: job.submitted, ended: Date.now(), stage, samples, outsideMs }
+    this.event({ type: 'log', level: 'debug', message: 'measured its script', node: this.#node.peer, speed })
   }
 
   /** Ends a job that only times its steps, if it has taken enough of them. Returns whether it has. */

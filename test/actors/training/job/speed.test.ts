@@ -1,10 +1,13 @@
 // The verdict on a job's speed. Jobs run in virtual time, bucket by bucket. bench/verdict.ts does the same with real scripts and links.
 import t from 'tap'
 import type { JobEvent, SpeedSettings } from '../../../../actors/jobs/types.ts'
+import type { ScriptTimes } from '../../../../actors/training/engines/pytorch/schema.ts'
 import { resolveSpec } from '../../../../actors/training/job/spec.ts'
 import { SpeedMeter } from '../../../../actors/training/job/speed/meter.ts'
+import { PassSizes } from '../../../../actors/training/job/speed/pass-sizes.ts'
 import type { Choices } from '../../../../actors/training/job/speed/report.ts'
 import { withVerdicts } from '../../../../actors/training/job/speed/with-verdicts.ts'
+import { withAddedTime } from '../../../../actors/training/job/speed/wording.ts'
 import { choicesOf } from '../../../../actors/training/trainer/session/speed-choices.ts'
 import { createRng } from '../../../../common/index.ts'
 import { type JobFlags, jobSpec } from '../../../../library/job-spec.ts'
@@ -23,6 +26,15 @@ interface Job extends SpeedSettings {
   /** What the first host does before every fourth step. */
   saveMs?: number
   evaluateMs?: number
+  /** What a pass takes whatever its samples are, and what gradmesh adds to that. */
+  fixedMs?: number
+  ownMs?: number
+  /** The sizes of the timed trials, and that of the loader's batches. */
+  trials?: number[]
+  batch?: number
+  shares?: number[]
+  /** How long the script and gradmesh work before the first step and after the last. */
+  around?: { scriptMs: number; ownMs: number }
   noise?: number
   /** The steps in which the second host stands still for a minute. */
   pauses?: number[]
@@ -44,10 +56,10 @@ function sharesOf(costs: number[]): number[] {
 
 /** Returns the reports of a job's trainers, and the mean time of its steps. */
 function simulate(job: Job) {
-  const { interval = 1, steps = 1026, noise = 0, groupSteps = steps + 1 } = job
+  const { interval = 1, steps = 1026, noise = 0, groupSteps = steps + 1, fixedMs = 0, ownMs = 0, trials = [8, 4], batch = BATCH } = job
   const random = createRng('speed')
   const hosts = Object.keys(job.hosts).filter(host => !job.exclude?.includes(host))
-  const shares = sharesOf(hosts.map(host => (job.balance ? job.hosts[host] + (job.readMs?.[host] ?? 0) : 1)))
+  const shares = job.shares ?? sharesOf(hosts.map(host => (job.balance ? job.hosts[host] + (job.readMs?.[host] ?? 0) : 1)))
   const bytesWith = (width: number) => (width * VALUES * 2 * (hosts.length - 1)) / hosts.length
   const bytes = bytesWith({ bf16: 2, int8: 1 }[job.codec as string] ?? 4)
   const buckets = interval > 1 ? 1 : job.buckets
@@ -59,17 +71,33 @@ function simulate(job: Job) {
   }
   const meters = hosts.map(host => new SpeedMeter(host, () => choices))
   const events: JobEvent[] = []
+  const outsideMs = hosts.map(() => job.around?.scriptMs ?? 0)
   let now = 0
   for (let step = 1; step <= steps; step++) {
     if (step % groupSteps === 0) now += 10_000
     const works = hosts.map((host, i) => {
       const [saveMs = 0, evaluateMs = 0] = i === 0 && step % 4 === 0 ? [job.saveMs, job.evaluateMs] : []
       const pauseMs = i === 1 && job.pauses?.includes(step) ? 60_000 : 0
-      const computeMs = pauseMs + shares[i] * job.hosts[host] * Math.exp(noise * random.normal())
+      const count = Math.ceil(shares[i] / batch)
+      const passMs = pauseMs + count * fixedMs + shares[i] * job.hosts[host] * Math.exp(noise * random.normal())
+      const computeMs = passMs + ownMs
+      outsideMs[i] += UPDATE_MS + saveMs + evaluateMs
+      const script: ScriptTimes = {
+        passes: Array.from({ length: count }, () => [shares[i] / count, batch, passMs / count]),
+        trials: step === 1 ? trials.map(size => [size, fixedMs + size * job.hosts[host]]) : [],
+        outsideMs: outsideMs[i]
+      }
       const dataWaitMs = shares[i] * (job.readMs?.[host] ?? 0)
       const end = now + UPDATE_MS + saveMs + evaluateMs + dataWaitMs + computeMs
       // The backward pass is two thirds of the computation.
-      return { saveMs, dataWaitMs, computeMs, end, readyAt: (bucket: number) => end - (computeMs * 2 * (buckets - bucket)) / (3 * buckets) }
+      return {
+        saveMs,
+        dataWaitMs,
+        computeMs,
+        script,
+        end,
+        readyAt: (bucket: number) => end - (computeMs * 2 * (buckets - bucket)) / (3 * buckets)
+      }
     })
     const bucketMs = step % interval === 0 ? (job.linkMs * bytes) / (4 * VALUES) / buckets : 0
     for (let bucket = 1; bucket <= buckets; bucket++) now = Math.max(now, ...works.map(work => work.readyAt(bucket))) + bucketMs
@@ -87,7 +115,11 @@ function simulate(job: Job) {
       if (speed !== undefined) events.push({ type: 'log', level: 'debug', message: '', node: hosts[i], speed })
     }
   }
-  return { events, stepMs: now / steps }
+  const wholeMs = now + (job.around ? job.around.scriptMs + job.around.ownMs : 0)
+  const submitted = performance.timeOrigin
+  const speed = { format: 1, submitted, ended: submitted + wholeMs, stage: 0, samples: steps * BATCH, outsideMs: outsideMs[0] }
+  if (job.around) events.push({ type: 'log', level: 'debug', message: '', node: hosts[0], speed })
+  return { events, stepMs: now / steps, wholeMs }
 }
 
 async function verdictsOf(job: Job) {
@@ -103,7 +135,7 @@ const healthy: Job = { hosts: { a: 100, b: 101, c: 102 }, linkMs: 50, buckets: 8
 
 /** Each has what is planted, the expected verdict, and the remedy if flags cannot express it. */
 const CASES: Record<string, [Partial<Job>, { cause?: string; host?: string; message: RegExp }, Partial<Job>?]> = {
-  'a healthy job': [{}, { message: /^3 machines train 2\.\d times as fast as a would alone$/ }],
+  'a healthy job': [{}, { message: /^3 machines train 2\.\d times as fast as a alone \(estimated\)$/ }],
   'a slow loader': [
     { readMs: { a: 150, b: 150, c: 150 } },
     { cause: 'loader', message: /the loader takes 5\d %.*num_workers/ },
@@ -120,6 +152,12 @@ const CASES: Record<string, [Partial<Job>, { cause?: string; host?: string; mess
   'a slow host on a slow link': [
     { hosts: { a: 100, b: 300, c: 101 }, linkMs: 1400 },
     { cause: 'host', host: 'b', message: /--(bal|exc)/ }
+  ],
+  'passes with a fixed part': [{ fixedMs: 1400 }, { message: /^3 machines train [\d.]+ times as fast/ }],
+  'whole batches, without trials': [{ fixedMs: 1400, batch: 7, trials: [] }, { message: /^3 machines train [\d.]+ times as fast/ }],
+  'a slow host and a fixed part': [
+    { hosts: { a: 100, b: 300, c: 101 }, fixedMs: 1000 },
+    { cause: 'host', host: 'b', message: /--balance/ }
   ],
   'frequent saving': [{ saveMs: 8000 }, { cause: 'saving', message: /saving takes 5\d %/ }, { saveMs: 800 }],
   'frequent validation': [{ evaluateMs: 8000 }, { cause: 'evaluation', message: /only the main trainer/ }, { evaluateMs: 800 }]
@@ -150,7 +188,7 @@ t.test('neither a link that the backward pass hides nor batches of unequal cost 
 t.test('a host is not blamed for one pause, but for repeated ones', async t => {
   const once = await verdictsOf({ ...healthy, steps: 60, pauses: [20] })
   t.notOk(once.some(({ cause }) => cause !== undefined))
-  t.match(once.at(-1)!.message, /2\.9 times .* \(with all pauses and changes of trainers, 1\.7 times/)
+  t.match(once.at(-1)!.message, /2\.9 times .*; with all pauses and changes of trainers, they ran 1\.7 times/)
   t.match((await verdictsOf({ ...healthy, steps: 60, pauses: [20, 40] })).at(-1), { cause: 'host', host: 'b' })
 })
 
@@ -170,7 +208,7 @@ t.test('local steps are not advised if the further samples that they need would 
 t.test('a job whose trainers keep changing gets a verdict too, and the last one counts the changes', async t => {
   const job = { ...healthy, groupSteps: 6 }
   const [first, last] = await verdictsOf(job)
-  t.match([first, last], [{ isFinal: false }, { message: /2\.9 times .* \(with all pauses and changes of trainers, 1\.4 times/ }])
+  t.match([first, last], [{ isFinal: false }, { message: /2\.9 times .*; with all pauses and changes of trainers, they ran 1\.4 times/ }])
   t.ok(Math.abs(last.overallSpeedup! - simulate({ ...healthy, exclude: ['b', 'c'] }).stepMs / simulate(job).stepMs) < 0.05)
 })
 
@@ -179,6 +217,50 @@ t.test('with local steps, the first verdict says that it lacks the averaging, an
     { message: /^until they first average, 3 machines train 2\.9 times/ },
     { cause: 'link', message: /averaging a quarter as often/ }
   ])
+})
+
+/** Returns the same script under plain Python. */
+const plain = (job: Job) => simulate({ ...job, exclude: ['b', 'c'], ownMs: 0, around: { scriptMs: job.around?.scriptMs ?? 0, ownMs: 0 } })
+
+t.test("neither the fixed part of a pass nor gradmesh's own work makes a loss look like a gain", async t => {
+  const job = { ...healthy, hosts: { a: 1, b: 1, c: 1 }, fixedMs: 500, ownMs: 500 }
+  const [{ message, speedup }] = await verdictsOf(job)
+  t.match(message, /^3 machines train 1\.8 times slower than a alone/)
+  t.ok(Math.abs(speedup - plain(job).stepMs / simulate(job).stepMs) < 0.01)
+})
+
+t.test('without a second size, the verdict gives a range that holds the truth', async t => {
+  for (const fixedMs of [10, 1400, 100_000]) {
+    const job = { ...healthy, fixedMs, trials: [] }
+    const [{ message, speedup, maxSpeedup }] = await verdictsOf(job)
+    const real = plain(job).stepMs / simulate(job).stepMs
+    t.match(message, /at 1\.0 to [\d.]+ times the speed of a alone .* it is unknown how much/)
+    t.ok(speedup < real && real < maxSpeedup!, `${real} lies between ${speedup} and ${maxSpeedup}`)
+  }
+})
+
+t.test('the passes of another group supply the second size, but not the first of them', async t => {
+  const sizes = new PassSizes()
+  for (const ms of [900, 40, 40, 300]) sizes.add(10, ms)
+  sizes.add(20, 700)
+  t.equal(sizes.at(10).fixedShare, undefined)
+  sizes.add(20, 50)
+  t.equal(sizes.at(10).fixedShare, 0.75)
+})
+
+t.test("a script's last verdict covers its start and its end, and a command adds its own time", async t => {
+  const job = { ...healthy, steps: 22, saveMs: 500, around: { scriptMs: 15_000, ownMs: 100_000 } }
+  const { message, ...verdict } = (await verdictsOf(job)).at(-1)!
+  t.match(
+    message,
+    /^3 machines took .* from start to end, and ran 1\.4 times slower than a alone \(estimated\); their steps ran 2\.7 times/
+  )
+  t.ok(Math.abs(verdict.overallSpeedup! - plain(job).wholeMs / simulate(job).wholeMs) < 0.01)
+  t.match(withAddedTime({ message, verdict }, verdict.whole!.ms), /ran 2\.7 times slower than a alone \(estimated\); their steps ran 2\.7/)
+})
+
+t.test('a machine without samples is named', async t => {
+  t.match(await verdictsOf({ ...healthy, shares: [21, 21, 0] }), [{ idle: ['c'], message: /2\.0.*; c had no samples/ }])
 })
 
 t.test('a single trainer speaks only if something costs much', async t => {
