@@ -1,0 +1,85 @@
+import t from 'tap'
+import { compare, type Entry, type Evidence, type Tree, verdictOf } from './compare.ts'
+import { generateScript } from './script.ts'
+import { TRAIT_NAMES } from './traits.ts'
+
+type Files = Record<string, string | Entry | undefined>
+
+const script = { ...generateScript(1, ['tracked']), name: 'own', folder: 'own' }
+const KEPT = 'runs/job-1/replaced-files/own'
+const BEFORE = { 'train.py': 'code', 'own/log': 'a\n', 'own/best': 'old', 'own/stale': 'stale' }
+const [PLAIN_FOLDER, JOB_FOLDER] = ['own/2030-01-01_10-00-09', 'own/2030-01-01_10-00-00']
+
+function resultsIn(folder: string): Files {
+  const saved: Entry = { type: 'path', content: folder }
+  return { 'train.py': 'code', 'own/log': 'a\nb\nc\n', 'own/best': 'new', [`${folder}/model`]: '\0\x01', [`${folder}/at.path`]: saved }
+}
+
+function treeOf(files: Files): Tree {
+  const tree: Tree = new Map()
+  for (const [path, content] of Object.entries(files)) {
+    if (content === undefined) continue
+    for (const { index } of path.matchAll(/\//g)) tree.set(path.slice(0, index), { type: 'folder', content: '' })
+    tree.set(path, typeof content === 'string' ? { type: 'file', content } : content)
+  }
+  return tree
+}
+
+function verdictWith(planted: Files, evidence: Partial<Evidence> = {}, judged = script): string {
+  const actual = treeOf({ ...resultsIn(JOB_FOLDER), [`${KEPT}/best`]: 'old', [`${KEPT}/stale`]: 'stale', ...planted })
+  const trees = { before: treeOf(BEFORE), expected: treeOf(resultsIn(PLAIN_FOLDER)), actual }
+  const job = { log: '', raised: [], names: ['own', 'neighbor'] }
+  return verdictOf(compare(judged, { ...trees, ...job, excuse: 'anything', ...evidence }))
+}
+
+t.test("a job is right despite another time in its folder's name, and despite another script's difference", async t => {
+  t.equal(verdictWith({}), 'right')
+  t.equal(verdictWith({ 'neighbor/extra': '' }), 'right')
+})
+
+t.test('each planted difference is found', async t => {
+  const planted: Record<string, Files> = {
+    'a lost line': { 'own/log': 'a\nc\n' },
+    'a repeated line': { 'own/log': 'a\nb\nc\nc\n' },
+    'another byte': { [`${JOB_FOLDER}/model`]: '\0\x02' },
+    'a missing file': { 'own/best': undefined },
+    'a deleted file that remains': { 'own/stale': 'stale' },
+    'a link in place of a file': { 'own/best': { type: 'link', content: 'new' } },
+    'a path into the private folder': { [`${JOB_FOLDER}/at.path`]: { type: 'path', content: `../.local/${JOB_FOLDER}` } },
+    'results in two folders': { [`${JOB_FOLDER}/model`]: undefined, 'own/2030-01-01_10-00-05/model': '\0\x01' },
+    'an empty second folder': { 'own/2030-01-01_10-00-05': { type: 'folder', content: '' } },
+    "an empty second folder with plain Python's name": { [PLAIN_FOLDER]: { type: 'folder', content: '' } },
+    'a file of no script': { '../stray': '' },
+    'a replaced file that is not kept': { [`${KEPT}/best`]: 'new' },
+    'a deleted file that is not kept': { [`${KEPT}/stale`]: undefined }
+  }
+  for (const [what, files] of Object.entries(planted)) t.equal(verdictWith(files), 'silent', what)
+})
+
+t.test('only a warning with the path names a difference', async t => {
+  const verdictAfter = (log: string) => verdictWith({ 'own/log': 'a\n' }, { log })
+  for (const path of ['own/log.', '/home/user/project/own/log', 'own', 'own/best and 2 more files'])
+    t.equal(verdictAfter(`warning: lost ${path}`), 'named', path)
+  for (const path of ['own/best', 'own/lo', 'own/log2', 'script_own.py', 'neighbor/log and 2 more files', 'some files'])
+    t.equal(verdictAfter(`warning: lost ${path}`), 'silent', path)
+  t.equal(verdictAfter('the script wrote own/log'), 'silent')
+})
+
+t.test('a warning excuses only what the scenario allows, and never the loss of an earlier file', async t => {
+  const log = 'warning: lost own'
+  for (const excuse of ['nothing', 'private'] as const) t.equal(verdictWith({ 'own/log': 'a\n' }, { log, excuse }), 'unexcused')
+  t.equal(verdictWith({ 'own/log': 'a\n' }, { log, excuse: 'private' }, { ...script, isIgnored: true }), 'named')
+  t.equal(verdictWith({ [`${KEPT}/best`]: undefined }, { log }), 'silent')
+})
+
+t.test('an exception fails only its own script', async t => {
+  t.equal(verdictWith({}, { raised: [{ script: 'own', error: 'EOFError', path: '' }] }), 'failed')
+  t.equal(verdictWith({}, { raised: [{ script: 'neighbor', error: 'EOFError', path: '' }] }), 'right')
+})
+
+t.test('seeds have names of their own, reach every trait, and give the same script with their traits forced', async t => {
+  const scripts = Array.from({ length: 300 }, (_, seed) => generateScript(seed))
+  t.ok(scripts.every(({ name }) => scripts.filter(other => other.name.includes(name)).length === 1))
+  t.same([...new Set(scripts.flatMap(({ traits }) => traits))].sort(), TRAIT_NAMES.toSorted())
+  for (const script of scripts.slice(0, 5)) t.same(generateScript(script.seed, script.traits), script)
+})

@@ -1,0 +1,120 @@
+// `npm run test:generated-files` runs this file. README.md explains the method.
+import { Command, InvalidArgumentError } from 'commander'
+import { integer } from '../chaos/options.ts'
+import { networkUnavailable } from '../hosts/index.ts'
+import { findPython } from '../interop/programs.ts'
+import { type Finding, passes, VERDICTS, verdictOf } from './compare.ts'
+import { type Findings, Runner } from './runner.ts'
+import { SCENARIOS, SEEDS_PER_SCENARIO, scenariosOf } from './scenarios.ts'
+import { generateScript, type Script } from './script.ts'
+import { TRAIT_NAMES } from './traits.ts'
+
+const SHOWN_FINDINGS = 3
+
+interface Options {
+  from: number
+  count: number
+  seeds?: number[]
+  perJob: number
+  scenario?: string[]
+  traits?: string[]
+  keep?: string
+  repeat: boolean
+  verbose?: boolean
+  show?: boolean
+}
+
+const parseSeed = integer(0, 2 ** 48)
+const scenarioNames = Object.keys(SCENARIOS)
+const program = new Command('npm run test:generated-files --')
+  .description("compare the files of generated scripts on real nodes with plain Python's (test/generated-files/README.md)")
+  .option('--from <seed>', 'the first seed', parseSeed, 0)
+  .option('--count <n>', 'the number of scripts', integer(1, 100_000), 10)
+  .option('--seeds <a,b>', 'run these seeds instead', text => text.split(',').map(parseSeed))
+  .option('--per-job <n>', 'the most scripts that share a job', integer(1, 100), SEEDS_PER_SCENARIO)
+  .option('--scenario <a,b>', `force one job for each of these, in the same project: ${scenarioNames.join(', ')}`, listOf(scenarioNames))
+  .option('--traits <a,b>', `force these: ${TRAIT_NAMES.join(', ')}`, listOf(TRAIT_NAMES))
+  .option('--keep <dir>', "keep each job's folders and logs here")
+  .option('--no-repeat', 'do not repeat scripts in a smaller job if a warning has listed only some of its files')
+  .option('--verbose', 'print every difference, also those that pass')
+  .option('--show', 'print the scripts, and run nothing')
+  .exitOverride(error => process.exit(error.exitCode === 0 ? 0 : 2))
+  .parse()
+const options = program.opts<Options>()
+const seeds = options.seeds ?? Array.from({ length: options.count }, (_, index) => options.from + index)
+const scripts = [...new Set(seeds)].map(seed => generateScript(seed, options.traits))
+const scenariosFor = ({ seed }: Script) => options.scenario ?? scenariosOf(seed)
+
+if (options.show) for (const script of scripts) show(script)
+else await runAll()
+
+async function runAll(): Promise<void> {
+  const python = findPython('torch')
+  const unavailable = networkUnavailable() ?? python.skip
+  if (unavailable) program.error(`cannot run: ${unavailable}`)
+  const runner = new Runner(python.path, options.keep)
+  const all: Finding[][] = []
+  for (const alike of Map.groupBy(scripts, script => scenariosFor(script).join()).values()) {
+    for (const group of chunks(alike, options.perJob)) {
+      const started = performance.now()
+      const findings = await runGroup(runner, group)
+      const title = `seeds ${group[0]!.seed} to ${group.at(-1)!.seed}, --scenario ${scenariosFor(group[0]!)}`
+      console.log(`${title}: ${summary([...findings.values()], started)}`)
+      report(findings)
+      all.push(...findings.values())
+    }
+  }
+  runner.close()
+  console.log(`${all.length} scripts in ${runner.jobs} jobs: ${summary(all, 0)}`)
+  process.exitCode = all.every(passes) ? 0 : 1
+}
+
+/** A script whose only fault may be that others have crowded it out of a warning gets its verdict from a smaller job. */
+async function runGroup(runner: Runner, group: Script[]): Promise<Findings> {
+  const findings = await runner.run(group, scenariosFor(group[0]!))
+  if (!options.repeat || group.length === 1) return findings
+  const isUndecided = (own: Finding[]) => !passes(own) && passes(own.filter(finding => !finding.mayBeUnlisted))
+  const undecided = group.filter(script => isUndecided(findings.get(script)!))
+  for (const smaller of chunks(undecided, Math.ceil(group.length / 2))) {
+    console.log(`repeating seeds ${smaller.map(({ seed }) => seed)}, because a warning has listed only some of its files`)
+    for (const [script, own] of await runGroup(runner, smaller)) findings.set(script, own)
+  }
+  return findings
+}
+
+function report(findings: Findings): void {
+  const printed = new Set<string>()
+  for (const [{ seed, traits }, own] of findings) {
+    const relevant = own.filter(finding => options.verbose || !passes([finding]))
+    if (relevant.length > 0) console.log(`  seed ${seed} ${verdictOf(own)}: ${traits}`)
+    const fresh = relevant.filter(({ text }) => !printed.has(text))
+    const shown = options.verbose ? fresh : fresh.slice(0, SHOWN_FINDINGS)
+    for (const { verdict, text } of shown) {
+      console.log(`    ${verdict}: ${text}`)
+      printed.add(text)
+    }
+    if (shown.length < fresh.length) console.log(`    and ${fresh.length - shown.length} more`)
+  }
+}
+
+function summary(all: Finding[][], started: number): string {
+  const counts = VERDICTS.map(verdict => `${all.filter(own => verdictOf(own) === verdict).length} ${verdict}`)
+  return `${counts.join(', ')} (${Math.round((performance.now() - started) / 1000)} s)`
+}
+
+function show(script: Script): void {
+  console.log(`# --seeds ${script.seed} --scenario ${scenariosFor(script)} --traits ${script.traits}`)
+  console.log(`# ${Object.keys(script.files).join(' ')}\n${script.files[`script_${script.name}.py`]}`)
+}
+
+function chunks<T>(items: T[], size: number): T[][] {
+  return [...Map.groupBy(items, (_, index) => Math.floor(index / size)).values()]
+}
+
+function listOf(known: string[]): (text: string) => string[] {
+  return text => {
+    const unknown = text.split(',').find(name => !known.includes(name))
+    if (unknown !== undefined) throw new InvalidArgumentError(`'${unknown}' is none of ${known.join(', ')}.`)
+    return text.split(',')
+  }
+}

@@ -1,0 +1,129 @@
+// Puts scripts into one project, runs its jobs and plain Python, and collects the findings.
+import { execFileSync } from 'node:child_process'
+import { mkdirSync, rmSync, writeFileSync } from 'node:fs'
+import { join } from 'node:path'
+import { HOME, type Host } from '../hosts/index.ts'
+import { compare, type Finding } from './compare.ts'
+import { Job } from './job.ts'
+import { Lab } from './lab.ts'
+import { SCENARIOS } from './scenarios.ts'
+import type { Script } from './script.ts'
+import { readTree, userFolders } from './tree.ts'
+
+export type Findings = Map<Script, Finding[]>
+
+export class Runner {
+  /** The number of jobs so far. */
+  jobs = 0
+  readonly #python: string
+  readonly #keep: string | undefined
+  #lab: Lab | undefined
+
+  /** @param keep - a folder that gets each job's files and logs */
+  constructor(python: string, keep?: string) {
+    this.#python = python
+    this.#keep = keep
+  }
+
+  /** Runs a job for each scenario, all in the same project. */
+  async run(scripts: Script[], scenarios: string[]): Promise<Findings> {
+    this.#lab ??= await Lab.start(this.#python)
+    const lab = this.#lab
+    const project = `project${this.jobs + 1}`
+    for (const host of lab.hosts) clear(host)
+    await writeProject(lab.submitter, project, scripts)
+    const findings: Findings = new Map(scripts.map(script => [script, []]))
+    for (const [index, scenario] of scenarios.entries()) {
+      if (await this.#runJob(lab, project, index + 1, scenario, findings)) continue
+      // The job may still be running, or a link may be cut.
+      this.close()
+      break
+    }
+    return findings
+  }
+
+  close(): void {
+    this.#lab?.close()
+    this.#lab = undefined
+  }
+
+  /** Adds to `findings`, and returns whether the job has succeeded. */
+  async #runJob(lab: Lab, project: string, run: number, scenario: string, findings: Findings): Promise<boolean> {
+    this.jobs++
+    const scripts = [...findings.keys()]
+    const argv = ['train.py', String(run), ...scripts.map(script => argumentOf(script, project))]
+    const before = await readTree(lab.submitter, project)
+    clear(lab.plain)
+    copy(lab.submitter, lab.plain.path())
+    // A path that an earlier job has saved may lead through a link of the node, which this host lacks.
+    for (const [path, { type, content }] of before)
+      if (type === 'path') writeFileSync(lab.plain.path(join(project, path)), join(HOME, project, content))
+
+    const job = new Job(lab, project, run, argv)
+    const failure = await play(job, scenario).catch((error: Error) => error)
+    const label = `${this.jobs}-seed-${scripts[0]!.seed}-${scenario}`
+    if (failure !== undefined) {
+      const text = [failure.message, ...job.log().trim().split('\n').slice(-6)].join('\n      ')
+      for (const own of findings.values()) own.push({ verdict: 'failed', text })
+      this.#save(lab, job, label)
+      return false
+    }
+    const actual = await readTree(lab.submitter, project)
+    const plain = await lab.runPlain(project, argv)
+    const expected = await readTree(lab.plain, project)
+    this.#save(lab, job, label)
+
+    const { excuse } = SCENARIOS[scenario]!
+    const names = scripts.map(({ name }) => name)
+    const evidence = { before, expected, actual, log: job.log(), raised: lab.gate.raised, excuse, names }
+    for (const [script, own] of findings) {
+      const invalid = plain.raised.find(raised => raised.script === script.name)
+      const found: Finding[] = invalid === undefined ? compare(script, evidence) : [{ verdict: 'failed', text: invalid.error }]
+      own.push(...found.map(finding => (run === 1 ? finding : { ...finding, text: `in run ${run}, ${finding.text}` })))
+    }
+    return true
+  }
+
+  #save(lab: Lab, job: Job, label: string): void {
+    if (this.#keep === undefined) return
+    const folder = join(this.#keep, label)
+    rmSync(folder, { recursive: true, force: true })
+    for (const host of lab.hosts) copy(host, join(folder, host.name))
+    writeFileSync(join(folder, 'job.log'), job.log())
+    const steps = lab.gate.steps.map(({ host, step, isAlone }) => `${step} ${host.name}${isAlone ? ' alone' : ''}\n`)
+    writeFileSync(join(folder, 'steps.log'), `the epochs end at ${lab.gate.ends.join(', ')}\n${steps.join('')}`)
+    for (const { host, command } of lab.nodes.values()) writeFileSync(join(folder, `${host.name}.log`), command.output())
+  }
+}
+
+async function play(job: Job, scenario: string): Promise<undefined> {
+  const { start, events = [] } = SCENARIOS[scenario]!
+  await job.start(start)
+  for (const event of events) await event(job)
+  await job.finish()
+}
+
+async function writeProject(host: Host, project: string, scripts: Script[]): Promise<void> {
+  const files: [string, string | URL][] = [
+    ['train.py', new URL('python/train.py', import.meta.url)],
+    ['.gitignore', scripts.map(({ isIgnored, folder }) => (isIgnored ? `/${folder}\n` : '')).join('')],
+    ...scripts.flatMap(script => Object.entries(script.files))
+  ]
+  host.write(Object.fromEntries(files.map(([path, content]) => [join(project, path), content])))
+  for (const { name, folder } of scripts.filter(script => script.isLinked))
+    await host.output(['ln', '-s', folder.startsWith('../') ? join(HOME, project, folder) : folder, name], { cwd: project })
+}
+
+/** A job treats a place differently if an argument names it, so only the scripts that use theirs get one. */
+function argumentOf({ name, folder, traits }: Script, project: string): string {
+  return `${name}=${traits.some(trait => trait.endsWith('argument')) ? join(HOME, project, folder) : ''}`
+}
+
+function clear(host: Host): void {
+  for (const path of userFolders(host)) rmSync(path, { recursive: true, force: true, maxRetries: 10 })
+}
+
+function copy(host: Host, destination: string): void {
+  mkdirSync(destination, { recursive: true })
+  for (const path of userFolders(host)) execFileSync('cp', ['--archive', path, destination])
+}
