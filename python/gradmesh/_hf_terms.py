@@ -76,7 +76,8 @@ class AuxiliaryTerms:
         step, micro_batch = computing.step, computing.micro_batch
         density = step.weight / len(micro_batch.positions)
         if step.is_trial:
-            self._tried_densities.add(density)
+            if not self._runner.probes.is_running:
+                self._tried_densities.add(density)
             return
         if self._first_density is None:
             self._first_density = density

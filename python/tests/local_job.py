@@ -70,7 +70,7 @@ class Trainer:
         self.send("open", **job.settings | settings)
 
     def start(self, description):
-        self.description = description
+        self.description, self.is_new = description, True
         floats = sum(tensor["size"] for part in ("parameters", "statistics") for tensor in description[part])
         self.parameters, self.gradients, self.optimizer = Arena(floats), Arena(floats + 4), Arena(0)
         self.send("start", parameters=self.parameters.place, gradients=self.gradients.place, optimizer=self.optimizer.place)
@@ -214,6 +214,8 @@ class LocalJob:
     has_unequal_shares = False
 
     sums_by_tensor = True
+    # Whether the trainers compute a probe before the first step of any of them. `probes` then gets each list of their replies.
+    compares_trainers = bool(os.environ.get("AGREE_ALL"))
 
     def __init__(self, script, trainers=1, checkpoint=None, cwd=None, **settings):
         self._temporary = tempfile.TemporaryDirectory()
@@ -227,7 +229,7 @@ class LocalJob:
         self.settings = dict(source=str(source), file="train.py", scriptArgs=[], logEvery=1) | settings
         self.notices, self.restarts, self.losses, self.findings = [], 0, [], {}
         self.step, self.epoch, self.position = (0, 0, 0) if checkpoint is None else checkpoint["progress"]
-        self.trainers = []
+        self.trainers, self.probes = [], []
         self._stage_files = self.folder / "model/output-0/gradmesh-stages"
         if checkpoint is not None and checkpoint.get("stage_files"):
             self.settings |= checkpoint["stage"]
@@ -429,20 +431,36 @@ class LocalJob:
         power = 2 if self.has_unequal_shares else 1
         return [position + size * edge**power // len(self.replicas) ** power for edge in (rank, rank + 1)]
 
+    def probe(self, **options):
+        """Returns what each trainer computes for the first samples of the next step."""
+        count = len(self.trainers)
+        options["samples"] = max(1, self.loop["data"]["script"]["batchSize"] // count)
+        for rank, trainer in enumerate(self.trainers):
+            trainer.request("step", batch=self._batch(rank), index=0, pieces=1, isMain=rank == 0, replicas=count, probe=options)
+            trainer.is_new = False
+        return _replies(self.trainers)
+
+    def _batch(self, rank):
+        data = self.loop["data"]
+        starts = range(self.position, data["count"], data["script"]["batchSize"])[:64]
+        first, *later = (self._share(start, rank) for start in starts)
+        upcoming = [[self.epoch, start, end, int(start < end)] for start, end in later]
+        return dict(epoch=self.epoch, start=first[0], end=first[1], upcomingShares=upcoming)
+
     def _compute(self, added=None):
+        can_compare = self.compares_trainers and len(self.trainers) > 1 and self._split["split"] is None
+        if can_compare and any(trainer.is_new for trainer in self.trainers):
+            self.probes.append(self.probe())
         by_tensor = self.sums_by_tensor and len(self.replicas) > 1 and self._split["split"] is None
-        working, data = [], self.loop["data"]
+        working = []
         for trainer in self.trainers:
             rank = self.replicas.index(trainer.replica)
-            starts = range(self.position, data["count"], data["script"]["batchSize"])[:64]
-            first, *later = (self._share(start, rank) for start in starts)
+            batch = self._batch(rank)
             if added is not None:
-                first = added[rank]
-            elif first[0] == first[1]:
+                batch["start"], batch["end"] = added[rank]
+            elif batch["start"] == batch["end"]:
                 trainer.gradients.values.zero_()
                 continue
-            upcoming = [[self.epoch, start, end, int(start < end)] for start, end in later]
-            batch = dict(epoch=self.epoch, start=first[0], end=first[1], upcomingShares=upcoming)
             fields = {"byTensor": BUCKETS} if by_tensor else {"keepGradients": len(self.replicas) == 1}
             fields["continues"] = added is not None
             fields["replicas"] = len(self.replicas)

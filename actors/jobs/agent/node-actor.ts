@@ -153,7 +153,7 @@ async function handleNotice(init: NodeActorInit, job: LocalJob, slot: string, no
         return
       }
       if (notice.mends === 'nothing' && !(notice.alone && isCutOff(init.mesh, job))) return init.completion.fail(job, notice.message)
-      job.add({ type: 'log', level: 'error', message: notice.message, node: init.mesh.peer })
+      job.add({ type: 'log', level: notice.isWarning ? 'warn' : 'error', message: notice.message, node: init.mesh.peer })
       if (notice.mends !== 'elsewhere') return job.workers.get(slot)?.host.crash(notice.message)
       await init.workers.dismiss(job, slot)
       await init.runtime.at(Coordinator, job.record.job).call('unfit', { slot, reason: notice.message, certain: notice.certain === true })

@@ -149,6 +149,8 @@ export interface ScriptControl {
   locate(): Promise<void>
   /** Moves the script's loader to the position of its state, or `ahead` to that of a group which it has yet to join. */
   seek?(options: { ahead?: [epoch: number, position: number]; isMain?: boolean }): Promise<void>
+  /** Lets the script compute the first samples of its next step without any effect. `batch` is its share of that step. */
+  probe?(batch: Batch, options: ProbeOptions): Promise<ProbeReply>
   /** Delivers the gradients of the latest step again. Only an engine that has this gets a {@link StepOptions.receiver}. */
   redeliver?(receiver: GradientReceiver): Promise<void>
   /** Lets the script run up to its first step, from the state in the arenas, and returns what it has found there as JSON. */
@@ -157,6 +159,22 @@ export interface ScriptControl {
   store(): Promise<void>
   /** Reports that the host has replaced the state in the arenas. */
   invalidate(): void
+}
+
+/** See `ProbeRequest` in python/gradmesh_engine/node/protocol.py. */
+export interface ProbeOptions {
+  samples: number
+  roundingBits?: number | undefined
+  isMain?: boolean | undefined
+  replicas: number
+  /** The number of micro-batches in the trainer's share. */
+  pieces: number
+}
+
+/** What a script has computed, as JSON, or why it could not. */
+export interface ProbeReply {
+  probe?: object | undefined
+  probeObstacle?: string | undefined
 }
 
 /** Where a script works on a trainer, and what becomes of the files that it writes. */

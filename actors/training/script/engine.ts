@@ -1,7 +1,7 @@
 import { InvalidParametersError } from '../../../common/index.ts'
 import { MAX_SCORE_NAME, type Score } from '../../jobs/records.ts'
 import type { GradientReceiver } from '../collectives/tensors/exchange.ts'
-import type { Batch, Outcome, ScriptControl, StepOptions, UpdateRule } from '../engines/engine.ts'
+import type { Batch, Outcome, ProbeOptions, ProbeReply, ScriptControl, StepOptions, UpdateRule } from '../engines/engine.ts'
 import { type ExportArguments, type OpenedFile, PytorchEngine } from '../engines/pytorch/engine.ts'
 import { RESULT_FILE } from '../engines/pytorch/names.ts'
 import type { BatchSpec, Group, LoopDescription, Request, ScriptShare, Seek, SentScore, Status } from '../engines/pytorch/schema.ts'
@@ -88,6 +88,12 @@ export class ScriptEngine extends PytorchEngine implements ScriptControl {
 
   async seek(options: Pick<Seek, 'ahead' | 'isMain'>): Promise<void> {
     await this.call('seek', { ...options, ...this.takeStale() })
+  }
+
+  async probe(batch: Batch, { samples, roundingBits, ...options }: ProbeOptions): Promise<ProbeReply> {
+    const request = { batch: this.describe(batch), index: 0, probe: { samples, roundingBits }, ...options, ...this.takeStale() }
+    const { probe, probeObstacle } = await this.call('step', request)
+    return { probe, probeObstacle }
   }
 
   async redeliver(receiver: GradientReceiver): Promise<void> {

@@ -4,6 +4,7 @@ import type { ScriptControl, ScriptDecisions, StepOptions } from '../engines/eng
 import { BatchStatistics } from '../trainer/loops/batch-statistics.ts'
 import type { SynchronousHooks, SynchronousHost } from '../trainer/loops/hooks.ts'
 import type { SessionInit } from '../trainer/session/session.ts'
+import { Agreement } from './agreement.ts'
 import { checkSkippedCode, skippedCode } from './epoch-end.ts'
 import { seeksSlowly } from './read-ahead.ts'
 import { startFromFirstTrainer } from './start.ts'
@@ -16,6 +17,7 @@ const STOPS = 2
 /** Keeps a script in step with one generation. A script may end an epoch or the job early, and its trainer follows that decision. */
 export class SynchronousScript implements SynchronousHooks {
   readonly statistics: BatchStatistics | undefined
+  readonly comparison: Agreement | undefined
   isBusy = false
   readonly #init: SessionInit
   readonly #host: SynchronousHost
@@ -28,6 +30,7 @@ export class SynchronousScript implements SynchronousHooks {
     this.#init = init
     this.#host = host
     this.#control = init.run.engine.script
+    this.comparison = Agreement.of(init, host)
     if (this.#control !== undefined || !host.hasRounds || init.run.job.spec.syncBatchNorm)
       this.statistics = new BatchStatistics(init, host.generation)
   }
@@ -37,7 +40,7 @@ export class SynchronousScript implements SynchronousHooks {
     const { evaluates } = this.#host.boundaries
     checkSkippedCode(this.#init, this.#host.generation.whole)
     this.#tellJoinersOfFiles()
-    await this.statistics?.begin()
+    await Promise.all([this.statistics?.begin(), this.comparison?.begin()])
     // All members have finished the code after their last step by now.
     skippedCode.delete(this.#init.run)
     this.#wasMain = device.isMain === true && !evaluates && (part?.index ?? 0) === 0

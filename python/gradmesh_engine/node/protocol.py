@@ -43,6 +43,15 @@ class BucketLimits(TypedDict):
     minFloats: int
 
 
+class ProbeRequest(TypedDict):
+    """Asks a script for the gradient of its step's first samples, by which the trainers are compared."""
+
+    # The most samples that every trainer can compute at once.
+    samples: int
+    # If it is given, two more passes follow: a repetition, and one with weights that differ in the last of so many significant bits.
+    roundingBits: NotRequired[int]
+
+
 class Progress(TypedDict):
     """The steps and the whole epochs before a step."""
 
@@ -176,6 +185,8 @@ class Step(Request):
     is_main: bool = False
     # The number of replicas among which a synchronous script's step is divided.
     replicas: int | None = None
+    # If it is given, a script computes only that, and a request for its share follows.
+    probe: ProbeRequest | None = None
 
     @property
     def is_first(self) -> bool:

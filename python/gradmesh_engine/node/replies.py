@@ -196,6 +196,37 @@ class CopiedBytes(TypedDict):
     fromDevice: int
 
 
+class ProbedPass(TypedDict):
+    """Both values have the weight with which they would enter a step's sum."""
+
+    loss: Number
+    # Projections of the whole model's gradient.
+    gradient: list[Number]
+
+
+class Probe(TypedDict):
+    """What a script has computed for a `ProbeRequest`, with constant noise."""
+
+    samples: int
+    # A checksum of those samples.
+    batch: int
+    passes: list[ProbedPass]
+    # The values of each setting of the optimizers, over all their groups.
+    settings: dict[str, list[Number]]
+    # The numbers in the script's variables, and a checksum of those that PyTorch's operators were given.
+    variables: dict[str, Number]
+    constants: int
+    platform: str
+    # The significant bits of the least precise type in the computation.
+    bits: int
+    # The script's own generators from which it has drawn.
+    generators: list[str]
+    # Whether an operator has kept its random numbers, and whether a fused one has run without its dropout.
+    keepsRandom: bool
+    skipsDropout: bool
+    phases: int
+
+
 class Status(TypedDict, total=False):
     """What a reply reports besides its result. Only a script has a `rate` and `decisions`."""
 
@@ -204,6 +235,9 @@ class Status(TypedDict, total=False):
     decisions: SentDecisions
     # How long a stage has waited for the others.
     waitMs: float
+    # The answer to a `ProbeRequest`, or why there is none. A script that is not checked has neither.
+    probe: Probe
+    probeObstacle: str
 
 
 class Waits(TypedDict):

@@ -1,24 +1,38 @@
-"""Takes back what a script has added to its running losses and counters during the trials of a check."""
+"""Takes back what a trial has done to a script's running losses, counters, iterators and random generators."""
 
+import builtins
 import contextlib
 import numbers
 import sys
 import sysconfig
+import time
+from argparse import Namespace
 from collections import deque
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
-from types import FrameType
+from types import FrameType, FunctionType, SimpleNamespace
 from typing import Any
 
 import torch
 from torch import nn
 
 from ..compat.interpreter import assign_variables
-from ..compat.torch import own_buffers, own_parameters, version_of
+from ..compat.torch import own_buffers, own_parameters
+from ..data.generators import is_generator, set_state, state_of
+from ..step.noise import ConstantNoise
+from .replay import Replay, can_replay, replay_of
 
 _MAX_DEPTH = 6
-# Larger containers and arrays are data, and not counters.
-_MAX_ITEMS, _MAX_NESTED_ITEMS, _MAX_VALUES = 1000, 32, 2**16
+# Larger containers are data. Of a longer list, only the length is restored.
+_MAX_ITEMS = 2**16
+# The items themselves are looked into in dictionaries and lists of up to these sizes.
+_MAX_NESTED_ENTRIES, _MAX_NESTED_ITEMS = 1000, 32
+_MAX_VALUES = 2**16
+# NumPy does not announce its writes, so its larger arrays are copied in advance, up to this total.
+_MAX_COPIED_BYTES = 2**26
+_MAX_NUMBERS = 2000
+_CLOCK_STARTS = {time.time: time.time(), time.monotonic: time.monotonic()}
 _PACKAGES = Path(__file__).parents[2]
 _LIBRARIES = (sysconfig.get_path("stdlib"), str(_PACKAGES / "gradmesh"), "<")
 # The modules of other packages whose objects only accumulate metrics.
@@ -26,83 +40,211 @@ _METRIC_MODULES = ("torchmetrics.", "timm.utils.metrics")
 
 
 @contextlib.contextmanager
-def restoring_counters() -> Iterator[None]:
-    """Restores the numbers, small arrays and lists that the variables of the calling code lead to.
+def restoring_counters(noise: ConstantNoise) -> Iterator["Snapshot"]:
+    """Restores what the variables of the calling code lead to.
+
+    A tensor is copied only when `noise` sees a write to it, or has seen one in an earlier trial.
 
     It looks only at the script's own functions and classes, because the state of a library may have to move on.
     """
-    snapshot = _Snapshot()
+    snapshot = Snapshot()
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         if is_own(frame.f_code.co_filename):
             snapshot.add_frame(frame)
         frame = frame.f_back
-    yield
+    for address in noise.saved_addresses:
+        snapshot.save_tensors_at(address)
+
+    def before_write(tensor: torch.Tensor) -> None:
+        address = _address_of(tensor)
+        if snapshot.save_tensors_at(address):
+            noise.saved_addresses.add(address)
+
+    noise.before_write = before_write
+    yield snapshot
+    noise.before_write = None
     snapshot.restore()
 
 
-class _Snapshot:
+class Snapshot:
+    """The values of a script's variables.
+
+    Attributes:
+        numbers: The plain numbers among them, by their paths, except for readings of a clock.
+        advanced: After `restore`: the paths of the iterators that have given values.
+        drawn: The same for random generators.
+    """
+
     def __init__(self) -> None:
+        self.numbers: dict[str, float] = {}
+        self.advanced: list[str] = []
+        self.drawn: list[str] = []
         self._undo: list[Callable[[], object]] = []
-        self._seen: set[int] = set()
+        self._seen = {id(torch.default_generator), id(vars(builtins))}
+        self._replays: dict[int, Replay] = {}
+        # The tensors that nothing has written to yet, by the address of their memory.
+        self._unwritten: dict[int, list[torch.Tensor]] = {}
+        self._copied_bytes = 0
 
     def restore(self) -> None:
         for undo in self._undo:
             undo()
+        for replay in self._replays.values():
+            replay.rewind()
+        # The rest of the step must not keep the script's earlier tensors alive.
+        self._undo.clear()
+        self._unwritten.clear()
+
+    def save_tensors_at(self, address: int) -> bool:
+        """Returns whether there were any."""
+        tensors = self._unwritten.pop(address, [])
+        for tensor in tensors:
+            self._undo.append(partial(_restore_tensor, tensor, tensor.detach().to("cpu", copy=True)))
+        return bool(tensors)
 
     def add_frame(self, frame: FrameType) -> None:
-        self._add_mapping(frame.f_globals, 0)
-        if frame.f_locals is frame.f_globals:
+        self._add_globals(frame.f_globals, 0)
+        if frame.f_locals is not frame.f_globals:
+            self._add_places("{}".format, lambda: frame.f_locals, partial(assign_variables, frame), 0)
+
+    def _add_globals(self, variables: dict[str, Any], depth: int) -> None:
+        if id(variables) not in self._seen:
+            self._seen.add(id(variables))
+            self._add_places("{}".format, lambda: variables, variables.update, depth)
+
+    def _add_places(
+        self, path_of: Callable[[Any], str], read: Callable[[], Mapping[Any, Any]], write: Callable[[dict[Any, Any]], None], depth: int
+    ) -> None:
+        """Adds the values of some variables, attributes or items, which code such as `total = total + loss` may replace."""
+        before = {}
+        for key, value in list(read().items()):
+            if _is_replaced(value):
+                before[key] = value
+            # The variable ".0" of a comprehension belongs to the interpreter.
+            if can_replay(value) and key != ".0":
+                replay = self._replays.setdefault(id(value), replay_of(value))
+                write({key: replay})
+                self._undo.append(partial(self._restore_iterator, path_of(key), replay, key, read, write))
+            else:
+                self._add(path_of(key), value, depth + 1)
+        self._undo.append(partial(write, before))
+
+    def _restore_iterator(
+        self, path: str, replay: Replay, key: Any, read: Callable[[], Mapping[Any, Any]], write: Callable[[dict[Any, Any]], None]
+    ) -> None:
+        if replay.has_advanced:
+            self.advanced.append(path)
+            write({key: replay})
+        elif read().get(key) is replay:
+            write({key: replay.original})
+
+    def _add(self, path: str, value: Any, depth: int) -> None:
+        if type(value) is int or isinstance(value, float):
+            self._add_number(path, value)
             return
-        before = self._counters_in(frame.f_locals, 0)
-        self._undo.append(lambda: assign_variables(frame, before))
-
-    def _add_mapping(self, mapping: MutableMapping[Any, Any], depth: int) -> None:
-        before = self._counters_in(mapping, depth)
-        self._undo.append(lambda: [mapping.__setitem__(key, value) for key, value in before.items()])
-
-    def _counters_in(self, mapping: MutableMapping[Any, Any], depth: int) -> dict[Any, Any]:
-        """Adds the mapping's values, and returns those that code such as `total = total + loss` would replace."""
-        items = list(mapping.items())
-        for _, value in items:
-            self._add(value, depth + 1)
-        return {key: value for key, value in items if is_counter(value)}
-
-    def _add(self, value: Any, depth: int) -> None:
         if depth > _MAX_DEPTH or id(value) in self._seen:
             return
         self._seen.add(id(value))
-        if _is_array(value):
-            self._add_array(value)
+        if _is_tensor(value):
+            self._add_tensor(value)
+        elif _is_numpy_array(value):
+            self._add_numpy_array(value)
+        elif is_generator(value):
+            self._undo.append(partial(self._restore_generator, path, value, state_of(value)))
         elif type(value) in (list, deque):
-            self._add_sequence(value, depth)
-        elif isinstance(value, dict) and type(value).__module__ in ("builtins", "collections") and len(value) <= _MAX_ITEMS:
-            keys = set(value)
-            self._add_mapping(value, depth)
-            # A `defaultdict` gets its keys when they are first used.
-            self._undo.append(lambda: [value.pop(key) for key in set(value) - keys if is_counter(value[key]) or type(value[key]) is list])
-        elif has_own_class(value):
-            if isinstance(value, nn.Module):
-                # The step itself takes care of these.
-                self._seen |= {id(own_parameters(value)), id(own_buffers(value))}
-            self._add_mapping(vars(value), depth)
+            self._add_sequence(path, value, depth)
+        elif isinstance(value, tuple) and len(value) <= _MAX_NESTED_ITEMS:
+            for index, item in enumerate(value):
+                self._add(f"{path}[{index}]", item, depth + 1)
+        elif type(value) is set and len(value) <= _MAX_ITEMS:
+            self._undo.append(partial(value.intersection_update, set(value)))
+        elif issubclass(type(value), dict):
+            self._add_dictionary(path, value, depth)
+        elif type(value) is FunctionType:
+            self._add_function(value, depth)
+        elif type(value) in (Namespace, SimpleNamespace) or has_own_class(value):
+            self._add_object(path, value, depth)
 
-    def _add_array(self, array: Any) -> None:
-        if isinstance(array, torch.Tensor):
-            copy, version = array.clone(), version_of(array)
-            self._undo.append(lambda: version_of(array) == version or array.copy_(copy))
-        elif array.flags.writeable:
-            values = array.copy()
-            self._undo.append(lambda: array.__setitem__(..., values))
+    def _add_number(self, path: str, value: float) -> None:
+        if len(self.numbers) < _MAX_NUMBERS and abs(value) < sys.float_info.max and not is_time_of_process(value):
+            self.numbers.setdefault(path, value)
 
-    def _add_sequence(self, sequence: Any, depth: int) -> None:
+    def _add_object(self, path: str, value: Any, depth: int) -> None:
+        if isinstance(value, nn.Module):
+            # The step itself takes care of these.
+            self._seen |= {id(own_parameters(value)), id(own_buffers(value))}
+        self._add_places(lambda name: f"{path}.{name}", partial(vars, value), partial(_assign_items, vars(value)), depth)
+
+    def _add_function(self, function: FunctionType, depth: int) -> None:
+        if not is_own(function.__code__.co_filename):
+            return
+        cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+
+        def read() -> dict[str, Any]:
+            contents = {}
+            for name, cell in cells.items():
+                # A cell is empty until its variable is assigned.
+                with contextlib.suppress(ValueError):
+                    contents[name] = cell.cell_contents
+            return contents
+
+        def write(values: dict[str, Any]) -> None:
+            for name, value in values.items():
+                cells[name].cell_contents = value
+
+        self._add_places("{}".format, read, write, depth)
+        self._add_globals(function.__globals__, depth)
+
+    def _add_dictionary(self, path: str, entries: dict[Any, Any], depth: int) -> None:
+        if dict.__len__(entries) > _MAX_ITEMS:
+            return
+        if type(entries).__module__ not in ("builtins", "collections"):
+            # A library's dictionary, such as that of Lightning's hyperparameters, is only read.
+            for key, value in dict.items(entries):
+                if type(value) in (int, float):
+                    self._add_number(f"{path}[{key!r}]", value)
+            if has_own_class(entries):
+                self._add_object(path, entries, depth)
+            return
+        keys = set(entries)
+        write = partial(_assign_items, entries)
+        if len(entries) <= _MAX_NESTED_ENTRIES:
+            self._add_places(lambda key: f"{path}[{key!r}]" if isinstance(key, str | int) else path, lambda: entries, write, depth)
+        else:
+            self._undo.append(partial(write, {key: value for key, value in entries.items() if type(value) in (int, float)}))
+        # A `defaultdict` gets its keys when they are first used.
+        self._undo.append(
+            lambda: [entries.pop(key) for key in set(entries) - keys if is_counter(entries[key]) or type(entries[key]) is list]
+        )
+
+    def _add_tensor(self, tensor: torch.Tensor) -> None:
+        address = _address_of(tensor)
+        if address != 0:
+            self._unwritten.setdefault(address, []).append(tensor)
+
+    def _add_numpy_array(self, array: Any) -> None:
+        if not array.flags.writeable:
+            return
+        if array.size > _MAX_VALUES:
+            if self._copied_bytes + array.nbytes > _MAX_COPIED_BYTES:
+                return
+            self._copied_bytes += array.nbytes
+        self._undo.append(partial(array.__setitem__, ..., array.copy()))
+
+    def _restore_generator(self, path: str, generator: Any, before: Any) -> None:
+        present = state_of(generator)
+        is_unchanged = torch.equal(present, before) if isinstance(before, torch.Tensor) else present == before
+        if not is_unchanged:
+            self.drawn.append(path)
+            set_state(generator, before)
+
+    def _add_sequence(self, path: str, sequence: Any, depth: int) -> None:
         length = len(sequence)
         if length > _MAX_ITEMS:
             self._undo.append(lambda: [sequence.pop() for _ in range(len(sequence) - length)])
             return
         items = list(sequence)
-        for item in items if length <= _MAX_NESTED_ITEMS else ():
-            self._add(item, depth + 1)
 
         def restore() -> None:
             if list(map(id, sequence)) != list(map(id, items)):
@@ -110,6 +252,32 @@ class _Snapshot:
                 sequence.extend(items)
 
         self._undo.append(restore)
+        if length <= _MAX_NESTED_ITEMS:
+            self._add_places(lambda index: f"{path}[{index}]", lambda: dict(enumerate(sequence)), partial(_assign_items, sequence), depth)
+
+
+def _assign_items(container: Any, values: dict[Any, Any]) -> None:
+    for key, value in values.items():
+        container[key] = value
+
+
+def _address_of(tensor: torch.Tensor) -> int:
+    """Returns 0 for a tensor without memory of its own."""
+    try:
+        return tensor.untyped_storage().data_ptr() if type(tensor) is torch.Tensor else 0
+    except RuntimeError:
+        return 0
+
+
+def _restore_tensor(tensor: torch.Tensor, values: torch.Tensor) -> None:
+    is_expanded = any(stride == 0 and size > 1 for stride, size in zip(tensor.stride(), tensor.shape, strict=True))
+    if tensor.shape == values.shape and not is_expanded:
+        tensor.data.copy_(values)
+
+
+def is_time_of_process(value: float) -> bool:
+    """Whether a clock has shown this value since the process started."""
+    return isinstance(value, float) and any(start <= value <= clock() for clock, start in _CLOCK_STARTS.items())
 
 
 def script_variables() -> dict[str, Any]:
@@ -124,14 +292,29 @@ def script_variables() -> dict[str, Any]:
 
 
 def is_counter(value: Any) -> bool:
-    return isinstance(value, numbers.Number) or _is_array(value)
+    """Whether a value is a number or a small array."""
+    if _is_tensor(value):
+        return not value.requires_grad and value.numel() <= _MAX_VALUES
+    return isinstance(value, numbers.Number) or (_is_numpy_array(value) and value.size <= _MAX_VALUES)
 
 
-def _is_array(value: Any) -> bool:
-    if type(value) is torch.Tensor:
-        return not (value.requires_grad or value.is_inference()) and value.layout == torch.strided and value.numel() <= _MAX_VALUES
+def _is_replaced(value: Any) -> bool:
+    """Whether a variable gets this value back if a trial has given it another one."""
+    if isinstance(value, tuple):
+        return len(value) <= _MAX_ITEMS and all(map(_is_replaced, value))
+    return isinstance(value, numbers.Number) or _is_tensor(value) or _is_numpy_array(value)
+
+
+def _is_tensor(value: Any) -> bool:
+    """A running loss requires a gradient unless the script detaches its terms."""
+    if type(value) is not torch.Tensor or value.layout != torch.strided or value.is_nested or value.is_inference():
+        return False
+    return not value.requires_grad or value.numel() == 1
+
+
+def _is_numpy_array(value: Any) -> bool:
     numpy = sys.modules.get("numpy")
-    return numpy is not None and type(value) is numpy.ndarray and value.size <= _MAX_VALUES
+    return numpy is not None and type(value) is numpy.ndarray
 
 
 def has_own_class(value: Any) -> bool:

@@ -13,6 +13,7 @@ from ..data.weighting import Weighting, summing_weightings
 from ..errors import logger, warn_of_result
 from ..step.loss_check import FEW_SAMPLES, SAMPLES, LossCheck, Obstacle, Trial, Verdict, is_small
 from .buffer_merge import Rule, find_rules, unmerged_warning
+from .counters import Snapshot, restoring_counters
 from .indexed import IndexedSamples
 from .loss_doubts import MAX_PARTS, LossGraphs, rivals_of, telling_samples
 from .pass_times import TimedTrials
@@ -23,6 +24,8 @@ from .trainer import Trainer
 from .trial_effects import TrialEffects
 from .whole_batches import check_cut, harm_of_cut, may_take_turns, turns_warning
 
+# A loss scaler starts with a scale at which the gradients overflow, so that a trial would show nothing.
+TRIAL_LOSS_SCALE = 256
 # The name under which the trainers of a job agree on how micro-batches count.
 _WEIGHTING = "weighting"
 # The check is made in up to this many steps, until their samples show something.
@@ -46,19 +49,39 @@ RunTrial = Callable[[LossCheck, TrialEffects, MicroBatch, Any], Generator[Any, N
 
 @dataclasses.dataclass
 class TrialStep:
-    """A step in which trials may run. `whole` has all of its samples, and `own` this trainer's micro-batches."""
+    """A step in which trials may run. `whole` has the samples of all its `batches`, and `own` this trainer's micro-batches."""
 
     samples: Samples
     whole: MicroBatch
+    batches: list[range]
     own: list[MicroBatch]
     upcoming: Upcoming
     run_trial: RunTrial
 
 
-class LossTrials:
-    """Finds the `weighting` of a script's loss and the rules for its buffers, and checks again where a later batch raises a doubt."""
+@dataclasses.dataclass
+class _BegunCheck:
+    """A check whose first trial is a probe."""
 
-    def __init__(self, state: ScriptState, split: Split, trainer: Trainer, is_enabled: bool) -> None:
+    step: int
+    whole: MicroBatch
+    halves: list[tuple[MicroBatch, Any]]
+    has_random_loader: bool
+    # It is set once the probe has ended.
+    result: tuple[LossCheck, TrialEffects] | None = None
+
+
+class LossTrials:
+    """Finds the `weighting` of a script's loss and the rules for its buffers, and checks again where a later batch raises a doubt.
+
+    Each phase of a step has a loss of its own, and so one of these objects. They share the set of the messages that they have `logged`.
+    """
+
+    def __init__(self, state: ScriptState, split: Split, trainer: Trainer, is_enabled: bool, phase: int, logged: set[str]) -> None:
+        self._finding = _WEIGHTING if phase == 0 else f"{_WEIGHTING}_phase{phase}"
+        self._begun: _BegunCheck | None = None
+        # The script's iterators that the inner loop advances.
+        self._iterators: set[str] = set()
         self.weighting = Weighting()
         self._state = state
         self._split = split
@@ -83,7 +106,7 @@ class LossTrials:
         self._may_take_turns = False
         # Whether the batches stay whole in the steps in which this trainer has looked for the weighting.
         self._stays_whole: dict[int, bool] = {}
-        self._warnings: set[str] = set()
+        self._warnings = logged
         split.replica.buffer_merge.on_unmerged = lambda names: self._warn(unmerged_warning(names))
 
     def is_cut(self, samples: Samples, whole: MicroBatch, batches: list[range], micro_batches: list[MicroBatch]) -> bool:
@@ -108,6 +131,7 @@ class LossTrials:
         if self._remaining_attempts > 0:
             self._may_take_turns = may_take_turns(step.samples.layout, self._state.settings)
             yield from self._find_weighting(step)
+            self._begun = None
             if self._may_take_turns:
                 # The trials of only some trainers may have shown something, but all must divide the step in the same way.
                 stays_whole = self._remaining_attempts > 0 or self.takes_turns
@@ -213,8 +237,7 @@ class LossTrials:
 
     def _check_again(self, step: TrialStep, positions: range) -> Generator[Any, None, list[Trial]]:
         """Returns the trials of the halves."""
-        has_failed, _ = self._trainer.agree(_FAILED, None)
-        result = None if has_failed else (yield from self._run_trials(step, positions))
+        result = None if self.has_failed() else (yield from self._run_trials(step, positions))
         if result is None:
             return []
         self._narrow(step, result[0])
@@ -229,17 +252,64 @@ class LossTrials:
             check_cut(step.samples.layout, self._state.settings, verdict.mismatch)
             self._fits, self._rivals = False, []
             if self._trainer.agree("later_mismatch", True)[1]:
-                _report_loss(verdict)
+                _report_loss(verdict, self._warn)
 
-    def _run_trials(self, step: TrialStep, positions: range) -> Generator[Any, None, tuple[LossCheck, TrialEffects] | None]:
-        """Returns None if the script puts the batch together itself."""
+    def new_check(self) -> tuple[LossCheck, TrialEffects]:
         # The parts of a split model would have to exchange the gradients of a trial.
         runs_backward = self._split.peers is None
         check = LossCheck([slot.tensor for slot in self._split.attached.slots], runs_backward, self._state.randomness.seed)
-        effects = TrialEffects(self._split)
-        batches, check.has_random_loader = _read_trials(step.samples, MicroBatch(step.whole.epoch, positions), step.upcoming)
+        return check, TrialEffects(self._split)
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the latest probe is also the first trial of the loss."""
+        return self._begun is not None
+
+    def read_for_probe(self, step: TrialStep, probed: MicroBatch) -> Any:
+        """Returns the values of a probe's samples. If the check is about to take the same ones, this reads their halves too."""
+        self._begun = None
+        is_due = self._remaining_attempts > 0 and self.is_cut(step.samples, step.whole, step.batches, step.own)
+        is_same = is_due and probed.positions == step.whole.positions[: self._trial_size(step)]
+        if not is_same or self._trainer.agree(self._finding, None)[0] is not None:
+            return step.samples.get(probed, step.upcoming)
+        ((_, values), *halves), is_random = _read_trials(step.samples, probed, step.upcoming)
+        self._begun = _BegunCheck(self._state.position.step, probed, halves, is_random)
+        return values
+
+    def end_probe(self, check: LossCheck, effects: TrialEffects, variables: Snapshot, may_continue: bool) -> None:
+        self._iterators.update(variables.advanced)
+        if self._begun is not None and may_continue:
+            self._begun.result = check, effects
+        else:
+            self._begun = None
+
+    def check_iterators(self, runs_as_alone: bool) -> None:
+        """`runs_as_alone` says whether the inner loop runs as often on this trainer as it would in one process."""
+        for name in () if runs_as_alone else sorted(self._iterators):
+            self._warn(
+                f"the inner loop advances the iterator '{name}', whose position thus depends on micro-batches, joins and failures; "
+                "if the loss uses its values, derive them from the step's number instead"
+            )
+
+    def _begin_check(self, step: TrialStep, whole: MicroBatch) -> tuple[LossCheck, TrialEffects, list[tuple[MicroBatch, Any]]]:
+        """Returns a check with the batches that it has yet to compute."""
+        begun, self._begun = self._begun, None
+        if begun is not None and begun.result is not None and (begun.step, begun.whole) == (self._state.position.step, whole):
+            check, effects = begun.result
+            check.has_random_loader = begun.has_random_loader
+            return check, effects, begun.halves
+        check, effects = self.new_check()
+        batches, check.has_random_loader = _read_trials(step.samples, whole, step.upcoming)
+        return check, effects, batches
+
+    def _run_trials(self, step: TrialStep, positions: range) -> Generator[Any, None, tuple[LossCheck, TrialEffects] | None]:
+        """Returns None if the script puts the batch together itself."""
+        check, effects, batches = self._begin_check(step, MicroBatch(step.whole.epoch, positions))
         for micro_batch, values in batches:
-            if (yield from step.run_trial(check, effects, micro_batch, values)):
+            with restoring_counters(check.noise) as variables:
+                gathers = yield from step.run_trial(check, effects, micro_batch, values)
+            self._iterators.update(variables.advanced)
+            if gathers:
                 self._split.replica.buffer_merge.change_per_sample = (effects.buffers[-1] - effects.buffers[0]) / len(micro_batch.positions)
                 if check.has_batch_norm and not step.samples.layout.syncs_batch_norm:
                     self._warn(
@@ -268,7 +338,7 @@ class LossTrials:
     def _find_weighting(self, step: TrialStep) -> Iterator[Any]:
         """Takes the weighting that another trainer has found, or else finds it."""
         peers = self._split.peers
-        known, _ = self._trainer.agree(_WEIGHTING, None)
+        known, _ = self._trainer.agree(self._finding, None)
         is_unknown = known is None
         if peers is not None:
             is_unknown = any(flag[0] for flag in peers.gather(bytes([is_unknown])))
@@ -308,7 +378,7 @@ class LossTrials:
         self._remaining_attempts -= 1
         is_final = verdict.obstacle is not Obstacle.NO_SIGNAL or self._remaining_attempts == 0
         if is_final and self._propose(verdict.weighting, found | {"harm": harm, "doubt": doubt}) and not self.takes_turns:
-            _report(verdict, check)
+            _report(verdict, check, self._warn)
         if is_final and self._state.settings.times_trials and peers is None and not (self.takes_turns or effects.changed):
             yield from self._time_trials(step, check, effects)
 
@@ -323,7 +393,12 @@ class LossTrials:
         while wanted:
             micro_batch = wanted.pop(0)
             values = step.samples.get(micro_batch, lambda: itertools.chain(wanted.copy(), step.upcoming()))
-            yield from step.run_trial(TimedTrials(check), effects, micro_batch, values)
+            with restoring_counters(check.noise):
+                yield from step.run_trial(TimedTrials(check), effects, micro_batch, values)
+
+    def has_failed(self) -> bool:
+        """Whether any trainer's script has failed in a trial."""
+        return bool(self._trainer.agree(_FAILED, None)[0])
 
     def give_up(self, reason: str) -> None:
         """Tells all trainers to do without the check."""
@@ -355,7 +430,7 @@ class LossTrials:
 
     def _propose(self, weighting: Weighting, found: dict[str, Any] | None = None) -> bool:
         """Adopts the first weighting that any trainer has proposed, and returns whether that is this one."""
-        agreed, is_first = self._trainer.agree(_WEIGHTING, dataclasses.asdict(weighting) | {"found": found or {}})
+        agreed, is_first = self._trainer.agree(self._finding, dataclasses.asdict(weighting) | {"found": found or {}})
         self._adopt(agreed)
         return is_first
 
@@ -409,35 +484,36 @@ def _read_trials(samples: Samples, whole: MicroBatch, upcoming: Upcoming) -> tup
     return [(whole, batch), *zip(halves, parts, strict=True)], is_random
 
 
-def _report_loss(verdict: Verdict) -> None:
+def _report_loss(verdict: Verdict, say: Callable[..., None]) -> None:
     if verdict.obstacle is not None:
-        warn_of_result(_unchecked_warning(verdict.obstacle.value))
+        say(_unchecked_warning(verdict.obstacle.value))
     elif verdict.mismatch is not None:
-        warn_of_result(
+        say(
             f"the result depends on how a batch is divided among trainers and micro-batches: {verdict.mismatch}; if the samples of a "
             f"batch interact, as with in-batch negatives or mixup, {_USE_RANKS}, or use job.all_gather(); if the loss is a mean over "
             "something else than samples, set step.weight to what it divides by"
         )
     elif verdict.weighting.is_sum:
-        logger.info("the loss is a sum over the batch, so the gradients of all micro-batches are added")
+        say("the loss is a sum over the batch, so the gradients of all micro-batches are added", logger.info)
     elif verdict.weighting.denominator is not None:
-        logger.info(f"the loss is a mean over {verdict.weighting.denominator}, {_IN_PROPORTION} them")
+        say(f"the loss is a mean over {verdict.weighting.denominator}, {_IN_PROPORTION} them", logger.info)
     elif verdict.weighting.follows_calls:
-        logger.info(f"the loss is a mean over the labels of its cross-entropy, {_IN_PROPORTION} them")
+        say(f"the loss is a mean over the labels of its cross-entropy, {_IN_PROPORTION} them", logger.info)
     elif verdict.weighting.sums_values:
-        logger.info(f"the loss divides by the sum of the batch's item {verdict.weighting.labels}, {_IN_PROPORTION} that sum")
+        say(f"the loss divides by the sum of the batch's item {verdict.weighting.labels}, {_IN_PROPORTION} that sum", logger.info)
 
 
-def _report(verdict: Verdict, check: LossCheck) -> None:
-    _report_loss(verdict)
+def _report(verdict: Verdict, check: LossCheck, say: Callable[..., None]) -> None:
+    _report_loss(verdict, say)
     if check.has_batch_norm:
-        warn_of_result(
+        say(
             "batch normalization sees only the samples that a trainer computes at once, so the result depends on the number of "
             f"trainers and micro-batches; to avoid that, {_USE_RANKS}"
         )
     elif check.noise.has_noise:
-        logger.info(
-            "dropout and other noise depend on how a batch is divided; pass --ranks N if they must repeat on any number of trainers"
+        say(
+            "dropout and other noise depend on how a batch is divided; pass --ranks N if they must repeat on any number of trainers",
+            logger.info,
         )
 
 

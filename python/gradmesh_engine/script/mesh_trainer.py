@@ -279,7 +279,7 @@ class MeshTrainer(Trainer):
         batch = request.batch
         replicas = None if self._settings.has_local_steps else request.replicas
         positions = Positions(batch["epoch"], batch["start"], batch["end"], request.pieces, replicas)
-        if request.continues and positions.start == positions.end:
+        if (request.continues or request.probe) and positions.start == positions.end:
             # An empty batch does not say where it is.
             positions = positions._replace(start=self._state.position.samples, end=self._state.position.samples)
         is_local = request.keep_gradients or (self._settings.volatile and not request.sums_gradients)
@@ -289,6 +289,8 @@ class MeshTrainer(Trainer):
             later = (Positions(*fields)._replace(replicas=replicas) for fields in batch["upcomingShares"])
             return (share for share in later if share.epoch == positions.epoch and share.pieces > 0)
 
+        if request.probe is not None:
+            return Share(positions, upcoming, is_local=True, probe=request.probe)
         return Share(positions, upcoming, is_local, request.summed_positions, request.by_tensor, request.continues, request.reports_buckets)
 
     def report(self, totals: Totals, fields: Status) -> None:

@@ -3,9 +3,9 @@
 import contextlib
 import itertools
 import math
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -16,23 +16,21 @@ from ..errors import AbortedError, UndonePass, UsageError, warn_of_result
 from ..model.buffers import preserving_buffers
 from ..node.program import seed_generators
 from ..step.loss_check import LossCheck
+from ..step.step_sum import Totals
 from ..waits import loading, script_clock
 from .collectives import Allreduce
-from .counters import restoring_counters
-from .loss_trials import LossTrials, TrialStep
+from .loss_trials import TRIAL_LOSS_SCALE, LossTrials, TrialStep
 from .loss_weights import LossWeights
 from .own_generators import OwnGenerators
 from .pass_times import TimedTrials
 from .pass_watch import PassWatch
+from .probes import Probes
 from .samples import MicroBatch, Samples
 from .split import Split
 from .state import ScriptState
 from .trainer import Positions, Share, Trainer
 from .trial_effects import TrialEffects
 from .whole_batches import keeps_batches_whole, nearest_batches
-
-# A loss scaler starts with a scale at which the gradients overflow, so that a trial would show nothing.
-_TRIAL_LOSS_SCALE = 256
 
 
 class Step:
@@ -44,7 +42,7 @@ class Step:
         phase: With `phases`: the number of earlier steps that have had the same samples.
         offset: The index of the current micro-batch's first sample in the result of `job.all_gather`.
         loss: After the inner loop: the loss of the whole step, which is the same on all trainers.
-        is_trial: Whether the current micro-batch only serves to check how the loss depends on the division of a batch.
+        is_trial: Whether the current micro-batch only serves to check the loss or to compare the trainers.
     """
 
     def __init__(self, number: int, index: int, run: Callable[["Step"], Generator[Any, None, None]], phase: int = 0) -> None:
@@ -117,13 +115,15 @@ class StepRunner:
     """Runs the inner loop of a script.
 
     Args:
-        checks_loss: Whether to check the script's loss when a batch is first divided.
+        checks_loss: Whether to check the script's loss when a batch is first divided, and to let the trainers be compared.
     """
 
     def __init__(self, state: ScriptState, split: Split, trainer: Trainer, checks_loss: bool) -> None:
         self._state, self._split, self._trainer = state, split, trainer
         self._attached, self._replica = split.attached, split.replica
-        self._trials = LossTrials(state, split, trainer, checks_loss)
+        self._trials_of_phase = cache(partial(LossTrials, state, split, trainer, checks_loss, logged=set()))
+        self._trials = self._trials_of_phase(0)
+        self.probes = Probes(split.attached, trainer, checks_loss)
         self._passes = PassWatch(split.attached, is_enabled=trainer.is_on_mesh and split.peers is None, has_copy=state.settings.volatile)
         self.own_generators = OwnGenerators(state, is_sharded=split.divides_batches)
         self.computing: Computation | None = None
@@ -145,8 +145,13 @@ class StepRunner:
         self.own_generators.enter_inner_loop()
         self._enter(samples)
         self.own_samples = 0
+        # Trainers of release 0.5.0 weight all phases like the first.
+        self._trials = self._trials_of_phase(step.phase if self._state.settings.script_format >= 4 else 0)
         was_ahead_of_main = False
         while isinstance(request := trainer.next_in_step(samples), Share):
+            if request.probe is not None:
+                yield from self._probe(step, samples, request)
+                continue
             # If another trainer has the first samples, the main one may have none, and then begins the step last.
             was_ahead_of_main |= not trainer.is_main and request.positions.start == self._state.position.samples
             if not request.continues:
@@ -173,8 +178,9 @@ class StepRunner:
         trainer, replica = self._trainer, self._replica
         self._enter(samples)
         while isinstance(request := trainer.next_in_step(samples), Share):
-            replica.begin_step(request.is_local, request.by_tensor)
-            replica.finish_step()
+            if request.probe is None:
+                replica.begin_step(request.is_local, request.by_tensor)
+                replica.finish_step()
             trainer.report(replica.sum.totals, self._split.report())
         replica.install(request)
         self._attached.clear_gradients()
@@ -232,10 +238,7 @@ class StepRunner:
 
         def upcoming(start: int = 0) -> Iterator[MicroBatch]:
             yield from self._reads_for(micro_batches[start:], batches)
-            for later in share.upcoming():
-                own, all_batches = self._micro_batches(samples, later), samples.batches_at(later.epoch, later.start)
-                yield from self._measured(own, all_batches)
-                yield from self._reads_for(own, all_batches)
+            yield from self._reads_of_shares(samples, share.upcoming())
 
         def reads_after(index: int) -> Iterator[MicroBatch]:
             return itertools.islice(upcoming(index), 1, None)
@@ -249,7 +252,7 @@ class StepRunner:
         replica.begin_step(share.is_local, share.by_tensor, share.continues)
         self._passes.begin()
         self._is_divided = not is_only or count < len(whole.positions)
-        trials = TrialStep(samples, whole, micro_batches, upcoming, partial(self._run_trial, step, samples, is_only))
+        trials = TrialStep(samples, whole, batches, micro_batches, upcoming, partial(self._run_trial, step, samples, is_only))
         is_cut = self._trials.is_cut(samples, whole, batches, micro_batches)
         # A continued step may be the first to cut an accumulated batch. The weights of the whole ones do not depend on the verdict.
         if is_cut and (not share.continues or (len(batches) > 1 and self._state.settings.script_format >= 3)):
@@ -260,6 +263,8 @@ class StepRunner:
             is_only, computed = len(micro_batches) == 1, sum(len(own.positions) for own in micro_batches)
             is_cut = self._trials.is_cut(samples, whole, batches, micro_batches)
             self._trials.report_turns(samples.layout, is_cut, (positions.replicas or 1) > samples.layout.accumulation)
+        has_run_each_step_once = step.attempts == 1 and not share.continues and self.completed == step.number
+        self._trials.check_iterators(has_run_each_step_once and len(micro_batches) == len(batches))
         is_first = bool(micro_batches) and micro_batches[0].positions.start == gathered.start
         replica.buffer_merge.plan(self._trials.buffer_rules(samples.layout), computed / max(1, len(gathered)), is_first, computed)
         weights = LossWeights(self._trials.weighting, samples.layout, batches, self._attached.is_causal)
@@ -277,7 +282,7 @@ class StepRunner:
             if is_cut and self._trials.is_in_doubt(values, len(micro_batch.positions)):
                 yield from self._trials.settle(replace(trials, upcoming=partial(reads_after, index)), micro_batch, values)
                 weights = computation.weights = LossWeights(self._trials.weighting, samples.layout, batches, self._attached.is_causal)
-            if is_cut and self._trials.watches_graph(step.number, step.index):
+            if is_cut and self._trials.watches_graph(step.number, step.index // samples.layout.phases):
                 computation.on_losses = partial(self._trials.graphs.add, step.number, samples.layout.phases)
             if (samples.layout.ranks or 1) > 1 and self.completed == 0 and index == 0:
                 computation.observer = self._trials.watching_effects()
@@ -318,6 +323,12 @@ class StepRunner:
                 values = samples.get(batch, partial(itertools.chain, batches[index + 1 :], upcoming()))
             yield self.measure_batch(values)
 
+    def _reads_of_shares(self, samples: Samples, shares: Iterable[Positions]) -> Iterator[MicroBatch]:
+        for share in shares:
+            own, batches = self._micro_batches(samples, share), samples.batches_at(share.epoch, share.start)
+            yield from self._measured(own, batches)
+            yield from self._reads_for(own, batches)
+
     def _reads_for(self, micro_batches: list[MicroBatch], batches: list[range]) -> Iterator[MicroBatch]:
         """Lists what the loader will be asked for, given some micro-batches and the batches of their step."""
         for own in micro_batches:
@@ -350,7 +361,7 @@ class StepRunner:
                     continue
                 losses.append(tensor if computation.on_losses else tensor.detach())
                 if step.is_trial and attached.scales_loss and tensor.requires_grad:
-                    tensor.register_hook(partial(torch.mul, other=_TRIAL_LOSS_SCALE / attached.loss_scale()))
+                    tensor.register_hook(partial(torch.mul, other=TRIAL_LOSS_SCALE / attached.loss_scale()))
             attached.kept.before_backward()
             if computation.runs_backward:
                 with self._split.backward_pass(computation.weight):
@@ -416,19 +427,36 @@ class StepRunner:
         allreduce, parts = self._split.over_all_trainers(replicas[0], computing is not None and computing.micro_batch.is_filler)
         return None if allreduce is None else (allreduce, replicas[1] * parts)
 
-    # The check of the loss
+    # The check of the loss, and the comparison of the trainers
+
+    def _probe(self, step: Step, samples: Samples, share: Share) -> Iterator[Any]:
+        """It leaves alone the gradients that an interrupted step has kept."""
+        assert share.probe is not None
+        positions = share.positions
+        whole = MicroBatch(positions.epoch, samples.batch_at(positions.epoch, positions.start))
+        batches = samples.batches_at(positions.epoch, positions.start)
+
+        def upcoming() -> Iterator[MicroBatch]:
+            return self._reads_of_shares(samples, itertools.chain([positions], share.upcoming()))
+
+        run_trial = partial(self._run_trial, step, samples, True)
+        trials = TrialStep(samples, whole, batches, self._micro_batches(samples, positions), upcoming, run_trial)
+        step.batch_index = 0
+        self._attached.clear_gradients()
+        fields = yield from self.probes.run(share.probe, self._trials, trials, positions.replicas)
+        self._trainer.report(Totals(), fields)
 
     def _run_trial(
         self, step: Step, samples: Samples, is_only: bool, check: LossCheck, effects: TrialEffects, micro_batch: MicroBatch, values: Any
     ) -> Generator[Any, None, bool]:
-        """Lets the script compute a batch for the check, and undoes that. Returns whether the script has called `job.all_gather`."""
+        """Lets the script compute a batch for the check, and restores its model. Returns whether the script has called `job.all_gather`."""
         count = len(micro_batch.positions)
         weights = LossWeights(Weighting(), samples.layout, [micro_batch.positions], self._attached.is_causal)
         computation = Computation(step, micro_batch, weights, 0, count, is_only, is_last=True, read_whole=lambda: values)
         computation.runs_backward, computation.observer = check.runs_backward, effects.trial()
         step.is_trial = True
         try:
-            with restoring_counters(), check.trial(values, count) as trial:
+            with check.trial(values, count) as trial:
                 trial.loss, _ = yield from self._compute(computation, values)
         finally:
             step.is_trial = False
@@ -447,5 +475,9 @@ class StepRunner:
         if computing is None or not computing.step.is_trial:
             return False
         computing.step.micro_batches.close()
-        self._trials.give_up(f"the script failed on a batch of {len(computing.micro_batch.positions)} samples with {cause}")
+        reason = f"the script failed on a batch of {len(computing.micro_batch.positions)} samples with {cause}"
+        if self.probes.is_running and not self._trials.has_begun:
+            self.probes.give_up(reason)
+        else:
+            self._trials.give_up(reason)
         return True

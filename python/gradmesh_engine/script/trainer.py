@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from ..errors import AbortedError
-from ..node.protocol import BucketLimits, Update
+from ..node.protocol import BucketLimits, ProbeRequest, Update
 from ..node.replies import Status
 from ..step.step_sum import Totals
 from .collectives import Allreduce
@@ -48,6 +48,8 @@ class Share:
     continues: bool = False
     # Whether the trainer takes the sum bucket by bucket.
     reports_buckets: bool = False
+    # It is set if this trainer is only compared with another one for now.
+    probe: ProbeRequest | None = None
 
 
 @dataclass(frozen=True)

@@ -162,6 +162,8 @@ class ObservedJob(Job):
     def __init__(self, folder: str, state: ScriptState, split: Split, trainer: Trainer, settings: Settings, checks_loss: bool) -> None:
         super().__init__(state, split, trainer, settings, checks_loss)
         self.runner = runner = ObservedRunner(state, split, trainer, checks_loss)
+        # A trainer that differs has to take part, so that its records show the cause.
+        runner.probes.is_enabled = False
         self._observer = runner.observer = Observer(Path(folder), state, trainer)
         self._shortens_epochs = False
 

@@ -20,6 +20,14 @@ export interface BucketLimits {
   minFloats: number
 }
 
+/** Asks a script for the gradient of its step's first samples, by which the trainers are compared. */
+export interface ProbeRequest {
+  /** The most samples that every trainer can compute at once. */
+  samples: number
+  /** If it is given, two more passes follow: a repetition, and one with weights that differ in the last of so many significant bits. */
+  roundingBits?: number
+}
+
 /** The steps and the whole epochs before a step. */
 export interface Progress {
   step: number
@@ -136,6 +144,8 @@ export interface Step extends Request {
   isMain?: boolean
   /** The number of replicas among which a synchronous script's step is divided. */
   replicas?: number
+  /** If it is given, a script computes only that, and a request for its share follows. */
+  probe?: ProbeRequest
 }
 
 /** Asks a script for the gradients of its step again, after any trainer's notice `withdraw`. */
@@ -573,6 +583,35 @@ export interface CopiedBytes {
   fromDevice: number
 }
 
+/** Both values have the weight with which they would enter a step's sum. */
+export interface ProbedPass {
+  loss: number | string
+  /** Projections of the whole model's gradient. */
+  gradient: Array<number | string>
+}
+
+/** What a script has computed for a `ProbeRequest`, with constant noise. */
+export interface Probe {
+  samples: number
+  /** A checksum of those samples. */
+  batch: number
+  passes: Array<ProbedPass>
+  /** The values of each setting of the optimizers, over all their groups. */
+  settings: Record<string, Array<number | string>>
+  /** The numbers in the script's variables, and a checksum of those that PyTorch's operators were given. */
+  variables: Record<string, number | string>
+  constants: number
+  platform: string
+  /** The significant bits of the least precise type in the computation. */
+  bits: number
+  /** The script's own generators from which it has drawn. */
+  generators: Array<string>
+  /** Whether an operator has kept its random numbers, and whether a fused one has run without its dropout. */
+  keepsRandom: boolean
+  skipsDropout: boolean
+  phases: number
+}
+
 /** What a reply reports besides its result. Only a script has a `rate` and `decisions`. */
 export interface Status {
   copied?: CopiedBytes
@@ -580,6 +619,9 @@ export interface Status {
   decisions?: SentDecisions
   /** How long a stage has waited for the others. */
   waitMs?: number
+  /** The answer to a `ProbeRequest`, or why there is none. A script that is not checked has neither. */
+  probe?: Probe
+  probeObstacle?: string
 }
 
 /** How long the process has waited for its loader and its files since the previous step. */

@@ -1,5 +1,5 @@
 import { cpus } from 'node:os'
-import { aborted } from 'node:util'
+import { matesOf } from '../../../jobs/records.ts'
 import { transferName } from '../../collectives/collective.ts'
 import { bytesOf } from '../../engines/arenas.ts'
 import type { Announcements } from '../network/ask-peers.ts'
@@ -9,7 +9,7 @@ import type { SessionInit } from '../session/session.ts'
 import { Offers } from './devices/offers.ts'
 import type { Generation } from './generations-core.ts'
 import { receiveOptimizerSize, sendOptimizerSize } from './state-transfer.ts'
-import { withChannel } from './with-channel.ts'
+import { untilGenerationEnds, withChannel } from './with-channel.ts'
 
 /** The state is copied in parts of this many floats, so that the receiver needs little extra memory. */
 const PART_FLOATS = 2 ** 22
@@ -17,6 +17,9 @@ const PART_FLOATS = 2 ** 22
 const SUSPICIOUS_DRIFT = 1e-2
 /** The length of a state hash. */
 const HASH_BYTES = 8
+
+const SCRIPT_CAUSE =
+  'unless the devices round differently, the script updates the model with something that only one trainer has (the result may differ)'
 
 /** The update of the job's own optimizer, which gives the same bits on every CPU. */
 const HOST = 'host'
@@ -45,9 +48,10 @@ export interface DriftInit extends SessionInit {
  * Keeps replicas equal that apply the same sum of gradients with different rounding, such as a CPU and a GPU. One object serves one
  * generation of a job whose ranks apply every step together.
  *
- * The reference is the first rank that updates on the host, or else rank 0. A rank that may round differently is a follower. At an interval
- * it sends the reference a request, receives the hash of its state, and copies that state if its own hash differs. The reference does not
- * pause: it cannot apply the next step before the follower has contributed to it, so its state stays as it is. Other ranks do nothing.
+ * The reference is a script's main trainer, which has not just joined. In any other job it is the first rank that updates on the host,
+ * or else rank 0. A rank that may round differently is a follower. At an interval it sends the reference a request, receives the hash of
+ * its state, and copies that state if its own hash differs. The reference does not pause: it cannot apply the next step before the
+ * follower has contributed to it, so its state stays as it is. Other ranks do nothing.
  *
  * If the generation ends during a copy, the follower holds parts of two replicas of the same step. That is as valid as either of them, and
  * the next generation starts by making all replicas equal.
@@ -64,6 +68,8 @@ export class DriftCheck {
   #hash: { step: number; value: Promise<string> } | undefined
   /** The largest relative difference that has been logged. */
   #reported: number
+  /** Whether this trainer has ended the previous generation between two steps, where all replicas should be equal. */
+  readonly #hasPaused: boolean
 
   /** @param before - the object of the previous generation */
   constructor(init: DriftInit, generation: Generation, before?: DriftCheck) {
@@ -71,45 +77,59 @@ export class DriftCheck {
     this.#generation = generation
     this.#kind = updateKindOf(init.run)
     this.#reported = before === undefined ? -1 : before.#reported
+    this.#hasPaused = before === undefined ? false : before.#generation.pause.isReached
     init.updateKinds?.announce(this.#kind)
   }
 
-  /** Finds out whether this rank is a follower. */
-  async begin(): Promise<void> {
-    const { updateKinds, peers } = this.#init
+  /** Finds out whether this rank is a follower. Call it before the state is acquired. */
+  async begin(main: string): Promise<void> {
+    const { updateKinds, peers, run } = this.#init
     const { record, rank, signal } = this.#generation
     if (this.#kind === HOST || updateKinds === undefined) return
     const trainers = record.members.map(member => member.trainer)
     const kinds = (await updateKinds.ask(trainers.toSpliced(rank, 1), signal)).toSpliced(rank, 0, this.#kind)
-    const reference = Math.max(0, kinds.indexOf(HOST))
+    // Trainers of release 0.5.0, which may take part in a run of an earlier format, follow rank 0.
+    const followsMain = (run.job.script?.format ?? 0) >= 4
+    const mainReplica = [main, ...matesOf(this.#generation.whole, main).map(mate => mate.trainer)]
+    const reference = Math.max(0, followsMain ? trainers.findIndex(trainer => mainReplica.includes(trainer)) : kinds.indexOf(HOST))
     if (trainers[reference] !== peers.self && ([DEVICE, HASHING_DEVICE].includes(this.#kind) || this.#kind !== kinds[reference]))
       this.#reference = trainers[reference]
     this.#hashesOnDevices = kinds.every(kind => kind === HASHING_DEVICE)
+    if (run.engine.loop.callsOptimizer && run.part === undefined) await this.#reportReplacement()
+  }
+
+  /** A new generation also makes the replicas equal, so no later check would find what has differed until now. */
+  async #reportReplacement(): Promise<void> {
+    const { run, reporter } = this.#init
+    const { record, rank, self } = this.#generation
+    const { from, step, hash } = record.resume
+    const hasTrained = run.initialised && run.memory.hasFitted && run.progress.step === step
+    if (!hasTrained || from.length === 0 || from.includes(self) || (await run.hash()) === hash) return
+    const message = `at step ${step}, the state of rank ${rank} differed from the one with which the job continues, and was replaced`
+    if (this.#hasPaused) return reporter.warn(`${message}; ${SCRIPT_CAUSE}`)
+    const text = `${message}; that is expected if the change of trainers has interrupted its step`
+    reporter.event({ type: 'log', level: 'info', message: text, node: record.members[rank].node })
   }
 
   /** Returns true if all ranks have compared hashes from their devices, and need no {@link check}. All get the same answer. */
   async areEqualOnDevices(): Promise<boolean> {
-    const { run, coordinator } = this.#init
+    const { run } = this.#init
     if (!this.#hashesOnDevices) return false
     await run.device.idle()
     const own = await run.watchdog.watch('hashing its state', run.engine.device.resident!.digest!())
-    const all = await new Offers(this.#init, this.#generation).words(`digest/${run.progress.step}`, own).catch(async error => {
-      const { signal } = this.#generation
-      if (!signal.aborted) coordinator.reportFault(error)
-      await aborted(signal, this)
-      throw error
-    })
+    const exchange = new Offers(this.#init, this.#generation).words(`digest/${run.progress.step}`, own)
+    const all = await untilGenerationEnds(this.#init, this.#generation.signal, exchange)
     return all.every(digest => digest === own)
   }
 
-  /** Whether {@link check} has to run before the next step is computed, given whether that step is the job's last. */
-  isDue(isLast: boolean): boolean {
+  /** Whether {@link check} has to run before the next step, given whether that step is the job's last, or needs equal replicas. */
+  isDue(isLast: boolean, isNeeded: boolean): boolean {
     const { run, driftInterval } = this.#init
     const { step } = run.progress
     return (
       this.#generation.record.members.length > 1 &&
       step > this.#generation.record.resume.step &&
-      (driftInterval === undefined ? run.engine.loop.checksDrift(step, isLast) : step % driftInterval === 0)
+      (isNeeded || (driftInterval === undefined ? run.engine.loop.checksDrift(step, isLast) : step % driftInterval === 0))
     )
   }
 
@@ -206,11 +226,7 @@ export class DriftCheck {
           'resynchronized; unless the devices round differently, the script updates it with something that only one trainer has ' +
           '(the result may differ)'
       )
-    else if (run.engine.loop.callsOptimizer)
-      reporter.warn(
-        `${message}; unless the devices round differently, the script updates the model with something that only one trainer has ` +
-          '(the result may differ)'
-      )
+    else if (run.engine.loop.callsOptimizer) reporter.warn(`${message}; ${SCRIPT_CAUSE}`)
     else if (relative < SUSPICIOUS_DRIFT)
       reporter.event({
         type: 'log',

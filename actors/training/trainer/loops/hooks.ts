@@ -1,6 +1,6 @@
 // The points at which the two protocols call whoever owns the training loop. owners.ts chooses the implementations.
 import type { GroupMember } from '../../../jobs/records.ts'
-import type { StepOptions } from '../../engines/engine.ts'
+import type { Batch, StepOptions } from '../../engines/engine.ts'
 import type { BatchStatistics } from './batch-statistics.ts'
 import type { Generation } from './generations-core.ts'
 
@@ -19,10 +19,20 @@ export interface SynchronousHost {
   skipRestOfEpoch(): void
 }
 
+/** Checks that the trainers compute the same. */
+export interface TrainerComparison {
+  /** Whether {@link compare} has to run before the next step, given whether that is the last. All ranks get the same answer. */
+  isDue(isLast: boolean): Promise<boolean>
+  /** Returns whether this trainer may take that step. @param nextBatch - reads its share, and announces the following ones */
+  compare(nextBatch: () => Promise<Batch>): Promise<boolean>
+}
+
 /** The session of a generation calls these in this order, and the last three in each step. */
 export interface SynchronousHooks {
   /** It is present if the ranks sum small vectors besides their gradients. */
   readonly statistics: BatchStatistics | undefined
+  /** It is present if each trainer runs code that may differ from that of the others. */
+  readonly comparison?: TrainerComparison | undefined
   /** Whether a hook is doing long work of its own. */
   readonly isBusy?: boolean
   /** The ranks have connected. */

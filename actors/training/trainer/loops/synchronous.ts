@@ -211,7 +211,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     await this.#connect(whole.members.filter(m => m.trainer !== peers.self))
     if (rank < 0) return await this.#handOverState()
     this.#balancer?.begin()
-    await this.#drift?.begin()
+    await this.#drift?.begin(this.#boundaries.evaluator)
     run.device.updateOnHost = this.#strategy.ownRules === true
     await this.#hooks.connected()
     const isInRound = (await this.localSteps?.takeOver()) ?? false
@@ -294,7 +294,8 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
       this.#awaitsEnd = run.finished && (!this.#boundaries.evaluates || this.#boundaries.lastStep !== run.progress.step)
       if (this.localSteps?.end.closeIfDue() || signal.aborted || run.finished) return
       const last = run.isLast(this.#slices.after(run.progress).epoch !== run.progress.epoch)
-      if (this.#drift?.isDue(last)) await this.#compareReplicas(this.#drift)
+      const compares = (await this.#hooks.comparison?.isDue(last)) ?? false
+      if (this.#drift?.isDue(last, compares)) await this.#compareReplicas(this.#drift)
       if (this.#balancer !== undefined) await this.#balancer.enter(run.progress.step + 1)
 
       // Compute the gradients of this rank's slice of the global batch.
@@ -304,6 +305,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
         this.#executor.event({ type: 'idle', ...step })
         continue
       }
+      if (compares && !(await this.#compareTrainers(slice).catch(error => this.#passFailed(error)))) return
       const sizes = await this.#compute(step, slice).catch(error => this.#passFailed(error))
       if (sizes === undefined) return
       this.generation.pause.contributed = step.step
@@ -329,6 +331,19 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     await drift.check()
   }
 
+  #compareTrainers(slice: Omit<BatchSlice, 'sharers'>): Promise<boolean> {
+    const { run } = this.#init
+    return this.#hooks.comparison!.compare(() => {
+      this.#prefetchAfter(run.progress)
+      return run.batches.read(slice)
+    })
+  }
+
+  #prefetchAfter(progress: Progress): void {
+    const { batches, job } = this.#init.run
+    batches.prefetch(this.#slices.following(progress, batches.depth).filter(({ epoch }) => epoch < job.spec.epochs))
+  }
+
   /**
    * Reads a slice and runs the forward and backward pass. The exchange of each gradient bucket starts as soon as the bucket is ready.
    *
@@ -350,7 +365,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     const onNode = this.#worker && { isShare: true, ...(this.#rounds && { summedPositions: ofNode }) }
     const allreduce = this.#hooks.sumsDuring(step.step)
     const computing = this.#firstStep.compute(batch, { onReady, receiver, signal, allreduce, pieces, ...onNode })
-    run.batches.prefetch(this.#slices.following(progress, run.batches.depth).filter(({ epoch }) => epoch < run.job.spec.epochs))
+    this.#prefetchAfter(progress)
     const { computeMs, denominator } = await computing
     this.#hooks.computed(step.step, count)
     const waitMs = this.#times.computeFinished()

@@ -27,3 +27,18 @@ export async function withChannel(
     throw error
   }
 }
+
+/** Like {@link withChannel}, for an exchange with all ranks. */
+export async function untilGenerationEnds<T>(
+  { coordinator }: Pick<SessionInit, 'coordinator'>,
+  signal: AbortSignal,
+  exchange: Promise<T>
+): Promise<T> {
+  try {
+    return await exchange
+  } catch (error) {
+    if (!signal.aborted) coordinator.reportFault(error as Error)
+    await aborted(signal, coordinator)
+    throw error
+  }
+}

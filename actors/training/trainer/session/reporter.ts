@@ -364,6 +364,14 @@ export class Reporter {
     sending.catch(cause => this.#logger.error(`could not report this trainer's failure to its node (${cause.message}): ${error.message}`))
   }
 
+  /** Leaves the job to the other trainers, with a warning. */
+  stayOut(message: string): void {
+    this.#failedPermanently = true
+    this.#node
+      .notify({ type: 'failed', message, mends: 'elsewhere', isWarning: true })
+      .catch(cause => this.#logger.info(`the node did not confirm that this trainer stays out: ${cause.message}`))
+  }
+
   /** The run has already tried smaller batches, so a restart would not help. */
   async #giveUpDevice(error: Error): Promise<void> {
     this.#failedPermanently = true
