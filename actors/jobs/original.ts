@@ -25,6 +25,12 @@ export function originalNodeOf({ submitter, requires, upload }: Omit<Job, 'job'>
   return upload === undefined && requires?.includes(ORIGINAL_FEATURE) ? submitter : undefined
 }
 
+/** Like {@link mainOrder}, but the members that have brought a generation's state come before those that have joined with it. */
+export function referenceOrder(job: Job, { members, resume }: { members: readonly Worker[]; resume: { from: string[] } }): string[] {
+  const isNewcomer = (trainer: string) => Number(!resume.from.includes(trainer))
+  return mainOrder(job, members).sort((a, b) => isNewcomer(a) - isNewcomer(b))
+}
+
 /** Returns the ids of the workers in the order in which they become the main one: those of the original's node by slot, then the others. */
 export function mainOrder(job: Job, workers: readonly Worker[]): string[] {
   const home = originalNodeOf(job)

@@ -215,7 +215,7 @@ class LocalJob:
 
     sums_by_tensor = True
     # Whether the trainers compute a probe before the first step of any of them. `probes` then gets each list of their replies.
-    compares_trainers = bool(os.environ.get("AGREE_ALL"))
+    compares_trainers = False
 
     def __init__(self, script, trainers=1, checkpoint=None, cwd=None, **settings):
         self._temporary = tempfile.TemporaryDirectory()

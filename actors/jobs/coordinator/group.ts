@@ -1,5 +1,5 @@
 import { rendezvousOrder, UnreachableError } from '../../../common/index.ts'
-import { mainOrder } from '../original.ts'
+import { mainOrder, referenceOrder } from '../original.ts'
 import type { ReplicaLayout } from '../queue/types.ts'
 import { type AnyJobRecord, type GroupMember, type GroupRecord, replicaMembers, type Start, type VoterReport } from '../records.ts'
 import { chooseReplicas, type ReplicaChoice } from './replica-state.ts'
@@ -154,6 +154,9 @@ function chooseRanks(init: Composition): Pick<GroupRecord, 'members' | 'resume'>
     })
     if (ahead.length > 0) throw new UnreachableError(`trainers ${namesOf(ahead)} hold the job's state but have sent no heartbeat; retrying`)
   }
+  // Replicas of the same step may have come apart. The first one then counts, as in a repair of drift.
+  const order = before === undefined ? [] : referenceOrder(init.job, before)
+  current.sort((a, b) => order.indexOf(a.trainer) - order.indexOf(b.trainer))
   // A state that was left behind may be older than the last checkpoint.
   const usable = current.length > 0 ? current : states.filter(s => s.progress.step >= reached)
   let best: State | undefined

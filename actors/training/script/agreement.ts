@@ -1,7 +1,7 @@
 // Compares a script's trainers before their gradients count. docs/internals/attach.md describes the protocol.
 import { z } from 'zod'
 import { MalformedError } from '../../../common/index.ts'
-import { check } from '../../jobs/records.ts'
+import { check, referenceOrder } from '../../jobs/records.ts'
 import { transferName } from '../collectives/collective.ts'
 import type { Batch, ProbeReply } from '../engines/engine.ts'
 import { scriptLoopOf } from '../engines/pytorch/own-data.ts'
@@ -72,8 +72,8 @@ export class Agreement implements TrainerComparison {
     if (!record.resume.from.includes(self) || this.#init.run.engine.script!.undone !== undefined) this.#history.agreedAt = undefined
     const offers = await this.#exchange('agreement')
     const agreed = this.#trainers.filter((_, rank) => offers[rank].hasAgreed)
-    const main = this.#host.boundaries.evaluator
-    this.#reference = agreed.length === 0 || agreed.includes(main) ? main : agreed[0]
+    const order = referenceOrder(this.#init.run.job, record)
+    this.#reference = order.find(trainer => agreed.includes(trainer)) ?? order[0]
     this.#candidates = this.#trainers.filter(trainer => trainer !== this.#reference && !agreed.includes(trainer))
     this.#isStart = record.resume.from.length === 0 || record.resume.step === this.#firstStep
     if (self === this.#reference) this.#history.agreedAt ??= record.resume.step

@@ -1,5 +1,5 @@
 import { cpus } from 'node:os'
-import { matesOf } from '../../../jobs/records.ts'
+import { matesOf, referenceOrder, replicaMembers } from '../../../jobs/records.ts'
 import { transferName } from '../../collectives/collective.ts'
 import { bytesOf } from '../../engines/arenas.ts'
 import type { Announcements } from '../network/ask-peers.ts'
@@ -48,7 +48,7 @@ export interface DriftInit extends SessionInit {
  * Keeps replicas equal that apply the same sum of gradients with different rounding, such as a CPU and a GPU. One object serves one
  * generation of a job whose ranks apply every step together.
  *
- * The reference is a script's main trainer, which has not just joined. In any other job it is the first rank that updates on the host,
+ * The reference is a script's main trainer, unless that has just joined. In any other job it is the first rank that updates on the host,
  * or else rank 0. A rank that may round differently is a follower. At an interval it sends the reference a request, receives the hash of
  * its state, and copies that state if its own hash differs. The reference does not pause: it cannot apply the next step before the
  * follower has contributed to it, so its state stays as it is. Other ranks do nothing.
@@ -82,7 +82,7 @@ export class DriftCheck {
   }
 
   /** Finds out whether this rank is a follower. Call it before the state is acquired. */
-  async begin(main: string): Promise<void> {
+  async begin(): Promise<void> {
     const { updateKinds, peers, run } = this.#init
     const { record, rank, signal } = this.#generation
     if (this.#kind === HOST || updateKinds === undefined) return
@@ -90,12 +90,20 @@ export class DriftCheck {
     const kinds = (await updateKinds.ask(trainers.toSpliced(rank, 1), signal)).toSpliced(rank, 0, this.#kind)
     // Trainers of release 0.5.0, which may take part in a run of an earlier format, follow rank 0.
     const followsMain = (run.job.script?.format ?? 0) >= 4
-    const mainReplica = [main, ...matesOf(this.#generation.whole, main).map(mate => mate.trainer)]
-    const reference = Math.max(0, followsMain ? trainers.findIndex(trainer => mainReplica.includes(trainer)) : kinds.indexOf(HOST))
+    const reference = followsMain ? this.#mainRank() : Math.max(0, kinds.indexOf(HOST))
     if (trainers[reference] !== peers.self && ([DEVICE, HASHING_DEVICE].includes(this.#kind) || this.#kind !== kinds[reference]))
       this.#reference = trainers[reference]
     this.#hashesOnDevices = kinds.every(kind => kind === HASHING_DEVICE)
     if (run.engine.loop.callsOptimizer && run.part === undefined) await this.#reportReplacement()
+  }
+
+  /** All parts of a split model must follow the same replica. */
+  #mainRank(): number {
+    const { whole, record } = this.#generation
+    const members = this.#init.run.part === undefined ? record.members : replicaMembers(whole).filter(member => member.part === 0)
+    const [main] = referenceOrder(this.#init.run.job, { members, resume: whole.resume })
+    const replica = [main, ...matesOf(whole, main).map(mate => mate.trainer)]
+    return record.members.findIndex(({ trainer }) => replica.includes(trainer))
   }
 
   /** A new generation also makes the replicas equal, so no later check would find what has differed until now. */

@@ -211,7 +211,7 @@ export class SynchronousSession implements TrainingLoop, NativeObserver {
     await this.#connect(whole.members.filter(m => m.trainer !== peers.self))
     if (rank < 0) return await this.#handOverState()
     this.#balancer?.begin()
-    await this.#drift?.begin(this.#boundaries.evaluator)
+    await this.#drift?.begin()
     run.device.updateOnHost = this.#strategy.ownRules === true
     await this.#hooks.connected()
     const isInRound = (await this.localSteps?.takeOver()) ?? false
