@@ -1,6 +1,8 @@
 """What the adapters of Hugging Face's Trainer, Lightning and Accelerate share."""
 
 import itertools
+import math
+import operator
 import os
 from typing import Any, NamedTuple
 
@@ -12,6 +14,7 @@ from gradmesh_engine.compat.torch import BatchNorm
 from gradmesh_engine.errors import UsageError, warn_of_result
 from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.main import agree, is_on_trainer, job_settings, requested_ranks
+from gradmesh_engine.script.packing import PackedState
 from gradmesh_engine.script.samples import StepLayout
 from gradmesh_engine.script.step import Step
 
@@ -108,6 +111,29 @@ def takes_steps_together() -> bool:
     """Whether all trainers are at the same step, so that an adapter may exchange values in each."""
     settings = job_settings()
     return not (settings.volatile or settings.has_local_steps or has_earlier_format())
+
+
+def shares_effects() -> bool:
+    """Whether trainers repeat what the batches of others do to metrics and lists. Release 0.5.0 and a split model share only logs."""
+    settings = job_settings()
+    return is_on_trainer() and settings.script_format >= 4 and not settings.is_split
+
+
+def packed_size(value: Any) -> float:
+    """Returns the number of floats in which a value travels, or infinity if it cannot."""
+    try:
+        return PackedState(value).without_room().floats
+    except (UsageError, TypeError):
+        return math.inf
+
+
+def can_travel(value: Any) -> bool:
+    return packed_size(value) < math.inf
+
+
+def pickled_as(value: Any) -> tuple[Any, ...]:
+    """Returns a result for `__reduce_ex__` with which an object loads as another one."""
+    return operator.getitem, ([value], 0)
 
 
 def report_difference(adapter: object, text: str) -> None:

@@ -1,66 +1,129 @@
 """Gives `self.log` the values of the whole batch, and lets only the main trainer use Lightning's loggers."""
 
 import csv
+import functools
 import inspect
 import numbers
 import os
 import sys
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
 
 from gradmesh_engine.compat import lightning as compat
 from gradmesh_engine.compat.patching import replaced
+from gradmesh_engine.errors import warn_of_result
 from gradmesh_engine.script.main_writes import MainWrites
 
+from ._adapter import can_travel, shares_effects, takes_steps_together
+from ._lightning_metrics import Metrics, MetricUse, Record
+from ._validation import IndivisibleError
+
 # A call of `self.log` as JSON: its `name`, `value`, `weight`, `size` in samples, and further arguments as `options`.
+# For a torchmetrics object, its path is the `metric`. An entry with `records` instead of `options` has a batch's changes of that object.
 Entry = dict[str, Any]
 _REDUCTIONS = {torch.mean: "mean", torch.sum: "sum", torch.max: "max", torch.min: "min", "avg": "mean"}
 _KEPT_ROWS = 10_000
 
 
 class LogRecorder:
-    """Notes the numbers that a module logs, so that they can be logged later on any trainer. A torchmetrics object is logged at once."""
+    """Notes what a module logs and adds to its metrics, so that any trainer can do the same later."""
 
     def __init__(self, module: Any) -> None:
-        self._module, self._log = module, module.log
-        self._signature = inspect.signature(module.log)
+        self.metrics = Metrics(module)
+        self.shares_metrics = shares_effects() and takes_steps_together()
+        self._module = module
+        self._log = functools.partial(compat.lightning.LightningModule.log, module)
+        self._signature = inspect.signature(self._log)
         self._calls: list[tuple[Any, dict[str, Any]]] = []
-        # The compiler would take a new function for a reason to compile again.
-        self._note = torch.compiler.disable(self._note_call)
+        self._records: list[tuple[MetricUse, Record]] = []
+        self._is_recording = self._is_ahead = self._is_trial = False
+        self._unshared: set[str] = set()
+
+    def installed(self) -> AbstractContextManager[None]:
+        return compat.redirecting_log(self._module, torch.compiler.disable(self._note_call))
 
     @contextmanager
-    def recording(self) -> Iterator[None]:
-        self._calls = []
-        with compat.redirecting_log(self._module, self._note):
-            yield
+    def recording(self, is_ahead: bool = False, is_trial: bool = False) -> Iterator[None]:
+        """What cannot be recorded takes effect at once, except in a trial, and in a batch that is computed ahead of Lightning's loop."""
+        self._calls, self._records = [], []
+        self._is_recording, self._is_ahead, self._is_trial = True, is_ahead, is_trial
+        try:
+            with self.metrics.recording(self._records) if self._records_metrics else nullcontext():
+                yield
+        finally:
+            self._is_recording = False
+
+    @property
+    def _records_metrics(self) -> bool:
+        return bool(self.metrics.by_path) and (self._is_ahead or self.shares_metrics)
 
     def entries(self, batch: Any, loss: Any = None, loss_weight: float = 0) -> list[Entry]:
         """Returns the recorded calls. The loss counts as it does in the step's gradient, and other values by their samples."""
-        entries = []
+        entries = list(self._metric_entries(batch, loss, loss_weight))
         for value, options in self._calls:
+            if id(value) in self.metrics.paths:
+                entries.append({"name": options.pop("name"), "metric": self.metrics.paths[id(value)], "options": options})
+                continue
             name, size = options.pop("name"), options.pop("batch_size", None) or _size_of(batch)
             weight = loss_weight if value is loss else float(size)
             number = float(value.detach() if isinstance(value, torch.Tensor) else value)
             entries.append({"name": name, "value": number, "weight": weight, "size": int(size), "options": options})
-        self._calls = []
+        self._calls, self._records = [], []
         return entries
 
-    def log(self, entries: Iterable[Entry]) -> None:
+    def _metric_entries(self, batch: Any, loss: Any, loss_weight: float) -> Iterator[Entry]:
+        for use, record in self._records:
+            path = self.metrics.paths[id(use.metric)]
+            if self._is_ahead and use.depends_on_other_batches:
+                raise IndivisibleError(f"its batches read the metric {path}")
+            mean = use.mean_value
+            if mean is not None:
+                record["mean"] = torch.as_tensor(mean).item()
+                record["weight"] = loss_weight if mean is loss else _size_of(batch)
+            if self._is_ahead or can_travel(record):
+                yield {"name": f"<{path}>", "metric": path, "records": [record]}
+                continue
+            self.metrics.apply(path, [record], needs_value=True)
+            if path not in self._unshared:
+                self._unshared.add(path)
+                warn_of_result(f"the metric {path} sees only one trainer's samples; give it only tensors, numbers and strings")
+
+    def log(self, entries: list[Entry]) -> None:
+        calls = [entry for entry in entries if "options" in entry]
         for entry in entries:
-            self._log(entry["name"], entry["value"], batch_size=entry["size"], **entry["options"])
+            if "records" in entry:
+                self._update_metric(entry["metric"], entry["records"], calls)
+        for entry in calls:
+            if "metric" in entry:
+                self._log(entry["name"], self.metrics.by_path[entry["metric"]], **entry["options"])
+            else:
+                self._log(entry["name"], entry["value"], batch_size=entry["size"], **entry["options"])
+
+    def _update_metric(self, path: str, records: list[Record], calls: list[Entry]) -> None:
+        is_training = self._module.trainer.training
+        on_step = [call["options"].get("on_step") for call in calls if call.get("metric") == path]
+        self.metrics.apply(path, records, needs_value=any(on_step) or (is_training and None in on_step))
+        if is_training:
+            self.metrics.note_agreement(path)
 
     def _note_call(self, *args: Any, **kwargs: Any) -> None:
+        if not self._is_recording:
+            self._log(*args, **kwargs)
+            return
         options = dict(self._signature.bind(*args, **kwargs).arguments)
         value, reduction = options.pop("value"), options.get("reduce_fx", "mean")
         options["reduce_fx"] = _REDUCTIONS.get(reduction, reduction)
         is_number = isinstance(value, numbers.Number) or (isinstance(value, torch.Tensor) and value.numel() == 1)
-        if is_number and options["reduce_fx"] in _REDUCTIONS.values():
+        is_metric = self._records_metrics and id(value) in self.metrics.paths
+        if (is_number or is_metric) and options["reduce_fx"] in _REDUCTIONS.values():
             self._calls.append((value, options))
-        else:
+        elif self._is_ahead:
+            raise IndivisibleError(f"another trainer cannot log its value {options['name']!r}")
+        elif not self._is_trial:
             self._log(*args, **kwargs)
 
 
@@ -69,9 +132,11 @@ def merged(entries: Iterable[Entry]) -> list[Entry]:
     totals: dict[str, Entry] = {}
     for entry in entries:
         total = totals.get(entry["name"])
-        if total is None or total["weight"] == 0:
+        if total is None or total.get("weight") == 0:
             totals[entry["name"]] = dict(entry)
-        elif entry["weight"] > 0:
+        elif "records" in entry:
+            total["records"] = total["records"] + entry["records"]
+        elif "value" in entry and entry["weight"] > 0:
             values, weight = (total["value"], entry["value"]), total["weight"] + entry["weight"]
             mean = (values[0] * total["weight"] + values[1] * entry["weight"]) / weight
             reduced = {"mean": mean, "sum": sum(values), "max": max(values), "min": min(values)}
@@ -111,6 +176,7 @@ class MainLoggers:
         self._config_savers = config_savers
         self._trainer, self._writes, self._logs_hyperparameters = trainer, writes, logs_hyperparameters
         self._is_started = False
+        self._stock_methods = {id(logger): logger.log_metrics for logger in trainer.loggers}
         # Whether the job had taken steps before this script began.
         self.is_resumed = False
         # Lightning's count of steps when the job began.
@@ -141,7 +207,7 @@ class MainLoggers:
     def log_metrics(self, logger: Any, metrics: dict[str, Any], step: int | None = None) -> None:
         def write() -> None:
             self.follow(is_main=True)
-            type(logger).log_metrics(logger, metrics, step)
+            self._stock_methods[id(logger)](metrics, step)
 
         if self._is_started or not isinstance(logger, compat.imported("loggers").CSVLogger):
             self._writes.do(write)
@@ -162,5 +228,5 @@ class MainLoggers:
         prefix = compat.metric_prefix(logger)
         for metrics, step in self._unwritten.pop(id(logger), ()):
             if step > last_step or (step == last_step and {"step", *(prefix + name for name in metrics)} not in last_names):
-                type(logger).log_metrics(logger, metrics, step)
+                self._stock_methods[id(logger)](metrics, step)
                 logger.save()

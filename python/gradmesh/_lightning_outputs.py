@@ -6,12 +6,11 @@ from typing import Any
 import torch
 
 from gradmesh_engine.compat import lightning as compat
-from gradmesh_engine.errors import UsageError, warn_of_result
+from gradmesh_engine.errors import warn_of_result
 from gradmesh_engine.script.job import Job
-from gradmesh_engine.script.packing import PackedState
 from gradmesh_engine.script.step import Computation, Step
 
-from ._adapter import takes_steps_together
+from ._adapter import can_travel, takes_steps_together
 from ._lightning_checks import hook_owners
 from ._own_code import own_methods, uses_of_argument
 
@@ -39,7 +38,7 @@ class BatchOutputs:
         values = {}
         for key in (key for key in output if key != "loss" and self._keys & {key, None}):
             value = output[key].detach() if isinstance(output[key], torch.Tensor) else output[key]
-            if not self._job.is_split and _can_travel(value):
+            if not self._job.is_split and can_travel(value):
                 values[key] = value
             else:
                 self._warn(key)
@@ -87,11 +86,3 @@ class BatchOutputs:
                 f"on_train_batch_end gets the output {key!r} for only a part of the samples; "
                 "use self.log for a number, or let training_step return a small tensor with one row for each sample"
             )
-
-
-def _can_travel(value: Any) -> bool:
-    try:
-        PackedState(value)
-    except UsageError:
-        return False
-    return True

@@ -15,6 +15,7 @@ from gradmesh_engine.script.packing import PackedState
 from ._adapter import LoaderDraws, Start
 from ._lightning_checks import hook_owners
 from ._lightning_logs import Entry
+from ._lightning_metrics import Metrics
 from ._own_code import own_methods
 from ._own_state import OwnState
 
@@ -24,7 +25,8 @@ _loggers: Any = compat.imported("loggers")
 class TrainerProgress(FrameworkState):
     """A path is stored relative to the project, which each trainer has in a place of its own."""
 
-    def __init__(self, trainer: Any, start: Start, attached: list[Any]) -> None:
+    def __init__(self, trainer: Any, start: Start, attached: list[Any], metric_objects: Metrics) -> None:
+        self._metric_objects = metric_objects
         self._trainer = trainer
         self.start = start
         self.draws = LoaderDraws()
@@ -53,6 +55,7 @@ class TrainerProgress(FrameworkState):
         callbacks = {callback.state_key: self._state_of(callback) for callback in trainer.callbacks}
         places = [self._place_of(own) for own in trainer.loggers if _has_folder(own)]
         optional = {"start": list(self.start) if self.start.step > 0 else None, "draws": self.draws.count, "own": self.own.state_dict()}
+        optional["metricObjects"] = self._metric_objects.state_dict()
         return {
             **{name: value for name, value in optional.items() if value},
             "callbacks": {key: state for key, state in callbacks.items() if state},
@@ -75,6 +78,7 @@ class TrainerProgress(FrameworkState):
         self.start = Start(*state.get("start", ()))
         self.draws.count = state.get("draws", 0)
         self.own.load_state_dict(state.get("own", {}))
+        self._metric_objects.load_state_dict(state.get("metricObjects", {}))
         trainer.callback_metrics.update({name: torch.tensor(value) for name, value in self.metrics.items()})
 
     def _place_of(self, own: Any) -> Any:

@@ -44,7 +44,7 @@ from ._adapter import (
 from ._attach import attach
 from ._hf_batches import LabelCounts
 from ._hf_checks import check_trainer
-from ._hf_evaluation import divided_evaluation, is_stock
+from ._hf_evaluation import DividedEvaluation, is_stock
 from ._hf_generation import Generation
 from ._hf_reports import MainReports
 from ._hf_state import TrainerProgress
@@ -221,6 +221,7 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
         self.job = attach(*objects, self.__progress, check=self.__generation is None)
         self.job.settle_state = self.__progress.own.take_from_main
         self.__writes = MainWrites(self.job)
+        self.__evaluation = DividedEvaluation(self)
         self.__labels = LabelCounts(is_used=True if self.job.is_split or has_earlier_format() else None)
         self.__work = WorkCounter(
             self, self.__progress.shares_metrics, super()._track_num_input_tokens, lambda given: self.__with_label_count(given)[0]
@@ -391,15 +392,13 @@ class TrainerMixin(_Base):  # type: ignore[misc, valid-type]
                 values |= {name: value for name, value in entry.items() if name not in ("step", "epoch")}
             self.job.log(numbers_in(values))
 
-    def evaluation_loop(self, dataloader: Any, description: str, prediction_loss_only: Any = None, *args: Any, **kwargs: Any) -> Any:
-        ignore_keys = args[0] if args else kwargs.get("ignore_keys")
+    def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
         if self.__epochs is not None and self.control.should_evaluate:
             self.__progress.draws.add(dataloader)
         # After the last epoch there is only one trainer, and a script may call predict() on the main one alone.
         is_shared = self.__epochs is not None and self.control.should_evaluate and is_on_trainer()
-        division = divided_evaluation(self, dataloader, prediction_loss_only, ignore_keys) if is_shared else None
-        with division or contextlib.nullcontext(dataloader) as batches:
-            return super().evaluation_loop(batches, description, prediction_loss_only, *args, **kwargs)
+        with self.__evaluation.in_stock_loop() if is_shared else contextlib.nullcontext():
+            return super().evaluation_loop(dataloader, *args, **kwargs)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         metrics = super()._evaluate(*args, **kwargs)

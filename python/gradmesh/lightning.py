@@ -39,47 +39,20 @@ from ._adapter import (
 from ._attach import attach
 from ._lightning_checks import check_trainer, hook_owners
 from ._lightning_hooks import BatchSettings, checksums, hooks_with_batch, prepare_once
+from ._lightning_loaders import NO_SAMPLES, StandIn, has_length, original_of, put_back_loaders
 from ._lightning_logs import Entry, LogRecorder, MainLoggers, merged, open_shared_runs, postpone_config_savers
 from ._lightning_outputs import BatchOutputs
 from ._lightning_state import TrainerProgress
+from ._lightning_validation import DividedValidation, may_divide
 from ._own_code import assigned_names, own_classes, own_methods
 
 _strategies: Any = compat.imported("strategies")
-# Lightning's loops get this in place of a batch. No precision converts its type.
-_NO_SAMPLES = torch.empty(0, dtype=torch.int64)
 # The most epochs that a job may have. They stand for a training that only a callback ends.
 _MAX_EPOCHS = 1_000_000
 _SYNC_NEEDS = (
     "sync_batchnorm needs all trainers to compute one batch together, without accumulation, --ranks, local steps or a split model; "
     "turn it off, or use mesh run"
 )
-
-
-class _StandIn:
-    """Stands for a loader. Lightning gets an empty tensor for each batch, while the script's hooks get the loader's own."""
-
-    def __init__(self, loader: Any, count: int, iterate: Callable[[], Iterator[Any]]) -> None:
-        self.loader, self._count, self._iterate = loader, count, iterate
-
-    def __len__(self) -> int:
-        return self._count
-
-    def __iter__(self) -> Iterator[Any]:
-        return self._iterate() if compat.is_the_caller() else iter(self.loader)
-
-    def __getattr__(self, name: str) -> Any:
-        # The job sets the sampler's epoch and keeps the loader's state.
-        if compat.is_the_caller() or name.startswith("_") or name in ("loader", "state_dict", "load_state_dict"):
-            raise AttributeError(name)
-        return getattr(self.loader, name)
-
-    @property
-    def dataset(self) -> Any:
-        return self.loader.dataset
-
-    @property
-    def batch_size(self) -> Any:
-        return self.loader.batch_size
 
 
 class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
@@ -96,8 +69,6 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         super().__init__(device or ("cuda:0" if torch.cuda.is_available() else "cpu"))
         # Whether the job is in its loops. The code after them runs on one trainer, as in a single process.
         self.__is_training = False
-        # What the batches of a divided validation have logged, of those that Lightning has yet to ask for.
-        self.__validated: list[list[Entry]] = []
         self.__changes = contextlib.ExitStack()
 
     @property
@@ -115,6 +86,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if trainer.state.fn == "fit":
             self.__resumed: tuple[int, int, int] | None = None
             self.__changes.enter_context(compat.resuming_with(trainer, self.__resume))
+            self.__changes.callback(put_back_loaders, trainer)
             self.__config_savers = postpone_config_savers(trainer) if is_on_trainer() else []
             open_shared_runs(trainer)
             # Lightning would start the loggers now, on all trainers.
@@ -142,17 +114,18 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
 
     def process_dataloader(self, dataloader: Any) -> Any:
         trainer = self.__trainer
+        dataloader = original_of(dataloader)
         if not trainer.training:
-            is_divided = trainer.state.fn == "fit" and is_on_trainer() and _only_logs(trainer) and _has_length(dataloader)
-            return _StandIn(dataloader, len(dataloader), functools.partial(self.__validate, dataloader)) if is_divided else dataloader
+            is_divided = trainer.state.fn == "fit" and is_on_trainer() and may_divide(trainer) and has_length(dataloader)
+            return StandIn(dataloader, len(dataloader), self.__validation_batches) if is_divided else dataloader
         self.__loader = dataloader
-        if _has_length(dataloader):
+        if has_length(dataloader):
             self.__batches = math.ceil(len(dataloader) / (requested_ranks() or 1))
         elif isinstance(trainer.limit_train_batches, int):
             self.__batches = trainer.limit_train_batches
         else:
             raise UsageError("the training loader has no length; set limit_train_batches to the number of batches in an epoch")
-        return _StandIn(dataloader, self.__batches, self.__run_epoch)
+        return StandIn(dataloader, self.__batches, lambda _stand_in: self.__run_epoch())
 
     def on_train_start(self) -> None:
         module, trainer = self.lightning_module, self.__trainer
@@ -160,12 +133,15 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
         scalers = filter(None, [getattr(self.precision_plugin, "scaler", None)])
         objects = [module, *self.optimizers, *schedulers, *scalers]
-        self.__progress = TrainerProgress(trainer, self.__start(), objects)
+        self.__recorder = LogRecorder(module)
+        self.__changes.enter_context(self.__recorder.installed())
+        self.__progress = TrainerProgress(trainer, self.__start(), objects, self.__recorder.metrics)
         self.job = job = attach(*objects, self.__progress)
         job.settle_state = self.__progress.own.take_from_main
         if job.is_split and _averagers(trainer):
             raise UsageError("Lightning cannot average the weights of a split model; remove the callback, or omit --shard and --pipeline")
-        self.__writes, self.__recorder = MainWrites(job), LogRecorder(module)
+        self.__writes = MainWrites(job)
+        self.__validation = DividedValidation(trainer, job, self.__recorder, super().validation_step)
         self.__loggers = MainLoggers(trainer, self.__writes, self.__logs_hyperparameters, self.__config_savers)
         for own in trainer.loggers:
             self.__changes.enter_context(compat.redirecting_metrics(own, self.__loggers.log_metrics))
@@ -210,7 +186,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
 
     def __prepare_hooks(self, job: Job) -> None:
         module, trainer = self.lightning_module, self.__trainer
-        self.__changes.enter_context(compat.transferring_all_but(module, _NO_SAMPLES))
+        self.__changes.enter_context(compat.transferring_all_but(module, NO_SAMPLES))
         self.__changes.enter_context(compat.timing_validation_with(trainer, self.reduce_boolean_decision))
         classes = [kind for owner in hook_owners(trainer) for kind in own_classes(owner)]
         self.__may_stop = takes_steps_together() and any("should_stop" in assigned_names(kind) for kind in classes)
@@ -287,7 +263,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         limits: dict[str, Any] = {}
         if not isinstance(data_loader_in(self.__loader).dataset, IterableDataset):
             limits["max_batches"] = batches * (ranks or 1) if batches < self.__batches else None
-        elif batches < self.__batches or not _has_length(self.__loader):
+        elif batches < self.__batches or not has_length(self.__loader):
             limits["steps_per_epoch"] = math.ceil(batches / self.__accumulation)
         layout = StepLayout(ranks=ranks, accumulation=self.__accumulation, shrinks_short_step=True, **limits)
         adapted = "Lightning's Trainer" if isinstance(self, Unchanged) else None
@@ -312,7 +288,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             done = (skipped + step.index) * self.__accumulation
             compat.skip_first_batches(trainer, done)
             for index in range(min(self.__accumulation, batches - done)):
-                yield self.job.whole_batch(step, index * (ranks or 1)) if self.__hooks_with_batch else _NO_SAMPLES
+                yield self.job.whole_batch(step, index * (ranks or 1)) if self.__hooks_with_batch else NO_SAMPLES
         # Lightning asks for more batches than the job has only if the job ends early.
         self.__is_cut_short = True
 
@@ -331,8 +307,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             self.__follow_stop()
             self.__progress.epoch_logs = []
             # The epoch's means arrive after its validation.
-            assert self.job is not None
-            self.__progress.metrics = self.job.from_main(self.__metrics())
+            self.__take_metrics_from_main()
         has_stopped = self.__is_cut_short or compat.stops_early(self.__trainer)
         if self.__progress.start.step > 0:
             # The job's limits count from its own first step.
@@ -383,7 +358,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         index = self.__trainer.fit_loop.batch_idx % self.__accumulation
         entries = self.__logged.get(index, [])
         self.__recorder.log(entries)
-        of_epoch = [entry | {"weight": entry["size"]} for entry in entries if entry["options"].get("on_epoch")]
+        of_epoch = [entry | {"weight": entry["size"]} for entry in entries if "value" in entry and entry["options"].get("on_epoch")]
         progress.epoch_logs = merged(progress.epoch_logs + of_epoch)
         mean = torch.tensor(step.loss, device=self.root_device)
         return {**(self.__output if isinstance(self.__output, Mapping) else {}), **self.__outputs.of_batch(index), "loss": mean}
@@ -400,7 +375,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             self.__connect_normalization(step)
             index = step.batch_index // (self.job.ranks or 1)
             # The means of an epoch must not include the trials.
-            with compat.redirecting_log(module, _log_nothing) if step.is_trial else self.__recorder.recording():
+            with self.__recorder.recording(is_trial=step.is_trial):
                 self.__output = output = super().training_step(batch, *[first_index + index for _ in args], **kwargs)
             loss = output.get("loss") if isinstance(output, Mapping) else output
             if loss is None:
@@ -457,28 +432,12 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
 
     # Validation
 
-    def __validate(self, loader: Any) -> Iterator[Any]:
-        trainer = self.__trainer
-        if self.job is None or not self.__is_training or list(trainer.num_val_batches) != [len(loader)]:
-            yield from loader
-            return
-        signatures = compat.imported("utilities.signature_utils")
-        takes_index = signatures.is_param_in_hook_signature(self.lightning_module.validation_step, "batch_idx", min_args=2)
-
-        def compute(index: int, batch: Any) -> list[Entry]:
-            batch = compat.to_device(self, batch)
-            with self.__recorder.recording():
-                super(Strategy, self).validation_step(batch, *([index] if takes_index else []))
-            return self.__recorder.entries(batch)
-
-        with self.__progress.own.diverging(reason=None):
-            self.__validated = self.job.evaluate_numbered(compute, loader)
-        for _ in range(len(self.__validated)):
-            yield _NO_SAMPLES
+    def __validation_batches(self, stand_in: StandIn) -> Iterator[Any]:
+        return self.__validation.batches(stand_in) if self.__is_training else iter(stand_in.loader)
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
-        if self.__validated:
-            return self.__recorder.log(self.__validated.pop(0))
+        if self.__is_training:
+            return self.__validation.step(*args, **kwargs)
         return super().validation_step(*args, **kwargs)
 
     def on_validation_end(self) -> None:
@@ -490,12 +449,19 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
         if not (self.__is_training or (self.job.is_asynchronous and trainer.state.fn == "fit")):
             return
         for loader in compat.validation_loaders(trainer):
-            self.__progress.draws.add(loader.loader if isinstance(loader, _StandIn) else loader)
-        self.__progress.metrics = metrics = self.job.from_main(metrics)
+            self.__progress.draws.add(original_of(loader))
+        metrics = self.__take_metrics_from_main()
         monitors = [*trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks]
         monitor = next((callback for callback in monitors if getattr(callback, "monitor", None) in metrics), None)
         if monitor is not None:
             self.job.score(metrics[monitor.monitor], monitor.monitor, higher_is_better=monitor.mode == "max")
+
+    def __take_metrics_from_main(self) -> dict[str, float]:
+        assert self.job is not None
+        self.__progress.metrics = self.job.from_main(self.__metrics())
+        if self.__recorder.shares_metrics:
+            self.__recorder.metrics.take_from_main(self.job)
+        return self.__progress.metrics
 
     def __metrics(self) -> dict[str, float]:
         return {name: float(value) for name, value in numbers_in(self.__trainer.callback_metrics).items()}
@@ -530,27 +496,7 @@ class Strategy(_strategies.SingleDeviceStrategy):  # type: ignore[misc]
             write()
 
 
-def _has_length(loader: Any) -> bool:
-    try:
-        return len(loader) >= 0
-    except (TypeError, NotImplementedError):
-        return False
-
-
 def _averagers(trainer: Any) -> list[Any]:
     return [
         own for own in trainer.callbacks if isinstance(own, compat.callbacks.WeightAveraging | compat.callbacks.StochasticWeightAveraging)
     ]
-
-
-def _only_logs(trainer: Any) -> bool:
-    """Whether a validation step can have no effect on the metrics but through `self.log`, so that any trainer can compute it."""
-    module = trainer.lightning_module
-    if any(kind.__module__.startswith("torchmetrics.") for layer in module.modules() for kind in type(layer).__mro__):
-        return False
-    owners = hook_owners(trainer)
-    return not any(compat.has_own_hook(owner, lambda name: name.startswith(("on_", "transfer_batch"))) for owner in owners)
-
-
-def _log_nothing(*_args: Any, **_kwargs: Any) -> None:
-    """Stands for `self.log` in a trial."""

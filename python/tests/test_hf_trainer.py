@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from local_job import LocalJob, ScriptError, train
+from local_job import LocalJob, ScriptError
 from problems import assert_same, distance, samples
 from torch import nn
 from torch.nn import functional
@@ -26,10 +26,8 @@ class Classifier(nn.Module):
     def __init__(self):
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2))
-        self.evaluated = 0
 
     def forward(self, inputs, labels):
-        self.evaluated += 0 if self.training else len(inputs)
         scores = self.layers(inputs)
         return {"loss": functional.cross_entropy(scores, labels), "logits": scores}
 
@@ -63,7 +61,6 @@ def fit(folder, trainer_class, **options):
     ]
     return {
         "names": [os.path.relpath(trainer.state.best_model_checkpoint), *map(str, files)],
-        "evaluated": trainer.model.evaluated,
         "weights": trainer.model.state_dict(),
         "values": {"history": history, "checkpoints": [load_file(path) for path in files if path.suffix == ".safetensors"]},
     }
@@ -112,10 +109,3 @@ def test_a_best_checkpoint_that_is_lost_is_an_error(tmp_path):
         shutil.rmtree(tmp_path / "job/out/checkpoint-5")
         with pytest.raises(ScriptError, match=r"checkpoint-5 has not reached this trainer"):
             job.finish()
-
-
-@pytest.mark.parametrize(("options", "evaluated"), [({}, 12), ({"eval_accumulation_steps": 1}, 21)])
-def test_the_evaluation_is_divided_unless_it_saves_memory(tmp_path, options, evaluated):
-    result, _ = train(lambda: fit(tmp_path / "job", gradmesh.hf.Trainer, max_steps=5, **options), 2)
-    assert_like_stock(result, fit(tmp_path / "stock", transformers.Trainer, max_steps=5, **options))
-    assert result["evaluated"] == evaluated

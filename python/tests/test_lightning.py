@@ -30,7 +30,6 @@ class Classifier(lightning.LightningModule):
         super().__init__()
         self.save_hyperparameters()
         self.layers = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8) if normalizes else nn.Tanh(), nn.Linear(8, 2))
-        self.validated = []
 
     def training_step(self, batch, index):
         scores = self.layers(batch[0])
@@ -40,7 +39,6 @@ class Classifier(lightning.LightningModule):
         return loss
 
     def validation_step(self, batch, index):
-        self.validated.append(index)
         self.log("error", functional.cross_entropy(self.layers(batch[0]), (batch[0][:, 0] > -0.1).long()) * (1 + index))
 
     def configure_optimizers(self):
@@ -65,7 +63,6 @@ def fit(folder, is_stock, make_options, module_class=Classifier, count=37):
     best = trainer.checkpoint_callback.best_model_path
     return {
         "names": [os.path.relpath(best), *map(str, files), *sorted({str(path.parent) for path in events})],
-        "validated": len(module.validated),
         "weights": module.state_dict(),
         "values": {
             "counters": [trainer.global_step, trainer.current_epoch],
@@ -188,22 +185,43 @@ def test_stochastic_averaging_measures_the_batch_normalization_after_the_last_st
     assert_same(train(lambda: run("job"))[0]["weights"], run("stock")["weights"])
 
 
-class WithMetric(Classifier):
+class WithMetrics(Classifier):
     def __init__(self):
         super().__init__()
-        self.accuracy = torchmetrics.Accuracy("multiclass", num_classes=2)
+        self.accuracy = torchmetrics.Accuracy("binary")
+        self.area = torchmetrics.AUROC("binary")
+        self.group = torchmetrics.MetricCollection([torchmetrics.Precision("binary"), torchmetrics.Recall("binary")])
+        self.correlation = torchmetrics.PearsonCorrCoef()
+        self.mean_loss = torchmetrics.MeanMetric()
+        self.worst = torchmetrics.MaxMetric()
 
-    def validation_step(self, batch, index):
-        super().validation_step(batch, index)
-        self.accuracy(self.layers(batch[0]), batch[1])
-        self.log("accuracy", self.accuracy)
+    def training_step(self, batch, index):
+        loss = super().training_step(batch, index)
+        scores = self.layers(batch[0]).softmax(1)[:, 1]
+        self.accuracy(scores, batch[1])
+        self.mean_loss(loss)
+        self.area.update(scores, batch[1])
+        self.group.update(scores, batch[1])
+        self.correlation.update(scores, batch[1].float())
+        self.log_dict({"accuracy": self.accuracy, "mean": self.mean_loss}, on_epoch=True)
+        self.log_dict({"area": self.area, "correlation": self.correlation}, on_step=False, on_epoch=True)
+        self.log_dict(self.group, on_step=False, on_epoch=True)
+        return loss
+
+    def on_train_epoch_end(self):
+        self.worst(self.mean_loss.compute())
+        self.log("worst", self.worst.compute())
+
+    def log(self, name, *args, **options):
+        super().log(f"own_{name}", *args, **options)
 
 
-@pytest.mark.parametrize(("module_class", "batches"), [(Classifier, 3), (WithMetric, 6)])
-def test_the_validation_is_divided_if_it_only_logs_numbers(tmp_path, module_class, batches):
+@pytest.mark.parametrize("accumulation", [1, 2])
+def test_the_metrics_of_training_cover_all_samples_and_pass_once_through_an_override_of_log(tmp_path, accumulation):
     def run(name):
-        return fit(tmp_path / name, name == "stock", lambda: {"max_epochs": 1, "logger": loggers.CSVLogger("logs")}, module_class)
+        options = {"logger": loggers.CSVLogger("logs"), "log_every_n_steps": 1, "accumulate_grad_batches": accumulation, "max_epochs": 3}
+        return fit(tmp_path / name, name == "stock", options.copy, WithMetrics)
 
-    result, _ = train(lambda: run("job"), 2)
+    result, warnings = train_through_churn(lambda: run("job"))
     assert_like_stock(result, run("stock"))
-    assert result["validated"] == batches
+    assert warnings == []

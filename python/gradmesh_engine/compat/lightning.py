@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from .adapting import LIGHTNING_NAMES
-from .patching import replaced
+from .patching import replaced, replaced_method
 
 # The name that the script has imported takes precedence.
 _INSTALLED = "lightning.pytorch" if importlib.util.find_spec("lightning") else "pytorch_lightning"
@@ -166,15 +166,32 @@ def validation_loaders(trainer: Any) -> list[Any]:
     return list(trainer.fit_loop.epoch_loop.val_loop._combined_loader.flattened)
 
 
+def combined_loaders(trainer: Any) -> list[Any]:
+    """Returns the objects in which `fit` holds the loaders that it has set up."""
+    loops = (trainer.fit_loop, trainer.fit_loop.epoch_loop.val_loop)
+    return [loop._combined_loader for loop in loops if loop._combined_loader is not None]
+
+
+def validates_in_sequence(trainer: Any) -> bool:
+    return bool(trainer.fit_loop.epoch_loop.val_loop._is_sequential)
+
+
+def validation_arguments(trainer: Any, batch: Any, number: int, loader_index: int) -> tuple[Any, ...]:
+    """Returns what Lightning's loop would pass to `validation_step`."""
+    loop = trainer.fit_loop.epoch_loop.val_loop
+    named = loop._build_kwargs(batch, number, loader_index if loop.num_dataloaders > 1 else None)
+    return tuple(loop._build_step_args_from_hook_kwargs(named, "validation_step"))
+
+
 def reloads_training_loader(trainer: Any) -> bool:
     return bool(trainer.fit_loop._should_reload_train_dl)
 
 
-def to_device(strategy: Any, batch: Any) -> Any:
+def to_device(strategy: Any, batch: Any, loader_index: int = 0) -> Any:
     """Converts and moves a batch with the hooks that Lightning's loops would call."""
     module = strategy.lightning_module
     converted = strategy.precision_plugin.convert_input(batch)
-    return module._apply_batch_transfer_handler(module._on_before_batch_transfer(converted))
+    return module._apply_batch_transfer_handler(module._on_before_batch_transfer(converted, loader_index), dataloader_idx=loader_index)
 
 
 def staying_in_hook(module: Any) -> AbstractContextManager[None]:
@@ -229,13 +246,13 @@ def set_rank(is_main: bool) -> None:
 
 
 def redirecting_log(module: Any, log: Callable[..., None]) -> AbstractContextManager[None]:
-    """Replaces a module's `self.log`."""
-    return replaced(module, log=log)
+    """Replaces Lightning's own `log` for a module, below any override."""
+    return replaced_method(lightning.LightningModule, "log", module, log)
 
 
 def redirecting_metrics(logger: Any, log_metrics: Callable[..., None]) -> AbstractContextManager[None]:
     """Replaces a logger's method with a function that also gets the logger."""
-    return replaced(logger, log_metrics=functools.partial(log_metrics, logger))
+    return replaced_method(type(logger), "log_metrics", logger, functools.partial(log_metrics, logger))
 
 
 def log_hyperparameters(trainer: Any) -> None:

@@ -1,8 +1,10 @@
 """Changes attributes and environment variables for the duration of a block."""
 
 import contextlib
+import functools
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import Any
 
 
 @contextlib.contextmanager
@@ -19,6 +21,17 @@ def replaced(owner: object, **values: object) -> Iterator[None]:
             else:
                 undo.callback(setattr, owner, name, original)
         yield
+
+
+def replaced_method(kind: type, name: str, owner: object, method: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
+    """Replaces a class's method for one object. An override in a subclass still runs, and a copy of the object is not affected."""
+    original = getattr(kind, name)
+
+    @functools.wraps(original)
+    def choose(instance: object, /, *args: Any, **kwargs: Any) -> Any:
+        return method(*args, **kwargs) if instance is owner else original(instance, *args, **kwargs)
+
+    return replaced(kind, **{name: choose})
 
 
 @contextlib.contextmanager

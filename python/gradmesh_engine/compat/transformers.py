@@ -3,13 +3,12 @@
 import contextlib
 import importlib
 import re
-from collections.abc import Iterator
 from typing import Any
 
 import torch
 from torch import nn
 
-from .patching import environment, replaced
+from .patching import environment
 
 
 def loading_in_one_thread() -> contextlib.AbstractContextManager[None]:
@@ -112,8 +111,3 @@ def run_training_forward(trainer: Any, batch: Any) -> None:
     trainer.model_wrapped.train()
     with trainer.compute_loss_context_manager():
         trainer.compute_loss(trainer.model_wrapped, trainer._prepare_inputs(batch))
-
-
-def replaying_predictions(trainer: Any, predictions: Iterator[Any]) -> contextlib.AbstractContextManager[None]:
-    """Gives the Trainer's evaluation predictions that have been computed and preprocessed already."""
-    return replaced(trainer, prediction_step=lambda *_, **__: next(predictions), preprocess_logits_for_metrics=None)

@@ -37,6 +37,12 @@ _EVENTS = frozenset({"open", "os.mkdir", *_CHANGING_EVENTS, *_STATUS_EVENTS, *_S
 _CHECKPOINT = re.compile(r"\.(pt|pth|pth\.tar|ckpt|safetensors|bin|h5|keras|onnx|distcp|pkl|joblib|npz)$")
 # Libraries download models into these.
 _CACHE = re.compile(r"/(\.cache|hub|models--[^/]+)/")
+_counts = threading.local()
+
+
+def writes_of_thread() -> int:
+    """Returns how often the calling thread has begun to change a file while it was watched."""
+    return int(getattr(_counts, "writes", 0))
 
 
 class Writes:
@@ -144,6 +150,7 @@ class Writes:
             self._numbered.before_mkdir(os.path.abspath(given))
 
     def _before_write(self, given: str, effect: Effect, appends: bool = False) -> None:
+        _counts.writes = writes_of_thread() + 1
         path = self._take_over(given, effect)
         # A full disk fails the script's own call too, with a better message.
         with contextlib.suppress(OSError):

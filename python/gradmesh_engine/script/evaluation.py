@@ -2,7 +2,7 @@
 
 import hashlib
 import itertools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,7 +16,7 @@ from . import packing
 from .collectives import Allreduce
 
 # Each trainer sends all others a float64 for each of these floats. With more results, computing them again is faster.
-_MAX_SHARED_FLOATS = 2**24
+MAX_SHARED_FLOATS = 2**24
 
 
 @dataclass(frozen=True)
@@ -29,27 +29,35 @@ class Evaluators:
 
 
 class Batches:
-    """The batches of a loader, each with the same random numbers on any trainer. Only those that are asked for are read, if possible."""
+    """The batches of a loader, each with the same random numbers on any trainer. Only those that are asked for are read, if possible.
 
-    def __init__(self, loader: Iterable[Any], seed: int, on_trainer: bool, on_gpu: bool) -> None:
+    Args:
+        limit: The number of batches after which the loader is left.
+        is_indexed: Whether a DataLoader in it may be given chosen batches. Otherwise all are read.
+    """
+
+    def __init__(self, loader: Iterable[Any], seed: int, on_trainer: bool, on_gpu: bool, limit: int | None, is_indexed: bool) -> None:
         self._loader, self._seed, self._on_trainer, self._on_gpu = loader, seed, on_trainer, on_gpu
         seed_generators(seed, "evaluation")
-        self._indices = _indices_of(loader)
+        self._limit = limit
+        self._indices = _indices_of(loader, limit) if is_indexed else None
         # The number of batches. That of a stream is known once it has been read.
         self.count = None if self._indices is None else len(self._indices)
 
     def digest(self) -> str:
         """Returns a value that differs if another trainer's loader has other batches."""
-        text = repr(self._indices if self._indices is not None else self.count)
+        text = repr(self._indices if self._indices is not None else self._limit or self.count)
         return hashlib.sha256(text.encode()).hexdigest()
 
     def apply(self, function: Callable[[int, Any], Any], is_wanted: Callable[[int], bool]) -> dict[int, Any]:
         """Returns the function's results for some of the batches, by their numbers."""
-        results = {}
+        return {number: function(number, batch) for number, batch in self.read(is_wanted)}
+
+    def read(self, is_wanted: Callable[[int], bool]) -> Generator[tuple[int, Any], None, None]:
+        """Yields some of the batches with their numbers, and seeds the generators for the computation of each."""
         for number, batch in self._read(is_wanted):
             seed_generators(self._seed, "evaluation", number, cuda=self._on_gpu)
-            results[number] = function(number, batch)
-        return results
+            yield number, batch
 
     def _read(self, is_wanted: Callable[[int], bool]) -> Iterator[tuple[int, Any]]:
         if self._indices is None:
@@ -74,7 +82,7 @@ class Batches:
     def _read_stream(self, is_wanted: Callable[[int], bool]) -> Iterator[tuple[int, Any]]:
         seed_generators(self._seed, "evaluation")
         self.count = 0
-        for batch in self._loader:
+        for batch in itertools.islice(self._loader, self._limit):
             if is_wanted(self.count):
                 yield self.count, batch
             self.count += 1
@@ -107,7 +115,7 @@ def gather(own: Any, evaluators: Evaluators) -> list[Any]:
     sizes[evaluators.index] = packed.floats
     sizes = evaluators.allreduce(sizes)
     alone = [own if index == evaluators.index else None for index in range(evaluators.count)]
-    if sizes.isnan().any() or sizes.sum() > _MAX_SHARED_FLOATS:
+    if sizes.isnan().any() or sizes.sum() > MAX_SHARED_FLOATS:
         return alone
     # The last value shows whether the sum was interrupted, since a result may be NaN too.
     values, lengths = torch.zeros(int(sizes.sum()) + 1), sizes.long().tolist()
@@ -123,7 +131,7 @@ def _packed(results: Any) -> packing.PackedState:
     return packing.PackedState(results, origin="a result of the function in job.evaluate()").without_room()
 
 
-def _indices_of(loader: Iterable[Any]) -> list[list[Any]] | None:
+def _indices_of(loader: Iterable[Any], limit: int | None) -> list[list[Any]] | None:
     """Returns None unless the loader can read chosen batches."""
     try:
         data_loader = data_loader_in(loader)
@@ -131,4 +139,4 @@ def _indices_of(loader: Iterable[Any]) -> list[list[Any]] | None:
         return None
     if isinstance(data_loader.dataset, IterableDataset) or data_loader.batch_sampler is None:
         return None
-    return [list(batch) for batch in data_loader.batch_sampler]
+    return [list(batch) for batch in itertools.islice(data_loader.batch_sampler, limit)]

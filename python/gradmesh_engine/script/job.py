@@ -340,13 +340,21 @@ class Job:
 
     def evaluate_numbered(self, function: Callable[[int, Any], Any], loader: Iterable[Any]) -> list[Any]:
         """Like `evaluate`, for the adapters of frameworks. The function also gets the batch's number."""
+        with self.evaluating(loader) as (batches, evaluators):
+            watch = contextlib.nullcontext() if evaluators is None else self._split.replica.side_effects.divided_evaluation()
+            with watch:
+                return evaluate(function, batches, evaluators)
+
+    @contextlib.contextmanager
+    def evaluating(
+        self, loader: Iterable[Any], limit: int | None = None, is_indexed: bool = True
+    ) -> Iterator[tuple[Batches, Evaluators | None]]:
+        """For the adapters: encloses a validation, and yields its batches and the trainers that can divide them."""
         if self.runner.computing is not None:
             raise UsageError("call job.evaluate() between two steps, and not inside the loop over a step's micro-batches")
         randomness, on_gpu = self._state.randomness, self._state.attached.is_on_gpu
-        evaluators = self._evaluators()
-        watch = contextlib.nullcontext() if evaluators is None else self._split.replica.side_effects.divided_evaluation()
-        with randomness.set_aside(self._state.steps_taken, on_gpu), watch:
-            return evaluate(function, Batches(loader, randomness.seed, self.trainer.is_on_mesh, on_gpu), evaluators)
+        with randomness.set_aside(self._state.steps_taken, on_gpu):
+            yield Batches(loader, randomness.seed, self.trainer.is_on_mesh, on_gpu, limit, is_indexed), self._evaluators()
 
     def gather(self, value: Any) -> list[Any]:
         """For the adapters: returns the values of those trainers that deliver one between two steps. After a failure, that is only this.
