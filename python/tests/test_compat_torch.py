@@ -256,3 +256,14 @@ def test_many_tensors_are_copied_at_once():
     pairs = [(torch.zeros(size), torch.rand(size)) for size in (1, 3)]
     compat.copy_all(pairs)
     assert all(target.all() and torch.equal(target, source) for target, source in pairs)
+
+
+def test_operators_on_many_tensors_equal_those_on_each():
+    tensors = [torch.rand(3, 5).T, torch.rand(()), torch.rand(7)]
+    halves = [tensor.half().requires_grad_() for tensor in tensors]
+    with torch.autocast("cpu"):
+        flat = compat.flatten_all(halves)
+    sums = [torch.add(tensor, half, alpha=3) for tensor, half in zip(tensors, halves, strict=True)]
+    actual = [compat.unflatten_all(flat, halves), compat.add_all(tensors, halves, 3), compat.divide_all(tensors, 0.3)]
+    torch.testing.assert_close(actual, [halves, sums, [tensor / 0.3 for tensor in tensors]], rtol=0, atol=0)
+    assert not any(tensor.requires_grad for results in actual for tensor in results)

@@ -3,6 +3,7 @@
 import weakref
 
 import pytest
+import receiver
 import torch
 from local_job import LocalJob, train, train_through_churn
 from problems import Problem, assert_same
@@ -84,6 +85,44 @@ def test_a_gradient_that_changes_after_it_was_sent_is_delivered_again_once():
     with LocalJob(Changing().script, 2) as job:
         assert_same(job.finish(), Changing().plain())
         assert job.withdrawals == 1
+
+
+class Uneven(InMicroBatches):
+    """Its small tensors lie between large ones, frozen ones, and ones with another memory format."""
+
+    def make_model(self):
+        convolution = nn.Conv2d(2, 3, (2, 1)).to(memory_format=torch.channels_last)
+        small = [nn.Linear(7, 7) for _ in range(6)]
+        small[2].bias.requires_grad_(False)
+        wide = [nn.Linear(3, 131), nn.Linear(131, 131), nn.Linear(131, 7)]
+        return nn.Sequential(nn.Unflatten(1, (2, 2, 1)), convolution, nn.Flatten(), *wide, nn.Tanh(), *small)
+
+
+@pytest.mark.parametrize("micro_batch_size", [None, 1])
+def test_the_bits_do_not_depend_on_the_buckets(monkeypatch, micro_batch_size):
+    monkeypatch.setattr(Uneven, "steps_options", {"micro_batch_size": micro_batch_size})
+    results = []
+    for count in (1, 100, 10**6):
+        monkeypatch.setitem(receiver.BUCKETS, "count", count)
+        results.append(train(Uneven().script, 2)[0])
+    torch.testing.assert_close(results[1:], [results[0]] * 2, rtol=0, atol=0)
+    assert_same(results[0], Uneven().plain())
+
+
+def test_a_tiny_gradient_that_is_scaled_through_data_is_noticed_in_a_bucket_of_large_ones():
+    def script():
+        model = nn.ParameterList(torch.zeros(512) for _ in range(32))
+        optimizer = torch.optim.SGD(model.parameters(), 1)
+        job = gradmesh.attach(model, optimizer, check=False)
+        for _ in job.epochs(1):
+            for step in job.steps(DataLoader(range(2), 2)):
+                for _ in step:
+                    sum(own.sum() * (2**-40 if index == 17 else 1) for index, own in enumerate(model)).backward()
+                    model[17].grad.data.mul_(2)
+                optimizer.step()
+        return model[17].unique().tolist()
+
+    assert train(script, 2)[0] == [-(2**-39)]
 
 
 def test_the_bits_do_not_depend_on_whether_a_trainer_has_learnt_the_scripts_passes():

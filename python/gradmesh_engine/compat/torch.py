@@ -10,6 +10,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
+from operator import attrgetter
 from typing import Any, NoReturn
 
 import torch
@@ -30,6 +31,8 @@ __all__ = ["BatchNorm", "Dropout"]
 INDEXED_DATASET = {"_dataset_kind": _DatasetKind.Map}
 # The attribute in which a DataLoader keeps its persistent workers.
 PERSISTENT_ITERATOR = "_iterator"
+# Returns a number that rises with each change of a tensor in place, except for those through `data`.
+version_of: Callable[[torch.Tensor], int] = attrgetter("_version")
 
 
 def uncompiled(module: nn.Module) -> nn.Module:
@@ -52,11 +55,6 @@ def has_compiled() -> bool:
     return utilities is not None and bool(utilities.counters["stats"]["unique_graphs"])
 
 
-def version_of(tensor: torch.Tensor) -> int:
-    """Returns a number that rises with each change in place, except for those through `data`."""
-    return tensor._version
-
-
 def has_tensors(storage: torch.UntypedStorage) -> bool:
     """Whether any tensor still uses this memory."""
     return bool(torch._C._storage_Use_Count(storage._cdata) > 1)
@@ -66,6 +64,29 @@ def copy_all(pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
     """Copies the second tensor of each pair into the first. A GPU needs only a few kernels for that."""
     if pairs:
         torch._foreach_copy_([target for target, _ in pairs], [source for _, source in pairs])
+
+
+def add_all(tensors: list[torch.Tensor], others: list[torch.Tensor], alpha: float) -> list[torch.Tensor]:
+    """Returns `tensor + alpha * other` for each pair."""
+    with torch.no_grad():
+        return list(torch._foreach_add(tensors, others, alpha=alpha))
+
+
+def divide_all(tensors: list[torch.Tensor], divisor: float) -> list[torch.Tensor]:
+    """Divides float32 tensors on the CPU, which would convert a Python number again for each of them."""
+    return list(torch._foreach_div(tensors, torch.tensor(divisor, dtype=torch.float32, device="cpu")))
+
+
+def flatten_all(tensors: list[torch.Tensor]) -> torch.Tensor:
+    """Returns the values of several dense tensors of one type and device as one array."""
+    with torch.no_grad(), torch._C._DisableAutocast():
+        flat: torch.Tensor = torch._utils._flatten_dense_tensors(tensors)
+    return flat
+
+
+def unflatten_all(flat: torch.Tensor, like: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Returns consecutive views of an array, with the shapes of some tensors."""
+    return list(torch._utils._unflatten_dense_tensors(flat, like))
 
 
 def set_initial_seed(seed: int) -> None:

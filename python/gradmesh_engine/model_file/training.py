@@ -209,7 +209,8 @@ class Training:
     def _hook_gradients(self) -> None:
         """Each gradient moves into the step's sum as soon as it exists, so that they never take twice their memory."""
         self._runner.model.zero_grad()
-        self._reducer.register_hooks(lambda index: self._reducer.take_gradient(index, 1 / self._loss_scale))
+        reducer = self._reducer
+        reducer.hooks.listen(reducer.listener(lambda index: reducer.take_gradient(index, 1 / self._loss_scale)))
 
     def step(self, request: Step) -> StepReply:
         """Computes one micro-batch, and after the last one delivers the step's sum."""

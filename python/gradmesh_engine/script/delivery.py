@@ -1,20 +1,21 @@
-"""Hands a script's gradients to its trainer one by one, as the backward pass finishes them. See docs/internals/allreduce.md."""
+"""Hands a script's gradients to its trainer in buckets, as the backward pass finishes them. See docs/internals/allreduce.md."""
 
 import contextlib
 import math
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 import torch
 
+from ..compat.torch import add_all, flatten_all, unflatten_all
 from ..errors import logger
 from ..model.tensors import Slot
 from ..node.channel import Channel
 from ..node.protocol import BucketLimits
 from ..node.replies import DeliveredGradient, GradientForm, GradientType
 from ..step.reducer import Reducer
-from .overlap import NO_OVERLAP_MESSAGE, SentGradient, have_changed
+from ..step.runs import runs_of
+from .overlap import NO_OVERLAP_MESSAGE, SentRun, have_changed
 
 # The trainers have 29 bits for the number of a sparse gradient's rows.
 _MAX_ROWS = 2**28
@@ -39,7 +40,8 @@ class Delivery:
         self._reducer, self._channel = reducer, channel
         self._slots, self._transfers = reducer.sum.slots, reducer.transfers
         # The most backward passes that have reached each parameter in a last micro-batch. Its gradient is not sent before that many.
-        self._usual_passes: Counter[int] = Counter()
+        self._usual_passes = [1] * len(self._slots)
+        self._sizes = [slot.shape.numel() for slot in self._slots]
         self._may_overlap = True
         self._limits: BucketLimits | None = None
         self._targets: list[torch.Tensor] = []
@@ -55,11 +57,13 @@ class Delivery:
         self._last: dict[int, torch.Tensor] = {}
         self._weight = 0.0
         self._is_last = self._is_withdrawn = False
-        self._passes: Counter[int] = Counter()
-        self._sent: dict[int, SentGradient] = {}
-        # The gradients that have been written, but not announced.
-        self._bucket: list[DeliveredGradient] = []
+        self._passes = [0] * len(self._slots)
+        self._sent: set[int] = set()
+        self._sent_runs: list[SentRun] = []
+        # The parameters whose gradients wait for their bucket to fill, and the streams that compute them.
+        self._bucket: list[int] = []
         self._bucket_floats = 0
+        self._streams: set[torch.cuda.Stream] = set()
 
     @property
     def is_active(self) -> bool:
@@ -78,7 +82,7 @@ class Delivery:
 
     def take_sums(self) -> dict[int, torch.Tensor]:
         """Returns the weighted gradients of a finished pass. They move to the host, so that another pass fits the device."""
-        sums, self._sent = self._earlier, {}
+        sums, self._sent_runs = self._earlier, []
         while self._last:
             index, gradient = self._last.popitem()
             sums[index] = _weighted_sum(self._earlier_beside(index, gradient), gradient, self._weight, out=None).cpu()
@@ -98,14 +102,13 @@ class Delivery:
         """Encloses the script's code for the step's last micro-batch."""
         assert self._limits is not None
         self._is_last = True
-        trained = {index: slot.tensor for index, slot in enumerate(self._slots) if slot.tensor.requires_grad}
-        floats = sum(parameter.numel() for parameter in trained.values())
+        floats = sum([size for slot, size in zip(self._slots, self._sizes, strict=True) if slot.tensor.requires_grad])
         full_bucket = max(floats / self._limits["count"], self._limits["minFloats"])
-        with self._transfers.overlapping(), contextlib.ExitStack() as hooks:
+        with self._transfers.overlapping(), contextlib.ExitStack() as listening:
             if self._may_overlap and full_bucket < floats:
-                for index, parameter in trained.items():
-                    hook = partial(self._on_gradient, index, weight, full_bucket)
-                    hooks.enter_context(parameter.register_post_accumulate_grad_hook(hook))
+                listening.enter_context(self._reducer.hooks.calling(partial(self._on_gradient, weight, full_bucket)))
+            else:
+                self._reducer.hooks.remove()
             yield
 
     def take_gradients(self, weight: float) -> None:
@@ -113,76 +116,138 @@ class Delivery:
         if self._is_last:
             self._check_sent(weight)
         self._weight = weight
+        gradients = {}
         for index, slot in enumerate(self._slots):
             gradient, slot.tensor.grad = slot.tensor.grad, None
             # A micro-batch without labels may have gradients of NaN.
-            if gradient is None or weight == 0:
-                continue
-            self._reducer.sum.used.add(index)
-            if self._is_last:
-                self._last[index] = gradient
+            if gradient is not None and weight != 0:
+                gradients[index] = gradient
+        self._reducer.sum.used.update(gradients)
+        if self._is_last:
+            self._last |= gradients
+            return
+        for run in self._runs(gradients):
+            self._accumulate(run, [gradients.pop(index) for index in run])
+
+    def _runs(self, gradients: dict[int, torch.Tensor]) -> Iterator[list[int]]:
+        """In a run of several gradients, either none has an earlier sum, or all have a dense one on their device."""
+        for run in runs_of(gradients):
+            device = gradients[run[0]].device
+            earlier = [self._earlier[index] for index in run if index in self._earlier]
+            fitting = [total for total in earlier if total.layout is torch.strided and total.device == device]
+            if not earlier or len(fitting) == len(run):
+                yield run
             else:
-                earlier = self._earlier_beside(index, gradient)
-                self._earlier[index] = _weighted_sum(earlier, gradient, weight, out=earlier)
+                yield from ([index] for index in run)
+
+    def _accumulate(self, run: list[int], gradients: list[torch.Tensor]) -> None:
+        if len(run) == 1:
+            earlier = self._earlier_beside(run[0], gradients[0])
+            sums = [_weighted_sum(earlier, gradients[0], self._weight, out=earlier)]
+        elif run[0] in self._earlier:
+            sums = self._added_to_earlier(run, gradients)
+        else:
+            sums = unflatten_all(_weighted_sum(None, flatten_all(gradients), self._weight, out=None), gradients)
+        self._earlier.update(zip(run, sums, strict=True))
+
+    def _added_to_earlier(self, run: list[int], gradients: list[torch.Tensor]) -> list[torch.Tensor]:
+        """Each tensor is added by itself. A CPU may round the end of an array differently, and no bit may depend on the buckets."""
+        return add_all([self._earlier[index] for index in run], gradients, self._weight)
 
     def finish_step(self) -> None:
         """Delivers the remaining gradients, unless all have to be delivered again."""
         if self._is_withdrawn:
             self._notify("withdraw", {})
             return
+        remaining = self._reducer.sum.used - self._sent
+        last = {index: self._last[index] for index in remaining & self._last.keys()}
         with self._transfers.overlapping():
-            for index in self._reducer.sum.used - self._sent.keys():
-                self._write(index, self._last.get(index))
-            self._announce()
+            delivered = [self._write_sum(index, self._earlier[index]) for index in remaining - last.keys()]
+            for run in self._runs(last):
+                delivered += self._write_run(run, [last[index] for index in run])
+            self._announce(delivered)
 
     def repeat(self) -> None:
         """Delivers all gradients of the step again, because this trainer or another has withdrawn some."""
-        self._sent, self._bucket = {}, []
+        self._sent, self._sent_runs = set(), []
         self._is_withdrawn = False
         self.finish_step()
 
-    def _on_gradient(self, index: int, weight: Callable[[], float], full_bucket: float, parameter: torch.Tensor) -> None:
+    def _on_gradient(self, weight: Callable[[], float], full_bucket: float, index: int) -> None:
         self._passes[index] += 1
-        gradient = parameter.grad
+        if self._passes[index] != self._usual_passes[index]:
+            return
+        parameter = self._slots[index].tensor
+        if parameter.is_cuda:
+            self._streams.add(torch.cuda.current_stream(parameter.device))
+        self._bucket.append(index)
+        self._bucket_floats += self._sizes[index]
+        if self._bucket_floats < full_bucket:
+            return
+        bucket, self._bucket, self._bucket_floats = self._bucket, [], 0
         if not self._sent:
             self._weight = weight()
-        is_due = self._passes[index] == max(1, self._usual_passes[index]) and 0 < self._weight < math.inf
+        if 0 < self._weight < math.inf:
+            self._send_early(bucket)
+
+    def _send_early(self, bucket: list[int]) -> None:
+        for stream in list(self._streams):
+            current = torch.cuda.current_stream(stream.device)
+            if stream != current:
+                current.wait_stream(stream)
+        present = {index: self._slots[index].tensor.grad for index in bucket}
         # Counting the rows of a sparse gradient would make the backward pass wait for the device.
-        if not is_due or gradient is None or gradient.layout != torch.strided:
-            return
-        self._sent[index] = SentGradient(parameter, gradient, self._transfers.device)
-        self._write(index, gradient)
-        if self._bucket_floats >= full_bucket:
-            self._announce()
+        dense = {index: gradient for index, gradient in present.items() if gradient is not None and gradient.layout is torch.strided}
+        self._sent.update(dense)
+        delivered = []
+        for run in self._runs(dense):
+            gradients = [dense[index] for index in run]
+            self._sent_runs.append(SentRun([self._slots[index].tensor for index in run], gradients, self._transfers.device))
+            delivered += self._write_run(run, gradients)
+        self._announce(delivered)
 
     def _check_sent(self, weight: float) -> None:
         """Withdraws the gradients if one has changed since it was sent, and avoids that in later steps."""
-        if any(self._passes[index] > max(1, self._usual_passes[index]) for index in self._sent):
+        repeated = [index for index, passes in enumerate(self._passes) if passes > self._usual_passes[index]]
+        if not self._sent.isdisjoint(repeated):
             self._is_withdrawn = True
-        elif self._sent and (weight != self._weight or have_changed(self._sent.values())):
+        elif self._sent and (weight != self._weight or have_changed(self._sent_runs)):
             self._is_withdrawn = True
             self._may_overlap = False
             logger.info(NO_OVERLAP_MESSAGE)
-        self._usual_passes |= self._passes
+        for index in repeated:
+            self._usual_passes[index] = self._passes[index]
 
-    def _write(self, index: int, last: torch.Tensor | None) -> None:
-        slot = self._slots[index]
-        target = self._targets[index]
-        if last is None:
-            total = self._earlier[index]
+    def _write_run(self, run: list[int], gradients: list[torch.Tensor]) -> list[DeliveredGradient]:
+        """Writes the step's sums for some gradients of the last micro-batch."""
+        first, is_cpu = run[0], gradients[0].is_cpu
+        if len(run) == 1:
+            earlier = self._earlier_beside(first, gradients[0])
+            total = _weighted_sum(earlier, gradients[0], self._weight, out=self._targets[first] if is_cpu else None)
+            return [self._write_sum(first, total)]
+        target = self._reducer.arena[self._reducer.sum.range_of(run)]
+        if first in self._earlier:
+            total = flatten_all(self._added_to_earlier(run, gradients))
         else:
-            total = _weighted_sum(self._earlier_beside(index, last), last, self._weight, out=target if last.is_cpu else None)
-        delivered = DeliveredGradient(index=index, type=_TYPES.get(slot.tensor.dtype, "float32"))
+            total = _weighted_sum(None, flatten_all(gradients), self._weight, out=target if is_cpu else None)
+        if total is not target:
+            self._transfers.download_temporary(target, total)
+        return self._entries(run)
+
+    def _write_sum(self, index: int, total: torch.Tensor) -> DeliveredGradient:
+        target = self._targets[index]
+        (delivered,) = self._entries([index])
         rows = _write_rows(total, target)
         if rows is not None:
             delivered["rows"] = rows
         elif total is not target:
             self._transfers.download_temporary(target, total.to_dense() if total.is_sparse else total)
-        self._bucket.append(delivered)
-        self._bucket_floats += target.numel()
+        return delivered
 
-    def _announce(self) -> None:
-        bucket, self._bucket, self._bucket_floats = self._bucket, [], 0
+    def _entries(self, indices: Iterable[int]) -> list[DeliveredGradient]:
+        return [{"index": index, "type": _TYPES.get(self._slots[index].tensor.dtype, "float32")} for index in indices]
+
+    def _announce(self, bucket: list[DeliveredGradient]) -> None:
         if bucket:
             self._transfers.after_downloads(partial(self._notify, "deliver", bucket))
 

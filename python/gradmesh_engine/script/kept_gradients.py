@@ -1,17 +1,20 @@
 """Decides which gradients outlast a step. One that no optimizer has used is kept, as in PyTorch, and a used one is cleared."""
 
+import math
+import weakref
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, cast
+from functools import partial
+from typing import Any
 
 import torch
 from torch.optim import Optimizer
-from torch.utils.weak import WeakIdKeyDictionary
 
 from ..compat.torch import version_of
 
-# The gradients that an optimizer has used, each with its version at that time. They may be left from an earlier stage.
-_used = cast(Any, WeakIdKeyDictionary)()
+# The ids of the living gradients that an optimizer has used, each with its version at that time and the reference that removes the entry.
+# They may be left from an earlier stage.
+_used: dict[int, tuple[int, weakref.ref[torch.Tensor]]] = {}
 
 
 def gradients_of(optimizer: Optimizer) -> list[torch.Tensor]:
@@ -20,11 +23,21 @@ def gradients_of(optimizer: Optimizer) -> list[torch.Tensor]:
 
 def mark_used(gradients: Iterable[torch.Tensor]) -> None:
     for gradient in gradients:
-        _used[gradient] = version_of(gradient)
+        key = id(gradient)
+        _used[key] = (version_of(gradient), weakref.ref(gradient, partial(_used.pop, key)))
 
 
 def is_used(gradient: torch.Tensor) -> bool:
-    return bool(_used.get(gradient) == version_of(gradient))
+    return not _unused({"": gradient})
+
+
+def _unused(gradients: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    unused = {}
+    for name, gradient in gradients.items():
+        entry = _used.get(id(gradient))
+        if entry is None or entry[0] != version_of(gradient):
+            unused[name] = gradient
+    return unused
 
 
 @dataclass
@@ -112,14 +125,14 @@ class KeptGradients:
 
     def _find(self) -> _Left:
         present = {name: p.grad for name, p in self._parameters.items() if p.grad is not None}
-        unused = {name: gradient for name, gradient in present.items() if not is_used(gradient)}
+        unused = _unused(present)
         if not unused:
             return _Left()
         device = next(iter(unused.values())).device
-        sizes = torch.stack([_magnitude(gradient).to(device) for gradient in unused.values()]).cpu()
-        self._mark_skipped({id(gradient) for gradient, size in zip(unused.values(), sizes, strict=True) if not size.isfinite()})
+        sizes = torch.stack([_magnitude(gradient).to(device) for gradient in unused.values()]).tolist()
+        self._mark_skipped({id(gradient) for gradient, size in zip(unused.values(), sizes, strict=True) if not math.isfinite(size)})
         left = _Left()
-        for (name, gradient), size in zip(unused.items(), sizes.tolist(), strict=True):
+        for (name, gradient), size in zip(unused.items(), sizes, strict=True):
             if size == 0:
                 left.zeroed.append(name)
             elif not is_used(gradient):

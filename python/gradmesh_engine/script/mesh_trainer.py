@@ -409,6 +409,7 @@ class MeshTrainer(Trainer):
             stale, request.stale = request.stale, []
             self._load(stale)
             if isinstance(request, Export):
+                self._replica.reducer.hooks.remove()
                 self._replica.unshare_parameters()
                 self._split.hold_slots()
                 self._load_result(request)

@@ -6,34 +6,50 @@ sums again after the step, for which each member keeps what its own sum consists
 
 import contextlib
 import math
+import operator
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
 
 import torch
 
-from ..compat.torch import version_of
+from ..compat.torch import flatten_all, version_of
 from ..errors import logger
 from ..step.reducer import Reducer
+from ..step.runs import INTEGERS_BY_SIZE
 
 NO_OVERLAP_MESSAGE = "the gradients' sum does not overlap the backward pass, because the script changes them or step.weight afterwards"
 
 
-class SentGradient:
-    """A gradient as it was when it was sent. A change through `data` shows only in the checksum, which is kept on `device`."""
+class SentRun:
+    """A run of gradients as they were when they were sent. A change through `data` shows only in the checksum, which is on `device`."""
 
-    def __init__(self, parameter: torch.Tensor, gradient: torch.Tensor, device: torch.device) -> None:
-        self.parameter, self.gradient = parameter, gradient
-        self.version = version_of(gradient)
-        self.checksum = _checksum(gradient, device)
+    def __init__(self, parameters: list[torch.Tensor], gradients: list[torch.Tensor], device: torch.device) -> None:
+        self._parameters, self._gradients, self._device = parameters, gradients, device
+        self._versions = list(map(version_of, gradients))
+        self.checksum = self.current_checksum()
+
+    def has_recorded_change(self) -> bool:
+        present = [parameter.grad for parameter in self._parameters]
+        return any(map(operator.is_not, present, self._gradients)) or list(map(version_of, self._gradients)) != self._versions
+
+    def current_checksum(self) -> torch.Tensor:
+        if len(self._gradients) == 1:
+            return self._gradients[0].detach().sum(dtype=torch.float32).to(self._device)
+        # In a sum of floats, the large values of one gradient would hide a change of another.
+        values = flatten_all(self._gradients)
+        return values.view(INTEGERS_BY_SIZE[values.element_size()]).sum(dtype=torch.int64).to(self._device)
 
 
-def have_changed(gradients: Collection[SentGradient]) -> bool:
-    if any(sent.parameter.grad is not sent.gradient or version_of(sent.gradient) != sent.version for sent in gradients):
+def have_changed(runs: Collection[SentRun]) -> bool:
+    if any(run.has_recorded_change() for run in runs):
         return True
-    before = torch.stack([sent.checksum for sent in gradients])
-    now = torch.stack([_checksum(sent.gradient, before.device) for sent in gradients])
     # The bits are compared, because gradients that have overflowed hold NaN.
-    return not torch.equal(before.view(torch.int32), now.view(torch.int32))
+    return not torch.equal(_bits([run.checksum for run in runs]), _bits([run.current_checksum() for run in runs]))
+
+
+def _bits(checksums: list[torch.Tensor]) -> torch.Tensor:
+    by_type = [[checksum for checksum in checksums if checksum.dtype is dtype] for dtype in (torch.float32, torch.int64)]
+    return torch.cat([torch.stack(own).view(torch.int32) for own in by_type if own])
 
 
 class Overlap:
@@ -46,7 +62,7 @@ class Overlap:
 
     def release(self) -> None:
         """Frees the parts of the step's sum."""
-        self._sent: dict[int, SentGradient] = {}
+        self._sent: dict[int, SentRun] = {}
         # The frozen parameters, whose buckets leave without them.
         self._skipped: set[int] = set()
         self._earlier: dict[int, torch.Tensor] = {}
@@ -60,7 +76,7 @@ class Overlap:
         with reducer.transfers.overlapping(), contextlib.ExitStack() as hooks:
             if self._is_trusted:
                 reducer.is_overlapping = True
-                hooks.enter_context(reducer.register_hooks(partial(self._add_gradient, weight)))
+                hooks.enter_context(reducer.hooks.calling(reducer.listener(partial(self._add_gradient, weight))))
             yield
         is_thawed = any(self._slots[index].tensor.grad is not None for index in self._skipped)
         if self._sent and (is_thawed or weight() != self._weight or have_changed(self._sent.values())):
@@ -89,7 +105,7 @@ class Overlap:
             self._skip_frozen()
         self._save_earlier(index)
         self._sum.add(index, gradient, self._weight)
-        self._sent[index] = SentGradient(self._slots[index].tensor, gradient, self._sum.array.device)
+        self._sent[index] = SentRun([self._slots[index].tensor], [gradient], self._sum.array.device)
         return True
 
     def _skip_frozen(self) -> None:
@@ -113,7 +129,3 @@ class Overlap:
                 view.zero_()
             if index in self._last:
                 self._sum.add(index, self._last[index], self._weight)
-
-
-def _checksum(gradient: torch.Tensor, device: torch.device) -> torch.Tensor:
-    return gradient.detach().sum(dtype=torch.float32).to(device)

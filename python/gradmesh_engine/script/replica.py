@@ -8,6 +8,7 @@ from typing import Literal
 
 import torch
 
+from ..compat.torch import copy_all, divide_all, unflatten_all
 from ..devices.transfers import Transfers, has_streams
 from ..errors import UsageError, examples, logger
 from ..node.channel import Channel, shared_tensor
@@ -15,6 +16,7 @@ from ..node.protocol import BucketLimits, Group, Start, Update
 from ..node.replies import GroupReply
 from ..node.settings import Settings
 from ..step.reducer import Reducer
+from ..step.runs import runs_of
 from ..step.spare_memory import SpareMemory
 from ..step.step_sum import TAIL, Buckets, StepSum, Totals
 from .attached import Attached
@@ -281,7 +283,12 @@ class Replica:
         # Peers may still read the arena while the script clips its gradients, and a device group uses its array again.
         is_spare = self.sum.array is not self._arena and not self._group.is_open
         is_uploaded = self.sum.array is self._arena and has_streams(self._device)
-        for index in used:
+        runs = [[index] for index in used] if is_spare else runs_of({index: self._slots[index].tensor for index in used})
+        for run in runs:
+            if len(run) > 1:
+                self._give_run(run, weight, is_uploaded)
+                continue
+            (index,) = run
             parameter, total = self._slots[index].tensor, self.sum.views[index]
             if is_spare and (parameter.dtype, parameter.device) == (total.dtype, total.device) and parameter.is_contiguous():
                 # Views share one version, by which a later change of a single gradient is noticed.
@@ -294,6 +301,21 @@ class Replica:
             torch.cuda.current_stream(self._device).synchronize()
         if is_spare or self.sum.array.device != self._device:
             self.sum.unbind()
+
+    def _give_run(self, run: list[int], weight: float, is_uploaded: bool) -> None:
+        """Each gradient gets memory of its own, as it would from autograd."""
+        parameters = [self._slots[index].tensor for index in run]
+        totals = [self.sum.views[index] for index in run]
+        first = parameters[0]
+        is_on_host = first.is_cpu and self.sum.array.is_cpu
+        if is_on_host and first.dtype == torch.float32 and all(map(torch.Tensor.is_contiguous, parameters)):
+            gradients = divide_all(totals, weight)
+        else:
+            total = self.sum.array[self.sum.range_of(run)].to(first.device, non_blocking=is_uploaded and first.device == self._device)
+            gradients = [torch.empty_like(parameter) for parameter in parameters]
+            copy_all(list(zip(gradients, unflatten_all(total / weight, totals), strict=True)))
+        for parameter, gradient in zip(parameters, gradients, strict=True):
+            parameter.grad = gradient
 
     # The device group
 

@@ -58,7 +58,7 @@ class StepStart:
         attached = self._attached
         settings = [value for optimizer in attached.optimizers for group in optimizer.param_groups for value in group.values()]
         modules = [attached.model, *(value for value in attached.others if isinstance(value, nn.Module))]
-        tensors = [*(slot.tensor for slot in attached.slots), *(value for value in settings if isinstance(value, torch.Tensor))]
+        tensors = [*[slot.tensor for slot in attached.slots], *(value for value in settings if isinstance(value, torch.Tensor))]
         parts: list[Any] = [[value for value in settings if isinstance(value, int | float | tuple)], list(map(version_of, tensors))]
         if self._is_thorough:
             tensors += [tensor for module in modules for tensor in module.buffers()]

@@ -10,7 +10,6 @@ A script's loop is in script/step.py, and that for a model's file in model_file/
     reducer.finish_step()
 """
 
-import contextlib
 from collections.abc import Callable
 from functools import partial
 
@@ -23,6 +22,7 @@ from ..model.buffers import Buffers
 from ..model.live_buffers import LiveBuffers
 from ..model.tensors import Slot
 from ..node.channel import Channel
+from .gradient_hooks import GradientHooks
 from .step_sum import Buckets, StepSum
 
 # The name of the statistic that says which parameters were used. `tracksUsage` in actors/training/engines describes it.
@@ -46,6 +46,7 @@ class Reducer:
         self.sum = step_sum
         self.buckets = buckets
         self.transfers = transfers
+        self.hooks = GradientHooks(step_sum.slots)
         self._buffers = buffers
         self._channel = channel
         self.arena = torch.empty(0)
@@ -78,13 +79,10 @@ class Reducer:
         self.sum.add(index, gradient, weight)
         return True
 
-    def register_hooks(self, add_gradient: Callable[[int], bool]) -> contextlib.ExitStack:
-        """Calls `add_gradient` with a parameter's index as soon as autograd has finished its gradient, until the result is closed.
+    def listener(self, add_gradient: Callable[[int], bool]) -> Callable[[int], None]:
+        """Returns a listener for the `hooks`. `add_gradient` returns whether it has added a parameter's gradient to the sum."""
 
-        `add_gradient` returns whether it has added that gradient to the sum.
-        """
-
-        def on_gradient(index: int, _parameter: torch.Tensor) -> None:
+        def on_gradient(index: int) -> None:
             if not add_gradient(index):
                 return
             self.transfers.note_writer()
@@ -92,11 +90,7 @@ class Reducer:
                 for start in self.buckets.arrive(index):
                     self._send(start)
 
-        hooks = contextlib.ExitStack()
-        for index, slot in enumerate(self.sum.slots):
-            if slot.tensor.requires_grad:
-                hooks.enter_context(slot.tensor.register_post_accumulate_grad_hook(partial(on_gradient, index)))
-        return hooks
+        return on_gradient
 
     def skip_gradient(self, index: int) -> None:
         """Keeps a bucket from waiting for a parameter that will get no gradient in the last micro-batch."""

@@ -14,7 +14,8 @@ class SpareMemory:
     """Holds the memory of gradients, which are given with the indices of their parameters, but not the gradients themselves."""
 
     def __init__(self, gradients: Iterable[tuple[int, torch.Tensor]]) -> None:
-        self._storages = {index: gradient.untyped_storage() for index, gradient in gradients if _is_large_array(gradient)}
+        large = [(index, gradient) for index, gradient in gradients if gradient.numel() * gradient.itemsize >= _MIN_BYTES]
+        self._storages = {index: gradient.untyped_storage() for index, gradient in large if _is_large_array(gradient)}
 
     def empty_like(self, index: int, parameter: torch.Tensor) -> torch.Tensor:
         """Memory that the script, NumPy or another process can still read is left alone."""

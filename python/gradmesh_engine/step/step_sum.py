@@ -60,6 +60,10 @@ class StepSum:
         """The length of the array, without the totals."""
         return self.usage_range.stop
 
+    def range_of(self, run: list[int]) -> slice:
+        """Returns the place of some consecutive parameters in the array."""
+        return slice(self.slots[run[0]].offset, self.slots[run[-1]].end)
+
     def bind(self, array: torch.Tensor) -> None:
         if array is not self.array:
             self.array = array
@@ -121,7 +125,8 @@ class StepSum:
 
     def usage(self, all_used: bool = False) -> torch.Tensor:
         """Returns the step's weight for each parameter that was used, infinity if it has overflowed, and 0 for the others."""
-        usage = [(all_used or index in self.used) * float(self.totals.weight) for index in range(len(self.slots))]
+        weight = float(self.totals.weight)
+        usage = [(all_used or index in self.used) * weight for index in range(len(self.slots))]
         for index in self.overflowed:
             usage[index] = torch.inf
         return torch.tensor(usage)
