@@ -8,12 +8,20 @@ export const MAX_DEFAULT_BUCKETS = { onnx: 4, pytorch: 16 }
 const TENSOR_BUCKETS = { count: 32, minFloats: 2 ** 18 }
 /** A bucket costs about a millisecond of CPU time. A slow pass can afford smaller ones, which hide more of a slow link's time. */
 const SMALL_BUCKETS = { everyMs: 30, minFloats: 2 ** 14 }
+/** A sum that takes less time than this is not worth hiding behind the backward pass. */
+const MIN_SUM_MS = 8
 
-/** Returns the limits for a script with this many parameters, whose forward and backward pass take `passMs`. They change no sum. */
-export function tensorBuckets(floats: number, passMs: number): typeof TENSOR_BUCKETS {
+/**
+ * Returns the limits for a script with this many parameters, whose forward and backward pass take `passMs`. They change no sum.
+ *
+ * @param floatsPerMs - the speed of the sums, if it is known
+ */
+export function tensorBuckets(floats: number, passMs: number, floatsPerMs = 0): typeof TENSOR_BUCKETS {
   // Each layout needs its own native plans, so the sizes are powers of two.
-  const affordable = 2 ** Math.ceil(Math.log2((floats * SMALL_BUCKETS.everyMs) / Math.max(1, passMs)))
-  return { ...TENSOR_BUCKETS, minFloats: Math.min(TENSOR_BUCKETS.minFloats, Math.max(SMALL_BUCKETS.minFloats, affordable)) }
+  const roundUp = (size: number) => 2 ** Math.ceil(Math.log2(size))
+  const affordable = Math.min(TENSOR_BUCKETS.minFloats, roundUp((floats * SMALL_BUCKETS.everyMs) / Math.max(1, passMs)))
+  const worthwhile = Math.min(MIN_BUCKET_FLOATS, roundUp(floatsPerMs * MIN_SUM_MS))
+  return { ...TENSOR_BUCKETS, minFloats: Math.max(SMALL_BUCKETS.minFloats, affordable, worthwhile) }
 }
 
 /** Returns how many buckets an engine chooses for this many parameters. */

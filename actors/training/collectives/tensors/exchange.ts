@@ -6,10 +6,14 @@ import { ABSENT, type DeliveredGradient, nextRound, type Offer, PENDING, type Te
 import type { NativeSum } from './pieces.ts'
 import { Rounds } from './rounds.ts'
 
+const TIMED_STEPS = 16
+
 /** Takes the gradients of a step from an engine, in any order. A parameter whose gradient has not come when the step ends has none. */
 export interface GradientReceiver {
   /** Whether all ranks sum in shared memory. */
   readonly sharesMemory: boolean
+  /** The best speed of the sums in a recent step. It is 0 before the first one. */
+  readonly floatsPerMs: number
   /** The engine must not touch the ranges of these gradients again, until it is asked to deliver them again. */
   deliver(gradients: readonly DeliveredGradient[]): void
   /** Says that some of the delivered gradients were not final. */
@@ -45,6 +49,8 @@ export class TensorExchange implements CollectiveBackend, GradientReceiver {
   /** The fraction of the latest step's gradients that came in its last delivery. */
   lastBucket = 1
   #deliveredFloats = 0
+  /** The floats per millisecond of the latest steps, without the waits for gradients. */
+  #speeds: number[] = []
   readonly #init: TensorExchangeInit
   /** The parameters, and then the rest of the array. */
   readonly #tensors: TensorRange[]
@@ -63,6 +69,10 @@ export class TensorExchange implements CollectiveBackend, GradientReceiver {
     const parameters = init.tensors.map(tensor => ({ ...tensor, codec: init.codec }))
     this.#tensors = [...parameters, { offset, size: init.array.length - offset, shape: [] }]
     this.#offer = new Uint32Array(this.#tensors.length + 1)
+  }
+
+  get floatsPerMs(): number {
+    return Math.max(0, ...this.#speeds)
   }
 
   deliver(gradients: readonly DeliveredGradient[]): void {
@@ -115,6 +125,7 @@ export class TensorExchange implements CollectiveBackend, GradientReceiver {
   async #sumStep(step: number, rounds: Rounds): Promise<boolean> {
     const remaining = new Set([...this.#tensors.keys()].reverse())
     const hasGradients = () => [...remaining].some(index => this.#offer[index] !== PENDING)
+    let [floats, ms] = [0, 0]
     while (remaining.size > 0) {
       await this.#until(() => this.#isComplete || (this.#mayProgress && hasGradients()))
       this.#mayProgress = false
@@ -123,10 +134,13 @@ export class TensorExchange implements CollectiveBackend, GradientReceiver {
       const round = nextRound(offers, remaining, this.#tensors)
       if (round.length === 0) continue
       this.#init.onStart?.()
-      await rounds.sum(round, offers, step)
+      const started = performance.now()
+      floats += await rounds.sum(round, offers, step)
+      ms += performance.now() - started
       for (const index of round) remaining.delete(index)
       this.#mayProgress = true
     }
+    this.#speeds = [...this.#speeds, floats / ms].slice(-TIMED_STEPS)
     return true
   }
 

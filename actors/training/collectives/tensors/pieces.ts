@@ -32,9 +32,11 @@ const MAX_PLANNED_SLICES = 100_000
 /** Makes one native plan for each set of pieces. A model that uses other parameters in every step can exhaust the room for new ones. */
 export function withPlans<Slice>(planOf: (pieces: readonly Piece[]) => Slice[], run: (plan: Slice[], done: () => void) => void): NativeSum {
   const plans = new Map<string, Slice[]>()
+  const keys = new WeakMap<readonly Piece[], string>()
   let slices = 0
   return pieces => {
-    const key = pieces.map(piece => piece.start).join()
+    const key = keys.get(pieces) ?? pieces.map(piece => piece.start).join()
+    keys.set(pieces, key)
     if (!plans.has(key) && slices < MAX_PLANNED_SLICES) {
       plans.set(key, planOf(pieces))
       slices += plans.get(key)!.length

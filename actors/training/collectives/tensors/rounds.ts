@@ -17,10 +17,28 @@ export interface RoundsInit {
   scratch?: Scratch
 }
 
+/** How the tensors of a round are summed. It follows from the offers, which are usually the same in every step. */
+interface Plan {
+  round: readonly number[]
+  offers: Offer[]
+  /** The tensors that travel as rows, and those that this rank has to make dense. */
+  byRows: { index: number; rowsByRank: number[]; codec: CodedPiece['codec'] }[]
+  expanded: { index: number; rows: number }[]
+  pieces: CodedPiece[]
+  plain: CodedPiece[]
+  coded: CodedPiece[]
+  denseFloats: number
+}
+
+/** This is more than the rounds of a step. */
+const MAX_PLANS = 128
+
 /** In a round, the ranks swap their offers and then sum some tensors, each in its shortest form. All ranks must make the same calls. */
 export class Rounds {
   readonly #init: RoundsInit
   readonly #packed: PackedSum
+  /** The latest plans, by their first tensor. */
+  readonly #plans = new Map<number | undefined, Plan>()
   #round = 0
   /** The other ranks' next offers. Their buffers are posted early, so that an offer takes one network delay. */
   #expected: { offers: Offer[]; arrived: Promise<unknown> }
@@ -51,29 +69,64 @@ export class Rounds {
     return offers
   }
 
-  /** Leaves the dense sums of the tensors in `round` in the array. @param step - varies the seed of stochastic rounding */
-  async sum(round: Iterable<number>, offers: Offer[], step = 0): Promise<void> {
-    const { array, links, tensors, native } = this.#init
+  /**
+   * Leaves the dense sums of the tensors in `round` in the array.
+   *
+   * @param step - varies the seed of stochastic rounding
+   * @returns the number of floats that have travelled as dense tensors
+   */
+  async sum(round: Iterable<number>, offers: Offer[], step = 0): Promise<number> {
+    const { links, native } = this.#init
     links.signal.throwIfAborted()
-    const pieces: CodedPiece[] = []
-    const sparseSums: Promise<void>[] = []
+    const { byRows, expanded, pieces, plain, coded, denseFloats } = this.#planFor([...round], offers)
+    const sums = byRows.map(({ index, ...form }) => sumRows(links, `${this.#round}.rows.${index}`, this.#table(index), { ...form, step }))
+    for (const { index, rows } of expanded) expandRows(this.#table(index), rows)
+    const nativeSum = plain.length > 0 ? native?.(plain) : undefined
+    const packed = nativeSum === undefined ? pieces : coded
+    if (packed.length > 0) sums.push(this.#packed.run(String(this.#round), packed, step))
+    await Promise.all([...sums, nativeSum])
+    return denseFloats
+  }
+
+  #table(index: number) {
+    const { offset, size, shape } = this.#init.tensors[index]!
+    return { range: this.#init.array.subarray(offset, offset + size), width: size / (shape[0] || 1) }
+  }
+
+  #planFor(round: readonly number[], offers: Offer[]): Plan {
+    const known = this.#plans.get(round[0])
+    if (known !== undefined && fits(known, round, offers)) return known
+    if (this.#plans.size >= MAX_PLANS) this.#plans.clear()
+    const plan = this.#createPlan(round, offers)
+    this.#plans.set(round[0], plan)
+    return plan
+  }
+
+  #createPlan(round: readonly number[], offers: Offer[]): Plan {
+    const { links, tensors } = this.#init
+    const plan: Plan = { round, offers, byRows: [], expanded: [], pieces: [], plain: [], coded: [], denseFloats: 0 }
     for (const index of round) {
       const words = offers.map(offer => offer[index]!)
       if (words.every(word => word === ABSENT)) continue
       const tensor = tensors[index]!
       const codec = codecNamed(tensor.codec ?? codecOf(words))
-      const sparse = { range: array.subarray(tensor.offset, tensor.offset + tensor.size), width: tensor.size / (tensor.shape[0] || 1) }
       const rowsByRank = words.map(rowsOf)
-      if (rowsByRank.every(rows => rows !== undefined) && rowsAreSmaller(sparse, rowsByRank, codec)) {
-        sparseSums.push(sumRows(links, `${this.#round}.rows.${index}`, sparse, { rowsByRank, codec, step }))
+      if (rowsByRank.every(rows => rows !== undefined) && rowsAreSmaller(this.#table(index), rowsByRank, codec)) {
+        plan.byRows.push({ index, rowsByRank, codec })
         continue
       }
-      const ownRows = rowsByRank[links.rank]
-      if (ownRows !== undefined) expandRows(sparse, ownRows)
-      pieces.push(...piecesOf(tensor, index, links.world).map(piece => ({ ...piece, codec })))
+      const rows = rowsByRank[links.rank]
+      if (rows !== undefined) plan.expanded.push({ index, rows })
+      const pieces = piecesOf(tensor, index, links.world).map(piece => ({ ...piece, codec }))
+      plan.pieces.push(...pieces)
+      plan[codec.name === 'none' ? 'plain' : 'coded'].push(...pieces)
+      plan.denseFloats += tensor.size
     }
-    const { plain = [], coded = [] } = Object.groupBy(pieces, ({ codec }) => (codec.name === 'none' ? 'plain' : 'coded'))
-    const nativeSum = plain.length > 0 ? native?.(plain) : undefined
-    await Promise.all([...sparseSums, nativeSum, this.#packed.run(String(this.#round), nativeSum === undefined ? pieces : coded, step)])
+    return plan
   }
+}
+
+function fits(plan: Plan, round: readonly number[], offers: Offer[]): boolean {
+  if (plan.round.length !== round.length || round.some((index, place) => index !== plan.round[place])) return false
+  return plan.offers.every((planned, rank) => round.every(index => planned[index] === offers[rank]![index]))
 }

@@ -155,7 +155,7 @@ export abstract class PytorchEngine implements Engine {
         summedPositions,
         continues: options.continues,
         reportsBuckets: onReady !== undefined,
-        byTensor: receiver && this.#bucketLimits(receiver.sharesMemory),
+        byTensor: receiver && this.#bucketLimits(receiver),
         replicas: options.replicas,
         sumsGradients: sumGradients !== undefined
       }
@@ -242,10 +242,10 @@ export abstract class PytorchEngine implements Engine {
     return { ...result, files: [RESULT_FILE, ...(result.files ?? [])] }
   }
 
-  #bucketLimits(sharesMemory: boolean): BucketLimits {
+  #bucketLimits({ sharesMemory, floatsPerMs }: NonNullable<StepOptions['receiver']>): BucketLimits {
     const stages = this.context.spec.strategyOptions?.['stages']
     if (stages !== undefined) return { count: Number(stages), minFloats: 1 }
-    if (!sharesMemory) return tensorBuckets(this.layout.total, this.#passMs)
+    if (!sharesMemory) return tensorBuckets(this.layout.total, this.#passMs, floatsPerMs)
     // A sum in shared memory takes less time than a CPU needs to make sure that the script has left the sent gradients alone.
     return this.#isOnGpu ? tensorBuckets(this.layout.total, 0) : { count: 1, minFloats: 1 }
   }
