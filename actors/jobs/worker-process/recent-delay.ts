@@ -13,7 +13,7 @@ export class RecentDelay {
   readonly #cancel: () => void
 
   /** @param intervalMs - the time between two samples, each of which wakes the process. An idle process reads 1 ms with any interval. */
-  constructor(clock: Clock = systemClock, intervalMs = 1) {
+  constructor(clock: Clock = systemClock, intervalMs = 20) {
     this.#intervalMs = intervalMs
     this.#older = monitorEventLoopDelay({ resolution: intervalMs })
     this.#newer = monitorEventLoopDelay({ resolution: intervalMs })
