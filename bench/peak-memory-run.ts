@@ -23,12 +23,12 @@ export function childrenOf(pid: number): number[] {
   }
 }
 
-/** Returns the memory of a process and its descendants, in bytes. */
-export function usageOf(root: number): Usage {
+/** Returns the memory of some processes and their descendants, in bytes. */
+export function usageOf(...roots: number[]): Usage {
   const processes: number[] = []
   const arenas = new Map<number, number>()
   let files = 0
-  const pids = [root]
+  const pids = [...roots]
   for (const pid of pids) {
     try {
       const status = readFileSync(`/proc/${pid}/status`, 'utf8')
@@ -55,13 +55,11 @@ export const gigabytes = (bytes: number): string => (bytes / 1e9).toFixed(2)
 interface PeakOptions {
   env?: Record<string, string>
   timeline?: boolean
-  /** No samples are taken while it returns false. */
-  isSampled?(): boolean
 }
 
 /** Runs a command with one compute thread, and returns the highest total of its memory. */
 export async function peakOf(command: string, args: string[], options: PeakOptions = {}): Promise<number> {
-  const { env = {}, timeline = false, isSampled = () => true } = options
+  const { env = {}, timeline = false } = options
   const child = spawn(command, args, { env: { ...process.env, OMP_NUM_THREADS: '1', ...env }, stdio: ['ignore', 'pipe', 'pipe'] })
   const start = performance.now()
   const log = (line: string) => timeline && console.log(`${((performance.now() - start) / 1000).toFixed(1).padStart(6)} s  ${line}`)
@@ -73,7 +71,6 @@ export async function peakOf(command: string, args: string[], options: PeakOptio
     })
   }
   const timer = setInterval(() => {
-    if (!isSampled()) return
     const { total, processes, shared } = usageOf(child.pid!)
     peak = Math.max(peak, total)
     if (Math.abs(total - shown) < TIMELINE_STEP_BYTES) return

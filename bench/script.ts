@@ -1,84 +1,118 @@
 /**
- * Runs one script under `mesh train` and under torchrun with DistributedDataParallel, each with two single-threaded trainers, and compares
- * the time until the first step has ended, the steps per second after a warm-up, and the peak memory. Both save the model and the optimizer.
+ * Runs programs that really compute in plain Python, under torchrun with DistributedDataParallel and under `mesh train`, in turns. The last
+ * two have two hosts with one thread each. The system `one-trainer` is `mesh train` on one host.
  *
- *   npm run bench -- script [--models resnet20,gpt2] [--repeats 3] [--timeline]
+ *   npm run bench -- script [--programs trainer,lora,lightning,resnet20,pretrained] [--systems alone,torchrun,gradmesh,one-trainer]
+ *                           [--repeats 3] [--steps N] [--megabits 10000]
+ *
+ * It needs root, iproute2, nftables, and the programs' packages in GRADMESH_PYTHON. `pretrained` downloads a model of 90 MB.
  */
-import { copyFileSync, existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync } from 'node:fs'
-import { tmpdir } from 'node:os'
+import { execFileSync } from 'node:child_process'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
-import { findPython } from '../test/interop/programs.ts'
-import { peakOf } from './peak-memory-run.ts'
+import { networkUnavailable } from '../test/hosts/index.ts'
+import { type Figures, type Measured, measure, median, SYSTEMS, type System } from './script/measure.ts'
+
+const PROGRAMS: Record<string, { file: string; steps: number; args?: string[]; model?: string }> = {
+  trainer: { file: 'many_tensors.py', steps: 80 },
+  lora: { file: 'lora.py', steps: 40 },
+  lightning: { file: 'convnext.py', steps: 80 },
+  pretrained: { file: 'pretrained.py', steps: 12, model: 'sentence-transformers/all-MiniLM-L6-v2' },
+  mlp: { file: 'loop.py', steps: 300, args: ['mlp'] },
+  lenet: { file: 'loop.py', steps: 200, args: ['lenet'] },
+  resnet20: { file: 'loop.py', steps: 15, args: ['resnet20'] },
+  gpt2: { file: 'loop.py', steps: 8, args: ['gpt2'] }
+}
+const ROWS: Record<keyof Figures, string> = {
+  firstStepS: 'until the first step has ended, s',
+  stepMs: 'a step, ms',
+  validationS: 'a validation, s',
+  saveS: 'a save, s',
+  endingS: 'the ending, s',
+  wholeS: 'the whole command, s',
+  python: "CPU time for a step: the script's process, ms",
+  trainer: 'the trainer, ms',
+  node: 'the node, ms',
+  command: 'the command, ms',
+  memoryMB: 'peak memory, MB',
+  diskMB: 'disk, MB'
+}
+const COMPARISONS: [System, System][] = [
+  ['gradmesh', 'torchrun'],
+  ['gradmesh', 'alone'],
+  ['one-trainer', 'alone']
+]
+const MIN_STEPS = 5
+const DOWNLOAD = `import huggingface_hub, sys
+huggingface_hub.snapshot_download(sys.argv[1], local_dir=sys.argv[2], allow_patterns=["config.json", "model.safetensors"])`
 
 const { values } = parseArgs({
   options: {
-    models: { type: 'string', default: 'resnet20,gpt2' },
+    programs: { type: 'string', default: 'trainer,lora,lightning,resnet20,pretrained' },
+    systems: { type: 'string', default: Object.keys(SYSTEMS).join() },
     repeats: { type: 'string', default: '3' },
-    timeline: { type: 'boolean', default: false }
+    steps: { type: 'string' },
+    megabits: { type: 'string', default: '10000' }
   }
 })
-const STEPS: Record<string, number | undefined> = { mlp: 300, lenet: 200, resnet20: 30, gpt2: 8 }
-const COLUMNS = { 'first step, s': 1, 'steps/s': 2, 'peak memory, GB': 2 }
+const root = join(import.meta.dirname, '..')
+const python = process.env['GRADMESH_PYTHON'] ?? refuse('set GRADMESH_PYTHON to a Python with PyTorch')
 
-const { path: python, skip } = findPython('torch', 'transformers')
-if (skip) throw new Error(skip)
-
-/**
- * Returns the figures in the order of COLUMNS. Sampling the memory takes CPU time, and more of it for more processes, so it covers only
- * the warm-up after the first step and everything after the last one.
- */
-async function measure(system: 'gradmesh' | 'torchrun', model: string, steps: number): Promise<number[]> {
-  const folder = mkdtempSync(join(tmpdir(), 'gradmesh-script-'))
-  try {
-    const [script, times] = [join(folder, 'project/train.py'), join(folder, 'times')]
-    mkdirSync(join(folder, 'project'))
-    copyFileSync(join(import.meta.dirname, 'script/train.py'), script)
-    copyFileSync(join(import.meta.dirname, 'networks.py'), join(folder, 'project/networks.py'))
-    const args = [model, String(steps), times]
-    // An installed PyTorch has its bytecode, and a clone of gradmesh gets it at its first start.
-    const env = { XDG_STATE_HOME: folder, GLOO_SOCKET_IFNAME: 'lo', PYTHONDONTWRITEBYTECODE: '' }
-    const warmUp = Math.ceil(steps / 5)
-    const readEnds = () => (existsSync(times) ? readFileSync(times, 'utf8').split('\n').slice(0, -1).map(Number) : [])
-    const isUntimed = (ended: number) => ended > 0 && (ended <= warmUp || ended === steps)
-    const options = { env, timeline: values.timeline, isSampled: () => values.timeline || isUntimed(readEnds().length) }
-    const flags = [
-      '--project',
-      join(folder, 'project'),
-      '--python',
-      python,
-      '--trainers',
-      '2',
-      '--threads',
-      '1',
-      '--where',
-      'device=cpu',
-      '--out',
-      join(folder, 'run')
-    ]
-    const started = Date.now() / 1000
-    const peak = await (system === 'gradmesh'
-      ? peakOf(process.execPath, [join(import.meta.dirname, '../cli/launcher.mjs'), 'train', script, ...flags, '--', ...args], options)
-      : peakOf(python, ['-m', 'torch.distributed.run', '--nproc-per-node', '2', '--master-addr', '127.0.0.1', script, ...args], options))
-    const ends = readEnds()
-    const warm = ends.slice(warmUp)
-    return [ends[0]! - started, (warm.length - 1) / (warm.at(-1)! - warm[0]!), peak / 1e9]
-  } finally {
-    rmSync(folder, { recursive: true })
-  }
+function refuse(message: string): never {
+  console.error(message)
+  process.exit(2)
 }
 
-const median = (numbers: number[]): number => numbers.toSorted((a, b) => a - b)[numbers.length >> 1]!
+function chosen<Name extends string>(flag: 'programs' | 'systems', known: Record<Name, unknown>): Name[] {
+  const names = values[flag].split(',')
+  const unknown = names.find(name => !Object.hasOwn(known, name))
+  if (unknown !== undefined) refuse(`--${flag} has '${unknown}'; choose from ${Object.keys(known).join(', ')}`)
+  return names as Name[]
+}
 
-console.log('| model | measurement | gradmesh | torchrun | ratio |\n| --- | --- | --- | --- | --- |')
-for (const model of values.models.split(',')) {
-  const steps = STEPS[model]
-  if (steps === undefined) throw new Error(`there is no model '${model}'; choose from ${Object.keys(STEPS).join(', ')}`)
-  const runs: number[][][] = []
-  for (let i = 0; i < Number(values.repeats); i++)
-    runs.push([await measure('gradmesh', model, steps), await measure('torchrun', model, steps)])
-  for (const [i, [name, digits]] of Object.entries(COLUMNS).entries()) {
-    const [ours, theirs] = [0, 1].map(side => median(runs.map(run => run[side]![i]!))) as [number, number]
-    console.log(`| ${model} | ${name} | ${ours.toFixed(digits)} | ${theirs.toFixed(digits)} | ${(ours / theirs).toFixed(2)} |`)
+function wholeNumber(flag: 'repeats' | 'steps' | 'megabits', least: number): number {
+  const number = Number(values[flag])
+  if (!Number.isInteger(number) || number < least) refuse(`--${flag} is '${values[flag]}'; give a whole number of at least ${least}`)
+  return number
+}
+
+function download(model: string): string {
+  const folder = join(root, 'build/models', model)
+  execFileSync(python, ['-c', DOWNLOAD, model, folder], { env: { ...process.env, HF_HUB_DISABLE_TELEMETRY: '1' } })
+  return folder
+}
+
+function report(program: string, runs: Map<System, Measured[]>): void {
+  const systems = [...runs.keys()]
+  const figure = (system: System, key: keyof Figures) => median(runs.get(system)!.flatMap(({ figures }) => figures[key] ?? []))
+  const print = (cells: string[]) => console.log(`| ${cells.join(' | ')} |`)
+  print([program, ...systems])
+  print([program, ...systems].fill('---'))
+  for (const [key, name] of Object.entries(ROWS) as [keyof Figures, string][]) {
+    const cells = systems.map(system => figure(system, key)?.toFixed(1) ?? '')
+    if (cells.some(cell => cell !== '')) print([name, ...cells])
   }
+  console.log()
+  for (const [ours, theirs] of COMPARISONS.filter(pair => pair.every(system => runs.has(system)))) {
+    const speed = (key: keyof Figures) => (figure(theirs, key)! / figure(ours, key)!).toFixed(2)
+    console.log(`speed of ${ours} over ${theirs}: ${speed('stepMs')} for a step, ${speed('wholeS')} for the whole command`)
+  }
+  for (const { verdict } of runs.get('gradmesh') ?? []) console.log(verdict ? `the job said "${verdict}"` : 'the job gave no verdict')
+  console.log()
+}
+
+const [programs, systems] = [chosen('programs', PROGRAMS), chosen('systems', SYSTEMS)]
+const [repeats, megabits] = [wholeNumber('repeats', 1), wholeNumber('megabits', 1)]
+const givenSteps = values.steps === undefined ? undefined : wholeNumber('steps', MIN_STEPS)
+const obstacle = networkUnavailable()
+if (obstacle !== undefined) refuse(obstacle)
+// An installed package has its bytecode, which a host's user cannot write into this clone.
+execFileSync(python, ['-m', 'compileall', '-q', join(root, 'python/gradmesh'), join(root, 'python/gradmesh_engine')])
+
+for (const name of programs) {
+  const { file, steps, args = [], model } = PROGRAMS[name]!
+  const setup = { python, file, steps: givenSteps ?? steps, args, megabits, model: model && download(model) }
+  const runs = new Map<System, Measured[]>(systems.map(system => [system, []]))
+  for (let i = 0; i < repeats; i++) for (const system of systems) runs.get(system)!.push(await measure(system, setup))
+  report(name, runs)
 }

@@ -1,0 +1,167 @@
+// Runs one program under one system on new hosts, and measures it from outside.
+import { execFileSync } from 'node:child_process'
+import { readFileSync, watch } from 'node:fs'
+import { type Command, HOME, type Host, Network, startMesh } from '../../test/hosts/index.ts'
+import { childrenOf, usageOf } from '../peak-memory-run.ts'
+
+/** The number of hosts of each system. `one-trainer` is gradmesh on a single host. */
+export const SYSTEMS = { alone: 1, torchrun: 2, gradmesh: 2, 'one-trainer': 1 }
+export type System = keyof typeof SYSTEMS
+
+const MARKS = `${HOME}/marks`
+const HELPERS = ['clock.py', 'hf_common.py']
+/** Sampling takes CPU time from the program, so it is rare. */
+const MEMORY_INTERVAL_MS = 500
+const MS_PER_TICK = 10
+
+export interface Setup {
+  python: string
+  file: string
+  steps: number
+  args: string[]
+  megabits: number
+  /** The folder of a pretrained model. */
+  model: string | undefined
+}
+
+/** A figure is absent if the program or the system has no such part. Those of CPU time, memory and disk are the first host's. */
+export interface Figures extends Partial<Record<'validationS' | 'saveS' | Role, number | undefined>> {
+  firstStepS: number
+  stepMs: number
+  endingS: number
+  wholeS: number
+  memoryMB: number
+  diskMB: number
+}
+
+export interface Measured {
+  figures: Figures
+  /** The job's last statement on its own speed. */
+  verdict: string | undefined
+}
+
+type Role = 'python' | 'trainer' | 'node' | 'command'
+/** A process that the benchmark has started, with its role and those of its descendants by their depth. */
+type Tree = { pid: number; roles: Role[] }
+
+export function median(numbers: number[]): number | undefined {
+  const sorted = numbers.toSorted((a, b) => a - b)
+  return sorted.length === 0 ? undefined : (sorted[(sorted.length - 1) >> 1]! + sorted[sorted.length >> 1]!) / 2
+}
+
+export async function measure(system: System, setup: Setup): Promise<Measured> {
+  const { python, file, megabits, model } = setup
+  const env = { BENCHMARK_MARKS: MARKS, BENCHMARK_SYSTEM: system, BENCHMARK_MODEL: model ?? '' }
+  const settings = { OMP_NUM_THREADS: '1', GLOO_SOCKET_IFNAME: 'eth0', HF_HUB_OFFLINE: '1', HF_HUB_DISABLE_TELEMETRY: '1' }
+  const network = new Network(undefined, { python, folders: model ? [model] : [], env: { ...env, ...settings } })
+  try {
+    const hosts = Array.from({ length: SYSTEMS[system] }, (_, i) => network.addHost(`host${i + 1}`, { megabits }))
+    const project = Object.fromEntries([file, ...HELPERS].map(name => [`project/${name}`, new URL(name, import.meta.url)]))
+    project['project/networks.py'] = new URL('../networks.py', import.meta.url)
+    for (const host of hosts) host.write({ [MARKS]: '', ...((system === 'torchrun' || host === hosts[0]) && project) })
+    return await run(system, setup, hosts, env)
+  } finally {
+    network.close()
+  }
+}
+
+async function run(system: System, setup: Setup, hosts: Host[], env: Record<string, string>): Promise<Measured> {
+  const first = hosts[0]!
+  const [node] = system === 'alone' || system === 'torchrun' ? [] : await startMesh(hosts, ['--python', setup.python])
+  const diskBefore = diskMB(first)
+  const started = Date.now() / 1000
+  const commands = start(system, setup, hosts, env)
+  const trees: Tree[] = [{ pid: commands[0]!.child.pid!, roles: system === 'alone' ? ['python'] : ['command', 'python'] }]
+  if (node !== undefined) trees.push({ pid: node.command.child.pid!, roles: ['node', 'trainer', 'python'] })
+
+  const warmUp = Math.ceil(setup.steps / 5)
+  const cpu = watchCpu(first, trees, [warmUp, setup.steps - 1])
+  let memory = 0
+  const sampler = setInterval(() => {
+    memory = Math.max(memory, usageOf(...trees.map(({ pid }) => pid)).total)
+  }, MEMORY_INTERVAL_MS)
+  const [output] = await Promise.all(commands.map(outputOf)).finally(() => {
+    clearInterval(sampler)
+    cpu.close()
+  })
+  const ended = Date.now() / 1000
+
+  // Only the main process is sure to note its saves.
+  const marks = hosts.map(marksOf).toSorted((a, b) => b.length - a.length)[0]!
+  const durations = (kind: string) => marks.flatMap((mark, i) => (mark.kind === kind ? mark.time - (marks[i - 1]?.time ?? started) : []))
+  const steps = durations('step')
+  if (steps.length !== setup.steps || hosts.some(host => marksOf(host).length < setup.steps))
+    throw new Error(`not every host has taken ${setup.steps} steps:\n${output}`)
+  const figures = {
+    firstStepS: steps[0]!,
+    stepMs: 1000 * median(steps.slice(warmUp))!,
+    validationS: median(durations('validation')),
+    saveS: median(durations('save')),
+    endingS: ended - marks.at(-1)!.time,
+    wholeS: ended - started,
+    ...cpu.perStep(),
+    memoryMB: memory / 1e6,
+    diskMB: diskMB(first) - diskBefore
+  }
+  return { figures, verdict: output!.match(/^speed:.*/gm)?.at(-1) }
+}
+
+function start(system: System, { python, file, steps, args }: Setup, hosts: Host[], env: Record<string, string>): Command[] {
+  const [first, own, options] = [hosts[0]!, [String(steps), ...args], { cwd: 'project' }]
+  if (system === 'alone') return [first.start([python, file, ...own], options)]
+  if (system === 'torchrun') {
+    const torchrun = [python, '-m', 'torch.distributed.run', '--nnodes', String(hosts.length), '--master-addr', first.address]
+    return hosts.map((host, rank) => host.start([...torchrun, '--node-rank', String(rank), file, ...own], options))
+  }
+  const variables = Object.entries(env).flatMap(([name, value]) => (value === '' ? [] : ['--env', `${name}=${value}`]))
+  return [first.start(['mesh', 'train', file, '--threads', '1', ...variables, '--', ...own], options)]
+}
+
+async function outputOf(command: Command): Promise<string> {
+  const { code, text } = await command.ended
+  if (code !== 0) throw new Error(`the program ended with ${code}:\n${text.slice(-3000)}`)
+  return text
+}
+
+function marksOf(host: Host): { kind: string; time: number }[] {
+  return [...host.read(MARKS).matchAll(/(\w+) (\S+)\n/g)].map(([, kind, time]) => ({ kind: kind!, time: Number(time) }))
+}
+
+/** Hard links count once. */
+function diskMB(host: Host): number {
+  // `du` fails if a node deletes a file meanwhile, but still prints the total.
+  const text = execFileSync('sh', ['-c', 'du --summarize --block-size=1 "$0" 2>/dev/null || true', host.path()], { encoding: 'utf8' })
+  return Number.parseInt(text, 10) / 1e6
+}
+
+/** Reads the processes' CPU times when each of two steps has ended. */
+function watchCpu(host: Host, trees: Tree[], atSteps: [number, number]) {
+  const readings: { step: number; times: Map<Role, number> }[] = []
+  const watcher = watch(host.path(MARKS), () => {
+    const step = host.read(MARKS).split('step').length - 1
+    if (readings.length === atSteps.length || step < atSteps[readings.length]!) return
+    const times = new Map<Role, number>()
+    for (const tree of trees) addCpuTimes(tree, times)
+    readings.push({ step, times })
+  })
+  return {
+    close: () => watcher.close(),
+    perStep(): Partial<Record<Role, number>> {
+      const [from, to] = [readings[0]!, readings[1]!]
+      return Object.fromEntries([...to.times].map(([role, ms]) => [role, (ms - (from.times.get(role) ?? 0)) / (to.step - from.step)]))
+    }
+  }
+}
+
+function addCpuTimes({ pid, roles }: Tree, times: Map<Role, number>): void {
+  let status: string
+  try {
+    status = readFileSync(`/proc/${pid}/stat`, 'utf8')
+  } catch {
+    // The process has just ended.
+    return
+  }
+  const [user, system] = status.slice(status.lastIndexOf(')')).split(' ').slice(12).map(Number)
+  times.set(roles[0]!, (times.get(roles[0]!) ?? 0) + (user! + system!) * MS_PER_TICK)
+  for (const child of childrenOf(pid)) addCpuTimes({ pid: child, roles: roles.length > 1 ? roles.slice(1) : roles }, times)
+}
