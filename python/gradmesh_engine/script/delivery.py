@@ -15,6 +15,7 @@ from ..node.protocol import BucketLimits
 from ..node.replies import DeliveredGradient, GradientForm, GradientType
 from ..step.reducer import Reducer
 from ..step.runs import runs_of
+from ..waits import script_clock
 from .overlap import NO_OVERLAP_MESSAGE, SentRun, have_changed
 
 # The trainers have 29 bits for the number of a sparse gradient's rows.
@@ -188,7 +189,8 @@ class Delivery:
         if not self._sent:
             self._weight = weight()
         if 0 < self._weight < math.inf:
-            self._send_early(bucket)
+            with script_clock.counting(0):
+                self._send_early(bucket)
 
     def _send_early(self, bucket: list[int]) -> None:
         for stream in list(self._streams):

@@ -9,6 +9,7 @@ import { Links } from '../../../../actors/training/collectives/tensors/links.ts'
 import type { DeliveredGradient } from '../../../../actors/training/collectives/tensors/offers-core.ts'
 import { sumPartsByTensor } from '../../../../actors/training/collectives/tensors/parts.ts'
 import { bytesOf, createArenas, TAIL } from '../../../../actors/training/engines/arenas.ts'
+import { MIN_BUCKET_FLOATS, tensorBuckets } from '../../../../actors/training/engines/default-buckets.ts'
 import { silentLogger, systemClock } from '../../../../common/index.ts'
 import { tcpAllreduceAvailable } from '../../../../native/index.ts'
 import { createTrainer } from '../../../mesh/bulk/hosts.ts'
@@ -80,12 +81,13 @@ async function group(t: Test, path: 'channels' | 'tcp' | 'memory', codec?: strin
       delivered.push(...gradients)
       exchange.deliver(gradients)
     }
-    const { promise: summed, resolve } = Promise.withResolvers<void>()
-    const collective = exchange.create({ algorithm: ring, round: 1 }, { summed() {}, released: resolve })
+    let summed = Promise.withResolvers<void>()
+    const collective = exchange.create({ algorithm: ring, round: 1 }, { summed() {}, released: () => summed.resolve() })
     function finish(): Promise<void> {
       array.fill(1 + 2 ** -20, total)
+      summed = Promise.withResolvers<void>()
       collective.contribute(0)
-      return summed
+      return summed.promise
     }
     return { array, own, exchange, deliver, finish }
   })
@@ -205,4 +207,26 @@ t.test('the parts of a two-level exchange may cut through the rows of a sparse g
   })
   await Promise.all(sums.map(sum => new Promise<void>(done => sum(parts, done))))
   for (const array of arrays) t.ok(array.every((value, i) => Object.is(value, expected[i])))
+})
+
+t.test('a step is summed rightly whether or not its gradients have the forms of the previous one', { skip }, async t => {
+  const { ranks, finish, hasSum } = await group(t, 'tcp')
+  const forms = [[dense(TABLE)], [], [{ ...dense(TABLE), rows: 3 }], [{ ...dense(TABLE), rows: 9 }], [dense(TABLE)]]
+  for (const [step, gradients] of forms.flatMap(form => [form, form]).entries()) {
+    for (const [rank, { own, deliver }] of ranks.entries()) {
+      own.fill(0)
+      deliver([dense(MEDIUM), ...(rank === 1 ? gradients : [{ ...dense(TABLE), rows: 7 }])], (-1) ** step)
+    }
+    await finish()
+    t.ok(hasSum(TABLE) && hasSum(MEDIUM), `step ${step}`)
+  }
+  t.ok(ranks[0].exchange.floatsPerMs > 0)
+})
+
+t.test('a small model has one bucket on a fast link, and several on a slow one', async t => {
+  const floatsPerMs = (megabits: number) => (megabits * 1000) / 32
+  t.ok(tensorBuckets(1e6, 100, floatsPerMs(10_000)).minFloats >= 1e6)
+  t.same(tensorBuckets(1e6, 100, floatsPerMs(100)), tensorBuckets(1e6, 100))
+  t.ok(tensorBuckets(1e6, 100).minFloats < 1e6 / 3)
+  t.equal(tensorBuckets(1e9, 100, floatsPerMs(400_000)).minFloats, MIN_BUCKET_FLOATS)
 })
