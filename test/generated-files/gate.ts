@@ -23,6 +23,8 @@ export class Gate {
   readonly ends: number[]
   /** The host that takes fewer steps than the other during a cut. */
   slowHost: Host | undefined
+  /** A joiner whose script fails above its loops starts again without the job's files. Only a second failure is the script's. */
+  readonly #restarting = new Set<Host>()
 
   constructor(ends: number[] = []) {
     this.ends = ends
@@ -43,11 +45,17 @@ export class Gate {
     while (this.ends.length < EPOCHS) this.endEpoch()
   }
 
-  answer(host: Host, message: Step | Raised): object {
+  answer(host: Host, message: Step | Raised | { failsAtTop: string }): object {
+    if ('failsAtTop' in message) {
+      const raises = this.steps.length > 0 && !this.#restarting.has(host)
+      this.#restarting.add(host)
+      return { raises }
+    }
     if ('error' in message) {
       this.raised.push({ ...message, error: `on ${host.name}, ${message.error}` })
       return {}
     }
+    this.#restarting.delete(host)
     this.steps.push({ ...message, host })
     const isWaiting = this.ends.every(end => end < message.step)
     const seconds = WAITING_STEP_SECONDS * (host === this.slowHost ? 4 : 1)

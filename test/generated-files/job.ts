@@ -34,14 +34,15 @@ export class Job {
   }
 
   /** Trains the first epoch on both nodes, or on the one that is not drained, or on the `only` one that `--where` allows. */
-  async start({ drained, only }: { drained?: Role; only?: Role } = {}): Promise<void> {
+  async start({ drained, only, submitterSlots = 1 }: { drained?: Role; only?: Role; submitterSlots?: number } = {}): Promise<void> {
+    await this.#lab.setSubmitterSlots(submitterSlots)
     const roles = ['submitter', 'other'] as const
     for (const role of roles) await this.#lab.setDrained(this.#lab[role], role === drained)
     const [script, ...args] = this.#argv
     const where = only === undefined ? [] : ['--where', `name=${only}`]
     this.#follow(['train', script!, '--name', this.#name, '--out', this.#out, ...where, '--', ...args])
     const first = only ?? roles.find(role => role !== drained)!
-    await this.#trains(this.#lab[first], (only ?? drained) === undefined ? 'together' : 'alone')
+    await this.#trains(this.#lab[first], (only ?? drained) === undefined || submitterSlots > 1 ? 'together' : 'alone')
     await this.#endEpoch()
   }
 

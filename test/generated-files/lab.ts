@@ -20,6 +20,7 @@ export class Lab {
   readonly #servers: Server[]
   readonly #forkServer: Command
   #requests = 0
+  #submitterSlots = 1
 
   private constructor(python: string) {
     // The hosts cannot write to the clone, so each trainer would compile these anew.
@@ -44,8 +45,17 @@ export class Lab {
   }
 
   async startNode(host: Host, invitedBy?: HostNode): Promise<void> {
-    const flags = ['--python', '--listen=/ip4/0.0.0.0/tcp/4001', '--label', `name=${host.name}`]
+    const slots = host === this.submitter ? this.#submitterSlots : 1
+    const flags = ['--python', `--cpus=${slots}`, '--listen=/ip4/0.0.0.0/tcp/4001', '--label', `name=${host.name}`]
     this.nodes.set(host, await startNode(host, flags, invitedBy && { invitedBy }))
+  }
+
+  /** Restarts the submitter's node if it has room for another number of trainers. */
+  async setSubmitterSlots(slots: number): Promise<void> {
+    if (slots === this.#submitterSlots) return
+    this.#submitterSlots = slots
+    await this.nodes.get(this.submitter)!.command.interrupt()
+    await this.startNode(this.submitter)
   }
 
   /** Drains a node or ends that, and waits until both nodes know. */

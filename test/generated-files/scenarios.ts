@@ -22,6 +22,7 @@ export const SCENARIOS: Record<string, Scenario> = {
   'late-submitter': { excuse: 'anything', start: { drained: 'submitter' }, events: [job => job.join('submitter')] },
   'cut-submitter-wins': { excuse: 'anything', events: [job => job.cut({ winner: 'submitter' })] },
   reboot: { excuse: 'anything', events: [job => job.rebootSubmitter()] },
+  'two-on-submitter': { excuse: 'nothing', start: { drained: 'other', submitterSlots: 2 }, events: [job => job.join('other')] },
   alone: { excuse: 'nothing', start: { only: 'submitter' } }
 }
 
@@ -30,5 +31,6 @@ export function scenariosOf(seed: number): string[] {
   const turn = Math.floor(seed / SEEDS_PER_SCENARIO)
   const names = Object.keys(SCENARIOS)
   const name = names[turn % names.length]!
-  return turn % 3 === 0 ? ['alone', name] : [name]
+  const round = Math.floor(turn / names.length)
+  return (turn + round) % 3 === 0 ? ['alone', name] : [name]
 }

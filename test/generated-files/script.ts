@@ -34,7 +34,9 @@ export function generateScript(seed: number, forced: string[] = []): Script {
   const letters = String(seed).replace(/\d/g, digit => 'ghjkmnpqrs'[Number(digit)]!)
   const name = `${word(chooser('name'))}_${letters}x`
   const place = oneOf(...Object.keys(PLACES), ...Array(4).fill(['tracked', 'ignored']).flat())
-  const naming = oneOf(...Object.keys(FOLDERS), 'fixed', 'fixed', 'fixed')
+  // A folder that must be new is rare, because it makes a joiner restart all scripts of its job.
+  const usual = [...Object.keys(FOLDERS).filter(naming => naming !== 'must-be-new'), 'fixed', 'fixed', 'fixed']
+  const naming = oneOf(...Array(5).fill(usual).flat(), 'must-be-new')
   const writers = oneOf('main-only', 'main-only', 'all-trainers')
   const past = oneOf('earlier-files', 'earlier-files', 'fresh')
   const given = [...new Set(forced)].filter(trait => trait in ACTIONS)

@@ -33,6 +33,7 @@ export const VARYING = /\d{4}-\d\d-\d\d(_\d\d-\d\d-\d\d)?|\d\d-\d\d-\d\d|(?<=-)[
 /** How a script makes `out`. */
 export const FOLDERS: Record<string, (choose: Choose, word: string) => Trait> = {
   fixed: () => ({ top: 'out = base' }),
+  'must-be-new': (_, word) => ({ top: `out = base / f"${word}-{RUN}"\nout.mkdir()` }),
   cleared: (choose, word) => ({
     top: `out = base / "${word}"\n${choose(
       'shutil.rmtree(out, ignore_errors=True)\nout.mkdir()',

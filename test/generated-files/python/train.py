@@ -45,10 +45,12 @@ def ask(**message: Any) -> Any:
 
 
 def attempt(name: str, function: Callable[..., Any], *args: Any) -> None:
-    """An exception ends only the script that has raised it."""
+    """An exception ends only the script that has raised it, unless the job should see it and start the trainer again."""
     try:
         function(*args)
     except Exception as error:
+        if function is load and ask(failsAtTop=name)["raises"]:
+            raise
         scripts.pop(name, None)
         lines = [frame.line for frame in traceback.extract_tb(error.__traceback__) if name in frame.filename]
         ask(script=name, error=f"{type(error).__name__}: {error}, in {lines[-1:]}", path=str(getattr(error, "filename", "")))
