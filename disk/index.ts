@@ -8,7 +8,7 @@
  */
 import { randomBytes } from 'node:crypto'
 import { closeSync, constants, existsSync, fsyncSync, openSync, renameSync, rmSync, writeFileSync } from 'node:fs'
-import { copyFile, link, mkdir, realpath, rename, rm, stat, writeFile } from 'node:fs/promises'
+import { copyFile, link, mkdir, open, realpath, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { dirname } from 'node:path'
 
 export { diskUsage, freeBytesOf, spaceOf, temporaryFolderOf } from './usage.ts'
@@ -80,6 +80,18 @@ export async function linkOrCopy(source: string, target: string, minLinkedBytes 
   const copy = () => copyFile(source, target, constants.COPYFILE_FICLONE)
   // A link fails across file systems, and on those that have none.
   await ((await stat(source)).size < minLinkedBytes ? copy() : link(await realpath(source), target).catch(copy))
+}
+
+/** Copies a file, and waits until the copy is on disk. On a file system with clones, both share their space until one is changed. */
+export async function copyDurably(source: string, target: string): Promise<void> {
+  await copyFile(source, target, constants.COPYFILE_FICLONE)
+  await flush(target)
+}
+
+/** Waits until a file's content, or a folder's entries, are on disk. */
+export async function flush(path: string): Promise<void> {
+  const file = await open(path)
+  await file.sync().finally(() => file.close())
 }
 
 function temporaryFor(path: string): string {

@@ -1,10 +1,23 @@
-import { closeSync, existsSync, openSync, readdirSync, readFileSync, readSync, rmdirSync, rmSync, statSync, writeFileSync } from 'node:fs'
+import {
+  closeSync,
+  existsSync,
+  fstatSync,
+  openSync,
+  readdirSync,
+  readFileSync,
+  readSync,
+  rmdirSync,
+  rmSync,
+  statSync,
+  writeFileSync
+} from 'node:fs'
+import { chmod } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { StringDecoder } from 'node:string_decoder'
 import { snapshotOf } from '../actors/jobs/records.ts'
 import { version } from '../actors/jobs/version.ts'
 import { withoutSecrets } from '../actors/projects/options.ts'
-import { type Destination, type ProjectFiles, ScriptResults } from '../actors/snapshots/index.ts'
+import { copyFromNode, type Destination, type ProjectFiles, ScriptResults } from '../actors/snapshots/index.ts'
 import {
   type CallOptions,
   type EffectiveSettings,
@@ -18,7 +31,7 @@ import {
 } from '../actors/training/service-types.ts'
 import { checkFormatVersion, InvalidParametersError, MalformedError, NotFoundError } from '../common/index.ts'
 import { quote } from '../common/text/index.ts'
-import { writeAtomically, writeAtomicallySync } from '../disk/index.ts'
+import { copyDurably, flush, writeAtomically, writeAtomicallySync } from '../disk/index.ts'
 import { makeFolder } from '../mesh/state/index.ts'
 import { followBranch } from './run-branch.ts'
 import { jobOf, newestCheckpoint } from './run-checkpoints.ts'
@@ -307,6 +320,12 @@ export class RunFolder {
   async #fetch(service: NodeService, job: string, file: JobFile, options: CallOptions): Promise<void> {
     const path = join(this.path, ...safeParts(file.name))
     wrap(this.path, () => makeFolder(dirname(path)))
+    const copy = async (source: string, temporary: string) => {
+      await copyDurably(source, temporary)
+      // The node may have another umask than the user. Some file systems have no modes.
+      await chmod(temporary, fstatSync(this.#metrics).mode).catch(() => {})
+    }
+    if (await copyFromNode(service, job, file, path, { ...options, copy })) return await flush(dirname(path))
     async function* chunks(): AsyncGenerator<Uint8Array> {
       let size = 0
       for await (const chunk of service.file(job, file.name, options)) {

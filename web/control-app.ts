@@ -3,7 +3,7 @@ import type { RequestListener } from 'node:http'
 import { type Caller, type NodeService, ROLES } from '../actors/training/service-types.ts'
 import { AdmissionError, InvalidParametersError, NotFoundError, VersionError } from '../common/index.ts'
 import { logActions } from './callers.ts'
-import { bearerToken, createApp, errorStatus, isSecret, listenerOf, type RequestContext } from './http.ts'
+import { bearerToken, createApp, errorStatus, isSecret, listenerOf, type RequestContext, sendResult } from './http.ts'
 import { API, CALLER_HEADER, OWNER_VARIABLE } from './protocol.ts'
 import { callRoutes } from './routes/calls.ts'
 import { nodeRoutes } from './routes/node.ts'
@@ -29,6 +29,11 @@ export function controlListener(service: NodeService, token: string, closing: Ab
     await next()
   })
   app.use(logActions)
+  // Only a client on this machine has a use for the node's paths.
+  app.get(`${API}/jobs/:job/paths/:name`, c => {
+    const { job, name } = c.req.param()
+    return sendResult(c, service.locateFile?.(job, name, { signal: c.var.signal }) ?? notFound(c))
+  })
   return listenerOf(app.route(API, nodeRoutes()).route(API, callRoutes()).all('*', notFound))
 }
 

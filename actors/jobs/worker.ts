@@ -81,7 +81,7 @@ export type GenerationCalls = {
 export type WorkerNotice =
   | { type: 'events'; events: JobEvent[] }
   /** These files, named relative to the job's folder, are complete and may be fetched. By default, a result `waits` for a replica. */
-  | { type: 'files'; names: string[]; waits?: boolean }
+  | { type: 'files'; names: string[]; waits?: boolean; isLast?: boolean }
   /** The worker is filling a slow link, on which the node's probes will be late. */
   | { type: 'slowLink' }
   /** The job is done and its results have been written. */

@@ -9,6 +9,7 @@
  */
 
 export type { Destination } from './delivery.ts'
+export { copyFromNode } from './local-copy.ts'
 export { isLog } from './logs.ts'
 export { deliveryOf, hasProject } from './node-delivery.ts'
 export { openForWriting } from './open-files.ts'

@@ -4,12 +4,13 @@ import { copyFile, mkdir, mkdtemp, readdir, rm } from 'node:fs/promises'
 import { basename, join, relative } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { NotFoundError } from '../../common/index.ts'
-import { writeAtomically } from '../../disk/index.ts'
+import { linkOrCopy, writeAtomically } from '../../disk/index.ts'
 import { snapshotChain } from '../jobs/records.ts'
 import type { JobFile } from '../jobs/types.ts'
 import { listFolder, named, PROJECT_FILES, unreadable } from '../projects/index.ts'
 import { CLAIM_TIMEOUT_MS, type Claim, claimDelivery } from './claim.ts'
 import { type DeliveryInit, type Destination, deliver, type Outcome } from './delivery.ts'
+import { copyFromNode, type FileSource } from './local-copy.ts'
 import { placeFile } from './place.ts'
 import { Snapshot, type Stored } from './snapshot.ts'
 
@@ -18,10 +19,9 @@ export const RUN_FOLDERS = { project: PROJECT_FILES, output: 'output' } as const
 /** How often a command that follows a job looks for new files. */
 const POLL_INTERVAL_MS = 1000
 
-interface Service {
+interface Service extends FileSource {
   job(job: string, options: { signal?: AbortSignal | undefined }): Promise<{ finished?: number | undefined }>
   files(job: string, options: { signal?: AbortSignal | undefined }): Promise<JobFile[]>
-  file(job: string, name: string, options: { signal?: AbortSignal | undefined }): AsyncIterable<Uint8Array>
 }
 
 /**
@@ -66,7 +66,8 @@ export class ScriptResults {
   readonly #unfollowed = new AbortController()
   #following: Promise<void> | undefined
   #claim: Claim | undefined
-  /** The branch of the files that were listed last. */
+  /** The files that were listed last, and their branch. */
+  #listed: JobFile[] = []
   #branch: string | undefined
   /** Whether {@link follow} has found a snapshot. */
   #hasSeenFiles = false
@@ -176,6 +177,7 @@ export class ScriptResults {
 
   async #names(signal: AbortSignal | undefined): Promise<string[]> {
     const files = await this.#source.service.files(this.#job, { signal })
+    this.#listed = files
     this.#branch = files[0]?.branch
     return files.map(file => file.name)
   }
@@ -199,8 +201,13 @@ export class ScriptResults {
     const files = chain.map(name => join(folder, basename(name)))
     await mkdir(folder, { recursive: true })
     for (const name of await readdir(folder)) if (!files.includes(join(folder, name))) await rm(join(folder, name))
+    const { service } = this.#source
+    // Nobody changes an archive, and this folder is temporary.
+    const copy = (source: string, temporary: string) => linkOrCopy(source, temporary, 0)
     for (const [i, file] of files.entries()) {
-      if (!existsSync(file)) await writeAtomically(file, this.#source.service.file(this.#job, chain[i]!, { signal }), { flush: 'nothing' })
+      const listed = this.#listed.find(({ name }) => name === chain[i])!
+      if (existsSync(file) || (await copyFromNode(service, this.#job, listed, file, { copy, signal }))) continue
+      await writeAtomically(file, service.file(this.#job, listed.name, { signal }), { flush: 'nothing' })
     }
     return await Snapshot.read(files)
   }

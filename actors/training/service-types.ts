@@ -242,6 +242,12 @@ export interface NodeService {
   files(id: string, options?: CallOptions): Promise<JobFile[]>
   /** Yields the content of one of the job's files, from whichever node holds it. @throws NotFoundError */
   file(id: string, name: string, options?: FileOptions): AsyncIterable<Uint8Array>
+  /**
+   * Brings one of the job's files to the node, and returns its path if the node is on this machine. The file must not be changed.
+   *
+   * @internal
+   */
+  locateFile?(id: string, name: string, options?: CallOptions): Promise<{ path?: string }>
   /** Keeps a job and its results until it is unpinned or removed. It resolves with the job's id, and warnings for the user. */
   pin(id: string, options?: CallOptions): Promise<{ job: string; warnings: string[] }>
   /** Lets the retention rules apply to a pinned job again. */

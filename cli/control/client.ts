@@ -107,6 +107,10 @@ export class ControlClient implements NodeService {
     yield* this.#node.bytes({ method: 'GET', path, ...options }, offset)
   }
 
+  async locateFile(id: string, name: string, options?: CallOptions): Promise<{ path?: string }> {
+    return this.isRemote ? {} : await this.#get(`${jobPath(id)}/paths/${encodeURIComponent(name)}`, options)
+  }
+
   pin: NodeService['pin'] = (id, options) => withRetention(this.#post(`${jobPath(id)}/pin`, options))
   unpin: NodeService['unpin'] = (id, options) => withRetention(this.#post(`${jobPath(id)}/unpin`, options))
   markFetched: NodeService['markFetched'] = (id, options) => withRetention(this.#post(`${jobPath(id)}/fetched`, options))

@@ -133,8 +133,7 @@ export class NodeAgent {
     node.drains.maintain()
     if (node.drains.get(node.mesh.peer) === undefined) return
     // Nodes copy files when they are announced, so a node that joined later needs another announcement.
-    for (const job of node.jobs.values())
-      if (job.result === undefined && needsCopy(node, job, node.mesh.peer)) await node.files.offer(job, [])
+    for (const job of node.jobs.values()) if (needsCopy(node, job, node.mesh.peer)) await node.files.offer(job, [])
   }
 
   /** Saves this node's jobs and hands over its votes. Call it before {@link close}. */

@@ -7,6 +7,7 @@ import { checkpointFiles } from '../checkpoint-names.ts'
 import { nodesSupporting } from '../compatibility.ts'
 import { majority } from '../coordinator/group.ts'
 import { completeCheckpoints, offersOf } from '../files/offers.ts'
+import { uncopiedResults } from '../files/submitter-copies.ts'
 import type { Drain } from '../queue/drains.ts'
 import { HOLDER_PREFIX } from '../queue/types.ts'
 import type { DrainStatus } from '../types.ts'
@@ -58,14 +59,15 @@ function runningJobs({ mesh, jobs }: View, peer: string, { deadline = Number.POS
 }
 
 function uncopiedFiles(view: View, peer: string): string[] {
-  const unfinished = [...view.jobs.values()].filter(job => job.result === undefined)
-  return unfinished.filter(job => needsCopy(view, job, peer)).map(job => `no other node has the latest files of job ${job.record.job} yet`)
+  const uncopied = [...view.jobs.values()].filter(job => needsCopy(view, job, peer))
+  return uncopied.map(job => `no other node has the latest files of job ${job.record.job} yet`)
 }
 
-/** Whether only one node has a job's inputs or its newest checkpoint, although another could have a copy. */
+/** Whether only one node has a job's inputs, its newest checkpoint or its new results, although another could have a copy. */
 export function needsCopy({ mesh }: Pick<View, 'mesh'>, job: LocalJob, peer: string): boolean {
   const others = nodesSupporting(mesh, job.record.requires).filter(other => other !== peer)
   if (others.length === 0) return false
+  if (job.result !== undefined) return uncopiedResults(mesh, job, peer, others).length > 0
   const offers = offersOf(mesh, job).filter(({ holder }) => holder === peer || others.includes(holder))
   const heldBy = (nodes: string[]) =>
     offers.flatMap(({ holder, blocks }) => (nodes.includes(holder) ? blocks.map(block => block.name) : []))

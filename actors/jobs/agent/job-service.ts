@@ -1,3 +1,4 @@
+import { resolve } from 'node:path'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { NotFoundError, UnreachableError } from '../../../common/index.ts'
 import { Coordinator } from '../actors.ts'
@@ -115,6 +116,11 @@ export class JobService<Status extends AnyJobStatus> {
     if (purpose === 'actor') this.#node.retention.loaded(job)
     yield* this.#node.files.read(job, name, signal, offset)
     if (purpose === 'keep') this.#node.retention.downloaded(job, name)
+  }
+
+  async locateFile(id: string, name: string, { signal }: CallOptions = {}): Promise<{ path?: string }> {
+    const job = await this.#find(id)
+    return job.kind.secretFiles?.includes(name) ? {} : { path: resolve(await this.#node.files.locate(job, name, signal)) }
   }
 
   async pin(id: string): Promise<{ job: string; warnings: string[] }> {

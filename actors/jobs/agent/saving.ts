@@ -6,6 +6,7 @@ import { checkpointFiles } from '../checkpoint-names.ts'
 import { majority } from '../coordinator/group.ts'
 import type { Files } from '../files/file-exchange.ts'
 import { completeCheckpoints, offersOf } from '../files/offers.ts'
+import { uncopiedResults } from '../files/submitter-copies.ts'
 import type { JobCompletion } from './completion.ts'
 import type { AgentContext, LocalJob } from './local-job.ts'
 import type { JobVoters } from './voters.ts'
@@ -86,20 +87,35 @@ export async function saveBeforeShutdown(
 }
 
 /** Has a node that stays copy the inputs and the newest checkpoint of a job that has no worker here, if no such node has them yet. */
-export async function copyBeforeShutdown(job: LocalJob, staying: readonly string[], { mesh, logger, files }: SavingInit): Promise<void> {
+export async function copyBeforeShutdown(job: LocalJob, staying: readonly string[], init: SavingInit): Promise<void> {
   if (job.result !== undefined || job.workers.size > 0 || staying.length === 0) return
-  const offers = offersOf(mesh, job).filter(({ holder }) => staying.includes(holder))
+  const offers = offersOf(init.mesh, job).filter(({ holder }) => staying.includes(holder))
   const elsewhere = new Set(offers.flatMap(({ blocks }) => blocks.map(block => block.name)))
   const known = keptNames([...job.files.values(), ...offers.flatMap(({ blocks }) => blocks)])
   const [newest] = completeCheckpoints(known)
   const inputs = (job.outline.inputs ?? []).map(block => block.name)
   const saved = newest === undefined ? [] : checkpointFiles(newest, known)
   const names = [...inputs, ...saved].filter(name => job.files.has(name) && !elsewhere.has(name))
+  await awaitCopy(job, names, staying, init, AbortSignal.timeout(COPY_TIMEOUT_MS))
+}
+
+/** Waits for the copy of the results with which a job has just ended here. A node that leaves for good waits as long as that takes. */
+export async function copyResultsBeforeShutdown(
+  job: LocalJob,
+  staying: readonly string[],
+  init: SavingInit,
+  leave: boolean
+): Promise<void> {
+  const names = staying.length === 0 ? [] : uncopiedResults(init.mesh, job, init.mesh.peer, staying)
+  await awaitCopy(job, names, staying, init, leave ? undefined : AbortSignal.timeout(COPY_TIMEOUT_MS))
+}
+
+async function awaitCopy(job: LocalJob, names: string[], staying: readonly string[], { logger, files }: SavingInit, limit?: AbortSignal) {
   if (names.length === 0) return
   // Nodes copy files when they are announced, so a node that joined later needs another announcement.
   const copying = files.offer(job, []).then(() => files.copied(job, names, staying))
   // Whatever kept the copy from being made, the warning is the same.
-  const isCopied = await orAborted(copying, 'the copy', AbortSignal.timeout(COPY_TIMEOUT_MS)).catch(() => false)
+  const isCopied = await orAborted(copying, 'the copy', limit).catch(() => false)
   if (!isCopied) logger.warn(`no other node has a copy of ${names.join(', ')} of job ${job.record.job}`)
 }
 

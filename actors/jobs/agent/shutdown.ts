@@ -13,7 +13,7 @@ import { orAborted, pause } from '../../../common/index.ts'
 import { Coordinator } from '../actors.ts'
 import type { LocalJob } from './local-job.ts'
 import type { LocalWorkers } from './local-workers.ts'
-import { copyBeforeShutdown, type SavingInit, saveBeforeShutdown, stayingNodes } from './saving.ts'
+import { copyBeforeShutdown, copyResultsBeforeShutdown, type SavingInit, saveBeforeShutdown, stayingNodes } from './saving.ts'
 
 /** Together these limits fit into the 30 seconds that a preempted machine gets. `mesh leave` has no limit for trainers and actors. */
 const STOP_WORKERS_TIMEOUT_MS = 8000
@@ -39,7 +39,8 @@ export async function shutDown(init: ShutdownInit, leave: boolean): Promise<void
   const saving = leave && mesh.alive().length === 1 ? [] : jobs
   const [saved] = await Promise.all([
     Promise.all(saving.map(job => saveBeforeShutdown(job, staying, init))),
-    Promise.all(saving.map(job => copyBeforeShutdown(job, staying, init)))
+    Promise.all(saving.map(job => copyBeforeShutdown(job, staying, init))),
+    Promise.all(saving.map(job => copyResultsBeforeShutdown(job, staying, init, leave)))
   ])
   if (staying.length === 0 && !leave) return
 

@@ -15,6 +15,7 @@ import { heldFiles, listFiles } from './listing.ts'
 import { checkMissing, completeCheckpoints, isExchanged } from './offers.ts'
 import { LARGE_FILE_BYTES } from './old-versions.ts'
 import { Replication } from './replication.ts'
+import { mayCopyLater, spareFiles } from './submitter-copies.ts'
 import { serveWholeFiles } from './whole-files.ts'
 
 /** Returns one byte, which is 1 while the node hashes the snapshot whose id is the request. */
@@ -66,8 +67,10 @@ export class Files {
   /**
    * Announces files in the job's folder. For a result it also waits until another node has a copy, because the user may stop
    * this node as soon as the job is done.
+   *
+   * @param options.isLast - whether the job ends with these files. On its user's machine, they are then safe without a copy.
    */
-  async offer(job: LocalJob, names: string[], { waits = true } = {}): Promise<void> {
+  async offer(job: LocalJob, names: string[], { waits = true, isLast = false } = {}): Promise<void> {
     const discards = this.#discards.get(job)
     for (const name of names) {
       this.#hashing.add(name)
@@ -77,6 +80,7 @@ export class Files {
     }
     this.#holdings.announce(job)
     this.#holdings.removeOld(job)
+    if (isLast && mayCopyLater(job, this.#init.mesh.peer)) return
     if (waits && names.some(name => job.kind.resultFiles.test(name))) await this.copied(job, names)
   }
 
@@ -130,6 +134,20 @@ export class Files {
     return this.#holdings.forget(job)
   }
 
+  /** Deletes the job's {@link spareFiles} unless somebody is copying them, and returns them. */
+  async removeSpare(job: LocalJob): Promise<Block[]> {
+    const spare = spareFiles(this.#init.mesh, job)
+    if (spare.length === 0 || spare.some(block => this.store.isBeingRead(block) || this.#holdings.old.isInUse(job, block.name))) return []
+    await this.#holdings.discard(job, name => spare.some(block => block.name === name))
+    this.#holdings.announce(job)
+    return spare
+  }
+
+  /** @see Replication.update */
+  replicate(job: LocalJob): void {
+    this.#replication.update(job)
+  }
+
   /** @see Holdings.sweep */
   sweep(): Promise<void> {
     return this.#holdings.sweep()
@@ -160,12 +178,22 @@ export class Files {
   async *read(job: LocalJob, name: string, signal?: AbortSignal, offset = 0): AsyncGenerator<Uint8Array> {
     const release = this.#holdings.old.hold(job, name)
     try {
+      yield* chunks(await this.locate(job, name, signal), offset)
+    } finally {
+      release()
+    }
+  }
+
+  /** Returns the path of a file for a client. If the file becomes old, it stays for the time that a read takes. @throws NotFoundError */
+  async locate(job: LocalJob, name: string, signal?: AbortSignal): Promise<string> {
+    const release = this.#holdings.old.hold(job, name)
+    try {
       // A client that follows a running job must not slow it down.
       const options: FileOptions = { signal, priority: job.result === undefined ? 'background' : 'awaited' }
       // Clients read a checkpoint's manifest last. After a long transfer, its holder may have deleted it.
       const manifest = job.files.has(name) ? undefined : this.held(job).get(`checkpoints/${checkpointOf(name)}/${MANIFEST_FILE}`)
       if (manifest !== undefined) await this.#find(job, manifest.name, options)
-      yield* chunks(await this.#find(job, name, options), offset)
+      return await this.#find(job, name, options)
     } finally {
       release()
     }

@@ -29,17 +29,16 @@ type Versions = Pick<LocalJob, 'files' | 'result' | 'oldestKept' | 'snapshotChai
 
 /**
  * Returns the oldest checkpoint that the job of a split model keeps. A node cannot tell that from its own files, because it may hold only
- * some parts, and the others may never be written. While the job runs, it also keeps the newest one that would survive the loss of a node.
+ * some parts, and the others may never be written. It also keeps the newest one that would survive the loss of a node.
  *
  * @param holdings - the names of the files on each live node
  */
 export function oldestKept(holdings: readonly ReadonlySet<string>[], hasEnded: boolean): string | undefined {
   const all = new Set(holdings.flatMap(names => [...names]))
   const complete = completeCheckpoints(all)
-  if (hasEnded) return complete[0]
   const isCopied = (name: string) => holdings.filter(names => names.has(name)).length > 1
   const newestCopied = complete.findIndex(checkpoint => checkpointFiles(checkpoint, all).every(isCopied))
-  return complete[Math.max(OFFERED_SPLIT_CHECKPOINTS - 1, newestCopied)]
+  return complete[Math.max((hasEnded ? OFFERED_CHECKPOINTS_ENDED : OFFERED_SPLIT_CHECKPOINTS) - 1, newestCopied)]
 }
 
 /** Whether a file belongs to a checkpoint or a snapshot that is too old for this node to offer. */
@@ -117,6 +116,12 @@ export class OldVersions {
       await rm(join(job.folder, unit), { recursive: true, force: true })
       await rm(cacheFileOf(join(job.folder, unit)), { force: true })
     }
+  }
+
+  /** Whether a client is reading the checkpoint or snapshot that contains a file, or may be about to. */
+  isInUse(job: LocalJob, name: string): boolean {
+    const use = this.#uses.get(job)?.get(unitOf(name) ?? '')
+    return use !== undefined && (use.readers > 0 || this.#clock.now() < use.readAt + GRACE_PERIOD_MS)
   }
 
   #use(job: LocalJob, unit: string): Use {

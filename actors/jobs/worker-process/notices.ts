@@ -9,6 +9,8 @@ const FILES_TIMEOUT_MS = 2 ** 31 - 1
 
 /** Sends a worker's notices to the node that supervises it. */
 export class Notices {
+  /** Whether the worker is writing the files with which its job ends. */
+  isEnding = false
   protected readonly node: Handle<NodeCalls>
   protected readonly caller: { job: string; slot: string; trainer: string }
   readonly #coordinator: Handle<CoordinatorCalls>
@@ -27,7 +29,8 @@ export class Notices {
     return this.#failed.signal
   }
 
-  async notify(notice: WorkerNotice): Promise<void> {
+  async notify(given: WorkerNotice): Promise<void> {
+    const notice = given.type === 'files' && this.isEnding ? { ...given, isLast: true } : given
     const waitsForFiles = notice.type === 'files' || notice.type === 'finished'
     await this.node.call('notice', { ...this.caller, notice }, waitsForFiles ? { deadline: FILES_TIMEOUT_MS } : {})
   }

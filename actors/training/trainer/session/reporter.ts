@@ -305,10 +305,15 @@ export class Reporter {
     const { sum, samples: trained } = this.#epochLoss
     const loss = trained > 0 ? sum / trained : this.latest.work?.loss
     const evaluation = tested ?? { loss: loss ?? 0 }
-    const names = await (this.partSaver?.export(parameters, evaluation, signal) ??
-      this.#evaluator.call('exportModel', { parameters: evaluatorArgument(this.#run, parameters), evaluation }))
-    if (names === undefined || this.#run.engine.script?.hasNextStage) return
-    await this.#node.notify({ type: 'files', names })
+    this.#node.isEnding = true
+    try {
+      const names = await (this.partSaver?.export(parameters, evaluation, signal) ??
+        this.#evaluator.call('exportModel', { parameters: evaluatorArgument(this.#run, parameters), evaluation }))
+      if (names === undefined || this.#run.engine.script?.hasNextStage) return
+      await this.#node.notify({ type: 'files', names })
+    } finally {
+      this.#node.isEnding = false
+    }
     this.#reportEnd(samples)
     await this.#flushing
     const { progress, engine, best } = this.#run

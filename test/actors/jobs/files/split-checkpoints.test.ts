@@ -33,7 +33,8 @@ t.test('a running job keeps two complete checkpoints, and the newest one that ha
   const copies = (...copied: number[]) => new Set(copied.flatMap(step => filesOf(step).flat()))
   t.equal(oldestKept([...nodes, copies(...steps)], false), '00000004-0001')
   t.equal(oldestKept([...nodes, copies(1, 2)], false), '00000002-0001')
-  t.equal(oldestKept([...nodes, copies(1, 2)], true), '00000005-0001')
+  t.equal(oldestKept([...nodes, copies(1, 2)], true), '00000002-0001')
+  t.equal(oldestKept([...nodes, copies(...steps)], true), '00000005-0001')
   const job = { files: new Map(), result: undefined, oldestKept: '00000002-0001' }
   t.same(
     [1, 2, 3].map(step => isOld(job, filesOf(step)[1][0]!)),
