@@ -23,6 +23,7 @@ const entries = [
   'actors/inference/serving/replica',
   'actors/inference/serving/replica-thread',
   'actors/inference/model-process',
+  'actors/jobs/store/hashing-thread',
   'actors/torchrun/worker/process',
   'actors/training/job/prepare/prepare-worker',
   'actors/training/job/prepare/inspect-process',

@@ -1,4 +1,5 @@
 import { setTimeout as sleep } from 'node:timers/promises'
+import pLimit from 'p-limit'
 import { MalformedError, NotFoundError } from '../../../common/index.ts'
 import type { Priority } from '../../../mesh/index.ts'
 import type { LocalJob } from '../agent/local-job.ts'
@@ -27,6 +28,7 @@ const MISSING_HOLDER_TIMEOUT_MS = 60_000
 /** How long a node waits for the offer of a snapshot that nobody is hashing, and how often it looks for it. */
 const OFFER_TIMEOUT_MS = 25_000
 const OFFER_POLL_MS = 10
+const PARALLEL_HASHES = 4
 
 /** Gives the rest of a node the files of jobs by their names, wherever in the mesh they are. */
 export class Files {
@@ -72,9 +74,11 @@ export class Files {
    */
   async offer(job: LocalJob, names: string[], { waits = true, isLast = false } = {}): Promise<void> {
     const discards = this.#discards.get(job)
-    for (const name of names) {
+    const blocks = await pLimit(PARALLEL_HASHES).map(names, name => {
       this.#hashing.add(name)
-      const block = await describe(job.folder, name).finally(() => this.#hashing.delete(name))
+      return describe(job.folder, name).finally(() => this.#hashing.delete(name))
+    })
+    for (const block of blocks) {
       if (this.#discards.get(job) !== discards) return
       await this.#holdings.add(job, block)
     }

@@ -1,7 +1,14 @@
 import { createHash, type Hash } from 'node:crypto'
-import { open } from 'node:fs/promises'
+import { open, stat } from 'node:fs/promises'
+import pLimit from 'p-limit'
+import { ChildThread } from '../../../ipc/index.ts'
 import { allocatePiece, MAX_PIECE_BYTES, recyclePiece } from '../../../mesh/index.ts'
-import { digestId } from '../../runtime/index.ts'
+import { digestId, moduleUrl, startOf } from '../../runtime/index.ts'
+import type { HashingThread } from './hashing-thread.ts'
+
+/** Files of this size are hashed side by side in threads, where they do not take turns with the node's transfers. */
+const MIN_THREAD_BYTES = 48 * 2 ** 20
+const threads = pLimit(4)
 
 /** Identifies the bytes of a file by their number and their content id (CIDv1, raw, sha2-256). */
 export interface Content {
@@ -13,8 +20,19 @@ export interface Content {
 export type ReadRange = (offset: number, length: number) => Promise<Uint8Array>
 
 export async function contentOf(path: string, signal?: AbortSignal): Promise<Content> {
+  if ((await stat(path)).size >= MIN_THREAD_BYTES) return await threads(hashInThread, path, signal)
   const { hash, bytes } = await hashFile(path, signal)
   return { cid: digestId(hash.digest()), bytes }
+}
+
+async function hashInThread(path: string, signal: AbortSignal | undefined): Promise<Content> {
+  const thread = new ChildThread<HashingThread>(startOf(moduleUrl(import.meta.url, './hashing-thread')), { name: 'the hashing thread' })
+  try {
+    const { digest, bytes } = await thread.call('hash', path, { signal })
+    return { cid: digestId(digest), bytes }
+  } finally {
+    await thread.stop()
+  }
 }
 
 /** Returns the unfinished hash of a file, and its size. */

@@ -27,6 +27,8 @@ import { StepWaits } from './step-waits.ts'
 const MAX_QUEUED_EVENTS = 4096
 /** A test loss of this many times the first training loss gives a warning. */
 const SUSPICIOUS_GROWTH = 10
+/** A script with a model of this size runs to its end while the node hashes its last checkpoint. */
+const LARGE_MODEL_BYTES = 16 * 2 ** 20
 
 type Metrics = Extract<JobEvent, { type: 'metrics' }>
 type StepTimes = Pick<Metrics, 'computeMs' | 'exchangeMs' | 'updateMs' | 'aheadMs' | 'saveMs'>
@@ -237,14 +239,21 @@ export class Reporter {
   /**
    * Writes a checkpoint and announces it to the node. Writes are serialized, because two checkpoints of one step use the same files. The
    * part of a model is written in the background, so await {@link stateReleased} before the next exchange or update.
+   *
+   * @param goesOn - whether to return while the node still hashes the files. The job's end and its failure wait for that.
    */
-  saveState(extra: CheckpointExtra): Promise<{ name: string; step: number }> {
+  saveState(extra: CheckpointExtra, goesOn = false): Promise<{ name: string; step: number }> {
     const saving = this.#writing(async () => {
       if (this.partSaver !== undefined) return await this.partSaver.start(extra)
       const { name, step, files } = await this.#run.device.onHost(['parameters', 'optimizer'], () => writeCheckpoint(this.#run, extra))
       this.retries.succeeded()
-      await this.#node.notify({ type: 'files', names: files })
-      this.event({ type: 'checkpoint', job: this.#run.job.job, step, name })
+      const announced = this.#node
+        .notify({ type: 'files', names: files })
+        .then(() => this.event({ type: 'checkpoint', job: this.#run.job.job, step, name }))
+      if (goesOn) {
+        const settled = announced.catch(error => this.warn(`the last checkpoint cannot leave ${this.#node.peer}: ${error.message}`))
+        void this.#writing(() => settled)
+      } else await announced
       return { name, step }
     })
     return saving.finally(() => {
@@ -259,8 +268,9 @@ export class Reporter {
    */
   checkpoint(extra: CheckpointExtra, last?: AbortSignal): Promise<{ name: string; step: number } | undefined> {
     if (last === undefined) return this.retries.attempt(() => this.saveState(extra))
+    const { engine, arenas } = this.#run
     const write = async () => {
-      const written = await this.saveState(extra)
+      const written = await this.saveState(extra, engine.script !== undefined && arenas.parameters.byteLength >= LARGE_MODEL_BYTES)
       await this.partSaver?.written()
       return written
     }
@@ -314,6 +324,7 @@ export class Reporter {
     } finally {
       this.#node.isEnding = false
     }
+    await this.#writing(() => {})
     this.#reportEnd(samples)
     await this.#flushing
     const { progress, engine, best } = this.#run
