@@ -69,7 +69,7 @@ const SCRIPT_FILES = {
   checkpoint: ['packed-state', 'state-passages'],
   engines: ['description', 'engine'],
   job: ['short-jobs', 'spec', 'submission'],
-  'trainer/loops': ['asynchronous', 'epoch-end', 'pace', 'read-ahead', 'start', 'synchronous'],
+  'trainer/loops': ['agreement', 'agreement-core', 'asynchronous', 'epoch-end', 'pace', 'read-ahead', 'start', 'synchronous'],
   trainer: ['check', 'files', 'simulated', 'stages']
 }
 

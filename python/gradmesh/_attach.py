@@ -35,7 +35,8 @@ def attach(*objects: Any, ranks: int | None = None, check: bool = True) -> "Job"
             A Hugging Face tokenizer or processor among them is saved with the model.
         ranks: Makes each step consist of this many whole batches, as under torchrun with as many processes. `mesh train --ranks` and
             the environment variable `GRADMESH_RANKS` take precedence. By default, the trainers divide each batch.
-        check: Whether to compute a few samples whole and in halves when a batch is first divided, to find out how its parts add up.
+        check: Whether to compute a few samples whole and in halves when a batch is first divided, to find out how its parts add up,
+            and to compare each new trainer's gradient with that of another.
 
     Returns:
         The job, whose `epochs` and `steps` replace the script's loops.

@@ -6,7 +6,6 @@ import itertools
 import pickle
 import random
 import re
-import time
 import zlib
 from argparse import Namespace
 from collections import Counter, deque
@@ -19,13 +18,15 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
-from gradmesh_engine.errors import UsageError, warn_of_result
+from gradmesh_engine.compat.torch import version_of
+from gradmesh_engine.errors import UsageError, logger, warn_of_result
+from gradmesh_engine.script.counters import is_time_of_process
 from gradmesh_engine.script.job import Job
 from gradmesh_engine.script.main import is_on_trainer, job_settings
 from gradmesh_engine.script.packing import PackedState
 
 from ._adapter import takes_steps_together
-from ._own_code import assigned_names, is_own, mentioned_names, own_classes, own_methods
+from ._own_code import assigned_names, is_own, mentioned_names, own_classes, own_methods, reached_methods
 from ._own_variables import Attributes, is_project_class, outer_variables
 
 _SCALARS = (type(None), bool, int, float, str)
@@ -36,7 +37,8 @@ _WATCHED_DEPTH = 4
 _COMPARED_ITEMS = 32
 _COPIED_FLOATS = 2**16
 _CLOCK_NAME = re.compile(r"time|start|begin|last|^_?(t\d?|tic)$")
-_CLOCK_STARTS = {time.time: time.time(), time.monotonic: time.monotonic()}
+# The frameworks call these methods to compute a batch.
+_BATCH_METHODS = ("training_step", "compute_loss", "forward", "on_before_batch_transfer", "on_after_batch_transfer")
 _ABSENT = object()
 
 
@@ -66,6 +68,14 @@ class OwnState:
         self._initial_marks = {label: _mark(value) for label, value in self._values()}
         self._has_hooks = any(own is not model or name.startswith("on_") for own in (*owners, *declaring) for name in own_methods(own))
         self._left_out: set[str] = set()
+        # The values that some block writes again without changing them, and those that have been taken from the main trainer.
+        self._rewritten: set[str] = set()
+        self._replaced: set[tuple[str, bool]] = set()
+        computation = reached_methods([*owners, *declaring], _BATCH_METHODS)
+        layers = filter(is_project_class, {type(layer) for layer in model.modules() if layer is not model})
+        self._names_in_computation = {name for definition in (*computation, *layers) for name in mentioned_names(definition)}
+        # What those names have held in the latest step.
+        self._marks_in_step: dict[str, str] = {}
         self._blocks: Counter[str | None] = Counter()
         # The state is read while a trainer waits, which may be before or after the hooks at the start of a step.
         self._is_after_start_hooks = False
@@ -132,15 +142,32 @@ class OwnState:
         # The digests have no variance if they are equal, and the sums are NaN after a failure.
         if not (count * squares > total**2).any():
             return
-        all_marks, left_out = zip(*job.gather((marks, sorted(self._left_out))), strict=True)
+        # Trainers of release 0.5.0 expect two items.
+        further = [self._marks_in_step] if job_settings().script_format >= 4 else []
+        all_marks, left_out, *in_steps = zip(*job.gather((marks, sorted(self._left_out), *further)), strict=True)
         self._left_out.update(*left_out)
         unequal = {label for own in all_marks for label in own if any(other.get(label) != own[label] for other in all_marks)}
         labels = sorted(unequal - self._left_out) if job.trainer.is_main else []
         for label, stored in job.from_main({label: self._small(label, values.get(label, _ABSENT)) for label in labels}).items():
             if stored is None:
                 self._leave_out(label, "differs between the trainers and cannot be copied in each step, so it starts anew on a new one")
-            elif not job.trainer.is_main:
+            elif job.trainer.is_main:
+                used = {own[label] for own in itertools.chain(*in_steps) if label in own}
+                self._report_replaced(label, was_used=len(used) > 1)
+            else:
                 self._set(label, *copy.deepcopy(stored))
+
+    def _report_replaced(self, label: str, was_used: bool) -> None:
+        if (label, was_used) in self._replaced:
+            return
+        self._replaced.add((label, was_used))
+        if was_used:
+            warn_of_result(f"the trainers have computed a step with different values of {label}; derive it from what all of them share")
+        else:
+            logger.info(f"{label} differs between the trainers, so all take the main trainer's value before each step")
+
+    def _is_read_in_steps(self, label: str) -> bool:
+        return label.startswith("model.") or label.rpartition(".")[2] in self._names_in_computation
 
     def _small(self, label: str, value: Any) -> Any:
         stored = self._storable(label, value)
@@ -152,23 +179,42 @@ class OwnState:
         if self._loaded_after_start_hooks is not None:
             self._load(self._loaded_after_start_hooks)
         self._loaded_after_start_hooks, self._is_after_start_hooks = None, True
-        with self.diverging("changes while a batch is computed, so it follows only one trainer's batches and starts anew on a new trainer"):
+        reason = "changes while a batch is computed, so it follows only one trainer's batches and starts anew on a new trainer"
+        with self.diverging(reason) as values:
+            on_host = {label: value for label, value in values.items() if not isinstance(value, torch.Tensor) or value.is_cpu}
+            self._marks_in_step = {label: _mark(value) for label, value in on_host.items() if self._is_read_in_steps(label)}
             yield
         self._is_after_start_hooks = False
 
     @contextlib.contextmanager
-    def diverging(self, reason: str | None) -> Iterator[None]:
-        """Encloses code that differs between the trainers. What it changes is not shared, and is named if there is a reason."""
+    def diverging(self, reason: str | None) -> Iterator[dict[str, Any]]:
+        """Encloses code that differs between the trainers. What it changes is not shared, and is named if there is a reason.
+
+        It yields the values before that code.
+        """
         self._blocks[reason] += 1
-        # Reading a tensor waits for the GPU, so this looks ever more rarely.
-        if self._blocks[reason].bit_count() > 1:
-            yield
-            return
-        before = {label: self._fingerprint(value) for label, value in self._values()}
-        yield
+        # Reading a tensor waits for the GPU, so the values themselves are compared ever more rarely.
+        is_thorough = self._blocks[reason].bit_count() == 1
+        # This keeps the objects alive, whose ids are in the stamps.
+        values = dict(self._values())
+        stamps = {label: _stamp(value, self._shared) for label, value in values.items()}
+        fingerprints = {label: self._fingerprint(value) for label, value in values.items() if is_thorough}
+        yield values
         for label, value in self._values():
-            if label not in self._left_out and self._fingerprint(value) != before.get(label, _ABSENT):
+            if label in self._left_out:
+                continue
+            is_touched = _stamp(value, self._shared) != stamps.get(label, _ABSENT)
+            if is_thorough:
+                has_changed = self._fingerprint(value) != fingerprints.get(label, _ABSENT)
+            elif not is_touched or label in self._rewritten:
+                has_changed = False
+            else:
+                before = values.get(label, _ABSENT)
+                has_changed = before is value or before is _ABSENT or self._fingerprint(value) != self._fingerprint(before)
+            if has_changed:
                 self._leave_out(label, reason)
+            elif is_touched:
+                self._rewritten.add(label)
 
     def _leave_out(self, label: str, reason: str | None) -> None:
         self._left_out.add(label)
@@ -239,6 +285,20 @@ class OwnState:
         return (id(value), self._fingerprint(vars(value), depth - 1) if _is_helper(value) else None)
 
 
+def _stamp(value: Any, shared: set[int], depth: int = 0) -> Any:
+    """Returns something that changes when a value is written to, without reading from a device."""
+    if isinstance(value, (*_SCALARS, Number)):
+        return value if value == value else "nan"
+    if isinstance(value, torch.Tensor):
+        return id(value), None if id(value) in shared or value.is_inference() else version_of(value)
+    if _is_array(value):
+        return value.flat[:: value.size // _WATCHED_ITEMS + 1].tobytes()
+    if isinstance(value, dict | list | tuple | deque) and depth < 2:
+        items = itertools.islice(reversed(value.values() if isinstance(value, dict) else value), _COMPARED_ITEMS)
+        return [len(value), *(_stamp(item, shared, depth + 1) for item in items)]
+    return len(value) if isinstance(value, set) else id(value)
+
+
 def _mark(value: Any, depth: int = 0) -> str:
     """Describes a value cheaply. It leaves out the tensors in containers, which unlike devices may round differently."""
     if isinstance(value, (*_SCALARS, Number)):
@@ -293,6 +353,4 @@ def _is_helper(value: Any) -> bool:
 
 def is_clock_reading(name: str, value: Any) -> bool:
     """The time of another machine would mean nothing here."""
-    if not isinstance(value, float) or _CLOCK_NAME.search(name) is None:
-        return False
-    return any(start <= value <= clock() for clock, start in _CLOCK_STARTS.items())
+    return is_time_of_process(value) and _CLOCK_NAME.search(name) is not None

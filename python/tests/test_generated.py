@@ -1,7 +1,8 @@
 """The generator of scripts notices wrong jobs. `.ci/run generated` runs its seeded set."""
 
 import pytest
-from generated.cases import Case, draw, shrink
+from generated.cases import Case, draw, is_below_share, shrink
+from generated.results import HALF_TOLERANCE
 from generated.runner import Schedule, compare
 from generated.source import known_slots
 from generated.traits import TRAITS
@@ -39,6 +40,27 @@ def test_a_wrong_port_is_a_silent_difference(trait, right, wrong, detail):
 def test_a_message_counts_only_with_the_true_cause(case, accepted, rejected):
     assert case.run().kind == accepted
     assert compare(case.script(is_port=False), case.script(is_port=True), case.schedule, ["batch normalization"]).kind == rejected
+
+
+@pytest.mark.parametrize("trait", ["autocast", "bfloat16-layer"])
+def test_the_tolerance_of_bfloat16_catches_one_step_with_half_its_gradient(trait):
+    case = Case((trait,))
+    wrong = case.script(is_port=True).replace("loss.backward()", "(loss * (0.5 if step.number == 5 else 1)).backward()")
+    assert case.run().kind == "right"
+    assert compare(case.script(is_port=False), wrong, case.schedule, tolerance=HALF_TOLERANCE).kind == "silent"
+
+
+@pytest.mark.parametrize(
+    "traits",
+    ["learned-temperature+zero-grad-at-the-top", "learned-temperature+sharpness-aware-phases", "adversary-in-phases+previous-gradient"],
+)
+def test_a_script_that_relies_on_a_used_gradient_is_warned_of_its_difference(traits):
+    outcome = Case(tuple(traits.split("+"))).run()
+    assert outcome.kind == "warned" and "used gradient" in outcome.detail and outcome.difference is not None
+
+
+def test_the_share_of_right_scripts_allows_for_chance():
+    assert [is_below_share(*counts, 0.9) for counts in [(60, 75), (50, 75), (4400, 5000)]] == [False, True, True]
 
 
 def test_a_case_shrinks_to_its_cause():

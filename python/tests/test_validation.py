@@ -101,7 +101,9 @@ def losing_main_trainer_in_step_4(job):
     job.finish()
 
 
-TWO_LOADERS = "Validating.val_dataloader = lambda self: [DataLoader(dataset, 4, num_workers=1), DataLoader(list(DataLoader(dataset, 5)), None)]\n"
+TWO_LOADERS = (
+    "Validating.val_dataloader = lambda self: [DataLoader(dataset, 4, num_workers=1), DataLoader(list(DataLoader(dataset, 5)), None)]\n"
+)
 BATCH_HOOK = "Validating.on_validation_batch_end = lambda self, outputs, batch, index: self.kept.append(outputs + batch[1])\n"
 # Both trainers run the sanity check, and the first batch of both validations.
 DIVIDED = {

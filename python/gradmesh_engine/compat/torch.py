@@ -11,6 +11,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from operator import attrgetter
+from types import FrameType
 from typing import Any, NoReturn
 
 import torch
@@ -53,6 +54,27 @@ def has_compiled() -> bool:
     """Whether `torch.compile` has made a graph in this process."""
     utilities = sys.modules.get("torch._dynamo.utils")
     return utilities is not None and bool(utilities.counters["stats"]["unique_graphs"])
+
+
+@contextlib.contextmanager
+def reporting_gradient_reads(report: Callable[[torch.Tensor, FrameType], None]) -> Iterator[None]:
+    """Patches `Parameter.grad`, so that `report` gets each parameter whose gradient is found to be None, and the code that has read it."""
+    stock: Any = torch.Tensor.grad
+
+    def read(parameter: torch.Tensor) -> Any:
+        gradient = stock.__get__(parameter)
+        if gradient is None and not torch.compiler.is_compiling():
+            report(parameter, sys._getframe(1))
+        return gradient
+
+    patch = property(read, stock.__set__, stock.__delete__)
+    nn.Parameter.grad = patch  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        # The job of a script that has failed may be collected during a later one.
+        if vars(nn.Parameter).get("grad") is patch:
+            del nn.Parameter.grad
 
 
 def has_tensors(storage: torch.UntypedStorage) -> bool:

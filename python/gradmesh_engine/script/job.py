@@ -236,6 +236,7 @@ class Job:
                 raise
             if not loop.step.is_complete:
                 raise UsageError(_UNFINISHED_STEP)
+            self.runner.used_gradients.stop_watching()
             state.attached.after_step()
             loop.step = None
         self._end_step_loop()
@@ -514,6 +515,7 @@ class Job:
         loop, self._step_loop = self._step_loop, None
         if loop is None:
             return
+        self.runner.used_gradients.stop_watching()
         if loop.step is not None and not loop.step.has_begun:
             self.runner.leave_out(loop.step, loop.samples)
         elif loop.step is not None and not loop.step.is_complete:

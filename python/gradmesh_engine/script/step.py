@@ -30,6 +30,7 @@ from .split import Split
 from .state import ScriptState
 from .trainer import Positions, Share, Trainer
 from .trial_effects import TrialEffects
+from .used_gradients import UsedGradients
 from .whole_batches import keeps_batches_whole, nearest_batches
 
 
@@ -126,6 +127,7 @@ class StepRunner:
         self.probes = Probes(split.attached, trainer, checks_loss)
         self._passes = PassWatch(split.attached, is_enabled=trainer.is_on_mesh and split.peers is None, has_copy=state.settings.volatile)
         self.own_generators = OwnGenerators(state, is_sharded=split.divides_batches)
+        self.used_gradients = UsedGradients(split.attached)
         self.computing: Computation | None = None
         # Whether an adapter has asked for the whole of a cut batch. The loader's workers then read those ahead too.
         self._reads_whole = False
@@ -169,6 +171,7 @@ class StepRunner:
         step.loss = trainer.complete_step(self._replica.install(request))
         self._split.begin_update(request)
         self._attached.kept.end_step(has_samples=request.denominator > 0)
+        self.used_gradients.leave_inner_loop()
         self._attached.watch.after_inner_loop(self._is_divided)
         self._complete(step, samples)
         script_clock.set(trainer.times.outside_ms)
@@ -206,6 +209,7 @@ class StepRunner:
     def _enter(self, samples: Samples) -> None:
         self._latest: tuple[Samples, int, int] = (samples, self._state.position.epoch, self._state.position.samples)
         self._state.step_start.enter_inner_loop()
+        self.used_gradients.enter_inner_loop()
         self._attached.kept.take()
         self._attached.clear_gradients()
         self._replica.buffer_merge.has_ranks = samples.layout.ranks is not None
@@ -362,6 +366,7 @@ class StepRunner:
                 losses.append(tensor if computation.on_losses else tensor.detach())
                 if step.is_trial and attached.scales_loss and tensor.requires_grad:
                     tensor.register_hook(partial(torch.mul, other=TRIAL_LOSS_SCALE / attached.loss_scale()))
+            self.used_gradients.before_backward()
             attached.kept.before_backward()
             if computation.runs_backward:
                 with self._split.backward_pass(computation.weight):
@@ -375,7 +380,7 @@ class StepRunner:
         step.offset = 0 if self.group() is None else computation.offset
         side_effects = self._replica.side_effects
         draws = self.own_generators.micro_batch("trial" if step.is_trial else (micro_batch.epoch, micro_batch.positions))
-        with self._split.micro_batch():
+        with self._split.micro_batch(), self.used_gradients.micro_batch():
             buffers = contextlib.nullcontext() if keeps_buffers else preserving_buffers(side_effects.modules)
             with buffers, computation.observer, draws, side_effects.micro_batch(step.is_trial), intercepting_backward(on_backward):
                 if micro_batch.rank:

@@ -4,7 +4,9 @@ import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
-from .results import TOLERANCE
+import torch
+
+from .results import HALF_TOLERANCE, TOLERANCE
 from .runner import Outcome, Schedule, compare
 from .source import DEFAULTS, Shape, write_script
 from .traits import TRAITS, Trait
@@ -25,8 +27,6 @@ _GROUPS = [
 ]
 # The share of the scripts that get `--ranks` where the manual advises it.
 _FOLLOWS_ADVICE = 0.75
-# The parts of a batch are rounded to 8 bits under bfloat16.
-_HALF_TOLERANCE = 3e-2
 
 
 @dataclass(frozen=True)
@@ -65,6 +65,10 @@ class Case:
             causes.append("a mean over something else than samples")
         if {"changes-weights", "reads-weights"} <= self.tags:
             causes.append("samples of a batch interact")
+        if {"clears-the-model", "outside-the-model"} <= self.tags:
+            causes.append("but not the used gradient of '1.0'")
+        if {"leaves-used-gradients", "reads-gradients"} <= self.tags:
+            causes.append("reads the used gradient of")
         if self.schedule.split:
             # A split model cannot repeat its trials for a later batch.
             causes.append("could not be checked .* several counts fit")
@@ -72,7 +76,7 @@ class Case:
             causes.append("could not be checked .* the loader draws random numbers")
         if {"stream", "batch-draws"} <= self.tags and self.schedule.events:
             causes.append("the data of epoch . differ|stream begins with other samples")
-        tolerance = _HALF_TOLERANCE if "half" in self.tags else TOLERANCE
+        tolerance = HALF_TOLERANCE if "half" in self.tags else TOLERANCE
         scripts = self.script(is_port=False), self.script(is_port=True)
         return compare(*scripts, self.schedule, causes, tolerance=tolerance, forks_stock="workers" in self.tags)
 
@@ -104,6 +108,12 @@ def _draw_schedule(generator: random.Random) -> Schedule:
     steps = sorted(generator.choices(range(1, 9), k=generator.choice([0, 1, 1, 1, 2])))
     events = tuple((step, generator.choice(["kill", "join", "replace", "resume"])) for step in steps)
     return Schedule(trainers, events, split, has_unequal_shares=generator.random() < 0.3)
+
+
+def is_below_share(right: int, count: int, share: float) -> bool:
+    """Whether so few right scripts would be drawn less than once in 10,000 runs if that share of all were right."""
+    distribution = torch.distributions.Binomial(count, torch.tensor(share, dtype=torch.float64))
+    return bool(distribution.log_prob(torch.arange(right + 1.0, dtype=torch.float64)).exp().sum() < 1e-4)
 
 
 def shrink(case: Case, fails: Callable[[Case], bool]) -> Case:

@@ -11,15 +11,22 @@ import torch
 
 # The bound on each number's error, both absolute and relative. A single wrong step changes a weight by about 0.01.
 TOLERANCE = 1e-4
+# Under bfloat16, a value that has been rounded to 8 bits may be off by a few of its last. The float32 weights that all generated scripts
+# have only add up such errors in their small updates, so they still show a wrong step.
+HALF_TOLERANCE = {r":model:(first|last)\.(weight|bias)$": 4e-3, "": 3e-2}
+# A bound, or those for the values whose names match some patterns. The first match counts.
+Tolerance = float | dict[str, float]
 
 
-def first_difference(expected: Path, actual: Path, tolerance: float = TOLERANCE, ignored: str | None = None) -> str | None:
+def first_difference(expected: Path, actual: Path, tolerance: Tolerance = TOLERANCE, ignored: str | None = None) -> str | None:
     wanted, found = _values_in(expected, ignored), _values_in(actual, ignored)
     assert wanted, "the stock script has written nothing"
+    bounds = tolerance if isinstance(tolerance, dict) else {"": tolerance}
     for name in wanted | found:
         if name not in wanted or name not in found:
             return f"{name} is {'missing' if name in wanted else 'unexpected'}"
-        how = _difference(wanted[name], found[name], tolerance)
+        bound = next(bound for pattern, bound in bounds.items() if re.search(pattern, name))
+        how = _difference(wanted[name], found[name], bound)
         if how is not None:
             return f"{name} {how}"
     return None

@@ -2,6 +2,7 @@
 
 import contextlib
 import gc
+import itertools
 import os
 import re
 import runpy
@@ -14,9 +15,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+import numpy
 from local_job import LocalJob, ScriptError
 
-from .results import TOLERANCE, first_difference
+from .results import TOLERANCE, Tolerance, first_difference
+
+_DISAGREEMENT = "the probes of the trainers differ"
 
 
 @dataclass(frozen=True)
@@ -58,7 +62,7 @@ def compare(
     schedule: Schedule,
     causes: Sequence[str] = (),
     ignored: str | None = None,
-    tolerance: float = TOLERANCE,
+    tolerance: Tolerance = TOLERANCE,
     before: str | None = None,
     forks_stock: bool = True,
     **settings: object,
@@ -87,6 +91,8 @@ def compare(
         except (ScriptError, AssertionError) as failure:
             return Outcome("refused" if is_true(str(failure)) else "failed", str(failure))
         difference = first_difference(expected, actual, tolerance, ignored)
+    # Trainers may well differ in a script whose result the job has warned about.
+    warnings = [warning for warning in warnings if warning != _DISAGREEMENT] or warnings
     for warning in warnings:
         if not is_true(warning):
             return Outcome("misleading", f"{warning} ({difference or 'the result is right'})")
@@ -142,6 +148,7 @@ def run_job(script: str, schedule: Schedule, folder: Path, **settings: object) -
     while True:
         with LocalJob(script, schedule.trainers, checkpoint, cwd=folder, **settings) as job:
             job.has_unequal_shares = schedule.has_unequal_shares
+            job.compares_trainers = True
             job.findings |= findings
             is_lost = schedule.split is not None and not findings and checkpoint is None and _loses_replica(job)
             if is_lost:
@@ -150,8 +157,20 @@ def run_job(script: str, schedule: Schedule, folder: Path, **settings: object) -
                 checkpoint = _run_until_stopped(job, events)
             # A tiny model seldom has equal halves. That warning is about memory, and not about the result.
             warnings += [warning for warning in job.warnings if "stages are very unequal" not in warning]
+            warnings += filter(None, map(_disagreement, job.probes))
         if checkpoint is None and not is_lost:
             return warnings
+
+
+def _disagreement(replies: list[dict]) -> str | None:
+    """These trainers share one processor, so their probes must be equal unless they name a source of noise."""
+    probes = [reply["probe"] for reply in replies if "probe" in reply]
+    for first, other in itertools.pairwise(probes):
+        is_comparable = first["batch"] == other["batch"] and not first["generators"]
+        gradients = [numpy.array(probe["passes"][0]["gradient"], float) for probe in (first, other)]
+        if first["settings"] != other["settings"] or (is_comparable and not numpy.allclose(*gradients, atol=1e-6, equal_nan=True)):
+            return _DISAGREEMENT
+    return None
 
 
 def _loses_replica(job: LocalJob) -> bool:

@@ -100,6 +100,15 @@ t.test('a state from a later generation wins, and the vote is retried if a holde
   t.equal(composeGroup({ ...init, before, reports: [stale, nothing] }).resume.step, 9, 'it is not')
 })
 
+t.test('of two replicas that have come apart, that of a newcomer never counts', async t => {
+  const init = { job: jobOf(), members: [memberOn('a'), memberOn('b')], alive: [], forced: false, reason: '', start }
+  for (const holder of ['t-a', 't-b']) {
+    const before = composeGroup({ ...init, generation: 1, reports: [report(holder, 3)] })
+    const reports = [report('t-a', 7, 'one'), report('t-b', 7, 'other')]
+    t.same(composeGroup({ ...init, generation: 2, before, reports }).resume.from, [holder])
+  }
+})
+
 t.test('a state is not a source if it has another hash, is outside the group, or is not initialized', async t => {
   const compose = (reports: VoterReport[]) =>
     composeGroup({
